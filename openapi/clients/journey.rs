@@ -61,7 +61,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     // Register and log in. The session token is valid on every node.
     let anonymous = node(&urls[0], None);
-    let (name, password) = ("alice".to_owned(), "correct horse".to_owned());
+    let name = "alice".to_owned();
+    let password = "correct horse".to_owned();
     register_user(&anonymous, Registration::new(name.clone(), password.clone())).await?;
     let session = create_session(&anonymous, SessionRequest::new(name, password)).await?;
     let [one, two, three] = [0, 1, 2].map(|index| node(&urls[index], Some(&session.token)));

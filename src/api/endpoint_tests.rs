@@ -354,8 +354,8 @@ async fn disconnect_cancels_a_receive_but_not_a_write() {
     for (path, continues) in [("/v1/queues/a/messages", true), ("/v1/queues/a/leases", false)] {
         let (started, mut started_rx) = tokio::sync::mpsc::unbounded_channel();
         let endpoint = with_handler(move |_| {
-            let ((resume_tx, resume_rx), (done_tx, done_rx)) =
-                (oneshot::channel::<()>(), oneshot::channel());
+            let (resume_tx, resume_rx) = oneshot::channel::<()>();
+            let (done_tx, done_rx) = oneshot::channel();
             started.send((resume_tx, done_rx)).unwrap();
             async move {
                 let _ = done_tx.send(resume_rx.await);
@@ -453,7 +453,8 @@ async fn cross_origin_requests_are_rejected_on_every_route() {
 #[tokio::test]
 async fn unread_responses_count_against_the_user_but_probes_succeed() {
     let api = api_deps(Readiness::Ready);
-    let (memory, token) = (api.broker.memory.clone(), create_session(&api.broker, "ana").await);
+    let memory = api.broker.memory.clone();
+    let token = create_session(&api.broker, "ana").await;
     let large = bytes::Bytes::from(vec![0; limits::USER_POOL_BYTES_MAX / 5]);
     let endpoint = endpoint_with(
         api,

@@ -88,7 +88,8 @@ impl Client {
 #[tokio::test]
 async fn legacy_client_workflow_succeeds() {
     let node = Client::anonymous();
-    let (alice, bob) = (node.register("alice").await, node.register("bob").await);
+    let alice = node.register("alice").await;
+    let bob = node.register("bob").await;
     for path in ["/createQueue?nameQueue=orders", "/createTopic?nameTopic=news"] {
         assert_eq!(alice.post(path).await.0, 200, "{path}");
     }
@@ -141,7 +142,8 @@ async fn legacy_client_workflow_succeeds() {
 #[tokio::test]
 async fn errors_have_documented_statuses() {
     let node = Client::anonymous();
-    let (alice, bob) = (node.register("alice").await, node.register("bob").await);
+    let alice = node.register("alice").await;
+    let bob = node.register("bob").await;
     alice.post("/createQueue?nameQueue=orders").await;
     alice.post("/createTopic?nameTopic=news").await;
     let case = |user: &'static str, method: &'static str, path: &'static str, status: u16| {

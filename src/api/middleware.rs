@@ -84,7 +84,8 @@ impl Endpoint for ApiEndpoint {
         let use_hsts = *request.scheme() == Scheme::HTTPS && !site::has_loopback_host(&request);
         let is_browser =
             request.headers().keys().any(|name| name.as_str().starts_with("sec-fetch-"));
-        let (mut reserved, is_http_1) = (None, request.version() == Version::HTTP_11);
+        let mut reserved = None;
+        let is_http_1 = request.version() == Version::HTTP_11;
         let mut response = match cors::preflight(origin.as_ref(), &request, route) {
             Some(response) => response,
             None => self.handle(&mut request, &ctx, route, &mut reserved).await,
@@ -164,7 +165,8 @@ impl ApiEndpoint {
         if let Some(problem) = ctx.operation.and_then(|op| check_query(op, ctx)) {
             return close_if_body_unread(respond_checked(problem, ctx, route), request);
         }
-        let (mut account, mut claim) = (None, None);
+        let mut account = None;
+        let mut claim = None;
         if ctx.aws.is_some() {
             match sqs::admit(request, ctx).await {
                 Ok(admitted) => (claim, *reserved) = (Some(admitted.0), Some(admitted.1)),

@@ -82,8 +82,10 @@ mod tests {
 
     #[test]
     fn each_address_gets_a_burst_and_then_waits() {
-        let (pacer, now) = (Pacer::default(), Instant::now());
-        let (greedy, other) = (IpAddr::from([192, 0, 2, 1]), IpAddr::from([192, 0, 2, 2]));
+        let pacer = Pacer::default();
+        let now = Instant::now();
+        let greedy = IpAddr::from([192, 0, 2, 1]);
+        let other = IpAddr::from([192, 0, 2, 2]);
         let waits: Vec<_> = (0..10_000).filter_map(|_| pacer.book(greedy, now)).collect();
         assert_eq!(waits[PACED_BURST as usize - 1..][..2], [Duration::ZERO, PACED_INTERVAL]);
         assert_eq!(waits.last(), Some(&PACED_WAIT_MAX));

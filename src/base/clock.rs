@@ -73,7 +73,8 @@ pub struct ServiceClock {
 impl ServiceClock {
     /// Resumes from the last persisted stamp, or starts at 0 if there is none.
     pub fn resume(clock: Arc<dyn Clock>, last: Option<ServiceStamp>) -> Self {
-        let (boottime_ms, kernel_boot_id) = (clock.boottime_ms(), clock.kernel_boot_id());
+        let boottime_ms = clock.boottime_ms();
+        let kernel_boot_id = clock.kernel_boot_id();
         let mut resumed_ms = 0;
         let service_ms = match last {
             Some(s) if s.kernel_boot_id == kernel_boot_id && boottime_ms >= s.boottime_ms => {

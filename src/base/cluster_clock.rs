@@ -100,7 +100,8 @@ impl State {
         {
             return previous;
         }
-        (self.local, self.stepped_at_ms) = (Some(offset), None);
+        self.local = Some(offset);
+        self.stepped_at_ms = None;
         offset
     }
 
@@ -123,7 +124,8 @@ impl ClusterClock {
 
     /// Returns the wall time that this node reports to other members, in ms, or 0 if it abstains.
     pub fn vote_ms(&self) -> u64 {
-        let (boottime_ms, wall_ms) = (self.boottime_ms(), self.local.wall_ms());
+        let boottime_ms = self.boottime_ms();
+        let wall_ms = self.local.wall_ms();
         let mut state = self.state();
         let offset = state.accept_reading(diff_ms(wall_ms, boottime_ms), boottime_ms);
         state.vote(offset).map_or(0, |offset| boottime_ms.saturating_add_signed(offset))
@@ -233,7 +235,8 @@ fn diff_ms(a: u64, b: u64) -> i64 {
 
 impl Clock for ClusterClock {
     fn wall_ms(&self) -> u64 {
-        let (boottime_ms, wall_ms) = (self.boottime_ms(), self.local.wall_ms());
+        let boottime_ms = self.boottime_ms();
+        let wall_ms = self.local.wall_ms();
         let mut state = self.state();
         let offset = state.accept_reading(diff_ms(wall_ms, boottime_ms), boottime_ms);
         let vote = state.vote(offset).filter(|_| !state.is_observer);
@@ -442,7 +445,8 @@ mod tests {
     /// a day behind, and reject every timestamp from the third member.
     #[test]
     fn f24_offline_member_clock_is_learned_from_peers() {
-        let (correct, behind) = (NOW, NOW - DAY);
+        let correct = NOW;
+        let behind = NOW - DAY;
         let first = ClusterClock::new(ManualClock::new(correct));
         first.observe(NodeId(2), behind, &(1_000..=1_000));
         first.observe(NodeId(3), correct, &(1_000..=1_000));

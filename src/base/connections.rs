@@ -75,7 +75,8 @@ impl Connections {
     /// so it may use all free capacity. Returns `None` if the limit is reached and no connection
     /// can be evicted.
     pub fn admit(&self, address: IpAddr, is_proxy: bool) -> Option<ConnectionPermit> {
-        let (network, mut table) = (network_of(address), self.lock());
+        let network = network_of(address);
+        let mut table = self.lock();
         let network_count = table.by_network.get(&network).map_or(0, BTreeMap::len);
         if !is_fair(table.capacity, table.count, if is_proxy { 0 } else { network_count }, 1) {
             // Evict one of this address's connections. If it has none, pick the address with the
@@ -87,7 +88,8 @@ impl Connections {
         }
         let state = Mutex::new((0, Instant::now()));
         let activity = Arc::new(Activity { evicted: CancellationToken::new(), state });
-        (table.last_id, table.count) = (table.last_id + 1, table.count + 1);
+        table.last_id += 1;
+        table.count += 1;
         let id = table.last_id;
         let entry = ConnectionEntry { activity: activity.clone(), buffers: None };
         table.by_network.entry(network).or_default().insert(id, entry);
@@ -222,7 +224,8 @@ mod tests {
     #[tokio::test]
     async fn idle_connections_are_evicted_to_free_buffer_memory() {
         use crate::limits::CONNECTION_POOL_BYTES_MAX as POOL_BYTES;
-        let (table, memory) = (Connections::new(10), crate::memory::Memory::default());
+        let table = Connections::new(10);
+        let memory = crate::memory::Memory::default();
         let permits: Vec<_> = (0..3).map(|_| table.admit(address(1), false).unwrap()).collect();
         let account = memory.connection_account(address(1), false);
         permits.iter().for_each(|permit| permit.charge(&account, POOL_BYTES / 8).unwrap());

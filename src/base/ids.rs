@@ -156,7 +156,8 @@ impl RequesterId {
 
     /// Returns the range of ids that attempts of this request can have.
     pub fn attempts(self) -> std::ops::RangeInclusive<Self> {
-        let (mut first, mut last) = (self, self);
+        let mut first = self;
+        let mut last = self;
         first.0[REQUEST_BYTES..].fill(0);
         last.0[REQUEST_BYTES..].fill(u8::MAX);
         first..=last

@@ -88,7 +88,8 @@ mod tests {
             assert!(block.bytes[block.remaining..].iter().all(|byte| *byte == 0));
             assert!(block.remaining > 0);
         });
-        let (mut first, mut second) = ([0; BLOCK_BYTES + 1], [0; BLOCK_BYTES + 1]);
+        let mut first = [0; BLOCK_BYTES + 1];
+        let mut second = [0; BLOCK_BYTES + 1];
         rng.fill(&mut first);
         rng.fill(&mut second);
         assert_ne!(first, second);

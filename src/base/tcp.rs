@@ -144,8 +144,8 @@ mod tests {
         if !os::is_linux() {
             return;
         }
-        let (ipv4, dual_stack) =
-            (TcpListener::bind("127.0.0.1:0").await.unwrap(), TcpListener::bind("[::]:0").await);
+        let ipv4 = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let dual_stack = TcpListener::bind("[::]:0").await;
         for listener in std::iter::once(ipv4).chain(dual_stack) {
             let (_client, server) = connect(listener).await;
             let mut server =

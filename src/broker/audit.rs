@@ -99,7 +99,8 @@ impl AuditTrail {
     /// Replaces the arguments of [`Self::new`], for a request whose body names its operation.
     pub fn set_operation(&self, operation: &'static str, is_always_recorded: bool) {
         let mut state = self.state();
-        (state.operation, state.is_always_recorded) = (operation, is_always_recorded);
+        state.operation = operation;
+        state.is_always_recorded = is_always_recorded;
     }
 
     /// Returns a guard. The record is written when the last guard is dropped.
@@ -119,7 +120,8 @@ impl AuditTrail {
     pub fn set_identity(&self, user: &str, credential: String) {
         let mut state = self.state();
         if !state.is_authenticated {
-            (state.identity, state.is_authenticated) = (Some((user.to_owned(), credential)), true);
+            state.identity = Some((user.to_owned(), credential));
+            state.is_authenticated = true;
         }
     }
 
@@ -152,7 +154,8 @@ impl AuditTrail {
             _ => false,
         };
         if is_open {
-            (state.outcome, state.reason) = (outcome, reason.to_owned());
+            state.outcome = outcome;
+            state.reason = reason.to_owned();
         }
     }
 
@@ -179,7 +182,8 @@ impl AuditTrail {
     ) {
         if let Some(reason) = denial_reason(error) {
             let mut record = self.record(&self.state(), AuditOutcome::Denied);
-            (record.operation, record.reason) = (operation.to_owned(), reason.to_owned());
+            record.operation = operation.to_owned();
+            record.reason = reason.to_owned();
             record.object = object.map_or_else(|| NONE.to_owned(), format_object);
             record.detail = std::mem::take(&mut self.state().failure_detail);
             record.log(AuditClass::Repeatable);
@@ -335,7 +339,8 @@ impl Caller {
         if state.guards == 0 {
             let record = trail.record(&state, AuditOutcome::Ok);
             drop(state);
-            let (object, detail) = (format_object(object), ADMIN_READ.to_owned());
+            let object = format_object(object);
+            let detail = ADMIN_READ.to_owned();
             AuditRecord { object, detail, ..record }.log(AuditClass::AdminRead);
         }
     }

@@ -17,7 +17,9 @@ fn grouped_message(text: &str) -> Vec<OutgoingMessage> {
 #[tokio::test]
 async fn g23_group_order_is_preserved_in_queue_and_through_link() {
     let (broker, clock) = broker_and_clock();
-    let (ana, objects, messages) = (user(&broker, "ana").await, &broker.objects, &broker.messages);
+    let ana = user(&broker, "ana").await;
+    let objects = &broker.objects;
+    let messages = &broker.messages;
     for queue in ["direct", "linked"] {
         let ordered = QueueChange { ordering: Some(Ordering::Group), ..QueueChange::default() };
         objects.put_queue(&ana, queue, ordered).await.unwrap();
@@ -50,7 +52,9 @@ async fn g23_group_order_is_preserved_in_queue_and_through_link() {
 #[tokio::test]
 async fn grouped_message_ages_and_expires_by_send_time() {
     let (broker, clock) = broker_and_clock();
-    let (ana, objects, messages) = (user(&broker, "ana").await, &broker.objects, &broker.messages);
+    let ana = user(&broker, "ana").await;
+    let objects = &broker.objects;
+    let messages = &broker.messages;
     for (queue, ahead_ms) in [("before", 3_600_000), ("q", 0)] {
         clock.set_offset_ms(ahead_ms);
         let short_retention =

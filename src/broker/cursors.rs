@@ -159,7 +159,8 @@ mod tests {
 
     #[test]
     fn next_cursor_is_set_only_if_items_remain() {
-        let (keys, paginator) = (keys(), Paginator::new(&[b"numbers"]));
+        let keys = keys();
+        let paginator = Paginator::new(&[b"numbers"]);
         let page = |count: u8| paginator.page(&keys, (0..count).collect(), 3, |n| vec![*n]);
         assert_eq!(page(3), Page { items: vec![0, 1, 2], next: None });
         let page_with_next = page(4);

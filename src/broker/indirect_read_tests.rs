@@ -42,7 +42,8 @@ async fn dead_letter_one(broker: &Broker, caller: &Caller, source: Source<'_>) {
 /// second.
 async fn setup(payroll: QueueChange) -> (Arc<Broker>, Caller, Caller) {
     let broker = broker();
-    let (ana, eva) = (user(&broker, "ana").await, user(&broker, "eva").await);
+    let ana = user(&broker, "ana").await;
+    let eva = user(&broker, "eva").await;
     broker.objects.put_queue(&ana, "shared", unchanged()).await.unwrap();
     broker.objects.put_queue(&ana, "payroll", payroll).await.unwrap();
     broker.objects.put_grant(&ana, "shared", "eva", vec![Permission::Send, Receive]).await.unwrap();
@@ -132,7 +133,8 @@ async fn redrive_out_of_a_dead_letter_queue_requires_receive() {
 #[tokio::test]
 async fn dead_letters_of_a_suspended_subscription_stay_in_place() {
     let (broker, ana, eva) = setup(unchanged()).await;
-    let (objects, source) = (&broker.objects, Source::Subscription { topic: "news", name: "s" });
+    let objects = &broker.objects;
+    let source = Source::Subscription { topic: "news", name: "s" };
     let (_, topic) = objects.put_topic(&ana, "news", TopicChange::default()).await.unwrap();
     objects.put_topic_grant(&ana, "news", "eva", vec![Subscribe]).await.unwrap();
     objects.put_queue(&eva, "own", unchanged()).await.unwrap();

@@ -62,9 +62,11 @@ async fn evicting_active_streams_causes_no_loss_or_duplicates() {
     }
     let tasks: Vec<_> = (0..QUEUES * 2)
         .map(|task| {
-            let (broker, ana) = (broker.clone(), ana.clone());
+            let broker = broker.clone();
+            let ana = ana.clone();
             tokio::spawn(async move {
-                let (mut ids, mut received) = (BTreeSet::new(), Vec::new());
+                let mut ids = BTreeSet::new();
+                let mut received = Vec::new();
                 for round in 0..ROUNDS {
                     let queue = queue_name((task + round) % QUEUES);
                     let text = format!("{task} {round}");
@@ -110,7 +112,8 @@ async fn waiting_consumer_pins_its_stream_and_is_notified() {
     }
     let (idle_tx, mut idle_rx) = tokio::sync::mpsc::unbounded_channel();
     let consumer = {
-        let (broker, ana) = (broker.clone(), ana.clone());
+        let broker = broker.clone();
+        let ana = ana.clone();
         tokio::spawn(async move {
             let request =
                 ReceiveRequest { max_messages: 1, wait_seconds: 20, ..Default::default() };
@@ -224,7 +227,8 @@ async fn r6_evicted_stream_is_persisted_before_reload() {
 async fn eviction_neither_empties_nor_refills_a_token_bucket() {
     let broker = broker();
     let ana = user(&broker, "ana").await;
-    let (rate_limit_messages, rate_limit_seconds) = (Some(3), Some(86_400));
+    let rate_limit_messages = Some(3);
+    let rate_limit_seconds = Some(86_400);
     let limited = QueueChange { rate_limit_messages, rate_limit_seconds, ..Default::default() };
     for expected in [1, 1, 1, 0] {
         for queue in (0..QUEUES).map(queue_name) {

@@ -24,9 +24,11 @@ use tertulia_protocol::record::{
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r41_queue_created_on_another_node_is_not_reported_missing() {
     let nodes = TestCluster::default();
-    let (broker, other) = (broker_in_cluster(&nodes), nodes.start(MEMBERS[1]));
+    let broker = broker_in_cluster(&nodes);
+    let other = nodes.start(MEMBERS[1]);
     user(&broker, "ana").await;
-    let (name, sealed) = (QueueName::parse("q").unwrap(), op::ReplicaError::Sealed);
+    let name = QueueName::parse("q").unwrap();
+    let sealed = op::ReplicaError::Sealed;
     let address = Address::Queue(name.clone());
     assert_eq!(broker.messages.translate_error(&address, sealed).await, BrokerError::QueueNotFound);
     nodes.block_sync(MEMBERS[0]);
@@ -55,7 +57,8 @@ fn block_updates(nodes: &TestCluster, other: &Arc<Registers>, key: &RecordKey) -
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r41_no_op_update_is_confirmed_with_acceptors() {
     let nodes = TestCluster::default();
-    let (broker, other) = (broker_in_cluster(&nodes), nodes.start(MEMBERS[1]));
+    let broker = broker_in_cluster(&nodes);
+    let other = nodes.start(MEMBERS[1]);
     let (key, draft) = queue("q");
     broker.records.registers.change(key.clone(), 0, draft.clone()).await.unwrap();
     other.confirm(&key).await.unwrap();
@@ -86,7 +89,8 @@ async fn r41_no_op_update_is_confirmed_with_acceptors() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r40_grant_update_preserves_grants_of_unknown_users() {
     let nodes = TestCluster::default();
-    let (broker, _other) = (broker_in_cluster(&nodes), nodes.start(MEMBERS[1]));
+    let broker = broker_in_cluster(&nodes);
+    let _other = nodes.start(MEMBERS[1]);
     let root = user(&broker, "root").await;
     broker.objects.put_queue(&root, "q", QueueChange::default()).await.unwrap();
     let key = RecordKey::new(Kind::Queue, "q");
@@ -116,7 +120,8 @@ async fn r40_grant_update_preserves_grants_of_unknown_users() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f21_user_deletion_fails_if_ownership_cannot_be_verified() {
     let nodes = TestCluster::default();
-    let (broker, other) = (broker_in_cluster(&nodes), nodes.start(MEMBERS[1]));
+    let broker = broker_in_cluster(&nodes);
+    let other = nodes.start(MEMBERS[1]);
     let root = user(&broker, "root").await;
     let eva = user(&broker, "eva").await;
     assert!(broker.records.registers.wait_until_fresh(PROPOSAL_TIMEOUT).await);
@@ -138,7 +143,8 @@ async fn f21_user_deletion_fails_if_ownership_cannot_be_verified() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r41_acceptors_not_replicas_decide_that_topic_is_deleted() {
     let nodes = TestCluster::default();
-    let (broker, other) = (broker_in_cluster(&nodes), nodes.start(MEMBERS[1]));
+    let broker = broker_in_cluster(&nodes);
+    let other = nodes.start(MEMBERS[1]);
     let (key, draft) = queue("q");
     let created = other.change(key.clone(), 0, draft.clone()).await.unwrap();
     broker.records.confirm(&key).await.unwrap();
@@ -158,8 +164,10 @@ async fn r41_acceptors_not_replicas_decide_that_topic_is_deleted() {
 /// missing or stale.
 async fn requests_rejected_by_stale_node() -> Vec<&'static str> {
     let nodes = TestCluster::default();
-    let (node, peer) = (broker_in_cluster(&nodes), broker_at(&nodes, MEMBERS[1]));
-    let (root, eva) = (user(&node, "root").await, user(&node, "eva").await);
+    let node = broker_in_cluster(&nodes);
+    let peer = broker_at(&nodes, MEMBERS[1]);
+    let root = user(&node, "root").await;
+    let eva = user(&node, "eva").await;
     node.objects.put_queue(&root, "old", QueueChange::default()).await.unwrap();
     assert!(peer.records.registers.wait_for_sync(10 * PROPOSAL_TIMEOUT).await);
     nodes.block_sync(MEMBERS[0]);
@@ -178,13 +186,14 @@ async fn requests_rejected_by_stale_node() -> Vec<&'static str> {
     let promotion = UserPatch { admin: Some(true), ..UserPatch::default() };
     peer.access.update_user(&root, "eva", promotion, None).await.unwrap();
 
-    let (batch, quorum) =
-        (|| vec![OutgoingMessage::from_body(Body::Text("a".into()))], Durability::Quorum);
+    let batch = || vec![OutgoingMessage::from_body(Body::Text("a".into()))];
+    let quorum = Durability::Quorum;
     let request = ReceiveRequest { max_messages: 1, ..ReceiveRequest::default() };
     let pause = QueueChange { paused: Some(true), ..QueueChange::default() };
     let with_dlq = QueueChange { dead_letter_queue: Some("dead".into()), ..QueueChange::default() };
     let link = SubscriptionChange { deliver_to: Some("target".into()), ..Default::default() };
-    let (node, eva): (&Broker, _) = (&node, &eva);
+    let node: &Broker = &node;
+    let eva = &eva;
     let results: [_; REQUESTS] = [
         ("token", node.access.authenticate_bearer(token.as_str(), CLIENT_IP).await.is_ok()),
         ("login", node.access.log_in("login", PASSWORD, 600, CLIENT_IP).await.is_ok()),
@@ -252,8 +261,10 @@ fn r41_every_lookup_queries_acceptors_before_rejecting() {
 #[tokio::test]
 async fn r41_stale_topic_record_does_not_replace_new_subscription() {
     let nodes = TestCluster::default();
-    let (node, peer) = (broker_in_cluster(&nodes), broker_at(&nodes, MEMBERS[1]));
-    let (root, change) = (user(&node, "root").await, SubscriptionChange::default());
+    let node = broker_in_cluster(&nodes);
+    let peer = broker_at(&nodes, MEMBERS[1]);
+    let root = user(&node, "root").await;
+    let change = SubscriptionChange::default();
     node.objects.put_topic(&root, "news", TopicChange::default()).await.unwrap();
     assert!(peer.records.registers.wait_for_sync(10 * PROPOSAL_TIMEOUT).await);
     nodes.block_sync(MEMBERS[0]);
@@ -268,15 +279,18 @@ async fn r41_stale_topic_record_does_not_replace_new_subscription() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r41_owner_is_confirmed_before_a_pattern_grantee_is_denied() {
     let nodes = TestCluster::default();
-    let (node, peer) = (broker_in_cluster(&nodes), broker_at(&nodes, MEMBERS[1]));
-    let (root, eva) = (user(&node, "root").await, user(&node, "eva").await);
+    let node = broker_in_cluster(&nodes);
+    let peer = broker_at(&nodes, MEMBERS[1]);
+    let root = user(&node, "root").await;
+    let eva = user(&node, "eva").await;
     for name in ["get", "update", "declare"] {
         node.objects.put_queue(&root, name, QueueChange::default()).await.unwrap();
     }
     assert!(peer.records.registers.wait_for_sync(10 * PROPOSAL_TIMEOUT).await);
     nodes.block_sync(MEMBERS[0]);
     let grant = async |pattern: &str| {
-        let (pattern, manage) = (NamePattern::parse(pattern).unwrap(), [Permission::Manage]);
+        let pattern = NamePattern::parse(pattern).unwrap();
+        let manage = [Permission::Manage];
         peer.objects
             .put_pattern_grant(&root, "me", &pattern, "eva", None, manage.to_vec())
             .await
@@ -294,7 +308,8 @@ async fn r41_owner_is_confirmed_before_a_pattern_grantee_is_denied() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn change_that_loses_to_another_is_not_audited() {
     let nodes = TestCluster::default();
-    let (node, peer) = (broker_in_cluster(&nodes), broker_at(&nodes, MEMBERS[1]));
+    let node = broker_in_cluster(&nodes);
+    let peer = broker_at(&nodes, MEMBERS[1]);
     let root = user(&node, "root").await;
     assert!(peer.records.registers.wait_for_sync(10 * PROPOSAL_TIMEOUT).await);
     nodes.block_sync(MEMBERS[0]);

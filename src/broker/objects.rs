@@ -191,7 +191,8 @@ impl Objects {
         object: &T,
     ) -> BrokerResult<StreamRef> {
         let replicas = usize::try_from(object.replicas()).unwrap_or(1);
-        let (generation, version) = (record.generation, record.version);
+        let generation = record.generation;
+        let version = record.version;
         let stream = self.coordinator.stream(generation, version, object.data_key(), replicas);
         stream.ok_or_else(|| {
             tracing::error!(stream = %generation, kind = T::KIND_NAME, "failed to decrypt the data key of a queue or topic");

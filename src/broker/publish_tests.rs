@@ -383,7 +383,8 @@ async fn match_counts_stay_aligned_after_rejected_message() {
     let with_dedup_id =
         |text: &str| OutgoingMessage { dedup_id: Some("one".into()), ..message(text, "sports") };
     let publish = |messages| {
-        let (broker, ana) = (broker.clone(), ana.clone());
+        let broker = broker.clone();
+        let ana = ana.clone();
         async move {
             broker
                 .messages

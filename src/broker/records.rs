@@ -59,7 +59,8 @@ pub struct Records {
 
 impl Records {
     pub(super) fn new(deps: &BrokerDeps) -> Self {
-        let (catalog, registers) = (deps.registers.catalog().clone(), deps.registers.clone());
+        let catalog = deps.registers.catalog().clone();
+        let registers = deps.registers.clone();
         Self { catalog, registers, conflict_locks: KeyLocks::default() }
     }
 
@@ -220,9 +221,12 @@ impl Records {
         rule: &mut dyn ChangeRule,
     ) -> BrokerResult<Arc<Record>> {
         let mut superseded: Option<(ChangeError, Generation)> = None;
-        let (initial, noted) = (self.catalog.get(key), audit.map_or(0, AuditTrail::change_count));
-        let (mut is_confirmed, mut guard) = (false, None);
-        let (mut unconfirmed_keys, mut are_owners_confirmed) = (related, false);
+        let initial = self.catalog.get(key);
+        let noted = audit.map_or(0, AuditTrail::change_count);
+        let mut is_confirmed = false;
+        let mut guard = None;
+        let mut unconfirmed_keys = related;
+        let mut are_owners_confirmed = false;
         for _ in 0..ATTEMPTS_MAX {
             // Once an attempt may have succeeded, no later error may claim that nothing was stored.
             let unknown_outcome = superseded.as_ref().map(|(error, _)| map_change_error(error));
@@ -261,14 +265,15 @@ impl Records {
                 (Err(error), None) => return Err(error),
                 (Err(_), Some((error, _))) => return Err(map_change_error(error)),
             };
-            let (version, generation) =
-                (latest.map_or(0, |record| record.version), next.generation);
+            let version = latest.map_or(0, |record| record.version);
+            let generation = next.generation;
             match self.registers.change(key.clone(), version, next).await {
                 Ok(record) => return Ok(record),
                 Err(ChangeError::Conflict(_)) => {
                     audit.filter(|_| superseded.is_none()).inspect(|it| it.truncate_changes(noted));
                     if guard.is_none() {
-                        (is_confirmed, guard) = (true, Some(self.conflict_locks.lock(key).await));
+                        is_confirmed = true;
+                        guard = Some(self.conflict_locks.lock(key).await);
                     }
                 }
                 // This attempt may have succeeded. Retry anyway: if it did, the rule will find

@@ -419,7 +419,9 @@ async fn long_poll_gets_messages_when_queue_resumes() {
     let mut tasks = Vec::new();
     for _ in 0..2 {
         let (idle_tx, idle_rx) = tokio::sync::oneshot::channel();
-        let (broker, ana, mut idle_tx) = (broker.clone(), ana.clone(), Some(idle_tx));
+        let broker = broker.clone();
+        let ana = ana.clone();
+        let mut idle_tx = Some(idle_tx);
         tasks.push(tokio::spawn(async move {
             let request =
                 ReceiveRequest { max_messages: 1, wait_seconds: 30, ..Default::default() };

@@ -229,7 +229,8 @@ impl StatsCollector {
     /// Runs one round: polls the members and records their responses. Returns a member that did not
     /// respond, if there is one.
     async fn poll_members(self: &Arc<Self>, round_ms: u64) -> Option<NodeId> {
-        let (now_ms, collector) = (self.uptime_ms(), self.clone());
+        let now_ms = self.uptime_ms();
+        let collector = self.clone();
         let responses = self.operations.cluster_stats().await;
         let active = self.coordinator.layouts().current();
         let silent =
@@ -238,7 +239,8 @@ impl StatsCollector {
             let peers = collector.coordinator.layouts().peers();
             let local_node = collector.coordinator.replica().node();
             let mut stats = collector.lock_stats();
-            (stats.round_ms, stats.table) = (round_ms, None);
+            stats.round_ms = round_ms;
+            stats.table = None;
             let step = stats.step();
             for (node, reader_stats) in &responses {
                 stats.history.record(*node, reader_stats, step, now_ms);
@@ -329,7 +331,8 @@ impl StatsCollector {
                 reason: "too many stats requests are queued on this node; retry later",
             });
         };
-        let (collector, caller) = (self.clone(), caller.clone());
+        let collector = self.clone();
+        let caller = caller.clone();
         let work = move || {
             let _permits = permits;
             query(&collector, &caller)
@@ -389,8 +392,8 @@ impl Watcher {
         let validity = collector.access.revalidate(&self.caller).await;
         validity.inspect_err(|it| self.caller.audit_trail().log_denial("reauthorize", None, it))?;
         let totals = |collector: &StatsCollector, caller: &Caller| {
-            let (generations, stats) =
-                (collector.visible_generations(caller), collector.lock_stats());
+            let generations = collector.visible_generations(caller);
+            let stats = collector.lock_stats();
             stats.current_sample(stats.series(generations.as_deref()), collector.clock.wall_ms())
         };
         collector.run_query(&self.caller, totals).await.map(Some)

@@ -88,8 +88,11 @@ pub fn broker_with(settings: BrokerSettings) -> (Arc<Broker>, Arc<TestClock>) {
 pub fn broker_with_webhooks(
     client: Arc<dyn crate::messages::webhooks::WebhookClient>,
 ) -> Arc<Broker> {
-    let (store, registration) = (scratch(), crate::RegistrationPolicy::Open);
-    let settings = BrokerSettings { registration, has_configured_admin: false };
+    let store = scratch();
+    let settings = BrokerSettings {
+        registration: crate::RegistrationPolicy::Open,
+        has_configured_admin: false,
+    };
     build_broker(store.clone(), single_node_registers(LOCAL_NODE, store), settings, Some(client)).0
 }
 
@@ -188,7 +191,8 @@ fn build_replication(
         streams_max: 2,
         corruption: Arc::default(),
     });
-    let (keys, clock) = (keys.clone(), ClusterClock::new(clock.clone()));
+    let keys = keys.clone();
+    let clock = ClusterClock::new(clock.clone());
     let peers = Peers::new();
     let members = watch::channel(Members::new()).1;
     Replication::new(CoordinatorDeps { replica, peers, layouts, members, keys, clock, rng })

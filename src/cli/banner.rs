@@ -76,7 +76,8 @@ pub(super) fn banner(settings: &Settings, node: &Node) -> String {
             }
         };
         text += &format!("{subject} becomes the administrator:\n\n");
-        let (ca, file) = (uses_builtin_ca.then_some(&*ca), (!is_local).then_some(&*file));
+        let ca = uses_builtin_ca.then_some(&*ca);
+        let file = (!is_local).then_some(&*file);
         if let Some(commands) = suggest::first_login(&url, ca, file) {
             text += &format!("{commands}\nOr with curl:\n\n");
         }

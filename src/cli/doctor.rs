@@ -27,7 +27,8 @@ pub(super) fn doctor(flags: &ServeFlags) -> Result<(), CliError> {
 
 async fn run_checks(flags: ServeFlags) -> Vec<Check> {
     const NAME: &str = "configuration";
-    let (file_limit, clock) = (check_file_limit(), check_clock());
+    let file_limit = check_file_limit();
+    let clock = check_clock();
     let load = move || {
         let settings = serve::load_settings(&flags)?;
         serve::admin_password(&settings)?;

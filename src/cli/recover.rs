@@ -226,10 +226,8 @@ missing, and the latest changes may be undone: acknowledged messages may be rede
 queues or revoked permissions may be restored. All sessions are revoked.
 ";
     if !summary.missing_streams.is_empty() {
-        let (names, count) = (
-            summary.missing_streams.iter().take(LISTED_STREAMS_MAX),
-            summary.missing_streams.len(),
-        );
+        let names = summary.missing_streams.iter().take(LISTED_STREAMS_MAX);
+        let count = summary.missing_streams.len();
         let names: Vec<&str> = names.map(String::as_str).collect();
         let more = if count > LISTED_STREAMS_MAX {
             format!(" and {} more", count - LISTED_STREAMS_MAX)

@@ -65,7 +65,8 @@ pub(super) async fn maintain_member_file(data_dir: &Path, node: &Node) {
     loop {
         let state = node.member_state();
         if written.as_ref() != Some(&state) {
-            let (data_dir, current) = (data_dir.to_owned(), state.clone());
+            let data_dir = data_dir.to_owned();
+            let current = state.clone();
             let write = move || match current {
                 MemberState::Clustered(member) => member.write(&data_dir),
                 MemberState::Standalone => {

@@ -265,8 +265,8 @@ pub(super) fn admin_password(settings: &Settings) -> Result<Option<Zeroizing<Str
     let Some(admin) = &settings.auth.first_admin else { return Ok(None) };
     // Use the PID file, not the store, to detect a first start. A member that has lost or replaced
     // its store gets the administrator from its peers.
-    let (file, has_run) =
-        (admin.password_file.display(), settings.data_dir.join(data_dir::PID_FILE).exists());
+    let file = admin.password_file.display();
+    let has_run = settings.data_dir.join(data_dir::PID_FILE).exists();
     match std::fs::read_to_string(&admin.password_file).map(Zeroizing::new) {
         Ok(text) => Ok(Some(Zeroizing::new(text.trim_end_matches(['\r', '\n']).to_owned()))),
         Err(error) if error.kind() == ErrorKind::NotFound && has_run => {

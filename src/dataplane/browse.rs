@@ -37,7 +37,8 @@ impl BrowseRoutes {
         /// The message id. Replace the example with your own.
         message_id: Path<MessageSegment>,
     ) -> Result<JsonResponse<BrowsedMessage>, Problem> {
-        let (broker, source) = (&auth.app.broker, Source::Queue(&queue.0.0));
+        let broker = &auth.app.broker;
+        let source = Source::Queue(&queue.0.0);
         let message = broker.messages.get_message(&auth.caller, source, &message_id.0.0).await?;
         Ok(message_response(message))
     }
@@ -56,7 +57,8 @@ impl BrowseRoutes {
         /// The message id. Replace the example with your own.
         message_id: Path<MessageSegment>,
     ) -> Result<EmptyResponse, Problem> {
-        let (broker, source) = (&auth.app.broker, Source::Queue(&queue.0.0));
+        let broker = &auth.app.broker;
+        let source = Source::Queue(&queue.0.0);
         broker.messages.delete_message(&auth.caller, source, &message_id.0.0).await?;
         Ok(EmptyResponse::no_content())
     }
@@ -112,7 +114,8 @@ impl BrowseRoutes {
         queue: Path<QueueSegment>,
         body: JsonBody<RetryRequest>,
     ) -> Result<JsonResponse<RetryResult>, Problem> {
-        let (broker, source) = (&auth.app.broker, Source::Queue(&queue.0.0));
+        let broker = &auth.app.broker;
+        let source = Source::Queue(&queue.0.0);
         let future = broker.messages.retry(&auth.caller, source, body.0.into());
         Ok(JsonResponse::ok(future.await?.into()))
     }
@@ -126,7 +129,8 @@ impl BrowseRoutes {
         queue: Path<QueueSegment>,
         body: JsonBody<RedriveRequest>,
     ) -> Result<JsonResponse<RedriveResult>, Problem> {
-        let (broker, source) = (&auth.app.broker, Source::Queue(&queue.0.0));
+        let broker = &auth.app.broker;
+        let source = Source::Queue(&queue.0.0);
         let future = broker.messages.redrive(&auth.caller, source, body.0.into());
         Ok(JsonResponse::ok(future.await?.into()))
     }
@@ -162,7 +166,8 @@ pub fn move_problem(error: BrokerError, to: Option<&str>) -> Problem {
 
 /// Builds the response for one message, including its body.
 pub(super) fn message_response(message: browse::BrowsedMessage) -> JsonResponse<BrowsedMessage> {
-    let (bytes, memory) = (message.content.size(), message.memory.clone());
+    let bytes = message.content.size();
+    let memory = message.memory.clone();
     JsonResponse::with_messages(BrowsedMessage::new(message, true), bytes, memory)
 }
 

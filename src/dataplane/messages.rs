@@ -47,8 +47,10 @@ impl MessageRoutes {
     ) -> Result<JsonResponse<SendResponse>, Problem> {
         let durability = durability.0.unwrap_or(Durability::Quorum).into();
         let messages = with_traceparent(body.0.messages, auth.traceparent.as_ref());
-        let (broker, caller) = (&auth.app.broker, &auth.caller);
-        let (queue, key) = (queue.0.0.as_str(), key.0.as_deref());
+        let broker = &auth.app.broker;
+        let caller = &auth.caller;
+        let queue = queue.0.0.as_str();
+        let key = key.0.as_deref();
         let results = broker.messages.send(caller, queue, messages, durability, key).await?;
         send_response(results, ("queue", queue)).map(JsonResponse::created)
     }
@@ -69,7 +71,8 @@ impl MessageRoutes {
         /// The `next_cursor` of the previous page.
         cursor: Query<Cursor>,
     ) -> Result<JsonResponse<MessagePage>, Problem> {
-        let (broker, source) = (&auth.app.broker, Source::Queue(&queue.0.0));
+        let broker = &auth.app.broker;
+        let source = Source::Queue(&queue.0.0);
         let state = state.0.map(Into::into);
         let future =
             broker.messages.browse(&auth.caller, source, state, cursor.text(), limit.get());

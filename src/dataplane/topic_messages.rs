@@ -65,8 +65,10 @@ impl TopicMessageRoutes {
     ) -> Result<JsonResponse<PublishResponse>, Problem> {
         let durability = durability.0.unwrap_or(Durability::Quorum).into();
         let messages = with_traceparent(body.0.messages, auth.traceparent.as_ref());
-        let (broker, caller) = (&auth.app.broker, &auth.caller);
-        let (require_route, key) = (require_route.get(), key.0.as_deref());
+        let broker = &auth.app.broker;
+        let caller = &auth.caller;
+        let require_route = require_route.get();
+        let key = key.0.as_deref();
         let results = broker
             .messages
             .publish(caller, &topic.0.0, messages, durability, require_route, key)
@@ -97,7 +99,8 @@ impl TopicMessageRoutes {
         /// The `next_cursor` of the previous page.
         cursor: Query<Cursor>,
     ) -> Result<JsonResponse<MessagePage>, Problem> {
-        let (broker, source) = (&auth.app.broker, source(&topic, &subscription));
+        let broker = &auth.app.broker;
+        let source = source(&topic, &subscription);
         let state = state.0.map(Into::into);
         let future =
             broker.messages.browse(&auth.caller, source, state, cursor.text(), limit.get());
@@ -138,7 +141,8 @@ impl TopicMessageRoutes {
         subscription: Path<SubscriptionSegment>,
         body: JsonBody<RetryRequest>,
     ) -> Result<JsonResponse<RetryResult>, Problem> {
-        let (messages, source) = (&auth.app.broker.messages, source(&topic, &subscription));
+        let messages = &auth.app.broker.messages;
+        let source = source(&topic, &subscription);
         let future = messages.retry(&auth.caller, source, body.0.into());
         Ok(JsonResponse::ok(future.await?.into()))
     }
@@ -158,7 +162,8 @@ impl TopicMessageRoutes {
         subscription: Path<SubscriptionSegment>,
         body: JsonBody<RedriveRequest>,
     ) -> Result<JsonResponse<RedriveResult>, Problem> {
-        let (messages, source) = (&auth.app.broker.messages, source(&topic, &subscription));
+        let messages = &auth.app.broker.messages;
+        let source = source(&topic, &subscription);
         Ok(JsonResponse::ok(messages.redrive(&auth.caller, source, body.0.into()).await?.into()))
     }
 
@@ -178,7 +183,8 @@ impl TopicMessageRoutes {
         /// The message id. Replace the example with your own.
         message_id: Path<MessageSegment>,
     ) -> Result<JsonResponse<BrowsedMessage>, Problem> {
-        let (broker, source) = (&auth.app.broker, source(&topic, &subscription));
+        let broker = &auth.app.broker;
+        let source = source(&topic, &subscription);
         let message = broker.messages.get_message(&auth.caller, source, &message_id.0.0).await?;
         Ok(message_response(message))
     }

@@ -144,8 +144,8 @@ impl LayoutChangeRequest {
     /// Converts the request to the broker's type. The node ids must already be validated.
     pub fn to_change_request(&self) -> ChangeRequest {
         let parse_id = |text| NodeId::parse(text).unwrap_or(NodeId(0));
-        let (node, new_id) =
-            (parse_id(&self.node), self.new_node.as_deref().map_or(NodeId(0), parse_id));
+        let node = parse_id(&self.node);
+        let new_id = self.new_node.as_deref().map_or(NodeId(0), parse_id);
         let weight = self.weight.and_then(|weight| u8::try_from(weight).ok()).unwrap_or(1);
         let command = match self.kind {
             LayoutChangeKind::Replace => {

@@ -140,7 +140,8 @@ impl From<ScheduleMessage> for OutgoingMessage {
 
 impl From<ScheduleMessage> for ScheduledMessage {
     fn from(message: ScheduleMessage) -> Self {
-        let (delay_seconds, ttl_seconds) = (message.delay_seconds, message.ttl_seconds);
+        let delay_seconds = message.delay_seconds;
+        let ttl_seconds = message.ttl_seconds;
         let content = broker::OutgoingMessage::from(OutgoingMessage::from(message)).content;
         Self { content, delay_seconds, ttl_seconds }
     }
@@ -197,7 +198,8 @@ pub struct ScheduleView {
 
 impl From<ScheduleInfo> for ScheduleView {
     fn from(ScheduleInfo { entry, message, suspension, next_ms }: ScheduleInfo) -> Self {
-        let (schedule, paused) = (&entry.value, entry.value.timing.paused);
+        let schedule = &entry.value;
+        let paused = entry.value.timing.paused;
         let (status, status_detail) = match suspension {
             _ if paused => ("paused", None),
             Some(reason) => ("suspended", Some(reason)),

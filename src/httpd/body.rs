@@ -146,7 +146,8 @@ impl BodyReader {
         account: &Account,
         route_limit: usize,
     ) -> poem::Result<(Bytes, Reservation)> {
-        let (body, mut reservation) = (request.take_body(), account.empty_reservation());
+        let body = request.take_body();
+        let mut reservation = account.empty_reservation();
         let limit = self.options.body_bytes_max.min(route_limit);
         let result = self.read(request, body, limit, &mut reservation).await;
         Ok((result.map_err(BodyError::into_error)?, reservation))
@@ -322,7 +323,8 @@ mod tests {
     fn echo(reader: &BodyReader) -> impl Endpoint<Output = Vec<u8>> + use<> {
         let reader = reader.clone();
         make(move |mut request: Request| {
-            let (reader, account) = (reader.clone(), request.data::<Account>().cloned());
+            let reader = reader.clone();
+            let account = request.data::<Account>().cloned();
             async move {
                 let _reservation = reader.buffer_body(&mut request, account.as_ref(), None).await?;
                 Ok::<_, poem::Error>(request.into_body().into_vec().await?)
@@ -333,7 +335,8 @@ mod tests {
     #[tokio::test]
     async fn body_is_read_completely_and_memory_is_released() {
         let reader = BodyReader::new(small_limit(), Arc::new(SystemSpawn));
-        let (app, memory) = (echo(&reader), Memory::default());
+        let app = echo(&reader);
+        let memory = Memory::default();
         for _ in 0..5 {
             let body = chunks(vec![Ok(&[1; 4_000]), Ok(&[2; 90]), Ok(&[3; 6])]);
             let request = charged_request(&memory, body);
@@ -376,8 +379,8 @@ mod tests {
 
     #[tokio::test]
     async fn only_received_bytes_are_charged() {
-        let (reader, memory) =
-            (BodyReader::new(small_limit(), Arc::new(SystemSpawn)), Memory::default());
+        let reader = BodyReader::new(small_limit(), Arc::new(SystemSpawn));
+        let memory = Memory::default();
         let one_byte = futures_util::stream::iter([Ok::<_, io::Error>(&b"x"[..])]);
         let body = Body::from_bytes_stream(one_byte.chain(futures_util::stream::pending()));
         let mut request = charged_request(&memory, body);
@@ -390,12 +393,10 @@ mod tests {
 
     #[tokio::test]
     async fn body_memory_is_limited_per_account() {
-        let (reader, memory) = (
-            BodyReader::new(small_limit(), Arc::new(SystemSpawn)),
-            Memory::new(0, 4 * limits::BODY_COST_FACTOR * 4_096),
-        );
-        let (account, mut reservations) =
-            (memory.anonymous_account([192, 0, 2, 1].into()), Vec::new());
+        let reader = BodyReader::new(small_limit(), Arc::new(SystemSpawn));
+        let memory = Memory::new(0, 4 * limits::BODY_COST_FACTOR * 4_096);
+        let account = memory.anonymous_account([192, 0, 2, 1].into());
+        let mut reservations = Vec::new();
         for _ in 0..2 {
             let mut request = chunked(vec![Ok(&[1; 4_096])]);
             reservations

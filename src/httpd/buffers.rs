@@ -130,7 +130,8 @@ mod tests {
 
     #[tokio::test]
     async fn charge_tracks_read_bursts_and_blocked_writes() {
-        let (memory, address) = (Memory::default(), [192, 0, 2, 1].into());
+        let memory = Memory::default();
+        let address = [192, 0, 2, 1].into();
         let permit = Arc::new(Connections::new(2).admit(address, false).unwrap());
         let (mut client, server) = tokio::io::duplex(32 << 10);
         let mut server =

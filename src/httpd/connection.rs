@@ -156,14 +156,16 @@ impl ListenerState {
             .timer(TokioTimer::new())
             .header_read_timeout(self.options.idle_timeout)
             .max_buf_size(self.options.header_bytes_max);
-        let (state, guard, exemptions) = (self.clone(), guard.clone(), stream.exemptions());
+        let state = self.clone();
+        let guard = guard.clone();
+        let exemptions = stream.exemptions();
         let service = service_fn(move |request: hyper::Request<Incoming>| {
             // An upgraded connection shares this guard, so that its traffic is not mistaken for the
             // head of the next request.
             let response_guard = Arc::new(tracker.start());
             let guards = Arc::new((guard.clone(), guard.0.start_request(), response_guard.clone()));
-            let (connection_tasks, request_guard) =
-                (ConnectionTasks { state: state.clone(), guards }, guard.0.start_request());
+            let connection_tasks = ConnectionTasks { state: state.clone(), guards };
+            let request_guard = guard.0.start_request();
             let request = request.map(|body| body.map_err(io::Error::other).boxed().into());
             let response =
                 state.clone().handle_request(request, peer, is_tls, Some(connection_tasks));
@@ -191,10 +193,8 @@ impl ListenerState {
         stream.enable_http2_checks(&self.options.memory.connection_account(peer.ip(), is_proxy));
         let state = self.clone();
         let handler = move |request| {
-            let (response, request_guard) = (
-                state.clone().handle_request(request, peer, is_tls, None),
-                guard.0.start_request(),
-            );
+            let response = state.clone().handle_request(request, peer, is_tls, None);
+            let request_guard = guard.0.start_request();
             response
                 .map(|response| response.map(|body| ResponseBody::new(body, (request_guard, None))))
         };
@@ -225,7 +225,8 @@ impl ListenerState {
             Some(permit) => permit.idle_for(duration).await,
             None => std::future::pending().await,
         };
-        let (mut connection, idle_timeout) = (pin!(connection), self.options.idle_timeout);
+        let mut connection = pin!(connection);
+        let idle_timeout = self.options.idle_timeout;
         tokio::select! {
             result = connection.as_mut() => return Ok(result?),
             () = self.stop.cancelled() => shut_down(connection.as_mut()),

@@ -89,7 +89,9 @@ pub(super) fn find_builtin_response(bytes: &[u8]) -> Option<BuiltinResponse> {
         "414" | "431" => HeadError::TooLarge,
         _ => return None,
     };
-    let (mut has_close, mut is_empty, mut date) = (false, false, None);
+    let mut has_close = false;
+    let mut is_empty = false;
+    let mut date = None;
     for line in lines {
         match line.split_once(": ")? {
             ("connection", "close") => has_close = true,
@@ -217,7 +219,8 @@ mod tests {
         let find = |text: &str| {
             find_builtin_response(text.as_bytes()).map(|builtin| (builtin.start, builtin.error))
         };
-        let (malformed, large) = (head("400 Bad Request", ""), head("431 Too Large", ""));
+        let malformed = head("400 Bad Request", "");
+        let large = head("431 Too Large", "");
         assert_eq!(find(&malformed), Some((0, HeadError::Malformed)));
         assert_eq!(find(&large), Some((0, HeadError::TooLarge)));
         assert_eq!(find(&head("414 URI Too Long", "")), Some((0, HeadError::TooLarge)));

@@ -107,7 +107,8 @@ impl FrameTracker {
         loop {
             let skipped = self.remaining.min(bytes.len());
             self.table.observe_payload(&bytes[..skipped], skipped == self.remaining);
-            (self.remaining, bytes) = (self.remaining - skipped, &bytes[skipped..]);
+            self.remaining = self.remaining - skipped;
+            bytes = &bytes[skipped..];
             self.is_head_incomplete &= !(self.is_last_head_frame && self.remaining == 0);
             let (part, tail) =
                 bytes.split_at((FRAME_HEADER_BYTES - self.header.len()).min(bytes.len()));
@@ -116,7 +117,8 @@ impl FrameTracker {
             let is_head = matches!(kind, HEADERS | PUSH_PROMISE | CONTINUATION);
             self.is_last_head_frame = is_head && flags & END_HEADERS != 0;
             self.is_head_incomplete |= is_head && !self.is_last_head_frame;
-            (self.remaining, bytes) = (u32::from_be_bytes([0, high, middle, low]) as usize, tail);
+            self.remaining = u32::from_be_bytes([0, high, middle, low]) as usize;
+            bytes = tail;
             self.table.start_frame(kind, flags, u32::from_be_bytes([a, b, c, d]), self.remaining);
             self.queued_frames += usize::from(matches!(kind, DATA | HEADERS));
             self.queued_frames_peak = self.queued_frames_peak.max(self.queued_frames);

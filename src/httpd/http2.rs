@@ -55,7 +55,8 @@ impl<'a, A> Http2Connection<'a, A> {
         // Headers of up to twice the limit get an error response with a body. Larger ones get an
         // empty response.
         let header_bytes_max = state.options.header_bytes_max.saturating_mul(2);
-        let (exemptions, turn_bytes) = (stream.exemptions(), stream.turn_bytes());
+        let exemptions = stream.exemptions();
+        let turn_bytes = stream.turn_bytes();
         let mut connection = Builder::new()
             .max_concurrent_streams(state.options.http2_streams_max)
             .max_header_list_size(u32::try_from(header_bytes_max).unwrap_or(u32::MAX))
@@ -127,8 +128,8 @@ where
             let request = Request::from_parts(head, body);
             // Boxed so that the futures that wrap this one do not each reserve space for it.
             let response = Box::pin((self.handler)(request));
-            let (stall_timeout, exemptions) =
-                (self.state.options.stall_timeout, self.exemptions.clone());
+            let stall_timeout = self.state.options.stall_timeout;
+            let exemptions = self.exemptions.clone();
             let exchange = serve(response, respond, body_read_rx, stall_timeout, exemptions);
             let abort = self.state.abort.clone();
             let task = async move {

@@ -107,7 +107,8 @@ impl State {
     }
 
     fn fail(&mut self, error: io::Error) {
-        (self.stream, self.error) = (None, Some(error));
+        self.stream = None;
+        self.error = Some(error);
         self.take_data();
     }
 

@@ -90,7 +90,9 @@ impl HeaderTimer {
     fn observe(&mut self, cx: &mut Context<'_>, bytes: usize) -> Poll<()> {
         let requests = self.tracker.started_count();
         if requests != self.started_at_last_read {
-            (self.started_at_last_read, self.timer, self.bytes) = (requests, None, 0);
+            self.started_at_last_read = requests;
+            self.timer = None;
+            self.bytes = 0;
         }
         if self.tracker.is_busy() {
             return Poll::Pending;
@@ -130,21 +132,19 @@ pub(super) struct GuardedStream<S> {
 impl<S> GuardedStream<S> {
     /// Creates a stream that charges large request heads to `account`.
     pub(super) fn new(prefix: Bytes, inner: S, stall_timeout: Duration, account: Account) -> Self {
-        let (stall_timer, headers, frames, on_head_error, rejection) =
-            (None, None, None, None, None);
         let charge = HeadCharge::new(account);
         Self {
             prefix,
             inner,
             stall_timeout,
-            stall_timer,
+            stall_timer: None,
             exemptions: Exemptions::default(),
-            headers,
-            frames,
+            headers: None,
+            frames: None,
             turn_bytes: Arc::default(),
             charge,
-            on_head_error,
-            rejection,
+            on_head_error: None,
+            rejection: None,
         }
     }
 
@@ -356,7 +356,8 @@ mod tests {
     #[test]
     fn finishing_earlier_request_does_not_finish_the_next() {
         let tracker = RequestTracker::default();
-        let (first, second) = (tracker.start(), tracker.start());
+        let first = tracker.start();
+        let second = tracker.start();
         drop(first);
         assert!(tracker.is_busy());
         drop(second);

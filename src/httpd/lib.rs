@@ -122,7 +122,8 @@ impl Httpd {
         stop: CancellationToken,
         grace: Duration,
     ) {
-        let (tasks, abort) = (TaskTracker::new(), CancellationToken::new());
+        let tasks = TaskTracker::new();
+        let abort = CancellationToken::new();
         let state = Arc::new(ListenerState {
             app: endpoint,
             tls: tls.map(tokio_rustls::TlsAcceptor::from),
@@ -167,8 +168,8 @@ async fn accept_loop(listener: Box<dyn Listener>, state: &Arc<ListenerState>) {
             metrics::counter!("tertulia_http_rejected_total", "reason" => reason).increment(1);
             continue;
         };
-        let (permit, account) =
-            (Arc::new(permit), state.options.memory.connection_account(peer.ip(), is_proxy));
+        let permit = Arc::new(permit);
+        let account = state.options.memory.connection_account(peer.ip(), is_proxy);
         let Ok(socket) = ChargedSocket::new(stream, permit.clone(), account) else { continue };
         let connection = state.clone().serve(Box::new(socket), peer, permit);
         state.spawn.task(Box::pin(state.tasks.track_future(connection)));

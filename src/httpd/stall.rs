@@ -86,7 +86,8 @@ pub(super) async fn timeout_unless<F: Future>(
     is_exempt: impl Fn() -> bool + Send + Sync,
     future: F,
 ) -> Option<F::Output> {
-    let (mut timer, mut future) = (StallTimer::start(period, is_exempt()), pin!(future));
+    let mut timer = StallTimer::start(period, is_exempt());
+    let mut future = pin!(future);
     poll_fn(|cx| match future.as_mut().poll(cx) {
         Poll::Ready(output) => Poll::Ready(Some(output)),
         Poll::Pending => timer.poll_expired(cx, &is_exempt).map(|()| None),

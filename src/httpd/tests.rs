@@ -46,7 +46,8 @@ fn serve_on(
     options: Options,
     grace: Duration,
 ) -> TestServer {
-    let (addr, stop) = (listener.local_addr(), CancellationToken::new());
+    let addr = listener.local_addr();
+    let stop = CancellationToken::new();
     let spawn: Arc<dyn Spawn> = Arc::new(SystemSpawn);
     let (done_tx, done) = oneshot::channel();
     let serve_future =
@@ -288,7 +289,8 @@ const ZERO_WINDOW_PREFACE: &[u8] =
 /// Returns the types of the received frames, up to the first frame of type `last` or the end of the
 /// connection.
 async fn frames_until(tcp: &mut TcpStream, last: u8) -> Vec<u8> {
-    let (mut types, mut header) = (Vec::new(), [0; 9]);
+    let mut types = Vec::new();
+    let mut header = [0; 9];
     while types.last() != Some(&last) && tcp.read_exact(&mut header).await.is_ok() {
         let mut payload =
             vec![0; u32::from_be_bytes([0, header[0], header[1], header[2]]) as usize];
@@ -355,11 +357,13 @@ impl SlowHandler {
             finish: Arc::default(),
             dropped: Arc::new(AtomicUsize::new(0)),
         };
-        let (started, finish, dropped) =
-            (slow.started.clone(), slow.finish.clone(), slow.dropped.clone());
+        let started = slow.started.clone();
+        let finish = slow.finish.clone();
+        let dropped = slow.dropped.clone();
         let app = make(move |_| {
-            let (started, finish, dropped) =
-                (started.clone(), finish.clone(), DropCounter(dropped.clone()));
+            let started = started.clone();
+            let finish = finish.clone();
+            let dropped = DropCounter(dropped.clone());
             async move {
                 let _counter = dropped;
                 started.notify_one();

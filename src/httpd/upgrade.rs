@@ -17,7 +17,8 @@ pub struct ConnectionTasks {
 impl ConnectionTasks {
     /// Runs `connection` in its own task. The connection counts as busy until that task finishes.
     pub fn serve(&self, connection: impl Future<Output = ()> + Send + 'static) {
-        let (abort, guards) = (self.state.abort.clone(), self.guards.clone());
+        let abort = self.state.abort.clone();
+        let guards = self.guards.clone();
         let task = async move {
             let _guards = guards;
             tokio::select! {

@@ -8,7 +8,8 @@ pub fn percent_decode(segment: &str) -> Option<Cow<'_, str>> {
     if !segment.contains('%') {
         return Some(Cow::Borrowed(segment));
     }
-    let (mut bytes, mut input) = (Vec::with_capacity(segment.len()), segment.bytes());
+    let mut bytes = Vec::with_capacity(segment.len());
+    let mut input = segment.bytes();
     while let Some(byte) = input.next() {
         let mut digit = || char::from(input.next()?).to_digit(16);
         bytes.push(if byte == b'%' { (digit()? * 16 + digit()?) as u8 } else { byte });

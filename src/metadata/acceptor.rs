@@ -95,8 +95,13 @@ impl Acceptors {
         spawn: Arc<dyn Spawn>,
         shared_floor: Arc<SharedFloor>,
     ) -> Arc<Self> {
-        let (pending, corrupt_rows) = (Mutex::default(), Mutex::default());
-        Arc::new(Self { store, spawn, shared_floor, pending, corrupt_rows })
+        Arc::new(Self {
+            store,
+            spawn,
+            shared_floor,
+            pending: Mutex::default(),
+            corrupt_rows: Mutex::default(),
+        })
     }
 
     fn pending(&self) -> MutexGuard<'_, PendingVotes> {
@@ -203,7 +208,8 @@ impl Acceptors {
         // The caller may be canceled, so a separate task removes the state from `pending` once it
         // is durable.
         let (sender, durable) = oneshot::channel();
-        let (acceptors, written_key) = (Arc::clone(self), key.clone());
+        let acceptors = Arc::clone(self);
+        let written_key = key.clone();
         self.spawn.task(Box::pin(async move {
             let is_durable = ticket.await.is_ok();
             if is_durable {
@@ -252,7 +258,9 @@ impl Acceptors {
         tombstones: Vec<KeyVersion>,
     ) -> Result<(Vec<KeyVersion>, Ticket), Unavailable> {
         let pending = self.pending();
-        let (mut floor, mut ops, mut removed) = (Floor::default(), Vec::new(), Vec::new());
+        let mut floor = Floor::default();
+        let mut ops = Vec::new();
+        let mut removed = Vec::new();
         for (key, version) in tombstones {
             let state = self.load(&key)?;
             let is_free = |vote: &Accepted| {
@@ -291,8 +299,10 @@ impl Acceptors {
             .store
             .scan(Table::Acceptors, from, Bound::Unbounded, PAGE_ROWS)
             .map_err(read_error)?;
-        let (mut is_last_page, mut bytes) = (scanned.len() < PAGE_ROWS, 0);
-        let (mut states, mut last) = (Vec::new(), None);
+        let mut is_last_page = scanned.len() < PAGE_ROWS;
+        let mut bytes = 0;
+        let mut states = Vec::new();
+        let mut last = None;
         for (row_key, row) in scanned {
             let key = rows::record_key(&row_key).map_err(read_error)?;
             let is_intact = row.is_ok();
@@ -372,7 +382,8 @@ impl Acceptors {
             // `Err` skips the write of an unchanged state.
             if *local == before { Err(is_certain) } else { Ok(is_certain) }
         };
-        let (join, mut skipped_votes) = (&join, Vec::new());
+        let join = &join;
+        let mut skipped_votes = Vec::new();
         let merges = states.into_iter().map(|(key, remote)| async move {
             let merged =
                 self.execute(&key, WriteClass::Reserve, |local| join(local, &remote)).await;
@@ -447,12 +458,16 @@ mod tests {
     #[tokio::test]
     async fn pages_of_large_records_are_bounded_and_complete() {
         let acceptors = acceptors_with_large_records(7).await;
-        let (mut after, mut found, mut pages) = (None, 0, 0);
+        let mut after = None;
+        let mut found = 0;
+        let mut pages = 0;
         loop {
             let (states, next) = acceptors.page(after.as_ref(), |_| true, |_| true).await.unwrap();
             let bytes = postcard::to_stdvec(&states).unwrap().len();
             assert!(bytes <= PULL_RECORDS_BYTES_MAX, "{bytes}");
-            (found, pages, after) = (found + states.len(), pages + 1, next);
+            found = found + states.len();
+            pages = pages + 1;
+            after = next;
             if after.is_none() {
                 break;
             }

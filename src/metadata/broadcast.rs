@@ -153,7 +153,8 @@ impl AcceptorClient {
             self.peers().into_iter().filter(|node| is_revocation || self.is_up(*node)).collect();
         let mut acked = BTreeSet::from([self.deps.node]);
         let view = self.view_of(key);
-        let (started, mut quorum_at) = (Instant::now(), None);
+        let started = Instant::now();
+        let mut quorum_at = None;
         let timeout = if is_revocation { REGISTER_CALL_TIMEOUT } else { BROADCAST_TIMEOUT };
         while !pending.is_empty() {
             if quorum_at.is_none() && is_quorum(&view, &acked) {

@@ -47,12 +47,10 @@ pub struct Catalog {
 
 impl Catalog {
     fn new() -> Self {
-        let (index, change_count, stream_deleted) =
-            (RwLock::default(), watch::Sender::new(0), Notify::new());
         Self {
-            index,
-            change_count,
-            stream_deleted,
+            index: RwLock::default(),
+            change_count: watch::Sender::new(0),
+            stream_deleted: Notify::new(),
             corrupt_keys: Vec::new(),
             is_partial: AtomicBool::new(false),
         }
@@ -68,7 +66,8 @@ impl Catalog {
     /// [`Store::scan`]: tertulia_store::Store::scan
     pub fn open(scan: impl Scan) -> Result<Arc<Self>, RegistersOpenError> {
         let mut catalog = Self::new();
-        let (mut corrupt_keys, mut result) = (Vec::new(), Ok(()));
+        let mut corrupt_keys = Vec::new();
+        let mut result = Ok(());
         for_each_row(&scan, Table::Records, |row_key, row| {
             let load_row = || -> Result<(), RegistersOpenError> {
                 *catalog.is_partial.get_mut() |= row.is_none();

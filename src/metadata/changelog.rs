@@ -79,7 +79,8 @@ mod tests {
         for n in 0..25 {
             log.append(key(n), 1);
         }
-        let (mut after, mut received) = (0, Vec::new());
+        let mut after = 0;
+        let mut received = Vec::new();
         loop {
             let batch = log.read_after(7, after, 10);
             let changed = batch.changed.unwrap();

@@ -99,7 +99,8 @@ pub(super) type NodeResponse = (NodeId, Option<Response>);
 impl AcceptorClient {
     pub(super) fn open(deps: RegistersDeps) -> Result<Arc<Self>, RegistersOpenError> {
         let changelog = Arc::new(Changelog::new((*deps.rng).u64()));
-        let (store, floor) = (&deps.store, Arc::new(SharedFloor::open(&deps.store)?));
+        let store = &deps.store;
+        let floor = Arc::new(SharedFloor::open(&deps.store)?);
         Ok(Arc::new(Self {
             acceptors: Acceptors::new(store.clone(), deps.spawn.clone(), floor.clone()),
             learner: Arc::new(Learner::new(
@@ -186,7 +187,8 @@ impl AcceptorClient {
     /// least [`RECORD_CACHE_TTL`]. This matters because a newer layout may give a record different
     /// acceptors, and revocations do not wait for nodes that have left.
     pub(super) fn is_layout_fresh(&self) -> bool {
-        let (synced_at, active) = (self.sync_times().quorum_synced_at, self.deps.layouts.current());
+        let synced_at = self.sync_times().quorum_synced_at;
+        let active = self.deps.layouts.current();
         let is_current = |(layout, synced_ms)| layout == active.id && self.is_recent(synced_ms);
         // Every request calls this, so first check the cached sync time of a read quorum.
         (synced_at.is_some_and(is_current) && self.is_member())
@@ -197,8 +199,8 @@ impl AcceptorClient {
     /// [`AcceptorClient::is_fresh`]). In the common case, all other members were synced recently,
     /// and the record's acceptors do not have to be looked up.
     pub(super) fn is_record_fresh(&self, key: &RecordKey) -> bool {
-        let (all_synced_at, active) =
-            (self.sync_times().all_synced_at, self.deps.layouts.current());
+        let all_synced_at = self.sync_times().all_synced_at;
+        let active = self.deps.layouts.current();
         let is_current = |(layout, synced_ms)| layout == active.id && self.is_recent(synced_ms);
         let has_synced_all = active.peers.is_empty() || all_synced_at.is_some_and(is_current);
         let has_synced_acceptors = || self.is_layout_fresh() && self.is_fresh(&self.view_of(key));
@@ -277,7 +279,8 @@ impl AcceptorClient {
     /// Returns whether this node is responsible for cleaning up a record. That is the job of the
     /// record's first acceptor that appears to be up and has a quorum [F38].
     pub(super) fn is_cleanup_owner(&self, key: &RecordKey) -> bool {
-        let (view, health) = (self.view_of(key), self.deps.rpc_clients.health());
+        let view = self.view_of(key);
+        let health = self.deps.rpc_clients.health();
         let can_work = |acceptor: &NodeId| {
             (*acceptor == self.deps.node || self.is_up(*acceptor))
                 && health.current().has_quorum(*acceptor, &view)
@@ -313,8 +316,10 @@ impl AcceptorClient {
         let (sender, receiver) = mpsc::channel(nodes.len().max(1));
         let body: Bytes = encode(request).into();
         for node in nodes.iter().copied() {
-            let (client, sender) = (Arc::clone(self), sender.clone());
-            let (request, body) = (request.clone(), body.clone());
+            let client = Arc::clone(self);
+            let sender = sender.clone();
+            let request = request.clone();
+            let body = body.clone();
             self.deps.spawn.task(Box::pin(async move {
                 let response = if node == client.deps.node {
                     Some(client.handle(request).await)

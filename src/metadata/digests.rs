@@ -62,7 +62,8 @@ mod tests {
     #[test]
     fn digests_depend_only_on_current_keys_and_versions() {
         let key = |n: usize| RecordKey::new(Kind::Queue, format!("q{n}").as_str());
-        let (mut left, mut right) = (Buckets::default(), Buckets::default());
+        let mut left = Buckets::default();
+        let mut right = Buckets::default();
         for n in 0..1_000 {
             left.update(&key(n), None, Some(3));
             right.update(&key(n), None, Some(1));

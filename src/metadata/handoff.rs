@@ -29,7 +29,8 @@ impl Registers {
     /// Fails if the store cannot be read or written.
     #[boxed]
     pub async fn remove_stale_votes(&self) -> Result<(), ChangeError> {
-        let (client, self_id) = (&self.client, self.client.deps.node);
+        let client = &self.client;
+        let self_id = self.client.deps.node;
         let is_stale = |key: &RecordKey| !client.view_of(key).old_set_only().contains(self_id);
         client.acceptors.remove_stale(is_stale).await.map_err(|_| ChangeError::Unknown)
     }
@@ -47,7 +48,8 @@ impl Registers {
 
 impl AcceptorClient {
     async fn copy_votes_from(self: &Arc<Self>, from: NodeId, view: ViewId) -> Option<()> {
-        let (to, mut after) = (self.deps.node, None);
+        let to = self.deps.node;
+        let mut after = None;
         loop {
             let request = Request::Acceptors { view, to, after };
             let Response::Acceptors { floor, states, next } = self.call(from, &request).await?
@@ -104,7 +106,8 @@ impl AcceptorClient {
     /// acceptors copy what the remaining ones accepted and then decide it. An acceptor that was
     /// declared lost counts while it appears to be up, because it still votes.
     pub(super) fn has_surviving_quorum(&self, key: &RecordKey) -> bool {
-        let (active, old_view) = (self.deps.layouts.current(), self.view_of(key).old_set_only());
+        let active = self.deps.layouts.current();
+        let old_view = self.view_of(key).old_set_only();
         let Some(change) = &active.layout.change else { return true };
         let can_vote = |node: &NodeId| {
             !change.lost.contains(node) || *node == self.deps.node || self.is_up(*node)
@@ -173,7 +176,8 @@ mod tests {
 
     impl DrainFixture {
         async fn new() -> Self {
-            let (nodes, other_cluster) = (TestCluster::default(), TestCluster::default());
+            let nodes = TestCluster::default();
+            let other_cluster = TestCluster::default();
             let [leaving, remaining] = MEMBERS.map(|node| nodes.start(node));
             let [proposer, _other] = MEMBERS.map(|node| other_cluster.start(node));
             let (key, draft) = queue("q");
@@ -186,7 +190,8 @@ mod tests {
                 .layout
                 .apply(LayoutCommand::Drain(MEMBERS[0]), |_| false)
                 .unwrap();
-            let (generation, value) = (Generation([0; 16]), Value::Layout(next));
+            let generation = Generation([0; 16]);
+            let value = Value::Layout(next);
             let draft = Draft { generation, state: RecordState::Live, value };
             leaving.change(RecordKey::layout(), 0, draft).await.unwrap();
             let view = layouts.wait_for_newer(1).await.id;
@@ -218,7 +223,9 @@ mod tests {
     /// ballot above that of the second acceptor's vote. Returns the new acceptor's state after it
     /// has copied from the second.
     async fn copy_vote_below_promise(is_lost_node_up: bool) -> Acceptor {
-        let (nodes, [old, second], new) = (TestCluster::default(), MEMBERS, NodeId(3));
+        let nodes = TestCluster::default();
+        let [old, second] = MEMBERS;
+        let new = NodeId(3);
         let registers = [old, second, new].map(|node| nodes.start(node));
         let [_, survivor, new_node] = &registers;
         if !is_lost_node_up {
@@ -242,7 +249,8 @@ mod tests {
         let command = LayoutCommand::Replace { old, new, zone: None };
         let next =
             registers[0].client.deps.layouts.current().layout.apply(command, |_| true).unwrap();
-        let (generation, value) = (Generation([0; 16]), Value::Layout(next.clone()));
+        let generation = Generation([0; 16]);
+        let value = Value::Layout(next.clone());
         let layout = Arc::new(Record { generation, version: 1, state: RecordState::Live, value });
         for node in registers {
             node.client.learn(vec![(RecordKey::layout(), layout.clone())]).await.unwrap();
@@ -255,7 +263,9 @@ mod tests {
     /// garbage-collected.
     #[tokio::test]
     async fn r2_f28_handoff_does_not_wait_for_lost_acceptors() {
-        let (nodes, [old, second], new) = (TestCluster::default(), MEMBERS, NodeId(3));
+        let nodes = TestCluster::default();
+        let [old, second] = MEMBERS;
+        let new = NodeId(3);
         let registers = [old, second, new].map(|node| nodes.start(node));
         let [_, survivor, new_node] = &registers;
         nodes.mark_down(old);

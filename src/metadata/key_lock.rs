@@ -60,7 +60,8 @@ mod tests {
     async fn lock_is_exclusive_and_all_waiters_finish() {
         let locks = KeyLocks::default();
         let key = RecordKey::new(Kind::Queue, "q");
-        let (active, completed) = (AtomicUsize::new(0), AtomicUsize::new(0));
+        let active = AtomicUsize::new(0);
+        let completed = AtomicUsize::new(0);
         let work = || async {
             let _lock = locks.lock(&key).await;
             assert_eq!(active.fetch_add(1, Ordering::SeqCst), 0);

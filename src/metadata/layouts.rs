@@ -132,8 +132,8 @@ impl Layouts {
     ) -> Arc<Self> {
         let active = Arc::new(build_active_layout(node, layout, is_initial_member, progress));
         let current = watch::Sender::new(LayoutVersion { active, guard: Arc::default() });
-        let (progress, old_guards) = (Mutex::new(progress), Mutex::default());
-        Arc::new(Self { node, is_initial_member, progress, current, old_guards })
+        let progress = Mutex::new(progress);
+        Arc::new(Self { node, is_initial_member, progress, current, old_guards: Mutex::default() })
     }
 
     fn progress(&self) -> MutexGuard<'_, CopyProgress> {
@@ -294,7 +294,8 @@ fn build_active_layout(
         Some(member) => member.since <= progress.copied_version,
         None => layout.is_joining(node),
     };
-    let (id, placement) = (layout.id(), Arc::new(Placement::new(&layout)));
+    let id = layout.id();
+    let placement = Arc::new(Placement::new(&layout));
     let is_change_cleanup_done =
         layout.change.as_ref().is_none_or(|change| progress.change_cleanup == change.start_version);
     let rejoin_version = layout.member(node).map_or(0, |member| member.rejoining_since);

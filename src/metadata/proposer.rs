@@ -151,7 +151,8 @@ impl AcceptorClient {
         {
             return false;
         }
-        let (is_full, view) = (store.is_full(), self.view_of(key));
+        let is_full = store.is_full();
+        let view = self.view_of(key);
         let full_nodes = full_disks(&members.borrow(), *node, is_full);
         let nodes_with_space =
             view.replicas().into_iter().filter(|acceptor| !full_nodes.contains(acceptor));
@@ -249,7 +250,9 @@ impl AcceptorClient {
     ) -> RoundResult<(Option<Accepted>, u64)> {
         let request = Request::Prepare(view.id(), key.clone(), ballot);
         let mut responses = self.call_acceptors(view, &request);
-        let (mut voters, mut votes, mut is_preempted) = (BTreeSet::new(), Vec::new(), false);
+        let mut voters = BTreeSet::new();
+        let mut votes = Vec::new();
+        let mut is_preempted = false;
         let mut floor = 0;
         while let Some((node, response)) = responses.recv().await {
             match response {
@@ -284,7 +287,8 @@ impl AcceptorClient {
         let accept_view = self.accept_view(view, &record);
         let request = Request::Accept(view.id(), key.clone(), ballot, record);
         let mut responses = self.call_acceptors(view, &request);
-        let (mut voters, mut is_preempted) = (BTreeSet::new(), false);
+        let mut voters = BTreeSet::new();
+        let mut is_preempted = false;
         while let Some((node, response)) = responses.recv().await {
             match response {
                 Some(Response::Accepted) => {
@@ -311,9 +315,11 @@ impl AcceptorClient {
     /// Returns [`ChangeError::NoQuorum`] if no majority responds.
     pub(super) async fn confirm(self: &Arc<Self>, key: &RecordKey) -> Result<(), ChangeError> {
         metrics::counter!("tertulia_metadata_quorum_reads_total").increment(1);
-        let (deadline, mut backoff_ms) = (Instant::now() + PROPOSAL_TIMEOUT, BACKOFF_MS.0);
+        let deadline = Instant::now() + PROPOSAL_TIMEOUT;
+        let mut backoff_ms = BACKOFF_MS.0;
         loop {
-            let (version, view) = (self.layout_version(), self.view_of(key));
+            let version = self.layout_version();
+            let view = self.view_of(key);
             let local = self.deps.catalog.get(key);
             let (result, is_layout_changing) = match self.read_quorum(key, &view).await {
                 Ok(read) => (self.apply_read(key, &view, local, read).await, false),
@@ -370,7 +376,8 @@ impl AcceptorClient {
         view: &View,
     ) -> Result<QuorumRead, NoMajority> {
         let mut responses = self.call_acceptors(view, &Request::Read(view.id(), key.clone()));
-        let (mut voters, mut in_other_view) = (BTreeSet::new(), BTreeSet::new());
+        let mut voters = BTreeSet::new();
+        let mut in_other_view = BTreeSet::new();
         let mut read = QuorumRead::default();
         while let Some((node, response)) = responses.recv().await {
             match response {
@@ -448,7 +455,8 @@ mod tests {
                 .layout
                 .apply(command, |_| false)
                 .unwrap();
-            let (generation, value) = (Generation([0; 16]), Value::Layout(next));
+            let generation = Generation([0; 16]);
+            let value = Value::Layout(next);
             let record =
                 Arc::new(Record { generation, version: 1, state: RecordState::Live, value });
             let layout = vec![(RecordKey::layout(), record)];

@@ -159,7 +159,8 @@ fn display_name(RecordKey { kind, name }: &RecordKey) -> String {
 /// Returns [`RegistersOpenError`] if the tables cannot be read.
 pub fn latest_layout(scan: impl Scan) -> Result<Option<Layout>, RegistersOpenError> {
     let key = rows::row_key(&RecordKey::layout());
-    let (mut register, bound) = (StoredRegister::default(), Bound::Included(&key[..]));
+    let mut register = StoredRegister::default();
+    let bound = Bound::Included(&key[..]);
     rows::read_layout(&scan).ok().flatten().into_iter().for_each(|record| register.merge(record));
     let state = scan(Table::Acceptors, bound, bound, 1)?.pop().and_then(|(_, row)| row.ok());
     let state = state.and_then(|row| postcard::from_bytes::<Acceptor>(&row.bytes).ok());
@@ -186,7 +187,8 @@ impl Catalog {
     /// # Errors
     /// Returns [`RegistersOpenError`] if the rows cannot be read.
     pub fn restore(&self, scan: impl Scan) -> Result<Vec<RowOp>, RegistersOpenError> {
-        let (mut restored, mut is_partial) = (Vec::new(), false);
+        let mut restored = Vec::new();
+        let mut is_partial = false;
         for_each_row(&scan, Table::Acceptors, |row_key, row| {
             let state = row.and_then(|row| postcard::from_bytes::<Acceptor>(&row.bytes).ok());
             let (Ok(key), Some(state)) = (rows::record_key(&row_key), state) else {

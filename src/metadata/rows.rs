@@ -291,7 +291,8 @@ mod tests {
     }
 
     fn schedule() -> Value {
-        let (cron, time_zone) = ("@daily".into(), "UTC".into());
+        let cron = "@daily".into();
+        let time_zone = "UTC".into();
         Value::Schedule(Schedule {
             parent: RecordKey::new(Kind::Queue, "q"),
             stream: Generation([3; 16]),

@@ -79,7 +79,8 @@ impl AcceptorClient {
 
     /// Returns whether this node votes on the record in the given view.
     fn is_acceptor(&self, view: ViewId, key: &RecordKey) -> bool {
-        let (record_view, active) = (self.view_of(key), self.deps.layouts.current());
+        let record_view = self.view_of(key);
+        let active = self.deps.layouts.current();
         view == record_view.id()
             && view == active.voting_view
             && active.can_vote_in(&record_view, self.deps.node)
@@ -129,7 +130,8 @@ impl AcceptorClient {
     }
 
     fn load_records(&self, keys: &[RecordKey]) -> Vec<RecordEntry> {
-        let (mut records, mut bytes) = (Vec::new(), 0);
+        let mut records = Vec::new();
+        let mut bytes = 0;
         for key in keys.iter().take(PULL_RECORDS_MAX) {
             let Some(record) = self.deps.catalog.get(key) else { continue };
             bytes += super::rows::encode(&record).len();

@@ -26,12 +26,14 @@ impl AcceptorClient {
         key: &RecordKey,
         proposal: Proposal<'_>,
     ) -> Option<Result<Outcome, ChangeError>> {
-        let (layouts, self_id) = (&self.deps.layouts, self.deps.node);
+        let layouts = &self.deps.layouts;
+        let self_id = self.deps.node;
         loop {
             // Held until the commit is durable, because only then may a new acceptor copy from this
             // node.
             let guard = layouts.start_request();
-            let (view, active) = (self.view_of(key), layouts.current());
+            let view = self.view_of(key);
+            let active = layouts.current();
             let is_acceptor = view.id() == active.voting_view && active.can_vote_in(&view, self_id);
             if view.replicas() != [self_id] || !is_acceptor {
                 return None;
@@ -48,7 +50,8 @@ impl AcceptorClient {
                     return Some(Err(ChangeError::NotStored(reason)));
                 }
             };
-            let (client, learned) = (Arc::clone(self), (key.clone(), Arc::clone(&record)));
+            let client = Arc::clone(self);
+            let learned = (key.clone(), Arc::clone(&record));
             let commit = async move {
                 ticket.await.ok()?;
                 client.acceptors.mark_durable(&learned.0);

@@ -181,16 +181,18 @@ pub fn single_node_registers(node: NodeId, store: Store) -> Arc<Registers> {
 
 /// Returns the key and draft of a new queue.
 pub fn queue(name: &str) -> (RecordKey, Draft) {
-    let (created_ms, updated_ms) = (1_800_000_000_000, 1_800_000_000_000);
-    let (owner, deletion, grants) = (UserId([1; 16]), DeletionState::NotRequested, BTreeMap::new());
+    let created_ms = 1_800_000_000_000;
+    let updated_ms = 1_800_000_000_000;
+    let owner = UserId([1; 16]);
     // The data key has the length of a wrapped key.
-    let (config, data_key) = (Default::default(), vec![1; 64]);
+    let config = Default::default();
+    let data_key = vec![1; 64];
     let queue = Queue {
         owner,
         config,
-        deletion,
+        deletion: DeletionState::NotRequested,
         data_key,
-        grants,
+        grants: BTreeMap::new(),
         created_ms,
         updated_ms,
         purges: 0,
@@ -199,6 +201,7 @@ pub fn queue(name: &str) -> (RecordKey, Draft) {
         move_tasks: Default::default(),
         webhook: None,
     };
-    let (generation, value) = (Generation([1; 16]), Value::Queue(queue));
+    let generation = Generation([1; 16]);
+    let value = Value::Queue(queue);
     (RecordKey::new(Kind::Queue, name), Draft { generation, state: RecordState::Live, value })
 }

@@ -149,7 +149,8 @@ pub(super) fn is_data_deleted(store: &Store, catalog: &Catalog, key: &RecordKey)
         Kind::Queue | Kind::Topic => {
             let first = record.generation.0.to_vec();
             let last = [&first[..], &[0xff; 96]].concat();
-            let (first, last) = (Bound::Included(&first[..]), Bound::Included(&last[..]));
+            let first = Bound::Included(&first[..]);
+            let last = Bound::Included(&last[..]);
             let rows = store.keys(Table::Streams, first, last, 1);
             // The scan may also return an adjacent corrupt row, which belongs to another stream.
             let is_in_stream = |(key, _): &ScannedKey| key.starts_with(&record.generation.0);
@@ -183,7 +184,8 @@ impl AcceptorClient {
         let members: Vec<NodeId> = peers.into_iter().chain([self.deps.node]).collect();
         let request = Request::CheckFree(tombstones.clone());
         let mut responses = self.call_all(&members, &request, REGISTER_CALL_TIMEOUT);
-        let (mut response_count, mut statuses) = (0, vec![FreeStatus::Free; tombstones.len()]);
+        let mut response_count = 0;
+        let mut statuses = vec![FreeStatus::Free; tombstones.len()];
         while let Some((_, response)) = responses.recv().await {
             let Some(Response::FreeStatus(reported)) = response else { return None };
             if reported.len() != statuses.len() {
@@ -366,7 +368,8 @@ mod tests {
         node1.change(key.clone(), 0, draft.clone()).await.unwrap();
         let free = Draft { state: RecordState::Free, value: Value::Empty, ..draft };
         node1.change(key.clone(), 1, free).await.unwrap();
-        let (client, tombstones) = (node2.client.clone(), vec![(key.clone(), 2)]);
+        let client = node2.client.clone();
+        let tombstones = vec![(key.clone(), 2)];
         // While the disk is busy with this row, the acceptor's write for the name stays pending.
         let bytes = vec![0; 4 << 20];
         let admission = node2.client.deps.store.admit(WriteClass::Reserve, bytes.len()).unwrap();
@@ -397,7 +400,8 @@ mod tests {
             signing_secret: Vec::new(),
             epoch: 0,
         };
-        let (generation, value) = (Generation([user; 16]), Value::ApiKey(api_key));
+        let generation = Generation([user; 16]);
+        let value = Value::ApiKey(api_key);
         (RecordKey::new(Kind::ApiKey, id), Draft { generation, state: RecordState::Live, value })
     }
 

@@ -23,7 +23,8 @@ impl Registers {
         let is_included = |key: &RecordKey| {
             kinds.contains(&key.kind) && client.view_of(key).replicas().contains(&client.deps.node)
         };
-        let (mut records, mut after) = (Vec::new(), None::<RecordKey>);
+        let mut records = Vec::new();
+        let mut after = None::<RecordKey>;
         loop {
             let page = client.acceptors.page(after.as_ref(), is_included, is_included).await;
             let (states, next) =

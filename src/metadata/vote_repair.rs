@@ -42,7 +42,8 @@ impl Registers {
 
 impl AcceptorClient {
     async fn repair_vote(self: &Arc<Self>, key: &RecordKey) -> Option<()> {
-        let (view, self_id) = (self.view_of(key), self.deps.node);
+        let view = self.view_of(key);
+        let self_id = self.deps.node;
         if !view.contains(self_id) {
             return None;
         }
@@ -78,7 +79,9 @@ mod tests {
     use tertulia_store::{RowOp, Store, Table, WriteClass};
 
     async fn corrupt_vote(store: &Store, key: &RecordKey) {
-        let (table, key, bytes) = (Table::Acceptors, rows::row_key(key), vec![0xff; 3]);
+        let table = Table::Acceptors;
+        let key = rows::row_key(key);
+        let bytes = vec![0xff; 3];
         let admission = store.admit(WriteClass::Reserve, 0).unwrap();
         store.submit(admission, vec![RowOp::Put { table, key, tag: 1, bytes }]).await.unwrap();
     }
@@ -102,8 +105,10 @@ mod tests {
 
         // The corrupt acceptor gets the record from the other one, which promises the same ballot.
         node2.client.repair_vote(&key).await.unwrap();
-        let (state, other) = (acceptors.read(&key).await, node1.client.acceptors.read(&key).await);
-        let (state, other) = (state.unwrap(), other.unwrap());
+        let state = acceptors.read(&key).await;
+        let other = node1.client.acceptors.read(&key).await;
+        let state = state.unwrap();
+        let other = other.unwrap();
         assert_eq!(state.accepted.unwrap().record, record);
         assert_eq!((state.promised, state.promised.proposer), (other.promised, MEMBERS[1].0));
         assert!(acceptors.corrupt_keys(Duration::ZERO, |_| true).is_empty());

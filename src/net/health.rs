@@ -214,7 +214,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn repeated_report_does_not_restart_an_issue() {
-        let (tracker, second) = (HealthTracker::new(NODES[0]), Duration::from_secs(1));
+        let tracker = HealthTracker::new(NODES[0]);
+        let second = Duration::from_secs(1);
         tracker.set_peer_issues(NODES[1], &BTreeSet::from([SlowDisk]));
         tokio::time::advance(second).await;
         tracker.set_peer_issues(NODES[1], &BTreeSet::from([SlowDisk, StalledDisk]));

@@ -105,7 +105,9 @@ impl CertReloader {
         keys: &Keys,
         hosts: Vec<String>,
     ) -> Result<Self, CertificateError> {
-        let (clock, rng, spawn) = (deps.clock.clone(), deps.rng.clone(), deps.spawn.clone());
+        let clock = deps.clock.clone();
+        let rng = deps.rng.clone();
+        let spawn = deps.spawn.clone();
         let (source, certificate) = if let Some(files) = &settings.http.certificate {
             let pem = read_pem_files(&*spawn, files).await?;
             (
@@ -195,7 +197,8 @@ impl CertReloader {
                     return Ok(None);
                 }
                 let (next, next_renewal_ms) = issue(ca, hosts, now_ms, &*self.rng)?;
-                (*issued_ms, *renew_at_ms) = (now_ms, next_renewal_ms);
+                *issued_ms = now_ms;
+                *renew_at_ms = next_renewal_ms;
                 Ok(Some(next))
             }
         }

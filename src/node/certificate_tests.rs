@@ -124,7 +124,8 @@ impl TestNode {
 
 #[tokio::test]
 async fn reload_affects_only_new_connections() {
-    let (first, second) = (generate_cert(), generate_cert());
+    let first = generate_cert();
+    let second = generate_cert();
     let mut test_node = start(Some(&first)).await;
     test_node.trusted_certs.push(der(&second.0));
     let mut old = test_node.connect().await;
@@ -144,7 +145,8 @@ async fn reload_affects_only_new_connections() {
 
 #[tokio::test]
 async fn invalid_files_are_not_served() {
-    let (first, second) = (generate_cert(), generate_cert());
+    let first = generate_cert();
+    let second = generate_cert();
     let mut test_node = start(Some(&first)).await;
     test_node.trusted_certs.push(der(&second.0));
     // Try mismatched and half-written files, then a missing file, then an oversized one.
@@ -199,7 +201,8 @@ async fn issued_certificate_is_renewed_at_half_its_lifetime() {
 
 #[tokio::test]
 async fn reload_error_names_files_and_clears_when_fixed() {
-    let (first, second) = (generate_cert(), generate_cert());
+    let first = generate_cert();
+    let second = generate_cert();
     let dir = tempfile::tempdir().unwrap();
     let mut settings = Settings::default();
     let files = files(dir.path());

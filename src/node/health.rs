@@ -54,8 +54,8 @@ impl Task for HealthMonitor {
 
 impl HealthMonitor {
     pub(super) fn new(node: &Node) -> Self {
-        let (ready, layouts) =
-            (node.ready.subscribe(), node.replication.coordinator.layouts().clone());
+        let ready = node.ready.subscribe();
+        let layouts = node.replication.coordinator.layouts().clone();
         node.replication.operations.set_readiness_probe(Box::new(move || {
             let is_joining = layouts.is_joining();
             match *ready.borrow() {
@@ -172,13 +172,13 @@ impl HealthMonitor {
         if self.registers.is_catching_up() {
             return Some("this node is catching up on missed changes".into());
         }
-        let (active, lasting) =
-            (self.coordinator.layouts().current(), health.lasting(PEER_UNRESPONSIVE_AFTER));
+        let active = self.coordinator.layouts().current();
+        let lasting = health.lasting(PEER_UNRESPONSIVE_AFTER);
         // A short interruption must not remove a node from its load balancer.
         let relevant = if self.was_ready { &lasting } else { &health };
         let has_quorum = relevant.has_quorum(self.node, &active.placement.members().old_set_only());
-        let (offline, incoming) =
-            (self.broker.cluster.offline_peers(), HealthIssue::Unreachable(self.node));
+        let offline = self.broker.cluster.offline_peers();
+        let incoming = HealthIssue::Unreachable(self.node);
         let blocked: Vec<NodeId> =
             active.peers.iter().copied().filter(|peer| lasting.has(*peer, incoming)).collect();
         if !has_quorum && !blocked.is_empty() {

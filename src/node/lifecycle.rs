@@ -299,7 +299,8 @@ impl Node {
     /// Returns the state to record in the `member` file.
     pub fn member_state(&self) -> MemberState {
         let current = self.replication.coordinator.layouts().current();
-        let (layout, addresses) = (&current.layout, self.addresses.borrow());
+        let layout = &current.layout;
+        let addresses = self.addresses.borrow();
         if layout.former_members.contains(&self.id)
             || (layout.is_member(self.id) && layout.len() == 1)
         {

@@ -144,7 +144,8 @@ fn read_identity(
     let (Some(identity), Some(stamp)) = (row(NodeIdentity::KEY)?, row(Stamp::KEY)?) else {
         return Err(StartError::UnusableStore("the store is empty".to_owned()));
     };
-    let (identity, stamp) = (NodeIdentity::read(&identity)?, Stamp::read(&stamp)?);
+    let identity = NodeIdentity::read(&identity)?;
+    let stamp = Stamp::read(&stamp)?;
     if !identity.shares_secret(keys) || identity.cluster_name != settings.cluster.name {
         return Err(StartError::WrongSecret { setting: "secret or cluster.name" });
     }
@@ -185,7 +186,8 @@ impl StoreOpener<'_> {
         let records =
             Catalog::open(|table, from, to, limit| open_store.scan(table, from, to, limit));
         let records = records.map_err(|error| StartError::Records(error.to_string()))?;
-        let (node, has_data_loss) = (identity.node, open_store.has_data_loss()?);
+        let node = identity.node;
+        let has_data_loss = open_store.has_data_loss()?;
         let options = StoreOptions {
             reserve_bytes: 0,
             stamp: Arc::new(move |commit| Stamp { commit, ..stamp }.put()),
@@ -224,13 +226,15 @@ pub async fn merge_stores(
     sources: Vec<NamedStore>,
 ) -> Result<MergeReport, StartError> {
     let keys = Keys::derive(&deps.secret, &settings.cluster.name);
-    let (clock, spawn) = (deps.clock.clone(), deps.spawn.clone());
+    let clock = deps.clock.clone();
+    let spawn = deps.spawn.clone();
     let opener = StoreOpener { keys, settings, clock, spawn };
     Store::open_with(deps.disk.clone(), &settings.store, &StreamIndexes)?.find_corrupt_pages();
     // Read the tombstones first, because the node garbage-collects them once it starts.
     let deleted = read_tombstones(deps.disk.clone(), &settings.store)?;
     let node = Node::start(deps, isolated_settings(settings)).await?;
-    let (mut report, mut deletions) = (MergeReport::default(), Vec::new());
+    let mut report = MergeReport::default();
+    let mut deletions = Vec::new();
     for (name, disk) in sources {
         let catalog = node.registers().catalog().clone();
         match opener.open(disk, catalog) {
@@ -281,11 +285,15 @@ fn read_tombstones(
 fn isolated_settings(settings: &Settings) -> Settings {
     let mut settings = settings.clone();
     let ephemeral = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-    (settings.http.listen, settings.http.advertise) = (ephemeral, None);
-    (settings.cluster.listen, settings.cluster.advertise) = (Some(ephemeral), None);
+    settings.http.listen = ephemeral;
+    settings.http.advertise = None;
+    settings.cluster.listen = Some(ephemeral);
+    settings.cluster.advertise = None;
     settings.cluster.seeds.clear();
-    (settings.cluster.bootstrap_expect, settings.cluster.join) = (None, None);
-    (settings.auth.first_admin, settings.auth.registration) = (None, RegistrationPolicy::Closed);
+    settings.cluster.bootstrap_expect = None;
+    settings.cluster.join = None;
+    settings.auth.first_admin = None;
+    settings.auth.registration = RegistrationPolicy::Closed;
     settings
 }
 
@@ -486,8 +494,8 @@ mod tests {
 
     #[tokio::test]
     async fn g17_older_record_does_not_replace_newer_one() {
-        let (registers, mut report) =
-            (single_node_registers(NodeId(1), scratch()), MergeReport::default());
+        let registers = single_node_registers(NodeId(1), scratch());
+        let mut report = MergeReport::default();
         for (version, updated_ms, expected_ms) in [(4, 400, 400), (9, 900, 900), (7, 700, 900)] {
             let source = source_with_queue(version, updated_ms);
             merge_records(&registers, &source, &Tombstones::new(), &mut report).await;
@@ -499,7 +507,8 @@ mod tests {
     #[tokio::test]
     async fn g17_tombstone_collected_during_merge_still_applies() {
         let dir = tempfile::tempdir().unwrap();
-        let (store, (key, draft)) = (scratch_at(dir.path()), queue("q"));
+        let store = scratch_at(dir.path());
+        let (key, draft) = queue("q");
         let registers = single_node_registers(NodeId(1), store.clone());
         registers.change(key.clone(), 0, draft.clone()).await.unwrap();
         let free = Draft { state: RecordState::Free, value: Value::Empty, ..draft };
@@ -529,8 +538,8 @@ mod tests {
 
     #[tokio::test]
     async fn g17_deletion_is_reported_regardless_of_version() {
-        let (registers, mut report) =
-            (single_node_registers(NodeId(1), scratch()), MergeReport::default());
+        let registers = single_node_registers(NodeId(1), scratch());
+        let mut report = MergeReport::default();
         let (key, draft) = queue("q");
         registers.change(key.clone(), 0, draft.clone()).await.unwrap();
         let record = registers.change(key.clone(), 1, draft).await.unwrap();
@@ -546,8 +555,8 @@ mod tests {
 
     #[tokio::test]
     async fn g17_name_recreated_in_another_store_is_merged() {
-        let (registers, mut report) =
-            (single_node_registers(NodeId(1), scratch()), MergeReport::default());
+        let registers = single_node_registers(NodeId(1), scratch());
+        let mut report = MergeReport::default();
         let (key, draft) = queue("q");
         let old_draft = Draft { generation: Generation([9; 16]), ..draft };
         registers.change(key.clone(), 0, old_draft.clone()).await.unwrap();

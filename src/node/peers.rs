@@ -170,14 +170,18 @@ impl PeerNetwork {
         keys: &Keys,
         (startup, listener): (&StartupState, &HttpListener),
     ) -> GossipFactory {
-        let (node, incarnation) = (self.local.node, startup.incarnation);
+        let node = self.local.node;
+        let incarnation = startup.incarnation;
         let mut seeds = settings.other_seeds();
         // Add the saved peer addresses, because a member may be started without seeds.
         seeds.extend(self.addresses.borrow().values().map(|peer| peer.addr.to_string()));
         let cipher = DatagramCipher::new(keys, node, incarnation, &*deps.rng);
-        let (cluster_name, catalog) = (settings.cluster.name.clone(), startup.catalog.clone());
-        let (store, corruption) = (startup.store.clone(), startup.corruption.clone());
-        let (clock, secrets) = (startup.clock.clone(), startup.secrets.subscribe());
+        let cluster_name = settings.cluster.name.clone();
+        let catalog = startup.catalog.clone();
+        let store = startup.store.clone();
+        let corruption = startup.corruption.clone();
+        let clock = startup.clock.clone();
+        let secrets = startup.secrets.subscribe();
         let tasks = listener.tasks.clone();
         let member = Member {
             incarnation,
@@ -231,11 +235,14 @@ impl PeerNetwork {
             local,
             format: self.format.clone(),
         });
-        let (spawn, rng) = (spawn.clone(), deps.rng.clone());
+        let spawn = spawn.clone();
+        let rng = deps.rng.clone();
         // Health is tracked only once the node has finished starting.
         let health = (local.cluster != NO_CLUSTER).then(|| HealthTracker::new(local.node));
         ClientPool::with_health(health.clone().unwrap_or_default(), move |node| {
-            let (dial, spawn, rng) = (dial.clone(), spawn.clone(), rng.clone());
+            let dial = dial.clone();
+            let spawn = spawn.clone();
+            let rng = rng.clone();
             PeerLink::new(&LinkDeps { node, dial, spawn, rng, health: health.clone() })
         })
     }
@@ -248,7 +255,8 @@ impl PeerNetwork {
         spawn: &Arc<dyn Spawn>,
     ) -> PeerServer {
         let non_member_handlers = Arc::new(self.non_member_handlers.clone());
-        let (tls, spawn) = (self.tls.clone(), spawn.clone());
+        let tls = self.tls.clone();
+        let spawn = spawn.clone();
         PeerServer {
             tls,
             local,
@@ -380,9 +388,10 @@ fn build_non_member_handlers(
     LocalIdentity { node, .. }: LocalIdentity,
 ) -> Result<Handlers, StartError> {
     let peer_starts = PeerStarts::open(startup.store.clone(), layouts.clone())?;
-    let (seeds, layouts) = (settings.cluster.seeds.clone(), layouts.clone());
-    let (layout, catalog): (InitialLayout, Arc<Catalog>) =
-        (initial.clone(), startup.catalog.clone());
+    let seeds = settings.cluster.seeds.clone();
+    let layouts = layouts.clone();
+    let layout: InitialLayout = initial.clone();
+    let catalog: Arc<Catalog> = startup.catalog.clone();
     let format = startup.store.format().clone();
     let report = move || BootstrapReport {
         node,

@@ -58,8 +58,15 @@ impl PeerEndpoint {
                 None
             }
         };
-        let (settings, membership) = (settings.clone(), Membership::default());
-        Ok(Self { net, rng, settings, membership, ports, pending_gossip: None })
+        let settings = settings.clone();
+        Ok(Self {
+            net,
+            rng,
+            settings,
+            membership: Membership::default(),
+            ports,
+            pending_gossip: None,
+        })
     }
 
     /// Returns the RPC listener, or `None` if the port is not bound yet.

@@ -53,7 +53,8 @@ async fn get_readiness(addr: SocketAddr) -> ProbeResult<(StatusCode, Bytes)> {
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(AnyCertificate))
         .with_no_client_auth();
-    let (tls, url) = (TlsConnector::from(Arc::new(config)), Uri::from_static("https://localhost"));
+    let tls = TlsConnector::from(Arc::new(config));
+    let url = Uri::from_static("https://localhost");
     let stream = TokioIo::new(outbound::connect(&SystemNet, &[addr], &url, Some(&tls)).await?);
     let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
     let request = Request::get("/readyz").header(HOST, "localhost").body(Empty::<Bytes>::new())?;

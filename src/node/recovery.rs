@@ -270,7 +270,8 @@ impl SurvivorData {
             .map(|report| report.node)
             .filter(|node| self.layout.is_member(*node))
             .collect();
-        let (responders, members) = (responders.len(), self.layout.len());
+        let responders = responders.len();
+        let members = self.layout.len();
         match responders > 0 && responders + 1 > members / 2 {
             true => Err(RecoveryError::MajorityAvailable { responders, members }),
             false => Ok(()),

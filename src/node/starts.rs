@@ -161,7 +161,8 @@ async fn query_peers(
     let body = Bytes::from(body);
     let current = layouts.current();
     let calls = current.peers.iter().copied().filter(should_query).map(|peer| {
-        let (client, body) = (clients.get(peer), body.clone());
+        let client = clients.get(peer);
+        let body = body.clone();
         async move {
             let call = client.call(Class::Control, STARTS_CALL, body, timeout);
             Some((peer, postcard::from_bytes::<StartResponse>(&call.await.ok()?).ok()?))
@@ -217,7 +218,8 @@ struct StartCheck<'a> {
 impl StartCheck<'_> {
     async fn run(self) -> Result<(), StartError> {
         let node = self.startup.identity.node;
-        let (mut verified, mut backoff) = (BTreeSet::new(), limits::BOOTSTRAP_BACKOFF_MIN);
+        let mut verified = BTreeSet::new();
+        let mut backoff = limits::BOOTSTRAP_BACKOFF_MIN;
         loop {
             // Reporting this start overwrites a peer's record of the previous one, so query that
             // record first.

@@ -92,7 +92,8 @@ impl StartupState {
         clock.set_lower_bound(last.map_or(0, |stamp| stamp.hlc.wall_ms));
         let hlc = Arc::new(HlcClock::new(clock.clone(), identity.node, last.map(|it| it.hlc)));
         let stamp = {
-            let (service_clock, hlc) = (service_clock.clone(), hlc.clone());
+            let service_clock = service_clock.clone();
+            let hlc = hlc.clone();
             Arc::new(move |commit| {
                 Stamp { incarnation, commit, service: service_clock.stamp(), hlc: hlc.last() }.put()
             })
@@ -100,7 +101,8 @@ impl StartupState {
         let options = StoreOptions { reserve_bytes: settings.store.reserve_bytes, stamp };
         let store = open.start(&*deps.spawn, options, last.map_or(0, |stamp| stamp.commit));
         store.format().raise(level)?;
-        let (is_fresh, corruption) = (last.is_none(), CorruptionTracker::open(&store)?);
+        let is_fresh = last.is_none();
+        let corruption = CorruptionTracker::open(&store)?;
         rows.extend(corruption.record_lost(
             &store,
             &data_loss.streams,

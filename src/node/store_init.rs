@@ -31,8 +31,9 @@ pub(super) async fn open_store(
     deps: &NodeDeps,
     settings: &Settings,
 ) -> Result<(OpenStore, Arc<Catalog>), StartError> {
-    let (disk, settings, readiness) =
-        (deps.disk.clone(), settings.store.clone(), deps.readiness.clone());
+    let disk = deps.disk.clone();
+    let settings = settings.store.clone();
+    let readiness = deps.readiness.clone();
     let open = move || {
         let report_step = |step: &str| readiness.send_replace(Readiness::Starting(step.to_owned()));
         report_step("opening the store (step 1 of 2)");
@@ -41,7 +42,8 @@ pub(super) async fn open_store(
         let catalog = Catalog::open(|table, from, to, limit| open.scan(table, from, to, limit));
         Ok((open, catalog?))
     };
-    let (mut open_future, started_at) = (pin!(blocking(&*deps.spawn, open)), Instant::now());
+    let mut open_future = pin!(blocking(&*deps.spawn, open));
+    let started_at = Instant::now();
     loop {
         if let Ok(result) = timeout(PROGRESS_INTERVAL, &mut open_future).await {
             return result;
@@ -163,7 +165,8 @@ pub(super) fn handle_corruption(
         let name = String::from_utf8_lossy(name).into_owned();
         tracing::error!(?kind, name, "found a corrupt metadata record on disk");
     }
-    let (has_data_loss, ranges) = (store.has_data_loss()?, store.lost_ranges()?);
+    let has_data_loss = store.has_data_loss()?;
+    let ranges = store.lost_ranges()?;
     let members = participants(catalog, state);
     if members == BTreeSet::from([node]) {
         if catalog.is_partial() || has_data_loss {
@@ -230,7 +233,8 @@ mod tests {
     #[test]
     fn level_of_an_interrupted_first_start_is_not_carried_into_a_cluster() {
         let next = FormatLevel { major: 99, minor: 0 };
-        let (format, state) = (FormatReport { current: next, max: next }, BootstrapState::Waiting);
+        let format = FormatReport { current: next, max: next };
+        let state = BootstrapState::Waiting;
         let result = initial_level(format, &state, &state);
         assert!(matches!(result, Err(StartError::UnusedStore { .. })));
     }

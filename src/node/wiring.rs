@@ -92,9 +92,10 @@ pub(super) fn assemble(
     let replica = build_replica(deps, &startup, &peers, timers.clone(), tasks.clone());
     let StartupState { identity, incarnation, start, starts, store, clock, .. } = startup;
     let peer_listen_addr = peers.endpoint.listener().map(Listener::local_addr);
-    let (gossip, addresses) = (peers.endpoint.membership().clone(), peers.addresses.clone());
-    let (cluster, superseded) =
-        (cluster_deps(settings, &peers, &listener, startup.secrets), CancellationToken::new());
+    let gossip = peers.endpoint.membership().clone();
+    let addresses = peers.addresses.clone();
+    let cluster = cluster_deps(settings, &peers, &listener, startup.secrets);
+    let superseded = CancellationToken::new();
     let reporter =
         StartReporter::new(identity.node, (start, starts), (store.clone(), superseded.clone()));
     let join = (peers.join_handler.clone(), peers.joiner.take());
@@ -150,7 +151,8 @@ pub(super) fn assemble(
 }
 
 fn enable_send_throttle(replication: &Replication, deps: &NodeDeps, settings: &Settings) {
-    let (utilization, percent) = (deps.cpu_utilization.clone(), settings.send_throttle_cpu_percent);
+    let utilization = deps.cpu_utilization.clone();
+    let percent = settings.send_throttle_cpu_percent;
     let is_saturated = move || percent < 100 && utilization() * 100.0 >= percent as f64;
     replication.operations.set_saturation_probe(Box::new(is_saturated));
 }

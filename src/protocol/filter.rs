@@ -334,7 +334,8 @@ mod tests {
 
     #[test]
     fn pattern_has_at_most_sixteen_segments() {
-        let (pattern, key) = (format!("{}#.b", "#.a.".repeat(7)), ["a"; 127].join("."));
+        let pattern = format!("{}#.b", "#.a.".repeat(7));
+        let key = ["a"; 127].join(".");
         assert_eq!(filter(&pattern).check(), Ok(()));
         assert!(!matches_key(&pattern, Some(&key)));
         assert!(matches_key(&pattern, Some(&format!("{key}.b"))));

@@ -330,7 +330,8 @@ pub fn decide_lease(
     counter: u64,
     now_ms: u64,
 ) -> LeaseVote {
-    let (mut receive_count, mut failure_count) = (0, 0);
+    let mut receive_count = 0;
+    let mut failure_count = 0;
     let first_received_ms = last.map_or(0, |last| last.first_received_ms);
     let mut max_rejected = floor;
     if let Some(last) = last {
@@ -441,8 +442,8 @@ pub fn decide_settle(
 /// a dead message must not become ready when that stale lease expires.
 pub fn merge_attempts(local: Option<Attempt>, remote: Attempt, now_ms: u64) -> Option<Attempt> {
     let Some(local) = local else { return Some(remote) };
-    let (next, schedule) =
-        (merge_dead_letter_state(local, remote, now_ms), local.schedule.max(remote.schedule));
+    let next = merge_dead_letter_state(local, remote, now_ms);
+    let schedule = local.schedule.max(remote.schedule);
     (next.is_some() || schedule != local.schedule)
         .then(|| Attempt { schedule, ..next.unwrap_or(local) })
 }
@@ -508,13 +509,12 @@ mod tests {
     }
 
     fn attempt(requester: RequesterId, counter: u64, state: LeaseState) -> Attempt {
-        let (receive_count, failure_count) = (3, 1);
         Attempt {
             position: position(),
             counter,
             requester,
-            receive_count,
-            failure_count,
+            receive_count: 3,
+            failure_count: 1,
             state,
             dead_letter: None,
             redrives: 0,
@@ -530,13 +530,12 @@ mod tests {
     }
 
     fn item(requester: RequesterId, counter: u64, action: SettleAction) -> SettleItem {
-        let (receive_count, failure_count) = (1, 0);
         SettleItem {
             position: position(),
             requester,
             counter,
-            receive_count,
-            failure_count,
+            receive_count: 1,
+            failure_count: 0,
             action,
         }
     }
@@ -715,7 +714,8 @@ mod tests {
     #[test]
     fn r49_merge_preserves_every_active_lease() {
         let until = |until_ms| LeaseState::Leased { until_ms };
-        let (short, long) = (attempt(X, 5, until(200)), attempt(Y, 4, until(900)));
+        let short = attempt(X, 5, until(200));
+        let long = attempt(Y, 4, until(900));
         let merged = merge_attempts(Some(short), long, 100).expect("the longer lease wins");
         assert_eq!((merged.requester, merged.state), (short.requester, until(900)));
         assert_eq!(merge_attempts(Some(long), short, 100), None);

@@ -203,7 +203,8 @@ mod tests {
         let sets = |count: u64| view(vec![(0..count).collect()]);
         let joint = view(vec![vec![1, 2, 3], vec![2, 3, 4, 5, 6]]);
         for view in (1..8).map(sets).chain([joint]) {
-            let (replicas, minimum) = (view.replicas(), min_responses(&view));
+            let replicas = view.replicas();
+            let minimum = min_responses(&view);
             for record in [Tally::record_yes, Tally::record_no, Tally::record_lost] {
                 let mut tally = Tally::new(view.clone());
                 replicas[..minimum - 1].iter().for_each(|node| record(&mut tally, *node));

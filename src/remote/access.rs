@@ -220,7 +220,8 @@ fn certificates(pem: &str) -> BTreeSet<String> {
 
 /// Returns the certificates that are in both PEM files, or `None` if there are none.
 fn shared_ca(first: &str, second: &str) -> Option<String> {
-    let (first, second) = (certificates(first), certificates(second));
+    let first = certificates(first);
+    let second = certificates(second);
     let to_pem =
         |it: &String| format!("-----BEGIN CERTIFICATE-----\n{it}\n-----END CERTIFICATE-----\n");
     let shared: Vec<String> = first.intersection(&second).map(to_pem).collect();
@@ -324,7 +325,9 @@ mod tests {
             };
             names.iter().map(block).collect::<Vec<_>>().concat()
         };
-        let (old, both, new) = (pem(&["old"]), pem(&["new", "old"]), pem(&["new"]));
+        let old = pem(&["old"]);
+        let both = pem(&["new", "old"]);
+        let new = pem(&["new"]);
         assert!(is_token_sent("two", Some(&both), Some(&old)));
         assert!(is_token_sent("two", Some(&new), Some(&both)));
         assert!(!is_token_sent("two", Some(&new), Some(&old)));

@@ -40,11 +40,15 @@ impl BatchOperation {
         broker: &mut RemoteBroker,
         flags: &BatchFlags,
     ) -> Result<Value, CliError> {
-        let (bar, started_at) = (progress_bar(Some(u64::MAX)), Instant::now());
+        let bar = progress_bar(Some(u64::MAX));
+        let started_at = Instant::now();
         let batch = flags.rate.map_or(BATCH_MAX, |rate| rate.div_ceil(10).min(BATCH_MAX));
         let id_count = self.ids.as_ref().map(|ids| ids.len() as u64);
         let mut total = flags.max.unwrap_or(u64::MAX).min(id_count.unwrap_or(u64::MAX));
-        let (mut position, mut done, mut skipped, mut remaining) = (0, 0, 0, 0);
+        let mut position = 0;
+        let mut done = 0;
+        let mut skipped = 0;
+        let mut remaining = 0;
         while position < total {
             if let Some(rate) = flags.rate {
                 let delay = Duration::from_millis(done * 1_000 / rate);
@@ -64,7 +68,8 @@ impl BatchOperation {
                 skipped += count("skipped_count");
                 remaining = id_count.saturating_sub(done + skipped);
             } else {
-                (position, skipped) = (done, count("skipped_count"));
+                position = done;
+                skipped = count("skipped_count");
                 remaining = count("remaining_count");
                 // A request that an error interrupts reports 1, however many messages remain.
                 let was_interrupted = remaining == 1 && count(self.count_field) < size;

@@ -245,7 +245,8 @@ impl RemoteBroker {
 
     /// Returns a client with the same settings and its own connection, for concurrent requests.
     pub(super) fn fork(&self) -> Self {
-        let (connection, access) = (self.connection.fork(), self.access.clone());
+        let connection = self.connection.fork();
+        let access = self.access.clone();
         Self { connection, access, last_path: String::new(), ..*self }
     }
 
@@ -286,11 +287,13 @@ impl RemoteBroker {
     ) -> Result<Response, RequestError> {
         let upload_time = Duration::from_secs((call.body.len() / UPLOAD_BYTES_PER_SECOND) as u64);
         let timeout = self.request_timeout + upload_time + wait;
-        let (mut round, mut is_outcome_unknown) = (1, false);
+        let mut round = 1;
+        let mut is_outcome_unknown = false;
         call.path.clone_into(&mut self.last_path);
         loop {
-            let (mut unreachable, mut unavailable, mut backoff) =
-                (Vec::new(), None, Duration::ZERO);
+            let mut unreachable = Vec::new();
+            let mut unavailable = None;
+            let mut backoff = Duration::ZERO;
             for _ in 0..self.access.endpoints.len() {
                 let endpoint = self.endpoint().clone();
                 let result = self.connection.call(call, timeout).await;

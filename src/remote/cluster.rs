@@ -217,7 +217,8 @@ impl LeaveFlags {
 
 /// Formats a layout change and its progress.
 fn format_change(change: &Value) -> String {
-    let (node, phase) = (format_value(&change["node"]), format_value(&change["phase"]));
+    let node = format_value(&change["node"]);
+    let phase = format_value(&change["phase"]);
     let mut text = match change["kind"].as_str() {
         Some("replace") => {
             format!("replace {node} with {}: {phase}\n", format_value(&change["new_node"]))
@@ -324,7 +325,8 @@ fn format_rotation(rotation: &Value, members: &[Value]) -> String {
     if rotation.is_null() {
         return String::new();
     }
-    let (phase, step) = (format_value(&rotation["phase"]), format_value(&rotation["next_step"]));
+    let phase = format_value(&rotation["phase"]);
+    let step = format_value(&rotation["next_step"]);
     let table = format_table(SECRET_COLUMNS, members);
     format!("\nSecret rotation: {phase}\n{table}Next step: {step}\n")
 }

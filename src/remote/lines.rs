@@ -61,13 +61,17 @@ pub(super) async fn send(
         stored: 0,
         failed: 0,
     };
-    let (mut line_number, mut read_bytes) = (0, 0);
+    let mut line_number = 0;
+    let mut read_bytes = 0;
     // Batch only the lines that are already available, so that slow input is not delayed.
     while let Some(first) = lines.recv().await {
-        let (mut batch, mut bytes, mut next) = (Vec::new(), 0, Some(first));
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        let mut next = Some(first);
         while let Some(line) = next {
             let line = line.context("cannot read the input")?;
-            (line_number, bytes) = (line_number + 1, bytes + line.len());
+            line_number = line_number + 1;
+            bytes = bytes + line.len();
             match format.to_message(line_number, line) {
                 Ok(message) => batch.extend(message.map(|message| (line_number, message))),
                 Err(reason) => sender.record_failure(line_number, &reason),

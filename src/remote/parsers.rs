@@ -51,7 +51,8 @@ impl Source {
         let path = match text.split_once('/') {
             None => format!("/v1/queues/{}", QueueName::parse(text)?),
             Some((topic, name)) => {
-                let (topic, name) = (TopicName::parse(topic)?, SubscriptionName::parse(name)?);
+                let topic = TopicName::parse(topic)?;
+                let name = SubscriptionName::parse(name)?;
                 format!("/v1/topics/{topic}/subscriptions/{name}")
             }
         };

@@ -68,7 +68,8 @@ impl Profile {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error).with_context(|| path.display().to_string()),
         };
-        let (display_path, file_arg) = (path.display(), quote_path(path));
+        let display_path = path.display();
+        let file_arg = quote_path(path);
         if file.metadata()?.permissions().mode() & 0o077 != 0 {
             bail!(
                 "profile {display_path} is accessible to other users; run `chmod 600 {file_arg}`"

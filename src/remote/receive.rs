@@ -219,7 +219,8 @@ async fn follow(broker: &mut RemoteBroker, flags: &ReceiveFlags) -> Result<(), C
     let mut signals = StopSignals::listen().map_err(|error| CliError::new(FAILURE, error))?;
     let stop = CancellationToken::new();
     let follow_loop = async {
-        let (mut leases, started_at) = (ActiveLeases::new(flags), Instant::now());
+        let mut leases = ActiveLeases::new(flags);
+        let started_at = Instant::now();
         let result = leases.run(broker, flags, &stop).await;
         let release_result = requeue(broker, &flags.source, &leases.receipts).await;
         if std::io::stderr().is_terminal() {
@@ -346,7 +347,8 @@ impl ActiveLeases {
         let mut print_results = spawn_printer(messages.iter().map(text).collect());
         let mut receipts = receipts(messages);
         self.receipts.extend(receipts.iter().cloned());
-        let (mut count, mut result) = (0, Ok(()));
+        let mut count = 0;
+        let mut result = Ok(());
         let stop_deadline = async {
             stop.cancelled().await;
             tokio::time::sleep(STOP_GRACE_PERIOD).await;

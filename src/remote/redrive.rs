@@ -60,7 +60,8 @@ pub(super) async fn redrive(
             0 => String::new(),
             count => format!("{count} skipped because they are leased, are not dead letters, or have no source you can send to\n"),
         };
-        let (moved, remaining) = (&totals["moved_count"], &totals["remaining_count"]);
+        let moved = &totals["moved_count"];
+        let remaining = &totals["remaining_count"];
         format!("{moved} dead letters redriven, {remaining} remaining\n{skipped}")
     })
 }

@@ -165,7 +165,8 @@ async fn fetch_all_pages(
     path: &str,
     first: Value,
 ) -> Result<Value, CliError> {
-    let (mut items, mut page) = (Vec::new(), first);
+    let mut items = Vec::new();
+    let mut page = first;
     loop {
         if let Some(Value::Array(more)) = page.get_mut("items").map(Value::take) {
             items.extend(more);

@@ -40,7 +40,8 @@ pub(super) async fn retry(broker: &mut RemoteBroker, flags: RetryFlags) -> Resul
             0 => String::new(),
             count => format!("{count} skipped because they are not waiting for a retry\n"),
         };
-        let (retried, remaining) = (&totals["retried_count"], &totals["remaining_count"]);
+        let retried = &totals["retried_count"];
+        let remaining = &totals["remaining_count"];
         format!("{retried} messages retried, {remaining} remaining\n{skipped}")
     })
 }

@@ -25,7 +25,8 @@ pub(super) struct ListFlags {
 impl ListFlags {
     /// Builds the request. `kind` is `queues` or `topics`.
     pub(super) fn to_request(&self, kind: &str, columns: &'static [Column]) -> CliRequest {
-        let (owner, prefix) = (self.owner.as_deref(), self.prefix.as_deref());
+        let owner = self.owner.as_deref();
+        let prefix = self.prefix.as_deref();
         let params = [("include", Some("stats")), ("owner", owner), ("prefix", prefix)];
         CliRequest::list(&format!("/v1/{kind}{}", query(&params)), columns)
     }

@@ -191,7 +191,8 @@ pub(super) async fn post_settlements(
 pub(super) fn summarize_failures(results: &[Value]) -> Option<anyhow::Error> {
     let mut failures = results.iter().filter(|result| result["status"] != "done");
     let first = failures.next()?;
-    let (count, total) = (1 + failures.count(), results.len());
+    let count = 1 + failures.count();
+    let total = results.len();
     let reason = first["detail"].as_str().or(first["status"].as_str()).unwrap_or_default();
     Some(anyhow!("{count} of {total} failed: {reason}"))
 }

@@ -29,7 +29,8 @@ pub fn first_login(url: &str, ca: Option<&Path>, setup_token: Option<&Path>) -> 
         path.map_or_else(String::new, |path| format!(" {name} {}", quote_path(path)))
     };
     let flags = format!(" --endpoint {}{}", quote(&endpoint.to_string()), flag("--ca", ca));
-    let (program, token) = (program(), flag("--setup-token-file", setup_token));
+    let program = program();
+    let token = flag("--setup-token-file", setup_token);
     Some(format!("  {program} user create alice{flags}{token}\n  {program} login alice{flags}\n"))
 }
 

@@ -82,7 +82,8 @@ impl SetFlags {
         let body: Map<_, _> = given.map(|(field, value)| (field.to_owned(), value)).collect();
         // A secret that the user supplied must not end up in the log of a deployment script.
         let shown: &[&str] = if secret.is_some() { &[] } else { &["secret"] };
-        let (source, path) = (self.target.source.clone(), self.target.source.path("push"));
+        let source = self.target.source.clone();
+        let path = self.target.source.path("push");
         let formatter = move |status, response: &Value| {
             let outcome = if status == 201 { "created" } else { "updated" };
             format!("webhook of {source} {outcome}\n{}", format_record(shown, response))

@@ -121,7 +121,8 @@ pub struct Repairer {
 
 impl Repairer {
     pub(super) fn new(coordinator: &Arc<Coordinator>) -> Arc<Self> {
-        let (coordinator, replica) = (coordinator.clone(), coordinator.replica().clone());
+        let replica = coordinator.replica().clone();
+        let coordinator = coordinator.clone();
         let majority_checks = Semaphore::new(MAJORITY_CHECKS_MAX);
         Arc::new(Self {
             coordinator,
@@ -182,7 +183,8 @@ impl Repairer {
         missing_ids: &mut Vec<KeyedId>,
         order_keys: &mut Vec<OrderKey>,
     ) -> Result<(), RepairError> {
-        let (mut after, mut deferred_error) = (None, None);
+        let mut after = None;
+        let mut deferred_error = None;
         loop {
             let request = RepairRequest::Keyed(cell.generation, bucket, after);
             let RepairResponse::Keyed(fingerprint, summaries) =

@@ -102,13 +102,21 @@ impl Replica {
     /// Creates a replica on a running store.
     pub fn new(deps: ReplicaDeps) -> Arc<Self> {
         let (budget, maintenance_queue, active) = Default::default();
-        let (loaded, repair_queue) = (LoadedStreams::new(deps.streams_max), RepairQueue::default());
+        let loaded = LoadedStreams::new(deps.streams_max);
         let slots = Mutex::default();
         for stream in deps.corruption.streams() {
             let name = settings::name(&deps.catalog, stream);
             tracing::warn!(name, %stream, "found a queue or topic marked as corrupt on this disk; resuming its repair");
         }
-        Arc::new(Self { deps, loaded, budget, maintenance_queue, active, repair_queue, slots })
+        Arc::new(Self {
+            deps,
+            loaded,
+            budget,
+            maintenance_queue,
+            active,
+            repair_queue: RepairQueue::default(),
+            slots,
+        })
     }
 
     /// Returns the queue of streams to compare with other replicas.
@@ -249,7 +257,8 @@ impl Replica {
     ) -> T {
         let rules = settings::reader_rules(&self.deps.catalog, cell.generation, reader);
         let (result, ready, dead, has_work, next) = self.with_state(cell, |stream, now_ms| {
-            let (before, transitions) = (stream.counts(reader), stream.ready_transitions(reader));
+            let before = stream.counts(reader);
+            let transitions = stream.ready_transitions(reader);
             stream.apply_rules(reader, rules, now_ms);
             stream.wake(reader, now_ms);
             let result = f(stream, now_ms);
@@ -376,7 +385,8 @@ impl Replica {
                 Err(error) => Ok(self.reject(error)),
             };
         };
-        let (mut responses, mut tickets) = (Vec::with_capacity(requests.len()), Vec::new());
+        let mut responses = Vec::with_capacity(requests.len());
+        let mut tickets = Vec::new();
         for request in requests {
             let result = self.apply(request, Flush::Now).await;
             responses.push(result.map_or_else(Response::Rejected, |(ticket, response)| {

@@ -300,7 +300,8 @@ mod tests {
         let body = response.take_body().into_string().await.unwrap();
         let value: serde_json::Value = serde_json::from_str(&body).unwrap();
         assert!(!body.contains("null"));
-        let (first, second) = (&value["messages"][0], &value["messages"][1]);
+        let first = &value["messages"][0];
+        let second = &value["messages"][1];
         assert_eq!((&first["body"], first.get("body_base64")), (&"é".into(), None));
         assert_eq!(first["sent_at"], "2026-01-02T03:04:05.678Z");
         assert_eq!((&second["body_base64"], second.get("receipt")), (&"AP8=".into(), None));

@@ -64,7 +64,8 @@ impl Drop for RunningHandler<'_> {
         if let Some((spawn, (future, slot, body))) = self.spawn_on_drop.zip(self.work.take()) {
             // The audit record waits for the handler. If that panics or the node stops first, the
             // outcome remains unknown.
-            let (trail, audit_guard) = (Arc::clone(&self.audit), self.audit.guard());
+            let trail = Arc::clone(&self.audit);
+            let audit_guard = self.audit.guard();
             trail.set_outcome(AuditOutcome::Unknown, "");
             let task = async move {
                 let _guards = (slot, body, audit_guard);

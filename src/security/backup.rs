@@ -156,7 +156,8 @@ impl<R: Read> Reader<R> {
             return Err(ReadError::Damaged(0));
         }
         let (parameters, key_check) = fields.split_at(PARAMETERS_BYTES);
-        let (version, cost_log2) = (header[MAGIC.len()], header[MAGIC.len() + 1]);
+        let version = header[MAGIC.len()];
+        let cost_log2 = header[MAGIC.len() + 1];
         if version != VERSION {
             return Err(ReadError::UnknownVersion(version));
         }
@@ -266,7 +267,8 @@ mod tests {
 
     #[test]
     fn chunks_cannot_be_reordered_dropped_repeated_or_replaced() {
-        let (file, other) = (backup(), backup());
+        let file = backup();
+        let other = backup();
         let split = |file: &[u8]| -> Vec<Vec<u8>> {
             file[HEADER_BYTES..].chunks(CHUNK_BYTES).map(<[u8]>::to_vec).collect()
         };
@@ -293,7 +295,8 @@ mod tests {
     #[test]
     fn later_version_and_excessive_cost_are_rejected() {
         let with_byte = |index: usize, value: u8| {
-            let (mut file, end) = (backup(), HEADER_BYTES - CHECKSUM_BYTES);
+            let mut file = backup();
+            let end = HEADER_BYTES - CHECKSUM_BYTES;
             file[index] = value;
             let checksum = sha256(&file[..end]);
             file[end..HEADER_BYTES].copy_from_slice(&checksum[..CHECKSUM_BYTES]);

@@ -61,8 +61,8 @@ impl DatagramCipher {
     /// Creates a cipher for this incarnation of the node.
     pub fn new(keys: &Keys, node: NodeId, incarnation: Incarnation, rng: &dyn Rng) -> Self {
         let local = DatagramSender { node, incarnation, salt: rng.u64() };
-        let (keys, senders) = (keys.clone(), BTreeMap::new());
-        Self { keys, local, counter: 0, cipher: None, senders, received: 0 }
+        let keys = keys.clone();
+        Self { keys, local, counter: 0, cipher: None, senders: BTreeMap::new(), received: 0 }
     }
 
     /// Encrypts a datagram. The result is [`DATAGRAM_OVERHEAD_BYTES`] longer than `plaintext`.
@@ -210,7 +210,9 @@ fn read_header(header: &[u8; HEADER_BYTES]) -> Option<(u32, DatagramSender, u64)
     let (key_id, fields) = rest.split_first_chunk::<4>()?;
     let mut fields =
         fields.chunks_exact(8).filter_map(|field| field.try_into().ok().map(u64::from_be_bytes));
-    let (node, incarnation, salt) = (fields.next()?, fields.next()?, fields.next()?);
+    let node = fields.next()?;
+    let incarnation = fields.next()?;
+    let salt = fields.next()?;
     let sender = DatagramSender { node: NodeId(node), incarnation: Incarnation(incarnation), salt };
     Some((u32::from_be_bytes(*key_id), sender, fields.next()?))
 }
@@ -245,7 +247,8 @@ mod tests {
 
     #[test]
     fn replayed_and_reflected_datagrams_are_rejected() {
-        let (mut local, mut peer) = (new_cipher(1), new_cipher(2));
+        let mut local = new_cipher(1);
+        let mut peer = new_cipher(2);
         let datagram = local.encrypt(b"hi");
         assert_eq!(datagram.len(), 2 + DATAGRAM_OVERHEAD_BYTES);
         let (sender, plaintext) = peer.decrypt(&datagram).unwrap();
@@ -256,7 +259,8 @@ mod tests {
 
     #[test]
     fn reordered_datagrams_are_accepted_once_within_window() {
-        let (mut local, mut peer) = (new_cipher(1), new_cipher(2));
+        let mut local = new_cipher(1);
+        let mut peer = new_cipher(2);
         let datagrams: Vec<_> =
             (0..300u32).map(|index| local.encrypt(&index.to_be_bytes())).collect();
         for index in [5usize, 3, 100, 4, 227] {
@@ -276,7 +280,8 @@ mod tests {
 
     #[test]
     fn foreign_tampered_and_truncated_datagrams_are_rejected() {
-        let (mut local, mut peer) = (new_cipher(1), new_cipher(2));
+        let mut local = new_cipher(1);
+        let mut peer = new_cipher(2);
         let other_keys = Keys::derive(&ClusterSecret::generate(&SystemRng), "prod");
         let foreign =
             DatagramCipher::new(&other_keys, NodeId(3), Incarnation(1), &SystemRng).encrypt(b"hi");
@@ -300,7 +305,8 @@ mod tests {
 
     #[test]
     fn f7_repeated_incarnation_uses_different_keys() {
-        let (first, second) = (new_cipher(1).encrypt(b"hi"), new_cipher(1).encrypt(b"hi"));
+        let first = new_cipher(1).encrypt(b"hi");
+        let second = new_cipher(1).encrypt(b"hi");
         assert_ne!(first[HEADER_BYTES..], second[HEADER_BYTES..]);
     }
 

@@ -45,8 +45,8 @@ pub fn encrypt_envelope(
     plaintext: &[u8],
     rng: &dyn Rng,
 ) -> Envelope {
-    let (nonce, ciphertext) = ([0; NONCE_BYTES], Default::default());
-    let envelope = Envelope { format, header, nonce, ciphertext, original };
+    let nonce = [0; NONCE_BYTES];
+    let envelope = Envelope { format, header, nonce, ciphertext: Default::default(), original };
     let aad = envelope.associated_data(generation);
     let encrypted = encrypt_message(key, &envelope.header.dot, &aad, plaintext, rng);
     Envelope { nonce: encrypted.nonce, ciphertext: encrypted.bytes.into(), ..envelope }
@@ -58,7 +58,8 @@ pub fn decrypt_envelope(
     (key, generation): (&DataKey, Generation),
     envelope: &Envelope,
 ) -> Option<Content> {
-    let (dot, aad) = (&envelope.header.dot, envelope.associated_data(generation));
+    let dot = &envelope.header.dot;
+    let aad = envelope.associated_data(generation);
     let plaintext = decrypt_message(key, dot, &aad, &envelope.nonce, &envelope.ciphertext)?;
     Content::from_bytes(envelope.format, &plaintext)
 }
@@ -321,7 +322,8 @@ mod tests {
 
     #[test]
     fn reason_is_bound_to_its_message() {
-        let (key, original) = (fixed_key(), dot(1, 2, 3));
+        let key = fixed_key();
+        let original = dot(1, 2, 3);
         let encrypted = encrypt_reason(&key, &original, b"ad", b"why", &SystemRng);
         assert!(!encrypted.windows(3).any(|window| window == b"why"));
         assert_eq!(
@@ -426,7 +428,8 @@ mod tests {
     fn stored_message_of_format_1_decrypts() {
         let byte = |index: usize| u8::from_str_radix(&GOLDEN_ROW[index..index + 2], 16).unwrap();
         let row: Vec<u8> = (0..GOLDEN_ROW.len()).step_by(2).map(byte).collect();
-        let (key, stored) = (fixed_key(), StoredMessage::from_bytes(&row).unwrap());
+        let key = fixed_key();
+        let stored = StoredMessage::from_bytes(&row).unwrap();
         let stream = (&key, Generation([9; 16]));
         assert_eq!(decrypt_envelope(stream, &stored.envelope), Some(golden_content()));
         assert_eq!(stored.received_ms, -7);
@@ -437,8 +440,8 @@ mod tests {
             dot: dot(2, 3, 4).derive_copy(LinkId([12; 16]), 1),
             dead_letter_link: Some(LinkId([13; 16])),
         };
-        let (fields, plaintext) =
-            ((golden_header(), Some(Arc::new(original))), golden_content().to_bytes());
+        let fields = (golden_header(), Some(Arc::new(original)));
+        let plaintext = golden_content().to_bytes();
         assert_eq!(
             encrypt_envelope(Format::V1, stream, fields, &plaintext, &ConstantRng),
             *stored.envelope
@@ -447,7 +450,9 @@ mod tests {
 
     #[test]
     fn content_hashes_and_reason_match_golden_values() {
-        let (key, header, content) = (fixed_key(), golden_header(), golden_content());
+        let key = fixed_key();
+        let header = golden_header();
+        let content = golden_content();
         let plaintext = content.to_bytes();
         assert_eq!(
             hex(&send_mac(&key, content.dedup_bytes(&plaintext), header.sender, &[1, 2, 3])),

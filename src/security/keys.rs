@@ -119,7 +119,8 @@ impl Keys {
     /// Wraps a stream's data key with the first secret, for storage in its record. The result has
     /// 65 bytes: format byte, secret id, nonce and encrypted key.
     pub fn wrap(&self, generation: Generation, key: &DataKey, rng: &dyn Rng) -> Vec<u8> {
-        let (set, nonce) = (self.first(), rng.bytes());
+        let set = self.first();
+        let nonce = rng.bytes();
         let mut out = Vec::with_capacity(WRAPPED_BYTES);
         out.push(WRAP_FORMAT);
         out.extend_from_slice(&set.id.0.to_be_bytes());
@@ -301,7 +302,8 @@ pub(super) mod tests {
 
     #[test]
     fn wrapped_keys_cursors_and_setup_token_survive_a_rotation() {
-        let (generation, key) = (Generation([9; 16]), DataKey::generate(&SystemRng));
+        let generation = Generation([9; 16]);
+        let key = DataKey::generate(&SystemRng);
         check_rotation(|from, to| {
             to.unwrap(generation, &from.wrap(generation, &key, &SystemRng)).is_some()
         });

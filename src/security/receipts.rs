@@ -170,7 +170,9 @@ fn read_header(header: &[u8; HEADER_BYTES]) -> Option<(SubkeyId, u64)> {
     let (secret, fields) = fields.split_first_chunk::<4>()?;
     let mut fields =
         fields.chunks_exact(8).filter_map(|field| field.try_into().ok().map(u64::from_be_bytes));
-    let (node, incarnation, salt) = (fields.next()?, fields.next()?, fields.next()?);
+    let node = fields.next()?;
+    let incarnation = fields.next()?;
+    let salt = fields.next()?;
     let counter = fields.next()?;
     let id = SubkeyId {
         secret: SecretId(u32::from_be_bytes(*secret)),
@@ -285,7 +287,8 @@ mod tests {
     fn subkey_rotates_after_2_pow_32_receipts() {
         let local = new_cipher(1, 1);
         local.counter.store(u64::from(u32::MAX), Ordering::Relaxed);
-        let (last, first) = (local.encrypt(b"last"), local.encrypt(b"first"));
+        let last = local.encrypt(b"last");
+        let first = local.encrypt(b"first");
         for cipher in [&local, &new_cipher(2, 2)] {
             assert_eq!(cipher.decrypt(&last).unwrap(), b"last");
             assert_eq!(cipher.decrypt(&first).unwrap(), b"first");

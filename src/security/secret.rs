@@ -157,7 +157,8 @@ mod tests {
 
     #[test]
     fn list_is_separated_by_commas_or_newlines() {
-        let (first, second) = (BASE64.encode([2; 32]), BASE64.encode([1; 32]));
+        let first = BASE64.encode([2; 32]);
+        let second = BASE64.encode([1; 32]);
         for separator in [",", " , ", "\n", "\r\n\n"] {
             let list = ClusterSecret::parse(&format!("{first}{separator}{second}\n")).unwrap();
             assert_eq!(*list.to_base64(), format!("{first}\n{second}"));

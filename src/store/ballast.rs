@@ -32,7 +32,8 @@ pub(super) struct Ballast {
 
 impl Ballast {
     pub(super) fn new(disk: &dyn Disk, reserve_bytes: u64) -> Self {
-        let (file, journal) = (disk.ballast(), disk.journal());
+        let file = disk.ballast();
+        let journal = disk.journal();
         let allocated_bytes = AtomicU64::new(file.bytes().unwrap_or(0));
         let target_bytes = target_bytes(reserve_bytes);
         Self { file: Mutex::new(file), journal, target_bytes, allocated_bytes }

@@ -87,8 +87,9 @@ impl Checkpointer {
         changes: &Changes,
         kind: Checkpoint,
     ) -> Result<(), redb::Error> {
-        let (journal, live_before, mut used_segments) =
-            (&rows.journal, self.live.clone(), self.used_segments());
+        let journal = &rows.journal;
+        let live_before = self.live.clone();
+        let mut used_segments = self.used_segments();
         let moved = self.relocate(rows, changes, kind, &mut used_segments)?;
         rows.commit(|transaction| {
             for (table, table_changes) in changes {
@@ -134,7 +135,8 @@ impl Checkpointer {
         kind: Checkpoint,
         used_segments: &mut BTreeSet<SegmentNumber>,
     ) -> std::io::Result<TableChanges> {
-        let (journal, messages) = (&rows.journal, changes.get(&Table::Messages));
+        let journal = &rows.journal;
+        let messages = changes.get(&Table::Messages);
         let (retained, mut evacuees) = match kind {
             Checkpoint::Direct => (BTreeSet::new(), TableChanges::new()),
             Checkpoint::Replay { .. } => (dense_segments(journal, changes), TableChanges::new()),

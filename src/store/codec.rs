@@ -69,12 +69,14 @@ pub(super) fn encode_pointer(key: &[u8], Extent { offset, len }: Extent) -> [u8;
 /// Parses a stored value. Returns `None` if its checksum does not match.
 pub(super) fn parse<'a>(key: &[u8], stored: &'a [u8]) -> Option<VerifiedValue<'a>> {
     let ([tag, crc @ ..], bytes) = stored.split_first_chunk::<HEADER_BYTES>()?;
-    let (found, computed) = (u32::from_le_bytes(*crc), checksum(*tag, key, bytes));
+    let found = u32::from_le_bytes(*crc);
+    let computed = checksum(*tag, key, bytes);
     if found == computed {
         return Some(VerifiedValue::Inline(*tag, bytes));
     }
     let (offset, len) = bytes.split_first_chunk().filter(|_| found == !computed)?;
-    let (offset, len) = (u64::from_le_bytes(*offset), u32::from_le_bytes(len.try_into().ok()?));
+    let offset = u64::from_le_bytes(*offset);
+    let len = u32::from_le_bytes(len.try_into().ok()?);
     Some(VerifiedValue::InJournal(Extent { offset, len }))
 }
 

@@ -58,8 +58,15 @@ impl Rows {
         journal: Journal,
         index_rules: &'static dyn IndexRules,
     ) -> Self {
-        let (database, memtable) = (RwLock::new(Some(database)), RwLock::default());
-        Self { database, memtable, file, journal, index_rules, corrupt_metadata: Mutex::default() }
+        let database = RwLock::new(Some(database));
+        Self {
+            database,
+            memtable: RwLock::default(),
+            file,
+            journal,
+            index_rules,
+            corrupt_metadata: Mutex::default(),
+        }
     }
 
     pub(super) fn get(&self, table: Table, key: &[u8]) -> Result<Option<Row>, ReadError> {
@@ -84,7 +91,8 @@ impl Rows {
                 Ok(Some(search::load(&self.journal, (table, key), value.as_verified())??))
             }
             None => {
-                let (rows, journal) = (&open_table(transaction, copy, table)?, &self.journal);
+                let rows = &open_table(transaction, copy, table)?;
+                let journal = &self.journal;
                 let row = TableSearch { table, rows, journal, file: &self.file }.get(key)?;
                 Ok(row.map(|row| copy.row(row)))
             }
@@ -152,7 +160,8 @@ impl Rows {
             let is_truncated = recent.values().flatten().count() == limit;
             let last = recent.keys().next_back().filter(|_| is_truncated).cloned();
             let to = last.as_deref().map_or(to, Bound::Included);
-            let (rows, journal) = (&open_table(transaction, copy, table)?, &self.journal);
+            let rows = &open_table(transaction, copy, table)?;
+            let journal = &self.journal;
             let search = TableSearch { table, rows, journal, file: &self.file };
             let scanned = search.scan((from, to), limit, &recent)?;
             let scanned = scanned.into_iter().map(|(key, row)| (key, row.map(restore))).collect();
@@ -189,10 +198,12 @@ impl Rows {
     ) -> (TableChanges, Option<Vec<u8>>) {
         let list = |transaction: &ReadTransaction, ()| {
             let rows = open_table(transaction, RowCopy::Table, table)?;
-            let (mut found, mut bytes) = (TableChanges::new(), 0);
+            let mut found = TableChanges::new();
+            let mut bytes = 0;
             for entry in rows.range::<&[u8]>(from..).map_err(|e| read_error(table, e))? {
                 let (key, stored) = entry.map_err(|e| read_error(table, e))?;
-                let (key, stored) = (key.value(), stored.value());
+                let key = key.value();
+                let stored = stored.value();
                 if codec::parse(key, stored).is_none() || key < from {
                     continue;
                 }

@@ -98,7 +98,8 @@ impl FileDisk {
                 Err(TryLockError::Error(source)) => Err(io_error(source)),
             }
         });
-        let (tables, journal) = (tables?, journal?);
+        let tables = tables?;
+        let journal = journal?;
         let ballast = Arc::new(SystemBallast(options.open(path.join(Self::BALLAST)).ok()));
         Ok(Self { tables, journal, ballast })
     }
@@ -210,8 +211,8 @@ pub(super) struct GuardedFile {
 impl GuardedFile {
     /// Returns the tables file and the journal file.
     pub(super) fn pair(disk: &dyn Disk, reserve_bytes: u64) -> [Self; 2] {
-        let (has_failed, ballast) =
-            (Arc::<AtomicBool>::default(), Arc::new(Ballast::new(disk, reserve_bytes)));
+        let has_failed = Arc::<AtomicBool>::default();
+        let ballast = Arc::new(Ballast::new(disk, reserve_bytes));
         let guarded = |file| Self {
             file,
             has_failed: has_failed.clone(),
@@ -247,7 +248,8 @@ impl GuardedFile {
     /// the whole page is rewritten from its copy.
     pub(super) fn write_mirrored(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let in_page = offset % PAGE_BYTES as u64;
-        let (first, second) = (offset - in_page, offset - in_page + PAGE_BYTES as u64);
+        let first = offset - in_page;
+        let second = offset - in_page + PAGE_BYTES as u64;
         for (start, copy) in [(first, second), (second, first)] {
             self.mutate(|file| {
                 let Err(error) = self.write_unguarded(start + in_page, bytes) else {

@@ -48,7 +48,8 @@ impl Header {
         if len < HEADER_BYTES {
             return Ok(None);
         }
-        let (mut copies, mut read_error) = ([[0; COPY_BYTES]; 2], None);
+        let mut copies = [[0; COPY_BYTES]; 2];
+        let mut read_error = None;
         for (offset, copy) in COPY_OFFSETS.into_iter().zip(&mut copies) {
             read_error = retry_read(|| file.read(offset, copy)).err().or(read_error);
         }

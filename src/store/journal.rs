@@ -131,7 +131,8 @@ impl Journal {
         bytes: &[u8],
     ) -> Vec<JournalRecord> {
         let start = self.start_of(segment);
-        let (mut offset, mut records) = (0, Vec::new());
+        let mut offset = 0;
+        let mut records = Vec::new();
         while offset < bytes.len() {
             let found =
                 record::parse(&self.id, min_number, &bytes[offset..], start + offset as u64);
@@ -267,7 +268,8 @@ impl Appender {
         let reused =
             self.previous.replace(self.current).filter(|previous| previous.segment == segment);
         self.current = reused.unwrap_or(SegmentAllocation { segment, allocated_bytes: 0 });
-        (self.write_offset, self.is_sealed) = (0, true);
+        self.write_offset = 0;
+        self.is_sealed = true;
     }
 
     /// Writes and syncs a commit, which must [fit](Self::fits). Replaces the payloads in `changes`
@@ -288,7 +290,9 @@ impl Appender {
         self.current.allocated_bytes = self.current.allocated_bytes.max(end);
         self.journal.file.write(offset, &bytes)?;
         self.journal.file.sync()?;
-        (self.write_offset, self.next_record, self.is_sealed) = (end, self.next_record + 1, false);
+        self.write_offset = end;
+        self.next_record += 1;
+        self.is_sealed = false;
         Ok(())
     }
 

@@ -77,7 +77,8 @@ impl Memtable {
             let rows = rows.flat_map(|rows| rows.range::<[u8], _>((from, Bound::Unbounded)));
             rows.take_while(|(key, _)| is_below(to, key)).peekable()
         });
-        let (mut found, mut written) = (Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut written = 0;
         while written < limit {
             let next_new = newer.peek().map(|(key, _)| *key);
             let old = older.next_if(|(key, _)| next_new.is_none_or(|new| *key < new));

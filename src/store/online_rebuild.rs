@@ -174,7 +174,9 @@ impl Store {
     /// Verifies the on-disk copies of a batch of pages that reads may be serving from the cache.
     /// Start with `from` = 0. Blocks on disk I/O.
     pub fn verify_cached_pages(&self, from: usize) -> CacheCheck {
-        let (file, mut next, mut blocks) = (&self.shared.rows.file, from, 0);
+        let file = &self.shared.rows.file;
+        let mut next = from;
+        let mut blocks = 0;
         for _ in 0..PAGES_PER_STEP {
             match file.verify_next_cached_page(next) {
                 Ok(Some(page)) => (next, blocks) = (page.end, blocks + page.len() as u64),

@@ -122,7 +122,8 @@ fn replay_journal(rows: &Rows, checkpointer: &mut Checkpointer) -> Result<(), Op
 fn read_own_rows(database: &Database, copy: RowCopy) -> Result<Option<TableChanges>, OpenError> {
     let read_rows = || -> Result<Option<TableChanges>, redb::Error> {
         let table = database.begin_read()?.open_table(copy.definition(Table::Node))?;
-        let (mut rows, mut last) = (TableChanges::new(), None);
+        let mut rows = TableChanges::new();
+        let mut last = None;
         for entry in table.iter()? {
             let (key, stored) = entry?;
             let value = match codec::parse(key.value(), stored.value()) {

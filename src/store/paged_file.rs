@@ -70,7 +70,8 @@ impl Header {
         let (bytes, crc) = sector.split_last_chunk()?;
         let (redb, rest) = bytes.split_first_chunk()?;
         let (len, flags) = rest.split_first_chunk()?;
-        let (len, needs_rebuild) = (u64::from_le_bytes(*len), *flags.first()? != 0);
+        let len = u64::from_le_bytes(*len);
+        let needs_rebuild = *flags.first()? != 0;
         let is_intact = crc32c::crc32c(bytes) == u32::from_le_bytes(*crc);
         is_intact.then_some(Self { redb: *redb, len, needs_rebuild })
     }
@@ -150,7 +151,8 @@ fn file_len(len: u64) -> u64 {
 fn split_page(offset: u64, len: usize) -> impl Iterator<Item = (u64, Range<usize>)> {
     let mut consumed = 0;
     std::iter::from_fn(move || {
-        let (start, part_offset) = (consumed, offset + consumed as u64);
+        let start = consumed;
+        let part_offset = offset + consumed as u64;
         consumed = len.min(start + ((GROUP_BLOCKS - locate(part_offset).1) * BLOCK_BYTES) as usize);
         (start < len).then(|| (position(part_offset), start..consumed))
     })
@@ -370,7 +372,8 @@ impl redb::StorageBackend for PagedFile {
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         if offset < BLOCK_BYTES {
-            let (header, start) = (lock(&self.header), offset as usize);
+            let header = lock(&self.header);
+            let start = offset as usize;
             let bytes = header.redb.get(start..start + out.len());
             out.copy_from_slice(bytes.ok_or(io::ErrorKind::InvalidInput)?);
             return Ok(());

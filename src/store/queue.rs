@@ -56,7 +56,8 @@ pub(super) struct QueueReceiver {
 }
 
 pub(super) fn queue() -> (QueueSender, QueueReceiver) {
-    let ((sender, commands), (wakeup_tx, wakeup)) = (mpsc::unbounded_channel(), mpsc::channel(1));
+    let (sender, commands) = mpsc::unbounded_channel();
+    let (wakeup_tx, wakeup) = mpsc::channel(1);
     (
         QueueSender { commands: sender, wakeup: wakeup_tx },
         QueueReceiver { commands, wakeup, peeked: None },

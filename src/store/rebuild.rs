@@ -206,8 +206,10 @@ pub(super) fn walk(
         return Ok(vec![Gap::default()]);
     };
     let rows = rows?;
-    let (mut gaps, mut open_gap) = (Vec::new(), None::<Gap>);
-    let (mut from, mut last) = (Some(Vec::new()), None::<Vec<u8>>);
+    let mut gaps = Vec::new();
+    let mut open_gap = None::<Gap>;
+    let mut from = Some(Vec::new());
+    let mut last = None::<Vec<u8>>;
     while let Some(start) = from.take() {
         let mut range = rows.range::<&[u8]>(&start[..]..)?;
         let corrupt_page = loop {

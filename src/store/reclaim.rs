@@ -47,7 +47,8 @@ impl ReclaimStep {
         mut checkpointer: Checkpointer,
         is_busy: bool,
     ) -> Option<Checkpointer> {
-        let (rows, space) = (&shared.rows, &shared.space);
+        let rows = &shared.rows;
+        let space = &shared.space;
         space.refresh(Duration::ZERO);
         // Leave a segment for concurrent commits.
         let room_bytes = space.free_bytes().saturating_sub(rows.journal.segment_bytes);
@@ -97,7 +98,8 @@ fn are_small_and_intact(snapshot: &ReadTransaction, bytes_max: u64) -> Result<bo
     if names.len() > Table::ALL.len() + MIRRORED.len() {
         return Ok(false);
     }
-    let (mut tables, mut bytes) = (Vec::new(), 0);
+    let mut tables = Vec::new();
+    let mut bytes = 0;
     for name in &names {
         let table = snapshot.open_table(TableDefinition::<&[u8], &[u8]>::new(name.name()))?;
         bytes += table.len()? * ROW_BYTES_MIN;
@@ -106,7 +108,8 @@ fn are_small_and_intact(snapshot: &ReadTransaction, bytes_max: u64) -> Result<bo
     for table in &tables {
         for entry in table.iter()? {
             let (key, stored) = entry?;
-            let (key, stored) = (key.value(), stored.value());
+            let key = key.value();
+            let stored = stored.value();
             bytes += ((key.len() + stored.len()) as u64).saturating_sub(ROW_BYTES_MIN);
             if bytes > bytes_max || codec::parse(key, stored).is_none() {
                 return Ok(false);

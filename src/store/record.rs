@@ -36,13 +36,15 @@ pub(super) struct JournalRecord {
 
 /// Returns the size of the header plus the index, and the size of the payloads.
 fn section_sizes(changes: &Changes) -> (usize, usize) {
-    let (mut index, mut payloads) = (HEADER_BYTES, 0);
+    let mut index = HEADER_BYTES;
+    let mut payloads = 0;
     for (table, rows) in changes {
         for (key, value) in rows {
             index += 2 + 4 + key.len();
             match value {
                 Some(RowValue::Inline(_, bytes)) if *table == Table::Messages => {
-                    (index, payloads) = (index + 4, payloads + codec::HEADER_BYTES + bytes.len());
+                    index = index + 4;
+                    payloads = payloads + codec::HEADER_BYTES + bytes.len();
                 }
                 Some(RowValue::Inline(_, bytes)) => index += 1 + 4 + bytes.len(),
                 Some(RowValue::InJournal(_)) | None => {}
@@ -143,12 +145,16 @@ pub(super) fn parse(
     header.array().filter(|found: &StoreId| found == id)?;
     let number =
         Some(u64::from_le_bytes(header.array()?)).filter(|number| *number >= min_number)?;
-    let (index_end, payload_bytes) = (HEADER_BYTES + header.length()?, header.length()?);
+    let index_end = HEADER_BYTES + header.length()?;
+    let payload_bytes = header.length()?;
     bytes.get(4..index_end).filter(|head| crc32c::crc32c(head) == checksum)?;
-    let (mut index, mut payload_offset) = (FieldReader(&bytes[HEADER_BYTES..index_end]), index_end);
-    let (mut changes, mut is_intact) = (Changes::new(), true);
+    let mut index = FieldReader(&bytes[HEADER_BYTES..index_end]);
+    let mut payload_offset = index_end;
+    let mut changes = Changes::new();
+    let mut is_intact = true;
     while let Some([table]) = index.array() {
-        let (table, key) = (*Table::ALL.get(usize::from(table))?, index.bytes()?);
+        let table = *Table::ALL.get(usize::from(table))?;
+        let key = index.bytes()?;
         let value = match index.array()? {
             [ROW_REMOVED] => None,
             [VALUE_IN_INDEX] => {

@@ -111,7 +111,8 @@ impl TableSearch<'_> {
         recent: &TableChanges,
     ) -> Result<Vec<FoundRow<T>>, ReadError> {
         let mut rows = self.rows.range::<&[u8]>(range).map_err(|e| read_error(self.table, e))?;
-        let (mut found, mut intact) = (Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut intact = 0;
         while intact < limit {
             let Some(entry) = rows.next() else { break };
             let (key, stored) = entry.map_err(|e| read_error(self.table, e))?;
@@ -137,7 +138,8 @@ pub(super) fn merge<T: RowView>(
     }
     let mut scanned = scanned.into_iter().peekable();
     let mut recent = recent.into_iter().filter_map(|(key, value)| Some((key, value?))).peekable();
-    let (mut merged, mut intact) = (Vec::new(), 0);
+    let mut merged = Vec::new();
+    let mut intact = 0;
     while intact < limit {
         let is_next = |(key, _): &FoundRow<T>| recent.peek().is_none_or(|(other, _)| key < other);
         let (key, row) = match scanned.next_if(is_next) {

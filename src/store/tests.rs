@@ -77,7 +77,9 @@ async fn rows_and_stamp_survive_a_close() {
 async fn last_op_on_a_key_wins() {
     let dir = TestDir::new();
     let store = dir.start(0);
-    let (a, b, table) = (&b"a"[..], &b"b"[..], Table::Records);
+    let a = &b"a"[..];
+    let b = &b"b"[..];
+    let table = Table::Records;
     let first = submit(&store, vec![put(table, a, b"1"), delete(table, b), put(table, b, b"1")]);
     let second = submit(&store, vec![put(table, a, b"2"), delete(table, b)]);
     assert!(first.await.unwrap() <= second.await.unwrap());
@@ -122,7 +124,8 @@ fn deferred_write_wakes_the_writer_when_cancelled() {
     use futures_util::FutureExt as _;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
     let _entered = runtime.enter();
-    let ((sender, mut receiver), hour) = (queue::queue(), std::time::Duration::from_secs(3_600));
+    let (sender, mut receiver) = queue::queue();
+    let hour = std::time::Duration::from_secs(3_600);
     sender.send(WriterCommand::Close, Flush::Within(hour)).unwrap();
     assert_eq!(sender.await_deferred_commit(hour, std::future::ready(7)).now_or_never(), Some(7));
     assert_eq!(receiver.wait().now_or_never(), None);
@@ -222,7 +225,8 @@ async fn missing_table_is_reported_as_corruption() {
 #[tokio::test]
 async fn r8_corrupt_node_row_is_repaired_from_its_other_copy() {
     const KEY: &[u8] = b"identity";
-    let (dir, bytes) = (TestDir::new(), b"node 7");
+    let dir = TestDir::new();
+    let bytes = b"node 7";
     let store = dir.start(0);
     submit(&store, vec![put(Table::Node, KEY, bytes)]).await.unwrap();
     store.close().await;
@@ -290,7 +294,8 @@ async fn row_is_readable_once_its_ticket_resolves() {
 
 #[tokio::test]
 async fn missing_or_mismatched_file_is_rejected() {
-    let (dir, other) = (TestDir::new(), TestDir::new());
+    let dir = TestDir::new();
+    let other = TestDir::new();
     for dir in [&dir, &other] {
         let store = dir.start(0);
         submit(&store, vec![put(Table::Grants, b"k", b"v")]).await.unwrap();

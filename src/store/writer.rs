@@ -270,8 +270,8 @@ impl Writer {
         checkpointer: Checkpointer,
         stamp: Stamper,
     ) -> (QueueSender, watch::Receiver<()>) {
-        let ((commands, queue), (jobs, mut job_rx)) =
-            (queue(), mpsc::unbounded_channel::<CheckpointJob>());
+        let (commands, queue) = queue();
+        let (jobs, mut job_rx) = mpsc::unbounded_channel::<CheckpointJob>();
         let (_stopped, stopped) = watch::channel(());
         let writer = Self {
             appender: Appender::new(shared.rows.journal.clone(), &checkpointer.position),
@@ -381,7 +381,8 @@ impl Writer {
     /// Makes the batch durable and resolves its tickets. A batch of only barriers needs no commit,
     /// because everything before it is already durable.
     async fn write(&mut self, batch: &mut Batch) -> Result<(), String> {
-        let (file, level) = (&self.shared.rows.journal.file, self.shared.format.current());
+        let file = &self.shared.rows.journal.file;
+        let level = self.shared.format.current();
         self.header.raise(file, level).map_err(|error| error.to_string())?;
         let mut number = self.shared.last_commit.load(Ordering::Acquire);
         if batch.rows > 0 {
@@ -461,7 +462,8 @@ impl Writer {
         &mut self,
         job: impl FnOnce(&StoreState, Checkpointer) -> Option<Checkpointer> + Send + 'static,
     ) {
-        let (shared, (reply_tx, next)) = (self.shared.clone(), oneshot::channel());
+        let shared = self.shared.clone();
+        let (reply_tx, next) = oneshot::channel();
         let mut last = std::mem::replace(&mut self.checkpointer, next);
         // If the thread has exited, the sender is dropped and the next checkpoint fails.
         let _ = self.jobs.send(Box::new(move || {

@@ -340,8 +340,11 @@ impl CheckResult {
 /// Checks a history that ends with the queue drained.
 pub fn check(history: &[Event]) -> CheckResult {
     let mut result = CheckResult::default();
-    let (mut sending, mut sent, mut rejected) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
-    let (mut delivered, mut acking) = (BTreeSet::new(), BTreeSet::new());
+    let mut sending = BTreeSet::new();
+    let mut sent = BTreeSet::new();
+    let mut rejected = BTreeSet::new();
+    let mut delivered = BTreeSet::new();
+    let mut acking = BTreeSet::new();
     let mut acked: BTreeMap<&str, usize> = BTreeMap::new();
     // The history position and fencing token of each delivery, by message.
     let mut fences: BTreeMap<&str, Vec<(usize, i64)>> = BTreeMap::new();

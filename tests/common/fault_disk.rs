@@ -169,7 +169,8 @@ impl FaultDisk {
                 has_lost_writes: file.has_lost_writes,
                 bad_sectors: file.bad_sectors.clone(),
             });
-            (next.capacity, next.ballast_bytes) = (state.capacity, state.ballast_bytes);
+            next.capacity = state.capacity;
+            next.ballast_bytes = state.ballast_bytes;
             next.has_had_ballast = state.has_had_ballast;
         }
         disk
@@ -356,7 +357,8 @@ impl PendingOp {
 impl State {
     /// Translates an image offset into a file and an offset within it.
     fn locate(&mut self, offset: usize) -> (&mut FileState, usize) {
-        let (offset, tables_len) = (offset - size_of::<usize>(), self.files[0].cached.len());
+        let offset = offset - size_of::<usize>();
+        let tables_len = self.files[0].cached.len();
         let (file, offset) =
             if offset < tables_len { (0, offset) } else { (1, offset - tables_len) };
         (&mut self.files[file], offset)
@@ -424,14 +426,14 @@ impl FileState {
     /// Persists some pending writes and permanently loses the rest. The file length is preserved.
     fn fail_sync(&mut self, seed: u64) {
         self.durable = self.after_power_loss(&mut Xorshift::new(seed), 33);
-        (self.pending, self.has_lost_writes) =
-            (vec![PendingOp::SetLen(self.cached.len() as u64)], true);
+        self.pending = vec![PendingOp::SetLen(self.cached.len() as u64)];
+        self.has_lost_writes = true;
     }
 
     /// Returns the blocks that a write would newly allocate.
     fn new_blocks(&self, offset: u64, len: usize) -> Vec<usize> {
-        let (first, end) =
-            (offset as usize / BLOCK_BYTES, (offset as usize + len).div_ceil(BLOCK_BYTES));
+        let first = offset as usize / BLOCK_BYTES;
+        let end = (offset as usize + len).div_ceil(BLOCK_BYTES);
         (first..end).filter(|block| !self.allocated.get(*block).copied().unwrap_or(false)).collect()
     }
 
@@ -538,7 +540,8 @@ impl BlockFile for FaultFile {
         let mut state = self.0.lock();
         let is_power_off = state.count_operation()?;
         state.release(self.1, |file| {
-            let (first, end) = (offset as usize, file.cached.len().min((offset + len) as usize));
+            let first = offset as usize;
+            let end = file.cached.len().min((offset + len) as usize);
             if first < end {
                 file.apply_unsynced(PendingOp::Write(offset, vec![0; end - first]));
                 file.allocated[first.div_ceil(BLOCK_BYTES)..end / BLOCK_BYTES].fill(false);

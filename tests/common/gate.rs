@@ -31,7 +31,8 @@ fn run_test(test: &str, disabled_rule: Option<Rule>) -> Option<String> {
 /// Asserts that each test in a module passes with its rule and fails without it, running
 /// `concurrency` tests at a time. Returns the number of rules checked.
 pub fn assert_caught(module: &str, mutants: &[Mutant], concurrency: usize) -> usize {
-    let (next, caught) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    let next = AtomicUsize::new(0);
+    let caught = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         for _ in 0..concurrency {
             scope.spawn(|| {

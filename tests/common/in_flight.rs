@@ -38,7 +38,8 @@ impl InFlight {
 
 impl Spawn for InFlight {
     fn task(&self, mut task: BoxFuture<'static, ()>) {
-        let (tracker, mut start_token) = (self.0.clone(), Some(self.0.token()));
+        let tracker = self.0.clone();
+        let mut start_token = Some(self.0.token());
         SystemSpawn.task(Box::pin(std::future::poll_fn(move |context| {
             let _token = start_token.take().unwrap_or_else(|| tracker.token());
             task.as_mut().poll(context)

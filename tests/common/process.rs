@@ -189,7 +189,8 @@ impl Ports {
     pub fn reserve() -> Self {
         let bind = |port: u16| TcpListener::bind(("127.0.0.1", port)).ok();
         let try_reserve = |first: u16| {
-            let (guard, others) = (bind(first + Self::COUNT - 1)?, first..first + Self::COUNT - 1);
+            let guard = bind(first + Self::COUNT - 1)?;
+            let others = first..first + Self::COUNT - 1;
             let is_free = others.into_iter().all(|port| bind(port).is_some());
             is_free.then_some(Self { first, _guard: guard })
         };

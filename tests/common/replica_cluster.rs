@@ -411,9 +411,10 @@ impl ReplicaCluster {
     }
 
     async fn build(count: u64, put_record: impl AsyncFn(&Registers, &[u8])) -> Self {
-        let (offset_clock, in_flight) = (Arc::new(OffsetClock::default()), InFlight::default());
-        let (clock, rng): (Arc<dyn Clock>, Arc<dyn Rng>) =
-            (offset_clock.clone(), Arc::new(SystemRng));
+        let offset_clock = Arc::new(OffsetClock::default());
+        let in_flight = InFlight::default();
+        let clock: Arc<dyn Clock> = offset_clock.clone();
+        let rng: Arc<dyn Rng> = Arc::new(SystemRng);
         let spawn: Arc<dyn Spawn> = Arc::new(SystemSpawn);
         let net = Arc::new(MemoryNet::default());
         let keys = Arc::new(Keys::derive(&ClusterSecret::generate(&*rng), "three"));
@@ -421,7 +422,8 @@ impl ReplicaCluster {
         let nodes: Vec<NodeId> = (0..count).map(NodeId).collect();
         let layout =
             InitialLayout { version: 1, slots: 256, members: nodes.iter().copied().collect() };
-        let (mut members, mut disks) = (Vec::new(), Vec::new());
+        let mut members = Vec::new();
+        let mut disks = Vec::new();
         for node in nodes.clone() {
             let disk = FaultDisk::new();
             let open = Store::open(Arc::new(disk.clone()), &SMALL_STORE).unwrap();
@@ -436,8 +438,9 @@ impl ReplicaCluster {
             timers.clone().start(&TaskRunner::system());
             let cluster_clock = ClusterClock::new(clock.clone());
             let hlc = Arc::new(HlcClock::new(cluster_clock.clone(), node, None));
-            let (incarnation, spawn, store_clone) =
-                (Incarnation(1), Arc::new(in_flight.clone()), store.clone());
+            let incarnation = Incarnation(1);
+            let spawn = Arc::new(in_flight.clone());
+            let store_clone = store.clone();
             let layouts = Layouts::initial(node, &layout, true);
             let deps = ReplicaDeps {
                 node,
@@ -588,7 +591,8 @@ impl ReplicaCluster {
         let current = coordinator.layouts().current();
         let mut layout = current.layout.clone();
         let member = layout.members.get_mut(&NodeId(node as u64)).unwrap();
-        (member.is_excluded, member.rejoining_since) = (true, layout.version);
+        member.is_excluded = true;
+        member.rejoining_since = layout.version;
         let placement = Arc::new(Placement::new(&layout));
         let next = ActiveLayout { placement, is_rejoin_cleanup_done: false, ..(*current).clone() };
         repairer.drop_moved_streams(&next).await.unwrap()
@@ -599,7 +603,8 @@ impl ReplicaCluster {
         let layouts = self.0.members[node].coordinator.layouts();
         let mut layout = layouts.current().layout.clone();
         layout.version += 1;
-        let (version, value) = (layout.version, Value::Layout(layout));
+        let version = layout.version;
+        let value = Value::Layout(layout);
         layouts.activate(&Record { version, generation: STREAM, state: RecordState::Live, value });
     }
 
@@ -778,7 +783,8 @@ impl ReplicaCluster {
         let store = self.0.members[node].replica.store();
         let rows = store.keys(table, Bound::Unbounded, Bound::Unbounded, 100).unwrap();
         let ops: Vec<_> = rows.into_iter().map(|(key, _)| RowOp::Delete { table, key }).collect();
-        let (count, bytes) = (ops.len(), ops.iter().map(RowOp::bytes).sum());
+        let count = ops.len();
+        let bytes = ops.iter().map(RowOp::bytes).sum();
         store.submit(store.admit(WriteClass::Reserve, bytes).unwrap(), ops).await.unwrap();
         count
     }
@@ -1002,8 +1008,8 @@ impl ReplicaCluster {
     /// a group.
     pub async fn coordinate_at(&self, node: usize, message: NewMessage) -> StoreOutcome {
         let sender = Sender { id: UserId([1; 16]), name: "alice".into() };
-        let (operations, stream) =
-            (&self.0.members[node].operations, self.forwarded_stream_ref(node));
+        let operations = &self.0.members[node].operations;
+        let stream = self.forwarded_stream_ref(node);
         self.run_and_wait_idle(operations.store(&stream, &sender, vec![message], false))
             .await
             .remove(0)
@@ -1019,7 +1025,8 @@ impl ReplicaCluster {
     /// Makes node 0 coordinate a send for another user. Waits only for a majority of the replicas.
     pub async fn send_as_user(&self, user: u8, message: NewMessage) -> StoreOutcome {
         let sender = Sender { id: UserId([user; 16]), name: format!("user-{user}") };
-        let (operations, stream) = (&self.0.members[0].operations, self.forwarded_stream_ref(0));
+        let operations = &self.0.members[0].operations;
+        let stream = self.forwarded_stream_ref(0);
         operations.store(&stream, &sender, vec![message], false).await.remove(0)
     }
 
@@ -1063,7 +1070,8 @@ impl ReplicaCluster {
         acks: Vec<SettleItem>,
     ) -> (Vec<SettleOutcome>, Result<Vec<Delivery>, ReceiveError>) {
         let Member { operations, stream, .. } = &self.0.members[node];
-        let (stream, mut acks) = (stream.with_new_deadline(), CarriedAcks::new(acks));
+        let stream = stream.with_new_deadline();
+        let mut acks = CarriedAcks::new(acks);
         let options = receive_options((SubscriptionId::QUEUE, None), 1, 60_000);
         let received =
             self.run_and_wait_idle(operations.ack_and_receive(&stream, &options, &mut acks)).await;
@@ -1074,8 +1082,8 @@ impl ReplicaCluster {
     pub async fn receive_retained_at(&self, node: usize, retention_ms: u64) -> Vec<Delivery> {
         let Member { operations, stream, .. } = &self.0.members[node];
         let options = receive_options((SubscriptionId::QUEUE, None), 1, 30_000);
-        let (stream, options) =
-            (stream.with_new_deadline(), ReceiveOptions { retention_ms, ..options });
+        let stream = stream.with_new_deadline();
+        let options = ReceiveOptions { retention_ms, ..options };
         let batch = self.run_and_wait_idle(operations.try_receive(&stream, &options)).await;
         batch.unwrap().into_deliveries()
     }
@@ -1152,13 +1160,16 @@ impl ReplicaCluster {
     /// Adds a reader that replays the whole history. Returns whether its backfill succeeded.
     pub async fn replay_at(&self, node: usize, reader: SubscriptionId) -> bool {
         let Member { operations, replica, stream, .. } = &self.0.members[node];
-        let (stream, cell) = (stream.with_new_deadline(), replica.cell(STREAM).await.unwrap());
+        let stream = stream.with_new_deadline();
+        let cell = replica.cell(STREAM).await.unwrap();
         let mut set = cell.decide(|state| SubscriptionSet::clone(state.subscriptions()));
         set.filters.insert(reader, Filter::default());
-        (set.version, set.backfilling) = (set.version + 1, [reader].into());
+        set.version = set.version + 1;
+        set.backfilling = [reader].into();
         self.run_and_wait_idle(operations.activate_subscriptions(&stream, &set)).await.unwrap();
         let backfill = Backfill { reader, filter: Filter::default(), replay_from_ms: Some(0) };
-        (set.version, set.backfilling) = (set.version + 1, [].into());
+        set.version = set.version + 1;
+        set.backfilling = [].into();
         operations.backfill_reader(&stream, &backfill).await.is_ok()
             && operations.activate_subscriptions_on_all(&stream, &set).await.is_ok()
     }
@@ -1241,7 +1252,8 @@ impl ReplicaCluster {
         node: usize,
         filter: impl Fn(Dot) -> bool,
     ) -> Result<usize, ReplicaError> {
-        let (maintenance, link) = (&self.0.members[node].maintenance, self.self_link(node));
+        let maintenance = &self.0.members[node].maintenance;
+        let link = self.self_link(node);
         let mut positions =
             LinkBacklog::open(maintenance, &link).await?.next_batch(u64::MAX).await?;
         positions.retain(|(_, dot)| filter(*dot));
@@ -1250,7 +1262,8 @@ impl ReplicaCluster {
 
     /// Makes a node close the gaps in the sequence numbers of the forwarded messages.
     pub async fn close_gaps_at(&self, node: usize) {
-        let (maintenance, link) = (&self.0.members[node].maintenance, self.self_link(node));
+        let maintenance = &self.0.members[node].maintenance;
+        let link = self.self_link(node);
         maintenance.close_gaps(&link).await.expect("all replicas should respond");
     }
 
@@ -1369,7 +1382,8 @@ impl ReplicaCluster {
         let cell = self.0.members[node].replica.cell(STREAM).await.unwrap();
         cell.decide(|stream| {
             let mut summary = stream.summary(0);
-            let (node, incarnation) = (NodeId(origin as u64), Incarnation(incarnation));
+            let node = NodeId(origin as u64);
+            let incarnation = Incarnation(incarnation);
             summary.context.insert_range(Origin { route: None, node, incarnation }, 1, up_to);
             stream.merge_settlements(&summary, 0);
         });

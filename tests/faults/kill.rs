@@ -121,7 +121,8 @@ impl Load {
         let send = {
             let mut keyed = self.keyed.lock().unwrap();
             if keyed.is_empty() || rng.below(2) == 0 {
-                let (key, incarnation) = (format!("key-{new_body}"), self.incarnation);
+                let key = format!("key-{new_body}");
+                let incarnation = self.incarnation;
                 keyed.push(KeyedSend { path, key, body: new_body, incarnation });
                 keyed.last().cloned().unwrap()
             } else {
@@ -220,7 +221,8 @@ impl Load {
             if self.is_killed.load(Ordering::SeqCst) {
                 return;
             }
-            let (queue, topic) = (format!("queues/{QUEUE}"), format!("topics/{TOPIC}"));
+            let queue = format!("queues/{QUEUE}");
+            let topic = format!("topics/{TOPIC}");
             let new_body = format!("{name}-{n}");
             match rng.below(8) {
                 0 => self.send_keyed(&mut rng, queue, new_body).await,

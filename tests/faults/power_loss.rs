@@ -74,7 +74,8 @@ impl Load {
             }
         };
         let message = vec![OutgoingMessage::from_body(Body::Text(body.clone()))];
-        let (caller, durability) = (&self.caller, Durability::Quorum);
+        let caller = &self.caller;
+        let durability = Durability::Quorum;
         let sent = self.broker.messages.send(caller, QUEUE, message, durability, Some(&key)).await;
         if let Ok(results) = sent
             && matches!(results[0].status, SendStatus::Stored { .. })
@@ -87,7 +88,8 @@ impl Load {
     async fn publish(&self, body: String) {
         self.history.record(Event::Sending { body: body.clone() });
         let message = vec![OutgoingMessage::from_body(Body::Text(body.clone()))];
-        let (caller, durability) = (&self.caller, Durability::Quorum);
+        let caller = &self.caller;
+        let durability = Durability::Quorum;
         let sent =
             self.broker.messages.publish(caller, TOPIC, message, durability, false, None).await;
         if let Ok(results) = sent
@@ -120,7 +122,8 @@ impl Load {
             self.broker.messages.receive(&self.caller, Source::Queue(QUEUE), request, || {}).await;
         let messages = messages.unwrap_or_default();
         for message in &messages {
-            let (body, fence) = (body_text(&message.content.body), message.fence);
+            let body = body_text(&message.content.body);
+            let fence = message.fence;
             self.history.record(Event::Delivered { body, fence, invoked });
         }
         messages
@@ -223,7 +226,8 @@ async fn authenticate(broker: &Broker, token: &str) -> Caller {
 
 async fn run_seed(seed: u64) -> CheckResult {
     let mut rng = SeededRng::new(seed);
-    let (mut disk, clock) = (FaultDisk::new(), ManualClock::new());
+    let mut disk = FaultDisk::new();
+    let clock = ManualClock::new();
     let history = Arc::new(History::default());
     let keyed = KeyedSends::default();
     let mut token = String::new();
@@ -258,8 +262,8 @@ async fn run_seed(seed: u64) -> CheckResult {
                 history: history.clone(),
                 keyed: keyed.clone(),
             };
-            let (rng, name) =
-                (SeededRng::new(seed * 31 + round * 7 + c), format!("s{seed}l{round}c{c}"));
+            let rng = SeededRng::new(seed * 31 + round * 7 + c);
+            let name = format!("s{seed}l{round}c{c}");
             clients.spawn(async move { load.run_client(rng, name).await });
         }
         // The power fails after a few more syncs, while requests are in flight. Sometimes it fails
@@ -319,7 +323,8 @@ async fn g1_g4_g5_g8_g15_guarantees_hold_across_power_loss() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r6_no_response_while_fsync_is_blocked() {
-    let (disk, clock) = (FaultDisk::new(), ManualClock::new());
+    let disk = FaultDisk::new();
+    let clock = ManualClock::new();
     let node = start(&disk, &clock).await;
     let broker = node.broker().clone();
     broker.access.register(None, LOCALHOST, "alice", PASSWORD).await.unwrap();
@@ -360,7 +365,8 @@ async fn r6_no_response_while_fsync_is_blocked() {
 /// of their incarnations, old receipts and message ids would match new messages.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r10_restored_data_dir_does_not_reuse_incarnation() {
-    let (disk, clock) = (FaultDisk::new(), ManualClock::new());
+    let disk = FaultDisk::new();
+    let clock = ManualClock::new();
     drop(start(&disk, &clock).await);
     let backup = FaultDisk::with_image(disk.durable_image());
     let lost = start(&disk.after_crash(), &clock).await.incarnation();

@@ -72,7 +72,8 @@ impl Client {
         }
         let task = self.client_runtime.spawn(async move {
             let response = request.send().await.unwrap();
-            let (status, body) = (response.status(), response.json::<Value>().await.unwrap());
+            let status = response.status();
+            let body = response.json::<Value>().await.unwrap();
             assert!(status.is_success(), "{status}: {body}");
             body
         });

@@ -191,7 +191,8 @@ impl FileScan {
             return;
         }
         if let Some(TokenTree::Literal(name)) = inner.stream().into_iter().next() {
-            let (kind, name) = (kind.to_owned(), text_of(&name).unwrap_or_default());
+            let kind = kind.to_owned();
+            let name = text_of(&name).unwrap_or_default();
             self.metrics.push(MetricUse { line, kind, name });
         }
     }
@@ -307,12 +308,13 @@ impl<'a> Source<'a> {
         let stream = TokenStream::from_str(text).unwrap_or_else(|e| panic!("{path}: {e}"));
         let scan = FileScan::new(stream, &module);
         let test_only = scan.tests.contains(&(0, usize::MAX));
-        let (path, functions, violations) = (path.to_owned(), 0, Vec::new());
-        Self { path, module, text, scan, test_only, functions, violations }
+        let path = path.to_owned();
+        Self { path, module, text, scan, test_only, functions: 0, violations: Vec::new() }
     }
 
     fn report(&mut self, rule: &'static str, line: usize, message: impl Into<String>) {
-        let (file, message) = (self.path.clone(), message.into());
+        let file = self.path.clone();
+        let message = message.into();
         self.violations.push(Violation { rule, file, line, message });
     }
 
@@ -591,13 +593,14 @@ fn every_rule_id_is_documented() {
     let texts: Vec<String> =
         files.iter().map(|file| std::fs::read_to_string(file).unwrap()).collect();
     let cited: BTreeSet<String> = texts.iter().flat_map(|text| rule_ids(text)).collect();
-    let (rules, guarantees) =
-        (include_str!("../../docs/protocol.md"), include_str!("../../docs/guarantees.md"));
+    let rules = include_str!("../../docs/protocol.md");
+    let guarantees = include_str!("../../docs/guarantees.md");
     let entries = |text: &str| -> BTreeSet<String> {
         let first = text.lines().filter_map(|line| line.strip_prefix("| ")?.split_once(" |"));
         first.flat_map(|(id, _)| rule_ids(&format!("[{id}]"))).collect()
     };
-    let (rules, guarantees) = (entries(rules), entries(guarantees));
+    let rules = entries(rules);
+    let guarantees = entries(guarantees);
     let is_missing = |id: &&String| !rules.contains(*id) && !guarantees.contains(*id);
     let missing: Vec<&String> = cited.iter().filter(is_missing).collect();
     assert!(missing.is_empty(), "docs/protocol.md does not document {missing:?}");

@@ -67,7 +67,8 @@ impl Clients {
         let send_one = async |n: usize| {
             sleep(REQUEST_INTERVAL * n as u32).await;
             let (path, body) = make_request(n);
-            let (method, wait_s) = (method.clone(), OPERATION_TIMEOUT.as_secs());
+            let method = method.clone();
+            let wait_s = OPERATION_TIMEOUT.as_secs();
             let request =
                 ApiRequest { method, path: &path, token, key: None, body: Some(body), wait_s };
             match Connection::new(&self.shared, SEED, n as u64, self.alive).call(request).await {
@@ -129,13 +130,17 @@ fn user(n: usize) -> Value {
 
 /// Kills the last nodes of a cluster one by one, and measures availability after each kill.
 fn measure_row(nodes: usize) -> Vec<Percentages> {
-    let (shared, mut sim) = (Rc::new(Shared::default()), crate::build_sim(SEED));
+    let shared = Rc::new(Shared::default());
+    let mut sim = crate::build_sim(SEED);
     let cluster = Cluster::new(SEED, (nodes, nodes), shared.clone());
     cluster.add_hosts(&mut sim);
-    let (next_victim, row) = (Rc::new(Cell::new(None)), Rc::new(Cell::new(Vec::new())));
-    let (victim_handle, result) = (next_victim.clone(), row.clone());
+    let next_victim = Rc::new(Cell::new(None));
+    let row = Rc::new(Cell::new(Vec::new()));
+    let victim_handle = next_victim.clone();
+    let result = row.clone();
     sim.client(CLIENTS, async move {
-        let (mut clients, mut row) = (Clients { shared, alive: nodes }, Vec::new());
+        let mut clients = Clients { shared, alive: nodes };
+        let mut row = Vec::new();
         clients.setup().await;
         while row.len() < 3 && clients.alive > 1 {
             clients.alive -= 1;
@@ -164,7 +169,8 @@ fn g19_availability_matches_documented_table() {
     crate::rng::seed_thread(SEED);
     let mut mismatches = Vec::new();
     for nodes in [3, 5, 7, 30] {
-        let (measured, documented) = (measure_row(nodes), documented_row(nodes));
+        let measured = measure_row(nodes);
+        let documented = documented_row(nodes);
         println!("availability: {nodes} nodes: measured {measured:?}, documented {documented:?}");
         let mut cells = measured.iter().flatten().zip(documented.iter().flatten());
         if !cells.all(|(measured, documented)| is_within_tolerance(*measured, *documented)) {

@@ -94,10 +94,13 @@ struct Machine {
 
 /// Samples node state that clients cannot see, by default once per second.
 fn monitor_internals(node: &Node, shared: Rc<Shared>) -> impl Future<Output = ()> + use<> {
-    let (id, coordinator) = (node.id().0, node.replication().coordinator.clone());
-    let (registers, replica) = (node.registers().clone(), coordinator.replica().clone());
+    let id = node.id().0;
+    let coordinator = node.replication().coordinator.clone();
+    let registers = node.registers().clone();
+    let replica = coordinator.replica().clone();
     async move {
-        let (mut last_floor, mut last_corrupt) = (registers.floor_version(), 0_usize);
+        let mut last_floor = registers.floor_version();
+        let mut last_corrupt = 0_usize;
         loop {
             tokio::time::sleep(shared.monitor_interval.unwrap_or(Duration::from_secs(1))).await;
             let floor = registers.floor_version();
@@ -168,7 +171,6 @@ impl Cluster {
             pending_corruption: Cell::new(None),
         };
         let machines = (0..nodes).map(machine).collect();
-        let (active_faults, starts) = (RefCell::default(), Cell::default());
         *shared.nodes.borrow_mut() = vec![None; nodes];
         // Half of the large clusters are spread over three zones.
         let has_zones = nodes >= 5 && (seed / 16) % 2 == 1;
@@ -181,10 +183,10 @@ impl Cluster {
             initial_members,
             machines,
             shared,
-            active_faults,
+            active_faults: RefCell::default(),
             partial_failures: PartialFailures::default(),
             reports_resumed_ms,
-            starts,
+            starts: Cell::default(),
         })
     }
 
@@ -281,7 +283,8 @@ impl Cluster {
     async fn run_node(&self, index: usize) -> String {
         let name = &self.machines[index].name;
         if self.machines[index].must_recover.take() {
-            let (deps, settings) = (self.prepare_start(index), self.settings(index));
+            let deps = self.prepare_start(index);
+            let settings = self.settings(index);
             let surviving =
                 SurvivorData::open(&deps, &settings).unwrap_or_else(|error| panic!("{error}"));
             surviving.check_peers(&deps, &settings).await.unwrap();

@@ -97,8 +97,8 @@ pub struct Connection {
 impl Connection {
     pub fn new(shared: &Rc<Shared>, seed: u64, process: u64, nodes: usize) -> Self {
         let rng = Xorshift::new(seed.wrapping_mul(2_003).wrapping_add(process));
-        let (shared, sender) = (shared.clone(), None);
-        Self { shared, process, nodes, node: 0, pinned_node: None, rng, sender }
+        let shared = shared.clone();
+        Self { shared, process, nodes, node: 0, pinned_node: None, rng, sender: None }
     }
 
     /// Drops the connection, so that the next request goes to a random node.
@@ -113,12 +113,14 @@ impl Connection {
     /// Sends all further requests to the first node if `is_pinned` is set, and to a random node
     /// otherwise.
     pub fn pin_to_first_node(&mut self, is_pinned: bool) {
-        (self.pinned_node, self.sender) = (is_pinned.then_some(0), None);
+        self.pinned_node = is_pinned.then_some(0);
+        self.sender = None;
     }
 
     /// Sends all further requests to one node.
     pub fn pin_to(&mut self, node: usize) {
-        (self.pinned_node, self.sender) = (Some(node as u64), None);
+        self.pinned_node = Some(node as u64);
+        self.sender = None;
     }
 
     async fn connect(&mut self) -> Option<SendRequest<Full<Bytes>>> {
@@ -140,7 +142,8 @@ impl Connection {
         let label = format!("c{} {} {}", self.process, api_request.method, api_request.path);
         let body = api_request.body.as_ref().map_or_else(String::new, Value::to_string);
         self.shared.log(sim_now(), &format!("{label} {body}"));
-        let (method, path) = (api_request.method.clone(), api_request.path);
+        let method = api_request.method.clone();
+        let path = api_request.path;
         let reply = self.try_call(api_request).await;
         if let Reply::Response(200..300, _) = reply {
             self.record_success(&method, path);
@@ -171,7 +174,8 @@ impl Connection {
             tokio::time::timeout(RESPONSE_TIMEOUT, sender.send_request(build_request(api_request)))
                 .await;
         let response = response.ok().and_then(Result::ok);
-        let (process, status) = (self.process, response.as_ref().map(Response::status));
+        let process = self.process;
+        let status = response.as_ref().map(Response::status);
         self.shared.log(sim_now(), &format!("c{process} GET {path} -> n{} {status:?}", self.node));
         let (head, body) = response.filter(|response| response.status() == 200)?.into_parts();
         let consumer_id = head.headers["x-consumer-id"].to_str().unwrap().to_owned();

@@ -144,8 +144,12 @@ pub fn select_table(selector: u64) -> Table {
 
 impl SimDisk {
     pub fn new() -> Self {
-        let (current, backups) = (FaultDisk::new(), VecDeque::new());
-        Self { current, has_data: false, backups, has_corrupt_root: false }
+        Self {
+            current: FaultDisk::new(),
+            has_data: false,
+            backups: VecDeque::new(),
+            has_corrupt_root: false,
+        }
     }
 
     /// Records that a node has started on this disk.
@@ -181,7 +185,8 @@ impl SimDisk {
         let image = self.current.image();
         let mut rows = stored_rows(&image, table);
         if rows.is_empty() && !METADATA_TABLES.contains(&table) {
-            (table, rows) = (Table::Messages, stored_rows(&image, Table::Messages));
+            table = Table::Messages;
+            rows = stored_rows(&image, Table::Messages);
         }
         // Never zero a block of the journal. At the end of the journal it would look like a torn
         // write, and the guarantees do not cover that case.
@@ -191,12 +196,14 @@ impl SimDisk {
         // A recent row may exist only in the journal. In that case, try the next row.
         let candidates = rows.iter().cycle().skip(selector as usize % rows.len().max(1));
         for row in candidates.take(rows.len().min(CANDIDATE_ROWS_MAX)) {
-            let (byte, mask) = ((selector >> 20) as usize, 1 << (selector >> 56 & 7));
+            let byte = (selector >> 20) as usize;
+            let mask = 1 << (selector >> 56 & 7);
             let mut offsets = find_row_offsets(searched, row);
             offsets.iter_mut().for_each(|offset| *offset += byte % row.len());
             // Payloads stay in the journal, so corrupt the page that points to this one instead.
             for offset in find_row_offsets(excluded_journal, row) {
-                let (offset, len) = (offset as u64, row.len() as u32);
+                let offset = offset as u64;
+                let len = row.len() as u32;
                 let pointer = [&offset.to_le_bytes()[..], &len.to_le_bytes()[..]].concat();
                 offsets.extend(find_row_offsets(searched, &pointer));
             }

@@ -52,7 +52,8 @@ pub type Pushes = Rc<RefCell<Vec<Push>>>;
 /// Starts the endpoint. `choose` picks the status for each message, and 429 has a `Retry-After`.
 pub async fn start(choose: impl FnMut() -> Option<u16> + 'static) -> Pushes {
     let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)).await.unwrap();
-    let (pushes, choose) = (Pushes::default(), Rc::new(RefCell::new(choose)));
+    let pushes = Pushes::default();
+    let choose = Rc::new(RefCell::new(choose));
     let log = pushes.clone();
     let service = service_fn(move |request| respond(request, log.clone(), choose.clone()));
     spawn_local(async move {
@@ -83,7 +84,8 @@ async fn respond(
     if let Some(challenge) = message["challenge"].as_str() {
         return Ok(Response::new(Full::from(challenge.to_owned())));
     }
-    let (path, status) = (head.uri.path().to_owned(), choose.borrow_mut()());
+    let path = head.uri.path().to_owned();
+    let status = choose.borrow_mut()();
     pushes.borrow_mut().push(Push { path, webhook_id: id, message, status });
     let Some(status) = status else { return std::future::pending().await };
     let headers = if status == 429 { ("retry-after", "1") } else { ("server", "endpoint") };

@@ -262,7 +262,8 @@ fn partial_failure(seed: u64, nodes: usize, until_ms: u64) -> Option<(u64, Fault
     }
     let mut rng = Xorshift::new(seed ^ 0x4a1f_dead);
     let at_ms = FIRST_FAULT_MS + rng.below(until_ms - FIRST_FAULT_MS);
-    let (node, ms) = (rng.below(nodes as u64) as usize, 200 + rng.below(12_000));
+    let node = rng.below(nodes as u64) as usize;
+    let ms = 200 + rng.below(12_000);
     let fault = match PARTIAL_KINDS[seed as usize % PARTIAL_KINDS.len()] {
         "block_outgoing" => Fault::BlockOutgoing { node, ms },
         "block_incoming" => Fault::BlockIncoming { node, ms },
@@ -284,10 +285,12 @@ fn structural_corruption(seed: u64, nodes: usize, until_ms: u64) -> Schedule {
     if nodes < 3 || !is_enabled {
         return Schedule::new();
     }
-    let (mut rng, node) = (Xorshift::new(seed ^ 0xb7_4ee5), victim(seed, nodes));
+    let mut rng = Xorshift::new(seed ^ 0xb7_4ee5);
+    let node = victim(seed, nodes);
     let fault = |start_ms| {
         let corruption = Corruption::STRUCTURAL[rng.below(3) as usize];
-        let (selector, is_offline) = (rng.next(), rng.below(3) > 0);
+        let selector = rng.next();
+        let is_offline = rng.below(3) > 0;
         let at_ms = start_ms + rng.below(INTERVAL_MS);
         (at_ms, Fault::CorruptRow { node, selector, corruption, is_offline })
     };

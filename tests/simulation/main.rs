@@ -381,7 +381,8 @@ fn run_in_subprocess(seed: u64, extra_env: &[(&str, &Path)]) -> Report {
             String::from_utf8_lossy(&bytes).into_owned()
         })
     };
-    let (out, err) = (read(Box::new(stdout)), read(Box::new(stderr)));
+    let out = read(Box::new(stdout));
+    let err = read(Box::new(stderr));
     let watchdog = std::thread::spawn(move || {
         let limit = Duration::from_secs(RUN_TIMEOUT_SECONDS);
         if done_rx.recv_timeout(limit) == Err(std::sync::mpsc::RecvTimeoutError::Timeout) {
@@ -389,7 +390,8 @@ fn run_in_subprocess(seed: u64, extra_env: &[(&str, &Path)]) -> Report {
         }
         child.wait().unwrap()
     });
-    let (out, err) = (out.join().unwrap(), err.join().unwrap());
+    let out = out.join().unwrap();
+    let err = err.join().unwrap();
     drop(done_tx);
     let status = watchdog.join().unwrap();
     let report =
@@ -416,8 +418,8 @@ fn seeds() {
         return;
     }
     let default = if cfg!(debug_assertions) { UNOPTIMIZED_SEEDS } else { SLOW_TIER_SEEDS };
-    let (count, first) =
-        (env_number("SIM_SEEDS").unwrap_or(default), env_number("SIM_FIRST").unwrap_or(1));
+    let count = env_number("SIM_SEEDS").unwrap_or(default);
+    let first = env_number("SIM_FIRST").unwrap_or(1);
     let next_seed = AtomicU64::new(first);
     let reports = Mutex::new(Vec::new());
     let started = Instant::now();
@@ -445,7 +447,8 @@ fn seeds() {
     for (kind, hits) in reports.iter().flat_map(|report| &report.faults) {
         *kinds.entry(kind.clone()).or_default() += hits;
     }
-    let (simulated, cpu) = (sum(|r| r.simulated_ms), sum(|r| r.real_ms).max(1));
+    let simulated = sum(|r| r.simulated_ms);
+    let cpu = sum(|r| r.real_ms).max(1);
     println!(
         "simulation: {count} seeds, {} s simulated in {} s, {}x per core, {} operations, {} starts",
         simulated / 1_000,
@@ -539,7 +542,9 @@ fn same_seed_produces_same_trace() {
         run_in_subprocess(seed, &[("SIM_TRACE", &path)]);
         std::fs::read_to_string(path).unwrap()
     };
-    let (first, repeat, other) = (trace(3, "a"), trace(3, "b"), trace(4, "c"));
+    let first = trace(3, "a");
+    let repeat = trace(3, "b");
+    let other = trace(4, "c");
     assert!(first.lines().count() >= 1_000, "{} lines", first.lines().count());
     if let Some((index, (a, b))) =
         first.lines().zip(repeat.lines()).enumerate().find(|(_, (a, b))| a != b)
@@ -560,7 +565,8 @@ fn r4_stale_disk_is_detected_despite_slow_member() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
-    let (faults, trace) = (dir.path().join("faults"), dir.path().join("trace"));
+    let faults = dir.path().join("faults");
+    let trace = dir.path().join("trace");
     // A node reports its progress once per second. With one of these start times, the other member
     // is already slow when the node sends its last report before the backup is taken.
     for slow_from_ms in [10_600, 10_900, 11_200] {

@@ -139,7 +139,8 @@ async fn move_contested_key(script: Rc<Script>) -> TestResult {
     eventually(TIMEOUT, async || send(&script, 0, &queue, message("new")).await).await?;
     script.heal().await;
     // The move races with repair, so it is retried without a pause.
-    let (path, deadline) = (format!("{queue}/moves"), Instant::now() + TIMEOUT);
+    let path = format!("{queue}/moves");
+    let deadline = Instant::now() + TIMEOUT;
     while let Err(error) = script.post(2, &path, json!({ "to": "target" })).await {
         assert!(Instant::now() < deadline, "{error}");
     }

@@ -205,7 +205,8 @@ impl Client {
     fn record(&self, name: &str, invoked_ns: u64, op: NameOp) {
         let is_unknown = matches!(op, NameOp::Creating | NameOp::Deleting | NameOp::Sending(_));
         let returned_ns = if is_unknown { NEVER } else { now_ns() };
-        let (name, process) = (name.to_owned(), self.process);
+        let name = name.to_owned();
+        let process = self.process;
         let call = Call { name, process, invoked_ns, returned_ns, op };
         self.shared.names.borrow_mut().calls.push(call);
     }
@@ -266,7 +267,9 @@ impl Client {
     }
 
     async fn put(&mut self, index: usize) {
-        let (name, started_ns, wait_s) = (NAMES[index], now_ns(), self.rng.below(5));
+        let name = NAMES[index];
+        let started_ns = now_ns();
+        let wait_s = self.rng.below(5);
         let path = format!("/queues/{name}");
         let reply = self.call(Method::PUT, &path, Some(json!({})), wait_s).await;
         match &reply {
@@ -281,7 +284,9 @@ impl Client {
     }
 
     async fn delete(&mut self, index: usize) {
-        let (name, started_ns, wait_s) = (NAMES[index], now_ns(), self.rng.below(5));
+        let name = NAMES[index];
+        let started_ns = now_ns();
+        let wait_s = self.rng.below(5);
         let path = format!("/queues/{name}");
         let reply = self.call(Method::DELETE, &path, None, wait_s).await;
         match &reply {
@@ -296,7 +301,8 @@ impl Client {
     }
 
     async fn get(&mut self, index: usize) {
-        let (name, started_ns) = (NAMES[index], now_ns());
+        let name = NAMES[index];
+        let started_ns = now_ns();
         let reply = self.call(Method::GET, &format!("/queues/{name}"), None, 0).await;
         match &reply {
             Reply::Response(200, view) => {
@@ -310,7 +316,8 @@ impl Client {
     async fn send(&mut self, index: usize) {
         self.counter += 1;
         let body = format!("c{}-{} after {}", self.process, self.counter, self.last_etags[index]);
-        let (name, started_ns) = (NAMES[index], now_ns());
+        let name = NAMES[index];
+        let started_ns = now_ns();
         let request = json!({ "messages": [{ "body": body }] });
         let path = format!("/queues/{name}/messages");
         let reply = self.call(Method::POST, &path, Some(request), 2).await;
@@ -324,7 +331,9 @@ impl Client {
     }
 
     async fn receive(&mut self, index: usize) {
-        let (name, started_ns, wait_s) = (NAMES[index], now_ns(), self.rng.below(2));
+        let name = NAMES[index];
+        let started_ns = now_ns();
+        let wait_s = self.rng.below(2);
         let request = json!({ "max_messages": 5, "lease_seconds": 1, "wait_seconds": wait_s });
         let path = format!("/queues/{name}/leases");
         let reply = self.call(Method::POST, &path, Some(request), wait_s).await;
@@ -362,7 +371,8 @@ impl Client {
     }
 
     async fn grant(&mut self) {
-        let (path, started_ns) = (format!("/queues/{SHARED_QUEUE}/grants/{GUEST}"), now_ns());
+        let path = format!("/queues/{SHARED_QUEUE}/grants/{GUEST}");
+        let started_ns = now_ns();
         let request = json!({ "permissions": ["send"] });
         let reply = self.call(Method::PUT, &path, Some(request), 2).await;
         let returned_ns = match &reply {
@@ -378,7 +388,8 @@ impl Client {
     async fn revoke(&mut self) {
         let path = format!("/queues/{SHARED_QUEUE}/grants/{GUEST}");
         for _ in 0..3 {
-            let (started_ns, wait_s) = (now_ns(), [0, REVOKE_WAIT_S][self.rng.below(2) as usize]);
+            let started_ns = now_ns();
+            let wait_s = [0, REVOKE_WAIT_S][self.rng.below(2) as usize];
             match self.call(Method::DELETE, &path, None, wait_s).await {
                 Reply::Response(204, _) => {
                     return self.record_permission(

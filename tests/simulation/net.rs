@@ -141,10 +141,12 @@ impl Listener for SimListener {
 impl Net for SimNet {
     fn connect(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn ByteStream>>> {
         Box::pin(async move {
-            let (peer, mut gate) = (node_at(to), Gate::default());
+            let peer = node_at(to);
+            let mut gate = Gate::default();
             poll_fn(|context| gate.poll_open(context, self.failures.blocks_tcp(self.node, peer)))
                 .await;
-            let (tcp, net) = (TcpStream::connect(to).await?, self.clone());
+            let tcp = TcpStream::connect(to).await?;
+            let net = self.clone();
             let (read_gate, write_gate) = Default::default();
             Ok(Box::new(DialedStream { tcp, net, peer, read_gate, write_gate })
                 as Box<dyn ByteStream>)

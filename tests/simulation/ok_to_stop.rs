@@ -61,7 +61,8 @@ async fn stop_one_node(script: Rc<Script>, failure: Option<Failure>) -> TestResu
     let replicas = [create(&script, QUEUES[0]).await?, create(&script, QUEUES[1]).await?];
     // If possible, choose a node that replicates only the first queue.
     let chosen = *replicas[0].difference(&replicas[1]).chain(&replicas[0]).next().unwrap();
-    let (faulty, observer) = (failure.map(|_| chosen), (chosen + 1) % script.nodes);
+    let faulty = failure.map(|_| chosen);
+    let observer = (chosen + 1) % script.nodes;
     if let Some(failure) = failure {
         script.inject(vec![failure.fault(chosen)]).await;
         wait_until_not_ready(&script, chosen, observer).await?;

@@ -117,8 +117,10 @@ fn random_change(layout: &Value, rng: &mut Xorshift, must_exclude: bool) -> Opti
 pub async fn run(shared: Rc<Shared>, seed: u64, nodes: usize, sizes: &[usize]) {
     let mut client = Client::new(&shared, seed, CLIENT_ID, nodes);
     let mut rng = Xorshift::new(seed ^ 0x1a_70_07);
-    let (mut waiting_since, mut sizes) = (None, sizes.iter().copied().peekable());
-    let (has_resize_plan, mut is_resize_done) = (sizes.peek().is_some(), false);
+    let mut waiting_since = None;
+    let mut sizes = sizes.iter().copied().peekable();
+    let has_resize_plan = sizes.peek().is_some();
+    let mut is_resize_done = false;
     let mut target_size = sizes.next().unwrap_or(nodes);
     // The kind of the last requested change, until it completes.
     let mut pending_kind: Option<String> = None;

@@ -52,8 +52,8 @@ enum Failure {
 impl Failure {
     fn faults(self, node: usize, nodes: usize) -> Vec<Fault> {
         let ms = UNTIL_HEALED_MS;
-        let (outgoing, incoming) =
-            (Fault::BlockOutgoing { node, ms }, Fault::BlockIncoming { node, ms });
+        let outgoing = Fault::BlockOutgoing { node, ms };
+        let incoming = Fault::BlockIncoming { node, ms };
         match self {
             Self::OutgoingBlocked => vec![outgoing],
             Self::IncomingBlocked => vec![incoming],
@@ -208,7 +208,8 @@ async fn wait(duration: Duration) -> TestResult {
 }
 
 fn busiest_dispatcher(script: &Script) -> usize {
-    let (dispatchers, ids) = (script.shared.dispatchers.borrow(), script.shared.nodes.borrow());
+    let dispatchers = script.shared.dispatchers.borrow();
+    let ids = script.shared.nodes.borrow();
     let count = |node: usize| dispatchers.iter().filter(|(_, id)| Some(*id) == ids[node]).count();
     (0..script.nodes).max_by_key(|node| count(*node)).unwrap()
 }

@@ -162,7 +162,8 @@ impl PersistenceClient {
             self.call_with_retry(&token, Method::POST, "/api-keys", Some(key_request)).await?;
         let secret: Rc<str> = key["secret"].as_str()?.into();
         self.track("/users/me".to_owned(), &secret);
-        let (queue, topic) = (format!("/queues/{name}"), format!("/topics/{name}"));
+        let queue = format!("/queues/{name}");
+        let topic = format!("/topics/{name}");
         let subscription = format!("{topic}/subscriptions/reader");
         let link = format!("{topic}/subscriptions/link");
         for (path, config) in [
@@ -219,8 +220,8 @@ impl PersistenceClient {
 
     /// Checks that the object exists and becomes active once the faults are cleared.
     async fn check_after_healing(&mut self, object: &TrackedObject) {
-        let (deadline, violations_before) =
-            (sim_now() + DRAIN_TIMEOUT, self.shared.persistence.borrow().violations.len());
+        let deadline = sim_now() + DRAIN_TIMEOUT;
+        let violations_before = self.shared.persistence.borrow().violations.len();
         while sim_now() < deadline {
             match self.fetch(object).await {
                 Some(view) if view["status"].is_null() || view["status"] == "active" => return,

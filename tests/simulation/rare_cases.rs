@@ -30,7 +30,8 @@ async fn read_deleted_queues(script: Rc<Script>) -> TestResult {
     let mut log = NamesLog::default();
     let etag = |view: Value| view["etag"].as_str().unwrap().to_owned();
     for node in 0..3 {
-        let (path, others) = (format!("/queues/q{node}"), [(node + 1) % 3, (node + 2) % 3]);
+        let path = format!("/queues/q{node}");
+        let others = [(node + 1) % 3, (node + 2) % 3];
         let mut record = |invoked_ns, op| {
             let name = path.clone();
             log.calls.push(Call { name, process: 0, invoked_ns, returned_ns: now_ns(), op });

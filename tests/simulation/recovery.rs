@@ -37,8 +37,8 @@ pub async fn run(shared: Rc<Shared>, seed: u64, nodes: usize) {
     client.put(QUEUE, &json!({})).await;
     let deadline = sim_now() + DRAIN_TIMEOUT;
     let messages: Vec<Value> = (0..MESSAGES).map(|n| json!({ "body": n.to_string() })).collect();
-    let (path, request) =
-        (format!("/{QUEUE}/messages?durability=all"), json!({ "messages": messages }));
+    let path = format!("/{QUEUE}/messages?durability=all");
+    let request = json!({ "messages": messages });
     while !matches!(
         client.call(Method::POST, &path, Some("kept"), Some(request.clone()), 0).await,
         Reply::Response(201, _)
@@ -55,7 +55,8 @@ pub async fn run(shared: Rc<Shared>, seed: u64, nodes: usize) {
     }
 
     shared.survivor.set(Some(0));
-    let (deadline, mut recovered) = (sim_now() + DRAIN_TIMEOUT, BTreeSet::new());
+    let deadline = sim_now() + DRAIN_TIMEOUT;
+    let mut recovered = BTreeSet::new();
     while recovered.len() < MESSAGES {
         assert!(sim_now() < deadline, "timed out after recovering only {recovered:?}");
         client.pause(300).await;

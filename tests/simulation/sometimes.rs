@@ -270,7 +270,8 @@ pub fn count_hits(
         hit(EXTENDED, count(Op::Extend, Outcome::Done));
         let end = |line: &Line| line.returned_ns.unwrap_or(u64::MAX);
         let has_race = sends.windows(2).any(|pair| {
-            let (a, b) = (pair[0], pair[1]);
+            let a = pair[0];
+            let b = pair[1];
             a.key.is_some() && a.invoked_ns < end(b) && b.invoked_ns < end(a)
         });
         hit(KEY_RACE, usize::from(has_race));

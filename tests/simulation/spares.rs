@@ -28,7 +28,8 @@ struct QueueClient {
 
 impl QueueClient {
     async fn call_ok(&mut self, method: Method, suffix: &str, body: Value) -> Value {
-        let (token, path) = (self.shared.token.borrow().clone(), format!("/queues/q{suffix}"));
+        let token = self.shared.token.borrow().clone();
+        let path = format!("/queues/q{suffix}");
         let request = ApiRequest {
             method,
             path: &path,
@@ -94,7 +95,8 @@ fn spare_replica_saves_commits_without_delaying_clients() {
         return;
     }
     crate::rng::seed_thread(SEED);
-    let (shared, mut sim) = (Rc::new(Shared::default()), crate::build_sim(SEED));
+    let shared = Rc::new(Shared::default());
+    let mut sim = crate::build_sim(SEED);
     sim.set_max_message_latency(Duration::from_millis(1));
     let cluster = Cluster::new(SEED, (NODES, NODES), shared.clone());
     cluster.add_hosts(&mut sim);

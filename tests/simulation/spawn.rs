@@ -20,7 +20,9 @@ pub struct SimSpawn {
 
 impl Spawn for SimSpawn {
     fn task(&self, mut task: BoxFuture<'static, ()>) {
-        let (node, failures, mut gate) = (self.node, self.failures.clone(), Gate::default());
+        let node = self.node;
+        let failures = self.failures.clone();
+        let mut gate = Gate::default();
         tokio::spawn(poll_fn(move |context| {
             ready!(gate.poll_open(context, failures.is_frozen(node)));
             task.as_mut().poll(context)
@@ -36,7 +38,8 @@ impl Spawn for SimSpawn {
     /// join that commit.
     fn dedicated(&self, _: &'static str, mut task: BoxFuture<'static, ()>) {
         let Self { node, latency, failures } = self.clone();
-        let (mut gate, mut is_waiting) = (Gate::default(), false);
+        let mut gate = Gate::default();
+        let mut is_waiting = false;
         self.task(Box::pin(poll_fn(move |context| {
             if !is_waiting {
                 gate.close_for(failures.commit_time(node).unwrap_or_else(|| latency.sample()));

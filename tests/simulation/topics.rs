@@ -84,7 +84,8 @@ impl TopicsLog {
                 let is_required =
                     subscription.created_ns < first_ns && subscription.deleted_ns.is_none();
                 if !is_required && send.outcome == Outcome::Stored {
-                    (send.outcome, send.returned_ns) = (Outcome::Unknown, None);
+                    send.outcome = Outcome::Unknown;
+                    send.returned_ns = None;
                 }
                 sends.push(send);
             }
@@ -116,7 +117,8 @@ pub async fn setup(client: &mut Client) {
 
 async fn publish(client: &mut Client) {
     let shared = client.shared.clone();
-    let (mut key, mut routing_key) = (None, client.rng.below(ROUTING_KEYS));
+    let mut key = None;
+    let mut routing_key = client.rng.below(ROUTING_KEYS);
     client.counter += 1;
     let mut body = format!("p{}-{}", client.process, client.counter);
     if client.rng.below(2) == 0 {
@@ -127,7 +129,9 @@ async fn publish(client: &mut Client) {
         // Prefer recent keys, which are the most likely to race.
         let offset = client.rng.below(keyed.len().min(4) as u64) as usize;
         let (chosen_key, chosen_body, chosen_routing_key) = keyed[keyed.len() - 1 - offset].clone();
-        (key, body, routing_key) = (Some(chosen_key), chosen_body, chosen_routing_key);
+        key = Some(chosen_key);
+        body = chosen_body;
+        routing_key = chosen_routing_key;
     }
     let mut attempt = Line::pending(Op::Send, client.process, now_ns(), &body);
     attempt.key.clone_from(&key);
@@ -207,7 +211,8 @@ pub fn spawn_clients(shared: &Rc<Shared>, seed: u64, nodes: usize) -> Vec<JoinHa
     let tasks = (0..PUBLISHERS + SUBSCRIBERS).map(|index| {
         let mut client = Client::new(shared, seed, 40 + index, nodes);
         tokio::task::spawn_local(async move {
-            let (mut next_ns, mut key_state) = (0, (0, true));
+            let mut next_ns = 0;
+            let mut key_state = (0, true);
             while !client.shared.is_healed.get() {
                 client.log_in().await;
                 match index < PUBLISHERS {

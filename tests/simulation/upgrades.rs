@@ -32,7 +32,8 @@ pub fn binary(shared: &Shared, machine: usize, start_count: u64) -> FormatLevel 
 
 /// Raises the level as soon as possible, and then checks that no member reports the old one.
 pub async fn run_client(shared: Rc<Shared>, seed: u64, nodes: usize) {
-    let (mut client, mut is_raised) = (Client::new(&shared, seed, CLIENT_ID, nodes), false);
+    let mut client = Client::new(&shared, seed, CLIENT_ID, nodes);
+    let mut is_raised = false;
     while !shared.is_healed.get() {
         client.pause(2_000).await;
         let (method, path) =

@@ -268,7 +268,8 @@ impl Client {
 
     pub async fn send(&mut self, queue: &'static str) {
         let count = 1 + self.rng.below(3);
-        let (mut messages, mut lines) = (Vec::new(), Vec::new());
+        let mut messages = Vec::new();
+        let mut lines = Vec::new();
         for _ in 0..count {
             self.counter += 1;
             let body = format!("c{}-{}", self.process, self.counter);

@@ -77,7 +77,8 @@ impl<T> BatchResponse<T> {
     pub(super) fn new(
         results: impl IntoIterator<Item = (String, Result<T, SqsError>)>,
     ) -> Result<Self, SqsError> {
-        let (mut successful, mut errors) = (Vec::new(), Vec::new());
+        let mut successful = Vec::new();
+        let mut errors = Vec::new();
         for (id, result) in results {
             match result {
                 Ok(fields) => successful.push(Success { id, fields }),

@@ -129,7 +129,9 @@ pub fn decode_only(target: Option<&[u8]>, body: Bytes) -> Result<(), SqsError> {
 
 /// Runs a request's action and returns its response.
 pub(super) async fn dispatch(call: &Call<'_>, input: Input) -> Result<Response, SqsError> {
-    let (action, protocol, request_id) = (input.action, input.protocol, &call.ctx.request_id);
+    let action = input.action;
+    let protocol = input.protocol;
+    let request_id = &call.ctx.request_id;
     // Boxed so that a long poll does not hold the memory of the largest action while it waits.
     macro_rules! run {
         ($function:path) => {{

@@ -56,7 +56,9 @@ fn has_too_many_values(body: &[u8]) -> bool {
     if body.iter().filter(|byte| **byte == b',').count() < VALUES_MAX {
         return false;
     }
-    let (mut commas, mut in_string, mut bytes) = (0, false, body.iter());
+    let mut commas = 0;
+    let mut in_string = false;
+    let mut bytes = body.iter();
     while let Some(byte) = bytes.next() {
         match byte {
             b'\\' => _ = bytes.next(),
@@ -76,7 +78,8 @@ fn to_sqs_error(error: serde_path_to_error::Error<serde_json::Error>) -> SqsErro
     if !error.inner().is_data() {
         return malformed(error.inner());
     }
-    let (path, message) = (error.path().to_string(), error.inner().to_string());
+    let path = error.path().to_string();
+    let message = error.inner().to_string();
     let missing = message.strip_prefix("missing field `").and_then(|rest| rest.split('`').next());
     match (missing, path.as_str()) {
         // The Query protocol cannot tell an empty list from a missing one.

@@ -132,7 +132,8 @@ pub async fn start_handler<'a>(
         audit_action(ctx);
     }
     ctx.deadline.set(OPERATION_TIMEOUT);
-    let (base_url, slot_handle) = (base_url(request, ctx), request.data::<SlotHandle>().cloned());
+    let base_url = base_url(request, ctx);
+    let slot_handle = request.data::<SlotHandle>().cloned();
     let trace_header = request.header("x-amzn-trace-id").map(str::to_owned);
     let context = ctx.clone();
     let handler: HandlerFuture = Box::pin(async move {

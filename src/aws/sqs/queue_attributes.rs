@@ -90,7 +90,8 @@ pub(super) fn parse(
 ) -> Result<QueueChange, SqsError> {
     let mut change = QueueChange::default();
     for (name, text) in attributes {
-        let (name, text) = (name.as_str(), text.as_str());
+        let name = name.as_str();
+        let text = text.as_str();
         let number = |range: RangeInclusive<i32>| parse_number(name, text, range).map(Some);
         let reject = |reason: &str| SqsError::invalid_attribute_name(format!("`{name}` {reason}"));
         match name {
@@ -112,8 +113,8 @@ pub(super) fn parse(
             "ReceiveMessageWaitTimeSeconds" => change.wait_seconds = number(0..=20)?,
             "RedrivePolicy" => {
                 let (target, max_failures) = parse_redrive_policy(call, text)?;
-                (change.dead_letter_queue, change.max_failures) =
-                    (Some(target), Some(max_failures));
+                change.dead_letter_queue = Some(target);
+                change.max_failures = Some(max_failures);
             }
             // Encryption cannot be disabled, and a queue's type cannot be changed.
             "SqsManagedSseEnabled" => parse_choice(name, text, &[("true", ())])?,
@@ -142,7 +143,8 @@ pub(super) fn parse(
 
 fn parse_number(name: &str, text: &str, range: RangeInclusive<i32>) -> Result<i32, SqsError> {
     text.parse::<i32>().ok().filter(|number| range.contains(number)).ok_or_else(|| {
-        let (min, max) = (range.start(), range.end());
+        let min = range.start();
+        let max = range.end();
         SqsError::invalid_attribute_value(format!("{name} must be a number from {min} to {max}"))
     })
 }
@@ -190,7 +192,8 @@ pub(super) fn describe(
     entry: &Entry<Queue>,
     stats: Option<&QueueStats>,
 ) -> Attributes {
-    let (queue, config) = (&entry.value, &entry.value.config);
+    let queue = &entry.value;
+    let config = &entry.value.config;
     let mut attributes = vec![
         ("QueueArn", call.queue_arn(&entry.name)),
         ("CreatedTimestamp", (queue.created_ms / 1_000).to_string()),

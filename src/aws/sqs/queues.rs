@@ -167,7 +167,8 @@ pub(super) async fn list_queues(
     call: &Call<'_>,
     request: ListQueuesRequest,
 ) -> Result<ListQueuesResponse, SqsError> {
-    let (objects, caller) = (&call.broker.objects, call.caller);
+    let objects = &call.broker.objects;
+    let caller = call.caller;
     let prefix = request.queue_name_prefix.as_deref().unwrap_or_default();
     let fetch = move |cursor: Option<String>, limit: i32| async move {
         let page = objects.list_queues(caller, None, prefix, cursor.as_deref(), limit).await;
@@ -200,7 +201,8 @@ pub(super) async fn list_dead_letter_source_queues(
     call: &Call<'_>,
     request: ListSourcesRequest,
 ) -> Result<ListSourcesResponse, SqsError> {
-    let (objects, caller) = (&call.broker.objects, call.caller);
+    let objects = &call.broker.objects;
+    let caller = call.caller;
     let name = call.queue_name(&request.queue_url)?;
     let fetch = move |cursor: Option<String>, limit: i32| async move {
         objects.list_dead_letter_sources(caller, name, cursor.as_deref(), limit).await
@@ -219,12 +221,14 @@ async fn list_urls<F: Future<Output = BrokerResult<Page<String>>>>(
 ) -> Result<Page<String>, SqsError> {
     let mut remaining =
         in_range("MaxResults", max_results.unwrap_or(LIST_RESULTS_MAX), 1..=LIST_RESULTS_MAX)?;
-    let (mut items, mut cursor) = (Vec::new(), token.filter(|it| !it.is_empty()));
+    let mut items = Vec::new();
+    let mut cursor = token.filter(|it| !it.is_empty());
     loop {
         let limit = remaining.min(PAGE_SIZE_MAX);
         let page = fetch(cursor, limit).await.map_err(translate)?;
         items.extend(page.items.iter().map(|name| call.queue_url(name)));
-        (cursor, remaining) = (page.next, remaining - limit);
+        cursor = page.next;
+        remaining = remaining - limit;
         if cursor.is_none() || remaining == 0 {
             return Ok(Page { items, next: max_results.and(cursor) });
         }

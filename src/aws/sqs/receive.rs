@@ -69,8 +69,10 @@ pub(super) async fn receive_message(
     request: ReceiveMessageRequest,
 ) -> Result<ReceiveMessageResponse, SqsError> {
     let queue = call.queue(&request.queue_url).await?;
-    let (source, config) = (Source::Queue(&queue.name), &queue.value.config);
-    let (options, is_fifo) = (request.options(config)?, is_fifo(config));
+    let source = Source::Queue(&queue.name);
+    let config = &queue.value.config;
+    let options = request.options(config)?;
+    let is_fifo = is_fifo(config);
     // The long-poll wait does not count toward the operation timeout.
     let wait = Duration::from_secs(options.wait_seconds.unsigned_abs().into());
     call.ctx.deadline.set(OPERATION_TIMEOUT + wait);

@@ -78,7 +78,8 @@ pub(super) async fn send_message_batch(
     let queue = call.queue(&request.queue_url).await?;
     let config = &queue.value.config;
     batch::check_ids(request.entries.iter().map(|entry| entry.id.as_str()))?;
-    let (mut messages, mut results) = (Vec::new(), Vec::new());
+    let mut messages = Vec::new();
+    let mut results = Vec::new();
     for mut entry in request.entries {
         entry.check_fifo_ids(config)?;
         let id = std::mem::take(&mut entry.id);
@@ -163,7 +164,8 @@ impl Message {
                 "only a FIFO queue accepts a MessageDeduplicationId; remove it",
             ));
         }
-        let (body, attributes) = (self.message_body, self.message_attributes.unwrap_or_default());
+        let body = self.message_body;
+        let attributes = self.message_attributes.unwrap_or_default();
         let system_attributes = self.message_system_attributes.unwrap_or_default();
         let size = body.len() + attributes_size(&attributes) + attributes_size(&system_attributes);
         let sent = run_cpu_bound(size, || Sent {

@@ -96,7 +96,8 @@ async fn settle_batch(
     entries: Vec<(String, Result<Settlement, SqsError>)>,
 ) -> Result<BatchResponse<()>, SqsError> {
     batch::check_ids(entries.iter().map(|(id, _)| id.as_str()))?;
-    let (mut results, mut settlements) = (Vec::new(), Vec::new());
+    let mut results = Vec::new();
+    let mut settlements = Vec::new();
     for (id, entry) in entries {
         results.push((id, entry.map(|settlement| settlements.push(settlement))));
     }

@@ -151,7 +151,8 @@ pub(super) async fn start_message_move_task(
     let to = to.map(|arn| queue_name(call, "DestinationArn", arn)).transpose()?;
     let rate = request.max_number_of_messages_per_second;
     let rate = rate.map(|rate| in_range("MaxNumberOfMessagesPerSecond", rate, 1..=RATE_MAX));
-    let (messages, rate) = (&call.broker.messages, rate.transpose()?.map(i32::unsigned_abs));
+    let messages = &call.broker.messages;
+    let rate = rate.transpose()?.map(i32::unsigned_abs);
     if !messages.is_dead_letter_queue(call.caller, from).await.map_err(translate)? {
         return Err(SqsError::invalid_parameter_value(
             "the queue in SourceArn is not a dead-letter queue; name it in the RedrivePolicy of \
@@ -174,7 +175,8 @@ pub(super) async fn cancel_message_move_task(
             "TaskHandle is malformed; use the one that StartMessageMoveTask returned",
         )
     })?;
-    let (queue, id) = (queue_name(call, "the source in TaskHandle", &arn)?, id.to_string());
+    let queue = queue_name(call, "the source in TaskHandle", &arn)?;
+    let id = id.to_string();
     call.caller.audit_trail().add_parameter("task", &id);
     let cancellation = call.broker.messages.cancel_move_task(call.caller, queue, &id);
     let task = cancellation.await.map_err(translate)?;
@@ -227,7 +229,8 @@ mod tests {
 
     #[test]
     fn handle_round_trips() {
-        let (id, arn) = (MoveTaskId(7_u128.to_be_bytes()), "arn:aws:sqs:r:000000000000:dead");
+        let id = MoveTaskId(7_u128.to_be_bytes());
+        let arn = "arn:aws:sqs:r:000000000000:dead";
         assert_eq!(decode_handle(&encode_handle(id, arn)), Some((id, arn.to_owned())));
         for text in ["", "{}", "[1]", r#"{"taskId": "x", "sourceArn": "y"}"#] {
             assert_eq!(decode_handle(&STANDARD.encode(text)), None);

@@ -99,7 +99,8 @@ impl Access {
             signing_secret: self.keys.wrap(Generation(hash), &secret, &*self.rng),
         };
         let key = RecordKey::new(Kind::ApiKey, hash);
-        let (id, detail) = (api_key.id.to_string(), format_limits(&api_key));
+        let id = api_key.id.to_string();
+        let detail = format_limits(&api_key);
         caller.audit("create_api_key", ("api_key", &id), &detail);
         self.add_credential(&key, Value::ApiKey(api_key.clone())).await?;
         Ok((token, api_key))
@@ -280,7 +281,8 @@ mod tests {
     #[tokio::test]
     async fn expiring_key_cannot_create_longer_lived_key() {
         let (broker, clock) = broker_and_clock();
-        let (ana, expiry_ms) = (user(&broker, "ana").await, clock.wall_ms() + 1_000);
+        let ana = user(&broker, "ana").await;
+        let expiry_ms = clock.wall_ms() + 1_000;
         let (token, _) =
             broker.access.create_api_key(&ana, "ci", Some(expiry_ms), None).await.unwrap();
         let key_caller =

@@ -207,8 +207,10 @@ mod tests {
     async fn other_users_learn_nothing() {
         let broker = broker();
         user(&broker, "root").await;
-        let (ana, eva) = (user(&broker, "ana").await, user(&broker, "eva").await);
-        let (access, (id, key)) = (&broker.access, new_key(&broker, &ana).await);
+        let ana = user(&broker, "ana").await;
+        let eva = user(&broker, "eva").await;
+        let access = &broker.access;
+        let (id, key) = new_key(&broker, &ana).await;
         for name in ["ana", "missing"] {
             let errors = [
                 access.list_api_keys(&eva, name, None, 10).await.err(),
@@ -229,10 +231,11 @@ mod tests {
     #[tokio::test]
     async fn administrator_manages_the_keys_of_a_disabled_user() {
         let broker = broker();
-        let (root, ana) = (user(&broker, "root").await, user(&broker, "ana").await);
+        let root = user(&broker, "root").await;
+        let ana = user(&broker, "ana").await;
         let access = &broker.access;
-        let ((id, deleted), (_, kept)) =
-            (new_key(&broker, &ana).await, new_key(&broker, &ana).await);
+        let (id, deleted) = new_key(&broker, &ana).await;
+        let (_, kept) = new_key(&broker, &ana).await;
         let patch = |is_disabled| UserPatch { disabled: Some(is_disabled), ..UserPatch::default() };
         access.update_user(&root, "ana", patch(true), None).await.unwrap();
         assert_eq!(access.list_api_keys(&root, "ana", None, 10).await.unwrap().items.len(), 2);
@@ -244,9 +247,12 @@ mod tests {
     #[tokio::test]
     async fn deleting_all_keys_spares_sessions_and_later_keys() {
         let broker = broker();
-        let (root, ana) = (user(&broker, "root").await, user(&broker, "ana").await);
-        let (access, session) = (&broker.access, log_in(&broker, "ana").await);
-        let ((_, old), (_, other)) = (new_key(&broker, &ana).await, new_key(&broker, &root).await);
+        let root = user(&broker, "root").await;
+        let ana = user(&broker, "ana").await;
+        let access = &broker.access;
+        let session = log_in(&broker, "ana").await;
+        let (_, old) = new_key(&broker, &ana).await;
+        let (_, other) = new_key(&broker, &root).await;
         access.delete_all_api_keys(&root, "ana").await.unwrap();
         assert!(!access.is_credential_valid(&old));
         assert!(access.list_api_keys(&ana, "me", None, 10).await.unwrap().items.is_empty());
@@ -259,7 +265,8 @@ mod tests {
         let broker = broker();
         let root = user(&broker, "root").await;
         user(&broker, "ana").await;
-        let (access, session) = (&broker.access, log_in(&broker, "ana").await);
+        let access = &broker.access;
+        let session = log_in(&broker, "ana").await;
         let patch = UserPatch {
             password: Some("another one".into()),
             current_password: Some(PASSWORD.into()),

@@ -95,7 +95,8 @@ impl Access {
             audit_first_admin(name.as_str(), "configured administrator");
         }
         let rule = |latest: Option<&Arc<Record>>| {
-            let (generation, value) = (Generation::random(&*self.rng), Value::FirstAdmin(user.id));
+            let generation = Generation::random(&*self.rng);
+            let value = Value::FirstAdmin(user.id);
             let write = Step::Write(Draft { generation, state: RecordState::Live, value });
             Ok(latest.cloned().map_or(write, Step::Keep))
         };
@@ -122,7 +123,8 @@ impl Access {
             return Ok(());
         };
         let is_overdue = missing_ms >= MISSING_GRACE_MS;
-        let (rng, mut is_first_choice) = (&*self.rng, false);
+        let rng = &*self.rng;
+        let mut is_first_choice = false;
         let rule = |latest: Option<&Arc<Record>>| {
             is_first_choice = latest.is_none();
             if let Some(latest) = latest

@@ -37,7 +37,8 @@ struct LoginCounts {
 impl LoginCounts {
     /// Counts a login attempt, and returns whether any count changed.
     fn add(&self, name: &UserName, network: IpAddr, is_success: bool) -> bool {
-        let (key, now_ms) = ((name.clone(), network), self.clock.boottime_ms());
+        let key = (name.clone(), network);
+        let now_ms = self.clock.boottime_ms();
         if is_success {
             return self.known_networks.acquire(&key, now_ms).is_ok();
         }
@@ -173,7 +174,8 @@ impl LoginLimiter {
     ) -> BrokerResult<Guess<'_>> {
         let key = (password, network_of(address));
         let mut pending = self.lock_pending();
-        let (mut from_network, mut passwords) = (0, BTreeSet::new());
+        let mut from_network = 0;
+        let mut passwords = BTreeSet::new();
         for ((other, network), guess) in pending.get(&name).into_iter().flatten() {
             if !guess.is_settled {
                 from_network += usize::from(*network == key.1);
@@ -208,7 +210,8 @@ impl LoginLimiter {
     ) -> BrokerResult<()> {
         let LoginCounts { clock, failed_by_network, failed_by_name, known_networks } =
             &*self.counts;
-        let (key, now_ms) = ((name.clone(), network_of(address)), clock.boottime_ms());
+        let key = (name.clone(), network_of(address));
+        let now_ms = clock.boottime_ms();
         failed_by_network.check_pending(&key, from_network, now_ms)?;
         failed_by_name.check_pending(name, total, now_ms).or_else(|error| {
             let is_known_network =

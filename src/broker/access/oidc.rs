@@ -215,7 +215,8 @@ impl Access {
         hash: &[u8],
         claims: &TokenClaims,
     ) -> BrokerResult<((UserName, UserId), bool)> {
-        let (name, subject) = (claims.new_user_name()?, hash.to_vec());
+        let name = claims.new_user_name()?;
+        let subject = hash.to_vec();
         self.name_conflict_rate.check(&subject, self.clock.boottime_ms())?;
         // Another node may know the user already, under an earlier name.
         if !self.registers.wait_for_sync(limits::PROPOSAL_TIMEOUT).await {
@@ -224,7 +225,8 @@ impl Access {
         if let Some(found) = self.find_subject(hash) {
             return Ok((found, false));
         }
-        let (rng, now_ms) = (&*self.rng, self.clock.wall_ms());
+        let rng = &*self.rng;
+        let now_ms = self.clock.wall_ms();
         let mut id = UserId::random(rng);
         id.0[..hash.len()].copy_from_slice(hash);
         let user = User::new(id, now_ms);

@@ -78,7 +78,8 @@ impl PasswordCache {
 
     /// Returns whether any password is cached for the entry's user, password version and address.
     pub(super) fn contains_client_of(&self, entry: &CacheEntry) -> bool {
-        let (mut first, mut last) = (*entry, *entry);
+        let mut first = *entry;
+        let mut last = *entry;
         first[CLIENT_BYTES..].fill(0);
         last[CLIENT_BYTES..].fill(u8::MAX);
         let entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
@@ -113,7 +114,8 @@ mod tests {
     #[test]
     fn f21_entry_is_bound_to_user_version_password_and_address() {
         let cache = PasswordCache::new(&SystemRng);
-        let (user, address) = (UserId([1; 16]), IpAddr::V4(Ipv4Addr::LOCALHOST));
+        let user = UserId([1; 16]);
+        let address = IpAddr::V4(Ipv4Addr::LOCALHOST);
         let entry = cache.entry(user, 1, "secret", address);
         cache.insert(entry);
         assert!(cache.contains(&cache.entry(user, 1, "secret", address)));

@@ -486,7 +486,8 @@ mod tests {
     #[tokio::test]
     async fn key_can_grant_only_its_own_permissions() {
         let broker = broker();
-        let (ana, _eva) = (user(&broker, "ana").await, user(&broker, "eva").await);
+        let ana = user(&broker, "ana").await;
+        let _eva = user(&broker, "eva").await;
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
         let key = scoped_caller(&broker, &ana, &[Permission::Manage, Permission::Send]).await;
         let result = broker
@@ -500,7 +501,8 @@ mod tests {
     #[tokio::test]
     async fn g6_setting_dead_letter_queue_requires_send_permission() {
         let broker = broker();
-        let (ana, gus) = (user(&broker, "ana").await, user(&broker, "gus").await);
+        let ana = user(&broker, "ana").await;
+        let gus = user(&broker, "gus").await;
         for name in ["inbox", "payments"] {
             broker.objects.put_queue(&ana, name, QueueChange::default()).await.unwrap();
         }

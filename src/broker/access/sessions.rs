@@ -257,7 +257,8 @@ impl Access {
     /// `Overloaded`, `NotEnoughReplicas`.
     #[boxed]
     pub async fn revoke_excess_sessions(&self) -> BrokerResult<usize> {
-        let (mut excess, now_ms) = (Vec::new(), self.clock.wall_ms());
+        let mut excess = Vec::new();
+        let now_ms = self.clock.wall_ms();
         for user in self.over_limit_users.take() {
             let mut sessions = self.catalog.sessions_of(user);
             // Revoke invalid and future-dated sessions first. A future-dated session comes from a

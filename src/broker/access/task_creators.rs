@@ -66,7 +66,8 @@ impl Access {
             CredentialId::Password(version) => Credential::Password { version },
             CredentialId::Delegated => Credential::Delegated,
         };
-        let (user, origin) = (creator.user, origin.clone());
+        let user = creator.user;
+        let origin = origin.clone();
         let (name, _) = self.catalog.user_by_id(user)?;
         let mut caller = Caller { user, name, is_admin: false, credential, origin };
         caller.is_admin = self.is_admin(&caller);

@@ -200,7 +200,8 @@ impl Access {
             true => Some(self.admin_lock.lock().await),
             false => None,
         };
-        let (mut revokes_sessions, mut before) = (false, None);
+        let mut revokes_sessions = false;
+        let mut before = None;
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, user) = live_user(latest)?;
             check_if_match(if_match, latest)?;
@@ -317,7 +318,8 @@ impl Access {
             .await?;
         let password = self.hash_password(password, address).await?;
         let rng = &*self.rng;
-        let (id, now_ms) = (UserId::random(rng), self.clock.wall_ms());
+        let id = UserId::random(rng);
+        let now_ms = self.clock.wall_ms();
         let rule = |latest: Option<&Arc<Record>>| {
             require_free(latest)?;
             let user = User {

@@ -66,7 +66,8 @@ impl Backups {
         self.catalog.sealed_records().iter().try_for_each(|(_, it)| require_decided(it))?;
         let (first, mut after) = after.as_deref().and_then(<[u8]>::split_first).unzip();
         let mut export = Export { backups: self, with_credentials, page: Definitions::default() };
-        let (mut room, mut next) = (PAGE_RECORDS_MAX, None);
+        let mut room = PAGE_RECORDS_MAX;
+        let mut next = None;
         for (index, kind) in (0u8..).zip(KINDS).skip(first.map_or(0, |it| usize::from(*it))) {
             let records = self.catalog.page(kind, b"", after.take(), room, &|_, _| true);
             records.iter().try_for_each(|(key, record)| export.add(key, record))?;
@@ -151,8 +152,9 @@ impl Export<'_> {
         for (grantee, grants) in pattern_grants {
             let Some(grantee) = self.grantee_name(*grantee) else { continue };
             self.page.pattern_grants.extend(grants.iter().map(|(pattern, grant)| {
-                let (owner, pattern, grantee) =
-                    (name.clone(), pattern.to_string(), grantee.clone());
+                let owner = name.clone();
+                let pattern = pattern.to_string();
+                let grantee = grantee.clone();
                 exported::PatternGrant { owner, pattern, grantee, permissions: granted(grant) }
             }));
         }
@@ -277,7 +279,8 @@ impl Export<'_> {
             Start::At(ms) => (None, Some(*ms)),
         };
         let (topic_name, name) = key.split_once('/').unwrap_or_default();
-        let (routing_key, attributes) = (routing_key.clone(), attributes.clone());
+        let routing_key = routing_key.clone();
+        let attributes = attributes.clone();
         self.page.subscriptions.push(exported::Subscription {
             topic: topic_name.to_owned(),
             name: name.to_owned(),

@@ -103,7 +103,8 @@ impl Import<'_> {
         permissions: BTreeSet<Permission>,
     ) {
         if grants.get(&key).is_none_or(|it| it.permissions != permissions) {
-            let (granted_by, grantee_name) = (self.caller.name.to_string(), grantee.to_owned());
+            let granted_by = self.caller.name.to_string();
+            let grantee_name = grantee.to_owned();
             grants.insert(
                 key,
                 Grant { permissions, granted_by, granted_ms: self.now_ms, grantee_name },
@@ -158,7 +159,8 @@ impl Import<'_> {
             None if credential == CredentialId::Delegated => None,
             None => return Err(invalid("`api_key` requires `creator`; add the key's user")),
         };
-        let (endpoint, rng) = (Endpoint { url, secret }, &*self.backups.rng);
+        let endpoint = Endpoint { url, secret };
+        let rng = &*self.backups.rng;
         if let Some(it) = &current
             && (it.max_in_flight, it.timeout_seconds) == (max_in_flight, timeout_seconds)
             && creator.as_ref().is_none_or(|creator| it.creator == *creator)
@@ -167,7 +169,8 @@ impl Import<'_> {
             return Ok(current);
         }
         let creator = creator.unwrap_or_else(|| self.caller.to_webhook_creator());
-        let (revision, updated_ms) = (Generation::random(rng), self.now_ms);
+        let revision = Generation::random(rng);
+        let updated_ms = self.now_ms;
         let endpoint = endpoint.encrypt(key, revision, rng);
         let webhook =
             Webhook { revision, endpoint, max_in_flight, timeout_seconds, creator, updated_ms };
@@ -417,13 +420,15 @@ impl Definition for exported::Schedule {
         let catch_ups = limits::CATCH_UP_SECONDS_MIN.into()..=limits::CATCH_UP_SECONDS_MAX.into();
         check_range("`catch_up_seconds`", timing.catch_up_seconds, catch_ups)?;
         if timing != schedule.timing {
-            (schedule.timing, schedule.active_since_ms) = (timing, import.now_ms);
+            schedule.timing = timing;
+            schedule.active_since_ms = import.now_ms;
         }
         if ScheduledMessage::decrypt(&key, id, &schedule.message)? != message {
             schedule.message = encrypt();
         }
         if let Some(name) = &self.sender {
-            (schedule.sender, schedule.sender_name) = (import.former_user_id(name)?, name.clone());
+            schedule.sender = import.former_user_id(name)?;
+            schedule.sender_name = name.clone();
         }
         Ok(Value::Schedule(schedule))
     }

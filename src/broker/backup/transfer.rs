@@ -149,7 +149,8 @@ impl Backups {
         for (index, message) in (0u64..).zip(messages) {
             let source = message.content.dead_letter.as_ref().map(|it| it.source.as_str());
             let link = source.map_or(RESTORE_LINK, |it| self.link_from(it, &target));
-            let (incarnation, seq) = (Incarnation(1), first_index + index + 1);
+            let incarnation = Incarnation(1);
+            let seq = first_index + index + 1;
             let dot = Dot::Derived { link, hop: 0, node, incarnation, seq };
             let message = self.to_restored(&target, &subscriptions, dot, message);
             let field = || format!("messages[{index}]");
@@ -283,7 +284,8 @@ impl Backups {
             if state.dead_reason == Some(DeadLetterReason::Expired)
                 && queue.is_some_and(|it| it.config.dead_letter_expired)
             {
-                (state.dead_reason, expires_at_ms) = (None, Some(0));
+                state.dead_reason = None;
+                expires_at_ms = Some(0);
             }
             readers.insert(reader, state);
         }
@@ -392,7 +394,8 @@ fn with_readers(
         };
         if reader == SubscriptionId::QUEUE {
             // A backoff or a reschedule replaces the sender's delay.
-            (is_in_queue, message.due_at_ms) = (true, due_ms);
+            is_in_queue = true;
+            message.due_at_ms = due_ms;
         }
         message.kept |= reader == SubscriptionId::HISTORY;
         if delivery.subscription.is_some() || (is_in_queue && delivery != Delivery::default()) {

@@ -60,7 +60,8 @@ impl Definition for exported::User {
         for quota in quota_change(self).0.into_iter().flatten() {
             check_range("a quota", quota, 0..=limits::QUOTA_MAX as u64)?;
         }
-        let (is_oidc, is_admin) = (is_oidc_username(&self.name), self.admin == Some(true));
+        let is_oidc = is_oidc_username(&self.name);
+        let is_admin = self.admin == Some(true);
         if is_oidc && (is_admin || self.password_hash.is_some()) {
             return Err(invalid("an OIDC user has no password, and its role comes from its token"));
         }
@@ -160,7 +161,8 @@ impl Definition for exported::ApiKey {
         if let Some(current) = current {
             return Ok(current.clone());
         }
-        let (backups, user) = (import.backups, import.user_id(&self.user)?);
+        let backups = import.backups;
+        let user = import.user_id(&self.user)?;
         let epoch =
             backups.catalog.user_by_id(user).and_then(|(_, it)| Some(it.user()?.keys_epoch));
         check_range("the length of `name`", self.name.chars().count(), 1..=TEXT_CHARS_MAX as u64)?;

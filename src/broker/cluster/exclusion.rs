@@ -101,7 +101,8 @@ impl ClusterControl {
 
     /// Updates this node's zone in the layout if it differs from the configured zone.
     pub(crate) async fn update_zone(&self, active: &ActiveLayout) -> Result<(), String> {
-        let (node, zone) = (self.cluster.node, self.cluster.zone);
+        let node = self.cluster.node;
+        let zone = self.cluster.zone;
         let zone_changed = active.layout.member(node).is_some_and(|member| member.zone != zone);
         if !zone_changed {
             return Ok(());
@@ -137,8 +138,10 @@ mod tests {
 
     #[test]
     fn member_that_returns_in_time_is_not_excluded() {
-        let (mut tracker, start) = (OfflineTracker::default(), Instant::now());
-        let (a, b) = (NodeId(1), NodeId(2));
+        let mut tracker = OfflineTracker::default();
+        let start = Instant::now();
+        let a = NodeId(1);
+        let b = NodeId(2);
         let half = EXCLUDE_AFTER / 2;
         assert_eq!(tracker.update(vec![a, b], start), []);
         assert_eq!(tracker.update(vec![a], start + half), []);

@@ -15,7 +15,8 @@ const REPORT_AFTER: Duration = Duration::from_secs(5);
 /// reacts sooner, because a false alarm costs it almost nothing.
 pub(super) fn confirmed_issues(health: &ClusterHealth, node: NodeId) -> BTreeSet<HealthIssue> {
     let mut issues = health.issues_of(node);
-    let (links, others) = (health.lasting(PEER_UNRESPONSIVE_AFTER), health.lasting(REPORT_AFTER));
+    let links = health.lasting(PEER_UNRESPONSIVE_AFTER);
+    let others = health.lasting(REPORT_AFTER);
     issues.retain(|issue| match issue {
         HealthIssue::StalledDisk => true,
         HealthIssue::Unreachable(_) => links.has(node, *issue),

@@ -60,7 +60,8 @@ impl ClusterControl {
     /// Performs the work that one layout version requires of this node. The error is a
     /// human-readable reason.
     async fn reconcile(&self, active: &ActiveLayout) -> Result<(), String> {
-        let (layouts, version) = (self.coordinator.layouts(), active.layout.version);
+        let layouts = self.coordinator.layouts();
+        let version = active.layout.version;
         let Some(change) = &active.layout.change else {
             if active.layout.may_rejoin(self.cluster.node) {
                 // The node is returning from exclusion. Most of its data will be needed again, so

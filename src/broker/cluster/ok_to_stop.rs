@@ -139,7 +139,8 @@ impl Remaining {
 
     /// Describes why any of `nodes` do not count towards some or all quorums.
     fn problems(&self, nodes: &BTreeSet<NodeId>, label: impl Fn(NodeId) -> String) -> Vec<String> {
-        let (mut problems, mut links) = (Vec::new(), Vec::new());
+        let mut problems = Vec::new();
+        let mut links = Vec::new();
         for &node in nodes {
             let problem = match self.voter(node) {
                 Err(reason) => Some(reason),

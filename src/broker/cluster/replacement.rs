@@ -38,7 +38,8 @@ impl ClusterControl {
     /// replacement.
     fn pending_replacements(&self) -> Vec<(NodeId, NodeId)> {
         let active = self.coordinator.layouts().current();
-        let (layout, initial_id) = (&active.layout, self.cluster.initial_layout.id());
+        let layout = &active.layout;
+        let initial_id = self.cluster.initial_layout.id();
         if !layout.is_member(self.cluster.node) {
             return Vec::new();
         }

@@ -60,7 +60,8 @@ impl ClusterControl {
 
     /// Counts the records that need an old secret, and rewraps some. Returns whether it tried to.
     async fn rewrap_batch(&self) -> Result<bool, String> {
-        let (first, reports) = (self.keys.id(), self.secret_reports());
+        let first = self.keys.id();
+        let reports = self.secret_reports();
         // A member that is offline may lack the secret, and one that has another secret first would
         // keep creating records with it [F48].
         let is_unanimous = reports
@@ -168,7 +169,8 @@ impl ClusterControl {
     fn report_old_records(&self, count: usize, is_complete: bool) {
         metrics::gauge!("tertulia_old_secret_records").set(count as f64);
         self.cluster.secrets.send_modify(|report| {
-            (report.old_records, report.is_complete) = (count as u64, is_complete);
+            report.old_records = count as u64;
+            report.is_complete = is_complete;
         });
     }
 }
@@ -183,10 +185,12 @@ mod tests {
     #[tokio::test]
     async fn api_key_is_rewrapped_until_it_is_due_for_deletion() {
         let (broker, clock) = broker_and_clock();
-        let (ana, expiry_ms) = (user(&broker, "ana").await, clock.wall_ms() + 600_000);
+        let ana = user(&broker, "ana").await;
+        let expiry_ms = clock.wall_ms() + 600_000;
         let created = broker.access.create_api_key(&ana, "ci", Some(expiry_ms), None).await;
         let before = created.unwrap().1;
-        let (cluster, key) = (&broker.cluster, RecordKey::new(Kind::ApiKey, before.id.0));
+        let cluster = &broker.cluster;
+        let key = RecordKey::new(Kind::ApiKey, before.id.0);
         cluster.rewrap(&key, &cluster.catalog.live(&key).unwrap()).await.unwrap();
         let record = cluster.catalog.live(&key).unwrap();
         let after = record.api_key().unwrap();

@@ -113,7 +113,8 @@ impl ClusterControl {
     pub(super) fn secret_reports(&self) -> Vec<NodeSecrets> {
         let deps = &self.cluster;
         let mut nodes = self.coordinator.layouts().current().layout.participants();
-        let (local, initial_id) = (deps.secrets.borrow().clone(), deps.initial_layout.id());
+        let local = deps.secrets.borrow().clone();
+        let initial_id = deps.initial_layout.id();
         let gossip = deps.members.borrow();
         let running = gossip.iter().filter(|(_, it)| it.is_alive && it.layout == Some(initial_id));
         nodes.extend(running.map(|(node, _)| *node).chain([deps.node]));

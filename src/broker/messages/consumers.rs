@@ -306,7 +306,8 @@ impl ConsumerState {
             lease_seconds: self.lease_seconds,
             ..ReceiveRequest::default()
         };
-        let (caller, source) = (&self.caller, self.source.as_source());
+        let caller = &self.caller;
+        let source = self.source.as_source();
         let messages = self
             .messaging
             .receive_in_mode(caller, source, request, ReceiveMode::Push, &mut || {})
@@ -343,7 +344,8 @@ impl ConsumerState {
             state.credit = state.credit.saturating_sub(1);
             let key = lease_key(&receipt);
             self.messaging.consumers.lock().insert(key, Arc::downgrade(self));
-            let (lease_ms, is_suspect) = (expires_at_ms - leased_at_ms, message.is_suspect);
+            let lease_ms = expires_at_ms - leased_at_ms;
+            let is_suspect = message.is_suspect;
             state.unsettled.insert(
                 key,
                 PushedLease { receipt, lease_ms, expires_at_ms, pushed_at_ms: now_ms, is_suspect },
@@ -372,7 +374,8 @@ impl Consumer {
                 shared.wait_until_drained().await;
                 return Err(reason);
             }
-            let (caller, source) = (&shared.caller, shared.source.as_source());
+            let caller = &shared.caller;
+            let source = shared.source.as_source();
             let info = match shared.messaging.authorize_consumer(caller, source).await {
                 // Delivery pauses until a majority can confirm the caller's permissions.
                 Err(error) if is_transient(&error) => None,

@@ -330,7 +330,8 @@ async fn cancelled_consumer_ends_once_its_messages_are_settled() {
     fixture.send(2).await;
     let mut consumer = fixture.consume(&fixture.ana, FlowControl::Unsettled(2)).await;
     let first = next(&mut consumer).await.unwrap();
-    let (messages, id) = (&fixture.broker.messages, consumer.id());
+    let messages = &fixture.broker.messages;
+    let id = consumer.id();
     assert_eq!(messages.cancel_consumer(&eva, &id).await, Err(BrokerError::ConsumerNotFound));
     messages.cancel_consumer(&fixture.ana, &id).await.unwrap();
     assert!(is_blocked(&mut consumer).await, "one message is unsettled");
@@ -344,8 +345,8 @@ async fn f42_leases_outlive_a_stopping_node_and_expire_without_a_failure() {
     let fixture = setup().await;
     fixture.send(2).await;
     let mut consumer = fixture.consume(&fixture.ana, FlowControl::Unsettled(2)).await;
-    let (running, waiting) =
-        (next(&mut consumer).await.unwrap(), next(&mut consumer).await.unwrap());
+    let running = next(&mut consumer).await.unwrap();
+    let waiting = next(&mut consumer).await.unwrap();
     fixture.broker.messages.stopping.cancel();
     fixture.broker.messages.close_consumers().await;
     assert!(fixture.receive(10).await.is_empty(), "both messages should still be leased");

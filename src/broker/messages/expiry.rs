@@ -219,7 +219,8 @@ impl Messaging {
                     self.drop_expired_messages(&stream.with_new_deadline(), id, retention_ms).await;
                 }
                 if let Ok(keep_seconds @ 1..) = u64::try_from(topic.config.keep_seconds) {
-                    let (stream, id) = (stream.with_new_deadline(), SubscriptionId::HISTORY);
+                    let stream = stream.with_new_deadline();
+                    let id = SubscriptionId::HISTORY;
                     self.drop_expired_messages(&stream, id, keep_seconds * 1_000).await;
                 }
             }

@@ -40,7 +40,9 @@ impl Messaging {
         if delay_seconds.is_some_and(|seconds| seconds > 0) {
             self.authorize_delay(caller, source).await?;
         }
-        let (stream, reader, address) = (&info.stream, info.reader, &info.address);
+        let stream = &info.stream;
+        let reader = info.reader;
+        let address = &info.address;
         let leases = match self.operations.active_leases(stream, reader, parsed_id.dot()).await {
             Ok(leases) => leases,
             Err(Some(error)) => return Err(self.translate_error(address, error).await),

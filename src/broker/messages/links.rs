@@ -136,7 +136,8 @@ impl Messaging {
             self.coordinator.replica().maintenance_queue().push(record.generation);
         }
         let Some(source) = links.first().map(|link| &link.source) else { return };
-        let (mut ids, mut has_remaining): (Vec<MessageId>, _) = (Vec::new(), false);
+        let mut ids: Vec<MessageId> = Vec::new();
+        let mut has_remaining = false;
         for outcome in outcomes {
             match outcome {
                 StoreOutcome::Done { id, is_local: true, .. } => ids.push(*id),

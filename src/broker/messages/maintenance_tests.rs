@@ -37,7 +37,8 @@ async fn queue_needs_maintenance_only_with_lease_long_poll_or_dedup_key() {
     broker.messages.settle(&ana, Q, vec![ack]).await.unwrap();
     assert!(!needs_maintenance());
 
-    let (idle, long_poll) = (Notify::new(), ReceiveRequest { wait_seconds: 20, ..request });
+    let idle = Notify::new();
+    let long_poll = ReceiveRequest { wait_seconds: 20, ..request };
     let observe = async {
         idle.notified().await;
         (needs_maintenance(), replica.awaited_streams().len())

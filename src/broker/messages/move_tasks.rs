@@ -166,7 +166,8 @@ impl Messaging {
                 return Ok(Step::Keep(Arc::clone(latest)));
             }
             next.move_tasks.writes += 1;
-            let (generation, value) = (latest.generation, Value::Queue(next));
+            let generation = latest.generation;
+            let value = Value::Queue(next);
             Ok(Step::Write(Draft { generation, state: RecordState::Live, value }))
         };
         let record = self.records.update(key, rule).await?;

@@ -124,8 +124,10 @@ impl Messaging {
         report: &mut RedriveReport,
     ) -> BrokerResult<()> {
         // Reserve half of the time for the last page and the response.
-        let (from, deadline) = (route.from.clone(), Instant::now() + OPERATION_TIMEOUT / 2);
-        let (mut after, mut skips) = (None, Skips::default());
+        let from = route.from.clone();
+        let deadline = Instant::now() + OPERATION_TIMEOUT / 2;
+        let mut after = None;
+        let mut skips = Skips::default();
         while (report.moved as usize) < max && Instant::now() < deadline {
             let limit = PAGE_SIZE.min(max - report.moved as usize);
             let options = BrowseOptions {

@@ -503,7 +503,9 @@ mod tests {
         request: ReceiveRequest,
     ) -> tokio::task::JoinHandle<BrokerResult<Vec<ReceivedMessage>>> {
         let (idle_tx, idle_rx) = tokio::sync::oneshot::channel();
-        let (broker, caller, mut idle_tx) = (broker.clone(), caller.clone(), Some(idle_tx));
+        let broker = broker.clone();
+        let caller = caller.clone();
+        let mut idle_tx = Some(idle_tx);
         let receive = tokio::spawn(async move {
             let on_idle = || {
                 if let Some(idle_tx) = idle_tx.take() {
@@ -595,7 +597,8 @@ mod tests {
     #[tokio::test]
     async fn r45_password_change_fails_pending_long_poll() {
         let broker = broker();
-        let (root, eva) = (user(&broker, "root").await, user(&broker, "eva").await);
+        let root = user(&broker, "root").await;
+        let eva = user(&broker, "eva").await;
         broker.objects.put_queue(&eva, "q", QueueChange::default()).await.unwrap();
         let task = spawn_receive(&broker, &eva).await;
         let patch = UserPatch { password: Some("another horse".into()), ..UserPatch::default() };
@@ -627,7 +630,8 @@ mod tests {
     #[tokio::test]
     async fn r20_message_is_not_delivered_if_lease_expires_during_authorization() {
         let (broker, clock) = broker_and_clock();
-        let (ana, q) = (user(&broker, "ana").await, Source::Queue("q"));
+        let ana = user(&broker, "ana").await;
+        let q = Source::Queue("q");
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
         send(&broker, &ana, "late").await;
         let info = broker.messages.resolve_source(&ana, q, Permission::Receive).await.unwrap();
@@ -687,7 +691,8 @@ mod tests {
         let poison = Action::Release { outcome: ReleaseOutcome::Poison, delay_seconds: None };
         for action in [Action::Ack, poison] {
             let broker = broker();
-            let (ana, q) = (user(&broker, "ana").await, Source::Queue("q"));
+            let ana = user(&broker, "ana").await;
+            let q = Source::Queue("q");
             let ordered = QueueChange { ordering: Some(Ordering::Group), ..QueueChange::default() };
             broker.objects.put_queue(&ana, "q", ordered).await.unwrap();
             let messages = Vec::from(["first", "second"].map(|text| {
@@ -717,7 +722,8 @@ mod tests {
         let receive =
             || broker.messages.receive(&ana, Source::Queue("q"), dead_letter_request(1, 0), || {});
         let (a, b) = tokio::join!(receive(), receive());
-        let (a, b) = (a.unwrap(), b.unwrap());
+        let a = a.unwrap();
+        let b = b.unwrap();
         assert_eq!((a.len(), b.len()), (1, 1));
         assert_ne!(a[0].id, b[0].id);
         assert!(receive().await.unwrap().is_empty(), "both dead letters should be leased");
@@ -761,7 +767,8 @@ mod tests {
     #[tokio::test]
     async fn receive_over_memory_limit_fails_without_losing_messages() {
         let broker = broker();
-        let (ana, q) = (user(&broker, "ana").await, Source::Queue("q"));
+        let ana = user(&broker, "ana").await;
+        let q = Source::Queue("q");
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
         send(&broker, &ana, &"x".repeat(100_000)).await;
         let reservation =
@@ -787,7 +794,8 @@ mod tests {
     #[tokio::test]
     async fn long_poll_limit_of_one_user_does_not_block_others() {
         let broker = broker();
-        let (root, ana) = (user(&broker, "root").await, user(&broker, "ana").await);
+        let root = user(&broker, "root").await;
+        let ana = user(&broker, "ana").await;
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
         let _permits: Vec<_> =
             std::iter::from_fn(|| broker.messages.wait_permits.try_acquire(ana.user)).collect();

@@ -204,7 +204,8 @@ impl Messaging {
                 }
                 // An earlier attempt may have redriven the message on only one replica [F85].
                 Some(snapshot) if snapshot.was_dead_lettered => {
-                    let (group, is_dead) = (snapshot.content.group, snapshot.dead_letter.is_some());
+                    let group = snapshot.content.group;
+                    let is_dead = snapshot.dead_letter.is_some();
                     let is_blocked = group.as_ref().is_some_and(|it| skips.groups.contains(it));
                     let outcome = match snapshot.state != MessageState::Leased && !is_blocked {
                         true => {

@@ -126,7 +126,8 @@ impl Messaging {
         skips: &mut Skips,
         report: &mut RedriveReport,
     ) -> BrokerResult<()> {
-        let (mut moves, mut targets) = (Vec::new(), Vec::new());
+        let mut moves = Vec::new();
+        let mut targets = Vec::new();
         for (snapshot, to, copy) in items {
             let is_blocked =
                 snapshot.content.group.as_ref().is_some_and(|it| skips.groups.contains(it));
@@ -241,7 +242,8 @@ pub(super) fn copy_for_move(
     snapshot: &MessageSnapshot,
     to: &SourceInfo,
 ) -> NewMessage {
-    let (stream, dot) = (from.stream.generation, snapshot.position.1);
+    let stream = from.stream.generation;
+    let dot = snapshot.position.1;
     let original = Arc::new(Original { stream, reader: from.reader, dot, dead_letter_link: None });
     let dedup = Some(Dedup::Copy(dot.moved_id(stream, to.purges), original));
     let mut copy = NewMessage { dedup, ..NewMessage::new(snapshot.content.clone()) };

@@ -77,7 +77,8 @@ impl Parent {
     /// Checks a message against the current settings.
     fn check_message(&self, message: &ScheduledMessage) -> BrokerResult<()> {
         let limit = usize::try_from(self.target.config.max_message_bytes).unwrap_or(0);
-        let (size, limit) = (message.content.size(), limit.min(SCHEDULE_MESSAGE_BYTES_MAX));
+        let size = message.content.size();
+        let limit = limit.min(SCHEDULE_MESSAGE_BYTES_MAX);
         if size > limit {
             let text = format!(
                 "the body, attributes and content type total {size} bytes, but the limit is \
@@ -119,7 +120,8 @@ impl Messaging {
     ) -> BrokerResult<(bool, ScheduleInfo)> {
         caller.audit_attempt(&change.audit_detail());
         let parent = self.resolve_parent(caller, parent, true).await?;
-        let (key, mut is_created) = (parent.schedule_key(name)?, false);
+        let key = parent.schedule_key(name)?;
+        let mut is_created = false;
         let rule = |latest: Option<&Arc<Record>>| {
             let existing = live_schedule(latest);
             is_created = existing.is_err();
@@ -197,7 +199,8 @@ impl Messaging {
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, current) = live_schedule(latest)?;
             check_if_match(if_match, latest)?;
-            let (mut next, generation) = (current.clone(), latest.generation);
+            let mut next = current.clone();
+            let generation = latest.generation;
             let now_ms = self.clock.wall_ms();
             next.timing = change.update(&current.timing)?;
             if next.timing != current.timing {
@@ -205,7 +208,8 @@ impl Messaging {
             }
             if change.redefines() && current.sender != caller.user {
                 self.check_new_sender(caller, &parent)?;
-                (next.sender, next.sender_name) = (caller.user, caller.name.to_string());
+                next.sender = caller.user;
+                next.sender_name = caller.name.to_string();
             }
             if let Some(message) = &change.message
                 && parent.decrypt(latest).as_ref() != Ok(message)
@@ -277,7 +281,8 @@ impl Messaging {
     fn local_parent(&self, key: &RecordKey) -> BrokerResult<Parent> {
         let not_found =
             || if key.kind == Kind::Topic { Topic::NOT_FOUND } else { Queue::NOT_FOUND };
-        let (record, name) = (self.catalog.live(key).ok_or_else(not_found)?, key_name(key));
+        let record = self.catalog.live(key).ok_or_else(not_found)?;
+        let name = key_name(key);
         let (target, stream, owner) = match &record.value {
             Value::Queue(queue) => {
                 let stream = self.objects.stream_ref(&record, queue)?;
@@ -328,8 +333,8 @@ impl Messaging {
             return Err(BrokerError::TokenNotAllowed { action });
         }
         if self.catalog.count_schedules_sent_by(caller.user) >= SCHEDULES_PER_USER_MAX {
-            let (resource, limit) = ("schedules per user", SCHEDULES_PER_USER_MAX);
-            return Err(BrokerError::QuotaExceeded { resource, limit });
+            let resource = "schedules per user";
+            return Err(BrokerError::QuotaExceeded { resource, limit: SCHEDULES_PER_USER_MAX });
         }
         self.access.check_queue_quota(caller.user, 1)
     }
@@ -347,8 +352,8 @@ impl Messaging {
             return Err(BrokerError::Draining);
         }
         if self.catalog.schedules_of(parent.stream.generation).len() >= SCHEDULES_PER_STREAM_MAX {
-            let (resource, limit) = ("schedules per queue or topic", SCHEDULES_PER_STREAM_MAX);
-            return Err(BrokerError::QuotaExceeded { resource, limit });
+            let resource = "schedules per queue or topic";
+            return Err(BrokerError::QuotaExceeded { resource, limit: SCHEDULES_PER_STREAM_MAX });
         }
         self.check_new_sender(caller, parent)?;
         let generation = Generation::random(&*self.rng);
@@ -396,7 +401,8 @@ impl Messaging {
         name: &str,
         record: Arc<Record>,
     ) -> BrokerResult<ScheduleInfo> {
-        let (message, value) = (parent.decrypt(&record)?, live_schedule(Some(&record))?.1.clone());
+        let message = parent.decrypt(&record)?;
+        let value = live_schedule(Some(&record))?.1.clone();
         let timetable = Timetable::parse(&value.timing).ok().filter(|_| !value.timing.paused);
         Ok(ScheduleInfo {
             suspension: self.schedule_suspension(parent, &value, &message),

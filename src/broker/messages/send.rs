@@ -215,8 +215,8 @@ impl Messaging {
         check_unique_dedup_ids(&messages)?;
         let limit = target.config.max_message_bytes;
         let max = Ingress::Send.policy().message_bytes_max(limit);
-        let (mut accepted, mut validations) =
-            (Vec::with_capacity(messages.len()), Vec::with_capacity(messages.len()));
+        let mut accepted = Vec::with_capacity(messages.len());
+        let mut validations = Vec::with_capacity(messages.len());
         for (index, message) in (0u32..).zip(messages) {
             let dedup_id = message.dedup_id.clone();
             let new_message = self.to_new_message(caller.user, target, message, key, index);

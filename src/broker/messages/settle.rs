@@ -212,7 +212,8 @@ impl Messaging {
         }
         metrics::counter!("tertulia_receives_total").increment(1);
         let (indexes, items): (Vec<_>, Vec<_>) = pending.on_time.drain(..).unzip();
-        let (info, mut acks) = (pending.info.clone(), CarriedAcks::new(items));
+        let info = pending.info.clone();
+        let mut acks = CarriedAcks::new(items);
         let leased = self.try_lease(caller, &info, (&request, ReceiveMode::Pull), &mut acks).await;
         pending.record(indexes, acks.into_outcomes());
         let statuses = self.finish_settlements(pending).await;
@@ -257,7 +258,8 @@ impl Messaging {
         }
         let started_ms = self.clock.boottime_ms();
         let now_ms = self.clock.wall_ms();
-        let (mut on_time, mut late) = (Vec::with_capacity(receipts.len()), Vec::new());
+        let mut on_time = Vec::with_capacity(receipts.len());
+        let mut late = Vec::new();
         for (i, receipt) in receipts.iter().enumerate() {
             if let Ok(receipt) = receipt {
                 let item = to_settle_item(receipt, settlements[i].action, info.retention_ms);
@@ -275,7 +277,8 @@ impl Messaging {
         {
             let reasons = self.encrypt_reasons(&pending.info, &pending.settlements, &batch);
             let (indexes, items): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
-            let (stream, reader) = (&pending.info.stream, pending.info.reader);
+            let stream = &pending.info.stream;
+            let reader = pending.info.reader;
             let request =
                 self.operations.settle_with_reasons(stream, reader, items, is_late, reasons);
             let outcomes = request.await;
@@ -318,7 +321,8 @@ impl Messaging {
         let encrypt = |(i, item): &(usize, SettleItem)| {
             let reason = settlements[*i].reason.as_ref().filter(|reason| !reason.0.is_empty())?;
             let SettleAction::Release { outcome, .. } = item.action else { return None };
-            let (dot, operations) = (item.position.1, &self.operations);
+            let dot = item.position.1;
+            let operations = &self.operations;
             (outcome != ReleaseOutcome::Requeue).then(|| {
                 let ciphertext = operations.encrypt_reason(&info.stream, info.reader, dot, reason);
                 ((dot, item.counter), ciphertext)

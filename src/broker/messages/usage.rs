@@ -78,8 +78,8 @@ impl Meter {
     }
 
     fn add(&mut self, amount: Amount) {
-        (self.total, self.added_since_count) =
-            (sum(self.total, amount), sum(self.added_since_count, amount));
+        self.total = sum(self.total, amount);
+        self.added_since_count = sum(self.added_since_count, amount);
     }
 }
 
@@ -218,7 +218,8 @@ impl Messaging {
             let is_due =
                 !meter.is_counting && meter.valid_until.is_none_or(|at| at <= Instant::now());
             if is_due {
-                (meter.is_counting, meter.added_since_count) = (true, (0, 0));
+                meter.is_counting = true;
+                meter.added_since_count = (0, 0);
             }
             is_due
         });
@@ -237,9 +238,11 @@ impl Messaging {
         let queues = self.catalog.queues_of(user).into_iter().map(|(_, it)| it.generation);
         let topics = self.catalog.topics_of(user).into_iter().map(|(_, it)| it.generation);
         let streams: Vec<_> = queues.chain(topics).collect();
-        let (coordinator, operations) = (self.coordinator.clone(), self.operations.clone());
+        let coordinator = self.coordinator.clone();
+        let operations = self.operations.clone();
         let count_stream = move |generation| {
-            let (stream, operations) = (coordinator.find_stream(generation), operations.clone());
+            let stream = coordinator.find_stream(generation);
+            let operations = operations.clone();
             let tasks = coordinator.replica().tasks().clone();
             async move {
                 let totals =
@@ -257,7 +260,8 @@ impl Messaging {
             }
             meter.send_modify(|meter| {
                 meter.total = sum(total, meter.added_since_count);
-                let (now, cooldown) = (Instant::now(), 10 * started_at.elapsed());
+                let now = Instant::now();
+                let cooldown = 10 * started_at.elapsed();
                 meter.earliest_recount = Some(now + cooldown);
                 meter.valid_until = Some(now + USAGE_CACHE_TTL.max(cooldown));
                 meter.is_counting = false;
@@ -299,7 +303,8 @@ mod tests {
     #[tokio::test]
     async fn messages_in_all_queues_and_topics_count_toward_owner_quota() {
         let broker = broker();
-        let (root, ana) = (user(&broker, "root").await, user(&broker, "ana").await);
+        let root = user(&broker, "root").await;
+        let ana = user(&broker, "ana").await;
         for name in ["a", "b"] {
             broker.objects.put_queue(&ana, name, QueueChange::default()).await.unwrap();
             send(&broker, &ana, name, 1).await.unwrap();
@@ -334,7 +339,8 @@ mod tests {
     #[tokio::test]
     async fn only_admin_sets_queue_and_request_quotas() {
         let (broker, clock) = broker_and_clock();
-        let (root, ana) = (user(&broker, "root").await, user(&broker, "ana").await);
+        let root = user(&broker, "root").await;
+        let ana = user(&broker, "ana").await;
         let result = set_quota(&broker, &ana, Quota::Queues, 0).await;
         assert_eq!(result, Err(BrokerError::Forbidden { required: "admin" }));
         set_quota(&broker, &root, Quota::Queues, 1).await.unwrap();
@@ -366,7 +372,8 @@ mod tests {
     #[tokio::test]
     async fn links_stop_at_quota_unless_target_is_empty() {
         let broker = broker();
-        let (root, ana) = (user(&broker, "root").await, user(&broker, "ana").await);
+        let root = user(&broker, "root").await;
+        let ana = user(&broker, "ana").await;
         broker.objects.put_topic(&ana, "t", TopicChange::default()).await.unwrap();
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
         let link = SubscriptionChange { deliver_to: Some("q".into()), ..Default::default() };

@@ -67,7 +67,8 @@ pub(super) struct Webhooks {
 
 impl Webhooks {
     pub(super) fn new(client: Option<Arc<dyn WebhookClient>>) -> Self {
-        let (calls, challenges) = (limits::WEBHOOK_CALLS_MAX, limits::WEBHOOK_CHALLENGES_MAX);
+        let calls = limits::WEBHOOK_CALLS_MAX;
+        let challenges = limits::WEBHOOK_CHALLENGES_MAX;
         Self { client, calls: FairPool::new(calls), challenges: FairPool::new(challenges) }
     }
 }
@@ -114,11 +115,13 @@ impl Messaging {
     ) -> BrokerResult<WebhookInfo> {
         let detail = request.audit_detail();
         caller.audit_attempt(&detail);
-        let (keys, creator) = (source.keys()?, caller.to_webhook_creator());
+        let keys = source.keys()?;
+        let creator = caller.to_webhook_creator();
         let authorize = || self.authorize_new_webhook(caller, source, &creator);
         let parent = self.records.look_up(&keys, authorize).await?;
         let client = self.webhooks.client.as_deref().ok_or(BrokerError::WebhooksDisabled)?;
-        let (secret, previous) = (request.parse_secret()?, parent.endpoint()?);
+        let secret = request.parse_secret()?;
+        let previous = parent.endpoint()?;
         let new_secret = secret.clone().unwrap_or_else(|| WebhookSecret::generate(&*self.rng));
         let to_endpoint = |current: Option<&Endpoint>| {
             let kept = current.filter(|_| secret.is_none()).map(|it| &it.secret);
@@ -221,7 +224,8 @@ impl Messaging {
 
     /// Like [`Self::managed_source`], but the caller must also be allowed to receive.
     fn receivable_source(&self, caller: &Caller, source: Source<'_>) -> BrokerResult<Parent> {
-        let (parent, (_, name)) = (self.managed_source(caller, source)?, source.object());
+        let parent = self.managed_source(caller, source)?;
+        let (_, name) = source.object();
         if let Some(queue) = parent.record.queue() {
             self.access.require(caller, name, queue, Permission::Receive)?;
         }
@@ -270,8 +274,11 @@ impl Messaging {
             |record: &Record| record.webhook().is_some_and(|it| it.creator.user == caller.user);
         let count = || self.catalog.webhook_sources().iter().filter(|it| is_own(&it.1)).count();
         if !is_own(&parent.record) && count() >= limits::WEBHOOKS_PER_USER_MAX {
-            let (resource, limit) = ("webhooks per user", limits::WEBHOOKS_PER_USER_MAX);
-            return Err(BrokerError::QuotaExceeded { resource, limit });
+            let resource = "webhooks per user";
+            return Err(BrokerError::QuotaExceeded {
+                resource,
+                limit: limits::WEBHOOKS_PER_USER_MAX,
+            });
         }
         Ok(parent)
     }

@@ -69,7 +69,8 @@ impl Objects {
         }
         // The sync may have changed the user or the caller's role.
         let (name, record) = self.access.resolve_user(caller, name, if_match).await?;
-        let (key, user) = (user_key(&name), record.user().ok_or(BrokerError::UserNotFound)?);
+        let key = user_key(&name);
+        let user = record.user().ok_or(BrokerError::UserNotFound)?;
         let check_request = |latest: &Record| {
             check_if_match(if_match, latest)?;
             if caller.user == user.id { Ok(()) } else { self.access.require_admin(caller) }

@@ -62,7 +62,8 @@ impl Objects {
             granted_ms: self.clock.wall_ms(),
             grantee_name: parse_grantee_name(caller, grantee)?,
         };
-        let (name, requested) = (grant.grantee_name.clone(), grant.permissions.clone());
+        let name = grant.grantee_name.clone();
+        let requested = grant.permissions.clone();
         caller.audit_attempt(&format!("permissions={}", format_permissions(&requested)));
         let change = |old: Option<&Grant>| {
             grant.permissions = merge_permissions(old, requested.clone(), kind);
@@ -160,7 +161,8 @@ impl Objects {
             let next = User { pattern_grants, updated_ms: self.clock.wall_ms(), ..user.clone() };
             Ok(Step::Write(user_draft(latest.generation, next)))
         };
-        let (key, related) = (user_key(&owner), grantee_key(grantee_name));
+        let key = user_key(&owner);
+        let related = grantee_key(grantee_name);
         self.records.update_with_related(&key, related.as_slice(), rule).await?;
         if !is_changed {
             // Another request may have just made the same change. Wait until no node still honors
@@ -225,7 +227,9 @@ mod tests {
     async fn concurrent_changes_for_queues_and_topics_both_apply() {
         use Permission::{Manage, Publish, Send, Subscribe};
         let broker = broker();
-        let (ana, all, objects) = (user(&broker, "ana").await, pattern("*"), &broker.objects);
+        let ana = user(&broker, "ana").await;
+        let all = pattern("*");
+        let objects = &broker.objects;
         let put = async |kind: Kind, permissions: Vec<Permission>| {
             objects
                 .put_pattern_grant(&ana, "me", &all, "*", Some(kind), permissions.to_vec())

@@ -108,7 +108,8 @@ impl Objects {
             }
             self.new_queue_draft(caller, &declaration, previous)
         };
-        let (key, related) = (queue_key(&name), optional_queue_key(dead_letter_queue));
+        let key = queue_key(&name);
+        let related = optional_queue_key(dead_letter_queue);
         self.put_object(caller, &key, related.as_slice(), &settings, compare, draft).await
     }
 
@@ -189,8 +190,8 @@ impl Objects {
         caller.require_name(Kind::Queue, name.as_str())?;
         change.validate()?;
         caller.require_target_name(change.dead_letter_queue.as_deref())?;
-        let (key, related) =
-            (queue_key(&name), optional_queue_key(change.dead_letter_queue.as_deref()));
+        let key = queue_key(&name);
+        let related = optional_queue_key(change.dead_letter_queue.as_deref());
         let mut is_changed = false;
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, queue) = require_live::<Queue>(latest)?;

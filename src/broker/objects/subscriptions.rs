@@ -98,7 +98,8 @@ impl Objects {
                     is_created = true;
                     let draft =
                         self.new_subscription_draft(caller, topic_record, (topic, value), change)?;
-                    let (name, detail) = (record_name(&key), change.audit_detail());
+                    let name = record_name(&key);
+                    let detail = change.audit_detail();
                     caller.audit("create_subscription", ("subscription", &name), &detail);
                     Ok(Step::Write(draft))
                 }

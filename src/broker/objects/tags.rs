@@ -116,7 +116,8 @@ mod tests {
     #[tokio::test]
     async fn concurrent_changes_all_take_effect_up_to_the_limit() {
         let broker = broker();
-        let (objects, ana) = (&broker.objects, user(&broker, "ana").await);
+        let objects = &broker.objects;
+        let ana = user(&broker, "ana").await;
         objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
         let update = |change: TagChange| objects.update_queue_tags(&ana, "q", change, None);
         let results = join_all((0..=TAGS_MAX).map(|n| update(set(&n.to_string(), "")))).await;
@@ -130,7 +131,8 @@ mod tests {
     #[test]
     fn keys_and_values_are_bounded() {
         assert!(validate(&set(&"ñ".repeat(128), &"ñ".repeat(256)).set).is_ok());
-        let (long_key, long_value) = ("k".repeat(129), "v".repeat(257));
+        let long_key = "k".repeat(129);
+        let long_value = "v".repeat(257);
         for (key, value) in [("", ""), (&*long_key, ""), ("k", &*long_value), ("k", "\n")] {
             assert!(validate(&set(key, value).set).is_err(), "{key} {value}");
         }

@@ -169,7 +169,8 @@ impl Objects {
         }
         self.access.check_queue_quota(caller.user, 1)?;
         let rng = &*self.rng;
-        let (generation, now_ms) = (Generation::random(rng), self.clock.wall_ms());
+        let generation = Generation::random(rng);
+        let now_ms = self.clock.wall_ms();
         let public_grant = (!public_permissions.is_empty()).then(|| Grant {
             permissions: public_permissions.iter().copied().collect(),
             granted_by: caller.name.to_string(),

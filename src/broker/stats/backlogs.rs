@@ -25,7 +25,8 @@ pub(super) fn link_sources(
     catalog: &Catalog,
     mut targets: Vec<Generation>,
 ) -> BTreeSet<Generation> {
-    let (mut sources, mut by_owner) = (BTreeSet::new(), BTreeMap::new());
+    let mut sources = BTreeSet::new();
+    let mut by_owner = BTreeMap::new();
     while let Some(target) = targets.pop() {
         let Some((key, record)) = catalog.stream_by_generation(target) else { continue };
         let Some(queue) = record.queue() else { continue };

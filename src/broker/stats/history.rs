@@ -77,7 +77,8 @@ pub(super) struct Sum {
 
 impl Sum {
     pub(super) fn add(&mut self, other: &Self) {
-        let (total, added) = (&mut self.level, &other.level);
+        let total = &mut self.level;
+        let added = &other.level;
         total.messages = std::array::from_fn(|index| total.messages[index] + added.messages[index]);
         total.bytes += added.bytes;
         total.oldest_due_ms = total.oldest_due_ms.into_iter().chain(added.oldest_due_ms).min();
@@ -97,7 +98,8 @@ struct Point {
 impl Point {
     /// Merges the following point into this one.
     fn merge(&mut self, next: &Self) {
-        (self.last, self.sum.level) = (next.last, next.sum.level);
+        self.last = next.last;
+        self.sum.level = next.sum.level;
         self.sum.flow.add(next.sum.flow);
     }
 }
@@ -167,7 +169,8 @@ impl Series {
         let (Some(oldest), Some(newest)) = (self.points.first(), self.points.last()) else {
             return;
         };
-        let (mut points, mut level) = (self.points.iter().peekable(), Level::default());
+        let mut points = self.points.iter().peekable();
+        let mut level = Level::default();
         let skipped_steps = oldest.first.saturating_sub(first) as usize;
         for (step, sum) in (first..=newest.last).zip(sums).skip(skipped_steps) {
             while let Some(earlier) = points.next_if(|point| point.last < step) {
@@ -256,8 +259,8 @@ impl StatsHistory {
             };
             let series = self.series.entry(stats.generation).or_default();
             series.record(step, level, increase(0), increase(1));
-            (series.consumers_waiting, series.replicas_behind) =
-                (stats.waiting.min(COUNT_MAX), stats.replicas_behind);
+            series.consumers_waiting = stats.waiting.min(COUNT_MAX);
+            series.replicas_behind = stats.replicas_behind;
             series.blocked = depth.blocked.min(COUNT_MAX);
             series.dead_letters_by_link.clone_from(&depth.dead_letters_by_link);
             series.updated_ms = now_ms;
@@ -391,7 +394,8 @@ mod tests {
 
     #[test]
     fn downsampling_bounds_points_and_preserves_totals() {
-        let (mut history, queues) = (StatsHistory::default(), 2_000);
+        let mut history = StatsHistory::default();
+        let queues = 2_000;
         for step in 0..=STEPS {
             let reader_stats: Vec<_> =
                 (0..queues).map(|number| stats(number, step, 3 * step)).collect();

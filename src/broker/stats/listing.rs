@@ -147,14 +147,16 @@ impl StatsCollector {
     }
 
     fn build_page(&self, caller: &Caller, query: &StatsQuery) -> BrokerResult<StatsPage> {
-        let (limit, search) = (page_limit(query.limit)?, query.search.to_ascii_lowercase());
+        let limit = page_limit(query.limit)?;
+        let search = query.search.to_ascii_lowercase();
         let options = [query.kind.map_or(u8::MAX, |kind| kind as u8), query.sort as u8];
         let parts: [&[u8]; 3] = [b"backlogs", &options, search.as_bytes()];
         let paginator = Paginator::new(&parts);
         let after = paginator.decode_cursor(&self.keys, query.cursor.as_deref())?;
         let mut stats = self.lock_stats();
         let table = self.cached_table(&mut stats, caller, query.kind);
-        let (round_ms, uptime_ms) = (stats.round_ms, self.uptime_ms());
+        let round_ms = stats.round_ms;
+        let uptime_ms = self.uptime_ms();
         drop(stats);
         let equals_search = |part: &[u8]| part.eq_ignore_ascii_case(search.as_bytes());
         let matches_search = |row: &&ResourceStats| {
@@ -174,8 +176,8 @@ impl StatsCollector {
             rows.truncate(limit + 1);
         }
         rows.sort_unstable_by(compare);
-        let (at_ms, cache_age_ms) =
-            (self.clock.wall_ms(), uptime_ms.saturating_sub(table.built_ms));
+        let at_ms = self.clock.wall_ms();
+        let cache_age_ms = uptime_ms.saturating_sub(table.built_ms);
         let with_current_age = |row: &ResourceStats| ResourceStats {
             sample: Sample { at_ms, ..row.sample },
             stats_age_ms: row.stats_age_ms.map(|ms| ms + cache_age_ms),
@@ -207,7 +209,8 @@ impl StatsCollector {
         if let Some(table) = stats.table.take().filter(|table| table.cache_key == cache_key) {
             return stats.table.insert(table).clone();
         }
-        let (routes, built_ms) = (self.dead_letter_routes(), self.uptime_ms());
+        let routes = self.dead_letter_routes();
+        let built_ms = self.uptime_ms();
         let mut rows: Vec<ResourceStats> = Vec::new();
         self.for_each_visible_record(caller, kind, &mut |key, record, generations| {
             rows.extend(build_row(stats, (key, record), generations, &routes, built_ms));
@@ -296,7 +299,10 @@ fn build_row(
         Value::Subscription(it) => (ResourceKind::Subscription, it.owner, it.config.paused),
         _ => return None,
     };
-    let (mut consumers_waiting, mut blocked, mut replicas_behind, mut max_age_ms) = (0, 0, 0, None);
+    let mut consumers_waiting = 0;
+    let mut blocked = 0;
+    let mut replicas_behind = 0;
+    let mut max_age_ms = None;
     let series = stats.series(Some(generations)).inspect(|series| {
         consumers_waiting += series.consumers_waiting;
         blocked += series.blocked;

@@ -33,7 +33,8 @@ async fn run_round(broker: &Broker, round_ms: u64) {
 
 /// Lists all pages, two rows at a time, and formats each row as `name=ready`.
 async fn list_rows(broker: &Broker, caller: &Caller, query: StatsQuery) -> String {
-    let (mut query, mut rows) = (StatsQuery { limit: 2, ..query }, Vec::new());
+    let mut query = StatsQuery { limit: 2, ..query };
+    let mut rows = Vec::new();
     loop {
         let result = broker.stats.list(caller, query.clone()).await.unwrap();
         let items = result.page.items.iter();
@@ -109,7 +110,8 @@ async fn table_supports_sort_search_and_pagination() {
 #[tokio::test]
 async fn new_queue_is_listed_immediately_and_counted_after_next_round() {
     let (broker, clock) = broker_and_clock();
-    let (root, ana) = (user(&broker, "root").await, user(&broker, "ana").await);
+    let root = user(&broker, "root").await;
+    let ana = user(&broker, "ana").await;
     let rows = async |caller| list_rows(&broker, caller, StatsQuery::default()).await;
     create_queue(&broker, &root, "secret", 7).await;
     assert_eq!([rows(&root).await, rows(&ana).await], ["secret=0", ""]);
@@ -139,7 +141,8 @@ async fn scoped_api_key_does_not_reuse_cached_user_table() {
 #[tokio::test]
 async fn stats_exclude_resources_hidden_from_caller() {
     let broker = broker();
-    let (root, ana) = (user(&broker, "root").await, user(&broker, "ana").await);
+    let root = user(&broker, "root").await;
+    let ana = user(&broker, "ana").await;
     create_queue(&broker, &root, "secret", 7).await;
     create_queue(&broker, &ana, "own", 1).await;
     run_round(&broker, 0).await;
@@ -195,8 +198,8 @@ async fn history_has_rates_per_step_and_resets_for_recreated_queue() {
         let samples = broker.stats.history(&ana, scope).await.unwrap();
         samples.iter().map(|it| (it.level.total(), it.in_per_second, it.out_per_second)).collect()
     };
-    let (queue, expected) =
-        (StatsScope::Single(Source::Queue("q")), [(0, 0., 0.), (30, 3., 0.), (10, 0., 2.)]);
+    let queue = StatsScope::Single(Source::Queue("q"));
+    let expected = [(0, 0., 0.), (30, 3., 0.), (10, 0., 2.)];
     assert_eq!(history(queue).await, expected);
     let totals = broker.stats.watch(ana.clone()).unwrap().next().await.unwrap().unwrap();
     assert_eq!((totals.in_per_second, totals.out_per_second), (1.5, 1.));
@@ -209,7 +212,8 @@ async fn history_has_rates_per_step_and_resets_for_recreated_queue() {
 #[tokio::test]
 async fn watchers_are_limited_per_user_and_stop_on_logout() {
     let broker = broker();
-    let (root, _) = (user(&broker, "root").await, user(&broker, "ana").await);
+    let root = user(&broker, "root").await;
+    let _ = user(&broker, "ana").await;
     let ana = log_in(&broker, "ana").await;
     let mut watchers: Vec<_> =
         std::iter::from_fn(|| broker.stats.watch(ana.clone()).ok()).take(999).collect();

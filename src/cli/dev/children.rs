@@ -50,7 +50,8 @@ impl Children {
             let mut child =
                 spawn_node(binary, node).with_context(|| format!("cannot start {}", node.name))?;
             let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
-            let (stdin, stdout) = (child.stdin.take(), child.stdout.take());
+            let stdin = child.stdin.take();
+            let stdout = child.stdout.take();
             running.insert(index, ChildNode { pid, stdin });
             watch(index, child, stdout, &event_tx);
         }

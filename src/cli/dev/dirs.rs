@@ -83,7 +83,8 @@ fn existing_node_dirs(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
         Err(error) => return Err(error).with_context(|| dir.display().to_string()),
     };
-    let (mut existing, mut has_other_files) = (Vec::new(), false);
+    let mut existing = Vec::new();
+    let mut has_other_files = false;
     for entry in entries {
         let path = entry?.path();
         // Only directories that this command created may be deleted.

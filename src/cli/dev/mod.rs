@@ -77,8 +77,8 @@ async fn run(dir: &Path, nodes: &[NodeDir]) -> Result<(), CliError> {
                 }
             }
             ChildEvent::Exited { index, exit_status } if starting > 0 => {
-                let (name, log) =
-                    (&nodes[index].name, nodes[index].log_path().display().to_string());
+                let name = &nodes[index].name;
+                let log = nodes[index].log_path().display().to_string();
                 break Some(anyhow!(
                     "{name} exited before the cluster was ready ({exit_status}); see {log}"
                 ));
@@ -108,7 +108,8 @@ fn print_best_effort(text: &str) -> Result<(), CliError> {
 }
 
 fn exit_notice(binary: &Path, node: &NodeDir, exit_status: &str) -> String {
-    let (name, data_dir) = (&node.name, suggest::quote_path(&node.path));
+    let name = &node.name;
+    let data_dir = suggest::quote_path(&node.path);
     format!(
         "\n{name} exited ({exit_status}). To restart it, run:\n\n  TERTULIA_DATA_DIR={data_dir} {} serve\n\n",
         suggest::quote_path(binary)

@@ -84,8 +84,9 @@ pub fn parse(run: &str, body: &str) -> Option<(MessageNumber, u64)> {
         && body.get(PRODUCER_RANGE.end..SEQ_RANGE.start) == Some(".")
         && body.get(SEQ_RANGE.end..TIME_RANGE.start) == Some(" ");
     let number = |range| body.get(range).and_then(|digits: &str| digits.parse::<u64>().ok());
-    let (producer, seq, due_ns) =
-        (number(PRODUCER_RANGE)?, number(SEQ_RANGE)?, number(TIME_RANGE)?);
+    let producer = number(PRODUCER_RANGE)?;
+    let seq = number(SEQ_RANGE)?;
+    let due_ns = number(TIME_RANGE)?;
     let producer = usize::try_from(producer).ok()?;
     is_well_formed.then_some((MessageNumber { producer, seq }, due_ns))
 }

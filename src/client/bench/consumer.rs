@@ -60,7 +60,8 @@ pub(super) async fn consume(
 ) {
     let mut connection = run.client.connection(process);
     connection.authorize(&authorization);
-    let (path, max) = (format!("{}/leases", run.queue_path), run.plan.receive_batch);
+    let path = format!("{}/leases", run.queue_path);
+    let max = run.plan.receive_batch;
     let timeout = REQUEST_TIMEOUT + Duration::from_secs(WAIT_SECONDS);
     let mut to_ack: Vec<PendingAck> = Vec::new();
     while !*stop.borrow() {

@@ -91,8 +91,12 @@ pub struct Pacer {
 impl Pacer {
     /// Creates a pacer, which releases nothing until [`Pacer::drive`] runs.
     pub fn new(schedule: Schedule) -> Self {
-        let (released, taken) = (AtomicU64::new(0), AtomicU64::new(0));
-        Self { schedule, due: Semaphore::new(0), released, taken }
+        Self {
+            schedule,
+            due: Semaphore::new(0),
+            released: AtomicU64::new(0),
+            taken: AtomicU64::new(0),
+        }
     }
 
     /// Waits until the next request is due, and returns its scheduled time in ns. Returns `None`
@@ -116,7 +120,8 @@ impl Pacer {
     pub fn drive(&self, clock: RunClock, end_ns: &AtomicU64) {
         let lead_ns = self.schedule.lead_ns();
         loop {
-            let (now_ns, end_ns) = (clock.now_ns() + lead_ns, end_ns.load(Ordering::Relaxed));
+            let now_ns = clock.now_ns() + lead_ns;
+            let end_ns = end_ns.load(Ordering::Relaxed);
             let released = self.released.load(Ordering::Relaxed);
             let due = self.schedule.count_due(now_ns.min(end_ns)).max(released);
             self.due.add_permits(usize::try_from(due - released).unwrap_or(0));

@@ -144,7 +144,8 @@ mod tests {
         result: &Result<Response, TransportError>,
         batch: usize,
     ) -> (Vec<SendOutcome>, Vec<String>) {
-        let (mut outcomes, mut stats) = (Vec::new(), Measurements::default());
+        let mut outcomes = Vec::new();
+        let mut stats = Measurements::default();
         classify(result, batch, &mut outcomes, &mut stats);
         (outcomes, stats.errors.into_keys().collect())
     }

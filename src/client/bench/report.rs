@@ -127,7 +127,8 @@ impl ConsumerReport {
     }
 
     fn format_end_to_end(&self) -> String {
-        let (p50, p99) = (self.end_to_end_p50_ms, self.end_to_end_p99_ms);
+        let p50 = self.end_to_end_p50_ms;
+        let p99 = self.end_to_end_p99_ms;
         format_latency(p50, p99, self.end_to_end_p999_ms, self.end_to_end_max_ms)
     }
 

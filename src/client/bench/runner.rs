@@ -173,9 +173,12 @@ async fn wait_for_deliveries(run: &Run, ticker: &mut Ticker, interrupts: &mut mp
 
 fn start_pacer(run: &Arc<Run>, spawn: &Arc<dyn Spawn>) -> Arc<Pacer> {
     let plan = &run.plan;
-    let (rate, batch, seconds) = (plan.rate, plan.batch as u64, plan.seconds);
+    let rate = plan.rate;
+    let batch = plan.batch as u64;
+    let seconds = plan.seconds;
     let pacer = Arc::new(Pacer::new(Schedule { rate, batch, seconds }));
-    let (thread_pacer, run) = (pacer.clone(), run.clone());
+    let thread_pacer = pacer.clone();
+    let run = run.clone();
     spawn.dedicated(
         "bench-pacer",
         Box::pin(async move { thread_pacer.drive(run.clock, &run.end_ns) }),
@@ -215,7 +218,8 @@ impl Ticker {
                 self.run.ledger.missing(),
             ));
         }
-        (self.sent, self.received) = (sent, received);
+        self.sent = sent;
+        self.received = received;
     }
 }
 

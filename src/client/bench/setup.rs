@@ -84,7 +84,8 @@ async fn call_with_retries(
 
 fn rejection_error(action: &'static str, response: &Response) -> BenchError {
     let problem = Problem::parse(response);
-    let (code, detail) = (problem.code.into_owned(), problem.detail.into_owned());
+    let code = problem.code.into_owned();
+    let detail = problem.detail.into_owned();
     BenchError::Rejected { action, status: response.status, code, detail }
 }
 

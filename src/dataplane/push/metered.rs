@@ -167,7 +167,8 @@ mod tests {
 
     /// Returns a client, the server side of its connection, and the server's memory budget.
     async fn connect() -> (WebSocketStream<DuplexStream>, MeteredStream<DuplexStream>, Memory) {
-        let ((client_io, server_io), memory) = (duplex(MESSAGE_BYTES_MAX), Memory::default());
+        let (client_io, server_io) = duplex(MESSAGE_BYTES_MAX);
+        let memory = Memory::default();
         let client = WebSocketStream::from_raw_socket(client_io, Role::Client, None).await;
         let account = memory.anonymous_account([192, 0, 2, 1].into());
         let reservation = reserve(&account).unwrap();

@@ -64,7 +64,8 @@ pub(super) async fn execute(
         }
         Op::Publish(frame) => {
             let messages = frame.messages.into_iter().map(Into::into).collect();
-            let (durability, key) = (Durability::Quorum, frame.idempotency_key.as_deref());
+            let durability = Durability::Quorum;
+            let key = frame.idempotency_key.as_deref();
             let publish =
                 broker.messages.publish(caller, &frame.topic, messages, durability, false, key);
             let result =

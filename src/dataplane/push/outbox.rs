@@ -56,7 +56,8 @@ impl Outbox {
             self.frames.push_back((message, memory));
             return;
         }
-        let (mut remaining, mut opcode): (Bytes, _) = (message.into_data(), Data::Text);
+        let mut remaining: Bytes = message.into_data();
+        let mut opcode = Data::Text;
         while !remaining.is_empty() {
             let chunk = remaining.split_to(remaining.len().min(RESPONSE_CHUNK_BYTES));
             let frame = Frame::message(chunk, OpCode::Data(opcode), remaining.is_empty());
@@ -104,7 +105,8 @@ impl Outbox {
             ready!(socket.poll_ready_unpin(cx)).map_err(|_| CloseReason::Failed)?;
             let Some((frame, _memory)) = self.frames.pop_front() else {
                 ready!(socket.poll_flush_unpin(cx)).map_err(|_| CloseReason::Failed)?;
-                (self.pending_since, self.pending_bytes) = (None, 0);
+                self.pending_since = None;
+                self.pending_bytes = 0;
                 return Poll::Ready(Ok(()));
             };
             socket.start_send_unpin(frame).map_err(|_| CloseReason::Failed)?;

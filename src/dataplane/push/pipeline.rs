@@ -97,7 +97,8 @@ mod tests {
             (1, 0, true, 16),
         ];
         for (count, body_bytes, must_wait, expected) in cases {
-            let (mut pipeline, mut started) = (Pipeline::default(), 0);
+            let mut pipeline = Pipeline::default();
+            let mut started = 0;
             while pipeline.has_capacity() {
                 pipeline.push(send_weight(count, body_bytes, must_wait), async { String::new() });
                 started += 1;

@@ -206,7 +206,8 @@ impl WebSocketSession {
             consumers.push(consumer);
         }
         let outbox = std::mem::take(&mut self.outbox);
-        let (operations, socket) = (&mut self.operations, &mut self.socket);
+        let operations = &mut self.operations;
+        let socket = &mut self.socket;
         let release = async {
             // Let in-flight acknowledgments finish first so that their messages are not released.
             while operations.next().await.is_some() {}
@@ -344,7 +345,8 @@ impl WebSocketSession {
     }
 
     async fn handle_frame(&mut self, text: Utf8Bytes, reservation: Reservation) {
-        let (parsers, bytes) = (&self.context.app.parsers, text.len());
+        let parsers = &self.context.app.parsers;
+        let bytes = text.len();
         let (reference, op) = parsers.run(bytes, move || frames::parse(&text)).await;
         let rate_check = self.context.app.broker.access.count_request(&self.caller);
         let outcome = match rate_check.map_err(Problem::from).and(op) {
@@ -380,7 +382,8 @@ impl WebSocketSession {
         (op, frame_bytes): (Op, usize),
         permits: (Reservation, SlotPermit),
     ) {
-        let (broker, caller) = (self.context.app.broker.clone(), self.caller.clone());
+        let broker = self.context.app.broker.clone();
+        let caller = self.caller.clone();
         let (result_tx, result_rx) = oneshot::channel();
         let ticket = self.groups.enqueue(&op);
         let weight = pipeline::weight(&op, frame_bytes, ticket.must_wait());

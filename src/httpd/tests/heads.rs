@@ -44,7 +44,8 @@ fn request_with_fields(count: usize, value_bytes: usize) -> Vec<u8> {
 #[tokio::test]
 async fn endpoint_responds_to_rejected_http1_heads() {
     let (server, tls_config, _) = serve_tls_with(head_error_app(), Options::default()).await;
-    let (large, malformed) = ("HTTP/1.1 431 Request Header", "HTTP/1.1 400 Bad Request\r\n");
+    let large = "HTTP/1.1 431 Request Header";
+    let malformed = "HTTP/1.1 400 Bad Request\r\n";
     let mut unterminated = b"GET / HTTP/1.1\r\nHost: x\r\nX-Long: ".to_vec();
     unterminated.resize(limits::HEADER_BYTES_MAX, b'a');
     let target = format!("GET /{} HTTP/1.1\r\nHost: x\r\n\r\n", "a".repeat(70 << 10));

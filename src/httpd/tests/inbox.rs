@@ -27,7 +27,8 @@ async fn send_unread_body(memory: &Memory) -> (usize, io::Result<Vec<u8>>) {
     tcp.write_all(&[ZERO_WINDOW_PREFACE, &head[..]].concat()).await.unwrap();
     let body = body_rx.recv().await.unwrap();
     let data = [frame(0, 0, 1, &[7; 500]), frame(0xf0, 0, 0, &[0; 4_000])].concat().repeat(100);
-    let (trailers, ping) = (frame(1, 5, 1, &[0x93; 50]), frame(PING, 0, 0, &[0; 8]));
+    let trailers = frame(1, 5, 1, &[0x93; 50]);
+    let ping = frame(PING, 0, 0, &[0; 8]);
     tcp.write_all(&[data, trailers, ping].concat()).await.unwrap();
     assert!(frames_until(&mut tcp, PING).await.ends_with(&[PING]));
     let charged_bytes = memory.used_bytes();

@@ -7,13 +7,16 @@ use std::sync::atomic::AtomicBool;
 /// Serves an endless response to a client that sends `request` and never reads.
 async fn stalled_response_lasts_while_exempt(request: &[u8]) {
     // The probe counts its calls, which happen once per stall timeout.
-    let (is_busy, checks) = (Arc::new(AtomicBool::new(true)), Arc::new(AtomicUsize::new(0)));
-    let (busy, counter) = (is_busy.clone(), checks.clone());
+    let is_busy = Arc::new(AtomicBool::new(true));
+    let checks = Arc::new(AtomicUsize::new(0));
+    let busy = is_busy.clone();
+    let counter = checks.clone();
     let probe: BusyProbe = Arc::new(move || {
         counter.fetch_add(1, Ordering::Relaxed);
         busy.load(Ordering::Relaxed)
     });
-    let (exemption, body_dropped) = (StallExemption::new(&probe), CancellationToken::new());
+    let exemption = StallExemption::new(&probe);
+    let body_dropped = CancellationToken::new();
     let token = body_dropped.clone();
     let app = make(move |_: Request| {
         let guard = token.clone().drop_guard();

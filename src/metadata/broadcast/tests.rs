@@ -29,7 +29,8 @@ fn alice() -> (RecordKey, Arc<Record>) {
         quotas: Default::default(),
         pattern_grants: Default::default(),
     };
-    let (generation, value) = (Generation([1; 16]), Value::User(user));
+    let generation = Generation([1; 16]);
+    let value = Value::User(user);
     let record = Record { generation, version: 1, state: RecordState::Live, value };
     (RecordKey::new(Kind::User, "alice"), Arc::new(record))
 }
@@ -69,7 +70,8 @@ async fn gossiped_digest_mismatch_finds_missed_record() {
 
 #[tokio::test(start_paused = true)]
 async fn persistent_mismatch_triggers_one_comparison() {
-    let (mut mismatch, digests) = (DigestMismatch::default(), Some((1, 2)));
+    let mut mismatch = DigestMismatch::default();
+    let digests = Some((1, 2));
     assert!(!mismatch.update_and_check(None) && !mismatch.update_and_check(digests));
     tokio::time::advance(DIGEST_MISMATCH_GRACE / 2).await;
     assert!(
@@ -154,7 +156,8 @@ async fn r41_conflict_returns_latest_decided_record() {
 /// Both have a version below its floor. Returns its layout version after it has pulled the record.
 async fn layout_version_after_pull() -> u64 {
     let nodes = TestCluster::default();
-    let (node2, (key, record)) = (nodes.start(MEMBERS[1]), alice());
+    let node2 = nodes.start(MEMBERS[1]);
+    let (key, record) = alice();
     let command = LayoutCommand::Join { node: NEW_NODE, weight: 1, zone: None };
     let next = node2.client.deps.layouts.current().layout.apply(command, |_| false).unwrap();
     let layout = Arc::new(Record { value: Value::Layout(next), ..(*record).clone() });

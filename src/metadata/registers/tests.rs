@@ -156,7 +156,8 @@ async fn one_concurrent_change_wins_and_losers_see_the_stored_winner() {
     let (store, registers, catalog) = open();
     let key = key(Kind::Queue, "orders");
     let change = |n: u64| {
-        let (registers, key) = (Arc::clone(&registers), key.clone());
+        let registers = Arc::clone(&registers);
+        let key = key.clone();
         async move {
             let result =
                 registers.change(key.clone(), 0, draft(RecordState::Live, queue(1, n))).await;
@@ -356,8 +357,9 @@ async fn page_lists_live_records_by_kind_and_prefix_in_order() {
 #[tokio::test]
 async fn credentials_of_deleted_user_are_swept() {
     let (_store, registers, catalog) = open();
-    let (ana, session_key, api_record_key) =
-        (key(Kind::User, "ana"), key(Kind::Session, "s"), key(Kind::ApiKey, "k"));
+    let ana = key(Kind::User, "ana");
+    let session_key = key(Kind::Session, "s");
+    let api_record_key = key(Kind::ApiKey, "k");
     put(&registers, &ana, user(1, false)).await;
     put(&registers, &session_key, session(1, 1, 5, 1_000)).await;
     put(&registers, &api_record_key, api_key(1, None)).await;
@@ -459,8 +461,9 @@ fn names(records: &[(RecordKey, Arc<Record>)]) -> Vec<&str> {
 async fn f8_highest_learned_version_is_persisted() {
     let (store, registers, catalog) = open();
     let user_record = |version, admin| {
-        let (generation, state, value) = (generation(1), RecordState::Live, user(1, admin));
-        Arc::new(Record { generation, version, state, value })
+        let generation = generation(1);
+        let value = user(1, admin);
+        Arc::new(Record { generation, version, state: RecordState::Live, value })
     };
     let ana = key(Kind::User, "ana");
     registers.client.learn(vec![(ana.clone(), user_record(5, true))]).await.unwrap();

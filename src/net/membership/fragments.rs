@@ -91,7 +91,8 @@ mod tests {
 
     #[test]
     fn messages_reassemble_in_any_order() {
-        let (mut fragmenter, mut reassembler) = (Fragmenter::default(), Reassembler::default());
+        let mut fragmenter = Fragmenter::default();
+        let mut reassembler = Reassembler::default();
         for len in [0, 1, FRAGMENT_BYTES, FRAGMENT_BYTES + 1, 65_507] {
             let mut fragments = fragmenter.split(&message(len));
             let max_bytes = limits::DATAGRAM_BYTES_MAX - DATAGRAM_OVERHEAD_BYTES;
@@ -119,7 +120,8 @@ mod tests {
 
     #[test]
     fn incomplete_and_malformed_messages_are_dropped() {
-        let (mut fragmenter, mut reassembler) = (Fragmenter::default(), Reassembler::default());
+        let mut fragmenter = Fragmenter::default();
+        let mut reassembler = Reassembler::default();
         for _ in 0..1_000 {
             let fragments = fragmenter.split(&message(FRAGMENT_BYTES * 2));
             assert!(reassembler.push(SENDER_1, &fragments[0]).is_none());

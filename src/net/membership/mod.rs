@@ -184,7 +184,8 @@ impl Membership {
         let config = chitchat_config(id, deps.cluster_name, deps.seeds, listen);
         let handle =
             chitchat::spawn_chitchat(config, entries, &transport).await.map_err(to_error)?;
-        let (members_tx, failed) = (self.members_tx.clone(), self.failed.clone());
+        let members_tx = self.members_tx.clone();
+        let failed = self.failed.clone();
         let monitor = GossipMonitor { handle, members_tx, status: deps.status, failed };
         spawn.task(Box::pin(monitor.run()));
         Ok(())
@@ -339,7 +340,8 @@ fn parse_layout(text: &str) -> Option<ViewId> {
 fn format_health(health: Health) -> String {
     let Health { is_disk_full, corrupt_streams, replicas_pending, clock_offset_seconds, .. } =
         health;
-    let (full, metadata) = (u8::from(is_disk_full), u8::from(health.has_corrupt_metadata));
+    let full = u8::from(is_disk_full);
+    let metadata = u8::from(health.has_corrupt_metadata);
     let low = u8::from(health.is_disk_low);
     let losses = format!("{}/{}", health.loss_reports, health.lost_messages);
     let scrub = format!("{}/{}", health.scrub_remaining, health.last_scrub_ms);
@@ -351,10 +353,13 @@ fn format_health(health: Health) -> String {
 fn parse_health(text: &str) -> Option<Health> {
     let mut fields = text.split('/');
     let mut next = || fields.next()?.parse::<u64>().ok();
-    let (is_disk_full, is_disk_low, has_corrupt_metadata) =
-        (next()? == 1, next()? == 1, next()? == 1);
-    let (corrupt_streams, replicas_pending) = (next()?, next()?);
-    let (scrub_remaining, last_scrub_ms) = (next()?, next()?);
+    let is_disk_full = next()? == 1;
+    let is_disk_low = next()? == 1;
+    let has_corrupt_metadata = next()? == 1;
+    let corrupt_streams = next()?;
+    let replicas_pending = next()?;
+    let scrub_remaining = next()?;
+    let last_scrub_ms = next()?;
     let clock_offset_seconds = fields.next()?.parse().ok()?;
     // Version 0.2 does not send these.
     let loss_reports = fields.next().unwrap_or("0").parse().ok()?;

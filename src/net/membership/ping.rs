@@ -50,7 +50,8 @@ pub async fn ping(
         let mut request = [PING_HEADER, &nonce].concat();
         request.resize(PING_BYTES, 0);
         let exchange = async {
-            let (sent_at, sent_ms) = (Instant::now(), clock.wall_ms());
+            let sent_at = Instant::now();
+            let sent_ms = clock.wall_ms();
             socket.send(&cipher.encrypt(&request), to).await?;
             loop {
                 let (len, _) = socket.receive(&mut buffer).await?;

@@ -25,7 +25,8 @@ impl SecretReport {
     }
 
     pub(super) fn encode(&self) -> String {
-        let (switched, complete) = (u8::from(self.has_switched), u8::from(self.is_complete));
+        let switched = u8::from(self.has_switched);
+        let complete = u8::from(self.is_complete);
         let ids: Vec<String> = self.ids.iter().map(ToString::to_string).collect();
         format!("{}/{switched}/{}/{complete}", ids.join(","), self.old_records)
     }
@@ -35,7 +36,9 @@ impl SecretReport {
         let parse_id = |hex: &str| u32::from_str_radix(hex, 16).ok().map(SecretId);
         let ids = fields.next()?.split(',').map(parse_id).collect::<Option<Vec<_>>>()?;
         let mut next = || fields.next()?.parse::<u64>().ok();
-        let (has_switched, old_records, is_complete) = (next()? == 1, next()?, next()? == 1);
+        let has_switched = next()? == 1;
+        let old_records = next()?;
+        let is_complete = next()? == 1;
         Some(Self { ids, has_switched, old_records, is_complete })
     }
 }
@@ -46,7 +49,8 @@ mod tests {
 
     #[test]
     fn report_round_trips() {
-        let (old, new) = (SecretId(1), SecretId(u32::MAX));
+        let old = SecretId(1);
+        let new = SecretId(u32::MAX);
         let report = SecretReport::new(vec![new, old], &[old, new]);
         let report = SecretReport { old_records: 7, ..report };
         assert_eq!(report.encode(), "ffffffff,00000001/1/7/0");

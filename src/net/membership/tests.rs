@@ -58,7 +58,9 @@ async fn start(
 ) -> TestNode {
     let keys = Keys::derive(secret, "prod");
     let socket = SystemNet.bind_datagrams("127.0.0.1:0".parse().unwrap()).await.unwrap();
-    let (addr, node, incarnation) = (socket.local_addr(), NodeId(node), Incarnation(incarnation));
+    let addr = socket.local_addr();
+    let node = NodeId(node);
+    let incarnation = Incarnation(incarnation);
     let local = Member {
         incarnation,
         rpc: Some(addr),
@@ -84,13 +86,14 @@ async fn start(
         clock: Arc::new(SystemClock),
         status: Box::new({
             let records = records.clone();
-            let (is_disk_full, corrupt_streams) = (node.0 == 2, node.0);
-            let (replicas_pending, clock_offset_seconds) = (7, -9);
+            let is_disk_full = node.0 == 2;
+            let corrupt_streams = node.0;
+            let clock_offset_seconds = -9;
             let health = Health {
                 is_disk_full,
                 is_disk_low: true,
                 corrupt_streams,
-                replicas_pending,
+                replicas_pending: 7,
                 clock_offset_seconds,
                 ..Health::default()
             };
@@ -150,8 +153,8 @@ async fn nodes_discover_each_other_and_recognize_restarts() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_with_different_secret_is_ignored() {
-    let (secret, other_secret) =
-        (ClusterSecret::generate(&SystemRng), ClusterSecret::generate(&SystemRng));
+    let secret = ClusterSecret::generate(&SystemRng);
+    let other_secret = ClusterSecret::generate(&SystemRng);
     let node1 = start(&secret, 1, 1, &[]).await;
     let outsider = start(&other_secret, 9, 1, &[node1.addr]).await;
     let noise = SystemNet.bind_datagrams("127.0.0.1:0".parse().unwrap()).await.unwrap();

@@ -301,7 +301,8 @@ async fn receive_frames(
     outbox: mpsc::WeakSender<Frame>,
     connection: &Connection,
 ) {
-    let (idle_timeout, mut echoed_at) = (limits::PEER_IDLE_TIMEOUT, Instant::now());
+    let idle_timeout = limits::PEER_IDLE_TIMEOUT;
+    let mut echoed_at = Instant::now();
     while let Ok(Some(Ok(incoming))) = tokio::time::timeout(idle_timeout, frames.next()).await {
         let now = Instant::now();
         // Heartbeats can be stuck behind large responses, so show unprompted that this side is alive.

@@ -75,7 +75,8 @@ impl AsyncWrite for FreezableStream {
 /// started.
 fn connect() -> (PeerClient, Freezer, Arc<AtomicUsize>) {
     let (client_stream, server_stream) = tokio::io::duplex(1 << 16);
-    let (freezer, calls_started) = (Freezer::default(), Arc::new(AtomicUsize::new(0)));
+    let freezer = Freezer::default();
+    let calls_started = Arc::new(AtomicUsize::new(0));
     let counter = calls_started.clone();
     let echo: Handler = Arc::new(move |body, remaining| {
         assert!(remaining <= limits::OPERATION_TIMEOUT + limits::CALL_DEADLINE_SLACK);

@@ -193,7 +193,8 @@ mod tests {
         let heartbeat = Frame::Heartbeat { at_ms: 5, round_trip_ms: Some(6) };
         let health = Frame::Health { issues: Bytes::from_static(&[1, 2]) };
         let frames = [call, Frame::Cancel { id: 1 }, response, heartbeat, health];
-        let (mut codec, mut bytes) = (FrameCodec::new(FormatTracker::default()), BytesMut::new());
+        let mut codec = FrameCodec::new(FormatTracker::default());
+        let mut bytes = BytesMut::new();
         for frame in &frames {
             codec.encode(frame.clone(), &mut bytes).unwrap();
         }
@@ -216,7 +217,8 @@ mod tests {
         let codec = |max| {
             FrameCodec::new(FormatTracker::new(FormatReport { max, ..FormatReport::default() }))
         };
-        let (mut sender, mut bytes) = (codec(next), BytesMut::new());
+        let mut sender = codec(next);
+        let mut bytes = BytesMut::new();
         sender.format.raise(next).unwrap();
         (1..=2).for_each(|id| sender.encode(Frame::Cancel { id }, &mut bytes).unwrap());
         assert_eq!(bytes[..], [0, 0, 0, 3, 5, 99, 1, 0, 0, 0, 2, 1, 1, 0, 0, 0, 2, 1, 2]);

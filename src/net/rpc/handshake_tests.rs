@@ -93,7 +93,8 @@ async fn garbage_is_rejected() {
 
 #[tokio::test]
 async fn silent_peer_times_out() {
-    let ((mut a, _silent_server), (mut b, _silent_client)) = (duplex(4_096), duplex(4_096));
+    let (mut a, _silent_server) = duplex(4_096);
+    let (mut b, _silent_client) = duplex(4_096);
     let started = tokio::time::Instant::now();
     let initiate = CLIENT.initiate_handshake(&mut a, Class::Data, Some(NodeId(2)));
     let (client_result, server_result) =

@@ -153,8 +153,16 @@ impl ClassConnection {
         let name = class.name();
         let calls = metrics::counter!("tertulia_peer_calls_total", "class" => name);
         let bytes = metrics::counter!("tertulia_peer_bytes_total", "class" => name);
-        let (is_started, reconnect) = (AtomicBool::new(false), Notify::new());
-        Arc::new(Self { deps, class, is_started, calls, bytes, state, reconnect, issues })
+        Arc::new(Self {
+            deps,
+            class,
+            is_started: AtomicBool::new(false),
+            calls,
+            bytes,
+            state,
+            reconnect: Notify::new(),
+            issues,
+        })
     }
 
     /// Starts the reconnect task unless it is running.

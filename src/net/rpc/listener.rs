@@ -110,9 +110,13 @@ impl PeerServer {
     /// Serves incoming connections indefinitely. Dropping the future closes them.
     #[boxed]
     pub async fn run(self, listener: &dyn Listener) {
-        let (connections, log_limiter, closed) =
-            (Mutex::default(), LogLimiter::default(), CancellationToken::new());
-        let state = Arc::new(ServerState { server: self, connections, log_limiter, closed });
+        let log_limiter = LogLimiter::default();
+        let state = Arc::new(ServerState {
+            server: self,
+            connections: Mutex::default(),
+            log_limiter,
+            closed: CancellationToken::new(),
+        });
         let _close_guard = state.closed.clone().drop_guard();
         let [member_slots, non_member_slots] =
             [(); 2].map(|()| Connections::new(limits::PEER_HANDSHAKES_MAX));
@@ -314,7 +318,8 @@ mod tests {
     /// connects from a given address.
     fn start_server() -> impl AsyncFn([u8; 4]) -> Box<dyn ByteStream> {
         let echo: Handler = Arc::new(|body, _| Box::pin(async move { Some(body) }));
-        let (handlers, spawn) = (Arc::new(BTreeMap::from([(1, echo)])), Arc::new(SystemSpawn));
+        let handlers = Arc::new(BTreeMap::from([(1, echo)]));
+        let spawn = Arc::new(SystemSpawn);
         let member = PeerAddress { addr: (MEMBER_IP, 7421).into(), incarnation: Incarnation(1) };
         let addresses = watch::channel(BTreeMap::from([(NodeId(2), member)])).1;
         let non_member_handlers = Arc::default();
@@ -343,7 +348,8 @@ mod tests {
     /// Time is paused, so the idle connections never time out.
     #[tokio::test(start_paused = true)]
     async fn idle_connections_do_not_block_other_nodes() {
-        let (connect, started) = (start_server(), Instant::now());
+        let connect = start_server();
+        let started = Instant::now();
         let mut slow_member = connect(MEMBER_IP).await;
         let mut idle_connections = Vec::new();
         for n in 0..4 * limits::PEER_HANDSHAKES_MAX {

@@ -42,7 +42,9 @@ fn handlers() -> Arc<BTreeMap<u16, Handler>> {
             })
         })
     };
-    let (fast, slow, large) = (respond(0, 0), respond(3, 0), respond(0, LARGE_BYTES));
+    let fast = respond(0, 0);
+    let slow = respond(3, 0);
+    let large = respond(0, LARGE_BYTES);
     Arc::new(BTreeMap::from([(FAST, fast), (SLOW, slow), (LARGE, large)]))
 }
 
@@ -217,9 +219,10 @@ async fn wait_for_issues(health: &HealthTracker, expected: &[(NodeId, HealthIssu
 
 #[tokio::test(start_paused = true)]
 async fn f38_peer_reports_its_issues_until_it_disconnects() {
-    let (local_node, stopped) = (NodeId(1), CancellationToken::new());
+    let local_node = NodeId(1);
     let health = HealthTracker::new(local_node);
-    let peer = Arc::new(Peer { health: HealthTracker::new(PEER), stopped });
+    let peer =
+        Arc::new(Peer { health: HealthTracker::new(PEER), stopped: CancellationToken::new() });
     peer.health.set(HealthIssue::SlowDisk, true);
     let link = PeerLink::new(&LinkDeps {
         node: PEER,

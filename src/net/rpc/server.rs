@@ -48,8 +48,9 @@ pub async fn serve(
         let reports = report_health(health, outbox.clone());
         spawn.task(Box::pin(jobs.cancel.clone().run_until_cancelled_owned(reports).map(drop)));
     }
-    let (mut heartbeats, mut read_at, mut is_receiving) =
-        (Heartbeats::new(), Instant::now(), false);
+    let mut heartbeats = Heartbeats::new();
+    let mut read_at = Instant::now();
+    let mut is_receiving = false;
     let mut timer = pin!(tokio::time::sleep_until(heartbeats.check_at));
     loop {
         if timer.deadline() != heartbeats.check_at {
@@ -70,7 +71,8 @@ pub async fn serve(
                 incoming
             }
         };
-        (read_at, is_receiving) = (Instant::now(), incoming == Incoming::Partial);
+        read_at = Instant::now();
+        is_receiving = incoming == Incoming::Partial;
         match incoming {
             Incoming::Partial => heartbeats.start_work(),
             // Calls with duplicate ids would bypass the concurrency limit.
@@ -94,7 +96,8 @@ pub async fn serve(
 
 /// Sends this node's issues to the client whenever they change, until the connection closes.
 async fn report_health(health: HealthTracker, outbox: mpsc::Sender<Frame>) {
-    let (mut changes, mut reported) = (health.subscribe(), BTreeSet::new());
+    let mut changes = health.subscribe();
+    let mut reported = BTreeSet::new();
     loop {
         let issues = health.local_issues();
         if issues != reported {
@@ -183,7 +186,8 @@ impl Jobs {
             Ok(permit) => permit,
             Err(_) => self.permits.clone().acquire_owned().await.expect("the semaphore stays open"),
         };
-        let (running, cancel) = (self.running.clone(), self.cancel.child_token());
+        let running = self.running.clone();
+        let cancel = self.cancel.child_token();
         running.lock().unwrap_or_else(PoisonError::into_inner).insert(id, cancel.clone());
         Job { id, running, cancel, outbox: self.outbox.clone(), permit }
     }

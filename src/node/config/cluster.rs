@@ -155,7 +155,8 @@ pub(super) fn check(
         }
         (None, _) => None,
     };
-    let (name, bootstrap_expect) = (raw.name.clone(), raw.bootstrap_expect);
+    let name = raw.name.clone();
+    let bootstrap_expect = raw.bootstrap_expect;
     Ok(ClusterSettings { name, listen, advertise, seeds, bootstrap_expect, join, zone })
 }
 

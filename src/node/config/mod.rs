@@ -79,7 +79,8 @@ impl Settings {
     /// Returns [`SettingsError::Invalid`] if the seeds are inconsistent.
     pub fn validate_for_bootstrap(&self) -> Result<(), SettingsError> {
         self.check_bootstrap().map_err(|settings::InvalidSetting { key, problem, fix }| {
-            let (key, origin) = (key.to_owned(), "required to bootstrap the cluster".to_owned());
+            let key = key.to_owned();
+            let origin = "required to bootstrap the cluster".to_owned();
             SettingsError::Invalid { key, origin, problem, fix }
         })
     }

@@ -407,7 +407,9 @@ pub(super) fn extract(figment: &Figment) -> Result<RawSettings, SettingsError> {
 
 pub(super) fn with_origin(figment: &Figment, error: InvalidSetting) -> SettingsError {
     let origin = origin_of(figment, error.key);
-    let (key, problem, fix) = (error.key.to_owned(), error.problem, error.fix);
+    let key = error.key.to_owned();
+    let problem = error.problem;
+    let fix = error.fix;
     SettingsError::Invalid { key, origin, problem, fix }
 }
 

@@ -80,7 +80,8 @@ fn check_fsync(name: &str, settings: &Settings) -> Check {
         Err(error) => return inaccessible(name, &dir, &error),
     };
     samples.sort_unstable();
-    let (median, max) = (samples[samples.len() / 2], samples[samples.len() - 1]);
+    let median = samples[samples.len() / 2];
+    let max = samples[samples.len() - 1];
     let detail = format!("median {median:.1?}, maximum {max:.1?}");
     if median <= FSYNC_SLOW {
         return Check::passed(name, detail);
@@ -98,7 +99,8 @@ fn measure_fsync(dir: &Path) -> io::Result<Vec<Duration>> {
     fs::remove_file(&path)?;
     // Random bytes, because a compressing file system would not write zeros.
     let block: [u8; 4096] = rng.bytes();
-    let (started_at, mut samples) = (Instant::now(), Vec::new());
+    let started_at = Instant::now();
+    let mut samples = Vec::new();
     loop {
         let written_at = Instant::now();
         file.write_all(&block)?;

@@ -35,7 +35,8 @@ pub(super) async fn check(
     mut member_addrs: BTreeSet<SocketAddr>,
 ) -> (Vec<Check>, Vec<i64>) {
     let resolved = join_all(seeds.iter().map(|seed| resolve(seed))).await;
-    let (mut checks, mut peers) = (Vec::new(), Vec::new());
+    let mut checks = Vec::new();
+    let mut peers = Vec::new();
     for (seed, result) in seeds.into_iter().zip(resolved) {
         match result {
             Ok(addrs) => {

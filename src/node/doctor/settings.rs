@@ -43,7 +43,8 @@ pub(super) async fn check_secret(
     const NAME: &str = "secret";
     const REMEDY: &str = "copy the `secret` file from the data directory of another node, and pass \
                           it with --secret-file";
-    let (dir, file) = (settings.data_dir.clone(), settings.secret_file.clone());
+    let dir = settings.data_dir.clone();
+    let file = settings.secret_file.clone();
     let read = move || data_dir::read_secret(&dir, configured, file.as_deref());
     let check = match with_disk_timeout(NAME, read).await {
         Ok(Ok(Some(secret))) => {
@@ -83,7 +84,8 @@ async fn check_bootstrap(settings: &Settings) -> Option<Check> {
 
 async fn check_addresses(settings: &Settings) -> Check {
     const NAME: &str = "addresses";
-    let (http, cluster) = (settings.http.listen, settings.cluster_listen());
+    let http = settings.http.listen;
+    let cluster = settings.cluster_listen();
     for (key, addr) in [("http.listen", http), ("cluster.listen", cluster)] {
         // Bind any free port, because the configured one belongs to the node.
         if let Err(error) = UdpSocket::bind(SocketAddr::new(addr.ip(), 0)) {

@@ -97,7 +97,8 @@ impl Contact {
         let mut errors = Vec::new();
         for addr in addrs {
             if self.listen.ip().is_loopback() && !addr.ip().is_loopback() {
-                let (address, listen) = (self.address.clone(), self.listen);
+                let address = self.address.clone();
+                let listen = self.listen;
                 errors.push(JoinError::Loopback { address, listen });
                 continue;
             }

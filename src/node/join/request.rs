@@ -72,7 +72,8 @@ impl Joiner {
         dialer: Arc<Dialer>,
         peers: &PeerNetwork,
     ) -> Option<Self> {
-        let (node, cluster) = (peers.local.node, peers.local.cluster);
+        let node = peers.local.node;
+        let cluster = peers.local.cluster;
         let contact = Contact::new(startup, settings, dialer)?;
         if peers.layouts.current().layout.is_member(node) {
             return None;

@@ -75,7 +75,8 @@ impl Tables {
             record.detail = String::new();
             if self.overflow.len() >= SOURCE_COUNTS_MAX && !self.overflow.contains_key(&record) {
                 // Outcomes and reasons are fixed sets, so these keys are bounded too.
-                (record.user, record.address) = (VARIOUS.to_owned(), VARIOUS.to_owned());
+                record.user = VARIOUS.to_owned();
+                record.address = VARIOUS.to_owned();
             }
             self.overflow.entry(record).or_insert_with(Repeat::new)
         };
@@ -191,7 +192,8 @@ mod tests {
     use super::*;
 
     fn denial(address: u64, object: u64) -> AuditRecord {
-        let (address, object) = (address.to_string(), object.to_string());
+        let address = address.to_string();
+        let object = object.to_string();
         AuditRecord { address, object, ..AuditRecord::default() }
     }
 

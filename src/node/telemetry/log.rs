@@ -187,7 +187,8 @@ impl LogQueue {
             Some(AuditClass::Repeatable | AuditClass::Count) => DENIAL_BACKLOG_BYTES_MAX,
             Some(AuditClass::Change | AuditClass::AdminRead) => CHANGE_BACKLOG_BYTES_MAX,
         };
-        let (mut backlog, audit_records) = (self.backlog(), u64::from(class.is_some()));
+        let mut backlog = self.backlog();
+        let audit_records = u64::from(class.is_some());
         if backlog.lines.len() + line.len() > bytes_max {
             return backlog.count_dropped(line, audit_records);
         }

@@ -176,7 +176,8 @@ mod tests {
         });
         let text = recorder.handle().render();
         for metric in METRICS {
-            let (name, kind) = (metric.name, metric.kind.as_str());
+            let name = metric.name;
+            let kind = metric.kind.as_str();
             assert!(text.contains(&format!("# TYPE {name} {kind}\n")), "{name}");
             assert!(text.contains(&format!("# HELP {name} {}\n", metric.help)), "{name}");
         }

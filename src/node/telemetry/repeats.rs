@@ -66,10 +66,12 @@ impl Repeats {
         let mut by_kind = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         for variants in by_kind.values_mut() {
             variants.retain(|text, repeat| {
-                let (elapsed, count) = (repeat.logged_at.elapsed(), repeat.count);
+                let elapsed = repeat.logged_at.elapsed();
+                let count = repeat.count;
                 if elapsed >= age && count > 0 {
                     due.push((repeat.metadata, text.clone(), count, elapsed.as_secs()));
-                    (repeat.logged_at, repeat.count) = (Instant::now(), 0);
+                    repeat.logged_at = Instant::now();
+                    repeat.count = 0;
                 }
                 elapsed < age || count > 0
             });
@@ -152,8 +154,8 @@ mod tests {
 
     /// Runs `work` and returns the lines that it logged.
     fn capture_log(work: impl FnOnce(&Repeats)) -> Vec<String> {
-        let (repeats, mut file) =
-            (Box::leak(Box::new(Repeats::new())), tempfile::tempfile().unwrap());
+        let repeats = Box::leak(Box::new(Repeats::new()));
+        let mut file = tempfile::tempfile().unwrap();
         let layer =
             tracing_subscriber::fmt::layer().without_time().with_ansi(false).with_target(false);
         let layer = layer.with_writer(file.try_clone().unwrap());

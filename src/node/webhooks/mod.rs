@@ -88,7 +88,8 @@ impl Client {
     /// slow, its body.
     async fn post(&self, call: &Call<'_>, body: Bytes) -> Result<(Parts, Option<Bytes>), String> {
         let url = addresses::parse_url(&call.endpoint.url)?;
-        let (deadline, host_port) = (Instant::now() + call.timeout, outbound::host_port(&url));
+        let deadline = Instant::now() + call.timeout;
+        let host_port = outbound::host_port(&url);
         let request = self.sign(call, &url, body)?;
         let exchange = async {
             // The server may have closed an idle connection, which says nothing about its health.
@@ -156,7 +157,8 @@ impl Client {
             }
         };
         // A lookup cannot be canceled, so it keeps its permit even if the request times out.
-        let (net, (sender, receiver)) = (self.net.clone(), oneshot::channel());
+        let net = self.net.clone();
+        let (sender, receiver) = oneshot::channel();
         self.spawn.task(Box::pin(async move {
             let _ = sender.send(net.resolve(&host_port).await.unwrap_or_default());
             drop(permit);
@@ -203,7 +205,8 @@ impl WebhookClient for Client {
         mut message: ReceivedMessage,
     ) -> BoxFuture<'a, CallOutcome> {
         Box::pin(async move {
-            let (_memory, size) = (message.memory.take(), message.content.size());
+            let _memory = message.memory.take();
+            let size = message.content.size();
             let body = run_cpu_bound(size, || serde_json::to_vec(&MessageBody::from(message)));
             let result = match body {
                 Ok(body) => self.post(&call, body.into()).await,

@@ -54,7 +54,8 @@ impl IntervalSet {
         if first > last {
             return;
         }
-        let (mut first, mut last) = (first, last);
+        let mut first = first;
+        let mut last = last;
         if let Some((&f, &l)) = self.intervals.range(..=first).next_back()
             && l.saturating_add(1) >= first
         {
@@ -140,9 +141,11 @@ impl IntervalSet {
     /// Returns the numbers that are in both sets.
     pub fn intersection(&self, other: &Self) -> Self {
         let mut result = Self::new();
-        let (mut left, mut right) = (self.intervals().peekable(), other.intervals().peekable());
+        let mut left = self.intervals().peekable();
+        let mut right = other.intervals().peekable();
         while let (Some(&(f, l)), Some(&(g, m))) = (left.peek(), right.peek()) {
-            let (first, last) = (f.max(g), l.min(m));
+            let first = f.max(g);
+            let last = l.min(m);
             if first <= last {
                 result.intervals.insert(first, last);
             }
@@ -233,7 +236,8 @@ mod tests {
     }
 
     fn build_set_and_model(steps: &[(u8, u64, u64)]) -> (IntervalSet, BTreeSet<u64>) {
-        let (mut set, mut model) = (IntervalSet::new(), BTreeSet::new());
+        let mut set = IntervalSet::new();
+        let mut model = BTreeSet::new();
         for &(op, a, b) in steps {
             match op % 3 {
                 0 => assert_eq!(set.insert(a), model.insert(a)),

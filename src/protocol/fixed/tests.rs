@@ -44,7 +44,8 @@ fn derived_ids_match_golden_values() {
 fn repair_digests_match_golden_values() {
     let attributes = BTreeMap::from([("k".to_owned(), "v".to_owned())]);
     let filter = Filter { routing_key: Some("a.*".into()), attributes };
-    let (filters, backfilling) = (BTreeMap::from([(READER, filter)]), BTreeSet::from([READER]));
+    let filters = BTreeMap::from([(READER, filter)]);
+    let backfilling = BTreeSet::from([READER]);
     let set = SubscriptionSet { version: 2, filters, backfilling, keep_epoch: 0 };
     assert_eq!(set.fingerprint(), (2, 0xe390_9c13_930b_067c));
     let dots = DotSet::from_iter([SEQUENCED, KEYED]);
@@ -68,7 +69,8 @@ fn layout_ids_match_golden_values() {
         hex(&InitialLayout { version: 1, slots: 256, members }.hash()),
         "c96470b477bce8709e5244df7b1e303adadfa5eb6156b0655d8fa55212ec6f5e"
     );
-    let (node, zone) = (NodeId(2), Some(Zone::parse("eu").unwrap()));
+    let node = NodeId(2);
+    let zone = Some(Zone::parse("eu").unwrap());
     let members = BTreeMap::from([(NodeId(1), LayoutMember::new(node, 3, 4, zone))]);
     let change = Some(LayoutTransition {
         command: LayoutCommand::Join { node, weight: 4, zone },
@@ -87,7 +89,8 @@ fn layout_ids_match_golden_values() {
 
 #[test]
 fn variants_match_golden_bytes() {
-    let (node, zone) = (NodeId(9), None);
+    let node = NodeId(9);
+    let zone = None;
     let commands = vec![
         LayoutCommand::Replace { old: node, new: NodeId(8), zone },
         LayoutCommand::Drain(node),

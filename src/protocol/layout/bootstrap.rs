@@ -232,7 +232,8 @@ impl Bootstrap {
 
     /// Returns the state that this node advertises to its peers.
     pub fn report(&self) -> BootstrapReport {
-        let (seeds, state) = (self.seeds.clone(), self.state.clone());
+        let seeds = self.seeds.clone();
+        let state = self.state.clone();
         BootstrapReport {
             node: self.node,
             seeds,

@@ -24,7 +24,8 @@ struct Host {
 
 impl Host {
     fn new(node: u64, seeds: BTreeSet<String>) -> Self {
-        let (node, durable) = (NodeId(node), BootstrapState::Waiting);
+        let node = NodeId(node);
+        let durable = BootstrapState::Waiting;
         let bootstrap = Bootstrap::new(report(node, seeds.clone(), durable.clone()));
         Self { node, seeds, durable, bootstrap, pending: None }
     }

@@ -179,7 +179,8 @@ impl Layout {
         command: LayoutCommand,
         is_lost: impl Fn(NodeId) -> bool,
     ) -> Result<Self, InvalidChange> {
-        let (members, current) = (self.members_after(command)?, self.change.as_ref());
+        let members = self.members_after(command)?;
+        let current = self.change.as_ref();
         let will_remain = |node: &NodeId| members.values().any(|member| member.node == *node);
         let was_lost = |node| current.is_some_and(|current| current.lost.contains(&node));
         let leaving = self.member_ids().filter(|node| !will_remain(node));
@@ -197,15 +198,15 @@ impl Layout {
         // outdated.
         next.former_members.extend(self.joining_nodes().filter(|node| !will_remain(node)));
         if members != self.members {
-            let (phase, copied, start_version) = (ChangePhase::Copy, BTreeSet::new(), next.version);
+            let start_version = next.version;
             let change = LayoutTransition {
                 command,
                 members,
                 lost,
                 start_version,
                 has_shrunk: false,
-                phase,
-                copied,
+                phase: ChangePhase::Copy,
+                copied: BTreeSet::new(),
             };
             next.change = Some(change);
             if let LayoutCommand::Rejoin(node) = command
@@ -403,7 +404,8 @@ impl Layout {
     /// Returns the next version, which is either the joint phase or the requested layout. Returns
     /// `None` if a node still has data to copy.
     fn advance(&self) -> Option<Self> {
-        let (change, copiers) = (self.change.as_ref()?, Placement::new(self).copiers());
+        let change = self.change.as_ref()?;
+        let copiers = Placement::new(self).copiers();
         if !copiers.is_subset(&change.copied) {
             return None;
         }
@@ -414,8 +416,12 @@ impl Layout {
             // later [R4].
             let joining = members.values_mut().filter(|member| !self.is_member(member.node));
             joining.for_each(|member| member.since = next.version);
-            let (phase, copied) = (ChangePhase::Joint, BTreeSet::new());
-            next.change = Some(LayoutTransition { members, phase, copied, ..change.clone() });
+            next.change = Some(LayoutTransition {
+                members,
+                phase: ChangePhase::Joint,
+                copied: BTreeSet::new(),
+                ..change.clone()
+            });
             return Some(next);
         }
         next.former_members.extend(self.leaving_nodes());
@@ -522,7 +528,8 @@ mod tests {
 
     #[test]
     fn replacement_inherits_exact_placement() {
-        let (before, new) = (layout(1..8), NodeId(99));
+        let before = layout(1..8);
+        let new = NodeId(99);
         let changing = before.apply(replace(3, 99), NONE_LOST).unwrap();
         let after = complete(&changing);
         assert_eq!(
@@ -653,7 +660,8 @@ mod tests {
         let joint = finish_phase(&copying);
         let deciding =
             |layout: &Layout| Placement::new(layout).view_of_slot(0, 3).deciding_sets().to_vec();
-        let (old, new) = (vec![NodeId(1)], vec![NodeId(1), NodeId(8)]);
+        let old = vec![NodeId(1)];
+        let new = vec![NodeId(1), NodeId(8)];
         let sorted = |sets: Vec<Vec<NodeId>>| -> Vec<BTreeSet<NodeId>> {
             sets.into_iter().map(|set| set.into_iter().collect()).collect()
         };
@@ -856,7 +864,8 @@ mod tests {
             node: NodeId(node),
             zone: Zone::parse(zone).ok(),
         };
-        let (first, second) = (set_zone(1, "hall-1"), set_zone(2, "hall-1"));
+        let first = set_zone(1, "hall-1");
+        let second = set_zone(2, "hall-1");
         let before = layout(1..5);
         let change = |layout: Layout, command| layout.apply(command, NONE_LOST).unwrap();
         let after = complete(&[first, second].into_iter().fold(before.clone(), change));

@@ -288,7 +288,8 @@ mod tests {
         let placement = Placement::new(&layout);
         let first = placement.views(1).filter(|view| view.replicas() == [NodeId(5)]);
         // The member has half of the total weight, so it should rank first in half of the slots.
-        let (count, half) = (first.count(), usize::from(layout.slots) / 2);
+        let count = first.count();
+        let half = usize::from(layout.slots) / 2;
         assert!(count > half * 3 / 4 && count < half * 5 / 4, "{count}");
     }
 
@@ -336,7 +337,8 @@ mod tests {
                 .collect()
         };
         let combinations = (0..offline_count).fold(vec![0], |offline, _| add_offline_node(offline));
-        let (mut sums, slots) = ([0; 3], groups[0].len());
+        let mut sums = [0; 3];
+        let slots = groups[0].len();
         for offline in &combinations {
             let is_available =
                 |slot: &&u64| (*slot & !offline).count_ones() * 2 > slot.count_ones();

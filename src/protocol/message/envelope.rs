@@ -402,7 +402,8 @@ mod tests {
 
     #[test]
     fn associated_data_includes_the_generation_and_the_original() {
-        let (stream, reader) = (Generation([1; 16]), SubscriptionId([2; 16]));
+        let stream = Generation([1; 16]);
+        let reader = SubscriptionId([2; 16]);
         let dot = envelope().header.dot;
         let original = Some(Arc::new(Original { stream, reader, dot, dead_letter_link: None }));
         let aad = envelope().associated_data(stream);

@@ -270,7 +270,8 @@ fn f28_recreated_name_needs_version_above_gc_floor() {
         let record = Record { state, ..(*record(version, 1)).clone() };
         Accepted { ballot: ballot(1, 1), record: Arc::new(record) }
     };
-    let (proposal, free) = (record(5, 2), |version| accepted(version, RecordState::Free));
+    let proposal = record(5, 2);
+    let free = |version| accepted(version, RecordState::Free);
     assert_eq!(plan_create(None, &proposal, 4), ProposerAction::ProposeOwn);
     assert_eq!(plan_create(None, &proposal, 5), ProposerAction::VersionTooLow(5));
     // One acceptor still has the name's tombstone, which the others have garbage-collected.

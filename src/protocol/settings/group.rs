@@ -204,7 +204,8 @@ pub(super) fn serialize<C: Config, S: Serializer>(
     config: &C,
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
-    let (Tags { unknown, missing }, defaults) = (config.tags(), C::default());
+    let Tags { unknown, missing } = config.tags();
+    let defaults = C::default();
     let is_stored = |tag: &&u16| !missing.contains(tag) || config.get(**tag) != defaults.get(**tag);
     let mut values = unknown.clone();
     values

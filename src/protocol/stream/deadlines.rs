@@ -76,7 +76,8 @@ impl Stream {
         until_ms: u64,
         now_ms: u64,
     ) {
-        let (dot, meta) = (position.1, self.delivery_meta.get(&position.1));
+        let dot = position.1;
+        let meta = self.delivery_meta.get(&position.1);
         let Some(reader) = self.readers.get_mut(&id).filter(|it| it.pending.contains(dot)) else {
             return;
         };

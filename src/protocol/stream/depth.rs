@@ -250,15 +250,18 @@ impl Reader {
     }
 
     pub(super) fn counts(&self) -> Counts {
-        let (leased, delayed) = (self.leases.len() as u64, self.delays.len() as u64);
-        let (dead, failed) = (self.dead.len() as u64, self.failed.len() as u64);
+        let leased = self.leases.len() as u64;
+        let delayed = self.delays.len() as u64;
+        let dead = self.dead.len() as u64;
+        let failed = self.failed.len() as u64;
         let not_ready = leased + delayed + dead + failed + self.expired.len() as u64;
         let ready = self.pending_count.saturating_sub(not_ready);
         Counts { ready, leased, delayed, dead, failed, bytes: self.bytes }
     }
 
     fn depth(&mut self) -> Depth {
-        let (counts, oldest_plain) = (self.counts(), self.oldest_plain());
+        let counts = self.counts();
+        let oldest_plain = self.oldest_plain();
         let tally = &self.tally;
         let imported = tally.imports.count().saturating_sub(tally.busy_imports).min(counts.ready);
         // These wait for a receive, so an autoscaler must see that a consumer is needed.

@@ -48,7 +48,8 @@ impl Stream {
         now_ms: u64,
         changes: &mut Vec<Change>,
     ) -> bool {
-        let (header, dot) = (&envelope.header, envelope.header.dot);
+        let header = &envelope.header;
+        let dot = envelope.header.dot;
         // A link may have copied the retry. The copy of a move keeps its own deadlines, because the
         // message may have been rescheduled between two attempts to move it [F86].
         let is_move = header.dedup.is_none() && header.hop == 0;

@@ -209,7 +209,8 @@ impl Stream {
         next: Option<Attempt>,
         now_ms: u64,
     ) {
-        let (position, dot) = (remote.position, remote.position.1);
+        let position = remote.position;
+        let dot = remote.position.1;
         let Some(reader) = self.readers.get_mut(&id) else { return };
         reader.unindex(position);
 

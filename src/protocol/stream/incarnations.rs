@@ -153,7 +153,8 @@ mod tests {
 
     #[test]
     fn f16_incarnation_retires_when_superseded_and_settled_everywhere() {
-        let (current, lagging) = (ranges(1, 9, None), ranges(3, 7, None));
+        let current = ranges(1, 9, None);
+        let lagging = ranges(3, 7, None);
         assert_eq!(
             node_1_incarnation(&retirable_incarnations(&[current.clone(), lagging.clone()])),
             Some(6)

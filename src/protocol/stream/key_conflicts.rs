@@ -128,8 +128,8 @@ impl Stream {
     /// Returns whether this replica has leased a keyed message to a consumer or pinned it for a
     /// link, or a reader has settled it.
     pub(super) fn is_delivered(&self, id: KeyedId) -> bool {
-        let (dot, matched_count) =
-            (Dot::Keyed(id), self.dedup_keys.get(id).map_or(0, |it| it.matched_count));
+        let dot = Dot::Keyed(id);
+        let matched_count = self.dedup_keys.get(id).map_or(0, |it| it.matched_count);
         let mut attempts = self.readers.values().filter_map(|reader| reader.attempts.get(&dot));
         let pending = self.pending_readers(dot);
         self.is_pinned(dot)
@@ -155,7 +155,8 @@ impl Stream {
     pub fn find_conflicts(&self, summaries: &[KeyedSummary]) -> Vec<Conflict> {
         let find_conflict = |summary: &KeyedSummary| {
             let local = self.conflicting_message(summary.id, summary.entry.window)?;
-            let (local_entry, remote) = (self.dedup_keys.get(local)?, &summary.entry);
+            let local_entry = self.dedup_keys.get(local)?;
+            let remote = &summary.entry;
             let is_earlier =
                 (remote.window.from_ms, summary.id) < (local_entry.window.from_ms, local);
             let fallback = match local_entry.content_mac == remote.content_mac {

@@ -318,7 +318,8 @@ impl Stream {
         now_ms: u64,
         changes: &mut Vec<Change>,
     ) {
-        let (position, dot) = (attempt.position, attempt.position.1);
+        let position = attempt.position;
+        let dot = attempt.position.1;
         let Some(reader) = self.readers.get_mut(&id) else { return };
         let has_payload = reader.pending.contains(dot) || !rule_on(Rule::GrantsRequirePayload);
         invariant!(has_payload, "R27", "granted a lease on message {dot} without its payload");

@@ -29,11 +29,14 @@ impl Stream {
         now_ms: u64,
     ) -> (Vec<(KeyedId, Arc<Original>)>, Option<KeyedId>) {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let (mut due, mut last, mut scanned) = (Vec::new(), None, 0);
+        let mut due = Vec::new();
+        let mut last = None;
+        let mut scanned = 0;
         for (id, settled_at_ms) in
             self.dedup_keys.copies.range((from, Bound::Unbounded)).take(SCAN_BATCH_SIZE)
         {
-            (last, scanned) = (Some(*id), scanned + 1);
+            last = Some(*id);
+            scanned = scanned + 1;
             let Some(entry) = self.dedup_keys.get(*id) else { continue };
             let is_due =
                 *settled_at_ms == 0 || settled_at_ms.saturating_add(RECHECK_DELAY_MS) <= now_ms;

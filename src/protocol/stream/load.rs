@@ -144,7 +144,9 @@ impl Stream {
         let mut reader = Reader::new(id, rules, self.timers_offset);
         reader.clock_resumed_ms = clock_resumed_ms;
         let LoadedReader { meta, mut pending, head, read_to, grants, attempts, reasons } = loaded;
-        (reader.floor, reader.max_counter, reader.purged) = (meta.floor, meta.floor, meta.purged);
+        reader.floor = meta.floor;
+        reader.max_counter = meta.floor;
+        reader.purged = meta.purged;
         reader.moves.max_forgotten = meta.max_forgotten_move;
         pending.subtract(&reader.purged);
         reader.pending_count = pending.len();
@@ -286,13 +288,18 @@ fn load_attempt(reader: &mut Reader, attempt: Attempt, now_ms: u64) {
                 entry.displaced = None;
             }
             entry.attempt = attempt;
-            (entry.has_row, entry.is_extended) = (true, true);
+            entry.has_row = true;
+            entry.is_extended = true;
         }
         None => {
-            let (has_row, is_extended, has_reason) = (true, true, false);
-            let (grant, displaced) = (None, None);
-            let entry =
-                AttemptEntry { attempt, has_row, is_extended, has_reason, grant, displaced };
+            let entry = AttemptEntry {
+                attempt,
+                has_row: true,
+                is_extended: true,
+                has_reason: false,
+                grant: None,
+                displaced: None,
+            };
             reader.attempts.insert(dot, entry);
         }
     }

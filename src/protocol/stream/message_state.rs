@@ -33,7 +33,8 @@ impl Stream {
             let state = MessageState::Settled;
             return MergedState { state, status: None, attempt: None, due_ms: None };
         };
-        let (dot, meta) = (position.1, self.delivery_meta.get(&position.1));
+        let dot = position.1;
+        let meta = self.delivery_meta.get(&position.1);
         let mut attempt = self.attempt(id, dot).copied();
         let version = |it: &Attempt| (it.dead_letter_state(), it.counter);
         for peer in peers {

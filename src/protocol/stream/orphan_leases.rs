@@ -203,7 +203,8 @@ impl Stream {
         let undone = entry.attempt;
         entry.attempt = restore_attempt(undone, entry.displaced.take(), now_ms);
         entry.attempt.failure_count += u32::from(!rule_on(Rule::OnlyQuorumLeasesCount));
-        (entry.has_row, entry.is_extended) = (true, false);
+        entry.has_row = true;
+        entry.is_extended = false;
         changes.push(Change::PutAttempt(id, position.1, entry.attempt));
         let was_delivery =
             undone.dead_letter.is_none() && undone.receive_count > entry.attempt.receive_count;

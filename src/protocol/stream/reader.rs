@@ -409,7 +409,8 @@ impl Reader {
             self.attempts.get(&attempt.position.1)?.displaced.as_deref().copied()
         };
         let displaced = attempts.iter().filter_map(displaced).collect();
-        let (counter, holder) = (grant.counter, grant.holder.to_string());
+        let counter = grant.counter;
+        let holder = grant.holder.to_string();
         Some(GrantRow { counter, holder, attempts, previous: displaced })
     }
 

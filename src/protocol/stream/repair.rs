@@ -357,8 +357,8 @@ impl Stream {
             let remote = Attempt { position: self.local_position(remote.position), ..*remote };
             let dot = remote.position.1;
             let Some(reader) = self.readers.get_mut(&id) else { break };
-            let (state, remote) =
-                (remote.dead_letter_state(), reader.import_attempt(remote, now_ms));
+            let state = remote.dead_letter_state();
+            let remote = reader.import_attempt(remote, now_ms);
             let local = reader.attempts.get(&dot).map(|entry| entry.attempt);
             let is_leased = local.is_some_and(|local| local.is_leased(now_ms));
             if !reader.pending.contains(dot) || is_leased || reader.dead_letter_state(dot) >= state
@@ -410,9 +410,14 @@ impl Stream {
             }
             None => {}
         }
-        let (has_row, is_extended) = (true, false);
-        let (grant, displaced) = (None, None);
-        let entry = AttemptEntry { attempt, has_row, is_extended, has_reason, grant, displaced };
+        let entry = AttemptEntry {
+            attempt,
+            has_row: true,
+            is_extended: false,
+            has_reason,
+            grant: None,
+            displaced: None,
+        };
         if let Some(old) = reader.attempts.insert(position.1, entry) {
             reader.leave_grant(old.grant, changes);
         }

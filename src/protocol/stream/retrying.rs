@@ -20,7 +20,8 @@ impl Stream {
     ) -> (Vec<(u64, Position)>, u64) {
         let Some(reader) = self.readers.get(&id) else { return (Vec::new(), 0) };
         let if_retrying = |attempt: &Attempt| {
-            let (failures, dot) = (attempt.failures(now_ms), attempt.position.1);
+            let failures = attempt.failures(now_ms);
+            let dot = attempt.position.1;
             let is_retrying = failures > 0
                 && !reader.rules.is_exhausted(failures)
                 && !attempt.is_leased(now_ms)

@@ -57,7 +57,8 @@ impl Stream {
         }
         let mut changes = Vec::with_capacity(op.items.len() + 2);
         let mut votes: Vec<SettleVote> = Vec::with_capacity(op.items.len());
-        let (id, reasons) = (op.reader, &op.reasons);
+        let id = op.reader;
+        let reasons = &op.reasons;
         let is_repair = false;
         let mut ctx =
             SettleContext { id, now_ms, wall_ms, reasons, is_repair, changes: &mut changes };
@@ -94,7 +95,8 @@ impl Stream {
         is_extended: impl Fn(Dot) -> bool,
         now_ms: u64,
     ) -> bool {
-        let (dot, ballot) = (item.position.1, (item.requester, item.counter));
+        let dot = item.position.1;
+        let ballot = (item.requester, item.counter);
         let is_blocked = |it: &Reader| {
             it.is_blocked(item.position, self.delivery_meta.get(&dot), now_ms)
                 && !self.continues_batch(id, dot, ballot, is_extended, now_ms)
@@ -188,7 +190,8 @@ impl Stream {
     /// Permanently settles a message for a reader. Its dot stays in the context as a tombstone. The
     /// message is deleted once it is not pending for any reader.
     pub(super) fn settle_message(&mut self, position: Position, ctx: &mut SettleContext<'_>) {
-        let (id, dot) = (ctx.id, position.1);
+        let id = ctx.id;
+        let dot = position.1;
         if !matches!(dot, Dot::Keyed(_)) && !self.context.contains(dot) {
             self.extend_context(|it| _ = it.insert(dot), ctx.changes);
         }
@@ -290,7 +293,8 @@ impl Stream {
 
     /// Stores the reason for a failure, or deletes the previous one if the lease holder gave none.
     fn store_reason(&mut self, item: &SettleItem, ctx: &mut SettleContext<'_>) {
-        let (id, dot) = (ctx.id, item.position.1);
+        let id = ctx.id;
+        let dot = item.position.1;
         let reader = self.readers.get_mut(&id);
         let Some(entry) = reader.and_then(|reader| reader.attempts.get_mut(&dot)) else { return };
         let reason = ctx.reasons.get(&(dot, item.counter));
@@ -331,7 +335,9 @@ impl Stream {
     }
 
     fn redrive(&mut self, position: Position, ctx: &mut SettleContext<'_>) {
-        let (id, dot, now_ms) = (ctx.id, position.1, ctx.now_ms);
+        let id = ctx.id;
+        let dot = position.1;
+        let now_ms = ctx.now_ms;
         let meta = self.delivery_meta.get(&dot).copied();
         let Some(reader) = self.readers.get_mut(&id) else { return };
         if !reader.attempts.contains_key(&dot) {
@@ -383,7 +389,8 @@ impl Stream {
         ctx: &mut SettleContext<'_>,
     ) {
         let SettleItem { position, requester, counter, .. } = *item;
-        let (id, dot) = (ctx.id, position.1);
+        let id = ctx.id;
+        let dot = position.1;
         let last = self.attempt(id, dot).copied();
         let retained = last
             .filter(|_| matches!(state, LeaseState::Leased { .. }))
@@ -448,7 +455,8 @@ impl Stream {
         reader.lock_group(&attempt, self.delivery_meta.get(&dot));
         let Some(entry) = reader.attempts.get_mut(&dot) else { return };
         entry.attempt = attempt;
-        (entry.has_row, entry.is_extended) = (true, true);
+        entry.has_row = true;
+        entry.is_extended = true;
         ctx.changes.push(Change::PutAttempt(id, dot, attempt));
         if !matches!(state, LeaseState::Leased { .. }) {
             entry.displaced = None;

@@ -104,7 +104,8 @@ impl Stream {
         limits: StoreLimits,
         now_ms: u64,
     ) -> Result<(), ReplicaError> {
-        let (mut keyed_count, mut bytes) = (0, 0);
+        let mut keyed_count = 0;
+        let mut bytes = 0;
         for envelope in &op.envelopes {
             let header = &envelope.header;
             // The message was matched against an older subscription set, so it may have missed a
@@ -216,7 +217,8 @@ impl Stream {
         should_cache: bool,
         changes: &mut Vec<Change>,
     ) -> StoreVote {
-        let (header, dot) = (&envelope.header, envelope.header.dot);
+        let header = &envelope.header;
+        let dot = envelope.header.dot;
         if dot.key().is_some() {
             // The vote promises that the message precedes later sends of its group [F41].
             self.merge_order_key((header.hlc, dot), now_ms, changes);

@@ -271,7 +271,8 @@ fn message_stored_during_disk_read_is_not_skipped() {
     let read_positions: Vec<Position> =
         replica.messages.keys().copied().filter(|p| *p > after).collect();
     // Repair inserts one message inside the range that was just read and one after it.
-    let (early, late) = (after.0.wall_ms + 3, after.0.wall_ms + 1_001);
+    let early = after.0.wall_ms + 3;
+    let late = after.0.wall_ms + 1_001;
     replica.send(early);
     replica.send(late);
     replica.stream.refill(Q, &read_positions[..5], Some(read_positions[4]), 0);
@@ -420,7 +421,8 @@ fn lease_rows_match_golden_bytes() {
     bytes.extend([5; 16]);
     bytes.extend([6, 7, 0, 8, 0, 9, 10, 1, 11, 12, 13, 14, 1, 1, 1, 1, 7, 0, 1, 15]);
     assert_eq!(postcard::to_stdvec(&attempt).unwrap(), bytes);
-    let (attempts, previous) = (vec![attempt], vec![attempt]);
+    let attempts = vec![attempt];
+    let previous = vec![attempt];
     let row = GrantRow { counter: 4, holder: "b".into(), attempts, previous };
     let golden = [&[4, 1, b'b', 1], &bytes[..], &[1], &bytes[..]].concat();
     assert_eq!(postcard::to_stdvec(&row).unwrap(), golden);

@@ -80,7 +80,8 @@ impl Catalog {
         with_credentials: bool,
     ) -> Result<(Self, u64), CliError> {
         for _ in 0..LISTINGS_MAX {
-            let (mut catalog, mut time_ms) = (Self::default(), None);
+            let mut catalog = Self::default();
+            let mut time_ms = None;
             let mut request = json!({ "include_credentials": with_credentials });
             loop {
                 let mut page = post_json(broker, "/v1/definitions/exports", &request).await?;

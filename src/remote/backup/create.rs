@@ -134,13 +134,16 @@ async fn write_backup(
         warnings: BTreeSet::new(),
     });
     let mut brokers: Vec<_> = (0..CONCURRENCY).map(|_| broker.fork()).collect();
-    let (mut previous_ms, mut changes) = (started_ms, Changes::default());
+    let mut previous_ms = started_ms;
+    let mut changes = Changes::default();
     for _ in 0..PASSES {
         let since_ms = previous_ms.saturating_sub(MARGIN_MS);
         for streams in stages(&catalog) {
             let streams = RefCell::new(streams.into_iter());
-            let (next, output) = (&|| streams.borrow_mut().next(), &output);
-            let (catalog, stale) = (&catalog, &changes.stale_queues);
+            let next = &|| streams.borrow_mut().next();
+            let output = &output;
+            let catalog = &catalog;
+            let stale = &changes.stale_queues;
             let workers = brokers.iter_mut().map(|broker| async move {
                 while let Some(stream) = next() {
                     let is_stale = stream.0 == StreamKind::Queue && stale.contains(&stream.1);
@@ -153,7 +156,8 @@ async fn write_backup(
         }
         let (latest, now_ms) = fetch_catalog(broker).await?;
         changes.merge(&mut catalog, &latest);
-        (previous_ms, started_ms) = (started_ms, now_ms);
+        previous_ms = started_ms;
+        started_ms = now_ms;
     }
     let Output { backup, mut warnings, .. } = output.into_inner();
     warnings.extend(changes.replaced.into_iter().chain(changes.rerouted));
@@ -281,7 +285,8 @@ async fn read_stream(
     if !is_first_read && since_ms.is_some() {
         request["moved_since_ms"] = json!(since_ms);
     }
-    let (mut seen, repeats_from_ms) = (seen.unwrap_or_default(), output.borrow().repeats_from_ms);
+    let mut seen = seen.unwrap_or_default();
+    let repeats_from_ms = output.borrow().repeats_from_ms;
     loop {
         let body = match post(broker, "/v1/backup/exports", &request).await {
             Ok(body) => body,
@@ -344,8 +349,8 @@ mod tests {
 
     #[test]
     fn new_dead_letter_route_makes_its_destinations_stale() {
-        let (mut known, mut changes) =
-            (catalog(&[("a", ""), ("b", "a"), ("c", "")]), Changes::default());
+        let mut known = catalog(&[("a", ""), ("b", "a"), ("c", "")]);
+        let mut changes = Changes::default();
         changes.merge(&mut known, &catalog(&[("b", "a"), ("e", "b")]));
         assert_eq!(names(&known), ["z", "ce", "b", "a"]);
         assert!(changes.stale_queues.is_empty());

@@ -71,7 +71,8 @@ async fn import(broker: &mut RemoteBroker, wanted: Catalog, dry_run: bool) -> Re
     let has_credentials =
         wanted.0.iter().any(|((kind, _), it)| *kind == Kind::ApiKey || !it["webhook"].is_null());
     let (current, _) = Catalog::fetch(broker, has_credentials).await?;
-    let (mut changed, mut changes) = (Catalog::default(), Vec::new());
+    let mut changed = Catalog::default();
+    let mut changes = Vec::new();
     for ((kind, name), definition) in &wanted.0 {
         let target = definition["settings"]["dead_letter_queue"].as_str().unwrap_or_default();
         if !target.is_empty()
@@ -124,7 +125,8 @@ fn is_same_but_for_creator(current: &Value, wanted: &Value) -> bool {
 fn differences(prefix: &str, current: &Value, wanted: &Value) -> Vec<String> {
     let mut lines = Vec::new();
     for (field, value) in wanted.as_object().into_iter().flatten() {
-        let (path, before) = (format!("{prefix}{field}"), &current[field]);
+        let path = format!("{prefix}{field}");
+        let before = &current[field];
         match path.as_str() {
             // An existing user keeps these.
             "password_hash" | "oidc_subject" => {}

@@ -77,7 +77,8 @@ impl fmt::Display for Summary {
         let plural = |count| if count == 1 { "" } else { "s" };
         write!(f, "{} message{}", self.messages, plural(self.messages))?;
         for kind in Kind::ALL {
-            let (count, name) = (self.catalog.of(kind).count(), kind.name().replace('_', " "));
+            let count = self.catalog.of(kind).count();
+            let name = kind.name().replace('_', " ");
             if count > 0 {
                 write!(f, ", {count} {}{}", name.replace("api", "API"), plural(count))?;
             }
@@ -134,7 +135,8 @@ impl NewBackup {
         let id = format!("{:016x}", (&SystemRng as &dyn Rng).u64());
         let temporary = path.with_added_extension(format!("{id}.partial"));
         let file = File::options().write(true).create_new(true).mode(0o600).open(&temporary);
-        let (file, temporary) = (file.with_context(context)?, Temporary(temporary));
+        let file = file.with_context(context)?;
+        let temporary = Temporary(temporary);
         let writer = Writer::new(file, passphrase, COST_LOG2, &SystemRng).with_context(context)?;
         let written_by = env!("CARGO_PKG_VERSION").to_owned();
         let manifest = Manifest { format: FORMAT, id, started_at_ms, written_by };
@@ -153,7 +155,8 @@ impl NewBackup {
             self.messages += messages.len();
         }
         self.bytes += json.len() as u64;
-        let (messages, bytes) = (self.messages, HumanBytes(self.bytes));
+        let messages = self.messages;
+        let bytes = HumanBytes(self.bytes);
         self.progress.set_message(format!("backing up: {messages} messages, {bytes}"));
         Ok(())
     }
@@ -221,7 +224,8 @@ fn read_chunk(reader: &mut Reader<File>) -> anyhow::Result<Option<Chunk>> {
 pub(super) fn verify(path: &Path, passphrase: &str) -> anyhow::Result<Summary> {
     let read = || {
         let mut backup = Backup::open(path, passphrase, "verifying")?;
-        let (mut catalog, mut count) = (Catalog::default(), 0);
+        let mut catalog = Catalog::default();
+        let mut count = 0;
         while let Some(chunk) = backup.read()? {
             match chunk {
                 Chunk::Manifest(_) => bail!("the backup has two manifests"),

@@ -104,7 +104,8 @@ async fn post(
     body: &impl Serialize,
 ) -> Result<Bytes, RequestError> {
     let body = serde_json::to_vec(body).expect("requests are always serializable");
-    let (call, mut attempt) = (Call::new(Method::POST, path, body.into()), 1);
+    let call = Call::new(Method::POST, path, body.into());
+    let mut attempt = 1;
     loop {
         let error = match broker.call(&call, true, Duration::ZERO).await {
             Ok(response) => return Ok(response.body),

@@ -144,7 +144,8 @@ fn pause_callers(catalog: &mut Catalog) -> Vec<String> {
     let mut commands = Vec::new();
     for ((kind, _), definition) in &mut catalog.0 {
         let text = |field: &str| definition[field].as_str().unwrap_or_default();
-        let (name, has_webhook) = (text("name"), !definition["webhook"].is_null());
+        let name = text("name");
+        let has_webhook = !definition["webhook"].is_null();
         let command = match kind {
             Kind::Queue if has_webhook => format!("queue update {name} --paused=false"),
             Kind::Subscription if has_webhook => {
@@ -207,7 +208,8 @@ async fn load_messages(
                 message.deliveries.retain(|it| it.subscription.as_ref().is_none_or(exists));
             }
             let count = counts.entry((kind, name.clone())).or_default();
-            let (first_index, restore_id) = (*count, backup.manifest.id.clone());
+            let first_index = *count;
+            let restore_id = backup.manifest.id.clone();
             *count += messages.len() as i64;
             return Ok(Some(ImportRequest { kind, name, restore_id, first_index, messages }));
         }

@@ -131,7 +131,8 @@ impl LeaseClient {
     /// Extends a lease each time a third of it has passed. Returns when it is lost or has expired.
     pub(super) async fn keep(&self, lease: &Lease) -> LeaseError {
         let item = json!({ "receipt": lease.receipt, "lease_seconds": lease.duration.as_secs() });
-        let (body, mut expiry) = (json!({ "extend": [item] }), lease.first_expiry);
+        let body = json!({ "extend": [item] });
+        let mut expiry = lease.first_expiry;
         loop {
             let remaining = expiry.saturating_duration_since(Instant::now());
             sleep(remaining.saturating_sub(lease.duration * 2 / 3)).await;

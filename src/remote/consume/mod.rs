@@ -145,14 +145,16 @@ impl Worker {
     /// Receives messages until the worker stops, then waits until all of them are settled.
     async fn run(self: &Arc<Self>) {
         while self.stopping.run_until_cancelled(self.wait_for_capacity()).await.is_some() {
-            let (key, count) = (random_key(), self.slots.available_permits());
+            let key = random_key();
+            let count = self.slots.available_permits();
             let messages = match self.stopping.run_until_cancelled(self.poll(&key, count)).await {
                 Some(messages) => messages,
                 // The aborted poll may have leased messages. Their tasks requeue them.
                 None => self.client.recover(&key, count).await,
             };
             for message in messages {
-                let (worker, lease) = (self.clone(), self.client.lease(&message));
+                let worker = self.clone();
+                let lease = self.client.lease(&message);
                 let slot = self.slots.clone().acquire_owned().await;
                 SystemSpawn.task(Box::pin(async move {
                     worker.process(&message, &lease).await;

@@ -35,7 +35,8 @@ impl Maintenance {
         let (should_close, should_prune) =
             cell.compaction.record_forwarded_messages(link.id, count);
         if should_close {
-            let (maintenance, link) = (self.clone(), link.with_new_deadline());
+            let maintenance = self.clone();
+            let link = link.with_new_deadline();
             self.replica.spawn().task(Box::pin(async move {
                 // If a replica does not respond, the next batch of messages triggers a retry.
                 let _ = maintenance.close_gaps(&link).await;

@@ -103,7 +103,9 @@ impl Maintenance {
         if !replica.decide(&cell, reader, |state, _| state.has_expirable_messages(reader)) {
             return Ok(0);
         }
-        let (mut expired, mut after, mut limit) = (0, None, 1);
+        let mut expired = 0;
+        let mut after = None;
+        let mut limit = 1;
         loop {
             let stream = &stream.with_new_deadline();
             let (mut positions, next) =
@@ -277,7 +279,8 @@ impl Maintenance {
         reader: SubscriptionId,
         retention_ms: u64,
     ) -> Result<bool, ReplicaError> {
-        let (store, generation) = (self.replica.store().clone(), stream.generation);
+        let store = self.replica.store().clone();
+        let generation = stream.generation;
         let read = move || scan::positions(&store, generation, reader, None, 1);
         let page = blocking(&**self.replica.spawn(), read).await;
         let (mut positions, _) =

@@ -79,7 +79,8 @@ impl Maintenance {
         let replica = &self.replica;
         // Skip an unresponsive source until the next round, so that it does not delay the other
         // sources.
-        let (mut after, mut unresponsive) = (None, BTreeSet::new());
+        let mut after = None;
+        let mut unresponsive = BTreeSet::new();
         loop {
             let (copies, next) =
                 replica.with_state(cell, |state, now_ms| state.copies_to_check(after, now_ms));

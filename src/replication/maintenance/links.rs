@@ -152,7 +152,9 @@ impl Maintenance {
                 source.last_error = error;
             }
         }
-        let (mut moved, mut result, mut blocked_groups) = (0, Ok(()), BTreeSet::new());
+        let mut moved = 0;
+        let mut result = Ok(());
+        let mut blocked_groups = BTreeSet::new();
         while !pending.is_empty() && result.is_ok() {
             let positions = pending.iter().map(|it| it.position).collect();
             // Read only as much as fits in memory.
@@ -386,7 +388,8 @@ impl Maintenance {
             use ReplicaError::{DiskFull, Full, TooManyKeys};
             matches!(it, StoreOutcome::NotStored(DiskFull | Full | TooManyKeys))
         };
-        let (mut results, mut batch_size) = (Vec::with_capacity(copies.len()), copies.len());
+        let mut results = Vec::with_capacity(copies.len());
+        let mut batch_size = copies.len();
         while results.len() < copies.len() {
             let rest = &copies[results.len()..];
             let batch = &rest[..batch_size.min(rest.len())];
@@ -492,7 +495,8 @@ impl Maintenance {
         let is_dead_letter = matches!(link.provenance, Provenance::DeadLetter(_));
         // Only a keyed copy references its original. A sequenced copy's dot already identifies it.
         let original = dot.key().map(|_| {
-            let (stream, reader) = (link.source.generation, link.reader);
+            let stream = link.source.generation;
+            let reader = link.reader;
             let dead_letter_link = is_dead_letter.then_some(link.id);
             Arc::new(Original { stream, reader, dot: source.dot, dead_letter_link })
         });

@@ -38,7 +38,8 @@ impl Replica {
         let cell = self.cell_for(header).await?;
         let admission = self.admit(WriteClass::Reserve, ballots.len() * ROW_BYTES)?;
         let (ticket, rejected) = self.decide(&cell, reader, |stream, now_ms| {
-            let (mut rejected, mut changes) = (Vec::with_capacity(ballots.len()), Vec::new());
+            let mut rejected = Vec::with_capacity(ballots.len());
+            let mut changes = Vec::new();
             for ballot in ballots {
                 let (is_rejected, change) = stream.reject_ballot(reader, *ballot, now_ms);
                 rejected.push(is_rejected);
@@ -174,7 +175,8 @@ impl Maintenance {
         let peers: Vec<NodeId> =
             stream.view.replicas().into_iter().filter(|node| *node != local_node).collect();
         let query = |node: NodeId| {
-            let (peer, request) = (self.coordinator.peers().get(node), request.clone());
+            let peer = self.coordinator.peers().get(node);
+            let request = request.clone();
             async move { Some((node, peer?.call(request, RESPONSE_TIMEOUT).await.ok()?.response)) }
         };
         let parse = |response: Option<(NodeId, Response)>| match response {

@@ -84,9 +84,11 @@ impl Operations {
             let (_, response) = self.replica.active_lease(&stream.header(), reader, dot).await?;
             return Ok(if let Response::Leases(leases) = response { leases } else { Vec::new() });
         }
-        let (view, request) =
-            (&stream.view, Arc::new(Request::FindLease(stream.header(), reader, dot)));
-        let (mut reports, mut error, majority) = (LeaseReports::default(), None, Notify::new());
+        let view = &stream.view;
+        let request = Arc::new(Request::FindLease(stream.header(), reader, dot));
+        let mut reports = LeaseReports::default();
+        let mut error = None;
+        let majority = Notify::new();
         let local = self.coordinator.local_vote(request.clone());
         let query = self.coordinator.broadcast(
             stream,

@@ -211,8 +211,10 @@ impl Operations {
         let (positions, mut next) = scan.await?;
         let wall_ms = self.coordinator.clock().wall_ms();
         let pending = self.replica.with_state(&cell, |state, now_ms| {
-            let (readers, mut pending) = (state.readers(), Vec::<Pending>::new());
-            let (mut bytes, mut reader_count) = (0, 0);
+            let readers = state.readers();
+            let mut pending = Vec::<Pending>::new();
+            let mut bytes = 0;
+            let mut reader_count = 0;
             for position in
                 positions.iter().filter(|it| !options.only_keyed || it.1.key().is_some())
             {
@@ -255,7 +257,8 @@ impl Operations {
         if payloads.len() < pending.len() {
             return Err(ReplicaError::Behind);
         }
-        let (mut items, mut has_corrupt) = (Vec::new(), false);
+        let mut items = Vec::new();
+        let mut has_corrupt = false;
         for ((position, order_hlc, readers), payload) in pending.into_iter().zip(payloads) {
             if let Payload::Found(stored) = payload
                 && let Some(content) = stream.decrypt(&stored.envelope)
@@ -384,7 +387,8 @@ impl Operations {
         for (reader, states) in batches {
             let max_failures =
                 reader_rules(self.replica.catalog(), stream.generation, reader).max_failures;
-            let (mut items, mut reasons) = (Vec::new(), Reasons::new());
+            let mut items = Vec::new();
+            let mut reasons = Reasons::new();
             for (position, state) in states {
                 items.push(state.to_release(*position, max_failures, wall_ms));
                 if let Some(reason) = state.last_error.as_ref().and_then(|it| it.reason.as_ref()) {

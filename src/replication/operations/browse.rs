@@ -107,7 +107,8 @@ fn read_statuses(
         let status_of = |position: &Position| {
             let dot = position.1;
             let merged = state.merged_state(reader, *position, peers, now_ms);
-            let (status, attempt) = (merged.state, merged.attempt.as_ref());
+            let status = merged.state;
+            let attempt = merged.attempt.as_ref();
             let lease_expires_at_ms = attempt.and_then(|a| match a.state {
                 LeaseState::Leased { until_ms } if status == MessageState::Leased => Some(until_ms),
                 _ => None,
@@ -204,7 +205,8 @@ impl Operations {
         after: Option<Position>,
         limit: usize,
     ) -> Result<scan::PositionPage, ReplicaError> {
-        let (store, generation) = (self.replica.store().clone(), stream.generation);
+        let store = self.replica.store().clone();
+        let generation = stream.generation;
         // Wait for queued writes, so that the scan sees them.
         store.barrier().await.map_err(|_| ReplicaError::Stopping)?;
         let read = move || scan::positions(&store, generation, reader, after, limit);
@@ -281,7 +283,8 @@ impl Operations {
         }
         let mut after = options.after;
         let mut found: Vec<MessageStatus> = Vec::new();
-        let (mut is_end, mut waited) = (false, Duration::ZERO);
+        let mut is_end = false;
+        let mut waited = Duration::ZERO;
         for _ in 0..SCANS_MAX {
             let (mut positions, next) =
                 self.scan_positions(stream, reader, after, POSITIONS_PER_SCAN).await?;
@@ -302,7 +305,8 @@ impl Operations {
         }
         if found.len() > options.limit {
             found.truncate(options.limit);
-            (after, is_end) = (found.last().map(|status| status.position), false);
+            after = found.last().map(|status| status.position);
+            is_end = false;
         }
         let decrypting = self.decrypt_page(
             (stream, cell),

@@ -61,7 +61,8 @@ impl Operations {
         if acks.items.is_empty() {
             return receiving.await;
         }
-        let (items, on_early) = (acks.items.clone(), &mut |_: &dyn Fn(_) -> _| {});
+        let items = acks.items.clone();
+        let on_early = &mut |_: &dyn Fn(_) -> _| {};
         let settling =
             self.settle_round(stream, options.reader, items, Round::RecordWithReceive, on_early);
         // The first poll records the acknowledgments in this replica, so the receive already sees

@@ -178,9 +178,11 @@ impl Coalesce for CoalescedSettlement {
     fn run(batch: Vec<QueuedRequest<Self>>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let Some((first, _)) = batch.first() else { return };
-            let (operations, reader) = (first.operations.clone(), first.reader);
+            let operations = first.operations.clone();
+            let reader = first.reader;
             let stream = operations.coordinator.with_current_view(&first.stream).into_owned();
-            let (mut items, mut reasons) = (Vec::new(), Reasons::new());
+            let mut items = Vec::new();
+            let mut reasons = Reasons::new();
             let mut pending = PendingRequests::new(batch.into_iter().map(|(settlement, reply)| {
                 items.extend(&settlement.items);
                 reasons.extend(settlement.reasons);
@@ -327,7 +329,9 @@ impl Operations {
         let can_share = options.max_per_group <= 1;
         let mut unsent = acks.items.clone();
         for _ in 0..if can_share { UNSERVED_BATCHES_MAX } else { 0 } {
-            let (operations, stream, options) = (self.clone(), stream.clone(), options.clone());
+            let operations = self.clone();
+            let stream = stream.clone();
+            let options = options.clone();
             let receive = CoalescedReceive { operations, stream, options, acks: unsent.clone() };
             if !is_small(&receive) {
                 break;

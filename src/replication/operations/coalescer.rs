@@ -79,7 +79,8 @@ impl<R: Coalesce> Coalescer<R> {
     /// Runs a request, alone or in a batch. Returns `None` if the node is stopping, in which case
     /// the outcome is unknown.
     pub(super) async fn submit(self: &Arc<Self>, request: R) -> Option<R::Outcome> {
-        let ((reply, outcome), key) = (oneshot::channel(), request.lane());
+        let (reply, outcome) = oneshot::channel();
+        let key = request.lane();
         let (alone, starts_batching) = {
             let mut lanes = self.lanes();
             let new = || LaneState {
@@ -113,7 +114,8 @@ impl<R: Coalesce> Coalescer<R> {
             // Requests that have been read already, but whose tasks have not run, join the batch.
             tokio::task::yield_now().await;
             let batch = self.next_batch(&key);
-            let (count, started_at) = (batch.len(), Instant::now());
+            let count = batch.len();
+            let started_at = Instant::now();
             if count == 0 {
                 return;
             }
@@ -148,16 +150,19 @@ impl<R: Coalesce> Coalescer<R> {
 
     /// Takes a lane's next batch. If the batch is empty, the lane stops batching.
     fn next_batch(&self, key: &R::Lane) -> Vec<QueuedRequest<R>> {
-        let (mut lanes, mut batch) = (self.lanes(), Vec::<QueuedRequest<R>>::new());
+        let mut lanes = self.lanes();
+        let mut batch = Vec::<QueuedRequest<R>>::new();
         let Some(lane) = lanes.get_mut(key) else { return batch };
-        let (mut messages, mut bytes) = (0, 0);
+        let mut messages = 0;
+        let mut bytes = 0;
         while let Some((mut request, reply)) = lane.queue.pop_front() {
             if request.stream().deadline.remaining().is_zero() {
                 let _ = reply.send(request.timeout_outcome());
                 continue;
             }
             let (count, size) = request.size();
-            (messages, bytes) = (messages + count, bytes + size);
+            messages = messages + count;
+            bytes = bytes + size;
             let fits = messages <= COALESCED_MESSAGES_MAX && bytes <= INLINE_WORK_BYTES_MAX;
             if let Some((first, _)) = batch.first_mut()
                 && !(fits && try_join(first.stream(), request.stream()))
@@ -167,7 +172,8 @@ impl<R: Coalesce> Coalescer<R> {
             }
             batch.push((request, reply));
         }
-        (lane.is_batching, lane.awaited) = (!batch.is_empty(), None);
+        lane.is_batching = !batch.is_empty();
+        lane.awaited = None;
         if !lane.is_batching && lane.alone == 0 {
             lanes.remove(key);
         }
@@ -179,7 +185,8 @@ impl<R: Coalesce> Coalescer<R> {
 /// view [F20, R3], and their remaining times must be within a factor of two. If the request joins,
 /// the batch takes the earlier deadline [R54].
 fn try_join(batch: &mut StreamRef, next: &StreamRef) -> bool {
-    let (batch_remaining, next_remaining) = (batch.deadline.remaining(), next.deadline.remaining());
+    let batch_remaining = batch.deadline.remaining();
+    let next_remaining = next.deadline.remaining();
     let fits = batch.header() == next.header()
         && batch_remaining.min(next_remaining) >= batch_remaining.max(next_remaining) / 2;
     if fits && next_remaining < batch_remaining {

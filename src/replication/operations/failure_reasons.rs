@@ -32,7 +32,8 @@ impl Operations {
         dot: Dot,
         reason: &Reason,
     ) -> Bytes {
-        let (key, aad) = (&stream.key, associated_data(stream, reader));
+        let key = &stream.key;
+        let aad = associated_data(stream, reader);
         encrypt_reason(key, &dot, &aad, reason.0.as_bytes(), self.coordinator.rng()).into()
     }
 
@@ -72,7 +73,8 @@ impl Operations {
         if !has_reason.contains(&true) || store.barrier().await.is_err() {
             return vec![None; dots.len()];
         }
-        let (generation, requested) = (stream.generation, dots.clone());
+        let generation = stream.generation;
+        let requested = dots.clone();
         let read = move || {
             let read_one = |(dot, has_reason): (Dot, bool)| {
                 if !has_reason {

@@ -22,7 +22,8 @@ impl Operations {
         options: &ReceiveOptions,
         (requester, started_ms): (RequesterId, u64),
     ) -> Result<LeasedBatch, ReceiveError> {
-        let (reader, duration_ms) = (options.reader, options.duration_ms);
+        let reader = options.reader;
+        let duration_ms = options.duration_ms;
         let replica = &self.replica;
         let cell = decrypted.picked.cell.clone();
         let mut op = lease_op(stream, options, requester, &decrypted.messages);
@@ -70,7 +71,8 @@ impl Operations {
         let full_op = with_payload(&cell, &op, &decrypted.messages);
         let deliveries = decrypted.messages.drain(..).map(deliver).collect();
         // From here on, dropping `batch` withdraws the leases.
-        let (operations, stream) = (self.clone(), stream.clone());
+        let operations = self.clone();
+        let stream = stream.clone();
         let batch = LeasedBatch { operations, stream, reader, deliveries, is_repeat: false };
         let replica = replica.clone();
         let local = async move { replica.reply_leased(ticket, votes).await };
@@ -132,7 +134,8 @@ impl Operations {
         }
         // Dropping this withdraws the lost leases, even if the client disconnects during
         // `apply_hints` [R25].
-        let (operations, reader) = (self.clone(), batch.reader);
+        let operations = self.clone();
+        let reader = batch.reader;
         let lost = LeasedBatch {
             operations,
             stream: stream_ref,

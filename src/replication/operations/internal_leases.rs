@@ -192,7 +192,9 @@ impl Operations {
         };
         let mut leases: Vec<_> =
             positions.iter().map(|position| (ack(position), voters.clone())).collect();
-        let (mut error, mut highest_counter, mut due_in_ms) = (None, 0, BTreeMap::new());
+        let mut error = None;
+        let mut highest_counter = 0;
+        let mut due_in_ms = BTreeMap::new();
         let local = self.coordinator.local_vote(request.clone());
         self.coordinator
             .broadcast(stream, QuorumRequest::new(request), local, |node, response| {
@@ -220,7 +222,8 @@ impl Operations {
             .into_iter()
             .map(|(ack, _)| SettleItem { action: SettleAction::Withdraw, ..ack })
             .collect();
-        let (is_outbid, has_quorum) = (highest_counter > 0, voters.has_quorum());
+        let is_outbid = highest_counter > 0;
+        let has_quorum = voters.has_quorum();
         Ok(LeaseRound { won, lost, error, is_outbid, has_quorum, due_in_ms })
     }
 }

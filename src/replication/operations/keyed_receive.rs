@@ -90,7 +90,8 @@ impl Operations {
             leased.truncate(options.max);
         }
         let deliveries = self.extend_and_read(cell, stream, options, leased, started_ms).await?;
-        let (operations, stream) = (self.clone(), stream.clone());
+        let operations = self.clone();
+        let stream = stream.clone();
         let mut batch = LeasedBatch { operations, stream, reader, deliveries, is_repeat: true };
         if is_batched {
             batch.take_out_of_order(cell);
@@ -125,7 +126,8 @@ impl Operations {
         mut leased: Vec<Attempt>,
         started_ms: u64,
     ) -> Result<Vec<Delivery>, ReceiveError> {
-        let (reader, duration_ms) = (options.reader, options.duration_ms);
+        let reader = options.reader;
+        let duration_ms = options.duration_ms;
         let positions = leased.iter().map(|attempt| attempt.position).collect();
         let payloads = self.read_payloads(stream, positions, options.bytes_max).await;
         if payloads.is_empty() {
@@ -165,15 +167,17 @@ impl Operations {
                 (SettleOutcome::Unknown, _) => return Err(ReceiveError::NoQuorum),
             };
             let content = stream.decrypt(&stored.envelope).ok_or(UNREADABLE)?;
-            let (header, dead_letter) = (stored.envelope.header.clone(), attempt.dead_letter);
-            let (lease, last_error, is_suspect) = (*lease, None, attempt.is_suspect);
+            let header = stored.envelope.header.clone();
+            let dead_letter = attempt.dead_letter;
+            let lease = *lease;
+            let is_suspect = attempt.is_suspect;
             deliveries.push(Delivery {
                 order_hlc: order_hlc(cell, &header),
                 header,
                 content,
                 lease,
                 dead_letter,
-                last_error,
+                last_error: None,
                 is_suspect,
             });
         }

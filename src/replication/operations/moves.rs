@@ -138,7 +138,9 @@ impl Operations {
         if moves.is_empty() {
             return Ok(Vec::new());
         }
-        let (operations, source, count) = (self.clone(), source.clone(), moves.len());
+        let operations = self.clone();
+        let source = source.clone();
+        let count = moves.len();
         let moving = self.run_to_completion(async move {
             let positions = moves.iter().map(|it| it.position).collect();
             let leases =
@@ -150,8 +152,8 @@ impl Operations {
                 leases.into_iter().map(|it| (it.position.1, it)).collect();
             let mut lanes: BTreeMap<Result<String, usize>, Vec<_>> = BTreeMap::new();
             for (i, entry) in moves.into_iter().enumerate() {
-                let (lane, lease) =
-                    (entry.copy.content.group.clone().ok_or(i), leases.remove(&entry.position.1));
+                let lane = entry.copy.content.group.clone().ok_or(i);
+                let lease = leases.remove(&entry.position.1);
                 lanes.entry(lane).or_default().push((i, entry, lease));
             }
             let lanes = lanes.into_values().map(|lane| operations.move_in_order(&source, lane));
@@ -202,7 +204,8 @@ impl Operations {
         source: &StreamRef,
         lane: Vec<(usize, Move, Option<SettleItem>)>,
     ) -> Vec<(usize, MoveOutcome)> {
-        let (mut outcomes, mut unused) = (Vec::<(usize, MoveOutcome)>::new(), Vec::new());
+        let mut outcomes = Vec::<(usize, MoveOutcome)>::new();
+        let mut unused = Vec::new();
         for (i, entry, lease) in lane {
             let may_move = outcomes.last().is_none_or(|(_, last)| *last == MoveOutcome::Done)
                 && entry.delay_ms_max.is_none_or(|max| entry.copy.delay_ms <= max);
@@ -268,7 +271,9 @@ impl Operations {
         (from_ms, delay_ms): (u64, u64),
         was_received: bool,
     ) -> Result<RescheduleOutcome, ReplicaError> {
-        let (operations, stream, reader) = (self.clone(), stream.clone(), SubscriptionId::QUEUE);
+        let operations = self.clone();
+        let stream = stream.clone();
+        let reader = SubscriptionId::QUEUE;
         let rescheduling = self.run_to_completion(async move {
             let Some(lease) =
                 operations.lease_for_move(&stream, reader, vec![position]).await?.pop()

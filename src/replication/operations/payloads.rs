@@ -21,14 +21,16 @@ impl Operations {
         stream: &StreamRef,
         options: &ReceiveOptions,
     ) -> DecryptedBatch {
-        let (bytes_max, count) = (options.bytes_max, picked.messages.len());
-        let (now_ms, retention) =
-            (self.replica.service_clock().now_ms(), (options.reader, options.retention_ms));
+        let bytes_max = options.bytes_max;
+        let count = picked.messages.len();
+        let now_ms = self.replica.service_clock().now_ms();
+        let retention = (options.reader, options.retention_ms);
         let uncached: Vec<Position> =
             picked.messages.iter().filter(|(_, e)| e.is_none()).map(|(p, _)| *p).collect();
         let (payloads, _permit) = self.read_with_permit(stream, uncached, bytes_max).await;
         let mut payloads = payloads.into_iter();
-        let (mut messages, mut bytes) = (Vec::with_capacity(picked.messages.len()), 0);
+        let mut messages = Vec::with_capacity(picked.messages.len());
+        let mut bytes = 0;
         let mut rest = Vec::new();
         for (position, payload) in std::mem::take(&mut picked.messages) {
             let result = match payload {
@@ -67,7 +69,9 @@ impl Operations {
         let is_stuck = count > 0 && rest.len() == count;
         picked.messages = rest;
         let unleased = messages.iter().map(|m| (m.position, Some(m.stored.clone()))).collect();
-        let (cell, operations, reader) = (picked.cell.clone(), self.clone(), options.reader);
+        let cell = picked.cell.clone();
+        let operations = self.clone();
+        let reader = options.reader;
         let side = options.side();
         let picked = PickedBatch { cell, operations, reader, side, messages: unleased };
         DecryptedBatch { messages, picked, is_stuck }
@@ -96,7 +100,8 @@ impl Operations {
             return (Vec::new(), None);
         }
         let permit = self.acquire_read_permit(stream, &positions, bytes_max).await;
-        let (store, generation) = (self.replica.store().clone(), stream.generation);
+        let store = self.replica.store().clone();
+        let generation = stream.generation;
         if store.barrier().await.is_err() {
             return (Vec::new(), None);
         }

@@ -101,8 +101,14 @@ impl Operations {
         // A replica abstains on a keyed message that it does not know. If a majority does so, the
         // message was never confirmed, or was settled everywhere and then forgotten [F1].
         let items = vec![unleased_item(position, SettleAction::Remove)];
-        let (header, reasons) = (stream.header(), Reasons::new());
-        let check = Request::Settle(SettleOp { header, reader, check_only: true, items, reasons });
+        let header = stream.header();
+        let check = Request::Settle(SettleOp {
+            header,
+            reader,
+            check_only: true,
+            items,
+            reasons: Reasons::new(),
+        });
         let abstains = |response| response == Response::Settled(vec![SettleVote::Abstained]);
         let (tally, _) = self.coordinator.poll(stream, check, abstains).await;
         if tally.has_quorum() { SettleOutcome::Done } else { outcome }
@@ -147,7 +153,8 @@ impl Operations {
         let mut seen = self.quorum_context(stream).await.ok_or(ReplicaError::Overloaded)?;
         // If even one replica has purged, repair settles the messages everywhere. From then on, the
         // purge must not be reported as rejected [R30].
-        let (mut count, mut may_have_purged) = (0, false);
+        let mut count = 0;
+        let mut may_have_purged = false;
         loop {
             let op = SubscriptionOp::Purge(reader, seen.clone());
             let request = Request::Subscription(stream.header(), op);

@@ -330,7 +330,8 @@ impl Operations {
         attempt: (RequesterId, u64),
     ) -> Result<LeasedBatch, ReceiveError> {
         let mut checked_at = Instant::now();
-        let (mut is_confirmed, mut lost_attempts) = (false, 0);
+        let mut is_confirmed = false;
+        let mut lost_attempts = 0;
         if options.max == 0 {
             // Delivery is paused, so skip the search.
             let resumed = Box::pin(self.resume_receive(cell, stream, options, attempt)).await?;
@@ -365,7 +366,8 @@ impl Operations {
                 if let Some(batch) = resume().await? {
                     return Ok(batch);
                 }
-                (is_confirmed, checked_at) = (false, Instant::now());
+                is_confirmed = false;
+                checked_at = Instant::now();
             } else if !has_picked {
                 if !is_confirmed && let Some(batch) = resume().await? {
                     return Ok(batch);
@@ -390,7 +392,8 @@ impl Operations {
     }
 
     fn reached_limit(&self, cell: &StreamCell, options: &ReceiveOptions) -> Option<Limit> {
-        let (reader, now_ms) = (options.reader, self.replica.service_clock().now_ms());
+        let reader = options.reader;
+        let now_ms = self.replica.service_clock().now_ms();
         cell.decide(|state| {
             if state.in_flight(reader) >= options.in_flight_max {
                 Some(Limit::InFlight)
@@ -409,9 +412,10 @@ impl Operations {
         stream: &StreamRef,
         options: &ReceiveOptions,
     ) -> LeasedBatch {
-        let (operations, stream) = (self.clone(), stream.clone());
-        let (reader, deliveries) = (options.reader, Vec::new());
-        LeasedBatch { operations, stream, reader, deliveries, is_repeat: false }
+        let operations = self.clone();
+        let stream = stream.clone();
+        let reader = options.reader;
+        LeasedBatch { operations, stream, reader, deliveries: Vec::new(), is_repeat: false }
     }
 
     async fn pick(
@@ -420,7 +424,8 @@ impl Operations {
         stream: &StreamRef,
         options: &ReceiveOptions,
     ) -> Result<PickedBatch, ReceiveError> {
-        let (reader, side) = (options.reader, options.side());
+        let reader = options.reader;
+        let side = options.side();
         let try_pick = |may_dead_letter: bool| {
             self.replica.decide(cell, reader, |state, now_ms| {
                 if may_dead_letter && state.has_deferred_dead_letters(reader) {
@@ -446,7 +451,8 @@ impl Operations {
                 may_dead_letter = false;
                 continue;
             };
-            let (cell, operations) = (cell.clone(), self.clone());
+            let cell = cell.clone();
+            let operations = self.clone();
             if !needs_refill {
                 return Ok(PickedBatch { cell, operations, reader, side, messages });
             }

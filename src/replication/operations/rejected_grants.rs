@@ -89,7 +89,8 @@ impl Operations {
             mut group_full,
             is_behind,
         } = hints;
-        let (replica, reader) = (&self.replica, batch.reader);
+        let replica = &self.replica;
+        let reader = batch.reader;
         if !contested.is_empty() {
             replica.repair_queue().mark_changed(batch.stream.generation);
         }
@@ -141,7 +142,8 @@ impl Operations {
             return;
         }
         *last_query = Some(Instant::now());
-        let (replica, mut after) = (&self.replica, None);
+        let replica = &self.replica;
+        let mut after = None;
         loop {
             let request = RepairRequest::Leases(cell.generation, reader, after);
             let Ok(RepairResponse::Leases(leases)) = self.repairer.call_peer(peer, request).await

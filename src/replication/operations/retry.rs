@@ -61,7 +61,8 @@ impl Operations {
         let (candidates, total) =
             self.find_retrying(stream, reader, dots, max + REDRIVE_BATCH_MAX).await?;
         let mut result = RetryResult { remaining: total, ..RetryResult::default() };
-        let (mut rest, mut quota) = (candidates.as_slice(), max);
+        let mut rest = candidates.as_slice();
+        let mut quota = max;
         while !rest.is_empty() && quota > 0 {
             let (batch, later) = rest.split_at(rest.len().min(quota).min(BATCH_MESSAGES));
             let outcomes = match self.retry_batch(stream, reader, batch.to_vec(), now_ms).await {
@@ -73,7 +74,8 @@ impl Operations {
             let leased = outcomes.len() - count(SettleOutcome::Lost);
             result.retried += count(SettleOutcome::Done) as u64;
             result.skipped += (batch.len() - leased) as u64;
-            (rest, quota) = (later, quota - leased);
+            rest = later;
+            quota = quota - leased;
             // Reserve half of the time for the last batch and the response.
             if stream.deadline.remaining() < OPERATION_TIMEOUT / 2 {
                 break;
@@ -93,7 +95,8 @@ impl Operations {
         dots: Option<Vec<Dot>>,
         max: usize,
     ) -> Result<(Vec<Position>, u64), ReplicaError> {
-        let (mut found, mut total) = (BTreeMap::<Dot, (u64, Position)>::new(), 0);
+        let mut found = BTreeMap::<Dot, (u64, Position)>::new();
+        let mut total = 0;
         let accept = |response| {
             let Response::Retrying(messages, count) = response else { return false };
             total = count.max(total);
@@ -122,7 +125,8 @@ impl Operations {
         positions: Vec<Position>,
         from_ms: u64,
     ) -> Result<Vec<SettleOutcome>, ReplicaError> {
-        let (operations, stream) = (self.clone(), stream.clone());
+        let operations = self.clone();
+        let stream = stream.clone();
         let retrying = self.run_to_completion(async move {
             let action = SettleAction::Reschedule { from_ms, delay_ms: 0 };
             let leases = operations.lease_for_move(&stream, reader, positions).await?;

@@ -191,7 +191,8 @@ impl Operations {
         messages: Vec<NewMessage>,
         all_replicas: bool,
     ) -> Vec<StoreOutcome> {
-        let (operations, count) = (self.clone(), messages.len());
+        let operations = self.clone();
+        let count = messages.len();
         if !self.accepts_send_ids(stream, &messages) {
             return vec![StoreOutcome::NotStored(ReplicaError::TooManyKeys); count];
         }
@@ -414,7 +415,8 @@ impl Operations {
         (header, original): (Header, Option<Arc<Original>>),
         plaintext: &[u8],
     ) -> Arc<Envelope> {
-        let (key, rng) = ((&stream.key, stream.generation), self.coordinator.rng());
+        let key = (&stream.key, stream.generation);
+        let rng = self.coordinator.rng();
         let format = Format::for_level(self.replica.store().format().current());
         Arc::new(encrypt_envelope(format, key, (header, original), plaintext, rng))
     }

@@ -55,7 +55,8 @@ impl Operations {
         stream: Generation,
         messages: &[NewMessage],
     ) -> Option<Vec<NewMessage>> {
-        let (clock, rng) = (self.coordinator.clock(), self.coordinator.rng());
+        let clock = self.coordinator.clock();
+        let rng = self.coordinator.rng();
         let count = messages.iter().filter(|it| it.dedup.is_none()).count();
         if count == 0 || !clock.is_synchronized() || !self.send_ids.try_take(stream, count) {
             return None;

@@ -140,7 +140,8 @@ impl Operations {
             matches!(it.action, SettleAction::Extend { .. } | SettleAction::Renew { .. })
         };
         if !is_late || (stream.view.replicas().len() == 1 && !items.iter().any(is_extension)) {
-            let (operations, count) = (self.clone(), items.len());
+            let operations = self.clone();
+            let count = items.len();
             let request =
                 CoalescedSettlement { operations, stream: stream.clone(), reader, items, reasons };
             if is_small(&request) {

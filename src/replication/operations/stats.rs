@@ -223,8 +223,8 @@ impl Operations {
     #[boxed]
     pub async fn streams_by_member(&self) -> BTreeMap<NodeId, u64> {
         let spawn = self.replica.spawn().clone();
-        let (catalog, layout) =
-            (Arc::clone(self.replica.catalog()), self.coordinator.layouts().current());
+        let catalog = Arc::clone(self.replica.catalog());
+        let layout = self.coordinator.layouts().current();
         let count = move || {
             let mut slots = BTreeMap::<(u16, usize), u64>::new();
             for (stream, factor) in catalog.replication_factors() {

@@ -50,7 +50,8 @@ impl Operations {
             ))
             .await;
         }
-        let (replica, local) = (self.replica.clone(), votes.clone());
+        let replica = self.replica.clone();
+        let local = votes.clone();
         let local = async move { replica.reply_stored(ticket, local).await };
         let request = Arc::new(Request::Store(op));
         self.run_store(stream, request, votes, local, (all_replicas, on_early)).await
@@ -76,7 +77,8 @@ impl Operations {
         let keyed = |it: &Arc<Envelope>| it.header.dedup.and(it.header.dot.key());
         let ids: Vec<Option<KeyedId>> = op.envelopes.iter().map(keyed).collect();
         let local_votes: Vec<StoreVote> = accepted.iter().map(|i| votes[*i]).collect();
-        let (replica, local) = (self.replica.clone(), local_votes.clone());
+        let replica = self.replica.clone();
+        let local = local_votes.clone();
         let local = async move { replica.reply_stored(ticket, local).await };
         let mut on_accepted = |outcome_at: &dyn Fn(usize) -> Option<StoreOutcome>| {
             on_early(&|i| outcome_at(accepted.binary_search(&i).ok()?));
@@ -98,8 +100,8 @@ impl Operations {
                 .filter(|it| matches!(it, StoreOutcome::Done { is_duplicate: false, .. }))
                 .cloned()
         });
-        let (winners, mut stored) =
-            (self.await_conflicts(stream, conflicts).await, stored.into_iter());
+        let winners = self.await_conflicts(stream, conflicts).await;
+        let mut stored = stored.into_iter();
         // A message that only a minority stores may still be lost, so it vouches for no other [F53].
         let has_won = |id| winners.contains(&id) || !rule_on(Rule::DuplicatesRequireMajority);
         let outcome = |vote: &StoreVote| match *vote {

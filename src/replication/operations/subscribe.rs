@@ -120,7 +120,8 @@ impl Operations {
                 _ => Err(ReplicaError::Overloaded),
             };
         }
-        let (id, (source, first)) = (backfill.reader, backfill.source());
+        let id = backfill.reader;
+        let (source, first) = backfill.source();
         let cell = self.replica.cell(stream.generation).await?;
         let set = cell.decide(|state| state.subscriptions().clone());
         cell.backfill_cursors().retain(|id, _| set.backfilling.contains(id));
@@ -130,7 +131,8 @@ impl Operations {
         if needs_pull && !self.pull_for_backfill(stream, backfill).await {
             return Err(ReplicaError::Overloaded);
         }
-        let (mut after, mut has_any) = (cursor.or(first), cursor.is_some());
+        let mut after = cursor.or(first);
+        let mut has_any = cursor.is_some();
         loop {
             // Another node may finish the backfill first.
             let set = cell.decide(|state| state.subscriptions().clone());
@@ -197,7 +199,9 @@ impl Operations {
         let is_in_range = |header: &Header| {
             replay_from_ms.is_none_or(|from_ms| header.sent_ms >= from_ms && is_kept(header.dot))
         };
-        let (mut matching, mut read_count, mut has_corrupt) = (Vec::new(), 0, false);
+        let mut matching = Vec::new();
+        let mut read_count = 0;
+        let mut has_corrupt = false;
         for (position, payload) in positions.iter().zip(payloads) {
             let decrypted = match payload {
                 Payload::Skipped => break,

@@ -106,7 +106,8 @@ impl Operations {
                 (Some(cell), notifier, None)
             }
             Route::Remote(nodes) => {
-                let (notifier, cancel) = (Arc::<Notifier>::default(), CancellationToken::new());
+                let notifier = Arc::<Notifier>::default();
+                let cancel = CancellationToken::new();
                 self.watch(nodes, stream.clone(), (reader, side), notifier.clone(), cancel.clone());
                 (None, notifier, Some(cancel.drop_guard()))
             }

@@ -38,7 +38,8 @@ impl WithdrawGuard {
         let should_withdraw =
             options.requester.is_none() && rule_on(Rule::ReleaseUndeliveredLeases);
         let requester = should_withdraw.then_some(requester);
-        let (operations, stream) = (operations.clone(), stream.clone());
+        let operations = operations.clone();
+        let stream = stream.clone();
         Self { operations, stream, reader: options.reader, requester }
     }
 
@@ -50,7 +51,8 @@ impl WithdrawGuard {
 impl Drop for WithdrawGuard {
     fn drop(&mut self) {
         let Some(requester) = self.requester else { return };
-        let (operations, stream) = (self.operations.clone(), self.stream.clone());
+        let operations = self.operations.clone();
+        let stream = self.stream.clone();
         let reader = self.reader;
         self.operations.replica.spawn().task(Box::pin(async move {
             operations.withdraw_request(&stream, reader, requester).await;
@@ -164,7 +166,8 @@ impl Operations {
         if items.is_empty() {
             return;
         }
-        let (operations, stream) = (self.clone(), stream.clone());
+        let operations = self.clone();
+        let stream = stream.clone();
         self.replica.spawn().task(Box::pin(async move {
             operations.withdraw_with_retry(&stream, reader, items).await;
         }));

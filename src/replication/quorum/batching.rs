@@ -81,8 +81,8 @@ impl PeerCall {
     /// replica's decisions can differ only because of their messages. The call uses the earlier
     /// deadline, so the remaining times must be within a factor of two.
     fn can_share_call(&self, other: &Self) -> bool {
-        let (own_remaining, other_remaining) =
-            (self.deadline.remaining(), other.deadline.remaining());
+        let own_remaining = self.deadline.remaining();
+        let other_remaining = other.deadline.remaining();
         let is_compatible = match (self.as_store(), other.as_store()) {
             (Some(first), Some(second)) => {
                 first.header == second.header && first.closed.is_empty() && second.closed.is_empty()
@@ -210,10 +210,12 @@ impl Batcher {
         let BatcherState { queues, waiting_bytes } = &mut *guard;
         let Some(queue) = queues.get_mut(&key) else { return Vec::new() };
         let mut batch: Vec<PeerCall> = Vec::new();
-        let (mut messages, mut bytes) = (0, 0);
+        let mut messages = 0;
+        let mut bytes = 0;
         while let Some(next) = queue.waiting.front() {
             let (count, call_bytes) = next.size();
-            (messages, bytes) = (messages + count, bytes + call_bytes);
+            messages = messages + count;
+            bytes = bytes + call_bytes;
             let is_full = messages > PEER_BATCH_MESSAGES_MAX || bytes > PEER_BATCH_BYTES_MAX;
             if !batch.first().is_none_or(|first| !is_full && first.can_share_call(next)) {
                 break;
@@ -399,7 +401,8 @@ mod tests {
         peer: FakePeer,
         requests: Vec<Arc<Request>>,
     ) -> (Vec<Response>, Vec<usize>) {
-        let (peer, batcher) = (Arc::new(peer), Arc::new(Batcher::default()));
+        let peer = Arc::new(peer);
+        let batcher = Arc::new(Batcher::default());
         let mut receivers = Vec::new();
         for request in requests {
             let (responses, receiver) = response_channel(1);
@@ -462,7 +465,8 @@ mod tests {
 
     #[tokio::test]
     async fn g20_queue_for_unresponsive_replica_is_bounded() {
-        let (peer, batcher) = (Arc::new(SilentPeer), Arc::new(Batcher::default()));
+        let peer = Arc::new(SilentPeer);
+        let batcher = Arc::new(Batcher::default());
         let ciphertext = Bytes::from(vec![0; 8 << 20]);
         let mut receivers = Vec::new();
         for seq in 0..20 {

@@ -26,7 +26,8 @@ impl Coordinator {
         mut on_response: impl FnMut(NodeId, Result<Response, CallError>) -> bool + Send,
     ) {
         let expires_at = Instant::now() + stream.deadline.remaining();
-        let (mut pending, mut failed) = (replicas.to_vec(), Vec::new());
+        let mut pending = replicas.to_vec();
+        let mut failed = Vec::new();
         let mut process =
             |pending: &mut Vec<_>, failed: &mut Vec<_>, responses: Vec<NodeResponse>| {
                 responses.into_iter().any(|(node, response)| {
@@ -73,7 +74,8 @@ impl Coordinator {
     }
 
     async fn wait_until_unresponsive(&self, nodes: &[NodeId], patience: Duration) {
-        let (local_node, health) = (self.deps.replica.node(), self.deps.peers.health());
+        let local_node = self.deps.replica.node();
+        let health = self.deps.peers.health();
         health
             .wait_for(|health| nodes.iter().all(|node| !health.can_call(local_node, *node)))
             .await;

@@ -61,7 +61,8 @@ pub struct StreamRef {
 impl StreamRef {
     /// Returns the header for requests about this stream.
     pub fn header(&self) -> OpHeader {
-        let (stream, record_version) = (self.generation, self.record_version);
+        let stream = self.generation;
+        let record_version = self.record_version;
         OpHeader { stream, record_version, view: self.view.id() }
     }
 
@@ -246,7 +247,8 @@ impl Coordinator {
         mut on_response: impl FnMut(NodeId, Result<Response, CallError>) -> bool + Send,
     ) {
         let local_node = self.deps.replica.node();
-        let (replicas, deadline) = (stream.view.replicas(), stream.deadline);
+        let replicas = stream.view.replicas();
+        let deadline = stream.deadline;
         let to_response = |reply: Result<VoterResponse, StoreFailed>| match reply {
             Ok(reply) => Ok(reply.response),
             Err(StoreFailed) => Err(CallError::Lost),
@@ -272,7 +274,9 @@ impl Coordinator {
         let mut round = (!needs_all && Spares::is_eligible(&request))
             .then(|| self.spares.start_round(&replicas));
         for node in replicas.iter().copied().filter(|node| *node != local_node) {
-            let (request, fallback, sender) = (request.clone(), fallback.clone(), sender.clone());
+            let request = request.clone();
+            let fallback = fallback.clone();
+            let sender = sender.clone();
             self.call_replica(
                 node,
                 PeerCall { request, fallback, deadline, responses: sender },
@@ -354,7 +358,8 @@ impl Coordinator {
         mut accept: impl FnMut(Response) -> bool + Send,
         is_enough: impl Fn(&Tally) -> bool + Send + Sync,
     ) -> (Tally, Option<ReplicaError>) {
-        let (mut tally, mut error) = (Tally::new(stream.view.clone()), None);
+        let mut tally = Tally::new(stream.view.clone());
+        let mut error = None;
         let request = Arc::new(request);
         let local = self.local_vote(request.clone());
         self.broadcast(stream, QuorumRequest::new(request), local, |node, response| {
@@ -409,7 +414,8 @@ impl Coordinator {
         stream: &StreamRef,
         seal: Option<Seal>,
     ) -> Option<(u64, u64)> {
-        let (mut min, mut max) = (u64::MAX, 0);
+        let mut min = u64::MAX;
+        let mut max = 0;
         let accept = |response| {
             let reported = match response {
                 Response::Batch(responses) => match responses[..] {
@@ -420,7 +426,8 @@ impl Coordinator {
                 _ => None,
             };
             let Some(count) = reported else { return false };
-            (min, max) = (min.min(count), max.max(count));
+            min = min.min(count);
+            max = max.max(count);
             true
         };
         let count = Request::Stats(stream.header());

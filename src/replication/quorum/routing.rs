@@ -59,7 +59,8 @@ impl Coordinator {
 
     /// Returns whether this node has a quorum for a stream, but cannot use all of its replicas.
     pub fn is_missing_a_replica(&self, stream: &StreamRef) -> bool {
-        let (local_node, health) = (self.deps.replica.node(), self.deps.peers.health().current());
+        let local_node = self.deps.replica.node();
+        let health = self.deps.peers.health().current();
         let is_missing = |node: &NodeId| !health.can_call(local_node, *node);
         stream.view.sets().iter().flatten().any(is_missing)
             && health.has_quorum(local_node, &stream.view)
@@ -141,7 +142,8 @@ impl Coordinator {
     /// Returns the replicas sorted by their availability, then by whether they have disk space,
     /// then by preference order. Includes this node only if its replica is healthy.
     fn replicas_by_preference(&self, stream: &StreamRef) -> Vec<NodeId> {
-        let (local_node, mut nodes) = (self.deps.replica.node(), stream.view.replicas());
+        let local_node = self.deps.replica.node();
+        let mut nodes = stream.view.replicas();
         nodes.retain(|node| *node != local_node || self.is_replica(stream));
         let full = self.full_disks();
         // `is_up` reads the health too, so the health must not stay borrowed.
@@ -156,7 +158,8 @@ impl Coordinator {
     /// Returns the nodes that have reported a full disk, meaning that only the reserved space is
     /// left.
     fn full_disks(&self) -> BTreeSet<NodeId> {
-        let (local_node, is_full) = (self.deps.replica.node(), self.deps.replica.store().is_full());
+        let local_node = self.deps.replica.node();
+        let is_full = self.deps.replica.store().is_full();
         full_disks(&self.deps.members.borrow(), local_node, is_full)
     }
 

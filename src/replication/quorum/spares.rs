@@ -100,7 +100,8 @@ impl Spares {
 
     /// Starts a round that needs only a majority of `replicas`.
     pub(super) fn start_round(&self, replicas: &[NodeId]) -> SpareRound {
-        let (started_at, stats) = (Instant::now(), self.stats());
+        let started_at = Instant::now();
+        let stats = self.stats();
         let recent =
             stats.get(replicas).filter(|it| started_at < it.measured_at + RESELECTION_INTERVAL);
         let (slowest, average) =
@@ -132,7 +133,8 @@ impl Spares {
         replicas: &[NodeId],
         pending: Vec<NodeId>,
     ) {
-        let (now, mut stats) = (Instant::now(), self.stats());
+        let now = Instant::now();
+        let mut stats = self.stats();
         let elapsed = (now - round.started_at).min(SPARE_SYNC_DELAY);
         let slowest = if 2 * pending.len() < replicas.len() { pending } else { Vec::new() };
         let Some(entry) = stats.get_mut(replicas) else {
@@ -172,7 +174,8 @@ mod tests {
     async fn unresponsive_spare_is_flushed_with_backoff() {
         let spares = Spares::default();
         run_round(&spares, &NODES[2..]).await;
-        let (mut round, mut flushed_at_ms) = (spares.start_round(&NODES), Vec::new());
+        let mut round = spares.start_round(&NODES);
+        let mut flushed_at_ms = Vec::new();
         let _call = spares.try_assign(&mut round, NODES[2]);
         while round.has_spares() {
             advance(round.flush_at - Instant::now()).await;
@@ -196,7 +199,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn slowest_replica_is_the_spare_and_is_reselected_each_second() {
-        let (spares, [_, second, third]) = (Spares::default(), NODES);
+        let spares = Spares::default();
+        let [_, second, third] = NODES;
         assert_eq!(run_round(&spares, &[third]).await, []);
         assert_eq!(spares.start_round(&NODES).flush_at, Instant::now() + 2 * ROUND_TIME);
         assert_eq!(run_round(&spares, &[second]).await, [third]);

@@ -37,7 +37,8 @@ impl Repairer {
         cell: &Arc<StreamCell>,
         mut lost: DotSet,
     ) {
-        let (replica, candidates) = (&self.replica, lost.clone());
+        let replica = &self.replica;
+        let candidates = lost.clone();
         let mut peers = stream.view.replicas();
         peers.retain(|node| *node != replica.node());
         if peers.is_empty() {

@@ -42,7 +42,8 @@ impl Repairer {
     /// Attempts the rebuild. Returns `false` if metadata is corrupt, which only a restart can
     /// repair.
     async fn try_rebuild(&self, is_disk_failing: bool) -> Result<bool, String> {
-        let (replica, catalog) = (&self.replica, self.replica.catalog());
+        let replica = &self.replica;
+        let catalog = self.replica.catalog();
         if is_disk_failing && self.coordinator.layouts().is_single_node() {
             return Err(ONLY_REPLICA_ERROR.to_owned());
         }

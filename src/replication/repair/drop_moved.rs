@@ -41,7 +41,8 @@ impl Repairer {
     /// Returns a message for operators. Rows that were already deleted stay deleted.
     #[boxed]
     pub async fn drop_moved_streams(&self, layout: &ActiveLayout) -> Result<usize, &'static str> {
-        let (replica, mut count) = (&self.replica, 0);
+        let replica = &self.replica;
+        let mut count = 0;
         for (stream, replicas) in replica.catalog().replication_factors() {
             let view = layout.placement.view_of(stream, replicas);
             let is_stale = view.is_rejoining(replica.node()) && !layout.is_rejoin_cleanup_done;
@@ -81,7 +82,8 @@ impl Repairer {
     /// # Errors
     /// Returns a message for operators.
     async fn retain_sequenced_messages(&self, stream: Generation) -> Result<bool, &'static str> {
-        let (replica, _exclusive) = (&self.replica, self.rewrite_lock.lock().await);
+        let replica = &self.replica;
+        let _exclusive = self.rewrite_lock.lock().await;
         let is_queue = replica.bounds(stream).is_some_and(|(kind, _)| kind == StreamKind::Queue);
         if !is_queue || replica.has_corruption_marker(stream) {
             return Ok(false);
@@ -114,7 +116,8 @@ impl Repairer {
     /// # Errors
     /// Returns a message for operators.
     pub(crate) async fn clear(&self, stream: Generation) -> Result<(), &'static str> {
-        let (replica, _exclusive) = (&self.replica, self.rewrite_lock.lock().await);
+        let replica = &self.replica;
+        let _exclusive = self.rewrite_lock.lock().await;
         replica.loaded.save_last_sequence(stream);
         self.remove_rows(stream, true).await?;
         replica
@@ -144,7 +147,8 @@ impl Repairer {
         mut needs_marker: bool,
     ) -> Result<(), &'static str> {
         let replica = &self.replica;
-        let (store, mut is_swept) = (replica.store().clone(), false);
+        let store = replica.store().clone();
+        let mut is_swept = false;
         // Do not pause for a stream that still exists, because it is short of one replica until the
         // old rows are deleted.
         let pause = if needs_marker { Duration::ZERO } else { SWEEP_PAUSE };

@@ -80,7 +80,8 @@ impl Repairer {
         reader: SubscriptionId,
         dot: Dot,
     ) -> bool {
-        let (started_at, differs) = (Instant::now(), &AtomicBool::new(false));
+        let started_at = Instant::now();
+        let differs = &AtomicBool::new(false);
         let query = |peer| async move {
             let state = RepairRequest::NotPending(stream.generation, reader, vec![dot]);
             // The response to this request reports the peer's layout version [F27].

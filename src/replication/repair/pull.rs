@@ -184,7 +184,8 @@ impl Repairer {
         // Start with the corrupt keyed messages, then add those from the peer's buckets. They are
         // pulled whenever there are enough to fill a call.
         let mut missing_ids: Vec<KeyedId> = plan.messages.keyed().collect();
-        let (mut order_keys, mut deferred) = (Vec::new(), None);
+        let mut order_keys = Vec::new();
+        let mut deferred = None;
         for bucket in &plan.buckets {
             let result = self
                 .fetch_keyed_summaries(

@@ -67,7 +67,8 @@ impl Repairer {
     }
 
     async fn resync(&self, stream: &StreamRef, stage: Stage) -> Result<(), &'static str> {
-        let (replica, generation) = (&self.replica, stream.generation);
+        let replica = &self.replica;
+        let generation = stream.generation;
         if !stream.view.contains(replica.node())
             || settings::is_discarded(replica.catalog(), generation)
         {

@@ -98,7 +98,8 @@ impl Repairer {
             .reload(generation)
             .await
             .map_err(|_| "failed to reload the queue or topic after rebuilding it")?;
-        let (intact, unreadable) = (inventory.present.len(), inventory.corrupt.len());
+        let intact = inventory.present.len();
+        let unreadable = inventory.corrupt.len();
         tracing::warn!(stream = %generation, intact, unreadable, lost = loss.messages, "rebuilt a corrupt queue or topic from its intact messages");
         replica.corruption().mark_salvaged(generation, self.coordinator.clock());
         let cell = replica
@@ -134,7 +135,8 @@ impl Rewriter<'_> {
         let (first, last) = rows::stream_range(self.stream);
         let mut from = Bound::Included(first);
         loop {
-            let (store, range) = (self.replica.store().clone(), (from, last.clone()));
+            let store = self.replica.store().clone();
+            let range = (from, last.clone());
             let read = blocking(&**self.replica.spawn(), move || read_rows(&store, table, &range));
             let rows = read
                 .await
@@ -208,7 +210,8 @@ impl Rewriter<'_> {
         &mut self,
         fallback: SubscriptionSet,
     ) -> SalvageResult<SubscriptionSet> {
-        let (target_key, mut stored) = (subscriptions_key(self.stream), None);
+        let target_key = subscriptions_key(self.stream);
+        let mut stored = None;
         self.for_each(Table::Streams, |key, row, _| {
             if key == target_key {
                 stored = row.and_then(decode);
@@ -282,11 +285,10 @@ struct Inventory<'a> {
 impl<'a> Inventory<'a> {
     fn new(stream: &'a StreamRef, catalog: &'a Catalog) -> Self {
         let (dedup_entries, unsettled, present, sizes, corrupt) = Default::default();
-        let (redundancy, set) = (Redundancy::Replicated, None);
         Self {
             stream,
-            redundancy,
-            set,
+            redundancy: Redundancy::Replicated,
+            set: None,
             dedup_entries,
             unsettled,
             catalog,
@@ -413,7 +415,8 @@ impl<'a> Inventory<'a> {
         let content = is_older.then(|| self.stream.decrypt(envelope)).flatten();
         let matches_filter = |filter| {
             content.as_ref().is_some_and(|it| {
-                let (key, key_cache) = (it.routing_key.as_deref(), &mut KeyCache::new());
+                let key = it.routing_key.as_deref();
+                let key_cache = &mut KeyCache::new();
                 !Matcher::new([filter]).matches(key, &it.attributes, key_cache).is_empty()
             })
         };
@@ -495,7 +498,8 @@ impl<'a> Inventory<'a> {
         // acknowledged message again.
         let keeps_context =
             self.redundancy == Redundancy::Single && loss.messages == 0 && !loss.has_unknown_extent;
-        let (stream, mut meta) = (rows.stream, StreamMeta::default());
+        let stream = rows.stream;
+        let mut meta = StreamMeta::default();
         rows.for_each(Table::Streams, |key, row, ops| {
             if key == stream.0 {
                 meta = row.and_then(decode).unwrap_or_default();

@@ -91,7 +91,8 @@ impl Repairer {
 
     pub(super) fn queue_changed_streams(&self) {
         let local_node = self.replica.node();
-        let (queue, now) = (self.replica.repair_queue(), Instant::now());
+        let queue = self.replica.repair_queue();
+        let now = Instant::now();
         for generation in queue.take_changed_streams() {
             let Some(stream) = self.coordinator.find_stream(generation) else { continue };
             let replicas = stream.view.replicas();
@@ -119,7 +120,8 @@ impl Repairer {
         if due.is_empty() {
             return None;
         }
-        let (mut digests, mut with_corrupt_messages) = (Vec::with_capacity(due.len()), Vec::new());
+        let mut digests = Vec::with_capacity(due.len());
+        let mut with_corrupt_messages = Vec::new();
         for (generation, since) in &due.clone() {
             let inspect = async {
                 let cell = replica.cell(*generation).await?;
@@ -242,7 +244,8 @@ impl Repairer {
         if last_success.is_some_and(|round_started_at| round_started_at >= started_at) {
             return true;
         }
-        let (mut view, round_started_at) = (stream.view.clone(), Instant::now());
+        let mut view = stream.view.clone();
+        let round_started_at = Instant::now();
         for _ in 0..LAYOUT_ATTEMPTS_MAX {
             let has_quorum = self.query_view(&view, &query).await;
             let peer_version = self.peer_layout_version.load(Ordering::SeqCst);
@@ -275,7 +278,8 @@ impl Repairer {
         let peers = view.replicas().into_iter().filter(|node| *node != local_node);
         let mut calls: FuturesUnordered<_> =
             peers.map(|peer| async move { (peer, query(peer).await) }).collect();
-        let (mut voters, mut has_failed) = (BTreeSet::from([local_node]), false);
+        let mut voters = BTreeSet::from([local_node]);
+        let mut has_failed = false;
         while !is_quorum(view, &voters) {
             match calls.next().await {
                 Some((peer, Ok(true))) => _ = voters.insert(peer),

@@ -36,7 +36,8 @@ impl Replica {
         let read = move || {
             let (positions, next) =
                 scan::positions(&store, stream, SubscriptionId::QUEUE, after, BATCH_MESSAGES)?;
-            let (mut unreadable, mut bytes) = (Vec::new(), 0);
+            let mut unreadable = Vec::new();
+            let mut bytes = 0;
             for position in positions {
                 match scan::message(&store, stream, position) {
                     Ok(Some(message)) => bytes += message.envelope.ciphertext.len() as u64,
@@ -81,7 +82,8 @@ impl Repairer {
     /// Returns [`ReplicaError`] if the stream was deleted or cannot be read.
     #[boxed]
     pub async fn scrub(&self, stream: Generation) -> Result<usize, ReplicaError> {
-        let (cell, mut after) = (self.replica.cell(stream).await?, None);
+        let cell = self.replica.cell(stream).await?;
+        let mut after = None;
         loop {
             after = self.replica.verify_batch(stream, after).await?.next;
             if after.is_none() {
@@ -102,7 +104,8 @@ impl Repairer {
         stream: Generation,
         peer: NodeId,
     ) -> Result<bool, RepairError> {
-        let (mut peer_corrupt, mut after) = (DotSet::new(), None);
+        let mut peer_corrupt = DotSet::new();
+        let mut after = None;
         loop {
             let request = RepairRequest::Verify(stream, after);
             let RepairResponse::Verify(corrupt, next) = self.call_peer(peer, request).await? else {

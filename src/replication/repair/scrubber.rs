@@ -113,7 +113,8 @@ impl Repairer {
         }
         let now_ms = self.coordinator.clock().wall_ms();
         replica.corruption().set_last_scrub(now_ms);
-        let (key, bytes) = (LAST_PASS_KEY.to_vec(), now_ms.to_le_bytes().to_vec());
+        let key = LAST_PASS_KEY.to_vec();
+        let bytes = now_ms.to_le_bytes().to_vec();
         let row = RowOp::Put { table: Table::Node, key, tag: 1, bytes };
         // If this row is lost, the node merely scrubs earlier than necessary after a restart.
         if let Ok(admission) = replica.store().admit(WriteClass::Reserve, row.bytes()) {
@@ -172,7 +173,8 @@ impl Repairer {
         stream: Generation,
         settings: ScrubSettings,
     ) -> Result<(), ReplicaError> {
-        let (replica, mut after) = (&self.replica, None);
+        let replica = &self.replica;
+        let mut after = None;
         replica.check_healthy(stream)?;
         replica.verify_rows(stream).await?;
         loop {

@@ -200,11 +200,15 @@ impl Replica {
         cell: &Arc<StreamCell>,
         mut next_page: impl FnMut() -> Result<scan::PositionPage, scan::LoadError> + Send + 'static,
     ) -> Result<RepairResponse, ReplicaError> {
-        let (store, stream) = (self.store().clone(), cell.generation);
+        let store = self.store().clone();
+        let stream = cell.generation;
         store.barrier().await.map_err(|_| ReplicaError::Stopping)?;
         let source = (stream, self.is_only_replica(stream));
         let read = move || {
-            let (mut stored, mut corrupt, mut bytes, mut next) = (Vec::new(), Vec::new(), 0, None);
+            let mut stored = Vec::new();
+            let mut corrupt = Vec::new();
+            let mut bytes = 0;
+            let mut next = None;
             for _ in 0..SCAN_PAGES_MAX {
                 let positions;
                 (positions, next) = next_page()?;

@@ -106,7 +106,8 @@ impl CorruptionTracker {
     /// # Errors
     /// Returns [`ReadError`] if the markers cannot be read.
     pub fn open(store: &Store) -> Result<Arc<Self>, ReadError> {
-        let (from, to) = (Bound::Included(KEY_PREFIX), Bound::Excluded(KEYS_END));
+        let from = Bound::Included(KEY_PREFIX);
+        let to = Bound::Excluded(KEYS_END);
         let rows = store.scan(Table::Node, from, to, STREAMS_MAX)?;
         let stream = |key: &[u8]| Some(Generation(key.strip_prefix(KEY_PREFIX)?.try_into().ok()?));
         let streams = rows.iter().filter_map(|(key, _)| stream(key));

@@ -26,7 +26,8 @@ impl Replica {
     /// or report its state to repair.
     pub(crate) fn check_replica(&self, stream: Generation) -> Result<(), ReplicaError> {
         self.check_member()?;
-        let (layout, local_node) = (self.deps.layouts.current(), self.deps.node);
+        let layout = self.deps.layouts.current();
+        let local_node = self.deps.node;
         let is_replica = match view_in(&self.deps.catalog, &layout, stream) {
             Some(view) => layout.can_vote_in(&view, local_node),
             None => layout.layout.is_member(local_node),

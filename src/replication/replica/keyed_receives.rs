@@ -70,7 +70,8 @@ mod tests {
 
     #[test]
     fn attempts_share_an_entry_until_the_last_one_ends() {
-        let (receives, request) = (KeyedReceives::default(), RequesterId([7; 16]));
+        let receives = KeyedReceives::default();
+        let request = RequesterId([7; 16]);
         let first = receives.join(request);
         let second = receives.join(request.new_attempt(&SystemRng));
         assert!(Arc::ptr_eq(&first, &second));

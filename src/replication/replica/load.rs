@@ -116,7 +116,8 @@ impl Replica {
     async fn load(&self, generation: Generation) -> Result<Arc<StreamCell>, ReplicaError> {
         let (stream, now_ms) = self.read(generation).await?;
         let has_unswept = !stream.unswept_readers().is_empty();
-        let (budget, maintenance_queue) = (self.budget.clone(), self.maintenance_queue().clone());
+        let budget = self.budget.clone();
+        let maintenance_queue = self.maintenance_queue().clone();
         let owner = settings::owner(self.catalog(), generation);
         let cell = Arc::new(StreamCell::new(
             generation,

@@ -60,7 +60,9 @@ mod tests {
 
     #[test]
     fn only_messages_missing_in_two_consecutive_comparisons_are_pulled() {
-        let (mut tracker, peer, start) = (MissingMessages::default(), NodeId(2), Instant::now());
+        let mut tracker = MissingMessages::default();
+        let peer = NodeId(2);
+        let start = Instant::now();
         let mut compare = |seqs: &[u64], ms| {
             tracker.record_comparison(peer, dots(seqs), start + Duration::from_millis(ms))
         };

@@ -29,8 +29,8 @@ impl Replica {
         generation: Generation,
         positions: Vec<Position>,
     ) -> Result<Vec<MessageRow>, ReplicaError> {
-        let (store, source) =
-            (self.deps.store.clone(), (generation, self.is_only_replica(generation)));
+        let store = self.deps.store.clone();
+        let source = (generation, self.is_only_replica(generation));
         let to_read = positions.clone();
         let read = move || {
             let is_absent = |position| {

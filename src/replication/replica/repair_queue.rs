@@ -144,7 +144,8 @@ mod tests {
 
     #[test]
     fn busy_streams_do_not_starve_other_streams() {
-        let (queue, peer) = (RepairQueue::default(), NodeId(2));
+        let queue = RepairQueue::default();
+        let peer = NodeId(2);
         let streams = |ids: &[u8]| ids.iter().map(|n| Generation([*n; 16])).collect::<Vec<_>>();
         let take_round = || {
             streams(&[1, 2, 3]).into_iter().for_each(|stream| queue.push_for(peer, stream));

@@ -21,7 +21,8 @@ pub struct Routes {
 impl Routes {
     /// Compiles the filters of a subscription set.
     pub fn compile(set: Arc<SubscriptionSet>) -> Self {
-        let (readers, matcher) = (set.filters.keys().copied(), Matcher::new(set.filters.values()));
+        let readers = set.filters.keys().copied();
+        let matcher = Matcher::new(set.filters.values());
         Self { readers: readers.collect(), matcher, set }
     }
 
@@ -32,7 +33,8 @@ impl Routes {
 
     /// Returns the matching readers for each message.
     pub(crate) async fn match_readers(&self, messages: Vec<&Content>) -> Vec<Vec<SubscriptionId>> {
-        let (mut matched, mut key_cache) = (Vec::with_capacity(messages.len()), KeyCache::new());
+        let mut matched = Vec::with_capacity(messages.len());
+        let mut key_cache = KeyCache::new();
         for Content { routing_key, attributes, .. } in messages {
             let indexes = self.matcher.matches(routing_key.as_deref(), attributes, &mut key_cache);
             matched.push(indexes.into_iter().map(|index| self.readers[index]).collect());

@@ -68,13 +68,16 @@ impl KeyParser<'_> {
         let [kind] = self.take()?;
         match kind {
             SEQUENCED => {
-                let (node, incarnation) = (NodeId(self.number()?), Incarnation(self.number()?));
+                let node = NodeId(self.number()?);
+                let incarnation = Incarnation(self.number()?);
                 Some(Dot::Sequenced { node, incarnation, seq: self.number()? })
             }
             KEYED => Some(Dot::Keyed(KeyedId(self.take()?))),
             DERIVED => {
-                let (link, [hop]) = (LinkId(self.take()?), self.take()?);
-                let (node, incarnation) = (NodeId(self.number()?), Incarnation(self.number()?));
+                let link = LinkId(self.take()?);
+                let [hop] = self.take()?;
+                let node = NodeId(self.number()?);
+                let incarnation = Incarnation(self.number()?);
                 Some(Dot::Derived { link, hop, node, incarnation, seq: self.number()? })
             }
             _ => None,
@@ -286,8 +289,8 @@ pub fn row_ops(generation: Generation, stream: &Stream, changes: Vec<Change>) ->
             delete(Table::Messages, message_key(generation, position))
         }
         Change::PutPending(reader, position) => {
-            let (key, bytes) = (unsettled_key(generation, reader, position), Vec::new());
-            RowOp::Put { table: Table::Pending, key, tag: TAG, bytes }
+            let key = unsettled_key(generation, reader, position);
+            RowOp::Put { table: Table::Pending, key, tag: TAG, bytes: Vec::new() }
         }
         Change::DeletePending(reader, position) => {
             delete(Table::Pending, unsettled_key(generation, reader, position))
@@ -313,7 +316,8 @@ pub fn row_ops(generation: Generation, stream: &Stream, changes: Vec<Change>) ->
             delete(Table::Attempts, attempt_key(generation, reader, dot))
         }
         Change::PutReason(reader, dot, ciphertext) => {
-            let (key, bytes) = (reason_key(generation, reader, dot), ciphertext.into());
+            let key = reason_key(generation, reader, dot);
+            let bytes = ciphertext.into();
             RowOp::Put { table: Table::Attempts, key, tag: TAG, bytes }
         }
         Change::DeleteReason(reader, dot) => {

@@ -472,7 +472,8 @@ mod tests {
     async fn r13_corrupt_sizes_row_fails_the_load() {
         let store = scratch();
         let dot = |seq| Dot::Sequenced { node: NodeId(1), incarnation: Incarnation(1), seq };
-        let (mut sizes, mut meta) = (Sizes::default(), StreamMeta::default());
+        let mut sizes = Sizes::default();
+        let mut meta = StreamMeta::default();
         let mut ops = Vec::new();
         for seq in 1..=700 {
             let position = (Hlc { wall_ms: seq, logical: 0, node: NodeId(1) }, dot(seq));

@@ -67,7 +67,8 @@ impl Window {
         let target = (per_second * BACKLOG_MS / 1_000).max(BACKLOG_MIN);
         // The limit follows a backlog that it does not control, for example when delayed messages
         // become due.
-        let (lowest, highest) = (ready.saturating_sub(self.deliveries), ready + target);
+        let lowest = ready.saturating_sub(self.deliveries);
+        let highest = ready + target;
         let limit = self.limit.unwrap_or(ready).clamp(lowest, highest).max(target);
         Self { target, limit: can_keep_up.then_some(limit), ..Self::new(now, ready) }
     }
@@ -80,11 +81,13 @@ impl SendThrottle {
 
     /// Records that `count` messages were leased to a consumer, which left `ready` messages.
     pub(super) fn record_deliveries(&self, count: u64, ready: u64) {
-        let (mut guard, now) = (self.window(), Instant::now());
+        let mut guard = self.window();
+        let now = Instant::now();
         let window = guard.get_or_insert_with(|| Window::new(now, ready + count));
         let pairs = (window.deliveries % 2 + count) >> 1;
         window.limit = window.limit.map(|limit| limit.saturating_sub(pairs).max(window.target));
-        (window.deliveries, window.last_delivery_at) = (window.deliveries + count, now);
+        window.deliveries = window.deliveries + count;
+        window.last_delivery_at = now;
         if now - window.started_at >= WINDOW {
             *window = window.next(now, ready);
         }
@@ -161,8 +164,10 @@ mod tests {
 
     /// Runs a load for 10 seconds. Returns the messages sent, the final backlog and the longest wait.
     async fn run(load: Load) -> (u64, u64, Duration) {
-        let (throttle, ready) = (SendThrottle::default(), Cell::new(load.backlog));
-        let (mut sent, mut longest_wait) = (0, Duration::ZERO);
+        let throttle = SendThrottle::default();
+        let ready = Cell::new(load.backlog);
+        let mut sent = 0;
+        let mut longest_wait = Duration::ZERO;
         let end = Instant::now() + 1_000 * TICK;
         let producer = async {
             while Instant::now() < end {

@@ -66,7 +66,8 @@ impl SlotDigests {
         peer_digests: &[(SlotKey, u64)],
         max: usize,
     ) -> Vec<(SlotKey, Digests)> {
-        let (mut differing, mut count) = (Vec::new(), 0);
+        let mut differing = Vec::new();
+        let mut count = 0;
         for (key, peer_digest) in peer_digests {
             let slot = self.slots.get(key);
             if slot.map_or(0, |slot| slot.digest) != *peer_digest && count < max {
@@ -133,7 +134,8 @@ mod tests {
 
     #[test]
     fn slot_digest_depends_only_on_current_streams() {
-        let (mut local, mut peer) = (SlotDigests::default(), SlotDigests::default());
+        let mut local = SlotDigests::default();
+        let mut peer = SlotDigests::default();
         for n in 0..9 {
             local.insert(SLOT, stream(n), 5);
             peer.insert(SLOT, stream(8 - n), 4);
@@ -153,7 +155,8 @@ mod tests {
 
     #[test]
     fn differing_slots_are_reported_up_to_the_limit() {
-        let (mut local, mut peer) = (SlotDigests::default(), SlotDigests::default());
+        let mut local = SlotDigests::default();
+        let mut peer = SlotDigests::default();
         for (key, n) in [(SLOT, 1), (SLOT, 2), (NEXT_SLOT, 3)] {
             local.insert(key, stream(n), 5);
             peer.insert(key, stream(n), if n == 2 { 5 } else { 6 });

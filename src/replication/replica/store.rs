@@ -112,7 +112,8 @@ impl Replica {
         let is_single_node = self.deps.layouts.current().layout.len() == 1;
         let stored = self.with_state(cell, |stream, now_ms| {
             stream.check_writable(header.record_version)?;
-            let (sent_ms, mut allocated) = (self.deps.hlc.wall_ms(), 0);
+            let sent_ms = self.deps.hlc.wall_ms();
+            let mut allocated = 0;
             let mut envelopes = Vec::with_capacity(id_sources.len());
             for (i, (id_source, has_group)) in id_sources.iter().enumerate() {
                 let hlc = match is_single_node && *has_group {

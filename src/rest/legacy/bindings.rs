@@ -101,8 +101,8 @@ pub(super) async fn ensure_exchange(
         // An existing topic keeps the permissions that its owner set.
         Ok(_) | Err(BrokerError::Forbidden { .. }) => {}
         Err(BrokerError::TopicNotFound) => {
-            let (change, permissions) =
-                (TopicChange::default(), [Permission::Publish, Permission::Subscribe]);
+            let change = TopicChange::default();
+            let permissions = [Permission::Publish, Permission::Subscribe];
             was_created(
                 broker.objects.put_public_topic(caller, &topic, change, &permissions).await,
             )?;

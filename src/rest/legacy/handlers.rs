@@ -71,7 +71,8 @@ async fn register(request: &Request, params: &Parameters, context: &RequestConte
         Err(error) if error.status() == 401 && request.header("authorization").is_none() => None,
         other => other?,
     };
-    let (broker, name) = (&context.app.broker, params.text("username"));
+    let broker = &context.app.broker;
+    let name = params.text("username");
     let password = params.text("password");
     let result =
         Box::pin(broker.access.register(caller.as_ref(), context.origin(), name, password)).await;
@@ -91,7 +92,8 @@ async fn register(request: &Request, params: &Parameters, context: &RequestConte
 async fn log_in(params: &Parameters, context: &RequestContext) -> Result<Login, MomError> {
     let options =
         SessionOptions { ttl_seconds: limits::SESSION_SECONDS_DEFAULT, is_address_bound: false };
-    let (name, password) = (params.text("username"), params.text("password"));
+    let name = params.text("username");
+    let password = params.text("password");
     let session =
         Box::pin(context.app.broker.access.log_in(name, password, options, context.origin()))
             .await?;
@@ -166,7 +168,8 @@ impl UserCall<'_> {
     async fn create_topic(&self) -> RouteResult {
         let name = self.topic();
         // As in the original API, any user may subscribe, but only the owner may publish.
-        let (change, permissions) = (TopicChange::default(), [Permission::Subscribe]);
+        let change = TopicChange::default();
+        let permissions = [Permission::Subscribe];
         let result =
             self.broker.objects.put_public_topic(self.caller, name, change, &permissions).await;
         let conflict = || MomError::new(403, format!("Ya existe un tópico con el nombre {name}."));
@@ -229,7 +232,8 @@ impl UserCall<'_> {
         require_route: bool,
     ) -> Result<RouteResult, BrokerError> {
         let message = OutgoingMessage::from_body(Body::Text(message));
-        let (caller, durability) = (self.caller, Durability::Quorum);
+        let caller = self.caller;
+        let durability = Durability::Quorum;
         let publish = self.broker.messages.publish(
             caller,
             topic,
@@ -255,9 +259,12 @@ impl UserCall<'_> {
     }
 
     async fn list_queues(&self) -> RouteResult {
-        let (mut lines, mut queues, mut cursor) = (Vec::new(), Vec::new(), None);
+        let mut lines = Vec::new();
+        let mut queues = Vec::new();
+        let mut cursor = None;
         loop {
-            let (caller, owner) = (self.caller, Some(self.caller.name.as_str()));
+            let caller = self.caller;
+            let owner = Some(self.caller.name.as_str());
             let page = self
                 .broker
                 .objects
@@ -291,9 +298,12 @@ impl UserCall<'_> {
     }
 
     async fn list_topics(&self) -> RouteResult {
-        let (mut lines, mut topics, mut cursor) = (Vec::new(), Vec::new(), None);
+        let mut lines = Vec::new();
+        let mut topics = Vec::new();
+        let mut cursor = None;
         loop {
-            let (caller, owner) = (self.caller, Some(self.caller.name.as_str()));
+            let caller = self.caller;
+            let owner = Some(self.caller.name.as_str());
             let page = self
                 .broker
                 .objects
@@ -314,7 +324,8 @@ impl UserCall<'_> {
     }
 
     async fn list_subscribers(&self, topic: &str) -> Result<Vec<String>, MomError> {
-        let (mut names, mut cursor) = (Vec::new(), None);
+        let mut names = Vec::new();
+        let mut cursor = None;
         loop {
             let result = self
                 .broker

@@ -21,12 +21,13 @@ impl BackupRoutes {
         auth: Auth,
         body: JsonBody<DefinitionsExportRequest>,
     ) -> Result<JsonResponse<DefinitionsExport>, Problem> {
-        let (backups, cursor) = (&auth.app.broker.backups, body.0.cursor.as_deref());
+        let backups = &auth.app.broker.backups;
+        let cursor = body.0.cursor.as_deref();
         let with_credentials = body.0.include_credentials == Some(true);
         let future = backups.export_definitions(&auth.caller, with_credentials, cursor);
         let (definitions, next_cursor) = future.await?;
-        let (definitions, time_ms) =
-            (ExportedDefinitions(definitions), backups.now_ms().cast_signed());
+        let definitions = ExportedDefinitions(definitions);
+        let time_ms = backups.now_ms().cast_signed();
         Ok(JsonResponse::ok(DefinitionsExport { definitions, time_ms, next_cursor }))
     }
 
@@ -37,7 +38,8 @@ impl BackupRoutes {
         auth: Auth,
         body: JsonBody<DefinitionsImportRequest>,
     ) -> Result<EmptyResponse, Problem> {
-        let (backups, is_dry_run) = (&auth.app.broker.backups, body.0.dry_run == Some(true));
+        let backups = &auth.app.broker.backups;
+        let is_dry_run = body.0.dry_run == Some(true);
         backups.import_definitions(&auth.caller, &body.0.definitions.0, is_dry_run).await?;
         Ok(EmptyResponse::no_content())
     }
@@ -50,7 +52,8 @@ impl BackupRoutes {
         body: JsonBody<MessagesExportRequest>,
     ) -> Result<JsonResponse<MessagesExport>, Problem> {
         let MessagesExportRequest { kind, name, moved_since_ms, cursor } = &body.0;
-        let (name, since_ms) = (kind.with_name(name), moved_since_ms.map(i64::unsigned_abs));
+        let name = kind.with_name(name);
+        let since_ms = moved_since_ms.map(i64::unsigned_abs);
         let backups = &auth.app.broker.backups;
         let future = backups.export_messages(&auth.caller, name, since_ms, cursor.as_deref());
         let page = Box::pin(future).await?;
@@ -67,7 +70,8 @@ impl BackupRoutes {
         body: JsonBody<MessagesImportRequest>,
     ) -> Result<EmptyResponse, Problem> {
         let MessagesImportRequest { kind, name, restore_id, first_index, messages } = body.0;
-        let (name, start) = (kind.with_name(&name), (&*restore_id, first_index.unsigned_abs()));
+        let name = kind.with_name(&name);
+        let start = (&*restore_id, first_index.unsigned_abs());
         let messages = messages.into_iter().map(|it| it.0).collect();
         auth.app.broker.backups.import_messages(&auth.caller, name, start, messages).await?;
         Ok(EmptyResponse::no_content())

@@ -29,7 +29,8 @@ impl GrantRoutes {
         /// The `next_cursor` of the previous page.
         cursor: Query<Cursor>,
     ) -> Result<JsonResponse<GrantPage>, Problem> {
-        let (broker, name) = (&auth.app.broker, &queue.0.0);
+        let broker = &auth.app.broker;
+        let name = &queue.0.0;
         let page =
             broker.objects.list_grants(&auth.caller, name, cursor.text(), limit.get()).await?;
         Ok(JsonResponse::ok(GrantPage::from_page(page, GrantView::from)))
@@ -51,7 +52,8 @@ impl GrantRoutes {
         body: JsonBody<GrantRequest>,
     ) -> Result<JsonResponse<GrantView>, Problem> {
         let permissions = body.0.permissions.into_iter().map(Permission::from);
-        let (broker, caller) = (&auth.app.broker, &auth.caller);
+        let broker = &auth.app.broker;
+        let caller = &auth.caller;
         let grant = broker
             .objects
             .put_grant(caller, &queue.0.0, &username.0.0, permissions.collect())
@@ -89,7 +91,8 @@ impl GrantRoutes {
         /// The `next_cursor` of the previous page.
         cursor: Query<Cursor>,
     ) -> Result<JsonResponse<GrantPage>, Problem> {
-        let (objects, owner) = (&auth.app.broker.objects, &username.0.0);
+        let objects = &auth.app.broker.objects;
+        let owner = &username.0.0;
         let page = objects.list_pattern_grants(&auth.caller, owner, cursor.text(), limit.get());
         Ok(JsonResponse::ok(GrantPage::from_page(page.await?, GrantView::from)))
     }
@@ -116,7 +119,8 @@ impl GrantRoutes {
         body: JsonBody<GrantRequest>,
     ) -> Result<JsonResponse<GrantView>, Problem> {
         let permissions = body.0.permissions.into_iter().map(Permission::from);
-        let (objects, owner) = (&auth.app.broker.objects, &username.0.0);
+        let objects = &auth.app.broker.objects;
+        let owner = &username.0.0;
         let kind = kind.0.map(Kind::from);
         let grant = objects
             .put_pattern_grant(
@@ -150,7 +154,8 @@ impl GrantRoutes {
         /// whole grant is deleted.
         kind: Query<GrantKind>,
     ) -> Result<EmptyResponse, Problem> {
-        let (objects, owner) = (&auth.app.broker.objects, &username.0.0);
+        let objects = &auth.app.broker.objects;
+        let owner = &username.0.0;
         let kind = kind.0.map(Kind::from);
         objects.delete_pattern_grant(&auth.caller, owner, &pattern.0.0, &grantee.0.0, kind).await?;
         Ok(EmptyResponse::no_content())

@@ -22,8 +22,10 @@ impl MoveTaskRoutes {
         queue: Path<QueueSegment>,
         body: JsonBody<MoveTaskRequest>,
     ) -> Result<JsonResponse<MoveTaskView>, Problem> {
-        let (to, rate) = (body.0.to.as_deref(), body.0.max_messages_per_second);
-        let (messages, rate) = (&auth.app.broker.messages, rate.map(i32::unsigned_abs));
+        let to = body.0.to.as_deref();
+        let rate = body.0.max_messages_per_second;
+        let messages = &auth.app.broker.messages;
+        let rate = rate.map(i32::unsigned_abs);
         let future = messages.start_move_task(&auth.caller, (&queue.0.0, to), rate);
         let task = future.await.map_err(|error| move_problem(error, to))?;
         Ok(JsonResponse::created(task.into()))

@@ -55,7 +55,8 @@ impl QueueRoutes {
             Some("me") => Some(auth.caller.name.as_str()),
             other => other,
         };
-        let (broker, caller) = (&auth.app.broker, &auth.caller);
+        let broker = &auth.app.broker;
+        let caller = &auth.caller;
         let prefix = prefix.text().unwrap_or_default();
         let page =
             broker.objects.list_queues(caller, owner, prefix, cursor.text(), limit.get()).await?;
@@ -105,7 +106,8 @@ impl QueueRoutes {
         if_match: IfMatch,
         body: JsonBody<QueueConfig>,
     ) -> Result<JsonResponse<QueueView>, Problem> {
-        let (broker, name) = (&auth.app.broker, &queue.0.0);
+        let broker = &auth.app.broker;
+        let name = &queue.0.0;
         let change = body.0.settings.0;
         let entry =
             broker.objects.update_queue(&auth.caller, name, change, if_match.etag()).await?;
@@ -124,7 +126,8 @@ impl QueueRoutes {
         if_match: IfMatch,
         body: JsonBody<TagChange>,
     ) -> Result<JsonResponse<QueueView>, Problem> {
-        let (objects, name) = (&auth.app.broker.objects, &queue.0.0);
+        let objects = &auth.app.broker.objects;
+        let name = &queue.0.0;
         let change = tertulia_broker::TagChange {
             set: body.0.set.unwrap_or_default(),
             remove: body.0.remove.unwrap_or_default(),
@@ -151,7 +154,8 @@ impl QueueRoutes {
             DeletionMode::Drain => MessagePolicy::Drain,
             DeletionMode::IfEmpty => MessagePolicy::IfEmpty,
         };
-        let (broker, name) = (&auth.app.broker, &queue.0.0);
+        let broker = &auth.app.broker;
+        let name = &queue.0.0;
         match broker.objects.delete_queue(&auth.caller, name, policy, if_match.etag()).await? {
             DeletionOutcome::Deleted => Ok(EmptyResponse::no_content()),
             DeletionOutcome::Draining => Ok(EmptyResponse::accepted()),

@@ -199,7 +199,8 @@ impl TopicScheduleRoutes {
 }
 
 async fn put(auth: &Auth, names: Names<'_>, body: ScheduleConfig) -> Result<ViewResponse, Problem> {
-    let (messages, change) = (&auth.app.broker.messages, body.into());
+    let messages = &auth.app.broker.messages;
+    let change = body.into();
     let (is_created, info) = messages.put_schedule(&auth.caller, names, &change).await?;
     Ok(with_etag(if is_created { JsonResponse::created } else { JsonResponse::ok }, info))
 }
@@ -220,7 +221,8 @@ async fn update(
     if_match: Option<&str>,
     body: ScheduleConfig,
 ) -> Result<ViewResponse, Problem> {
-    let (messages, change) = (&auth.app.broker.messages, body.into());
+    let messages = &auth.app.broker.messages;
+    let change = body.into();
     let info = messages.update_schedule(&auth.caller, names, &change, if_match).await?;
     Ok(with_etag(JsonResponse::ok, info))
 }

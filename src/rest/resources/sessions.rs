@@ -21,12 +21,14 @@ impl SessionRoutes {
         ctx: RequestContext,
         body: JsonBody<SessionRequest>,
     ) -> Result<JsonResponse<SessionCreated>, Problem> {
-        let (request, broker) = (body.0, &ctx.app.broker);
+        let request = body.0;
+        let broker = &ctx.app.broker;
         let options = SessionOptions {
             ttl_seconds: request.ttl_or_default(),
             is_address_bound: request.bind_ip.unwrap_or(false),
         };
-        let (name, password) = (&request.username, request.password.as_str());
+        let name = &request.username;
+        let password = request.password.as_str();
         let session = broker.access.log_in(name, password, options, ctx.origin()).await?;
         let _ = ctx.user.set(session.user_name.clone());
         Ok(JsonResponse::created(session.into()))

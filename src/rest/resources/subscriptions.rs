@@ -28,7 +28,8 @@ impl SubscriptionRoutes {
         topic: Path<TopicSegment>,
         body: JsonBody<FilterTestRequest>,
     ) -> Result<JsonResponse<FilterTestResult>, Problem> {
-        let (objects, test) = (&auth.app.broker.objects, body.0.into());
+        let objects = &auth.app.broker.objects;
+        let test = body.0.into();
         let (subscriptions, filter_matches) =
             objects.test_filters(&auth.caller, &topic.0.0, &test).await?;
         Ok(JsonResponse::ok(FilterTestResult { subscriptions, filter_matches }))
@@ -50,7 +51,9 @@ impl SubscriptionRoutes {
         body: JsonBody<SubscriptionConfig>,
     ) -> Result<JsonResponse<SubscriptionView>, Problem> {
         let deliver_to = body.0.deliver_to.clone();
-        let (topic, name, config) = (&topic.0.0, &subscription.0.0, body.0.into());
+        let topic = &topic.0.0;
+        let name = &subscription.0.0;
+        let config = body.0.into();
         let broker = &auth.app.broker;
         let result = broker.objects.put_subscription(&auth.caller, topic, name, &config).await;
         let (created, entry) = result.map_err(|error| match (&error, deliver_to) {
@@ -84,7 +87,8 @@ impl SubscriptionRoutes {
         /// The `next_cursor` of the previous page.
         cursor: Query<Cursor>,
     ) -> Result<JsonResponse<SubscriptionPage>, Problem> {
-        let (broker, topic) = (&auth.app.broker, &topic.0.0);
+        let broker = &auth.app.broker;
+        let topic = &topic.0.0;
         let caller = &auth.caller;
         let page =
             broker.objects.list_subscriptions(caller, topic, cursor.text(), limit.get()).await?;
@@ -110,7 +114,8 @@ impl SubscriptionRoutes {
         /// The subscription name.
         subscription: Path<SubscriptionSegment>,
     ) -> Result<JsonResponse<SubscriptionView>, Problem> {
-        let (topic, name) = (&topic.0.0, &subscription.0.0);
+        let topic = &topic.0.0;
+        let name = &subscription.0.0;
         let broker = &auth.app.broker;
         let entry = broker.objects.get_subscription(&auth.caller, topic, name).await?;
         let stats = Some(broker.messages.subscription_stats(&entry).await?.into());
@@ -139,8 +144,11 @@ impl SubscriptionRoutes {
         if_match: IfMatch,
         body: JsonBody<SubscriptionConfig>,
     ) -> Result<JsonResponse<SubscriptionView>, Problem> {
-        let (topic, name, change) = (&topic.0.0, &subscription.0.0, body.0.into());
-        let (broker, caller) = (&auth.app.broker, &auth.caller);
+        let topic = &topic.0.0;
+        let name = &subscription.0.0;
+        let change = body.0.into();
+        let broker = &auth.app.broker;
+        let caller = &auth.caller;
         let entry = broker
             .objects
             .update_subscription(caller, topic, name, &change, if_match.etag())
@@ -165,7 +173,8 @@ impl SubscriptionRoutes {
         #[oai(name = "If-Match")]
         if_match: IfMatch,
     ) -> Result<EmptyResponse, Problem> {
-        let (topic, name) = (&topic.0.0, &subscription.0.0);
+        let topic = &topic.0.0;
+        let name = &subscription.0.0;
         let broker = &auth.app.broker;
         broker.objects.delete_subscription(&auth.caller, topic, name, if_match.etag()).await?;
         Ok(EmptyResponse::no_content())

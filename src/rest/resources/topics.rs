@@ -56,7 +56,8 @@ impl TopicRoutes {
             Some("me") => Some(auth.caller.name.as_str()),
             other => other,
         };
-        let (broker, caller) = (&auth.app.broker, &auth.caller);
+        let broker = &auth.app.broker;
+        let caller = &auth.caller;
         let prefix = prefix.text().unwrap_or_default();
         let page =
             broker.objects.list_topics(caller, owner, prefix, cursor.text(), limit.get()).await?;
@@ -103,7 +104,8 @@ impl TopicRoutes {
         if_match: IfMatch,
         body: JsonBody<TopicConfig>,
     ) -> Result<JsonResponse<TopicView>, Problem> {
-        let (broker, name) = (&auth.app.broker, &topic.0.0);
+        let broker = &auth.app.broker;
+        let name = &topic.0.0;
         let change = body.0.settings.0;
         let entry =
             broker.objects.update_topic(&auth.caller, name, change, if_match.etag()).await?;
@@ -124,7 +126,8 @@ impl TopicRoutes {
         if_match: IfMatch,
     ) -> Result<EmptyResponse, Problem> {
         let only_empty = messages.0 == Some(TopicDeletionMode::IfEmpty);
-        let (broker, name) = (&auth.app.broker, &topic.0.0);
+        let broker = &auth.app.broker;
+        let name = &topic.0.0;
         broker.objects.delete_topic(&auth.caller, name, only_empty, if_match.etag()).await?;
         Ok(EmptyResponse::no_content())
     }
@@ -147,7 +150,8 @@ impl TopicGrantRoutes {
         /// The `next_cursor` of the previous page.
         cursor: Query<Cursor>,
     ) -> Result<JsonResponse<GrantPage>, Problem> {
-        let (broker, name) = (&auth.app.broker, &topic.0.0);
+        let broker = &auth.app.broker;
+        let name = &topic.0.0;
         let page = broker
             .objects
             .list_topic_grants(&auth.caller, name, cursor.text(), limit.get())
@@ -171,7 +175,8 @@ impl TopicGrantRoutes {
         body: JsonBody<GrantRequest>,
     ) -> Result<JsonResponse<GrantView>, Problem> {
         let permissions = body.0.permissions.into_iter().map(Permission::from);
-        let (broker, caller) = (&auth.app.broker, &auth.caller);
+        let broker = &auth.app.broker;
+        let caller = &auth.caller;
         let grant = broker
             .objects
             .put_topic_grant(caller, &topic.0.0, &username.0.0, permissions.collect())
@@ -193,7 +198,8 @@ impl TopicGrantRoutes {
         /// The username, or `*` for all users.
         username: Path<GranteeSegment>,
     ) -> Result<EmptyResponse, Problem> {
-        let (broker, caller) = (&auth.app.broker, &auth.caller);
+        let broker = &auth.app.broker;
+        let caller = &auth.caller;
         broker.objects.delete_topic_grant(caller, &topic.0.0, &username.0.0).await?;
         Ok(EmptyResponse::no_content())
     }

@@ -76,7 +76,8 @@ impl UserCredentialRoutes {
         /// The `next_cursor` of the previous page.
         cursor: Query<Cursor>,
     ) -> Result<JsonResponse<ApiKeyPage>, Problem> {
-        let (access, name) = (&auth.app.broker.access, &username.0.0);
+        let access = &auth.app.broker.access;
+        let name = &username.0.0;
         let page = access.list_api_keys(&auth.caller, name, cursor.text(), limit.get()).await?;
         Ok(JsonResponse::ok(ApiKeyPage::from_page(page, ApiKeyView::from)))
     }

@@ -25,9 +25,11 @@ impl UserRoutes {
         auth: OptionalAuth,
         body: JsonBody<Registration>,
     ) -> Result<JsonResponse<UserView>, Problem> {
-        let (broker, caller) = (&auth.app.broker, auth.caller.as_ref());
+        let broker = &auth.app.broker;
+        let caller = auth.caller.as_ref();
         let Registration { username, password, setup_token } = body.0;
-        let (token, origin) = (setup_token.as_ref().map(Secret::as_str), auth.origin());
+        let token = setup_token.as_ref().map(Secret::as_str);
+        let origin = auth.origin();
         let user = broker
             .access
             .register_with_token(token, caller, origin, &username, password.as_str())
@@ -90,8 +92,10 @@ impl UserRoutes {
         if_match: IfMatch,
         body: JsonBody<UserPatch>,
     ) -> Result<JsonResponse<UserView>, Problem> {
-        let (broker, name) = (&auth.app.broker, &username.0.0);
-        let (patch, etag) = (body.0.into(), if_match.etag());
+        let broker = &auth.app.broker;
+        let name = &username.0.0;
+        let patch = body.0.into();
+        let etag = if_match.etag();
         let user = broker.access.update_user(&auth.caller, name, patch, etag).await?;
         Ok(user_response(JsonResponse::ok, user))
     }

@@ -104,7 +104,8 @@ impl WebhookRoutes {
 }
 
 async fn put(auth: &Auth, source: Source<'_>, body: WebhookConfig) -> ViewResult {
-    let (messages, request) = (&auth.app.broker.messages, body.into());
+    let messages = &auth.app.broker.messages;
+    let request = body.into();
     let info = messages.put_webhook(&auth.caller, source, &request).await?;
     let respond = if info.secret.is_some() { JsonResponse::created } else { JsonResponse::ok };
     Ok(respond(info.into()))

@@ -52,7 +52,8 @@ pub fn document() -> Value {
 /// catch misspelled fields at compile time. Response schemas stay open because they may gain
 /// fields.
 fn deny_unknown_request_fields(document: &mut Value) {
-    let (mut request_schemas, mut response_schemas) = (BTreeSet::new(), BTreeSet::new());
+    let mut request_schemas = BTreeSet::new();
+    let mut response_schemas = BTreeSet::new();
     for (_, path) in document["paths"].as_mapping().into_iter().flatten() {
         for (_, operation) in path.as_mapping().into_iter().flatten() {
             collect_references(document, &operation["requestBody"], &mut request_schemas);

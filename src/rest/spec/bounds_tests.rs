@@ -158,7 +158,8 @@ fn openapi_bounds_match_validation() {
     check::<backup::MessagesImportRequest>(&json!({
         "kind": "queue", "name": "a", "restore_id": "a", "first_index": 0, "messages": [message]
     }));
-    let (node, new_node) = ("5f0c1d2e3a4b5c6d", "8a1b2c3d4e5f6071");
+    let node = "5f0c1d2e3a4b5c6d";
+    let new_node = "8a1b2c3d4e5f6071";
     let replace = json!({ "kind": "replace", "node": node, "new_node": new_node });
     let set_weight = json!({ "kind": "set_weight", "node": node, "weight": 2 });
     check_with::<layout::LayoutChangeRequest>(|field| match field {

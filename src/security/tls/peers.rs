@@ -203,7 +203,8 @@ mod tests {
     #[tokio::test]
     async fn nodes_identify_each_other_by_certificate() {
         let keys = golden_keys();
-        let (first, second) = (peer_tls(&keys, 1), peer_tls(&keys, 0xfeed));
+        let first = peer_tls(&keys, 1);
+        let second = peer_tls(&keys, 0xfeed);
         let peer_ids = handshake(first.client_config(), second.server_config()).await.unwrap();
         assert_eq!(peer_ids, (Some(NodeId(0xfeed)), Some(NodeId(1))));
     }
@@ -212,7 +213,8 @@ mod tests {
     async fn node_with_another_secret_is_rejected() {
         let keys = golden_keys();
         let other_keys = Keys::derive(&ClusterSecret::generate(&SystemRng), "prod");
-        let (first, foreign) = (peer_tls(&keys, 1), peer_tls(&other_keys, 2));
+        let first = peer_tls(&keys, 1);
+        let foreign = peer_tls(&other_keys, 2);
         assert!(handshake(first.client_config(), foreign.server_config()).await.is_err());
         assert!(handshake(foreign.client_config(), first.server_config()).await.is_err());
     }

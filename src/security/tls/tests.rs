@@ -126,7 +126,8 @@ fn issued_certificate_satisfies_strict_clients() {
     let names = hosts(&["localhost", "127.0.0.1", "::1", "node-a.example", "localhost"]);
     let issued = ca.issue(&names, now_ms, &SystemRng).unwrap();
     assert_eq!(issued.not_after_ms, 1_800_000_000_000 + 90 * 86_400_000);
-    let (ca_der, leaf_der) = (der(&ca.pem()), der(&issued.chain_pem));
+    let ca_der = der(&ca.pem());
+    let leaf_der = der(&issued.chain_pem);
     let (_, authority) = X509Certificate::from_der(&ca_der).unwrap();
     let (_, leaf) = X509Certificate::from_der(&leaf_der).unwrap();
     assert_eq!(leaf.issuer(), authority.subject());
@@ -213,7 +214,8 @@ fn invalid_host_or_time_is_rejected() {
 fn unusable_certificate_or_key_returns_specific_error() {
     let ca = ca();
     let issue = || ca.issue(&hosts(&["a"]), 1_800_000_000_000, &SystemRng).unwrap();
-    let (issued, other) = (issue(), issue());
+    let issued = issue();
+    let other = issue();
     let parse_error =
         |chain: &str, key: &str| Certificate::parse(chain.as_bytes(), key.as_bytes()).err();
     assert!(matches!(parse_error("", &issued.key_pem), Some(TlsError::CertificateUnreadable)));

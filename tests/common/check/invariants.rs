@@ -100,7 +100,8 @@ pub fn check(lines: &[Line], bounds: Bounds) -> Findings {
     let mut findings = Findings::default();
     // Counts the `auto_ack` receives whose response was lost. Each may have consumed one message.
     let mut unknown_auto_acks: BTreeMap<&str, usize> = BTreeMap::new();
-    let (mut used_queues, mut drained) = (BTreeSet::new(), BTreeSet::new());
+    let mut used_queues = BTreeSet::new();
+    let mut drained = BTreeSet::new();
     for line in lines {
         let queue = line.queue.as_deref().unwrap_or_default();
         match line.op {
@@ -277,7 +278,8 @@ fn lease_intervals<'a>(ops: &MessageOps<'a>, bounds: Bounds) -> Vec<LeaseInterva
             later.map(|e| e.invoked_ns + duration_ns(e.lease_ms.unwrap_or(0))).min()
         };
         let mut add_interval = |line: &Line, ms: u64| {
-            let (from, expires_at) = (end_ns(line), line.invoked_ns + duration_ns(ms));
+            let from = end_ns(line);
+            let expires_at = line.invoked_ns + duration_ns(ms);
             let to = expires_at.min(released_at).min(shortened_to(from).unwrap_or(u64::MAX));
             if from < to {
                 intervals.push((from, to, lease));

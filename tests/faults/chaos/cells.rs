@@ -110,7 +110,8 @@ pub fn heal_network() {
 
 /// Mounts a node's disk image as its data directory.
 fn mount_image(dir: &Path) {
-    let (image, data) = (dir.join("disk"), dir.join("data"));
+    let image = dir.join("disk");
+    let data = dir.join("data");
     run_command(
         "mount",
         &["-o", MOUNT_OPTIONS, &image.display().to_string(), &data.display().to_string()],
@@ -120,7 +121,9 @@ fn mount_image(dir: &Path) {
 /// Simulates a power loss by snapshotting the disk image. Unmounting flushes the page cache to the
 /// original image, which the snapshot then replaces.
 fn simulate_power_loss(dir: &Path) {
-    let (image, snapshot, data) = (dir.join("disk"), dir.join("kept"), dir.join("data"));
+    let image = dir.join("disk");
+    let snapshot = dir.join("kept");
+    let data = dir.join("data");
     run_command(
         "cp",
         &["--sparse=always", &image.display().to_string(), &snapshot.display().to_string()],
@@ -132,7 +135,8 @@ fn simulate_power_loss(dir: &Path) {
 
 /// Writes to a file until the disk is full.
 fn fill_disk(path: &Path) {
-    let (mut file, zeros) = (File::create(path).unwrap(), vec![0; 1 << 20]);
+    let mut file = File::create(path).unwrap();
+    let zeros = vec![0; 1 << 20];
     while file.write_all(&zeros).is_ok() {}
 }
 
@@ -274,8 +278,10 @@ async fn run_cell(mix: Mix, fault: Fault, duration: Duration, grow_from_one_node
     if grow_from_one_node {
         grow(&cluster, &load).await;
     }
-    let (mut rng, started_at) = (SeededRng::new(fault as u64 + 1), Instant::now());
-    let (mut windows, mut exit_count) = (Vec::new(), 0);
+    let mut rng = SeededRng::new(fault as u64 + 1);
+    let started_at = Instant::now();
+    let mut windows = Vec::new();
+    let mut exit_count = 0;
     while started_at.elapsed() < duration {
         let node = usize::try_from(rng.below(NODES as u64)).unwrap();
         let mut injection =
@@ -380,7 +386,8 @@ async fn cells() {
     let _guard = CLUSTER_LOCK.lock().await;
     let duration = Duration::from_secs(env_number("CHAOS_SECONDS", DEFAULT_SECONDS));
     // Several processes run this test concurrently and divide the cells among them.
-    let (lane, lanes) = (env_number("CHAOS_LANE", 0), env_number("CHAOS_LANES", 1));
+    let lane = env_number("CHAOS_LANE", 0);
+    let lanes = env_number("CHAOS_LANES", 1);
     run_command("nft", &["add", "table", "bridge", "fault"]);
     let hook = "{ type filter hook forward priority 0; }";
     run_command("nft", &["add", "chain", "bridge", "fault", "forward", hook]);

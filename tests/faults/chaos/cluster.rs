@@ -78,7 +78,8 @@ impl Cluster {
     /// Creates the cluster's directory without starting any node.
     pub fn new(endpoints: Vec<Endpoint>, settings: Vec<(String, String)>) -> Self {
         let secret = ClusterSecret::generate(&SystemRng).to_base64().to_string();
-        let (dir, nodes) = (tempfile::tempdir().unwrap(), endpoints.iter().map(|_| None).collect());
+        let dir = tempfile::tempdir().unwrap();
+        let nodes = endpoints.iter().map(|_| None).collect();
         Self { dir, secret, endpoints, settings, nodes, ports: None }
     }
 
@@ -231,7 +232,8 @@ impl Cluster {
 
     /// Waits until a node's `/readyz` returns this status, and returns the response body.
     pub async fn wait_for_readyz(&self, index: usize, status: u16) -> serde_json::Value {
-        let (client, url) = (self.client(), format!("{}/readyz", self.urls()[index]));
+        let client = self.client();
+        let url = format!("{}/readyz", self.urls()[index]);
         let poll = async {
             loop {
                 if let Ok(response) = client.get(&url).send().await

@@ -96,7 +96,8 @@ impl Scenario {
     }
 
     fn inject(&self, cluster: &mut Cluster) {
-        let (address, port) = (host(self.node), PEER_PORT.to_string());
+        let address = host(self.node);
+        let port = PEER_PORT.to_string();
         let delay_file = cluster.node_dir(self.node).join(SYNC_DELAY_FILE);
         match self.fault {
             Degradation::OutgoingBlocked => {
@@ -138,7 +139,8 @@ impl Scenario {
 
     /// Adds or deletes the queueing discipline on both ends of the node's link.
     fn change_qdiscs(&self, action: &str, qdisc: &[&str]) {
-        let (port, namespace) = (format!("port-{}", self.node), namespace(self.node));
+        let port = format!("port-{}", self.node);
+        let namespace = namespace(self.node);
         let to_node: &[&str] = &["qdisc", action, "dev", &port, "root"];
         let from_node: &[&str] = &["-n", &namespace, "qdisc", action, "dev", "eth0", "root"];
         for command in [to_node, from_node] {
@@ -149,7 +151,8 @@ impl Scenario {
     /// Sends about 5 MiB, which takes 40 s to cross a thin link. Returns whether all was stored.
     async fn send_backlog(&self, load: &Load) -> bool {
         let request = json!({ "messages": vec![json!({ "body": "x".repeat(8 << 10) }); 50] });
-        let (path, options) = (format!("{BACKLOG_QUEUE}/messages"), (None, DIAGNOSIS_TIMEOUT));
+        let path = format!("{BACKLOG_QUEUE}/messages");
+        let options = (None, DIAGNOSIS_TIMEOUT);
         for _ in 0..12 {
             let body = Some(request.clone());
             let reply = load.call(self.peer, Method::POST, &path, body, options).await;
@@ -297,7 +300,8 @@ pub async fn run_cell(fault: Degradation, nodes: usize) -> Value {
     let load = Load::new(&cluster).await;
     let probes = probes::create(&load).await;
     let scenario = Scenario::new(&load, fault, nodes).await;
-    let (healthy, clients) = (scenario.healthy_nodes(), load.start_clients(DEGRADED));
+    let healthy = scenario.healthy_nodes();
+    let clients = load.start_clients(DEGRADED);
     // One message per probe opens the connections and starts the links.
     let warm_up = probes::run(&probes, &load, &healthy, &AtomicBool::new(true)).await;
     let mut failures: Vec<String> =

@@ -49,8 +49,8 @@ async fn fill_tables(load: &Load) {
     load.call_ok(0, Method::PUT, "topics/kept/subscriptions/s", json!({})).await;
     let request = json!({ "messages": [{ "body": "leased" }] });
     load.call_ok(0, Method::POST, "topics/kept/messages?durability=all", request).await;
-    let (leases, long_lease) =
-        ("topics/kept/subscriptions/s/leases", json!({ "lease_seconds": 3_600 }));
+    let leases = "topics/kept/subscriptions/s/leases";
+    let long_lease = json!({ "lease_seconds": 3_600 });
     let (_, leased) = load.call_ok(FAULTY_NODE, Method::POST, leases, long_lease.clone()).await;
     let lease = format!("{leases}/{}", leased["messages"][0]["receipt"].as_str().unwrap());
     load.call_ok(FAULTY_NODE, Method::PATCH, &lease, long_lease).await;

@@ -40,11 +40,12 @@ async fn f1_rejoining_member_does_not_resurrect_settled_messages() {
     let _guard = CLUSTER_LOCK.lock().await;
     let mut cluster = Cluster::bootstrap().await;
     let load = Load::new(&cluster).await;
-    let (offline, queue) = (NODES - 1, "queues/once");
+    let offline = NODES - 1;
+    let queue = "queues/once";
     let node_id = load.node_id(offline).await;
     load.call_ok(0, Method::PUT, queue, json!({ "dedup_window_seconds": 1 })).await;
-    let (messages, leases) =
-        (format!("{queue}/messages?durability=all"), format!("{queue}/leases"));
+    let messages = format!("{queue}/messages?durability=all");
+    let leases = format!("{queue}/leases");
     let request = json!({ "messages": [{ "body": "once" }] });
     let options = (Some("key"), REQUEST_TIMEOUT);
     let sent = load.call(0, Method::POST, &messages, Some(request), options).await;

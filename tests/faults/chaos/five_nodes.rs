@@ -86,11 +86,12 @@ async fn assert_survivors_available(
     survivors: &[usize],
     down_nodes: [usize; 2],
 ) {
-    let (started_at, mut round) = (Instant::now(), 0);
+    let started_at = Instant::now();
+    let mut round = 0;
     while round < survivors.len() || started_at.elapsed() < RECORD_CACHE_TTL + RECORD_CACHE_TTL / 2
     {
-        let (node, other) =
-            (survivors[round % survivors.len()], survivors[(round + 1) % survivors.len()]);
+        let node = survivors[round % survivors.len()];
+        let other = survivors[(round + 1) % survivors.len()];
         let url = format!("{}/readyz", cluster.urls()[node]);
         assert_eq!(cluster.client().get(url).send().await.unwrap().status(), 200);
         load.call_ok(node, Method::POST, "sessions", login_credentials()).await;
@@ -109,7 +110,8 @@ async fn g19_losing_two_of_five_nodes_affects_only_queues_replicated_on_both() {
     let mut cluster = Cluster::bootstrap_with(NODE_COUNT).await;
     let load = Load::new(&cluster).await;
     load.call_ok(0, Method::POST, "users", login_credentials()).await;
-    let (mut ids, mut queues) = (Vec::new(), Vec::new());
+    let mut ids = Vec::new();
+    let mut queues = Vec::new();
     for node in 0..NODE_COUNT {
         ids.push(load.node_id(node).await);
     }

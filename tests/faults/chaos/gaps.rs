@@ -85,9 +85,11 @@ async fn g19_long_poll_survives_failure_of_any_other_node() {
     for queue in &queues {
         load.call_ok(0, Method::PUT, &format!("queues/{queue}"), json!({})).await;
     }
-    let (mut sends, mut receives) = (Vec::new(), Vec::new());
+    let mut sends = Vec::new();
+    let mut receives = Vec::new();
     for victim in 0..NODES {
-        let (consumer_node, sender_node) = ((victim + 1) % NODES, (victim + 2) % NODES);
+        let consumer_node = (victim + 1) % NODES;
+        let sender_node = (victim + 2) % NODES;
         let wait =
             |queue: &String| tokio::spawn(receive(load.clone(), consumer_node, queue.clone()));
         let polls: Vec<_> = queues.iter().map(wait).collect();
@@ -108,8 +110,8 @@ async fn g19_long_poll_survives_failure_of_any_other_node() {
         cluster.start(victim).await;
         cluster.wait_for_readyz(victim, 200).await;
     }
-    let ((send_p50, send_p99), (receive_p50, receive_p99)) =
-        (percentiles(sends), percentiles(receives.clone()));
+    let (send_p50, send_p99) = percentiles(sends);
+    let (receive_p50, receive_p99) = percentiles(receives.clone());
     println!(
         "chaos: after a node is killed, the next message is stored in p50 {send_p50} ms, p99 {send_p99} ms, and received \
          in p50 {receive_p50} ms, p99 {receive_p99} ms, with {} samples each",
@@ -123,7 +125,8 @@ async fn node_without_quorum_fails_fast_and_recovers_when_peers_return() {
     let _guard = CLUSTER_LOCK.lock().await;
     let mut cluster = Cluster::bootstrap().await;
     let load = Load::new(&cluster).await;
-    let (mut latencies, mut gaps) = (Vec::new(), Vec::new());
+    let mut latencies = Vec::new();
+    let mut gaps = Vec::new();
     for node in 0..NODES {
         let others = [(node + 1) % NODES, (node + 2) % NODES];
         others.iter().for_each(|other| cluster.node(*other).freeze());
@@ -146,8 +149,8 @@ async fn node_without_quorum_fails_fast_and_recovers_when_peers_return() {
         send(&load, node, "jobs", &format!("healed-{node}")).await;
         gaps.push(healed_at.elapsed());
     }
-    let ((latency_p50, latency_p99), (gap_p50, gap_p99)) =
-        (percentiles(latencies), percentiles(gaps.clone()));
+    let (latency_p50, latency_p99) = percentiles(latencies);
+    let (gap_p50, gap_p99) = percentiles(gaps.clone());
     println!(
         "chaos: a node in the minority rejects requests in p50 {latency_p50} ms, p99 {latency_p99} ms, and accepts sends again in p50 \
          {gap_p50} ms, p99 {gap_p99} ms after quorum is restored"

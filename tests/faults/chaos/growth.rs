@@ -122,10 +122,8 @@ async fn run_scenario(scenario: Scenario) {
 async fn g16_node_failure_during_growth_loses_nothing() {
     let _guard = CLUSTER_LOCK.lock().await;
     let env_number = |name| std::env::var(name).ok().map(|text| text.parse::<usize>().unwrap());
-    let (first, count) = (
-        env_number("CHAOS_FIRST").unwrap_or(0),
-        env_number("CHAOS_GROWTHS").unwrap_or(DEFAULT_RUNS),
-    );
+    let first = env_number("CHAOS_FIRST").unwrap_or(0);
+    let count = env_number("CHAOS_GROWTHS").unwrap_or(DEFAULT_RUNS);
     for n in first..first + count {
         run_scenario(Scenario::nth(n)).await;
     }

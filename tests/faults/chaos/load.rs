@@ -232,7 +232,8 @@ impl Load {
     /// changes the layout again before `node` has learned that it won.
     pub async fn change_layout(&self, node: usize, change: Value) {
         let is_accepted = async || {
-            let (path, options) = ("cluster/layout/changes", (None, Duration::from_secs(40)));
+            let path = "cluster/layout/changes";
+            let options = (None, Duration::from_secs(40));
             match self.call(node, Method::POST, path, Some(change.clone()), options).await {
                 Reply::Response(202, _) => true,
                 Reply::Response(503, _) => false,
@@ -265,7 +266,8 @@ impl Load {
     }
 
     fn client(self: &Arc<Self>, process: u64) -> Client {
-        let (load, rng) = (self.clone(), SeededRng::new(process + 1));
+        let load = self.clone();
+        let rng = SeededRng::new(process + 1);
         Client { load, process, rng, count: 0, avoided_node: None }
     }
 
@@ -329,7 +331,8 @@ impl Client {
     }
 
     async fn send(&mut self, queue: &'static str, batch: u64) {
-        let (mut messages, mut lines) = (Vec::new(), Vec::new());
+        let mut messages = Vec::new();
+        let mut lines = Vec::new();
         for _ in 0..=self.rng.below(batch) {
             self.count += 1;
             let body = format!("c{}-{}", self.process, self.count);
@@ -413,10 +416,12 @@ impl Client {
         let reply = self.call(Method::POST, &path, Some(request), None, wait_s).await;
         let Reply::Response(200, response) = reply else { return Vec::new() };
         let messages = response["messages"].as_array().unwrap();
-        let (mut lines, mut leases) = (Vec::new(), Vec::new());
+        let mut lines = Vec::new();
+        let mut leases = Vec::new();
         for message in messages {
             let text = |field: &str| message[field].as_str().unwrap().to_owned();
-            let (body, fence) = (text("body"), message["fencing_token"].as_i64().unwrap());
+            let body = text("body");
+            let fence = message["fencing_token"].as_i64().unwrap();
             let line = Line { message: body.clone(), id: Some(text("id")), ..template.clone() };
             lines.push(Line { fence: Some(fence), lease_ms: Some(lease_s * 1_000), ..line });
             leases.push(LeasedMessage { queue, body, receipt: text("receipt"), fence });
@@ -446,7 +451,8 @@ impl Client {
     }
 
     async fn consume(&mut self, queue: &'static str, mix: Mix) {
-        let (max, lease_s) = (1 + self.rng.below(mix.batch), 1 + self.rng.below(6));
+        let max = 1 + self.rng.below(mix.batch);
+        let lease_s = 1 + self.rng.below(6);
         let wait_s = self.rng.below(mix.wait_s + 1);
         if self.rng.below(10) < mix.auto_acks {
             return self.receive_auto_ack(queue, wait_s).await;

@@ -85,9 +85,11 @@ pub fn elapsed_ms(since: Instant) -> u64 {
 pub async fn create(load: &Load) -> Vec<Probe> {
     let mut probes = Vec::new();
     for number in 0..PROBES_PER_KIND {
-        let (queue, topic) = (format!("queues/direct-{number}"), format!("topics/read-{number}"));
+        let queue = format!("queues/direct-{number}");
+        let topic = format!("topics/read-{number}");
         let subscription = format!("{topic}/subscriptions/probe");
-        let (link_topic, link_queue) = (format!("topics/relay-{number}"), format!("sink-{number}"));
+        let link_topic = format!("topics/relay-{number}");
+        let link_queue = format!("sink-{number}");
         let link_target = format!("queues/{link_queue}");
         for path in [&queue, &topic, &subscription, &link_topic, &link_target] {
             load.call_ok(0, Method::PUT, path, json!({})).await;
@@ -118,7 +120,8 @@ impl Probe {
     async fn run(&self, load: &Load, nodes: &[usize], is_stopped: &AtomicBool) -> Report {
         let mut report = Report::default();
         loop {
-            let (round, is_last) = (report.deliveries, is_stopped.load(Ordering::SeqCst));
+            let round = report.deliveries;
+            let is_last = is_stopped.load(Ordering::SeqCst);
             let route = [nodes[round % nodes.len()], nodes[(round + 1) % nodes.len()]];
             if !self.deliver(load, route, &mut report).await {
                 report.stalled.push(self.target.clone());
@@ -135,12 +138,15 @@ impl Probe {
     /// Returns whether a new message was delivered in time. The message is sent again after each
     /// receive that does not return it, because the failed node may hold a lease on the last copy.
     async fn deliver(&self, load: &Load, route: [usize; 2], report: &mut Report) -> bool {
-        let ([sender, consumer], options) = (route, (None, REQUEST_TIMEOUT));
+        let [sender, consumer] = route;
+        let options = (None, REQUEST_TIMEOUT);
         let messages = format!("{}/messages", self.source);
         let leases = format!("{}/leases", self.target);
-        let (body, started_at) = (load.now_ns().to_string(), Instant::now());
+        let body = load.now_ns().to_string();
+        let started_at = Instant::now();
         while started_at.elapsed() < DELIVERY_TIMEOUT {
-            let (request, sent_at) = (json!({ "messages": [{ "body": body }] }), Instant::now());
+            let request = json!({ "messages": [{ "body": body }] });
+            let sent_at = Instant::now();
             let reply = load.call(sender, Method::POST, &messages, Some(request), options).await;
             report.longest_send_ms = report.longest_send_ms.max(elapsed_ms(sent_at));
             report.check("send", reply);

@@ -182,8 +182,8 @@ async fn r4_g17_three_stale_backups_need_manual_recovery_in_any_start_order() {
         cluster.wait_for_readyz(node, 200).await;
         send(&load, node, &node.to_string(), "all").await;
     }
-    let (last, start_orders) =
-        (NODES - 1, [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]]);
+    let last = NODES - 1;
+    let start_orders = [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]];
     for start_order in start_orders {
         cluster.kill_all();
         for (node, backup) in backups.iter().enumerate() {

@@ -34,7 +34,8 @@ pub async fn write(store: OpenStore, ops: Vec<RowOp>) -> bool {
 
 /// Returns the image and the rows of a closed store that has had several checkpoints.
 async fn closed_store() -> (Vec<u8>, Model) {
-    let (disk, mut model) = (FaultDisk::new(), Model::new());
+    let disk = FaultDisk::new();
+    let mut model = Model::new();
     for ops in [rows(1, 1), rows(2, 1), rows(3, 7)] {
         apply(&mut model, &ops);
         assert!(write(open(&disk).unwrap(), ops).await);
@@ -108,7 +109,8 @@ async fn r8_corruption_never_causes_silently_missing_or_stale_rows() {
     let mut used_pages: Vec<usize> =
         nonzero.iter().map(|offset| offset / PAGE_BYTES * PAGE_BYTES).collect();
     used_pages.dedup();
-    let (mut rng, mut outcomes) = (Xorshift::new(1), BTreeMap::<_, u32>::new());
+    let mut rng = Xorshift::new(1);
+    let mut outcomes = BTreeMap::<_, u32>::new();
     for round in 0..400 {
         let [page, other_page] =
             [(); 2].map(|()| used_pages[rng.below(used_pages.len() as u64) as usize]);

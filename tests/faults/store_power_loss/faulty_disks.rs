@@ -27,7 +27,9 @@ async fn survives_failed_fsync(
     seed: u64,
     reopen: fn(&FaultDisk) -> Result<OpenStore, OpenError>,
 ) -> bool {
-    let (disk, mut rng, mut model) = (FaultDisk::new(), Xorshift::new(seed), Model::new());
+    let disk = FaultDisk::new();
+    let mut rng = Xorshift::new(seed);
+    let mut model = Model::new();
     let store = start(open(&disk).unwrap(), 0, 0);
     commit_random_ops(&store, &mut model, &mut rng, seed % 40).await;
     disk.fail_sync(true);
@@ -69,8 +71,8 @@ async fn r56_startup_ignores_page_cache_after_failed_fsync() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r9_store_starts_deletes_and_compacts_on_externally_filled_disk() {
-    let (disk, settings) =
-        (FaultDisk::new(), StoreSettings { reserve_bytes: RESERVE_BYTES, ..SMALL_STORE });
+    let disk = FaultDisk::new();
+    let settings = StoreSettings { reserve_bytes: RESERVE_BYTES, ..SMALL_STORE };
     let open = |disk: &FaultDisk| Store::open(Arc::new(disk.clone()), &settings).unwrap();
     let message = |n: u32| put(Table::Messages, &n.to_be_bytes(), &[7; 1_000]);
     let store = start(open(&disk), 0, RESERVE_BYTES);
@@ -95,7 +97,8 @@ async fn r9_store_starts_deletes_and_compacts_on_externally_filled_disk() {
     Store::compact(&disk, &settings, &tertulia_store::NoIndexes).unwrap();
     disk.fill_up();
     assert_eq!(contents(&open(&disk)).len(), 2_000);
-    let (rejected, ballast_bytes) = (disk.rejected_writes(), disk.ballast().bytes().unwrap());
+    let rejected = disk.rejected_writes();
+    let ballast_bytes = disk.ballast().bytes().unwrap();
     println!(
         "store on a full disk: {rejected} writes took space from the ballast, {ballast_bytes} bytes of ballast remain"
     );

@@ -174,7 +174,8 @@ async fn run_until_power_cut(disk: &FaultDisk, seed: u64) -> (FaultDisk, History
 
 fn check_recovered_store(restarted: &FaultDisk, history: &History, seed: u64) -> OpenStore {
     let store = open(restarted).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
-    let (stored, commit) = (read_number(&store, POSITION_KEY), read_number(&store, STAMP_KEY));
+    let stored = read_number(&store, POSITION_KEY);
+    let commit = read_number(&store, STAMP_KEY);
     for (position, resolved_commit) in &history.resolved {
         assert!(
             position <= &stored,
@@ -206,7 +207,10 @@ fn check_recovered_store(restarted: &FaultDisk, history: &History, seed: u64) ->
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn resolved_tickets_survive_power_cut() {
     const SEEDS: u64 = 300;
-    let (mut submitted, mut resolved, mut unresolved, mut stored_unresolved) = (0, 0, 0, 0);
+    let mut submitted = 0;
+    let mut resolved = 0;
+    let mut unresolved = 0;
+    let mut stored_unresolved = 0;
     for seed in 0..SEEDS {
         let (mut restarted, history) = run_until_power_cut(&FaultDisk::new(), seed).await;
         if seed % 2 == 0 {
@@ -216,8 +220,8 @@ async fn resolved_tickets_survive_power_cut() {
             restarted = restarted.power_loss(seed);
         }
         let reopened = check_recovered_store(&restarted, &history, seed);
-        let (stored, commit) =
-            (read_number(&reopened, POSITION_KEY), read_number(&reopened, STAMP_KEY));
+        let stored = read_number(&reopened, POSITION_KEY);
+        let commit = read_number(&reopened, STAMP_KEY);
         submitted += history.submitted.len() as u64;
         resolved += history.resolved.len() as u64;
         unresolved += history.unresolved;
@@ -387,7 +391,8 @@ struct FlipOutcomes {
 /// Reads all rows with both gets and scans, and panics if a value is wrong or a row is silently
 /// missing. Returns the numbers of corrupt row errors and corrupt page errors.
 fn read_all(store: &OpenStore, model: &Model, flip: u64) -> (u32, u32) {
-    let (mut corrupt_rows, mut corrupt_pages) = (0, 0);
+    let mut corrupt_rows = 0;
+    let mut corrupt_pages = 0;
     let mut count = |error: ReadError| match error {
         ReadError::Corrupt(_) => corrupt_rows += 1,
         ReadError::CorruptPage { .. } => corrupt_pages += 1,

@@ -79,7 +79,8 @@ async fn r6_evacuation_does_not_undo_concurrent_commits() {
         let disk = FaultDisk::with_image(image.clone());
         let opened = open(&disk).unwrap();
         let mut acknowledged: Model = contents(&opened);
-        let (mut submitted, store) = (acknowledged.clone(), start(opened, 0, 0));
+        let mut submitted = acknowledged.clone();
+        let store = start(opened, 0, 0);
         disk.cut_power_after(1 + seed * seed);
         let write = async {
             for n in 0_u32.. {

@@ -207,7 +207,9 @@ async fn r6_replayed_record_is_durable() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_find_committed_rows_in_journal_and_tables() {
     const COMMITS: u64 = 3_000;
-    let (disk, mut model, mut rng) = (FaultDisk::new(), Model::new(), Xorshift::new(1));
+    let disk = FaultDisk::new();
+    let mut model = Model::new();
+    let mut rng = Xorshift::new(1);
     let store = start(open_with(&disk, 64 << 10).unwrap(), 0, 0);
     let reader = std::thread::spawn({
         let store = store.clone();
@@ -295,7 +297,8 @@ fn rows_outside_swept_range(mut rows: Model) -> Model {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sweep_removes_range_without_commits_or_payload_reads() {
     let disk = disk_with_three_ranges(40_000).await;
-    let (opened, bytes_before) = (open(&disk).unwrap(), disk.journal_bytes());
+    let opened = open(&disk).unwrap();
+    let bytes_before = disk.journal_bytes();
     let others = rows_outside_swept_range(contents(&opened));
     let store = start(opened, 0, 0);
     disk.fail_journal_reads(true);
@@ -323,7 +326,8 @@ async fn sweep_pauses_between_steps_unless_disk_is_nearly_full() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r6_power_cut_during_sweep_loses_no_other_rows() {
     let image = disk_with_three_ranges(20_000).await.image();
-    let (mut unfinished, mut finished) = (0, 0);
+    let mut unfinished = 0;
+    let mut finished = 0;
     for seed in 0..40 {
         let disk = FaultDisk::with_image(image.clone());
         let opened = open(&disk).unwrap();

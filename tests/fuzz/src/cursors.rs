@@ -34,7 +34,8 @@ pub fn check(input: &[u8]) {
     );
     // The same bytes, split into different parts, identify a different list.
     let joined = parts.concat();
-    let (merged, extended) = ([&joined[..]], [&parts[..], &[b""]].concat());
+    let merged = [&joined[..]];
+    let extended = [&parts[..], &[b""]].concat();
     for other in [&merged[..], &extended[..]].into_iter().filter(|other| *other != parts) {
         assert!(
             Paginator::new(other).decode_cursor(&CLUSTER_KEYS, Some(&cursor)).is_err(),

@@ -18,8 +18,10 @@ pub fn check(input: &[u8]) {
     }
     let Ok(text) = str::from_utf8(input) else { return };
     let mut lines = text.split('\n');
-    let (pattern, key) = (lines.next().unwrap_or_default(), lines.next());
-    let (mut required, mut attributes) = (BTreeMap::new(), BTreeMap::new());
+    let pattern = lines.next().unwrap_or_default();
+    let key = lines.next();
+    let mut required = BTreeMap::new();
+    let mut attributes = BTreeMap::new();
     for (name, value) in lines.filter_map(|line| line.split_once('=')) {
         let unprefixed_name = name.strip_prefix('?');
         let name = unprefixed_name.unwrap_or(name);

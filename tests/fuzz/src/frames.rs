@@ -63,7 +63,8 @@ fn check_connection(input: &[u8]) {
     let handled = Arc::new(Mutex::new(Vec::new()));
     let in_flight = Arc::new(AtomicUsize::new(0));
     let handler = |kind: u16| {
-        let (handled, in_flight) = (handled.clone(), in_flight.clone());
+        let handled = handled.clone();
+        let in_flight = in_flight.clone();
         let handler: Handler = Arc::new(move |body: Bytes, _: Duration| {
             handled.lock().unwrap().push((kind, body));
             assert!(
@@ -96,7 +97,8 @@ fn check_connection(input: &[u8]) {
     });
     drop(runtime);
     assert_eq!(in_flight.load(Ordering::SeqCst), 0, "a call outlived its connection");
-    let (handled, mut sent) = (handled.lock().unwrap(), parse_calls(input).into_iter());
+    let handled = handled.lock().unwrap();
+    let mut sent = parse_calls(input).into_iter();
     assert!(
         handled.iter().all(|call| sent.any(|other| other == *call)),
         "handled a call that was never sent"

@@ -50,7 +50,8 @@ pub fn check(input: &[u8]) {
 /// Interprets the input as length-prefixed datagrams from one member. Checks that, whatever they
 /// contain, a later message from another member is still received.
 fn check_faulty_member(input: &[u8]) {
-    let (mut faulty, mut healthy) = (cipher(&CLUSTER_KEYS, 2), cipher(&CLUSTER_KEYS, 3));
+    let mut faulty = cipher(&CLUSTER_KEYS, 2);
+    let mut healthy = cipher(&CLUSTER_KEYS, 3);
     let mut datagrams = VecDeque::new();
     let mut rest = input;
     while let Some((len, tail)) = rest.split_first_chunk::<2>() {

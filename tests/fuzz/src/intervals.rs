@@ -26,10 +26,13 @@ fn check_against_model(input: &[u8]) {
     let mut sets = [IntervalSet::new(), IntervalSet::new()];
     let mut models = [BTreeSet::new(), BTreeSet::new()];
     for step in input.chunks_exact(3) {
-        let (index, other) = (usize::from(step[0] & 1), usize::from(!step[0] & 1));
-        let (first, last) = (to_boundary_value(step[1]), to_boundary_value(step[2]));
+        let index = usize::from(step[0] & 1);
+        let other = usize::from(!step[0] & 1);
+        let first = to_boundary_value(step[1]);
+        let last = to_boundary_value(step[2]);
         let operand = (sets[other].clone(), models[other].clone());
-        let (set, model) = (&mut sets[index], &mut models[index]);
+        let set = &mut sets[index];
+        let model = &mut models[index];
         match (step[0] >> 1) % 6 {
             0 => assert_eq!(set.insert(first), model.insert(first)),
             1 => assert_eq!(set.remove(first), model.remove(&first)),

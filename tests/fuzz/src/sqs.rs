@@ -13,7 +13,8 @@ const QUOTE_FACTOR: usize = 64;
 /// Interprets the input's first line as the `X-Amz-Target` header, and the rest as the body.
 pub fn check_json(input: &[u8]) {
     let mut lines = input.splitn(2, |byte| *byte == b'\n');
-    let (target, body) = (lines.next(), lines.next().unwrap_or_default());
+    let target = lines.next();
+    let body = lines.next().unwrap_or_default();
     is_accepted(target, body);
 }
 

@@ -71,7 +71,8 @@ fn other_address() -> Option<IpAddr> {
 
 /// Runs Bob's requests. Returns all secrets that were issued to him.
 async fn run_bob_requests(scenario: &Scenario) -> Vec<String> {
-    let (login, anonymous) = (("POST", "/v1/sessions"), Auth::Anonymous);
+    let login = ("POST", "/v1/sessions");
+    let anonymous = Auth::Anonymous;
     scenario
         .expect_status("login-wrong", login, &anonymous, credentials("bob", WRONG_PASSWORD), 401)
         .await;
@@ -139,7 +140,8 @@ async fn run_bob_requests(scenario: &Scenario) -> Vec<String> {
 }
 
 async fn run_topic_requests(scenario: &Scenario, bob: &Auth) {
-    let (topic, sub) = ("/v1/topics/news", "/v1/topics/news/subscriptions/sports");
+    let topic = "/v1/topics/news";
+    let sub = "/v1/topics/news/subscriptions/sports";
     scenario.expect_status("topic", ("PUT", topic), bob, json!({}), 201).await;
     scenario.expect_status("topic-again", ("PUT", topic), bob, json!({}), 200).await;
     scenario
@@ -205,7 +207,8 @@ async fn run_manual_operations(scenario: &Scenario, bob: &Auth, queue: &str) {
 }
 
 async fn run_webhook_requests(scenario: &Scenario, bob: &Auth, send_key: &Auth) {
-    let (path, host) = ("/v1/queues/orders/push", &scenario.endpoint.host);
+    let path = "/v1/queues/orders/push";
+    let host = &scenario.endpoint.host;
     let body = |url: String| json!({ "url": url, "secret": WEBHOOK_SECRET });
     let valid = body(format!("https://{host}{WEBHOOK_PATH}"));
     let with_password = body(format!("https://bob:{BOB_PASSWORD}@{host}{WEBHOOK_PATH}"));

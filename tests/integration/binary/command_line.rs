@@ -489,7 +489,8 @@ async fn typed_password_is_not_echoed() {
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
-    let (mut keyboard, mut screen) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
+    let mut keyboard = child.stdin.take().unwrap();
+    let mut screen = child.stdout.take().unwrap();
     let mut screen_text = Vec::new();
     while !screen_text.ends_with(b"Password for alice: ") {
         let mut byte = [0];

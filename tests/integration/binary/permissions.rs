@@ -240,7 +240,8 @@ impl Fixture {
     /// Creates a queue that belongs to the owner and holds one message. Each other user gets the
     /// permission that they are named after.
     async fn create_queue(&mut self) -> String {
-        let (queue, owner) = (self.unique_name("queue"), self.callers["owner"].clone());
+        let queue = self.unique_name("queue");
+        let owner = self.callers["owner"].clone();
         let path = format!("/v1/queues/{queue}");
         self.call_ok("PUT", &path, &owner, json!({})).await;
         for permission in QUEUE_PERMISSIONS {
@@ -255,7 +256,8 @@ impl Fixture {
     /// Creates a topic that belongs to the owner, who also subscribes to it under the name
     /// `existing`. Each other user gets the permission that they are named after.
     async fn create_topic(&mut self) -> String {
-        let (topic, owner) = (self.unique_name("topic"), self.callers["owner"].clone());
+        let topic = self.unique_name("topic");
+        let owner = self.callers["owner"].clone();
         let path = format!("/v1/topics/{topic}");
         self.call_ok("PUT", &path, &owner, json!({})).await;
         for permission in TOPIC_PERMISSIONS {
@@ -286,7 +288,8 @@ impl Fixture {
     }
 
     async fn lease_receipt(&self, queue: &str) -> String {
-        let (path, body) = (format!("/v1/queues/{queue}/leases"), json!({ "lease_seconds": 600 }));
+        let path = format!("/v1/queues/{queue}/leases");
+        let body = json!({ "lease_seconds": 600 });
         let leased = self.call_ok("POST", &path, &self.callers["owner"], body).await;
         leased["messages"][0]["receipt"].as_str().unwrap().to_owned()
     }
@@ -294,7 +297,8 @@ impl Fixture {
     /// Sends a message to the queue or topic at `path` and leases it as the owner. Returns the
     /// message id. `suffix` is the subscription's path relative to the topic, or empty for a queue.
     async fn send_and_lease(&self, path: &str, suffix: &str) -> String {
-        let (owner, message) = (&self.callers["owner"], json!({ "messages": [{ "body": "a" }] }));
+        let owner = &self.callers["owner"];
+        let message = json!({ "messages": [{ "body": "a" }] });
         self.call_ok("POST", &format!("{path}/messages"), owner, message).await;
         let leased =
             self.call_ok("POST", &format!("{path}{suffix}/leases"), owner, json!({})).await;
@@ -312,7 +316,8 @@ impl Fixture {
     /// Creates fresh resources so that one call of the operation would succeed for an authorized
     /// caller. Returns the path, body and credentials.
     async fn prepare_call(&mut self, operation: &Operation, caller: &str) -> (String, Value, Auth) {
-        let (mut path, mut body) = (operation.path.clone(), json!(operation.example));
+        let mut path = operation.path.clone();
+        let mut body = json!(operation.example);
         let mut auth = self.callers[caller].clone();
         if path.contains("{queue}") {
             let queue = self.create_queue().await;
@@ -333,7 +338,8 @@ impl Fixture {
                 path = path.replace("{message_id}", sent["results"][0]["id"].as_str().unwrap());
             }
             if path.contains("{task_id}") {
-                let (tasks, owner) = (path.replace("/{task_id}", ""), &self.callers["owner"]);
+                let tasks = path.replace("/{task_id}", "");
+                let owner = &self.callers["owner"];
                 let task = self.call_ok("POST", &tasks, owner, json!({})).await;
                 path = path.replace("{task_id}", task["task_id"].as_str().unwrap());
             }
@@ -553,7 +559,8 @@ async fn forged_credentials_are_rejected() {
 impl Fixture {
     /// Settles a message by receipt. `variant` selects one of four endpoints.
     async fn settle(&self, variant: usize, source: &str, receipt: &str) -> TestResponse {
-        let (lease, body) = (format!("{source}/leases/{receipt}"), json!({ "lease_seconds": 60 }));
+        let lease = format!("{source}/leases/{receipt}");
+        let body = json!({ "lease_seconds": 60 });
         let (method, path, body) = match variant % 4 {
             0 => ("DELETE", lease, None),
             1 => ("PATCH", lease, Some(body)),

@@ -29,7 +29,8 @@ impl Node {
         let dir = tempfile::tempdir().unwrap();
         let settings = [("TERTULIA_HTTP__MAX_BODY_BYTES", "1048576")];
         let process = Process::start(dir.path(), &settings).await;
-        let (client, port) = (process.client(None), process.port());
+        let client = process.client(None);
+        let port = process.port();
         let mut node = Self { process, dir, port, client, token: String::new() };
         let user = json!({ "username": "alice", "password": PASSWORD });
         assert_eq!(node.post("users", &user).await.0, 201);
@@ -130,7 +131,8 @@ impl Events {
     async fn next(&mut self) -> Option<(String, Value)> {
         loop {
             while let Some((block, rest)) = self.text.split_once("\n\n") {
-                let (block, rest) = (block.to_owned(), rest.to_owned());
+                let block = block.to_owned();
+                let rest = rest.to_owned();
                 self.text = rest;
                 let field = |name: &str| block.lines().find_map(|l| l.strip_prefix(name));
                 if let Some(event) = field("event: ") {
@@ -256,7 +258,8 @@ async fn event_stream_respects_max_in_flight() {
 #[tokio::test]
 async fn event_stream_closes_on_logout_and_shutdown() {
     let mut node = Node::start().await;
-    let (old_token, new_token) = (node.token.clone(), node.log_in().await);
+    let old_token = node.token.clone();
+    let new_token = node.log_in().await;
     let mut events = node.open_stream("").await;
     node.token = new_token;
     let logout =
@@ -282,7 +285,8 @@ async fn websocket_operations_match_http_routes() {
         socket.request(json!({ "op": "send", "queue": "q", "messages": messages })).await;
     assert_eq!((status, &sent["results"][2]["status"]), (201, &json!("stored")));
     let consumer = socket.subscribe(2).await;
-    let (a, b) = (socket.next_message().await, socket.next_message().await);
+    let a = socket.next_message().await;
+    let b = socket.next_message().await;
     assert_eq!((&a["id"], &b["body"]), (&sent["results"][0]["id"], &json!("b")));
     let extend = json!({ "op": "extend", "receipt": a["receipt"], "lease_seconds": 600 });
     let (status, lease) = socket.request(extend).await;

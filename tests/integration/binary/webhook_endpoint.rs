@@ -39,7 +39,8 @@ impl WebhookEndpoint {
                 let handshake = tls.accept(stream);
                 tokio::spawn(async move {
                     let Ok(stream) = handshake.await else { return };
-                    let (stream, service) = (TokioIo::new(stream), service_fn(respond));
+                    let stream = TokioIo::new(stream);
+                    let service = service_fn(respond);
                     let _ = http1::Builder::new().serve_connection(stream, service).await;
                 });
             }

@@ -69,7 +69,9 @@ impl Hosts {
         secret: &str,
         settings: Settings,
     ) -> JoinHandle<Result<Node, StartError>> {
-        let (deps, http, peer) = (self.deps(index, secret), self.http[index], self.peers[index]);
+        let deps = self.deps(index, secret);
+        let http = self.http[index];
+        let peer = self.peers[index];
         let are_ports_free = move || {
             [http, peer].iter().all(|addr| TcpListener::bind(addr).is_ok())
                 && UdpSocket::bind(peer).is_ok()
@@ -148,7 +150,8 @@ async fn f13_three_nodes_bootstrap_and_keep_ids_across_restarts() {
     // restored from an older backup [R4].
     let two = hosts.start(1);
     hosts.wait_for_readyz(1, "confirm that this node's data is up to date").await;
-    let (one, three) = (hosts.start(0), hosts.start(2));
+    let one = hosts.start(0);
+    let three = hosts.start(2);
     for (start, id) in [one, two, three].into_iter().zip(ids) {
         assert_eq!(wait_for_start(start).await.unwrap().id(), id);
     }
@@ -157,7 +160,8 @@ async fn f13_three_nodes_bootstrap_and_keep_ids_across_restarts() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f13_node_rejects_requests_and_reports_missing_seeds_before_bootstrap() {
     let hosts = Hosts::new();
-    let (one, two) = (hosts.start(0), hosts.start(1));
+    let one = hosts.start(0);
+    let two = hosts.start(1);
     let third = hosts.peers[2].to_string();
     let body = hosts.wait_for_readyz(0, &format!("{third} is not responding")).await;
     assert_eq!((body["status"].as_i64(), body["code"].as_str()), (Some(503), Some("starting")));
@@ -189,7 +193,8 @@ async fn f13_mismatched_seeds_or_secret_block_bootstrap_and_are_reported() {
     let other_secret = ClusterSecret::generate(&SystemRng).to_base64().to_string();
     let three = hosts.start_with(2, &other_secret, hosts.settings(2));
     let body = hosts.wait_for_readyz(0, "cluster.seeds; only this node lists").await;
-    let (second, third) = (hosts.peers[1].to_string(), hosts.peers[2].to_string());
+    let second = hosts.peers[1].to_string();
+    let third = hosts.peers[2].to_string();
     let detail = body["detail"].as_str().unwrap();
     assert!(detail.contains(&format!("{second} has different cluster.seeds")), "{detail}");
     assert!(detail.contains(&format!("{third} is not responding")), "{detail}");

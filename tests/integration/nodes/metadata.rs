@@ -114,7 +114,9 @@ async fn g9_only_one_concurrent_creation_succeeds() {
     for round in 0..8 {
         let name = format!("q{round}");
         let creates = (0..9).map(|n| {
-            let (cluster, name, token) = (&cluster, &name, &tokens[n % 3]);
+            let cluster = &cluster;
+            let name = &name;
+            let token = &tokens[n % 3];
             async move {
                 let caller = cluster.authenticate(n % 3, token).await.unwrap();
                 (
@@ -127,7 +129,8 @@ async fn g9_only_one_concurrent_creation_succeeds() {
                 )
             }
         });
-        let (mut owners, mut created) = (BTreeSet::new(), 0);
+        let mut owners = BTreeSet::new();
+        let mut created = 0;
         for (owner, result) in join_all(creates).await {
             match result {
                 Ok((is_new, _)) => {
@@ -165,7 +168,8 @@ async fn g11_revoked_session_or_grant_is_rejected_on_every_node() {
     let cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
     cluster.register(1, "eva").await;
-    let (ana, eva) = (cluster.log_in(0, "ana").await, cluster.log_in(1, "eva").await);
+    let ana = cluster.log_in(0, "ana").await;
+    let eva = cluster.log_in(1, "eva").await;
     let caller = cluster.authenticate(2, &ana).await.unwrap();
     cluster.broker(2).objects.put_queue(&caller, "q", QueueChange::default()).await.unwrap();
     for node in 0..3 {
@@ -226,7 +230,8 @@ async fn f3_repeated_revocation_waits_as_long_as_the_first() {
     let mut cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
     cluster.register(0, "eva").await;
-    let (token, other_token) = (cluster.log_in(0, "ana").await, cluster.log_in(0, "ana").await);
+    let token = cluster.log_in(0, "ana").await;
+    let other_token = cluster.log_in(0, "ana").await;
     let owner = cluster.authenticate(0, &other_token).await.unwrap();
     cluster.broker(0).objects.put_queue(&owner, "q", QueueChange::default()).await.unwrap();
     cluster.broker(0).objects.put_grant(&owner, "q", "eva", vec![Permission::Send]).await.unwrap();
@@ -261,10 +266,12 @@ async fn g11_password_change_completes_in_time_with_offline_member() {
     const NEW_PASSWORD: &str = "another horse battery";
     let mut cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
-    let (token, other_token) = (cluster.log_in(0, "ana").await, cluster.log_in(1, "ana").await);
+    let token = cluster.log_in(0, "ana").await;
+    let other_token = cluster.log_in(1, "ana").await;
     let caller = cluster.authenticate(0, &token).await.unwrap();
     cluster.stop_node(2).await;
-    let (password, current_password) = (Some(NEW_PASSWORD.to_owned()), Some(PASSWORD.to_owned()));
+    let password = Some(NEW_PASSWORD.to_owned());
+    let current_password = Some(PASSWORD.to_owned());
     let patch = UserPatch { password, current_password, ..UserPatch::default() };
     let started = std::time::Instant::now();
     cluster.broker(0).access.update_user(&caller, "ana", patch, None).await.unwrap();
@@ -494,7 +501,10 @@ async fn r41_returning_node_accepts_receipts_issued_elsewhere() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r41_returning_node_does_not_reject_based_on_stale_records() {
     // Records sync in the order of their name hashes, and these names come last.
-    let (eva, leo, jobs, old) = ("eva211", "leo52", "jobs228", "old21");
+    let eva = "eva211";
+    let leo = "leo52";
+    let jobs = "jobs228";
+    let old = "old21";
     let mut cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
     cluster.register(0, eva).await;
@@ -536,7 +546,9 @@ async fn r41_returning_node_does_not_reject_based_on_stale_records() {
 async fn r40_returning_node_keeps_resources_of_unsynced_users() {
     // Records sync in the order of their name hashes: first the topic and its subscription, then
     // the deleted queue, which wakes the deletion task, and finally the user.
-    let (topic, deleted_queue, eva) = ("news8", "old", "eva211");
+    let topic = "news8";
+    let deleted_queue = "old";
+    let eva = "eva211";
     let mut cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
     let caller = cluster.authenticate(0, &cluster.log_in(0, "ana").await).await.unwrap();
@@ -646,7 +658,9 @@ async fn g12_recreated_queue_is_empty_on_every_node() {
     let token = cluster.log_in(0, "ana").await;
     let caller = cluster.authenticate(0, &token).await.unwrap();
     for round in 0..6 {
-        let (one, two, three) = (round % 3, (round + 1) % 3, (round + 2) % 3);
+        let one = round % 3;
+        let two = (round + 1) % 3;
+        let three = (round + 2) % 3;
         cluster.broker(one).objects.put_queue(&caller, "q", QueueChange::default()).await.unwrap();
         cluster.send(two, &token, "q").await.unwrap();
         let deleted = cluster
@@ -688,7 +702,8 @@ async fn r36_publish_sees_subscriptions_created_through_any_node() {
     }
     cluster.broker(0).objects.put_topic(&caller, "news", TopicChange::default()).await.unwrap();
     let subscribe_to = async |topic: &str, n: usize, change: SubscriptionChange| {
-        let (broker, name) = (cluster.broker(n % 3), format!("s{n}"));
+        let broker = cluster.broker(n % 3);
+        let name = format!("s{n}");
         broker.objects.put_subscription(&caller, topic, &name, &change).await.unwrap();
     };
     let subscribe = async |n: usize, change| subscribe_to("news", n, change).await;
@@ -732,9 +747,11 @@ async fn r36_publish_sees_subscriptions_created_through_any_node() {
     cluster.broker(2).objects.delete_subscription(&caller, "news", "s0", None).await.unwrap();
     assert_eq!(publish(1, "last").await, 11);
     for n in 1..11 {
-        let (name, broker) = (format!("s{n}"), cluster.broker((n + 1) % 3));
+        let name = format!("s{n}");
+        let broker = cluster.broker((n + 1) % 3);
         let source = Source::Subscription { topic: "news", name: &name };
-        let (mut texts, mut batch_len) = (Vec::new(), 1);
+        let mut texts = Vec::new();
+        let mut batch_len = 1;
         // A receive may return fewer messages, because the dispatcher can lag behind the majority.
         while texts.len() < 4 && batch_len > 0 {
             let request = ReceiveRequest {

@@ -11,7 +11,9 @@ use tokio_util::sync::CancellationToken;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn probes_and_cancellation_work_while_disk_is_stalled() {
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
-    let (disk, ports, cancel) = (FaultDisk::new(), Ports::reserve(), CancellationToken::new());
+    let disk = FaultDisk::new();
+    let ports = Ports::reserve();
+    let cancel = CancellationToken::new();
     disk.hold_sync();
     let secret = ClusterSecret::parse(&"A".repeat(44)).unwrap();
     let deps = NodeDeps::system(Arc::new(disk.clone()), secret, Arc::new(String::new));

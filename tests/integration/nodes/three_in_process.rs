@@ -286,7 +286,8 @@ async fn send_receive_extend_and_ack_work_through_any_node() {
     let (replicas, others) = cluster.replicas_and_others();
     assert_eq!((replicas.len(), others.len()), (3, 2));
     // The two nodes that are not replicas handle requests like any other node.
-    let (a, b) = (others[0], others[1]);
+    let a = others[0];
+    let b = others[1];
     let StoreOutcome::Done { id, copies, .. } =
         cluster.send_at(a, NewMessage::new(content("one")), true).await
     else {
@@ -448,7 +449,9 @@ async fn r13_corrupt_message_is_refetched_and_never_treated_as_settled() {
     let cluster = ReplicaCluster::start().await;
     let (replicas, _) = cluster.replicas_and_others();
     let position = position_of(&cluster.send("one", true).await);
-    let (a, b, c) = (replicas[0], replicas[1], replicas[2]);
+    let a = replicas[0];
+    let b = replicas[1];
+    let c = replicas[2];
     assert!(cluster.mark_message_corrupt(c, position).await);
     // A replica with a corrupt message does not report it as settled, so the other replicas keep
     // it.
@@ -468,7 +471,8 @@ async fn r13_corrupt_message_is_refetched_and_never_treated_as_settled() {
 async fn r20_lease_that_expires_in_transit_is_not_delivered() {
     let cluster = ReplicaCluster::with_nodes(5).await;
     let (replicas, others) = cluster.replicas_and_others();
-    let (dispatcher, entry_node) = (replicas[0], others[0]);
+    let dispatcher = replicas[0];
+    let entry_node = others[0];
     cluster.send_at(replicas[1], NewMessage::new(content("one")), true).await;
     cluster.hold_between(entry_node, dispatcher);
     let handle = cluster.clone();
@@ -565,7 +569,8 @@ async fn r25_message_selected_for_canceled_receive_stays_available() {
 async fn r25_leases_are_withdrawn_if_response_is_lost() {
     let cluster = ReplicaCluster::with_nodes(5).await;
     let (replicas, others) = cluster.replicas_and_others();
-    let (dispatcher, entry_node) = (replicas[0], others[0]);
+    let dispatcher = replicas[0];
+    let entry_node = others[0];
     cluster.send_at(replicas[1], NewMessage::new(content("one")), true).await;
     cluster.drop_next_response(entry_node, dispatcher);
     // No other consumer could receive the message during this twelve-hour lease.
@@ -590,7 +595,9 @@ async fn r25_leases_are_withdrawn_if_response_is_lost() {
 async fn f26_keyed_receive_returns_same_lease_after_failover() {
     let cluster = ReplicaCluster::start().await;
     let (replicas, _) = cluster.replicas_and_others();
-    let (a, b, c) = (replicas[0], replicas[1], replicas[2]);
+    let a = replicas[0];
+    let b = replicas[1];
+    let c = replicas[2];
     // Replica B misses both the first message and its lease.
     cluster.cut(a, b);
     cluster.cut(c, b);

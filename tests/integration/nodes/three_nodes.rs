@@ -260,7 +260,8 @@ async fn measure_cost(
 ) -> [f64; 3] {
     let snapshot = || {
         let syncs = cluster.disks.iter().map(FaultDisk::syncs).sum::<u64>() as f64;
-        let (calls, bytes) = ("tertulia_peer_calls_total", "tertulia_peer_bytes_total");
+        let calls = "tertulia_peer_calls_total";
+        let bytes = "tertulia_peer_bytes_total";
         let flushes = counter_total(metrics, "tertulia_deferred_syncs_forced_total");
         [counter_total(metrics, calls) - flushes, counter_total(metrics, bytes), syncs]
     };

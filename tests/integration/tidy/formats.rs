@@ -49,7 +49,8 @@ fn describe(item: &Item) -> Vec<String> {
 
 #[test]
 fn serialized_types_match_the_snapshot() {
-    let (root, mut lines) = (Path::new(env!("CARGO_MANIFEST_DIR")), BTreeSet::new());
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let mut lines = BTreeSet::new();
     for name in CRATES {
         let mut files = Vec::new();
         crate::collect_source_files(&root.join("src").join(name), &mut files);

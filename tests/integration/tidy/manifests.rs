@@ -17,7 +17,8 @@ fn every_crate_is_tested_linted_and_documented() {
     for member in members {
         let name = member.strip_prefix(root).unwrap().display();
         assert!(workspace.contains(&format!("  \"{name}\",")), "{name} is not in default-members");
-        let (manifest, lib) = (read(&member.join("Cargo.toml")), read(&member.join("lib.rs")));
+        let manifest = read(&member.join("Cargo.toml"));
+        let lib = read(&member.join("lib.rs"));
         for line in ["version.workspace = true", "[lints]\nworkspace = true"] {
             assert!(manifest.contains(&format!("\n{line}")), "{name}/Cargo.toml lacks `{line}`");
         }

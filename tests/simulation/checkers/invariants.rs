@@ -20,7 +20,9 @@ fn sent() -> Line {
 
 fn received(from: u64, to: u64, fence: i64) -> Line {
     let mut line = line(Op::Receive, from, to, Outcome::Delivered);
-    (line.fence, line.lease_ms, line.id) = (Some(fence), Some(1_000), Some("1".into()));
+    line.fence = Some(fence);
+    line.lease_ms = Some(1_000);
+    line.id = Some("1".into());
     line
 }
 
@@ -86,7 +88,8 @@ fn keyed_send_creates_one_message() {
     keyed.key = Some("k".into());
     let mut other = received(5, 6, 1);
     other.id = Some("2".into());
-    let (first, second) = (acked(7, 8, 1), acked(9, 10, 1));
+    let first = acked(7, 8, 1);
+    let second = acked(9, 10, 1);
     // Both leases have fencing token 1, so only the ids distinguish the messages.
     let mut lines = vec![keyed.clone(), keyed, received(5, 6, 1), other, first, second, drained()];
     assert!(violations(&lines).contains(&"dedup_failed"));
@@ -132,7 +135,8 @@ fn overlapping_leases_are_detected() {
 fn auto_ack_delivers_at_most_once() {
     let auto_ack = |from: u64, fence: i64| {
         let mut auto_ack = line(Op::AutoAck, from, from + 3, Outcome::Delivered);
-        (auto_ack.fence, auto_ack.id) = (Some(fence), Some("1".into()));
+        auto_ack.fence = Some(fence);
+        auto_ack.id = Some("1".into());
         auto_ack
     };
     assert_eq!(violations(&[sent(), auto_ack(3, 1), drained()]), [""; 0]);

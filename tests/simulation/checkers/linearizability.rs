@@ -5,7 +5,8 @@ use common::check::names::{Call, NEVER, NameOp};
 
 fn is_linearizable(calls: &[(u64, u64, NameOp)]) -> bool {
     let call = |(invoked_ns, returned_ns, op): &(u64, u64, NameOp)| {
-        let (name, op) = ("n".to_owned(), op.clone());
+        let name = "n".to_owned();
+        let op = op.clone();
         Call { name, process: 1, invoked_ns: *invoked_ns, returned_ns: *returned_ns, op }
     };
     let calls: Vec<Call> = calls.iter().map(call).collect();

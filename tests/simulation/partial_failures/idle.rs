@@ -105,7 +105,8 @@ async fn hold_lease(script: Rc<Script>) -> TestResult {
 /// The setting arrives during a poll that is longer than the idle period, while two nodes join.
 async fn poll_during_join(script: Rc<Script>) -> TestResult {
     script.put(0, QUEUE, json!({})).await?;
-    let (path, request) = (format!("{QUEUE}/leases"), json!({ "wait_seconds": 30 }));
+    let path = format!("{QUEUE}/leases");
+    let request = json!({ "wait_seconds": 30 });
     let enable = async {
         sleep(WARM_UP).await;
         script.heal().await;

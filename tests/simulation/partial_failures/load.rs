@@ -138,7 +138,8 @@ impl Load {
         let (longest_sends, result) =
             tokio::join!(join_all(TARGETS.into_iter().enumerate().map(produce)), stop);
         let drained = eventually(DRAIN_TIMEOUT, async || self.check_drained()).await;
-        let (send, delivery) = (longest_sends.into_iter().max(), self.check_deliveries());
+        let send = longest_sends.into_iter().max();
+        let delivery = self.check_deliveries();
         println!("{phase}: longest send {:?}, longest delivery {delivery:?}", send.unwrap());
         let mut violations = self.violations.take();
         violations.truncate(VIOLATIONS_SHOWN_MAX);
@@ -166,7 +167,9 @@ impl Load {
 
     /// Sends one message at a time, through each node in turn. Returns the highest latency.
     async fn produce(&self, index: usize, target: &'static str, kind: Kind) -> Duration {
-        let (path, mut longest, mut round) = (format!("{target}/messages"), Duration::ZERO, index);
+        let path = format!("{target}/messages");
+        let mut longest = Duration::ZERO;
+        let mut round = index;
         while self.is_sending.get() {
             round += 1;
             self.last_number.set(self.last_number.get() + 1);
@@ -179,7 +182,8 @@ impl Load {
             }
             let key = (kind == Kind::Keyed).then_some(body.as_str());
             for attempt in 0..=usize::from(key.is_some()) {
-                let (node, started) = (self.node(round + attempt), Instant::now());
+                let node = self.node(round + attempt);
+                let started = Instant::now();
                 let request = Some(json!({ "messages": [message] }));
                 match self.script.call(node, Method::POST, &path, key, request).await {
                     Ok(_) => self.record_send(target, &body, group),
@@ -232,7 +236,8 @@ impl Load {
 
     fn record_delivery(&self, node: usize, source: &'static str, body: &str, id: &str) {
         let mut deliveries = self.deliveries.borrow_mut();
-        let (at, position) = (Instant::now(), deliveries.len());
+        let at = Instant::now();
+        let position = deliveries.len();
         let delivery = Delivery { id: id.to_owned(), node, at, position, is_acked: false };
         let first = deliveries.entry((source, body.to_owned())).or_insert(delivery);
         if first.id != id {
@@ -255,7 +260,8 @@ impl Load {
     /// Checks the latency and group order of this phase's deliveries. Returns the highest latency.
     fn check_deliveries(&self) -> Duration {
         let deliveries = self.deliveries.borrow();
-        let (mut longest, mut last_positions) = (Duration::ZERO, BTreeMap::new());
+        let mut longest = Duration::ZERO;
+        let mut last_positions = BTreeMap::new();
         for Sent { source, body, group, confirmed_at } in self.sent.take() {
             let Some(delivery) = deliveries.get(&(source, body.clone())) else { continue };
             let latency = delivery.at.saturating_duration_since(confirmed_at);

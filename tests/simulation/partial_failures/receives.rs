@@ -175,14 +175,16 @@ async fn race_late_extensions(script: Rc<Script>) -> TestResult {
 async fn poll_at_rate_limit(script: Rc<Script>) -> TestResult {
     let settings = json!({ "rate_limit_messages": 10, "rate_limit_seconds": 5 });
     let [a, _, c] = prepare(&script, settings, json!(vec![json!({ "body": "m" }); 40])).await?;
-    let (request, started) = (json!({ "max_messages": 100, "wait_seconds": 5 }), Instant::now());
+    let request = json!({ "max_messages": 100, "wait_seconds": 5 });
+    let started = Instant::now();
     assert_eq!(lease(&script, c, request.clone()).await?.len(), 10);
     for number in 1..=20 {
         if number == 10 {
             script.inject(vec![Fault::Kill { node: a, down_ms: UNTIL_HEALED_MS }]).await;
         }
         assert_eq!(lease(&script, c, request.clone()).await?.len(), 1, "message {number}");
-        let (ms, due_ms) = (started.elapsed().as_millis(), number * 500);
+        let ms = started.elapsed().as_millis();
+        let due_ms = number * 500;
         assert!((due_ms..due_ms + 200).contains(&ms), "message {number} arrived after {ms} ms");
     }
     Ok(())
@@ -198,8 +200,10 @@ async fn ack_and_receive_over_slow_links(script: Rc<Script>) -> TestResult {
     sleep(3 * WARM_UP).await;
     for (number, (node, round_trips)) in [(a, 1), (c, 2)].repeat(4).into_iter().enumerate() {
         let request = json!({ "settlements": { "ack": [held["receipt"]] } });
-        let (path, key) = (format!("{QUEUE}/leases"), number.to_string());
-        let (key, started) = ((number >= 4).then_some(&*key), Instant::now());
+        let path = format!("{QUEUE}/leases");
+        let key = number.to_string();
+        let key = (number >= 4).then_some(&*key);
+        let started = Instant::now();
         let response = script.call(node, Method::POST, &path, key, Some(request)).await?;
         let ms = started.elapsed().as_millis();
         assert_eq!(ms / 40, round_trips, "request {number} took {ms} ms");
@@ -266,7 +270,8 @@ async fn retry_coalesced_receives(script: Rc<Script>) -> TestResult {
 async fn outrun_consumer(script: Rc<Script>) -> TestResult {
     let batch = json!(vec![json!({ "body": "m" }); 40]);
     let nodes = prepare(&script, json!({}), batch.clone()).await?;
-    let (sent, received) = (Cell::new(40), Cell::new(0));
+    let sent = Cell::new(40);
+    let received = Cell::new(0);
     let produce = async |node| {
         let mut batches = 0;
         while received.get() < 8_000 {

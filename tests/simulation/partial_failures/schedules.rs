@@ -90,7 +90,8 @@ async fn tick_through_faults(script: Rc<Script>) -> TestResult {
 }
 
 async fn receive_all(script: &Script, queue: &str) -> TestResult<Vec<Value>> {
-    let (mut messages, request) = (Vec::new(), json!({ "max_messages": 100, "auto_ack": true }));
+    let mut messages = Vec::new();
+    let request = json!({ "max_messages": 100, "auto_ack": true });
     loop {
         let response = script.post(0, &format!("{queue}/leases"), request.clone()).await?;
         match &response["messages"].as_array().unwrap()[..] {

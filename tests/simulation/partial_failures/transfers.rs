@@ -65,7 +65,8 @@ async fn move_large_groups(script: Rc<Script>) -> TestResult {
     let messages: Vec<_> = bodies.iter().map(|it| json!({ "body": it, "group_id": "g" })).collect();
     let mut reports = Vec::new();
     for ms in [70, 85, 100, 115] {
-        let (from, to) = (format!("/queues/from-{ms}"), format!("to-{ms}"));
+        let from = format!("/queues/from-{ms}");
+        let to = format!("to-{ms}");
         script.put(0, &from, json!({})).await?;
         script.put(0, &format!("/queues/{to}"), json!({})).await?;
         script.post(0, &format!("{from}/messages"), json!({ "messages": messages })).await?;
@@ -160,7 +161,9 @@ async fn retry_across_two_failovers(script: Rc<Script>) -> TestResult {
     const WINDOW_MS: u64 = 60_000;
     let replicas =
         create_link(&script, json!({ "dedup_window_seconds": WINDOW_MS / 1_000 })).await?;
-    let (a, b, c) = (replicas[0], replicas[1], replicas[2]);
+    let a = replicas[0];
+    let b = replicas[1];
+    let c = replicas[2];
     let kill = |node| Fault::Kill { node, down_ms: UNTIL_HEALED_MS };
     let mut keys: Vec<String> = (0..24).map(|number| format!("key-{number}")).collect();
     publish_keys(&script, a, &["warm-up".to_owned()]).await?;

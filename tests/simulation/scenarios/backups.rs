@@ -24,7 +24,8 @@ pub(super) async fn run([mut sender, mut operator]: [Session; 2]) {
     }
     sender.drain(&[], &[SOURCE]).await;
     let Some(restored) = restored else { return };
-    let (mut ids, mut delivered) = (BTreeSet::new(), Vec::new());
+    let mut ids = BTreeSet::new();
+    let mut delivered = Vec::new();
     for delivery in operator.drain(&[], &[TARGET]).await {
         if ids.insert(delivery.id) {
             delivered.push(delivery.body);

@@ -77,7 +77,8 @@ pub(super) async fn run(mut session: Session, mut connection: Connection) {
     let mut number = session.random_below(10);
     while session.is_running() {
         session.0.log_in().await;
-        let (admin, user) = (session.0.shared.token.borrow().clone(), format!("guest{number}"));
+        let admin = session.0.shared.token.borrow().clone();
+        let user = format!("guest{number}");
         let mut round = Round { session: &session, connection: &mut connection, admin, user };
         let result = match number % 10 {
             0 => round.grant(&format!("{QUEUE}/grants"), QUEUE, "browse").await,
@@ -148,7 +149,8 @@ impl Round<'_> {
         for _ in 0..2 {
             let reply = self.call(token, Method::GET, path, None).await;
             if matches!(reply, Reply::Response(status, _) if status == wrong) {
-                let (user, now_ms) = (&self.user, now_ms());
+                let user = &self.user;
+                let now_ms = now_ms();
                 self.session.record_violation(format!("{invariant}: {user} {path} at {now_ms} ms"));
             }
         }
@@ -162,8 +164,8 @@ impl Round<'_> {
     }
 
     async fn grant(&mut self, grants: &str, object: &str, permission: &str) -> Option<()> {
-        let (token, path) =
-            (text(&self.log_in().await?["token"]), format!("{grants}/{}", self.user));
+        let token = text(&self.log_in().await?["token"]);
+        let path = format!("{grants}/{}", self.user);
         self.change_as_admin(Method::PUT, &path, Some(json!({ "permissions": [permission] })))
             .await?;
         self.expect_not(403, &token, object, "denied_after_grant").await;
@@ -184,10 +186,8 @@ impl Round<'_> {
     /// The user has access to the queue and the topic, but the key is limited to the queue.
     async fn api_key(&mut self, revocation: Revocation) -> Option<()> {
         let token = text(&self.log_in().await?["token"]);
-        let (path, grant) = (
-            format!("{PATTERN_GRANTS}/{}", self.user),
-            json!({ "permissions": ["browse", "publish"] }),
-        );
+        let path = format!("{PATTERN_GRANTS}/{}", self.user);
+        let grant = json!({ "permissions": ["browse", "publish"] });
         self.change_as_admin(Method::PUT, &path, Some(grant)).await?;
         let request = json!({ "name": "limited", "queues": ["vault*"] });
         let key = self.change(&token, Method::POST, "api-keys", Some(request)).await?;

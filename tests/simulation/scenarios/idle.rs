@@ -88,7 +88,8 @@ impl Scenario {
     }
 
     async fn consume(&mut self, source: &'static str) {
-        let (started_ms, path) = (now_ms(), format!("{source}/leases"));
+        let started_ms = now_ms();
+        let path = format!("{source}/leases");
         let request = json!({ "max_messages": 10, "lease_seconds": 2 });
         let response = match self.session.call(Method::POST, &path, Some(request)).await {
             Reply::Response(200, response) => response,

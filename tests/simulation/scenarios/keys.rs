@@ -45,11 +45,13 @@ pub(super) async fn reuse([mut sender, mut consumer]: [Session; 2]) {
 
 /// Returns the number of acknowledged runs of each job.
 async fn send_runs(session: &mut Session) -> BTreeMap<String, usize> {
-    let (mut runs, mut next_ms) = (BTreeMap::new(), [0; JOBS as usize]);
+    let mut runs = BTreeMap::new();
+    let mut next_ms = [0; JOBS as usize];
     while session.is_running() {
         session.0.pause(500).await;
         let job = session.random_below(JOBS) as usize;
-        let (target, body) = ([QUEUE, TOPIC][job % 2], format!("job{job}"));
+        let target = [QUEUE, TOPIC][job % 2];
+        let body = format!("job{job}");
         if now_ms() < next_ms[job] {
             if session.random_below(8) == 0 {
                 let change =
@@ -94,7 +96,8 @@ async fn consume(session: &mut Session) -> Vec<Delivery> {
 /// of the rejected one.
 pub(super) async fn race(mut sessions: [Session; 3]) {
     sessions[0].0.put(RACE_QUEUE, &json!({ "ordering": "group", "max_failures": 0 })).await;
-    let (mut races, mut deliveries) = (Vec::new(), Vec::new());
+    let mut races = Vec::new();
+    let mut deliveries = Vec::new();
     while sessions[0].is_running() {
         let key = races.len();
         let sends = sessions.iter_mut().enumerate().map(|(racer, session)| async move {
@@ -139,7 +142,8 @@ pub(super) async fn share(mut sessions: [Session; 3]) {
     let scope = ["queue", "group"][sessions[0].random_below(2) as usize];
     let config = json!({ "ordering": "group", "max_failures": 0, "dedup_scope": scope });
     sessions[0].0.put(SHARED_QUEUE, &config).await;
-    let (mut sends, mut deliveries) = (Vec::new(), Vec::new());
+    let mut sends = Vec::new();
+    let mut deliveries = Vec::new();
     while sessions[0].is_running() {
         let key = sends.len().to_string();
         let race = sessions.iter_mut().enumerate().map(|(racer, session)| {
@@ -191,7 +195,8 @@ pub(super) async fn derive_from_content(mut sessions: [Session; 2]) {
         sessions[0].0.pause(5_000).await;
     }
     let session = &mut sessions[0];
-    let (deliveries, mut stored) = (session.drain(&[], &[CONTENT_QUEUE]).await, BTreeSet::new());
+    let deliveries = session.drain(&[], &[CONTENT_QUEUE]).await;
+    let mut stored = BTreeSet::new();
     for (body, reply) in &sends {
         let is_violation = match send_result(reply) {
             Some(_) if deliveries.iter().all(|it| it.body != *body) => true,

@@ -90,7 +90,8 @@ impl Manager {
     }
 
     fn record_violation(&self, invariant: &str, id: &str) {
-        let (source, message) = (self.source, self.messages.get(id));
+        let source = self.source;
+        let message = self.messages.get(id);
         self.session.record_violation(format!(
             "{invariant}: {source} {id} at {} ms: {message:?}",
             now_ms()
@@ -113,8 +114,8 @@ impl Manager {
     }
 
     async fn send(&mut self, target: &str) {
-        let (body, may_have_been_removed) =
-            (format!("t{}", now_ms()), now_ms() < self.purging_until_ms);
+        let body = format!("t{}", now_ms());
+        let may_have_been_removed = now_ms() < self.purging_until_ms;
         if let Some(result) = send_result(&self.session.send(target, json!({ "body": body })).await)
         {
             let message = Message { body, state: State::Fresh, may_have_been_removed };
@@ -213,8 +214,8 @@ impl Manager {
             Reply::Response(204, _) => {
                 self.set_state(id, state);
                 self.session.0.shared.hit(sometimes::FORCE_RELEASED, 1);
-                let (path, request) =
-                    (format!("{source}/leases/{receipt}"), json!({ "lease_seconds": LEASE_S }));
+                let path = format!("{source}/leases/{receipt}");
+                let request = json!({ "lease_seconds": LEASE_S });
                 let reply = self.session.call(Method::PATCH, &path, Some(request)).await;
                 if let Reply::Response(200, _) = reply {
                     self.record_violation("lease_survived", id);
@@ -235,14 +236,16 @@ impl Manager {
         let request = if is_by_id { json!({ "message_ids": [id] }) } else { json!({}) };
         // The response gives only a count. It shows which messages were redriven only if no other
         // message can be dead.
-        let (mut is_exact, dead) = (true, ids.clone());
+        let mut is_exact = true;
+        let dead = ids.clone();
         if is_by_id {
             ids = vec![id];
         } else {
             let may_be_dead = |it: &Message| matches!(it.state, State::Dead | State::Unknown);
             let candidates = self.messages.iter().filter(|(_, it)| may_be_dead(it));
             let candidates: Vec<_> = candidates.map(|(id, _)| id.clone()).collect();
-            (is_exact, ids) = (candidates == ids, candidates);
+            is_exact = candidates == ids;
+            ids = candidates;
         }
         let path = format!("{}/redrives", self.source);
         let mut result = Value::Null;
@@ -314,7 +317,8 @@ impl Manager {
 /// Deletes a non-empty topic and recreates it. The new subscription must not deliver the old
 /// messages.
 pub(super) async fn delete_topics(mut session: Session) {
-    let (mut published, mut deleted) = (Vec::new(), Vec::new());
+    let mut published = Vec::new();
+    let mut deleted = Vec::new();
     while session.is_running() {
         let mut is_new = true;
         for path in [TEMP_TOPIC, TEMP_SUBSCRIPTION] {

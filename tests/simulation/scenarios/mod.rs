@@ -124,7 +124,8 @@ impl Session {
 
     /// Fetches all pages of a listing. Returns `None` if any request fails.
     async fn list(&mut self, source: &str) -> Option<Vec<Value>> {
-        let (mut items, mut cursor) = (Vec::new(), String::new());
+        let mut items = Vec::new();
+        let mut cursor = String::new();
         loop {
             let path = format!("{source}/messages?limit=8{cursor}");
             let Reply::Response(200, page) = self.call(Method::GET, &path, None).await else {
@@ -150,8 +151,8 @@ impl Session {
 
     /// Receives and acknowledges messages until `links` and then `sources` are empty.
     async fn drain(&mut self, links: &[&str], sources: &[&'static str]) -> Vec<Delivery> {
-        let (mut deliveries, deadline_ms) =
-            (Vec::new(), now_ms() + DRAIN_TIMEOUT.as_millis() as u64);
+        let mut deliveries = Vec::new();
+        let deadline_ms = now_ms() + DRAIN_TIMEOUT.as_millis() as u64;
         while now_ms() < deadline_ms {
             let count = deliveries.len();
             for source in sources {

@@ -82,7 +82,8 @@ async fn send(session: &mut Session) -> Vec<(String, u64)> {
         if !session.is_running() {
             break;
         }
-        let (body, started_ms) = (format!("m{number}"), now_ms());
+        let body = format!("m{number}");
+        let started_ms = now_ms();
         let mut message = json!({ "body": body });
         if session.random_below(2) == 0 {
             message["dedup_id"] = json!(body);
@@ -97,7 +98,8 @@ async fn send(session: &mut Session) -> Vec<(String, u64)> {
 }
 
 async fn consume(session: &mut Session) -> ConsumerLog {
-    let (mut log, mut late) = (ConsumerLog::default(), Vec::<Delivery>::new());
+    let mut log = ConsumerLog::default();
+    let mut late = Vec::<Delivery>::new();
     while session.is_running() {
         let queue = QUEUES[session.random_below(3) as usize];
         // These deliveries are acknowledged long after their leases have expired.

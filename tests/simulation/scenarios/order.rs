@@ -56,7 +56,8 @@ async fn publish(session: &mut Session) -> Vec<Vec<String>> {
             let change = json!({ "paused": session.random_below(2) == 0 });
             session.call(Method::PATCH, LINK, Some(change)).await;
         }
-        let (group, body) = (session.random_below(GROUP_COUNT), format!("o{number}"));
+        let group = session.random_below(GROUP_COUNT);
+        let body = format!("o{number}");
         // A priority must not reorder a group.
         let message =
             json!({ "body": body, "group_id": format!("g{group}"), "priority": number % 3 });
@@ -79,10 +80,12 @@ async fn publish(session: &mut Session) -> Vec<Vec<String>> {
 
 /// Returns all deliveries, and those among them that the consumer held until their leases expired.
 async fn consume(session: &mut Session) -> (Vec<Delivery>, Vec<Delivery>) {
-    let (mut deliveries, mut held) = (Vec::new(), Vec::new());
+    let mut deliveries = Vec::new();
+    let mut held = Vec::new();
     // An earlier ack with an unknown outcome may settle a message while it is leased again.
     let mut acked = Vec::new();
-    let (mut source, mut carried) = (QUEUE, Vec::new());
+    let mut source = QUEUE;
+    let mut carried = Vec::new();
     while session.is_running() {
         if carried.is_empty() {
             session.0.pause(500).await;

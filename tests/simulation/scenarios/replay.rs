@@ -72,7 +72,8 @@ async fn publish(session: &mut Session) -> Vec<Published> {
         if session.random_below(10) == 0 {
             set_keep(session, 3_600 + number % 2 * 3_600).await;
         }
-        let (group, body) = (session.random_below(GROUP_COUNT), format!("h{number}"));
+        let group = session.random_below(GROUP_COUNT);
+        let body = format!("h{number}");
         let name = format!("g{group}");
         let mut message = json!({ "body": body, "group_id": name, "routing_key": name });
         message["priority"] = json!(number % 3);
@@ -81,7 +82,8 @@ async fn publish(session: &mut Session) -> Vec<Published> {
         if attempts > 1 {
             message["dedup_id"] = json!(body);
         }
-        let (started_ms, mut is_stored) = (wall_ms(), false);
+        let started_ms = wall_ms();
+        let mut is_stored = false;
         for _ in 0..attempts {
             is_stored |= send_result(&session.send(TOPIC, message.clone()).await).is_some();
         }

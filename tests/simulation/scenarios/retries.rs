@@ -68,7 +68,8 @@ async fn run(session: Session, target: &str, source: &'static str) {
 
 impl Worker {
     fn record_violation(&self, invariant: &str, id: &str) {
-        let (source, message) = (self.source, self.messages.get(id));
+        let source = self.source;
+        let message = self.messages.get(id);
         self.session.record_violation(format!("{invariant}: {source} {id}: {message:?}"));
     }
 
@@ -77,7 +78,8 @@ impl Worker {
         for delivery in self.session.receive(self.source, max, 5).await {
             let id = &delivery.id;
             let message = self.messages.entry(id.clone()).or_default();
-            let (has_failed, is_waiting) = (message.has_failed, message.is_waiting);
+            let has_failed = message.has_failed;
+            let is_waiting = message.is_waiting;
             if !std::mem::replace(&mut message.is_delivered, true) && self.session.is_running() {
                 self.fail(&delivery).await;
                 continue;
@@ -101,7 +103,8 @@ impl Worker {
         let reply = self.session.call(Method::POST, &path, Some(request)).await;
         if let Reply::Response(204, _) = reply {
             let message = self.messages.get_mut(id).unwrap();
-            (message.has_failed, message.is_waiting) = (true, !may_be_retried);
+            message.has_failed = true;
+            message.is_waiting = !may_be_retried;
         }
     }
 

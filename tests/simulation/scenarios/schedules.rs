@@ -39,11 +39,13 @@ pub(super) async fn run([mut manager, mut consumer]: [Session; 2]) {
     let mut settings = json!({ "max_failures": 0, "backoff_max_seconds": 0 });
     manager.0.put(DEAD_LETTER_QUEUE, &settings).await;
     settings["dead_letter_queue"] = json!("ticks-dead");
-    (settings["ordering"], settings["dedup_window_seconds"]) = (json!("group"), json!(0));
+    settings["ordering"] = json!("group");
+    settings["dedup_window_seconds"] = json!(0);
     manager.0.put(QUEUE, &settings).await;
     manager.0.put(TOPIC, &json!({})).await;
     manager.0.put(LINK, &json!({ "deliver_to": "ticks" })).await;
-    let (mut paths, mut expected) = (Vec::new(), Vec::new());
+    let mut paths = Vec::new();
+    let mut expected = Vec::new();
     for (parent, message) in [
         (QUEUE, json!({ "body": "plain" })),
         (TOPIC, json!({ "body": "published", "group_id": "g" })),

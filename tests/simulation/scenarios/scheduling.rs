@@ -73,7 +73,8 @@ async fn publish(session: &mut Session) -> BTreeMap<String, u64> {
             break;
         }
         let group = ["a", "a", "b", "-"][session.random_below(4) as usize];
-        let (body, priority) = (format!("{group}{number}"), session.random_below(3));
+        let body = format!("{group}{number}");
+        let priority = session.random_below(3);
         let mut message = json!({ "body": body, "priority": priority });
         if group != "-" {
             message["group_id"] = json!(group);
@@ -138,10 +139,12 @@ fn check_group_limit(session: &Session, work: &[&Work], limit: usize, nodes: usi
 /// bucket of its own [G26].
 fn check_rate(session: &Session, work: &[&Work], nodes: usize) {
     for (from, to) in work.iter().flat_map(|from| work.iter().map(move |to| (&from.0, &to.0))) {
-        let (from_ms, to_ms) = (from.started_ms, to.returned_ms);
+        let from_ms = from.started_ms;
+        let to_ms = to.returned_ms;
         let within =
             work.iter().filter(|it| it.0.started_ms >= from_ms && it.0.returned_ms <= to_ms);
-        let (count, max) = (within.count() as u64, BURST + to_ms.saturating_sub(from_ms) / 990);
+        let count = within.count() as u64;
+        let max = BURST + to_ms.saturating_sub(from_ms) / 990;
         session.0.shared.hit(sometimes::RATE_LIMIT_REACHED, u64::from(count == max));
         if count > max * nodes.min(3) as u64 {
             let interval = format!("{} from {from_ms} to {to_ms} ms", from.source);

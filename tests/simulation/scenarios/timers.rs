@@ -111,7 +111,8 @@ async fn manage_timers(session: &mut Session) -> Vec<Timer> {
 }
 
 async fn send(session: &mut Session) -> Option<Timer> {
-    let (started_ms, seconds) = (now_ms(), 4 + session.random_below(12));
+    let started_ms = now_ms();
+    let seconds = 4 + session.random_below(12);
     let is_delayed = session.random_below(3) > 0;
     let mut message = json!({ "body": "timer" });
     message[if is_delayed { "delay_seconds" } else { "ttl_seconds" }] = json!(seconds);
@@ -119,7 +120,8 @@ async fn send(session: &mut Session) -> Option<Timer> {
         message["dedup_id"] = json!(started_ms.to_string());
     }
     let id = text(&send_result(&session.send(QUEUE, message.clone()).await)?["id"]);
-    let (sent_ms, never) = (now_ms(), (NEVER, NEVER));
+    let sent_ms = now_ms();
+    let never = (NEVER, NEVER);
     let deadline = (started_ms + seconds * 1_000, sent_ms + seconds * 1_000);
     let (due_ms, expires_ms) =
         if is_delayed { (deadline, never) } else { ((0, sent_ms), deadline) };
@@ -138,9 +140,10 @@ async fn delete(session: &mut Session, timer: &mut Timer) {
 }
 
 async fn reschedule(session: &mut Session, timer: &mut Timer) {
-    let (started_ms, seconds) = (now_ms(), session.random_below(15));
-    let (path, request) =
-        (format!("{QUEUE}/messages/{}", timer.id), json!({ "delay_seconds": seconds }));
+    let started_ms = now_ms();
+    let seconds = session.random_below(15);
+    let path = format!("{QUEUE}/messages/{}", timer.id);
+    let request = json!({ "delay_seconds": seconds });
     let earliest_ms = started_ms + seconds * 1_000;
     match session.call(Method::PATCH, &path, Some(request)).await {
         Reply::Response(200, result) if result["id"] != *timer.id => {
@@ -159,7 +162,8 @@ async fn reschedule(session: &mut Session, timer: &mut Timer) {
 }
 
 async fn list_and_consume(session: &mut Session) -> (Vec<Delivery>, Vec<Listing>) {
-    let (mut deliveries, mut listings) = (Vec::new(), Vec::new());
+    let mut deliveries = Vec::new();
+    let mut listings = Vec::new();
     while session.is_running() {
         session.0.pause(1_000).await;
         let started_ms = now_ms();

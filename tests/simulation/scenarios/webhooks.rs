@@ -33,11 +33,12 @@ pub(super) async fn run([mut publisher, mut manager]: [Session; 2]) {
     manager.0.put(TOPIC, &json!({})).await;
     manager.0.put(SUBSCRIPTION, &settings).await;
     manager.0.put(DEAD_LETTER_QUEUE, &settings).await;
-    (settings["max_failures"], settings["dead_letter_queue"]) = (json!(1), json!("hooks-dead"));
+    settings["max_failures"] = json!(1);
+    settings["dead_letter_queue"] = json!("hooks-dead");
     manager.0.put(QUEUE, &settings).await;
     manager.0.put(LINK, &json!({ "deliver_to": "hooks" })).await;
-    let (shared, mut rng) =
-        (manager.0.shared.clone(), Xorshift::new(1 + manager.random_below(1 << 30)));
+    let shared = manager.0.shared.clone();
+    let mut rng = Xorshift::new(1 + manager.random_below(1 << 30));
     let statuses =
         [Some(200), Some(204), Some(200), Some(202), Some(429), Some(500), Some(307), None];
     let pushes = endpoint::start(move || match shared.is_healed.get() {
@@ -73,7 +74,8 @@ async fn publish(session: &mut Session) -> Vec<Published> {
             break;
         }
         let group = ["a", "b", "-"][session.random_below(3) as usize];
-        let (body, started_ms) = (format!("{group}{number}"), now_ms());
+        let body = format!("{group}{number}");
+        let started_ms = now_ms();
         let mut message = json!({ "body": body, "priority": session.random_below(2) });
         match group {
             "-" => message["delay_seconds"] = json!(session.random_below(2)),
@@ -98,12 +100,15 @@ async fn publish(session: &mut Session) -> Vec<Published> {
 /// Keeps replacing and deleting the webhooks, and acknowledges the messages that got a 202. Returns
 /// the time at which each path was certainly no longer in use.
 async fn manage(session: &mut Session, pushes: &Pushes) -> BTreeMap<String, u64> {
-    let (mut retired, mut current, mut seen) = (BTreeMap::new(), BTreeMap::new(), 0);
+    let mut retired = BTreeMap::new();
+    let mut current = BTreeMap::new();
+    let mut seen = 0;
     for (number, from) in [QUEUE, SUBSCRIPTION].into_iter().cycle().enumerate() {
         if !session.is_running() {
             break;
         }
-        let (resource, path) = (format!("{from}/push"), format!("/{from}/{number}"));
+        let resource = format!("{from}/push");
+        let path = format!("/{from}/{number}");
         let is_deletion =
             current.contains_key(from) && (number < 4 || session.random_below(4) == 0);
         let reply = match is_deletion {

@@ -20,7 +20,8 @@ const STREAM_MESSAGES_MAX: u64 = 6;
 impl Client {
     /// Consumes a few messages of a queue or subscription.
     pub async fn consume(&mut self, queue: &'static str) {
-        let (max, lease_s) = (1 + self.rng.below(4), 1 + self.rng.below(6));
+        let max = 1 + self.rng.below(4);
+        let lease_s = 1 + self.rng.below(6);
         // Do not stream from the `dead_letters` queues. Closing a stream fails its unsettled
         // messages, and those clients must control failures themselves.
         if self.rng.below(16) == 0
@@ -68,10 +69,13 @@ impl Client {
         lease_ms: Option<u64>,
     ) -> Lease {
         let text = |field: &str| message[field].as_str().unwrap().to_owned();
-        let (body, fence) = (text("body"), message["fencing_token"].as_i64().unwrap());
+        let body = text("body");
+        let fence = message["fencing_token"].as_i64().unwrap();
         let mut line = self.new_line(Op::Receive, queue, &body);
         line.invoked_ns = started_ns;
-        (line.fence, line.id, line.lease_ms) = (Some(fence), Some(text("id")), lease_ms);
+        line.fence = Some(fence);
+        line.id = Some(text("id"));
+        line.lease_ms = lease_ms;
         self.record(vec![line], &[Outcome::Delivered]);
         Lease { queue, body, receipt: text("receipt"), fence, node: self.connection.node }
     }
@@ -87,7 +91,8 @@ impl Client {
         let mut items: Vec<_> = deliveries.iter().map(|lease| (self.rng.below(8), lease)).collect();
         // The response lists results in this order: acknowledgments, extensions, releases.
         items.sort_by_key(|(choice, _)| *choice);
-        let (mut request, mut lines) = (json!({ "ack": [], "extend": [], "release": [] }), vec![]);
+        let mut request = json!({ "ack": [], "extend": [], "release": [] });
+        let mut lines = vec![];
         for (choice, Lease { body, receipt, fence, .. }) in &items {
             let (op, list, item) = match choice {
                 0..6 => (Op::Ack, "ack", json!(receipt)),
@@ -96,7 +101,8 @@ impl Client {
             };
             request[list].as_array_mut().unwrap().push(item);
             let mut line = self.new_line(op, queue, body);
-            (line.fence, line.lease_ms) = (Some(*fence), (op == Op::Extend).then_some(3_000));
+            line.fence = Some(*fence);
+            line.lease_ms = (op == Op::Extend).then_some(3_000);
             lines.push(line);
         }
         let (resource, request) = match next {
@@ -106,7 +112,8 @@ impl Client {
                 json!({ "max_messages": max, "lease_seconds": lease_s, "settlements": request }),
             ),
         };
-        let (started_ns, path) = (now_ns(), format!("{}/{resource}", path_of(queue)));
+        let started_ns = now_ns();
+        let path = format!("{}/{resource}", path_of(queue));
         let reply = self.call(Method::POST, &path, None, Some(request), 0).await;
         let outcome = |(index, (_, lease)): (usize, &(u64, &Lease))| {
             let response = match &reply {
@@ -145,7 +152,8 @@ impl Client {
             "{}/stream?max_in_flight={max_in_flight}&lease_seconds={lease_s}",
             path_of(queue)
         );
-        let (started_ns, token) = (now_ns(), self.shared.token.borrow().clone());
+        let started_ns = now_ns();
+        let token = self.shared.token.borrow().clone();
         let Some(mut stream) = self.connection.open_stream(&path, &token).await else { return };
         let node = self.connection.node;
         for _ in 0..=self.rng.below(STREAM_MESSAGES_MAX) {

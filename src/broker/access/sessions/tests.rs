@@ -280,7 +280,8 @@ async fn revoking_session_requires_owner_or_admin() {
     let root = user(&broker, "root").await;
     user(&broker, "ana").await;
     user(&broker, "eva").await;
-    let (first, second) = (log_in(&broker, "ana").await, log_in(&broker, "ana").await);
+    let first = log_in(&broker, "ana").await;
+    let second = log_in(&broker, "ana").await;
     let eva = log_in(&broker, "eva").await;
     let id = |caller: &Caller| match &caller.credential {
         Credential::Session { id, .. } => id.to_string(),
@@ -378,7 +379,8 @@ async fn sessions_are_revoked_despite_crash_before_cleanup() {
         current_password: Some(PASSWORD.into()),
         ..UserPatch::default()
     };
-    let (current, other) = (log_in(&broker, "ana").await, log_in(&broker, "ana").await);
+    let current = log_in(&broker, "ana").await;
+    let other = log_in(&broker, "ana").await;
     update_and_crash(&broker, &current, "ana", own_change).await;
     assert_eq!(
         broker.records.catalog.sessions_of(ana.user).len(),
@@ -478,7 +480,8 @@ async fn single_node_session_expiry_ignores_wall_clock_steps() {
     let before_step = log_in().await;
     clock.set_offset_ms(3 * DAY_MS);
     assert_eq!(access.sweep().await, Ok(0));
-    let (ana, during_step) = (authenticate(&before_step).await.unwrap(), log_in().await);
+    let ana = authenticate(&before_step).await.unwrap();
+    let during_step = log_in().await;
     assert!(access.is_credential_valid(&ana));
     assert_eq!(access.list_sessions(&ana, "me", None, 10).await.unwrap().items.len(), 2);
     let from_previous_boot = Session { kernel_boot_id: 2, ..before_step.session.clone() };

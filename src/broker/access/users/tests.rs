@@ -278,7 +278,8 @@ async fn password_change_revokes_other_sessions() {
     let broker = broker();
     let root = user(&broker, "root").await;
     user(&broker, "ana").await;
-    let (current, other) = (log_in(&broker, "ana").await, log_in(&broker, "ana").await);
+    let current = log_in(&broker, "ana").await;
+    let other = log_in(&broker, "ana").await;
     update(&broker, &current, "me", set_password("another one", Some(PASSWORD))).await.unwrap();
     assert!(broker.access.is_credential_valid(&current));
     assert!(!broker.access.is_credential_valid(&other));
@@ -430,7 +431,8 @@ async fn deleting_user_applies_ownership_policy_to_its_queues() {
 #[tokio::test]
 async fn deleted_caller_is_unauthenticated_even_after_name_reuse() {
     let broker = broker();
-    let (root, ana) = (user(&broker, "root").await, user(&broker, "ana").await);
+    let root = user(&broker, "root").await;
+    let ana = user(&broker, "ana").await;
     broker.objects.delete_user(&root, "ana", OwnershipPolicy::Fail, None).await.unwrap();
     assert_eq!(broker.access.get_user(&ana, "me").await.err(), Some(BrokerError::Unauthenticated));
     user(&broker, "ana").await;

@@ -168,7 +168,8 @@ async fn pages_are_contiguous_and_cursors_are_bound_to_their_filter() {
     for n in 0..5 {
         send(&broker, &ana, &n.to_string(), Due::Default).await;
     }
-    let (mut cursor, mut ids) = (None, Vec::new());
+    let mut cursor = None;
+    let mut ids = Vec::new();
     for size in [2, 2, 1] {
         let page = broker.messages.browse(&ana, Q, None, cursor.as_deref(), 2).await.unwrap();
         assert_eq!(page.items.len(), size);
@@ -353,7 +354,8 @@ async fn r35_retention_restarts_on_dead_lettering_and_redrive() {
 #[tokio::test]
 async fn move_skips_leased_and_oversized_messages() {
     let broker = broker();
-    let (root, ana) = (user(&broker, "root").await, user(&broker, "ana").await);
+    let root = user(&broker, "root").await;
+    let ana = user(&broker, "ana").await;
     let small = QueueChange { max_message_bytes: Some(1_024), ..QueueChange::default() };
     for (caller, name) in [(&ana, "q"), (&ana, "to"), (&root, "foreign")] {
         let change = if name == "to" { small.clone() } else { QueueChange::default() };
@@ -381,7 +383,8 @@ async fn move_skips_leased_and_oversized_messages() {
             target_messages.iter().find(|it| it.content.body == Body::Text(text.into())).unwrap();
         (message.state, message.sender.as_str())
     };
-    let (ready, delayed) = ((MessageStatus::Ready, "ana"), (MessageStatus::Delayed, "ana"));
+    let ready = (MessageStatus::Ready, "ana");
+    let delayed = (MessageStatus::Delayed, "ana");
     assert_eq!(["dead", "ready", "later"].map(state_and_sender), [ready, ready, delayed]);
     let selection = Selection::Ids(vec![target_messages[0].id.clone()]);
     for (moved, skipped) in [(1, 0), (0, 1)] {
@@ -450,13 +453,15 @@ async fn r34_move_retried_after_target_purge_stores_message_again() {
     use crate::messages::reschedule::copy_for_move;
     use tertulia_replication::operations::send::Sender;
     let broker = broker();
-    let (ana, messages) = (create_two_queues(&broker).await, &broker.messages);
+    let ana = create_two_queues(&broker).await;
+    let messages = &broker.messages;
     send(&broker, &ana, "x", Due::Default).await;
     // Simulate a move that fails after storing the message in the target queue.
     let resolve = async |name| {
         messages.resolve_source(&ana, Source::Queue(name), Permission::Manage).await.unwrap()
     };
-    let (from, to) = (resolve("q").await, resolve("to").await);
+    let from = resolve("q").await;
+    let to = resolve("to").await;
     let options = BrowseOptions {
         only_dead_letters: false,
         state: None,
@@ -480,7 +485,8 @@ async fn r34_move_retried_after_target_purge_stores_message_again() {
 #[tokio::test]
 async fn move_preserves_group_order_and_needs_receive_permission() {
     let broker = broker();
-    let (ana, eva) = (create_two_queues(&broker).await, user(&broker, "eva").await);
+    let ana = create_two_queues(&broker).await;
+    let eva = user(&broker, "eva").await;
     let grouped_message = |group: &str| {
         let mut message = OutgoingMessage::from_body(Body::Text("x".into()));
         message.content.group = Some(group.into());

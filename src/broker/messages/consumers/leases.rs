@@ -46,7 +46,8 @@ impl ConsumerState {
             self.lock().unsettled.iter().map(|(key, lease)| (*key, *lease)).collect();
         let source =
             |(_, lease): &(LeaseKey, PushedLease)| (lease.receipt.generation, lease.receipt.reader);
-        let (now_ms, mut inactive) = (self.now_ms(), Vec::new());
+        let now_ms = self.now_ms();
+        let mut inactive = Vec::new();
         for batch in leases.chunk_by(|a, b| source(a) == source(b)) {
             let items: Vec<SettleItem> = batch
                 .iter()

@@ -66,7 +66,8 @@ pub(super) fn format_id(node: NodeId, number: u64) -> String {
 
 fn parse_id(id: &str) -> Option<(NodeId, u64)> {
     let (node, number) = id.split_at_checked(16)?;
-    let (node, number) = (NodeId::parse(node)?, u64::from_str_radix(number, 16).ok()?);
+    let node = NodeId::parse(node)?;
+    let number = u64::from_str_radix(number, 16).ok()?;
     (format_id(node, number) == id).then_some((node, number))
 }
 

@@ -124,7 +124,8 @@ impl ConsumerState {
             && let Some(next) = self.lock().prefetched.front_mut()
             && lease_key(&next.receipt) == lease_key(&receipt)
         {
-            (next.leased_at_ms, next.expires_at_ms) = (started_ms, started_ms + duration_ms);
+            next.leased_at_ms = started_ms;
+            next.expires_at_ms = started_ms + duration_ms;
         }
     }
 

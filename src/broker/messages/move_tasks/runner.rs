@@ -192,7 +192,8 @@ impl Messaging {
     /// Runs a task until it ends, another node takes over, or this node stops.
     async fn run_move_task(&self, mut run: Run, permits: &Semaphore) {
         let _audit = run.origin.audit.guard();
-        let (initial_count, mut saved) = (run.task.moved, (run.task.moved, Instant::now()));
+        let initial_count = run.task.moved;
+        let mut saved = (run.task.moved, Instant::now());
         // Also wait before the first batch, or a takeover would exceed the rate limit.
         let mut due = Instant::now() + run.pace(run.batch_size() as u64);
         loop {
@@ -223,7 +224,8 @@ impl Messaging {
                 break;
             }
         }
-        let (queue, count) = (record_name(&run.key), run.task.moved - initial_count);
+        let queue = record_name(&run.key);
+        let count = run.task.moved - initial_count;
         if let MoveTaskState::Failed(reason) = &run.task.state {
             tracing::warn!(%queue, task = %run.task.id, %reason, "move task failed");
             metrics::counter!("tertulia_move_tasks_failed_total").increment(1);
@@ -239,7 +241,8 @@ impl Messaging {
             let task = find_task(queue, run.task.id)?;
             task.moved = task.moved.max(run.task.moved);
             if task.state == MoveTaskState::Running {
-                (task.state, task.skipped) = (run.task.state.clone(), run.task.skipped);
+                task.state = run.task.state.clone();
+                task.skipped = run.task.skipped;
             }
             Ok(())
         };
@@ -251,13 +254,15 @@ impl Messaging {
 
     /// Moves one batch. Returns when the next one is due, or the state in which the task ends.
     async fn advance(&self, run: &mut Run) -> ControlFlow<MoveTaskState, Instant> {
-        let (started_at, mut report) = (Instant::now(), RedriveReport::default());
+        let started_at = Instant::now();
+        let mut report = RedriveReport::default();
         let result = self.move_next_batch(run, &mut report).boxed().await;
         let moved = report.moved.unsigned_abs();
         run.task.moved += moved;
         run.pass.skipped += report.skipped.unsigned_abs();
         if moved > 0 {
-            (run.waiting_since, run.failing_since) = (None, None);
+            run.waiting_since = None;
+            run.failing_since = None;
             metrics::counter!("tertulia_move_task_messages_total").increment(moved);
         }
         run.error.send_replace(result.as_ref().err().map(ToString::to_string));
@@ -322,7 +327,8 @@ impl Messaging {
         if !self.should_continue(run) {
             return Ok(false);
         }
-        let (items, skips) = (page.items.as_slice(), &mut run.pass.skips);
+        let items = page.items.as_slice();
+        let skips = &mut run.pass.skips;
         if let Some(route) = &route {
             self.move_snapshots(&caller, route, items, skips, report).await?;
         } else {

@@ -16,7 +16,8 @@ async fn setup() -> (Arc<Broker>, Caller) {
 #[tokio::test]
 async fn one_task_runs_at_a_time_and_the_history_is_bounded() {
     let (broker, ana) = setup().await;
-    let (messages, mut ids) = (&broker.messages, Vec::new());
+    let messages = &broker.messages;
+    let mut ids = Vec::new();
     for _ in 0..=HISTORY_MAX {
         let task = messages.start_move_task(&ana, ("from", Some("to")), None).await.unwrap();
         let second = messages.start_move_task(&ana, ("from", None), None).await;

@@ -46,7 +46,8 @@ async fn select_all_by_id(broker: &Broker, caller: &Caller, queue: &str) -> Sele
 async fn redrive_concurrently(queue: &'static str) {
     let (broker, ana) = broker_with_dead_letters(queue, &[None; 100]).await;
     let client = |_| {
-        let (broker, ana) = (broker.clone(), ana.clone());
+        let broker = broker.clone();
+        let ana = ana.clone();
         tokio::spawn(async move {
             let mut moved = 0;
             loop {
@@ -97,7 +98,8 @@ async fn leased_dead_letter_blocks_only_its_group() {
 #[tokio::test]
 async fn redrive_by_id_skips_group_with_leased_dead_letter() {
     let (broker, ana) = broker_with_dead_letters("q", &[Some("a"), Some("a"), Some("b")]).await;
-    let (source, selection) = (Source::Queue("q"), select_all_by_id(&broker, &ana, "q").await);
+    let source = Source::Queue("q");
+    let selection = select_all_by_id(&broker, &ana, "q").await;
     let request = ReceiveRequest { max_messages: 1, from_dead: true, ..ReceiveRequest::default() };
     broker.messages.receive(&ana, source, request, || ()).await.unwrap();
     let report = broker.messages.redrive(&ana, source, selection).await;

@@ -85,7 +85,8 @@ impl Timer {
     }
 
     pub(super) fn finish(&mut self, tick: Tick) {
-        (self.done_ms, self.failure) = (tick.at_ms, None);
+        self.done_ms = tick.at_ms;
+        self.failure = None;
     }
 }
 
@@ -195,12 +196,14 @@ impl Messaging {
 
     /// Queues the ticks that are due, and forgets the schedules that this node no longer runs.
     fn find_due_ticks(&self, runner: &mut Runner, streams: &[Generation]) {
-        let (now_ms, mut previous) = (self.clock.wall_ms(), std::mem::take(&mut runner.timers));
+        let now_ms = self.clock.wall_ms();
+        let mut previous = std::mem::take(&mut runner.timers);
         let is_dispatched = |stream: &&Generation| {
             self.catalog.stream_by_generation(**stream).is_some_and(|it| self.dispatches(&it.1))
         };
         for stream in streams.iter().filter(is_dispatched) {
-            let (mut ticks, is_busy) = (Vec::new(), runner.busy.contains(stream));
+            let mut ticks = Vec::new();
+            let is_busy = runner.busy.contains(stream);
             for (key, record) in self.catalog.schedules_of(*stream) {
                 if record.schedule().is_none_or(|it| it.timing.paused) {
                     continue;
@@ -291,7 +294,8 @@ impl Messaging {
     ) -> BrokerResult<Attempt> {
         message.content.scheduled_ms = Some(tick.at_ms);
         let key = DedupKey::for_tick(record.generation, tick.at_ms);
-        let (from_ms, until_ms) = (tick.at_ms, tick.deadline_ms + KEY_GRACE_MS);
+        let from_ms = tick.at_ms;
+        let until_ms = tick.deadline_ms + KEY_GRACE_MS;
         let dedup = Dedup::Tick(DedupWindow { key, from_ms, until_ms });
         let messages = vec![NewMessage {
             dedup: rule_on(Rule::TicksAreDeduplicated).then_some(dedup),

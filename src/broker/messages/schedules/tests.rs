@@ -43,7 +43,8 @@ async fn only_the_latest_tick_is_caught_up() {
 #[tokio::test]
 async fn small_clock_step_repeats_no_tick_and_large_one_does_not_stop_the_schedule() {
     let (_, _, Entry { record, value, .. }) = setup("* * * * *").await;
-    let (mut timer, now_ms) = (Timer::default(), (value.created_ms / HOUR + 10) * HOUR);
+    let mut timer = Timer::default();
+    let now_ms = (value.created_ms / HOUR + 10) * HOUR;
     let tick = timer.due(&record, now_ms).unwrap();
     timer.finish(tick);
     assert_eq!(timer.due(&record, now_ms + 1), None);
@@ -66,13 +67,14 @@ async fn message_is_encrypted_for_one_schedule() {
 #[tokio::test]
 async fn schedule_that_outlives_its_queue_is_invisible_and_then_deleted() {
     let (broker, ana, Entry { value, record, .. }) = setup("@daily").await;
-    let (messages, key) = (&broker.messages, RecordKey::schedule(value.stream, "s"));
+    let messages = &broker.messages;
+    let key = RecordKey::schedule(value.stream, "s");
     broker.objects.delete_queue(&ana, "q", MessagePolicy::Discard, None).await.unwrap();
     assert_eq!(messages.catalog.count_schedules_sent_by(ana.user), 0);
     broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
-    let (generation, state) = (record.generation, RecordState::Live);
+    let generation = record.generation;
     let rule = |_: Option<&Arc<Record>>| {
-        Ok(Step::Write(Draft { generation, state, value: record.value.clone() }))
+        Ok(Step::Write(Draft { generation, state: RecordState::Live, value: record.value.clone() }))
     };
     messages.records.update(&key, rule).await.unwrap();
     assert_eq!(messages.get_schedule(&ana, NAMES).await.err(), Some(BrokerError::ScheduleNotFound));

@@ -136,7 +136,8 @@ mod tests {
     use super::*;
 
     fn parse(cron: &str, zone: &str) -> BrokerResult<Timetable> {
-        let (cron, time_zone) = (cron.to_owned(), zone.to_owned());
+        let cron = cron.to_owned();
+        let time_zone = zone.to_owned();
         Timetable::parse(&Timing { cron, time_zone, catch_up_seconds: 300, paused: false })
     }
 

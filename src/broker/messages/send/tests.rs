@@ -114,9 +114,12 @@ async fn delay_or_ttl_beyond_retention_is_rejected() {
     let messages = broker.messages.receive(&ana, Source::Queue("q"), request, || ()).await.unwrap();
     assert_eq!(messages.len(), 1, "the delayed message should not be due");
     let release = |seconds| {
-        let (outcome, delay_seconds) = (ReleaseOutcome::Requeue, Some(seconds));
+        let delay_seconds = Some(seconds);
         let receipt = messages[0].receipt.clone().unwrap();
-        Settlement::new(receipt, Action::Release { outcome, delay_seconds })
+        Settlement::new(
+            receipt,
+            Action::Release { outcome: ReleaseOutcome::Requeue, delay_seconds },
+        )
     };
     let settle = |seconds| broker.messages.settle(&ana, Source::Queue("q"), vec![release(seconds)]);
     let statuses = settle(15 * DAY).await.unwrap();

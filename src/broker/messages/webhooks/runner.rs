@@ -187,7 +187,8 @@ impl Run {
     }
 
     async fn consume(&self) -> BrokerResult<()> {
-        let (messaging, source) = (&self.messaging, self.source.as_source());
+        let messaging = &self.messaging;
+        let source = self.source.as_source();
         let info = messaging.authorize_consumer(&self.caller, source).await?;
         let endpoint = Endpoint::decrypt(&info.stream.key, &self.webhook)?;
         let lease_seconds = (self.webhook.timeout_seconds + LEASE_MARGIN_SECONDS).cast_signed();

@@ -46,7 +46,8 @@ impl Fixture {
         let (sender, requests) = mpsc::unbounded_channel();
         let client = Arc::new(TestClient { challenged: Mutex::default(), requests: sender });
         let broker = broker_with_webhooks(client.clone());
-        let (ana, eva) = (user(&broker, "ana").await, user(&broker, "eva").await);
+        let ana = user(&broker, "ana").await;
+        let eva = user(&broker, "eva").await;
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
         broker.messages.clone().start_webhooks(broker.messages.tasks());
         Self { broker, ana, eva, client, requests }

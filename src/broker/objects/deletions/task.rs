@@ -213,7 +213,8 @@ impl Objects {
         let store = self.coordinator.replica().store().clone();
         let mut after = None;
         loop {
-            let (store, from) = (store.clone(), after);
+            let store = store.clone();
+            let from = after;
             let spawn = self.coordinator.replica().spawn();
             let result = blocking(&**spawn, move || scan::streams(&store, from)).await;
             let streams = match result {

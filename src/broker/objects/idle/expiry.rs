@@ -136,7 +136,8 @@ impl Objects {
                 async move { if is_needed { Ok(()) } else { self.expire(key, record).await } };
             self.coordinator.replica().tasks().isolate(TASK, record.generation, expire).boxed()
         });
-        let (results, mut last_error) = (join_all(due_now.collect::<Vec<_>>()).await, None);
+        let results = join_all(due_now.collect::<Vec<_>>()).await;
+        let mut last_error = None;
         for ((key, record), result) in due.iter().zip(results) {
             let mut timer = Timer::start(record);
             if result != Ok(Ok(())) {
@@ -227,7 +228,8 @@ fn report(key: &RecordKey, record: &Record, outcome: AuditOutcome) {
         Kind::Queue => ("expire_queue", "queue"),
         _ => ("expire_subscription", "subscription"),
     };
-    let (name, idle_seconds) = (key_name(key), record.idle_seconds().unwrap_or(0));
+    let name = key_name(key);
+    let idle_seconds = record.idle_seconds().unwrap_or(0);
     log_node_action(operation, (kind, name), outcome, &format!("idle_seconds={idle_seconds}"));
     if outcome == AuditOutcome::Ok {
         tracing::info!(kind, name, idle_seconds, "deleting an idle queue or subscription");

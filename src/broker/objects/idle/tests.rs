@@ -37,7 +37,8 @@ struct Fixture {
 impl Fixture {
     async fn new() -> Self {
         let (broker, clock) = broker_and_clock();
-        let (root, ana) = (user(&broker, "root").await, user(&broker, "ana").await);
+        let root = user(&broker, "root").await;
+        let ana = user(&broker, "ana").await;
         broker.objects.put_topic(&ana, "t", TopicChange::default()).await.unwrap();
         let fixture = Self { broker, clock, timers: Timers::default(), root, ana };
         assert_eq!(fixture.declare().await, [Ok(true), Ok(true)]);
@@ -46,7 +47,8 @@ impl Fixture {
 
     /// Returns whether each source was created.
     async fn declare(&self) -> [BrokerResult<bool>; 2] {
-        let (objects, ana) = (&self.broker.objects, &self.ana);
+        let objects = &self.broker.objects;
+        let ana = &self.ana;
         [
             objects.put_queue(ana, "q", idle(60)).await.map(|it| it.0),
             objects.put_subscription(ana, "t", "s", &idle_subscription(60)).await.map(|it| it.0),
@@ -67,7 +69,8 @@ impl Fixture {
 
     async fn send(&self) {
         let message = || vec![OutgoingMessage::from_body(Body::Text("x".to_owned()))];
-        let (messages, ana) = (&self.broker.messages, &self.ana);
+        let messages = &self.broker.messages;
+        let ana = &self.ana;
         messages.send(ana, "q", message(), Durability::Quorum, None).await.unwrap();
         messages.publish(ana, "t", message(), Durability::Quorum, false, None).await.unwrap();
     }
@@ -102,7 +105,8 @@ async fn g29_sends_and_wall_clock_steps_do_not_affect_expiry() {
 #[tokio::test]
 async fn f66_one_renewal_covers_later_uses_and_keeps_the_etag() {
     let mut fixture = Fixture::new().await;
-    let (catalog, sources) = (fixture.broker.objects.catalog.clone(), [QUEUE, SUBSCRIPTION]);
+    let catalog = fixture.broker.objects.catalog.clone();
+    let sources = [QUEUE, SUBSCRIPTION];
     let before = catalog.temporary_sources();
     for pause_seconds in [IDLE_SECONDS, 14] {
         fixture.run(pause_seconds).await;
@@ -121,7 +125,8 @@ async fn f66_one_renewal_covers_later_uses_and_keeps_the_etag() {
 #[tokio::test]
 async fn f66_use_wins_against_a_deletion_that_is_already_due() {
     let mut fixture = Fixture::new().await;
-    let (objects, mut due) = (fixture.broker.objects.clone(), Vec::new());
+    let objects = fixture.broker.objects.clone();
+    let mut due = Vec::new();
     while due.is_empty() {
         fixture.clock.advance_ms(1_000);
         due = objects.advance_timers(&mut fixture.timers);
@@ -157,15 +162,16 @@ async fn f68_lease_blocks_expiry_and_its_settlement_is_a_use() {
 #[tokio::test]
 async fn dead_letter_queue_and_queues_of_a_move_task_do_not_expire() {
     let mut fixture = Fixture::new().await;
-    let (broker, ana) = (fixture.broker.clone(), fixture.ana.clone());
+    let broker = fixture.broker.clone();
+    let ana = fixture.ana.clone();
     for name in ["dead-q", "dead-s", "to"] {
         broker.objects.put_queue(&ana, name, idle(10)).await.unwrap();
     }
     let change = QueueChange { dead_letter_queue: Some("dead-q".into()), ..Default::default() };
     fixture.update(&ana, change).await.unwrap();
     let mut change = idle_subscription(60);
-    (change.delivery.dead_letter_queue, change.delivery.paused) =
-        (Some("dead-s".into()), Some(true));
+    change.delivery.dead_letter_queue = Some("dead-s".into());
+    change.delivery.paused = Some(true);
     broker.objects.update_subscription(&ana, "t", "s", &change, None).await.unwrap();
     let task = broker.messages.start_move_task(&ana, ("q", Some("to")), None).await.unwrap();
     assert_eq!(fixture.run(EXPIRED_SECONDS).await, ["dead-q", "dead-s", "q", "to", "t/s"]);
@@ -176,7 +182,8 @@ async fn dead_letter_queue_and_queues_of_a_move_task_do_not_expire() {
 #[tokio::test]
 async fn resuming_and_a_new_owner_start_a_full_period() {
     let mut fixture = Fixture::new().await;
-    let (root, objects) = (fixture.root.clone(), fixture.broker.objects.clone());
+    let root = fixture.root.clone();
+    let objects = fixture.broker.objects.clone();
     for paused in [true, false] {
         let change = QueueChange { paused: Some(paused), ..QueueChange::default() };
         fixture.update(&root, change).await.unwrap();
@@ -192,7 +199,8 @@ async fn resuming_and_a_new_owner_start_a_full_period() {
 #[tokio::test]
 async fn only_a_caller_who_may_delete_can_change_the_setting() {
     let fixture = Fixture::new().await;
-    let (objects, ana) = (&fixture.broker.objects, &fixture.ana);
+    let objects = &fixture.broker.objects;
+    let ana = &fixture.ana;
     let eva = user(&fixture.broker, "eva").await;
     objects
         .put_grant(ana, "q", "eva", vec![Permission::Manage, Permission::Receive])
@@ -220,7 +228,8 @@ async fn only_a_caller_who_may_delete_can_change_the_setting() {
 #[tokio::test]
 async fn short_period_and_link_are_rejected() {
     let fixture = Fixture::new().await;
-    let (objects, ana) = (&fixture.broker.objects, &fixture.ana);
+    let objects = &fixture.broker.objects;
+    let ana = &fixture.ana;
     let link =
         |seconds| SubscriptionChange { deliver_to: Some("q".into()), ..idle_subscription(seconds) };
     objects.put_subscription(ana, "t", "link", &link(0)).await.unwrap();

@@ -15,7 +15,8 @@ use tertulia_protocol::record::{DeletionState, RecordState};
 /// Creates a broker with an administrator and the user `eva`.
 async fn setup() -> (Arc<Broker>, Caller, Caller) {
     let broker = broker();
-    let (root, eva) = (user(&broker, "root").await, user(&broker, "eva").await);
+    let root = user(&broker, "root").await;
+    let eva = user(&broker, "eva").await;
     (broker, root, eva)
 }
 

@@ -36,7 +36,8 @@ impl Objects {
             return Err(BrokerError::invalid(&field, "filter", error.to_string()));
         }
         let is_match = |filter: &Filter| {
-            let (matcher, key) = (Matcher::new([filter]), test.routing_key.as_deref());
+            let matcher = Matcher::new([filter]);
+            let key = test.routing_key.as_deref();
             !matcher.matches(key, &test.attributes, &mut KeyCache::new()).is_empty()
         };
         let mut names = Vec::new();

@@ -249,7 +249,8 @@ async fn only_creator_and_topic_owner_can_read_and_delete() {
 #[tokio::test]
 async fn user_without_access_to_the_topic_cannot_probe_subscription_names() {
     let (broker, _, ana, eva) = setup().await;
-    let (objects, leo) = (&broker.objects, user(&broker, "leo").await);
+    let objects = &broker.objects;
+    let leo = user(&broker, "leo").await;
     put(&broker, &eva, "evas", &defaults()).await;
     objects.delete_topic_grant(&ana, "news", "*").await.unwrap();
     for name in ["evas", "nothing"] {
@@ -371,8 +372,8 @@ async fn topic_has_at_most_1000_subscriptions() {
 #[tokio::test]
 async fn concurrent_requests_of_one_user_get_at_most_half_of_a_topics_subscriptions() {
     let (broker, _, ana, eva) = setup().await;
-    let (record, half) =
-        (put(&broker, &eva, "s", &defaults()).await, SUBSCRIPTIONS_PER_TOPIC_MAX / 2);
+    let record = put(&broker, &eva, "s", &defaults()).await;
+    let half = SUBSCRIPTIONS_PER_TOPIC_MAX / 2;
     for n in 3..half {
         let subscription = record.subscription().unwrap().clone();
         let generation = Generation::random(&*broker.objects.rng);
@@ -400,8 +401,9 @@ async fn subscriptions_and_transfers_count_against_the_queue_quota() {
     let results = join_all(["a", "b", "c", "d", "e"].map(create)).await;
     assert_eq!(results.iter().filter(|it| it.is_ok()).count(), 2);
     assert_eq!(broker.messages.user_usage(eva.user).await.queues, 3);
-    let (user, quota) = ("eva".to_owned(), crate::Quota::Queues);
-    let exceeded = Some(BrokerError::UserQuotaExceeded { user, quota, limit: 3 });
+    let user = "eva".to_owned();
+    let exceeded =
+        Some(BrokerError::UserQuotaExceeded { user, quota: crate::Quota::Queues, limit: 3 });
     assert_eq!(broker.objects.put_queue(&eva, "q", QueueChange::default()).await.err(), exceeded);
     let transfer = OwnershipPolicy::Transfer(eva.name.clone());
     assert_eq!(broker.objects.delete_user(&root, "ana", transfer, None).await.err(), exceeded);

@@ -43,7 +43,8 @@ async fn subscriptions_are_indexed_by_topic_queue_and_owner() {
     .await;
     let (_, after) = reopen(store);
     for catalog in [&*before, &*after] {
-        let (ana, news) = (UserId([1; 16]), TopicName::parse("news").unwrap());
+        let ana = UserId([1; 16]);
+        let news = TopicName::parse("news").unwrap();
         let lookup = |name| catalog.subscription(&news, &SubscriptionName::parse(name).unwrap());
         assert_eq!(catalog.topics_of(ana)[0].0, news);
         assert_eq!((catalog.count_topics_of(ana), catalog.count_queues_of(ana)), (1, 1));
@@ -81,7 +82,8 @@ async fn subscriptions_are_indexed_by_topic_queue_and_owner() {
 async fn subscription_is_orphaned_when_a_dependency_is_missing() {
     let (_store, registers, catalog) = open();
     let live = RecordState::Live;
-    let (user_key, topic_key) = (key(Kind::User, "ana"), key(Kind::Topic, "news"));
+    let user_key = key(Kind::User, "ana");
+    let topic_key = key(Kind::Topic, "news");
     let queue_key = key(Kind::Queue, "orders");
     let subscription_key = RecordKey::subscription("news", "a");
     let orphan_count = || catalog.orphaned_subscriptions().len();

@@ -19,7 +19,8 @@ fn r36_backfilled_message_is_pending_on_late_replica() {
         let mut set = SubscriptionSet::default();
         let dot = a.stream.next_dot(0);
         let header = Header { set_version: 1, matched: vec![OLD_SUB], ..message_header(dot, 1) };
-        let (position, envelope) = ((header.hlc, dot), envelope_with(header));
+        let position = (header.hlc, dot);
+        let envelope = envelope_with(header);
         for (version, id) in [(1, OLD_SUB), (2, SUB)] {
             set.version = version;
             set.filters.insert(id, Filter::default());
@@ -61,7 +62,8 @@ fn r36_backfilled_message_is_pending_on_late_replica() {
             )
         };
         b.commit(changes);
-        (set.version, set.backfilling) = (3, BTreeSet::new());
+        set.version = 3;
+        set.backfilling = BTreeSet::new();
         put_subscriptions(&set, [&mut a, &mut b]);
         a.stream.merge_settlements(&b.stream.summary(2), 2);
         assert!(
@@ -92,7 +94,8 @@ fn r36_backfilling_reader_reports_nothing_as_settled() {
             keep_epoch: 0,
         };
     put_subscriptions(&new_set(1, &[OLD_SUB], &[]), [&mut a, &mut b]);
-    let (sequenced, keyed) = (a.stream.next_dot(0), Dot::Keyed(KeyedId([7; 16])));
+    let sequenced = a.stream.next_dot(0);
+    let keyed = Dot::Keyed(KeyedId([7; 16]));
     let headers = [sequenced, keyed].map(|dot| Header {
         set_version: 1,
         matched: vec![OLD_SUB],

@@ -154,7 +154,8 @@ fn h106_f75_retry_through_node_with_slow_clock_does_not_expire_the_message() {
 #[test]
 fn remotely_leased_message_is_deferred_then_picked() {
     let mut replica = TestReplica::new();
-    let (first, second) = (replica.send(1), replica.send(2));
+    let first = replica.send(1);
+    let second = replica.send(2);
     let position = *replica.messages.keys().next().unwrap();
     let attempt = Attempt {
         position,

@@ -139,7 +139,9 @@ impl Scenario {
                 self.replica.send_with(self.sent_count, now, |h| {
                     // One third of the messages have no group.
                     h.group = (group < 2).then_some(GroupHash([group; 16]));
-                    (h.priority, h.delay_ms, h.ttl_ms) = (priority, delay_ms, ttl_ms);
+                    h.priority = priority;
+                    h.delay_ms = delay_ms;
+                    h.ttl_ms = ttl_ms;
                 });
             }
             Step::Receive { max, duration_ms } => {

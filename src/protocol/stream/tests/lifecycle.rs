@@ -219,7 +219,8 @@ fn retire_keys(replica: &mut TestReplica, now_ms: u64) {
 fn g8_same_key_deduplicates_retry_and_rejects_other_content() {
     let mut replica = TestReplica::new();
     let first = keyed_envelope(7, 0, 1);
-    let (dot, occupant) = (first.header.dot, first.header.dot.key().unwrap());
+    let dot = first.header.dot;
+    let occupant = first.header.dot.key().unwrap();
     let hlc = first.header.hlc;
     assert_eq!(replica.store(first, 0), StoreVote::Stored);
     assert_eq!(
@@ -344,7 +345,8 @@ fn f25_leased_dead_letter_does_not_block_group_after_restart() {
 #[test]
 fn topic_stores_message_until_all_matched_readers_settle_it() {
     let mut replica = TestReplica::with_rules(StreamKind::Topic, rules());
-    let (x, y) = (SubscriptionId([1; 16]), SubscriptionId([2; 16]));
+    let x = SubscriptionId([1; 16]);
+    let y = SubscriptionId([2; 16]);
     replica.send(1);
     assert!(replica.messages.is_empty(), "a topic without subscriptions should store nothing");
     let set = |version, ids: &[SubscriptionId]| SubscriptionSet {
@@ -405,7 +407,8 @@ fn topic_stores_message_until_all_matched_readers_settle_it() {
 #[test]
 fn new_reader_backfills_stored_messages() {
     let mut replica = TestReplica::with_rules(StreamKind::Topic, rules());
-    let (x, y) = (SubscriptionId([1; 16]), SubscriptionId([2; 16]));
+    let x = SubscriptionId([1; 16]);
+    let y = SubscriptionId([2; 16]);
     let mut set = SubscriptionSet::default();
     for (version, id) in [(1, x), (2, y)] {
         set.version = version;
@@ -425,7 +428,8 @@ fn new_reader_backfills_stored_messages() {
         let changes = replica.stream.backfill(1, y, &positions, 0).unwrap();
         replica.commit(changes);
     }
-    (set.version, set.backfilling) = (3, BTreeSet::new());
+    set.version = 3;
+    set.backfilling = BTreeSet::new();
     let changes = replica.stream.put_subscriptions(1, &set, &|_| rules(), 0).unwrap();
     replica.commit(changes);
     for id in [y, x] {

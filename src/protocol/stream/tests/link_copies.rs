@@ -10,7 +10,8 @@ const ID: KeyedId = KeyedId([7; 16]);
 
 fn forwarded_message(sent_ms: u64) -> Arc<Envelope> {
     let mut envelope = (*envelope(Dot::Keyed(ID), sent_ms)).clone();
-    let (stream, reader) = (Generation([1; 16]), SubscriptionId([2; 16]));
+    let stream = Generation([1; 16]);
+    let reader = SubscriptionId([2; 16]);
     let dot = Dot::Keyed(KeyedId([3; 16]));
     envelope.original = Some(Arc::new(Original { stream, reader, dot, dead_letter_link: None }));
     envelope.header.dedup = None;
@@ -44,7 +45,8 @@ fn f17_copy_is_deduplicated_at_any_later_time() {
 
 #[test]
 fn f1_settlement_does_not_affect_next_message_with_same_key() {
-    let (mut replica, now_ms) = (TestReplica::new(), LIMITS.dedup_window_ms);
+    let mut replica = TestReplica::new();
+    let now_ms = LIMITS.dedup_window_ms;
     replica.store(keyed_envelope(7, 1, 0), 0);
     let first = replica.receive(1, 9 * now_ms, 0)[0];
     assert_eq!(replica.settle(first, SettleAction::Ack, 1), SettleVote::Accepted);

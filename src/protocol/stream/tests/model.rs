@@ -188,8 +188,9 @@ impl Message {
                 if matches!(last.state, LeaseState::LeasedUntil(_)) {
                     last.lease.requester.0 = [0; 16];
                 }
-                (last.state, last.is_dead_letter, last.failure_count) =
-                    (LeaseState::FreeFrom(now), false, 0);
+                last.state = LeaseState::FreeFrom(now);
+                last.is_dead_letter = false;
+                last.failure_count = 0;
                 last.was_redriven = true;
             }
             return is_dead;
@@ -339,20 +340,21 @@ impl ModelTest {
             Step::Send { delay_ms, ttl_ms } => {
                 let stamp_ms = self.model.len() as u64 + 1;
                 let dot = self.replica.send_with(stamp_ms, now, |h| {
-                    (h.delay_ms, h.ttl_ms) = (delay_ms, ttl_ms);
+                    h.delay_ms = delay_ms;
+                    h.ttl_ms = ttl_ms;
                 });
                 let position = (Hlc { wall_ms: stamp_ms, logical: 0, node: NODE_ID }, dot);
                 let deadline = |offset_ms: u64| if offset_ms == 0 { 0 } else { now + offset_ms };
-                let (ready_ms, expires_at_ms) = (deadline(delay_ms), deadline(ttl_ms));
-                let (is_settled, last, previous, dead_ack_lease) = (false, None, None, None);
+                let ready_ms = deadline(delay_ms);
+                let expires_at_ms = deadline(ttl_ms);
                 self.model.push(Message {
                     position,
                     ready_ms,
                     expires_at_ms,
-                    is_settled,
-                    last,
-                    previous,
-                    dead_ack_lease,
+                    is_settled: false,
+                    last: None,
+                    previous: None,
+                    dead_ack_lease: None,
                 });
             }
             Step::Receive { max, duration_ms } => {
@@ -403,7 +405,8 @@ impl ModelTest {
                             // The broker has leased the message, so requests from the previous
                             // holder are stale.
                             last.lease.counter = u64::MAX;
-                            (last.state, last.is_dead_letter) = (LeaseState::Dead, true);
+                            last.state = LeaseState::Dead;
+                            last.is_dead_letter = true;
                         }
                         _ => {}
                     }
@@ -434,7 +437,8 @@ impl ModelTest {
         let mut counts = Counts::default();
         for message in &self.model {
             let state = message.state(now);
-            let (position, dot) = (message.position, message.position.1);
+            let position = message.position;
+            let dot = message.position.1;
             assert_eq!(self.replica.stream.message_state(Q, position, now), state, "{message:?}");
             let attempt = self.replica.stream.attempt(Q, dot);
             let actual =
@@ -460,7 +464,8 @@ impl ModelTest {
     /// Asserts that the depth, which is updated incrementally, matches the individual messages.
     fn compare_depth(&mut self) {
         let stream = &mut self.replica.stream;
-        let (mut messages, mut due_times) = ([0; 5], Vec::new());
+        let mut messages = [0; 5];
+        let mut due_times = Vec::new();
         for message in &self.model {
             let (hlc, dot) = message.position;
             let Some(status) = stream.merged_state(Q, message.position, &[], self.now).status

@@ -95,7 +95,8 @@ fn r36_conflicting_sets_with_same_version_settle_nothing() {
     let keyed = Dot::Keyed(KeyedId([7; 16]));
     for (n, dot) in [(1, sequenced), (2, keyed)] {
         let mut message = (*envelope(dot, n)).clone();
-        (message.header.set_version, message.header.matched) = (1, vec![SUB]);
+        message.header.set_version = 1;
+        message.header.matched = vec![SUB];
         let op = store_op(vec![Arc::new(message)]);
         for replica in [&mut a, &mut c] {
             let (_, changes) = replica.stream.store(&op, LIMITS, 0, true).unwrap();
@@ -344,7 +345,8 @@ fn missed_failure_is_propagated_and_leads_to_dead_lettering() {
 #[test]
 fn f1_late_repair_does_not_resurrect_forgotten_message() {
     let (mut a, mut c) = replica_pair(StreamKind::Queue, rules());
-    let (id, now_ms) = (KeyedId([7; 16]), 5_000);
+    let id = KeyedId([7; 16]);
+    let now_ms = 5_000;
     let envelope = envelope(Dot::Keyed(id), 1);
     let window = envelope.header.dedup.unwrap();
     let (_, changes) = a.stream.store(&store_op(vec![envelope.clone()]), LIMITS, 0, true).unwrap();

@@ -48,7 +48,8 @@ enum Step {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let (node, mask) = (0..3usize, 0..8u8);
+    let node = 0..3usize;
+    let mask = 0..8u8;
     let retire = mask.clone().prop_map(|mask| Step::RetireIncarnations { mask });
     prop_oneof![
         4 => (node.clone(), mask.clone()).prop_map(|(node, mask)| Step::Send { node, mask }),
@@ -185,7 +186,9 @@ impl Cluster {
         let stored = self.stored_message(node, position);
         let payload = stored.map(|stored| stored.envelope);
         let failures = self.replicas[node].stream.failures(Q, position.1, self.now_ms);
-        let (mut votes, mut counts, mut exhausted) = (0, (0, 0), (0, 0));
+        let mut votes = 0;
+        let mut counts = (0, 0);
+        let mut exhausted = (0, 0);
         for n in select_nodes(Some(node), mask) {
             self.wake(n);
             let lease_op = |envelope: Option<std::sync::Arc<Envelope>>| LeaseOp {

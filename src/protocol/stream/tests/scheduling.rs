@@ -18,8 +18,8 @@ fn fair(group_limit: usize) -> TestReplica {
 fn send(replica: &mut TestReplica, messages: &[(u8, u8)]) {
     for (group, priority) in messages.iter().copied() {
         replica.send_with(replica.stream.last_sequence(), 0, |header| {
-            (header.group, header.priority) =
-                ((group > 0).then_some(GroupHash([group; 16])), priority);
+            header.group = (group > 0).then_some(GroupHash([group; 16]));
+            header.priority = priority;
         });
     }
 }
@@ -30,7 +30,8 @@ fn numbers(items: &[SettleItem]) -> Vec<u64> {
 
 #[test]
 fn f56_priority_overtakes_a_backlog_on_disk_also_after_a_restart() {
-    let (mut replica, backlog) = (TestReplica::new(), WINDOW_MESSAGES_MAX as u64 + 10);
+    let mut replica = TestReplica::new();
+    let backlog = WINDOW_MESSAGES_MAX as u64 + 10;
     send(&mut replica, &vec![(0, 0); backlog as usize]);
     send(&mut replica, &[(0, 1), (0, 31), (0, 1)]);
     assert_eq!(numbers(&replica.receive(1, LEASE_MS, 0)), [backlog + 1]);

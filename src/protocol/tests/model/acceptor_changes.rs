@@ -78,8 +78,8 @@ struct AcceptorChange {
 }
 
 fn record(author: u8) -> Arc<Record> {
-    let (generation, value) = (Generation([author; 16]), Value::Empty);
-    Arc::new(Record { generation, version: 1, state: RecordState::Live, value })
+    let generation = Generation([author; 16]);
+    Arc::new(Record { generation, version: 1, state: RecordState::Live, value: Value::Empty })
 }
 
 fn ballot(counter: u8) -> Ballot {
@@ -173,7 +173,8 @@ impl AcceptorChange {
     }
 
     fn copy(&self, world: &mut World, to: u8, from: u8) -> Option<()> {
-        let (view, copied_from) = (self.view(1), world.copied_from[to as usize]);
+        let view = self.view(1);
+        let copied_from = world.copied_from[to as usize];
         let must_copy =
             view.must_copy(NodeId(to.into())) && view.old_set_only().contains(NodeId(from.into()));
         if !must_copy || world.is_finished || copied_from >> from & 1 == 1 {

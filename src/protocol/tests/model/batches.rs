@@ -119,7 +119,8 @@ impl Batches {
         };
         let Request { expires_at, counter, picked, is_finished, leased, acked, .. } =
             world.requests[index as usize];
-        let (ballot, now) = ((index, counter), world.now);
+        let ballot = (index, counter);
+        let now = world.now;
         match action {
             Action::Start(_) if counter == 0 => self.start(world, index)?,
             Action::RequestLease(_, node, has_response) if counter != 0 => {

@@ -81,7 +81,8 @@ fn report(node: Node) -> BootstrapReport {
 }
 
 fn report_with_state(node: Node, bootstrap_state: BootstrapState) -> BootstrapReport {
-    let (node, seeds) = (NodeId(node.id.into()), seeds(node.seeds));
+    let seeds = seeds(node.seeds);
+    let node = NodeId(node.id.into());
     BootstrapReport {
         node,
         seeds,

@@ -57,8 +57,12 @@ impl Model for Deletions {
     type Action = Action;
 
     fn init_states(&self) -> Vec<World> {
-        let (record, has_coordinator) = (Record::Live, true);
-        let (sealed, stored, is_late, is_confirmed) = (0, 0, false, false);
+        let record = Record::Live;
+        let has_coordinator = true;
+        let sealed = 0;
+        let stored = 0;
+        let is_late = false;
+        let is_confirmed = false;
         vec![World { record, sealed, has_coordinator, is_confirmed, stored, is_late }]
     }
 

@@ -250,7 +250,8 @@ impl Model for Gaps {
     type Action = Action;
 
     fn init_states(&self) -> Vec<World> {
-        let (sources, targets) = ([EMPTY; REPLICAS as usize], [EMPTY; REPLICAS as usize]);
+        let sources = [EMPTY; REPLICAS as usize];
+        let targets = [EMPTY; REPLICAS as usize];
         let reports = [None; REPLICAS as usize];
         let closure = GapClosure { reports, next: 0, gaps: u8::MAX, is_decided: false };
         let world = |matching| World {

@@ -116,9 +116,10 @@ impl GroupBatches {
         if picked == 0 {
             return None;
         }
-        let (ballot, started_at, granted) = ((receive, counter), world.now, Default::default());
+        let ballot = (receive, counter);
+        let started_at = world.now;
         world.receives[receive as usize] =
-            Receive::Requesting { ballot, started_at, picked, granted };
+            Receive::Requesting { ballot, started_at, picked, granted: Default::default() };
         self.request(world, (receive, receive), false, true)
     }
 

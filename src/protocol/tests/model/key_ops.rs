@@ -127,10 +127,11 @@ fn report(stream: &Stream) -> Inventory {
 
 fn repair(stream: &mut Stream, remote: Inventory, third: Option<u8>, now_ms: u64) {
     for send in sends_in(remote.stored) {
-        let (id, envelope) = (keyed_id(send), message(send));
+        let id = keyed_id(send);
+        let envelope = message(send);
         let pending = if remote.pending >> send & 1 == 1 { vec![READER] } else { Vec::new() };
-        let (entry, is_delivered) =
-            (DedupEntry::from_envelope(id, &envelope), remote.delivered >> send & 1 == 1);
+        let entry = DedupEntry::from_envelope(id, &envelope);
+        let is_delivered = remote.delivered >> send & 1 == 1;
         let summaries =
             [KeyedSummary { id, entry, pending: pending.clone(), is_delivered, order_hlc: None }];
         for conflict in stream.find_conflicts(&summaries) {
@@ -186,7 +187,8 @@ impl Operation for KeyOp {
             }
             Self::Lease(lease) => return grant(stream, lease, now_ms),
             Self::Ack((receive, counter, send)) => {
-                let (ballot, positions) = ((receive, counter), std::iter::once(position(send)));
+                let ballot = (receive, counter);
+                let positions = std::iter::once(position(send));
                 let votes = settle(stream, ballot, positions, SettleAction::Ack, now_ms);
                 response.is_accepted = votes[0] == SettleVote::Accepted;
             }

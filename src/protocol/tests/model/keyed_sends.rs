@@ -120,7 +120,8 @@ impl KeyedSends {
 
     fn receive(&self, world: &mut World, node: u8, others: u8) -> Option<()> {
         let local = self.run(world, node, KeyOp::Pick(world.receives));
-        let (lease, mut granted) = (local.is_accepted.then_some(local.lease)?, 1 << node);
+        let lease = local.is_accepted.then_some(local.lease)?;
+        let mut granted = 1 << node;
         for other in sends_in(others) {
             granted |= u8::from(self.run(world, other, KeyOp::Lease(lease)).is_accepted) << other;
         }

@@ -219,7 +219,8 @@ impl LayoutChange {
     }
 
     fn copy(&self, world: &mut World, from: u8) -> Option<()> {
-        let (version, view) = (world.decided, self.view(world.decided));
+        let version = world.decided;
+        let view = self.view(world.decided);
         let is_old_replica = view.old_set_only().contains(NodeId(from.into()));
         let may_serve = is_old_replica
             && (world.versions[from as usize] == version
@@ -244,8 +245,10 @@ impl LayoutChange {
 
     /// Decides the next layout.
     fn finish(&self, world: &mut World) -> Option<()> {
-        let (version, view) = (world.decided, self.view(world.decided));
-        let (phase, next) = (self.phase(version)?, self.phase(version + 1));
+        let version = world.decided;
+        let view = self.view(world.decided);
+        let phase = self.phase(version)?;
+        let next = self.phase(version + 1);
         let is_enough = match self.variant {
             Variant::CopyFromOne => world.copied_from != 0,
             _ => is_read_quorum(&view.old_set_only(), &nodes(world.copied_from).collect()),
@@ -280,17 +283,18 @@ fn attempt(client: u8) -> Attempt {
         Hlc { wall_ms: 1, logical: 0, node },
         Dot::Sequenced { node, incarnation: Incarnation(1), seq: 1 },
     );
-    let (state, requester) = (LeaseState::Leased { until_ms: NOW + 1 }, requester(client));
-    let (counter, receive_count, failure_count, redrives) = (u64::from(client) + 1, 1, 0, 0);
+    let state = LeaseState::Leased { until_ms: NOW + 1 };
+    let requester = requester(client);
+    let counter = u64::from(client) + 1;
     Attempt {
         position,
         counter,
         requester,
-        receive_count,
-        failure_count,
+        receive_count: 1,
+        failure_count: 0,
         state,
         dead_letter: None,
-        redrives,
+        redrives: 0,
         redriven_ms: 0,
         schedule: None,
         changed_ms: 0,
@@ -423,7 +427,8 @@ fn g16_r48_single_holder_while_change_is_retargeted() {
 #[test]
 fn g19_single_holder_while_excluded_member_rejoins() {
     let rejoin = LayoutChange::rejoin(Interruption::None);
-    let (before, during) = (rejoin.view(1), rejoin.view(2));
+    let before = rejoin.view(1);
+    let during = rejoin.view(2);
     let pair = [NodeId(0), REJOINING].into();
     assert!(!is_quorum(before, &pair) && is_quorum(during, &pair));
     assert_holds("lease during a rejoin", rejoin);
@@ -439,7 +444,8 @@ fn g19_single_holder_while_excluded_member_rejoins() {
 fn g19_two_rejoining_members_must_copy_before_voting() {
     let id = ViewId { version: 1, hash: 0 };
     let view = |mask: u8| View::new(id, vec![nodes(mask).collect()]);
-    let (copy, full) = (Some(ChangePhase::Copy), view(0b111));
+    let copy = Some(ChangePhase::Copy);
+    let full = view(0b111);
     let layouts = vec![(None, view(0b1)), (copy, full.clone()), (None, full)];
     assert_violates(
         "two replicas rejoin concurrently",

@@ -46,7 +46,8 @@ pub(crate) struct Approval {
 
 pub(crate) fn positions(messages: u8) -> impl Iterator<Item = Position> {
     let position = |n: u64| {
-        let (node, seq) = (NodeId(9), n + 1);
+        let node = NodeId(9);
+        let seq = n + 1;
         (
             Hlc { wall_ms: seq, logical: 0, node },
             Dot::Sequenced { node, incarnation: Incarnation(1), seq },

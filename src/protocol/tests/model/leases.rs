@@ -133,17 +133,18 @@ fn attempt((client, counter, expires_at): LastLease) -> Attempt {
         Some(expires_at) => LeaseState::Leased { until_ms: expires_at.into() },
         None => LeaseState::Released { ready_ms: 0 },
     };
-    let (position, counter, requester) = (position(), counter.into(), requester(client));
-    let (receive_count, failure_count, redrives) = (1, 0, 0);
+    let position = position();
+    let counter = counter.into();
+    let requester = requester(client);
     Attempt {
         position,
         counter,
         requester,
-        receive_count,
-        failure_count,
+        receive_count: 1,
+        failure_count: 0,
         state,
         dead_letter: None,
-        redrives,
+        redrives: 0,
         redriven_ms: 0,
         schedule: None,
         changed_ms: 0,
@@ -172,11 +173,11 @@ impl Leases {
         action: SettleAction,
     ) -> SettleVote {
         let (last_lease, is_settled) = world.replicas[node as usize];
-        let (requester, counter) = (requester(client), counter.into());
-        let (receive_count, failure_count) = (1, 0);
+        let requester = requester(client);
+        let counter = counter.into();
         let position = position();
         let item =
-            SettleItem { position, requester, counter, receive_count, failure_count, action };
+            SettleItem { position, requester, counter, receive_count: 1, failure_count: 0, action };
         let last_lease = last_lease.map(attempt);
         let now = world.now.into();
         self.with_rules(|| decide_settle(last_lease.as_ref(), !is_settled, is_settled, &item, now))
@@ -192,7 +193,8 @@ impl Leases {
             return None;
         }
         let previous = last_lease.map(attempt);
-        let (requested, now) = (u64::from(*counter), world.now.into());
+        let requested = u64::from(*counter);
+        let now = world.now.into();
         let vote = self
             .with_rules(|| decide_lease(previous.as_ref(), 0, requester(client), requested, now));
         if !matches!(vote, LeaseVote::Granted { .. }) {
@@ -313,8 +315,9 @@ impl Model for Leases {
                     return None;
                 }
                 world.last_counter += 1;
-                let (started_at, counter, is_late) =
-                    (world.now, world.last_counter, world.acked.is_some());
+                let started_at = world.now;
+                let counter = world.last_counter;
+                let is_late = world.acked.is_some();
                 world.clients[client as usize] =
                     Client::Requesting { started_at, counter, granted: 0, is_late };
             }

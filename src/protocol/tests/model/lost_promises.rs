@@ -167,8 +167,8 @@ impl Model for LostPromises {
                 return None;
             }
             Action::Prepare(proposer, index) => {
-                let (attempt, counter) =
-                    (&mut world.attempts[proposer as usize], BALLOTS[proposer as usize]);
+                let attempt = &mut world.attempts[proposer as usize];
+                let counter = BALLOTS[proposer as usize];
                 attempt.prepare(&mut world.acceptors[index as usize], index, counter)?;
             }
             Action::Propose(proposer) => {
@@ -181,7 +181,8 @@ impl Model for LostPromises {
             }
             Action::Accept(proposer, index) => {
                 let attempt = &mut world.attempts[proposer as usize];
-                let (counter, proposed) = (BALLOTS[proposer as usize], attempt.proposed?);
+                let counter = BALLOTS[proposer as usize];
+                let proposed = attempt.proposed?;
                 let record = accepted((counter, proposed)).record;
                 with_acceptor(&mut world.acceptors[index as usize], |it| {
                     it.accept(ballot(counter), record).ok()
@@ -191,7 +192,8 @@ impl Model for LostPromises {
             Action::Abort(proposer) => world.attempts[proposer as usize].is_aborted = true,
             Action::LoseState if last.has_lost_state => return None,
             Action::LoseState => {
-                (world.has_lost_state, world.is_abstaining) = (true, true);
+                world.has_lost_state = true;
+                world.is_abstaining = true;
                 for attempt in &mut world.attempts {
                     attempt.has_lost_vote =
                         (attempt.promised | attempt.accepted) >> FAULTY & 1 == 1;

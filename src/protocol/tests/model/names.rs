@@ -72,7 +72,8 @@ fn raw_ballot(ballot: Ballot) -> RawBallot {
 }
 
 fn record((version, author): RawRecord) -> Arc<Record> {
-    let (generation, version) = (Generation([author; 16]), version.into());
+    let generation = Generation([author; 16]);
+    let version = version.into();
     Arc::new(Record { generation, version, state: RecordState::Live, value: Value::Empty })
 }
 
@@ -172,7 +173,8 @@ impl Model for Names {
     type Action = Action;
 
     fn init_states(&self) -> Vec<World> {
-        let (acceptors, network) = (Default::default(), BTreeSet::new());
+        let acceptors = Default::default();
+        let network = BTreeSet::new();
         vec![World {
             acceptors,
             network,

@@ -108,9 +108,16 @@ impl Orphans {
         let request_id = if is_retry { request + RETRY_OFFSET } else { request };
         let Approval { messages, counter } =
             self.run(world, node, LeaseAction::Pick(request_id, 1));
-        let (phase, started_at, granted, expires_at) = (Phase::Requesting, world.now, 1 << node, 0);
-        world.requests[request as usize] =
-            Request { phase, started_at, counter, granted, expires_at, is_retry };
+        let started_at = world.now;
+        let granted = 1 << node;
+        world.requests[request as usize] = Request {
+            phase: Phase::Requesting,
+            started_at,
+            counter,
+            granted,
+            expires_at: 0,
+            is_retry,
+        };
         (messages != 0).then_some(())
     }
 
@@ -145,13 +152,19 @@ impl Orphans {
         let queried = [node, (node + 1) % REPLICAS];
         let counters =
             queried.map(|it| self.run(world, it, LeaseAction::ListLeases(request)).counter);
-        let (counter, started_at) = (counters[0].max(counters[1]), world.now);
+        let counter = counters[0].max(counters[1]);
+        let started_at = world.now;
         if counter == 0 {
             return self.start(world, request, node);
         }
-        let (phase, granted, expires_at, is_retry) = (Phase::Extending, 0, 0, true);
-        world.requests[request as usize] =
-            Request { phase, started_at, counter, granted, expires_at, is_retry };
+        world.requests[request as usize] = Request {
+            phase: Phase::Extending,
+            started_at,
+            counter,
+            granted: 0,
+            expires_at: 0,
+            is_retry: true,
+        };
         Some(())
     }
 
@@ -208,8 +221,9 @@ fn win(world: &mut World, request: u8) -> Option<()> {
     if !is_waiting || !is_majority(state.granted) || world.now >= state.started_at + LEASE_TICKS {
         return None;
     }
-    (state.phase, state.expires_at, state.granted) =
-        (Phase::Holding, state.started_at + LEASE_TICKS, 0);
+    state.phase = Phase::Holding;
+    state.expires_at = state.started_at + LEASE_TICKS;
+    state.granted = 0;
     Some(())
 }
 
@@ -266,7 +280,9 @@ impl Model for Orphans {
             Action::Win(request) => win(&mut world, request)?,
             Action::Abandon(request) if phase(request) == Phase::Requesting => {
                 let state = &mut world.requests[request as usize];
-                (state.phase, state.started_at, state.granted) = (Phase::Abandoned, 0, 0);
+                state.phase = Phase::Abandoned;
+                state.started_at = 0;
+                state.granted = 0;
             }
             Action::Withdraw(request, node) if phase(request) == Phase::Abandoned => {
                 let ballot = (request, last.requests[request as usize].counter);
@@ -278,7 +294,8 @@ impl Model for Orphans {
             }
             Action::Extend(request) if phase(request) == Phase::Holding => {
                 let state = &mut world.requests[request as usize];
-                (state.phase, state.started_at) = (Phase::Extending, last.now);
+                state.phase = Phase::Extending;
+                state.started_at = last.now;
             }
             Action::Retry(request, node) => self.retry(&mut world, request, node)?,
             Action::Check(node, request, other) => self.check(&mut world, node, request, other)?,

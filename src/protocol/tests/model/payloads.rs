@@ -60,7 +60,8 @@ struct Payloads(Variant);
 
 impl Payloads {
     fn store(&self, world: &mut World, node: u8) -> Option<()> {
-        let (local_set, bit) = (world.sets[node as usize], 1 << node);
+        let local_set = world.sets[node as usize];
+        let bit = 1 << node;
         let is_rejected = (local_set > world.evaluated_set && self.0 != Variant::AcceptOlderSet)
             || (local_set < world.evaluated_set && self.0 != Variant::AcceptNewerSet);
         if world.evaluated_set == 0 || is_rejected {
@@ -80,7 +81,8 @@ impl Payloads {
     }
 
     fn repair(&self, world: &mut World, from: u8, to: u8) -> Option<()> {
-        let (from_bit, to_bit) = (1 << from, 1 << to);
+        let from_bit = 1 << from;
+        let to_bit = 1 << to;
         // Replicas with different subscription sets do not repair from each other.
         if world.sets[from as usize] != world.sets[to as usize] || world.known & from_bit == 0 {
             return None;
@@ -142,8 +144,8 @@ impl Model for Payloads {
                 world.is_subscribed |= is_majority(updated.map(|node| 1 << node).sum());
             }
             Action::Publish(node) if world.evaluated_set == 0 => {
-                (world.evaluated_set, world.is_late) =
-                    (world.sets[node as usize], world.is_subscribed);
+                world.evaluated_set = world.sets[node as usize];
+                world.is_late = world.is_subscribed;
                 self.store(&mut world, node)?;
             }
             Action::Store(node) => self.store(&mut world, node)?,

@@ -203,17 +203,23 @@ pub(crate) fn settle(
     action: SettleAction,
     now_ms: u64,
 ) -> Vec<SettleVote> {
-    let (requester, counter) = (requester(request), counter.into());
-    let (receive_count, failure_count) = (1, 0);
+    let requester = requester(request);
+    let counter = counter.into();
     let item = |position| SettleItem {
         position,
         requester,
         counter,
-        receive_count,
-        failure_count,
+        receive_count: 1,
+        failure_count: 0,
         action,
     };
-    let (items, reasons) = (positions.map(item).collect(), Reasons::new());
-    let op = SettleOp { header: HEADER, reader: READER, check_only: false, items, reasons };
+    let items = positions.map(item).collect();
+    let op = SettleOp {
+        header: HEADER,
+        reader: READER,
+        check_only: false,
+        items,
+        reasons: Reasons::new(),
+    };
     stream.settle(&op, now_ms, 0).unwrap().0
 }

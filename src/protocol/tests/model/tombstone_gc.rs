@@ -79,7 +79,8 @@ fn raw_ballot(ballot: Ballot) -> RawBallot {
 
 fn record((version, author): RawRecord) -> Arc<Record> {
     let state = if author == TOMBSTONE_AUTHOR { RecordState::Free } else { RecordState::Live };
-    let (generation, version) = (Generation([author; 16]), version.into());
+    let generation = Generation([author; 16]);
+    let version = version.into();
     Arc::new(Record { generation, version, state, value: Value::Empty })
 }
 
@@ -172,12 +173,12 @@ impl Model for TombstoneGc {
     type Action = Action;
 
     fn init_states(&self) -> Vec<World> {
-        let (promised, floor, reported_free) = ((0, 1), 0, false);
+        let promised = (0, 1);
         let acceptor = AcceptorState {
             promised,
             accepted: Some(((0, 1), (1, TOMBSTONE_AUTHOR))),
-            floor,
-            reported_free,
+            floor: 0,
+            reported_free: false,
         };
         vec![World {
             acceptors: [acceptor; ACCEPTORS as usize],
@@ -230,7 +231,8 @@ impl Model for TombstoneGc {
                 let floor = Floor { version: acceptor.floor.into(), ballot: ballot((0, 0)) };
                 let floor = floor.join(Floor { version: 1, ballot: promised });
                 acceptor.promised = raw_ballot(floor.acceptor().promised);
-                (acceptor.accepted, acceptor.floor) = (None, floor.version.try_into().unwrap());
+                acceptor.accepted = None;
+                acceptor.floor = floor.version.try_into().unwrap();
             }
         }
         (world != *last).then_some(world)

@@ -73,7 +73,8 @@ impl Connection {
     /// Returns another handle to this connection, unless it carries only one request at a time.
     pub fn share(&self) -> Option<Self> {
         let Sender::Http2(sender) = &self.sender else { return None };
-        let (queue_uri, headers) = (self.queue_uri.clone(), self.headers.clone());
+        let queue_uri = self.queue_uri.clone();
+        let headers = self.headers.clone();
         Some(Self { run: self.run, sender: Sender::Http2(sender.clone()), queue_uri, headers })
     }
 

@@ -199,13 +199,16 @@ impl Ledger {
     }
 
     pub fn start_measurement(&self) {
-        let (mut state, now) = (self.state(), self.started.elapsed());
-        (state.sends, state.deliveries) = (Series::new(now), Series::new(now));
+        let mut state = self.state();
+        let now = self.started.elapsed();
+        state.sends = Series::new(now);
+        state.deliveries = Series::new(now);
     }
 
     /// Summarizes the sends and the deliveries since `start_measurement`.
     pub fn summarize(&self) -> (Summary, Summary) {
-        let (mut state, now) = (self.state(), self.started.elapsed());
+        let mut state = self.state();
+        let now = self.started.elapsed();
         (state.sends.summarize(now), state.deliveries.summarize(now))
     }
 }

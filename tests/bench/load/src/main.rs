@@ -105,7 +105,8 @@ async fn main() -> Result<()> {
 
     let mut admin = Admin::open(run, run.options.address(0)).await?;
     let lost = count_lost(run, &mut admin).await?;
-    let (totals, separate_acks) = (run.ledger.totals(), run.has_separate_acks.load(Relaxed));
+    let totals = run.ledger.totals();
+    let separate_acks = run.has_separate_acks.load(Relaxed);
     let is_intact = lost == 0 && totals.corrupt == 0;
     println!("{}", serde_json::to_string(&Report { measurement, totals, lost, separate_acks })?);
     ensure!(is_intact, "messages were lost or corrupted");
@@ -203,7 +204,8 @@ async fn count_lost(run: &'static Run, admin: &mut Admin) -> Result<usize> {
     if options.consumers == 0 && options.drain {
         start_consumers(run, DRAIN_CONSUMERS).await?;
     }
-    let (mut fewest, mut progressed_at) = (usize::MAX, Instant::now());
+    let mut fewest = usize::MAX;
+    let mut progressed_at = Instant::now();
     loop {
         let missing = if options.consumers > 0 || options.drain {
             ledger.totals().undelivered
@@ -211,7 +213,8 @@ async fn count_lost(run: &'static Run, admin: &mut Admin) -> Result<usize> {
             ledger.totals().confirmed.saturating_sub(admin.count_messages().await?)
         };
         if missing < fewest {
-            (fewest, progressed_at) = (missing, Instant::now());
+            fewest = missing;
+            progressed_at = Instant::now();
         }
         if missing == 0 || progressed_at.elapsed() > PROGRESS_TIMEOUT {
             return Ok(missing);

@@ -123,7 +123,8 @@ async fn dispatch_responses(mut reader: Reader, pending: Pending) -> Result<()> 
 pub async fn consume(run: &Run, socket: Socket) -> Result<()> {
     const ACK_REFERENCE: u64 = 1;
     let (frames, mut reader) = split(socket);
-    let (queue, prefetch) = (&run.options.queue, run.options.prefetch);
+    let queue = &run.options.queue;
+    let prefetch = run.options.prefetch;
     let subscribe =
         format!(r#"{{"op":"subscribe","ref":0,"queue":"{queue}","credit":{prefetch}}}"#);
     frames.send(Frame::text(subscribe))?;

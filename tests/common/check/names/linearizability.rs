@@ -137,7 +137,8 @@ impl<'a> Search<'a> {
     /// Returns all states in which the returning operation has been ordered, or `None` if there are
     /// too many.
     fn advance(&self, from: &StateSet<'a>, returning: usize) -> Option<StateSet<'a>> {
-        let (mut reached, mut visited) = (StateSet::default(), StateSet::default());
+        let mut reached = StateSet::default();
+        let mut visited = StateSet::default();
         let entries = from.0.iter();
         let mut stack: Vec<(State<'a>, UnknownCounts)> = entries
             .flat_map(|(state, used)| used.iter().map(|used| (state.clone(), *used)))

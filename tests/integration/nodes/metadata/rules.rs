@@ -159,7 +159,9 @@ async fn r43_h52_concurrent_grant_changes_all_apply() {
             .unwrap();
     }
     let changes = names.iter().enumerate().map(|(n, name)| {
-        let (broker, caller, is_revoked) = (cluster.broker(n % 3), &caller, n < revoked.len());
+        let broker = cluster.broker(n % 3);
+        let caller = &caller;
+        let is_revoked = n < revoked.len();
         async move {
             match is_revoked {
                 true => broker.objects.delete_grant(caller, "q", name).await,
@@ -189,7 +191,8 @@ async fn r43_h52_concurrent_grant_changes_all_apply() {
 async fn r45_h54_long_poll_fails_after_logout_on_another_node() {
     let cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
-    let (token, other_token) = (cluster.log_in(0, "ana").await, cluster.log_in(1, "ana").await);
+    let token = cluster.log_in(0, "ana").await;
+    let other_token = cluster.log_in(1, "ana").await;
     let caller = cluster.authenticate(2, &token).await.unwrap();
     cluster.broker(2).objects.put_queue(&caller, "q", QueueChange::default()).await.unwrap();
     let waiting = Notify::new();
@@ -211,7 +214,8 @@ async fn r45_h54_long_poll_fails_after_logout_on_another_node() {
 /// its change is decided, or no administrator would be left.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_admins_removing_each_other_leaves_one() {
-    let (cluster, names) = (Cluster::start().await, ["ana", "eva"]);
+    let cluster = Cluster::start().await;
+    let names = ["ana", "eva"];
     cluster.register(0, names[0]).await;
     cluster.register(1, names[1]).await;
     let tokens = [cluster.log_in(0, names[0]).await, cluster.log_in(1, names[1]).await];
@@ -274,7 +278,8 @@ async fn two_admins_removing_each_other_leaves_one() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn returning_node_syncs_ownership_before_deleting_user() {
     // Records sync in the order of their name hashes, and this name comes last.
-    let (mut cluster, jobs) = (Cluster::start().await, "jobs228");
+    let mut cluster = Cluster::start().await;
+    let jobs = "jobs228";
     cluster.register(0, "ana").await;
     cluster.register(0, "eva").await;
     let token = cluster.log_in(0, "eva").await;

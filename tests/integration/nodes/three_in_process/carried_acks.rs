@@ -37,7 +37,9 @@ async fn g23_ack_unblocks_its_group_for_the_same_receive_on_every_node() {
 async fn h107_f76_group_waits_for_ack_that_missed_a_majority() {
     let cluster = ReplicaCluster::with_ordered_queue(3).await;
     let (replicas, _) = cluster.replicas_and_others();
-    let (a, b, c) = (replicas[0], replicas[1], replicas[2]);
+    let a = replicas[0];
+    let b = replicas[1];
+    let c = replicas[2];
     // Replica C lacks the first message, so it abstains on its ack but grants the second one.
     cluster.disconnect(c);
     cluster.send_at(a, grouped("one"), false).await;

@@ -222,7 +222,8 @@ async fn h63_f33_restarted_node_waits_for_cluster_time() {
     assert_eq!(outcome, StoreOutcome::NotStored(ReplicaError::Behind));
     assert_eq!(cluster.count(dispatcher).await, 0);
 
-    let (peer, now_ms) = (NodeId((dispatcher as u64 + 1) % 3), clock.boottime_ms());
+    let peer = NodeId((dispatcher as u64 + 1) % 3);
+    let now_ms = clock.boottime_ms();
     clock.observe(peer, clock.wall_ms(), &(now_ms..=now_ms));
     id_of(&cluster.send_at(dispatcher, keyed("k", "one"), false).await);
 }

@@ -43,7 +43,9 @@ async fn f43_overlapping_attempts_return_same_lease() {
 async fn h73_r62_attempts_on_two_dispatchers_return_same_lease() {
     let cluster = ReplicaCluster::start().await;
     let (replicas, _) = cluster.replicas_and_others();
-    let (a, b, c) = (replicas[0], replicas[1], replicas[2]);
+    let a = replicas[0];
+    let b = replicas[1];
+    let c = replicas[2];
     // Replica B misses the first message, so the two dispatchers pick different ones.
     cluster.disconnect(b);
     cluster.send_at(c, NewMessage::new(content("one")), false).await;
@@ -112,7 +114,8 @@ async fn f26_retry_that_cannot_read_its_message_leases_no_other() {
 async fn f26_retry_skips_lease_whose_ack_one_replica_missed() {
     let cluster = ReplicaCluster::start().await;
     let (replicas, _) = cluster.replicas_and_others();
-    let (a, c) = (replicas[0], replicas[2]);
+    let a = replicas[0];
+    let c = replicas[2];
     cluster.send("one", true).await;
     cluster.send("two", true).await;
     let first = cluster.receive_keyed_at(a, 1, LEASE_MS).await.unwrap();

@@ -20,7 +20,8 @@ async fn busy_replica_is_not_behind_although_digests_never_match() {
     cluster.store_only_at(c, dot).await;
     cluster.start_repair();
     let poison = SettleAction::Release { outcome: ReleaseOutcome::Poison, delay_ms: None };
-    let (mut round, mut rounds_reported) = (0, 0);
+    let mut round = 0;
+    let mut rounds_reported = 0;
     // Continue for a while after the true report, in case a false one is about to follow.
     eventually("C reports that A and B are behind", TIMEOUT, async || {
         round += 1;
@@ -65,7 +66,8 @@ async fn replica_with_full_disk_is_behind_until_it_has_caught_up() {
 async fn comparison_does_not_outlive_the_role_as_a_replica() {
     let cluster = ReplicaCluster::with_nodes(5).await;
     let (replicas, others) = cluster.replicas_and_others();
-    let (replica, former) = (replicas[0], others[0]);
+    let replica = replicas[0];
+    let former = others[0];
     cluster.send_at(replica, NewMessage::new(content("one")), true).await;
     cluster.queue_repair(former, replica as u64);
     cluster.start_repair();

@@ -21,7 +21,8 @@ fn dot_allocated_by(node: usize) -> Dot {
 async fn r1_f15_non_replica_neither_votes_nor_serves_repair() {
     let cluster = ReplicaCluster::with_nodes(5).await;
     let (replicas, others) = cluster.replicas_and_others();
-    let (replica, non_replica) = (replicas[0], others[0]);
+    let replica = replicas[0];
+    let non_replica = others[0];
     let outcome = cluster.send_at(replica, NewMessage::new(content("one")), true).await;
     assert!(matches!(outcome, StoreOutcome::Done { copies: 3, .. }), "{outcome:?}");
     assert_eq!(cluster.stats_at(non_replica).await, NOT_MEMBER);
@@ -59,7 +60,8 @@ async fn r15_r10_former_replica_drops_data_and_never_reuses_sequences() {
     let cluster = ReplicaCluster::with_nodes(5).await;
     let (replicas, _) = cluster.replicas_and_others();
     let node = replicas[0];
-    let (first, second) = (send_one(&cluster, node).await, send_one(&cluster, node).await);
+    let first = send_one(&cluster, node).await;
+    let second = send_one(&cluster, node).await;
     assert!(first < second && cluster.is_known(node, second).await);
     // The stream stays in use throughout.
     assert_eq!(cluster.drop_as_removed(node).await, 1);
@@ -104,7 +106,8 @@ async fn r1_repair_does_not_pull_from_non_replica() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r15_f1_rejoining_replica_keeps_sequenced_messages_and_recopies_keyed_ones() {
     let cluster = ReplicaCluster::start().await;
-    let (plain, other) = (send_one(&cluster, 0).await, send_one(&cluster, 0).await);
+    let plain = send_one(&cluster, 0).await;
+    let other = send_one(&cluster, 0).await;
     let outcome = cluster.send_at(0, keyed("key", "under a key"), true).await;
     assert!(matches!(outcome, StoreOutcome::Done { copies: 3, .. }), "{outcome:?}");
     cluster.receive_at(0, 1, LEASE_MS).await.unwrap();

@@ -26,7 +26,8 @@ async fn h118_f86_move_keeps_the_latest_schedule() {
 
         let (operations, stream) = cluster.operations_at(2);
         let sender = Sender { id: UserId([1; 16]), name: "alice".into() };
-        let (target, delay_ms_max) = (stream.clone(), Some(4 * HOUR_MS));
+        let target = stream.clone();
+        let delay_ms_max = Some(4 * HOUR_MS);
         let entry = Move { position, target, sender, copy, delay_ms_max };
         assert_eq!(operations.move_all(&stream, vec![entry]).await, Ok(vec![expected]));
         for hour in 0..=hours {

@@ -17,7 +17,8 @@ const MISSED_COUNT: usize = 40;
 async fn setup_returning_replica() -> (ReplicaCluster, usize, usize, Vec<Delivery>) {
     let cluster = ReplicaCluster::start().await;
     let (replicas, _) = cluster.replicas_and_others();
-    let (returning, other) = (replicas[0], replicas[1]);
+    let returning = replicas[0];
+    let other = replicas[1];
     for n in 0..MISSED_COUNT {
         cluster.send_at(other, NewMessage::new(content(&n.to_string())), true).await;
     }
@@ -66,8 +67,10 @@ async fn r26_messages_delayed_elsewhere_do_not_hide_later_ones() {
     let (cluster, returning, other, deliveries) = setup_returning_replica().await;
     cluster.disconnect(returning);
     for delivery in deliveries {
-        let (outcome, delay_ms) = (ReleaseOutcome::Requeue, Some(3_600_000));
-        let release = delivery.lease.to_settle_item(SettleAction::Release { outcome, delay_ms });
+        let delay_ms = Some(3_600_000);
+        let release = delivery
+            .lease
+            .to_settle_item(SettleAction::Release { outcome: ReleaseOutcome::Requeue, delay_ms });
         assert_eq!(cluster.settle_at(other, release, false).await, SettleOutcome::Done);
     }
     cluster.reconnect(returning).await;
@@ -81,7 +84,8 @@ async fn r26_messages_delayed_elsewhere_do_not_hide_later_ones() {
 async fn f10_node_discovers_missed_release() {
     let cluster = ReplicaCluster::start().await;
     let (replicas, _) = cluster.replicas_and_others();
-    let (first, other) = (replicas[0], replicas[1]);
+    let first = replicas[0];
+    let other = replicas[1];
     let send = |text| cluster.send_at(other, NewMessage::new(content(text)), true);
     send("leased").await;
     send("released").await;

@@ -32,7 +32,8 @@ async fn read_after_fault(
         panic!("expected a sequenced message id")
     };
     let message = scan::message(replica.store(), stream.generation, position).unwrap().unwrap();
-    let (header, cell) = (stream.header(), replica.cell(stream.generation).await.unwrap());
+    let header = stream.header();
+    let cell = replica.cell(stream.generation).await.unwrap();
     fault(&cluster, node).await;
     match read {
         Read::RepeatedStore => {

@@ -45,7 +45,8 @@ async fn h64_f35_message_expired_only_on_dispatcher_is_delivered() {
         cluster.send_at(other, NewMessage { ttl_ms, ..NewMessage::new(content("x")) }, false).await;
         cluster.reconnect(dispatcher).await;
         let set_cluster_time = |ahead_ms| {
-            let (clock, wall_ms) = (cluster.clock(dispatcher), cluster.clock(other).wall_ms());
+            let clock = cluster.clock(dispatcher);
+            let wall_ms = cluster.clock(other).wall_ms();
             let read_at = clock.boottime_ms()..=clock.boottime_ms();
             for peer in [other, third] {
                 clock.observe(NodeId(peer as u64), wall_ms + ahead_ms, &read_at);

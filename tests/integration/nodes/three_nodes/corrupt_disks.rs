@@ -192,8 +192,8 @@ async fn g19_scrubbing_busy_queue_finds_no_corruption() {
     // Reading the timers of these messages takes long enough for sends to interleave.
     let delayed = NewMessage { delay_ms: 600_000, ..NewMessage::new(content("later")) };
     let sender = Sender { id: UserId([1; 16]), name: "alice".into() };
-    let (operations, stream) =
-        (&cluster.node(0).replication().operations, cluster.stream(cluster.node(0)));
+    let operations = &cluster.node(0).replication().operations;
+    let stream = cluster.stream(cluster.node(0));
     operations.store(&stream, &sender, vec![delayed; 1_000], false).await;
     let sending = async || {
         for _ in 0..200 {
@@ -228,7 +228,8 @@ async fn g18_scrubber_finds_corruption_under_cached_page() {
 async fn g18_single_node_survives_temporarily_unreadable_page() {
     let mut cluster = start_with_messages(1).await;
     cluster.stop_node(0).await;
-    let (disk, image) = (cluster.disks[0].clone(), cluster.disks[0].image());
+    let disk = cluster.disks[0].clone();
+    let image = cluster.disks[0].image();
     let row = &stored_rows(&image, Table::Sizes)[0];
     for offset in find_row_offsets(split_image(&image)[0], row) {
         disk.fail_table_reads_at(offset as u64);

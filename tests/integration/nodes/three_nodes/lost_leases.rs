@@ -69,7 +69,8 @@ async fn r30_settling_lost_lease_returns_409_while_one_node_is_down() {
     let send = json!({ "messages": [{ "body": "one" }] });
     client.call(nodes[0], (Method::POST, "/messages", send), 201).await;
     let lost = client.lease(nodes[0], 60).await;
-    let (releases, requeue) = (format!("{lost}/releases"), json!({ "outcome": "requeue" }));
+    let releases = format!("{lost}/releases");
+    let requeue = json!({ "outcome": "requeue" });
     client.call(nodes[0], (Method::POST, &releases, requeue.clone()), 204).await;
     let current = client.lease(nodes[1], 600).await;
     let settlements = [

@@ -48,7 +48,8 @@ impl Fixture {
 
     /// Returns the status and the number of matching subscriptions. Takes 1 ms.
     async fn send(&self, message: OutgoingMessage, require_route: bool) -> (SendStatus, i32) {
-        let (messages, batch) = (&self.broker.messages, vec![message]);
+        let messages = &self.broker.messages;
+        let batch = vec![message];
         let sent =
             messages.publish(&self.ana, TOPIC, batch, Durability::Quorum, require_route, None);
         let published = sent.await.unwrap().remove(0);
@@ -69,7 +70,8 @@ impl Fixture {
     /// Acknowledges all ready messages, and returns their routing keys.
     async fn drain(&self, source: Source<'_>) -> Vec<String> {
         let request = ReceiveRequest { max_messages: 1, auto_ack: true, ..Default::default() };
-        let (messages, mut keys) = (&self.broker.messages, Vec::new());
+        let messages = &self.broker.messages;
+        let mut keys = Vec::new();
         while let Some(it) =
             messages.receive(&self.ana, source, request.clone(), || ()).await.unwrap().pop()
         {
@@ -130,7 +132,8 @@ async fn replay_follows_groups_priorities_delays_and_ttls() {
     let it = Fixture::new(keep(600)).await;
     for (text, priority) in [("a1", 0), ("a2", 9), ("b1", 1)] {
         let mut message = message(text);
-        (message.content.group, message.content.priority) = (Some(text[..1].into()), priority);
+        message.content.group = Some(text[..1].into());
+        message.content.priority = priority;
         it.publish(message).await;
     }
     it.publish(OutgoingMessage { due: Due::After(100), ..message("delayed") }).await;
@@ -206,7 +209,8 @@ async fn f69_interrupted_change_is_completed() {
         let it = Fixture::new(TopicChange::default()).await;
         let objects = &it.broker.objects;
         let Entry { record, mut value, .. } = objects.get_topic(&it.ana, TOPIC).await.unwrap();
-        (value.config.keep_seconds, value.keep_epoch) = (600, 1);
+        value.config.keep_seconds = 600;
+        value.keep_epoch = 1;
         let draft = objects.next_version_draft(&record, value);
         objects.registers.change(Topic::key(TOPIC).unwrap(), record.version, draft).await.unwrap();
         if is_set_decided {

@@ -100,7 +100,8 @@ impl Cluster {
 
     /// Returns the messages that a majority granted.
     fn collect_grants(&mut self, node: usize, op: &LeaseOp, reach: Reach) -> Vec<Position> {
-        let (now_ms, mut with_payloads) = (self.now_ms, op.clone());
+        let now_ms = self.now_ms;
+        let mut with_payloads = op.clone();
         for dot in &mut with_payloads.dots {
             dot.envelope = self.stored_message(node, dot.position).map(|it| it.envelope);
         }
@@ -220,8 +221,14 @@ fn f49_expired_batch_is_extended_only_from_its_head() {
     assert_eq!(cluster.receive_batch(0, 2, EVERYWHERE), [1, 2]);
     cluster.now_ms += 2 * LEASE_MS;
     let items = cluster.leases.iter().map(|it| SettleItem { action: EXTEND, ..it.item }).collect();
-    let (header, reasons) = (op_header(1), crate::op::Reasons::new());
-    let check = crate::op::SettleOp { header, reader: Q, check_only: true, items, reasons };
+    let header = op_header(1);
+    let check = crate::op::SettleOp {
+        header,
+        reader: Q,
+        check_only: true,
+        items,
+        reasons: crate::op::Reasons::new(),
+    };
     let (votes, _) = cluster.replicas[0].stream.settle(&check, cluster.now_ms, 0).unwrap();
     assert_eq!(votes, [SettleVote::Accepted; 2]);
     assert!(!cluster.settle_in_batch(1, EXTEND, ALL));

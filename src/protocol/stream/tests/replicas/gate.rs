@@ -108,9 +108,14 @@ impl Cluster {
     fn new_request(&mut self, position: Position, counter: u64) -> LeaseRequest {
         self.request_count += 1;
         let requester = RequesterId((u128::from(self.request_count) << 32).to_be_bytes());
-        let (receive_count, failure_count, action) = (1, 0, SettleAction::Ack);
-        let item =
-            SettleItem { position, requester, counter, receive_count, failure_count, action };
+        let item = SettleItem {
+            position,
+            requester,
+            counter,
+            receive_count: 1,
+            failure_count: 0,
+            action: SettleAction::Ack,
+        };
         LeaseRequest { item, votes: 0 }
     }
 
@@ -248,7 +253,8 @@ fn h40_same_key_different_content() {
 fn h06_ack_races_with_lease() {
     let mut cluster = Cluster::new();
     let position = cluster.send(0, A | B | C);
-    let (mut x, mut y) = (cluster.new_request(position, 1), cluster.new_request(position, 2));
+    let mut x = cluster.new_request(position, 1);
+    let mut y = cluster.new_request(position, 2);
     cluster.send_request(&mut x, 0);
     cluster.send_request(&mut x, 2);
     cluster.now_ms += LEASE_MS - 10;
@@ -274,7 +280,8 @@ fn h48_send_races_with_seal() {
 fn h27_abandoned_grant_completes() {
     let mut cluster = Cluster::new();
     let position = cluster.send(0, A | B | C);
-    let (mut x, mut y) = (cluster.new_request(position, 1), cluster.new_request(position, 2));
+    let mut x = cluster.new_request(position, 1);
+    let mut y = cluster.new_request(position, 2);
     cluster.send_request(&mut x, 0);
     let now_ms = cluster.now_ms;
     for n in [1, 2] {
@@ -309,7 +316,8 @@ fn h72_nodes_stop_while_message_is_leased() {
     for round in 0..3 {
         cluster.lease(round, Purpose::Deliver, position, A | B | C, 0);
         assert!(cluster.leases.len() > round, "G14: {} is dead without a failure", position.1);
-        let (item, duration_ms) = (cluster.leases[round].item, LEASE_MS);
+        let item = cluster.leases[round].item;
+        let duration_ms = LEASE_MS;
         // The node's last renewal arrives late.
         for action in [SettleAction::Detach { duration_ms }, SettleAction::Renew { duration_ms }] {
             for n in 0..3 {
@@ -340,7 +348,8 @@ fn h12_sequence_number_reused() {
 
 fn h12_late_store_from_old_incarnation() {
     let mut cluster = Cluster::new();
-    let (wall_ms, dot) = (1, cluster.replicas[0].stream.next_dot(0));
+    let wall_ms = 1;
+    let dot = cluster.replicas[0].stream.next_dot(0);
     let late = envelope(dot, wall_ms);
     // A restarts without the message and closes the unused sequence numbers of its previous
     // incarnation.
@@ -437,8 +446,8 @@ fn h26_duplicate_request() {
 fn h22_fast_replica_clocks() {
     let mut cluster = Cluster::new();
     let position = cluster.send(0, A | B | C);
-    let (mut first, mut second) =
-        (cluster.new_request(position, 1), cluster.new_request(position, 5));
+    let mut first = cluster.new_request(position, 1);
+    let mut second = cluster.new_request(position, 5);
     cluster.send_request(&mut first, 0);
     cluster.send_request(&mut first, 1);
     // The replicas' clocks run 1% fast, so they consider the lease expired while its holder still

@@ -12,7 +12,8 @@ const C: u8 = 0b100;
 /// so only the timestamp can make the digests differ.
 fn attempt(key: u8, wall_ms: u64) -> Arc<Envelope> {
     let header = keyed_envelope(key, key, 1).header.clone();
-    let (hlc, group) = (Hlc { wall_ms, ..header.hlc }, Some(GroupHash([1; 16])));
+    let hlc = Hlc { wall_ms, ..header.hlc };
+    let group = Some(GroupHash([1; 16]));
     envelope_with(Header { hlc, group, ..header })
 }
 

@@ -21,7 +21,8 @@ impl Cluster {
 
     /// Sends a message to the selected replicas. Returns whether a majority has it.
     pub(super) fn try_store(&mut self, message: &Arc<Envelope>, mask: u8) -> bool {
-        let (dot, now_ms) = (message.header.dot, self.now_ms);
+        let dot = message.header.dot;
+        let now_ms = self.now_ms;
         self.attempted.insert(dot);
         let votes =
             select_nodes(None, mask).map(|n| self.replicas[n].store(message.clone(), now_ms));
@@ -87,7 +88,8 @@ fn r31_key_is_free_after_window_even_if_message_is_pending() {
 
 #[test]
 fn r31_window_starts_at_first_attempt_on_all_replicas() {
-    let (first, retry) = (keyed_envelope(7, 1, 10), keyed_envelope(7, 1, 900));
+    let first = keyed_envelope(7, 1, 10);
+    let retry = keyed_envelope(7, 1, 900);
     let mut cluster = Cluster::with_competing_sends([&first, &retry, &retry]);
     cluster.repair_all();
     assert!(cluster.try_store(&keyed_envelope(7, 2, 1_010), 0b110));
@@ -108,8 +110,9 @@ fn f2_minority_message_yields_to_majority() {
 
 #[test]
 fn f2_third_replica_breaks_tie() {
-    let (first, second, mut cluster) =
-        (keyed_envelope(7, 1, 10), keyed_envelope(7, 2, 10), Cluster::new());
+    let first = keyed_envelope(7, 1, 10);
+    let second = keyed_envelope(7, 2, 10);
+    let mut cluster = Cluster::new();
     cluster.try_store(&first, 0b001);
     cluster.try_store(&second, 0b010);
     cluster.repair(0, 1);
@@ -122,7 +125,8 @@ fn f2_third_replica_breaks_tie() {
 
 #[test]
 fn f2_undecidable_conflict_delivers_both_messages() {
-    let (first, second) = (keyed_envelope(7, 1, 980), keyed_envelope(7, 2, 990));
+    let first = keyed_envelope(7, 1, 980);
+    let second = keyed_envelope(7, 2, 990);
     let mut cluster =
         Cluster { offline: Some(2), ..Cluster::with_competing_sends([&first, &second, &second]) };
     cluster.repair(0, 1);
@@ -146,7 +150,8 @@ fn f2_three_way_conflict_does_not_stall() {
 #[test]
 fn g8_retry_in_next_period_is_delivered_once_with_replica_offline() {
     for is_delivered in [false, true] {
-        let (first, retry) = (keyed_envelope(7, 1, 990), keyed_envelope(7, 1, 1_005));
+        let first = keyed_envelope(7, 1, 990);
+        let retry = keyed_envelope(7, 1, 1_005);
         let mut cluster = Cluster::with_competing_sends([&first, &retry, &retry]);
         if is_delivered {
             cluster.deliver(&retry, 0b110);
@@ -163,7 +168,8 @@ fn g8_retry_in_next_period_is_delivered_once_with_replica_offline() {
 
 #[test]
 fn f47_pin_spreads_by_repair_and_prevents_replacement() {
-    let (first, retry) = (keyed_envelope(7, 1, 990), keyed_envelope(7, 1, 1_005));
+    let first = keyed_envelope(7, 1, 990);
+    let retry = keyed_envelope(7, 1, 1_005);
     let mut cluster = Cluster::with_competing_sends([&first, &retry, &retry]);
     let mut changes = Vec::new();
     cluster.replicas[2].stream.pin(retry.header.dot, &mut changes);
@@ -177,7 +183,8 @@ fn f47_pin_spreads_by_repair_and_prevents_replacement() {
 
 #[test]
 fn f47_pulled_message_keeps_its_pin() {
-    let (message, mut cluster) = (keyed_envelope(7, 1, 10), Cluster::new());
+    let message = keyed_envelope(7, 1, 10);
+    let mut cluster = Cluster::new();
     cluster.try_store(&message, 0b011);
     let mut changes = Vec::new();
     cluster.replicas[1].stream.pin(message.header.dot, &mut changes);
@@ -188,7 +195,8 @@ fn f47_pulled_message_keeps_its_pin() {
 
 #[test]
 fn f1_conflict_winner_is_remembered_while_loser_is_pending() {
-    let (winner, loser) = (keyed_envelope(7, 1, 990), keyed_envelope(7, 1, 1_005));
+    let winner = keyed_envelope(7, 1, 990);
+    let loser = keyed_envelope(7, 1, 1_005);
     let mut cluster = Cluster::with_competing_sends([&winner, &winner, &loser]);
     cluster.deliver(&winner, 0b011);
     cluster.settle(0, 0, 0b011);
@@ -200,7 +208,8 @@ fn f1_conflict_winner_is_remembered_while_loser_is_pending() {
 
 #[test]
 fn r11_replica_with_conflicting_content_does_not_grant_lease() {
-    let (winner, loser) = (keyed_envelope(7, 1, 990), keyed_envelope(7, 2, 990));
+    let winner = keyed_envelope(7, 1, 990);
+    let loser = keyed_envelope(7, 2, 990);
     let mut cluster = Cluster::with_competing_sends([&loser, &winner, &winner]);
     cluster.deliver(&loser, 0b111);
     assert!(cluster.leases.is_empty());

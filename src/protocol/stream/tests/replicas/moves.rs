@@ -45,8 +45,8 @@ pub(super) fn h56_expired_lease_acked_after_move() {
 #[test]
 fn r58_new_replica_rejects_ack_of_lease_before_move() {
     let cluster = Cluster::with_moved_message();
-    let (mut new, now_ms) =
-        (TestReplica::on_node(NodeId(4), StreamKind::Queue, rules()), cluster.now_ms);
+    let mut new = TestReplica::on_node(NodeId(4), StreamKind::Queue, rules());
+    let now_ms = cluster.now_ms;
     let idle = cluster.replicas[0].stream.idle_snapshot(now_ms).unwrap();
     let changes = new.stream.merge_idle_snapshot(&idle, now_ms).unwrap();
     new.commit(changes);
@@ -60,7 +60,8 @@ fn r58_new_replica_rejects_ack_of_lease_before_move() {
 #[test]
 fn r58_old_leases_stay_rejected_after_tombstone_removal() {
     let mut cluster = Cluster::with_moved_message();
-    let (replica, now_ms) = (&mut cluster.replicas[0], cluster.now_ms + 3_600_000);
+    let replica = &mut cluster.replicas[0];
+    let now_ms = cluster.now_ms + 3_600_000;
     replica.send_with(now_ms, now_ms, |_| {});
     let position = replica.receive(1, LEASE_MS, now_ms)[0].position;
     let lease = replica.lease(Q, vec![position], Purpose::Move, LEASE_MS, now_ms + 2 * LEASE_MS)[0];
@@ -96,7 +97,8 @@ fn f11_latest_schedule_replicates_and_survives_restart() {
             );
             cluster.repair_all();
         }
-        let (now_ms, due_ms) = (cluster.now_ms, cluster.now_ms + delays_ms[1]);
+        let now_ms = cluster.now_ms;
+        let due_ms = cluster.now_ms + delays_ms[1];
         for replica in &mut cluster.replicas {
             replica.restart(Incarnation(2), now_ms);
             assert_eq!(replica.stream.due_ms(Q, position.1), due_ms);

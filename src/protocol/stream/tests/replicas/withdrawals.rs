@@ -25,8 +25,14 @@ fn request_lease(
     nodes: &[usize],
 ) -> SettleItem {
     let requester = RequesterId((u128::from(counter) << 32).to_be_bytes());
-    let (receive_count, failure_count, action) = (1, 0, SettleAction::Ack);
-    let item = SettleItem { position, requester, counter, receive_count, failure_count, action };
+    let item = SettleItem {
+        position,
+        requester,
+        counter,
+        receive_count: 1,
+        failure_count: 0,
+        action: SettleAction::Ack,
+    };
     for n in nodes {
         cluster.wake(*n);
         cluster.lease_at(*n, &lease_op(item));
