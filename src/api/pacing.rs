@@ -1,9 +1,9 @@
 //! Paces the public routes whose responses cost far more than their requests: the console, the API
 //! documents and the metrics. A request of 40 bytes can ask for more than a megabyte.
 
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tertulia_base::limits::{PACED_BURST, PACED_INTERVAL, PACED_WAIT_MAX};
 use tertulia_base::shares::network_of;
@@ -29,7 +29,7 @@ struct Schedule {
 impl Pacer {
     /// Books a turn and returns how long to wait for it, or `None` if that would take too long.
     fn book(&self, address: IpAddr, now: Instant) -> Option<Duration> {
-        let mut schedule = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut schedule = self.0.lock();
         if schedule.idle_at.len() >= schedule.cleanup_size {
             schedule.idle_at.retain(|_, idle_at| *idle_at > now);
             schedule.cleanup_size = 2 * schedule.idle_at.len();
@@ -92,6 +92,6 @@ mod tests {
         assert_eq!(pacer.book(greedy, now + PACED_INTERVAL), Some(PACED_WAIT_MAX));
         assert_eq!(pacer.book(other, now), Some(Duration::ZERO));
         assert_eq!(pacer.book(other, now + PACED_WAIT_MAX * 10), Some(Duration::ZERO));
-        assert!(pacer.0.lock().is_ok_and(|schedule| schedule.idle_at.len() == 1));
+        assert_eq!(pacer.0.lock().idle_at.len(), 1);
     }
 }

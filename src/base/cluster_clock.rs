@@ -6,10 +6,11 @@
 use super::clock::Clock;
 use super::ids::NodeId;
 use super::rules::{Rule, rule_on};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// The smallest offset that is reported as skew. Clocks synchronized by NTP differ by far less.
 const SKEW_SECONDS_MIN: u64 = 5;
@@ -118,15 +119,11 @@ impl ClusterClock {
         Arc::new(Self { local, state: Mutex::default() })
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the wall time that this node reports to other members, in ms, or 0 if it abstains.
     pub fn vote_ms(&self) -> u64 {
         let boottime_ms = self.boottime_ms();
         let wall_ms = self.local.wall_ms();
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let offset = state.accept_reading(diff_ms(wall_ms, boottime_ms), boottime_ms);
         state.vote(offset).map_or(0, |offset| boottime_ms.saturating_add_signed(offset))
     }
@@ -137,13 +134,13 @@ impl ClusterClock {
     /// votes of all members are known, this node abstains if its clock is behind the timestamp
     /// [F32].
     pub fn set_lower_bound(&self, wall_ms: u64) {
-        self.state().lower_bound = Some(diff_ms(wall_ms, self.boottime_ms()));
+        self.state.lock().lower_bound = Some(diff_ms(wall_ms, self.boottime_ms()));
     }
 
     /// Returns false if this node has other members and has not read any of their clocks since
     /// [`Self::set_lower_bound`] was called at startup. The cluster time is then only a guess.
     pub fn is_synchronized(&self) -> bool {
-        let state = self.state();
+        let state = self.state.lock();
         state.lower_bound.is_none() || !state.peers.is_empty()
     }
 
@@ -161,7 +158,7 @@ impl ClusterClock {
     pub fn observe_indirect(&self, report: &ClockReport, read_at: &RangeInclusive<u64>) {
         let reported_at_ms = diff_ms(*read_at.start(), report.age_ms);
         let is_outdated = |known: &PeerVote| known.reported_at_ms + RELAY_LEAD_MS <= reported_at_ms;
-        if self.state().peers.get(&report.member).is_none_or(is_outdated) {
+        if self.state.lock().peers.get(&report.member).is_none_or(is_outdated) {
             self.record(report.member, offset_bounds(report.wall_ms, read_at), reported_at_ms);
         }
     }
@@ -182,7 +179,7 @@ impl ClusterClock {
             wall_ms: boottime_ms.saturating_add_signed(vote.offset),
             age_ms: boottime_ms.saturating_add_signed(-vote.reported_at_ms),
         };
-        self.state().peers.iter().map(to_report).collect()
+        self.state.lock().peers.iter().map(to_report).collect()
     }
 
     /// Sets the other members, and forgets the clocks of all other nodes.
@@ -199,7 +196,7 @@ impl ClusterClock {
     /// out of the median, as the members do. Otherwise the members could treat this node's new
     /// sessions as already expired.
     pub fn set_member(&self, is_member: bool) {
-        self.state().is_observer = !is_member;
+        self.state.lock().is_observer = !is_member;
     }
 
     /// Returns how far the local wall clock is ahead of the cluster clock, or 0 if they differ by
@@ -210,7 +207,7 @@ impl ClusterClock {
     }
 
     fn update(&self, update: impl FnOnce(&mut State)) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         update(&mut state);
         state.sorted = state.peers.values().map(|vote| vote.offset).collect();
         state.sorted.sort_unstable();
@@ -237,7 +234,7 @@ impl Clock for ClusterClock {
     fn wall_ms(&self) -> u64 {
         let boottime_ms = self.boottime_ms();
         let wall_ms = self.local.wall_ms();
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let offset = state.accept_reading(diff_ms(wall_ms, boottime_ms), boottime_ms);
         let vote = state.vote(offset).filter(|_| !state.is_observer);
         boottime_ms.saturating_add_signed(state.median(vote, boottime_ms).unwrap_or(offset))

@@ -4,9 +4,10 @@
 
 use super::memory::{Account, MemoryFull, Reservation};
 use super::shares::{is_fair, network_of};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -38,12 +39,8 @@ struct Activity {
 }
 
 impl Activity {
-    fn state(&self) -> MutexGuard<'_, (usize, Instant)> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn idle_since(&self) -> Option<Instant> {
-        let (requests, since) = *self.state();
+        let (requests, since) = *self.state.lock();
         (requests == 0).then_some(since)
     }
 }
@@ -68,7 +65,7 @@ impl Connections {
     }
 
     fn lock(&self) -> MutexGuard<'_, ConnectionTable> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Admits a new connection, evicting an idle one if necessary. A proxy represents many clients,
@@ -152,7 +149,7 @@ impl ConnectionPermit {
 
     /// Marks the connection as busy until the returned guard is dropped.
     pub fn start_request(&self) -> RequestGuard {
-        self.activity.state().0 += 1;
+        self.activity.state.lock().0 += 1;
         RequestGuard(self.activity.clone())
     }
 
@@ -177,7 +174,7 @@ impl Drop for ConnectionPermit {
 
 impl Drop for RequestGuard {
     fn drop(&mut self) {
-        let mut state = self.0.state();
+        let mut state = self.0.state.lock();
         *state = (state.0 - 1, Instant::now());
     }
 }

@@ -7,8 +7,9 @@
 use super::clock::Clock;
 use super::ids::NodeId;
 use super::limits;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// A timestamp. It is unique across the cluster because it includes the node id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -66,10 +67,6 @@ impl HlcClock {
         Self { clock, node, state: Mutex::new(State { last, floor }) }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn stamp(&self, (wall_ms, logical): (u64, u32)) -> Hlc {
         Hlc { wall_ms, logical, node: self.node }
     }
@@ -79,7 +76,7 @@ impl HlcClock {
     /// stay available: peers would otherwise reject this node's messages until the wall clock
     /// caught up [F24].
     pub fn now(&self) -> Hlc {
-        let last = &mut self.state().last;
+        let last = &mut self.state.lock().last;
         // Read the clock under the lock, or a stalled thread would see a jump that never happened.
         let wall = self.clock.wall_ms();
         let ahead_ms = last.0.saturating_sub(wall);
@@ -96,7 +93,7 @@ impl HlcClock {
     /// restarts [G23]. It may be far ahead of the wall clock, so other nodes may reject it.
     pub fn monotonic(&self) -> Hlc {
         let now = self.now();
-        let floor = &mut self.state().floor;
+        let floor = &mut self.state.lock().floor;
         // The counter keeps increasing until the wall clock catches up, which may take years.
         let next = floor.1.checked_add(1).map_or((floor.0 + 1, 0), |logical| (floor.0, logical));
         *floor = next.max((now.wall_ms, now.logical));
@@ -110,7 +107,7 @@ impl HlcClock {
 
     /// Returns the highest timestamp generated or merged, which is the one to persist.
     pub fn last(&self) -> Hlc {
-        let state = self.state();
+        let state = self.state.lock();
         self.stamp(state.last.max(state.floor))
     }
 
@@ -123,7 +120,7 @@ impl HlcClock {
         if ahead_ms > limits::HLC_SKEW_MS_MAX {
             return Err(TooFarAhead { ahead_ms });
         }
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.last = state.last.max((remote.wall_ms, remote.logical));
         if remote.node != self.node {
             // A node with peers generates no monotonic timestamps. Clear the floor, or a wrong time

@@ -5,9 +5,10 @@
 //! gets a fifth of the rest, and small requests still succeed. Network switches share their buffers
 //! in the same way (dynamic thresholds, Choudhury and Hahne, 1998).
 
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// Returns whether a holder that has `allocated` units may get `additional` more. `total` is the
 /// number of units in use across the pool.
@@ -87,7 +88,7 @@ impl<K: Ord + Copy> FairPool<K> {
     }
 
     fn lock(&self) -> MutexGuard<'_, Ledger<K>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Acquires a permit, or returns `None` if the holder has used up its share.

@@ -28,10 +28,11 @@ use crate::env::{Clock, Rng, Spawn, SystemSpawn};
 use crate::rng::SystemRng;
 use futures_util::FutureExt as _;
 use panics::PanicLog;
+use parking_lot::Mutex;
 use status::Status;
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use step::{AnyTask, Stateless};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -110,7 +111,7 @@ impl TaskRunner {
     }
 
     fn register(self: &Arc<Self>, name: &str, first: Wake, build: TaskFactory) {
-        let mut tasks = lock(&self.tasks);
+        let mut tasks = self.tasks.lock();
         if let Some(registration) = tasks.get_mut(name) {
             registration.is_wanted = true;
             return;
@@ -123,7 +124,7 @@ impl TaskRunner {
 
     /// Removes a task that has ended. Returns `false` if it must run again instead.
     fn unregister(&self, name: &str) -> bool {
-        let mut tasks = lock(&self.tasks);
+        let mut tasks = self.tasks.lock();
         let is_wanted = tasks.get_mut(name).is_some_and(|it| std::mem::take(&mut it.is_wanted));
         if !is_wanted {
             tasks.remove(name);
@@ -175,13 +176,13 @@ impl TaskRunner {
 
     /// Returns the state of each task, sorted by name.
     pub fn states(&self) -> Vec<(String, TaskState)> {
-        let panics = lock(&self.panics);
+        let panics = self.panics.lock();
         let state = |(name, registration): (&String, &Registration)| {
             let mut state = registration.status.state();
             state.is_failing |= panics.has_failing_object(name);
             (name.clone(), state)
         };
-        lock(&self.tasks).iter().map(state).collect()
+        self.tasks.lock().iter().map(state).collect()
     }
 
     /// Returns the token whose cancellation begins an orderly stop.
@@ -234,15 +235,11 @@ impl TaskRunner {
     /// Makes a task panic once, wherever it is waiting.
     #[cfg(any(test, feature = "checks"))]
     pub fn inject_panic(&self, name: &str) {
-        lock(&self.tasks)[name].status.injected_panic.notify_one();
+        self.tasks.lock()[name].status.injected_panic.notify_one();
     }
 }
 
 /// Returns a task's name without the peer or version that it is for.
 fn metric_label(name: &str) -> String {
     name.split_once(':').map_or(name, |(label, _)| label).to_owned()
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -13,9 +13,10 @@ mod tests;
 pub use record::{AUDIT_TARGET, AuditClass, AuditOutcome, AuditRecord};
 
 use super::{BrokerError, Caller, Credential};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tertulia_protocol::settings::{Change, Config};
 
 /// Logged in place of a missing value.
@@ -222,7 +223,7 @@ impl AuditTrail {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn is_relevant(&self, state: &State) -> bool {

@@ -18,9 +18,10 @@ use super::records::{Records, Step};
 use super::{
     BrokerDeps, BrokerError, BrokerResult, Caller, Difference, Entry, FieldViolation, Page,
 };
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::slice::from_ref;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use tertulia_base::env::{Clock, Rng};
 use tertulia_base::ids::{Generation, UserId};
 use tertulia_metadata::{Catalog, Draft, Registers};

@@ -21,7 +21,7 @@ use super::{BrokerDeps, BrokerError, BrokerResult, Caller, Source};
 use history::{STEPS, Series, StatsHistory, Sum};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 use tertulia_base::boxed;
 use tertulia_base::env::{Clock, blocking};
@@ -160,7 +160,7 @@ pub struct StatsCollector {
     query_semaphore: Arc<Semaphore>,
     /// Lets each user have at most one request waiting for `query_semaphore`, so that one user
     /// cannot starve the others.
-    user_semaphores: Mutex<BTreeMap<UserId, Weak<Semaphore>>>,
+    user_semaphores: parking_lot::Mutex<BTreeMap<UserId, Weak<Semaphore>>>,
     watchers: FairPool<UserId>,
 }
 
@@ -211,7 +211,7 @@ impl StatsCollector {
             has_recent_query: AtomicBool::new(false),
             rounds: watch::Sender::default(),
             query_semaphore: Arc::new(Semaphore::new(1)),
-            user_semaphores: Mutex::default(),
+            user_semaphores: parking_lot::Mutex::default(),
             watchers: FairPool::new(WATCHERS_MAX),
         }
     }
@@ -341,7 +341,7 @@ impl StatsCollector {
     }
 
     fn user_semaphore(&self, user: UserId) -> Arc<Semaphore> {
-        let mut semaphores = self.user_semaphores.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut semaphores = self.user_semaphores.lock();
         semaphores.retain(|_, semaphore| semaphore.strong_count() > 0);
         let semaphore = semaphores
             .get(&user)

@@ -144,7 +144,8 @@ mod tests {
             let before = [vec![0; 24], frame(HEADERS, END_HEADERS, size), frame(0, 0, size)].concat();
             let head = [frame(kind, 0, size), frame(CONTINUATION, END_HEADERS, size)].concat();
             let large = before.len() + FRAME_HEADER_BYTES..before.len() + head.len();
-            let (mut tracker, mut observed) = (FrameTracker::new(24), 0);
+            let mut tracker = FrameTracker::new(24);
+            let mut observed = 0;
             for chunk in [before, head, frame(0, 0, size)].concat().chunks(step) {
                 tracker.observe(chunk);
                 observed += chunk.len();

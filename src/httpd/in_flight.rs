@@ -1,9 +1,10 @@
 //! The limit on concurrent requests. A request that is only waiting can release its slot early.
 
+use parking_lot::Mutex;
 use poem::Request;
 use poem::error::ResponseError;
 use poem::http::StatusCode;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use tertulia_base::ids::UserId;
 use tertulia_base::limits;
 use tertulia_base::memory::Account;
@@ -74,7 +75,7 @@ pub struct SlotHandle {
 impl SlotHandle {
     /// Releases the slot when the request starts to wait. Waiting requests are limited separately.
     pub fn release(&self) {
-        self.slot.lock().unwrap_or_else(PoisonError::into_inner).take();
+        self.slot.lock().take();
     }
 
     /// Acquires an additional slot for work that counts as a request, such as a WebSocket

@@ -7,9 +7,10 @@
 
 use bytes::Bytes;
 use h2::{FlowControl, RecvStream};
+use parking_lot::{Mutex, MutexGuard};
 use poem::Body;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 use tertulia_base::memory::{Account, Reservation};
 use tokio::sync::oneshot;
@@ -33,7 +34,7 @@ struct State {
 }
 
 fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
+    state.lock()
 }
 
 impl Inbox {

@@ -4,9 +4,10 @@
 //! attach a [`StallExemption`] to its response. While the exemption applies, the client may leave
 //! the response unread and HTTP/2 pings unanswered. The listener still detects a vanished host.
 
+use parking_lot::Mutex;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::time::{Instant, Sleep};
@@ -33,21 +34,17 @@ impl StallExemption {
 pub(super) struct Exemptions(Arc<Mutex<Vec<StallExemption>>>);
 
 impl Exemptions {
-    fn lock(&self) -> MutexGuard<'_, Vec<StallExemption>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Adds the response's exemption, if it has one.
     pub(super) fn add_from<B>(&self, response: &hyper::Response<B>) {
         if let Some(exemption) = response.extensions().get::<StallExemption>() {
-            let mut exemptions = self.lock();
+            let mut exemptions = self.0.lock();
             exemptions.retain(|it| it.0.strong_count() > 0);
             exemptions.push(exemption.clone());
         }
     }
 
     pub(super) fn any_applies(&self) -> bool {
-        self.lock().iter().any(StallExemption::applies)
+        self.0.lock().iter().any(StallExemption::applies)
     }
 }
 

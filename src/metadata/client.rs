@@ -10,10 +10,11 @@ use super::registers::{ChangeError, RegistersOpenError};
 use super::version_floor::SharedFloor;
 use super::wire::{KeyVersion, RECORDS_CALL, RecordEntry, Request, Response};
 use bytes::Bytes;
+use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tertulia_base::cluster_clock::ClusterClock;
 use tertulia_base::env::{Clock, Rng, Spawn};
@@ -153,14 +154,10 @@ impl AcceptorClient {
         }
     }
 
-    fn sync_times(&self) -> MutexGuard<'_, SyncTimes> {
-        self.sync_times.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records that this node has received everything that a member knew at `synced_ms`.
     pub(super) fn record_sync(&self, member: NodeId, synced_ms: u64) {
         let active = self.deps.layouts.current();
-        let mut times = self.sync_times();
+        let mut times = self.sync_times.lock();
         times.by_member_ms.insert(member, synced_ms);
         let earliest =
             active.peers.iter().map(|other| times.by_member_ms.get(other).copied()).min();
@@ -187,7 +184,7 @@ impl AcceptorClient {
     /// least [`RECORD_CACHE_TTL`]. This matters because a newer layout may give a record different
     /// acceptors, and revocations do not wait for nodes that have left.
     pub(super) fn is_layout_fresh(&self) -> bool {
-        let synced_at = self.sync_times().quorum_synced_at;
+        let synced_at = self.sync_times.lock().quorum_synced_at;
         let active = self.deps.layouts.current();
         let is_current = |(layout, synced_ms)| layout == active.id && self.is_recent(synced_ms);
         // Every request calls this, so first check the cached sync time of a read quorum.
@@ -199,7 +196,7 @@ impl AcceptorClient {
     /// [`AcceptorClient::is_fresh`]). In the common case, all other members were synced recently,
     /// and the record's acceptors do not have to be looked up.
     pub(super) fn is_record_fresh(&self, key: &RecordKey) -> bool {
-        let all_synced_at = self.sync_times().all_synced_at;
+        let all_synced_at = self.sync_times.lock().all_synced_at;
         let active = self.deps.layouts.current();
         let is_current = |(layout, synced_ms)| layout == active.id && self.is_recent(synced_ms);
         let has_synced_all = active.peers.is_empty() || all_synced_at.is_some_and(is_current);
@@ -220,7 +217,7 @@ impl AcceptorClient {
     /// Returns whether the acceptors whose sync time passes `is_recent_enough` intersect every
     /// majority.
     fn has_synced_quorum(&self, view: &View, is_recent_enough: impl Fn(u64) -> bool) -> bool {
-        let times = self.sync_times();
+        let times = self.sync_times.lock();
         let synced = view.replicas().into_iter().filter(|acceptor| {
             let synced_ms = times.by_member_ms.get(acceptor).copied();
             *acceptor == self.deps.node || synced_ms.is_some_and(&is_recent_enough)
@@ -253,7 +250,7 @@ impl AcceptorClient {
             let notified = self.synced_notify.notified();
             let layout = self.deps.layouts.current();
             let is_synced = |other: &NodeId| {
-                let synced_ms = self.sync_times().by_member_ms.get(other).copied();
+                let synced_ms = self.sync_times.lock().by_member_ms.get(other).copied();
                 synced_ms.is_some_and(|synced_ms| synced_ms >= since_ms)
             };
             let is_view_synced =

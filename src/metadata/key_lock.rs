@@ -1,8 +1,9 @@
 //! Per-record locks. They serialize changes on one node, so that local proposers do not preempt
 //! each other.
 
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_protocol::record::RecordKey;
 use tokio::sync::Notify;
@@ -26,7 +27,7 @@ impl KeyLocks {
     pub async fn lock<'a>(&'a self, key: &RecordKey) -> KeyLock<'a> {
         loop {
             let released = {
-                let mut locked = self.locked.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut locked = self.locked.lock();
                 match locked.get(key) {
                     // Register under the mutex, so that the release cannot be missed.
                     Some(released) => Arc::clone(released).notified_owned(),
@@ -43,7 +44,7 @@ impl KeyLocks {
 
 impl Drop for KeyLock<'_> {
     fn drop(&mut self) {
-        let mut locked = self.locks.locked.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut locked = self.locks.locked.lock();
         if let Some(released) = locked.remove(&self.key) {
             released.notify_waiters();
         }
@@ -71,6 +72,6 @@ mod tests {
         };
         futures_util::future::join_all((0..20).map(|_| work())).await;
         assert_eq!(completed.load(Ordering::SeqCst), 20);
-        assert!(locks.locked.lock().unwrap_or_else(PoisonError::into_inner).is_empty());
+        assert!(locks.locked.lock().is_empty());
     }
 }

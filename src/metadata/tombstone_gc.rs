@@ -12,9 +12,8 @@ use super::registers::{ChangeError, Registers};
 use super::rows;
 use super::wire::{FreeStatus, KeyVersion, RecordEntry, Request, Response};
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
-use std::collections::BTreeSet;
 use std::ops::Bound;
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, NodeId};
 use tertulia_base::limits::{
@@ -88,7 +87,7 @@ impl Registers {
             .filter(|_| tombstones.len() == CREDENTIAL_GC_BATCH_MAX)
             .map(|(key, _)| key.clone());
         let is_full_round = cursor.rounds.is_multiple_of(FULL_ROUND_INTERVAL);
-        let take_retry = |tombstone: &KeyVersion| self.client.lock_gc_retries().remove(tombstone);
+        let take_retry = |tombstone: &KeyVersion| self.client.gc_retries.lock().remove(tombstone);
         let is_due = |tombstone: &KeyVersion| {
             take_retry(tombstone) || is_full_round || self.is_cleanup_owner(&tombstone.0)
         };
@@ -224,10 +223,6 @@ impl AcceptorClient {
         Some(local_count)
     }
 
-    fn lock_gc_retries(&self) -> MutexGuard<'_, BTreeSet<KeyVersion>> {
-        self.gc_retries.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns whether garbage collection is paused. It pauses during a layout change, because a
     /// new acceptor may have copied a record's state from before its deletion.
     fn is_gc_paused(&self) -> bool {
@@ -300,7 +295,7 @@ impl AcceptorClient {
                 .for_each(|(key, version)| client.deps.catalog.remove_tombstone(key, *version));
             let needs_retry =
                 |(key, version): &KeyVersion| client.deps.catalog.is_free_at(key, *version);
-            let mut retries = client.lock_gc_retries();
+            let mut retries = client.gc_retries.lock();
             retries.retain(needs_retry);
             retries.extend(tombstones.into_iter().filter(needs_retry));
             Some(removed.len())

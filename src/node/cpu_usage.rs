@@ -1,7 +1,7 @@
 //! Measures CPU utilization, which decides whether sends are throttled.
 
+use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tertulia_base::os::{self, CpuTicks};
 use tokio::time::Instant;
@@ -28,7 +28,7 @@ struct Sample {
 impl CpuUsage {
     /// Returns the recent utilization, from 0 to 1.
     pub(crate) fn utilization(&self) -> f64 {
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.0.lock();
         let cpus = || std::thread::available_parallelism().map_or(1, usize::from);
         let (last, average) = state.get_or_insert_with(|| (Sample::take(cpus()), 0.0));
         let elapsed = last.at.elapsed();

@@ -13,9 +13,10 @@ use super::start_error::{RECOVERY_HINT, StartError};
 use super::startup::StartupState;
 use bytes::Bytes;
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tertulia_api::Readiness;
 use tertulia_base::env::Rng;
@@ -90,7 +91,7 @@ impl PeerStarts {
         }
         let response_for = |start| StartResponse { start, is_removed: false };
         let entry = {
-            let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut entries = self.entries.lock();
             let previous = entries.get(&request.node).copied();
             let Some(start) = request.start else {
                 return Some(response_for(previous.map(|known| known.start)));
@@ -114,7 +115,7 @@ impl PeerStarts {
                 false => self.store.submit(admission, vec![row]),
             };
             write.await.ok()?;
-            let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut entries = self.entries.lock();
             if let Some(known) = entries.get_mut(&request.node) {
                 known.durable = Some(entry.start);
             }

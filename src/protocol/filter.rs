@@ -283,7 +283,8 @@ mod tests {
         ) {
             let filters: Vec<Filter> =
                 filters.into_iter().map(|(it, attributes)| Filter { attributes, ..filter(&it) }).collect();
-            let (matcher, mut cache) = (Matcher::new(&filters), KeyCache::new());
+            let matcher = Matcher::new(&filters);
+            let mut cache = KeyCache::new();
             for (key, actual) in &messages {
                 let expected = (0..filters.len()).filter(|index| matches(&filters[*index], Some(key), actual));
                 prop_assert_eq!(matcher.matches(Some(key), actual, &mut cache), expected.collect::<Vec<_>>());

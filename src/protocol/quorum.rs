@@ -228,7 +228,8 @@ mod tests {
             let pick = |mask: u8| -> BTreeSet<NodeId> {
                 (0..7u64).filter(|i| mask >> i & 1 == 1).map(NodeId).collect()
             };
-            let (x, y) = (pick(x), pick(y));
+            let x = pick(x);
+            let y = pick(y);
             if is_quorum(&view, &x) && is_quorum(&view, &y) {
                 for set in view.sets() {
                     prop_assert!(set.iter().any(|n| x.contains(n) && y.contains(n)));
@@ -243,7 +244,8 @@ mod tests {
         fn g19_majority_with_rejoining_member_sees_earlier_decisions(
             count in 2..9u64, replica_count in 1..8usize, slot in 0..256u16, masks in any::<[u16; 3]>(),
         ) {
-            let (node_1, mut excluded) = (NodeId(1), Layout::initial(&InitialLayout::new((1..=count).map(NodeId).collect())));
+            let node_1 = NodeId(1);
+            let mut excluded = Layout::initial(&InitialLayout::new((1..=count).map(NodeId).collect()));
             excluded.members.values_mut().filter(|member| member.node == node_1).for_each(|member| member.is_excluded = true);
             let rejoining = excluded.apply(LayoutCommand::Rejoin(node_1), |_| false).unwrap();
             let [old, new] = [&excluded, &rejoining].map(|it| Placement::new(it).view_of_slot(slot, replica_count));
@@ -271,7 +273,8 @@ mod tests {
         ) {
             let members = (1..=count).map(NodeId).collect();
             let before = Layout::initial(&InitialLayout::new(members));
-            let (node_1, new) = (NodeId(1), NodeId(99));
+            let node_1 = NodeId(1);
+            let new = NodeId(99);
             let command = match kind {
                 0 => LayoutCommand::Replace { old: node_1, new, zone: None },
                 1 => LayoutCommand::Join { node: new, weight: 3, zone: None },
@@ -298,7 +301,9 @@ mod tests {
             prop_assert!(after.change.is_none());
             let view = |layout| Placement::new(layout).view_of_slot(slot, replica_count);
             prop_assert_eq!(view(&copying).deciding_sets().to_vec(), view(&before).deciding_sets().to_vec());
-            let (old, mid, new) = (view(&before), view(&joint), view(&after));
+            let old = view(&before);
+            let mid = view(&joint);
+            let new = view(&after);
             let pick = |view: &View, mask: u16| -> BTreeSet<NodeId> {
                 let replicas = view.replicas();
                 replicas.into_iter().enumerate().filter(|(i, _)| mask >> i & 1 == 1).map(|(_, n)| n)

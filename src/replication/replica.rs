@@ -30,10 +30,11 @@ pub mod timers;
 
 use cache::LoadedStreams;
 use corruption::CorruptionTracker;
+use parking_lot::Mutex;
 use repair_queue::RepairQueue;
 use rows::{ROW_BYTES, row_ops};
 use slot_digests::SlotDigests;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use stream_cell::{ActiveCells, MaintenanceQueue, MemoryBudget, Side, StreamCell};
 use tertulia_base::boxed;
 use tertulia_base::clock::ServiceClock;

@@ -4,10 +4,11 @@ use super::legacy::{MomCall, MomOperation};
 use crate::aws::{AwsAction, AwsRequest};
 use crate::operations::Operation;
 use crate::state::ApiState;
+use parking_lot::Mutex;
 use poem::{FromRequest, Request, RequestBody};
 use std::net::IpAddr;
 use std::ops::Deref;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tertulia_base::limits;
 use tertulia_broker::audit::AuditTrail;
@@ -156,7 +157,7 @@ impl ResponseDeadline {
     /// Sets the deadline to `timeout` from now. Once [`Self::expired`] is being awaited, the
     /// deadline can only be extended.
     pub fn set(&self, timeout: Duration) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now() + timeout;
+        *self.0.lock() = Instant::now() + timeout;
     }
 
     /// Waits until the deadline has passed.
@@ -168,6 +169,6 @@ impl ResponseDeadline {
     }
 
     fn get(&self) -> Instant {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.lock()
     }
 }

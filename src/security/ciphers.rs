@@ -2,7 +2,8 @@
 
 use aes_gcm::aead::AeadInOut;
 use aes_gcm::{Aes256Gcm, KeyInit};
-use std::sync::{Arc, Mutex, PoisonError};
+use parking_lot::Mutex;
+use std::sync::Arc;
 
 /// The size of the authentication tag at the end of every ciphertext.
 pub(super) const TAG_BYTES: usize = 16;
@@ -65,7 +66,7 @@ impl<Id: Eq> CipherCache<Id> {
 
     /// Returns the cached cipher for `id` and marks it as most recently used.
     pub(super) fn get(&self, id: &Id) -> Option<Arc<Aes256Gcm>> {
-        let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut recent = self.recent.lock();
         let index = recent.iter().position(|(cached, _)| cached == id)?;
         recent[..=index].rotate_right(1);
         Some(Arc::clone(&recent[0].1))
@@ -73,7 +74,7 @@ impl<Id: Eq> CipherCache<Id> {
 
     /// Caches a cipher, evicting the least recently used one if the cache is full.
     pub(super) fn insert(&self, id: Id, cipher: Arc<Aes256Gcm>) {
-        let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut recent = self.recent.lock();
         if recent.iter().any(|(cached, _)| *cached == id) {
             return; // Another thread inserted it first.
         }

@@ -5,9 +5,10 @@
 //! that is filling the disk would take any excess. The file grows back when space becomes
 //! available.
 
+use parking_lot::Mutex;
 use std::io::{self, ErrorKind};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use tertulia_base::env::{BallastFile, BlockFile, Disk};
 use tertulia_base::limits::BALLAST_BYTES_MAX;
 
@@ -81,7 +82,7 @@ impl Ballast {
 
     /// Resizes the file and returns the allocated bytes before and after.
     fn resize(&self, new_size: impl FnOnce(u64) -> u64) -> (u64, u64) {
-        let file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
+        let file = self.file.lock();
         let before = self.allocated_bytes.load(Ordering::Acquire);
         let target_bytes = new_size(before);
         if target_bytes != before {

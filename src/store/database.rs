@@ -16,10 +16,11 @@ use redb::{
     Database, Durability, ReadTransaction, ReadableDatabase, TableDefinition, WriteTransaction,
 };
 
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::Arc;
 use tertulia_base::limits::{COMMIT_BYTES_MAX, MEMTABLE_ROWS_MAX};
 
 /// The rows of a scan, and the last key it covered if it stopped before the end of the range.
@@ -44,11 +45,11 @@ pub(super) fn definition(table: Table) -> TableDefinition<'static, &'static [u8]
 }
 
 fn read_lock<T>(lock: &RwLock<T>) -> RwLockReadGuard<'_, T> {
-    lock.read().unwrap_or_else(PoisonError::into_inner)
+    lock.read()
 }
 
 fn write_lock<T>(lock: &RwLock<T>) -> RwLockWriteGuard<'_, T> {
-    lock.write().unwrap_or_else(PoisonError::into_inner)
+    lock.write()
 }
 
 impl Rows {
@@ -349,7 +350,7 @@ impl Rows {
     }
 
     pub(super) fn corrupt_metadata(&self) -> MutexGuard<'_, BTreeSet<(Table, Vec<u8>)>> {
-        self.corrupt_metadata.lock().unwrap_or_else(PoisonError::into_inner)
+        self.corrupt_metadata.lock()
     }
 }
 

@@ -3,14 +3,15 @@
 
 use super::ballast::Ballast;
 use super::record::PAGE_BYTES;
+use parking_lot::Mutex;
 use std::fs::{DirBuilder, File, OpenOptions, TryLockError};
 use std::io;
 use std::num::NonZeroU64;
 use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use tertulia_base::env::{BallastFile, BlockFile, Disk};
 use tertulia_base::os;
 use tertulia_base::rules::{Rule, rule_on};
@@ -166,8 +167,7 @@ impl BlockFile for SystemFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        let mut directories =
-            self.unsynced_directories.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut directories = self.unsynced_directories.lock();
         directories.iter().try_for_each(File::sync_all)?;
         directories.clear();
         drop(directories);
@@ -276,7 +276,7 @@ impl GuardedFile {
     }
 
     pub(super) fn sync(&self) -> io::Result<()> {
-        let _guard = self.sync_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.sync_lock.lock();
         self.mutate(|file| file.sync())
     }
 

@@ -16,10 +16,11 @@ use super::OpenError;
 use super::disk::{GuardedFile, retry_read};
 use super::page_checksum::{CHECKSUM_BYTES, PageChecksum};
 use super::page_map::PageMap;
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::{Bound, Range};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use thiserror::Error;
 
 pub(super) const BLOCK_BYTES: u64 = 4_096;
@@ -115,10 +116,6 @@ pub(super) struct PagedFile {
     cached: Arc<Mutex<PageMap>>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Maps a redb offset to the file position of its group and its block index within that group.
 fn locate(offset: u64) -> (u64, u64) {
     // redb's first block is its header.
@@ -205,12 +202,12 @@ impl PagedFile {
     /// Returns whether this or an earlier process has found a corrupt page since the tables were
     /// last rebuilt.
     pub(super) fn needs_rebuild(&self) -> bool {
-        lock(&self.header).needs_rebuild
+        self.header.lock().needs_rebuild
     }
 
     /// Returns how many corrupt pages this process has found.
     pub(super) fn corrupt_page_count(&self) -> usize {
-        lock(&self.pages).corrupt_count
+        self.pages.lock().corrupt_count
     }
 
     /// Durably records whether the tables need a rebuild.
@@ -226,9 +223,9 @@ impl PagedFile {
     /// detect torn pages itself after a power loss. Here they would count as corrupt and prevent
     /// the next open, so each header is held back until its pages are durable.
     pub(super) fn with_deferred_headers<T>(&self, compact: impl FnOnce() -> T) -> T {
-        *lock(&self.header_writes) = HeaderWrites::Deferred(None);
+        *self.header_writes.lock() = HeaderWrites::Deferred(None);
         let result = compact();
-        *lock(&self.header_writes) = HeaderWrites::Immediate;
+        *self.header_writes.lock() = HeaderWrites::Immediate;
         result
     }
 
@@ -237,7 +234,7 @@ impl PagedFile {
     }
 
     fn update_header(&self, update: impl FnOnce(&mut Header)) -> io::Result<()> {
-        let mut header = lock(&self.header);
+        let mut header = self.header.lock();
         update(&mut header);
         self.file.write_mirrored(0, &header.encode())
     }
@@ -251,7 +248,7 @@ impl PagedFile {
     /// Reads the block at `offset` without verifying it. If a corrupt leaf with a large value starts
     /// there, tries to correct its keys, which have no other copy.
     pub(super) fn read_leaf_start(&self, offset: u64) -> io::Result<Vec<u8>> {
-        let len = lock(&self.pages).corrupt.get(&offset).copied().unwrap_or(BLOCK_BYTES as usize);
+        let len = self.pages.lock().corrupt.get(&offset).copied().unwrap_or(BLOCK_BYTES as usize);
         let mut page = vec![0; len];
         self.read_unverified(offset, &mut page)?;
         if len > BLOCK_BYTES as usize {
@@ -266,7 +263,7 @@ impl PagedFile {
     fn read_verified(&self, offset: u64, page: &mut [u8]) -> io::Result<()> {
         self.read_unverified(offset, page)?;
         let mismatch = || io::Error::new(io::ErrorKind::InvalidData, "checksum mismatch");
-        let unwritten = lock(&self.pages).unwritten.get(&offset).copied();
+        let unwritten = self.pages.lock().unwritten.get(&offset).copied();
         if let Some(checksum) = unwritten {
             return checksum.verify(offset, page).then_some(()).ok_or_else(mismatch);
         }
@@ -279,7 +276,7 @@ impl PagedFile {
         if verify(0).is_err() {
             let checksum = verify(1)?;
             tracing::warn!("a page checksum in tables.redb is corrupt; using its second copy");
-            lock(&self.pages).unwritten.entry(offset).or_insert(checksum);
+            self.pages.lock().unwritten.entry(offset).or_insert(checksum);
         }
         Ok(())
     }
@@ -290,36 +287,36 @@ impl PagedFile {
         &self,
         from: usize,
     ) -> Result<Option<Range<usize>>, CorruptPage> {
-        let cached = lock(&self.cached);
+        let cached = self.cached.lock();
         let Some(blocks) = cached.next(from) else { return Ok(None) };
         let offset = blocks.start as u64 * BLOCK_BYTES;
         // Skip pages that are known to be corrupt. redb has already tried to read them from disk,
         // so the rebuild will drop them.
-        if !lock(&self.pages).corrupt.contains_key(&offset) {
+        if !self.pages.lock().corrupt.contains_key(&offset) {
             self.read_page(offset, &mut vec![0; blocks.len() * BLOCK_BYTES as usize])
-                .inspect_err(|_| _ = lock(&self.pages).latent.insert(offset))?;
+                .inspect_err(|_| _ = self.pages.lock().latent.insert(offset))?;
         }
         Ok(Some(blocks))
     }
 
     /// Returns the corrupt pages of which redb may still have an intact copy in its cache.
     pub(super) fn latent_pages(&self) -> BTreeSet<u64> {
-        lock(&self.pages).latent.clone()
+        self.pages.lock().latent.clone()
     }
 
     /// Records that no table uses these latent pages anymore.
     pub(super) fn forget_latent_pages(&self, offsets: &BTreeSet<u64>) {
-        lock(&self.pages).latent.retain(|offset| !offsets.contains(offset));
+        self.pages.lock().latent.retain(|offset| !offsets.contains(offset));
     }
 
     fn read_page(&self, offset: u64, page: &mut [u8]) -> Result<(), CorruptPage> {
         let corrupt_page = CorruptPage(offset);
-        if lock(&self.pages).corrupt.contains_key(&offset) {
+        if self.pages.lock().corrupt.contains_key(&offset) {
             return Err(corrupt_page);
         }
         let Err(error) = retry_read(|| self.read_verified(offset, page)) else { return Ok(()) };
         tracing::error!(%error, "{corrupt_page}");
-        let mut pages = lock(&self.pages);
+        let mut pages = self.pages.lock();
         pages.corrupt_count += usize::from(pages.corrupt.insert(offset, page.len()).is_none());
         if is_disk_error(&error) {
             pages.unreadable.insert(offset, page.len());
@@ -330,10 +327,10 @@ impl PagedFile {
     /// Retries the unreadable pages, and unmarks those that are now intact. Returns how many still
     /// fail.
     pub(super) fn retry_unreadable_pages(&self) -> usize {
-        let unreadable = lock(&self.pages).unreadable.clone();
+        let unreadable = self.pages.lock().unreadable.clone();
         for (offset, len) in unreadable {
             let result = self.read_verified(offset, &mut vec![0; len]);
-            let mut pages = lock(&self.pages);
+            let mut pages = self.pages.lock();
             if result.is_ok() {
                 pages.corrupt.remove(&offset);
             }
@@ -341,12 +338,12 @@ impl PagedFile {
                 pages.unreadable.remove(&offset);
             }
         }
-        lock(&self.pages).unreadable.len()
+        self.pages.lock().unreadable.len()
     }
 
     /// Writes the checksums of new pages, with one write per run of adjacent checksums.
     fn write_checksums(&self) -> io::Result<()> {
-        let mut pages = lock(&self.pages);
+        let mut pages = self.pages.lock();
         let mut runs: Vec<(u64, Vec<u8>)> = Vec::new();
         for (offset, checksum) in &pages.unwritten {
             let file_offset = checksum_position(*offset, 0);
@@ -367,22 +364,22 @@ impl PagedFile {
 
 impl redb::StorageBackend for PagedFile {
     fn len(&self) -> io::Result<u64> {
-        Ok(lock(&self.header).len)
+        Ok(self.header.lock().len)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         if offset < BLOCK_BYTES {
-            let header = lock(&self.header);
+            let header = self.header.lock();
             let start = offset as usize;
             let bytes = header.redb.get(start..start + out.len());
             out.copy_from_slice(bytes.ok_or(io::ErrorKind::InvalidInput)?);
             return Ok(());
         }
         let Err(corrupt_page) = self.read_page(offset, out) else {
-            lock(&self.cached).insert(blocks(offset, out.len()));
+            self.cached.lock().insert(blocks(offset, out.len()));
             return Ok(());
         };
-        let mut pages = lock(&self.pages);
+        let mut pages = self.pages.lock();
         pages.corrupt_count += usize::from(pages.latent.remove(&offset));
         drop(pages);
         // If this write fails, the next process will detect the page again.
@@ -395,16 +392,16 @@ impl redb::StorageBackend for PagedFile {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        lock(&self.cached).truncate((len / BLOCK_BYTES) as usize);
+        self.cached.lock().truncate((len / BLOCK_BYTES) as usize);
         self.file.set_len(file_len(len))?;
-        lock(&self.header).len = len;
-        lock(&self.pages).unwritten.retain(|offset, _| *offset < len);
+        self.header.lock().len = len;
+        self.pages.lock().unwritten.retain(|offset, _| *offset < len);
         Ok(())
     }
 
     fn sync_data(&self) -> io::Result<()> {
         self.write_checksums()?;
-        let header = match &mut *lock(&self.header_writes) {
+        let header = match &mut *self.header_writes.lock() {
             HeaderWrites::Immediate => None,
             HeaderWrites::Deferred(header) => header.take(),
         };
@@ -417,7 +414,7 @@ impl redb::StorageBackend for PagedFile {
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         if offset == 0 && data.len() <= REDB_HEADER_BYTES {
-            if let HeaderWrites::Deferred(header) = &mut *lock(&self.header_writes) {
+            if let HeaderWrites::Deferred(header) = &mut *self.header_writes.lock() {
                 *header = Some(data.to_vec());
                 return Ok(());
             }
@@ -426,11 +423,11 @@ impl redb::StorageBackend for PagedFile {
         if offset == 0 || !offset.is_multiple_of(BLOCK_BYTES) {
             return Err(io::Error::other("redb attempted a write that is not page-aligned"));
         }
-        let mut cached = lock(&self.cached);
+        let mut cached = self.cached.lock();
         split_page(offset, data.len())
             .try_for_each(|(file_offset, part)| self.file.write(file_offset, &data[part]))?;
         let checksum = PageChecksum::compute(offset, data);
-        let mut pages = lock(&self.pages);
+        let mut pages = self.pages.lock();
         pages.unwritten.insert(offset, checksum);
         pages.corrupt.remove(&offset);
         pages.latent.remove(&offset);

@@ -2,9 +2,9 @@
 
 use super::mirror::RowCopy;
 use super::{ReadError, Row, ScannedKey, ScannedRow, Store, Table};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeSet;
 use std::ops::Bound;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// The number of reads that have started, and the numbers of those that have not finished.
 #[derive(Default)]
@@ -21,7 +21,7 @@ impl Drop for ReadGuard<'_> {
 
 impl ActiveReads {
     fn lock(&self) -> MutexGuard<'_, (u64, BTreeSet<u64>)> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn start(&self) -> ReadGuard<'_> {

@@ -1,7 +1,7 @@
 //! Reports panics, and confines them to the queue that caused them.
 
 use super::step::backoff;
-use super::{OTHER, TaskRunner, lock, metric_label};
+use super::{OTHER, TaskRunner, metric_label};
 use crate::ids::Generation;
 use futures_util::FutureExt as _;
 use std::any::Any;
@@ -105,11 +105,11 @@ impl TaskRunner {
     }
 
     fn check_backoff(&self, task: &str, object: Generation) -> Result<(), Panicked> {
-        if lock(&self.panics).streak(task, object).is_some_and(|it| Instant::now() < it.retry_at) {
+        if self.panics.lock().streak(task, object).is_some_and(|it| Instant::now() < it.retry_at) {
             return Err(Panicked);
         }
         #[cfg(any(test, feature = "checks"))]
-        if lock(&self.panics).injected == Some(object) {
+        if self.panics.lock().injected == Some(object) {
             return self.record_result(task, object, catch_unwind(inject));
         }
         Ok(())
@@ -123,7 +123,7 @@ impl TaskRunner {
     ) -> Result<T, Panicked> {
         if let Err(panic) = &result {
             self.record_panic(task, Some(object), &**panic);
-        } else if let Some(streak) = lock(&self.panics).streak(task, object) {
+        } else if let Some(streak) = self.panics.lock().streak(task, object) {
             // The count stays, because the task may do other work on the object that still panics.
             streak.has_recovered = true;
         }
@@ -151,8 +151,8 @@ impl TaskRunner {
             self.failed.cancel();
         }
         let now = Instant::now();
-        let mut panics = lock(&self.panics);
-        if let Some(registration) = lock(&self.tasks).get(task) {
+        let mut panics = self.panics.lock();
+        if let Some(registration) = self.tasks.lock().get(task) {
             let place = object.map(|it| format!(" on {it}")).unwrap_or_default();
             let error = format!("panicked{place}: {reason}");
             registration.status.record_panic(error, object.is_some());
@@ -172,13 +172,13 @@ impl TaskRunner {
 
     /// Returns whether anything has panicked within [`PANIC_REPORT_TIME`].
     pub fn has_recent_panic(&self) -> bool {
-        lock(&self.panics).last_at.is_some_and(|at| at.elapsed() < PANIC_REPORT_TIME)
+        self.panics.lock().last_at.is_some_and(|at| at.elapsed() < PANIC_REPORT_TIME)
     }
 
     /// Makes all isolated work on an object panic, until this is called again.
     #[cfg(any(test, feature = "checks"))]
     pub fn inject_panics_for(&self, object: Option<Generation>) {
-        lock(&self.panics).injected = object;
+        self.panics.lock().injected = object;
     }
 }
 

@@ -1,8 +1,8 @@
 //! The status and the metrics of one task.
 
-use super::{Step, lock, metric_label, panics};
+use super::{Step, metric_label, panics};
 use metrics::Counter;
-use std::sync::Mutex;
+use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 /// The status of a background task.
@@ -56,11 +56,11 @@ impl Status {
     }
 
     pub(super) fn state(&self) -> TaskState {
-        lock(&self.state).clone()
+        self.state.lock().clone()
     }
 
     pub(super) fn start_step(&self) {
-        lock(&self.state).is_busy = true;
+        self.state.lock().is_busy = true;
     }
 
     pub(super) fn finish_step(&self, step: Step, now_ms: u64) {
@@ -68,7 +68,7 @@ impl Status {
         let error = step.error.filter(|_| had_error || !step.is_transient);
         self.runs.increment(1);
         self.errors.increment(error.is_some().into());
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.is_busy = false;
         state.is_failing = error.is_some();
         state.backlog = step.backlog as u64;
@@ -78,7 +78,7 @@ impl Status {
 
     /// Records a panic. Unless it was isolated, it has ended the step.
     pub(super) fn record_panic(&self, error: String, is_isolated: bool) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.panics += 1;
         state.last_error = Some(error);
         if !is_isolated {

@@ -4,8 +4,8 @@
 //! delete those users' sessions, grants or other dependent data.
 
 use super::Access;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use tertulia_base::ids::UserId;
 
 /// How long a user's record must be missing on an up-to-date node before the user counts as
@@ -27,7 +27,7 @@ impl Access {
             return false;
         }
         let now_ms = self.clock.boottime_ms();
-        let mut missing = self.missing_users.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut missing = self.missing_users.0.lock();
         if !self.registers.is_fresh() {
             missing.clear();
             return false;
@@ -42,6 +42,6 @@ impl Access {
     /// Backdates a user's missing record so that the grace period has elapsed.
     pub(crate) fn skip_missing_grace(&self, user: UserId) {
         let since_ms = self.clock.boottime_ms().saturating_sub(MISSING_GRACE_MS);
-        self.missing_users.0.lock().unwrap_or_else(PoisonError::into_inner).insert(user, since_ms);
+        self.missing_users.0.lock().insert(user, since_ms);
     }
 }

@@ -8,7 +8,7 @@ use crate::audit::{AuditOutcome, log_node_action};
 use crate::records::{Step, free_draft};
 use crate::{BrokerError, BrokerResult, Outcome};
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, UserId};
 use tertulia_base::limits::PROPOSAL_TIMEOUT;
@@ -158,7 +158,7 @@ impl Access {
     /// lacked one, in ms.
     fn track_missing_admin(&self, lacks_admin: bool) -> u64 {
         let now_ms = self.clock.boottime_ms();
-        let mut since = self.no_admin_since_ms.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut since = self.no_admin_since_ms.lock();
         *since = lacks_admin.then(|| since.unwrap_or(now_ms));
         since.map_or(0, |since| now_ms.saturating_sub(since))
     }

@@ -5,10 +5,11 @@ use super::password_cache::Fingerprint;
 use super::rate_limits::RateLimiter;
 use super::users::HASHERS_BUSY;
 use crate::BrokerResult;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use tertulia_base::env::Clock;
 use tertulia_base::limits;
 use tertulia_base::names::UserName;
@@ -91,7 +92,7 @@ impl Guess<'_> {
         if self.is_done && !is_correct {
             return Ok(());
         }
-        let mut pending = self.limiter.lock_pending();
+        let mut pending = self.limiter.pending.lock();
         self.limiter.check(&self.name, self.address)?;
         self.limiter.record(&self.name, self.address, is_correct);
         if let Some(guess) = pending.get_mut(&self.name).and_then(|it| it.get_mut(&self.key)) {
@@ -111,7 +112,7 @@ impl Guess<'_> {
 
 impl Drop for Guess<'_> {
     fn drop(&mut self) {
-        let mut pending = self.limiter.lock_pending();
+        let mut pending = self.limiter.pending.lock();
         let Some(guesses) = pending.get_mut(&self.name) else { return };
         let Some(guess) = guesses.get_mut(&self.key) else { return };
         if !self.is_done && !guess.is_settled {
@@ -157,10 +158,6 @@ impl LoginLimiter {
         Self { counts, pending: Mutex::default(), registers: registers.clone() }
     }
 
-    fn lock_pending(&self) -> MutexGuard<'_, PendingGuesses> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Starts an attempt if the failures and the pending attempts together are below the limits.
     /// The decision does not depend on the password.
     ///
@@ -173,7 +170,7 @@ impl LoginLimiter {
         password: Fingerprint,
     ) -> BrokerResult<Guess<'_>> {
         let key = (password, network_of(address));
-        let mut pending = self.lock_pending();
+        let mut pending = self.pending.lock();
         let mut from_network = 0;
         let mut passwords = BTreeSet::new();
         for ((other, network), guess) in pending.get(&name).into_iter().flatten() {
@@ -259,7 +256,7 @@ impl HashLimiter {
     }
 
     fn semaphore_for(&self, network: IpAddr) -> Arc<Semaphore> {
-        let mut semaphores = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut semaphores = self.0.lock();
         semaphores.get(&network).and_then(Weak::upgrade).unwrap_or_else(|| {
             semaphores.retain(|_, semaphore| semaphore.strong_count() > 0);
             let semaphore = Arc::new(Semaphore::new(limits::PASSWORD_HASHES_PER_ADDRESS));

@@ -21,10 +21,11 @@ pub mod users;
 
 use super::records::Records;
 use super::{BrokerDeps, BrokerSettings};
+use parking_lot::Mutex;
 use password_cache::PasswordCache;
 use rate_limits::RateLimiter;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use tertulia_base::env::{Clock, Rng};
 use tertulia_base::ids::UserId;
 use tertulia_base::limits;

@@ -5,10 +5,10 @@
 //! addresses still cost a hash each.
 
 use hmac::{Hmac, KeyInit as _, Mac as _};
+use parking_lot::Mutex;
 use sha2::Sha256;
 use std::collections::{BTreeSet, VecDeque};
 use std::net::IpAddr;
-use std::sync::{Mutex, PoisonError};
 use tertulia_base::env::Rng;
 use tertulia_base::ids::UserId;
 use tertulia_base::limits::PASSWORD_CACHE_ENTRIES_MAX;
@@ -82,17 +82,17 @@ impl PasswordCache {
         let mut last = *entry;
         first[CLIENT_BYTES..].fill(0);
         last[CLIENT_BYTES..].fill(u8::MAX);
-        let entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let entries = self.entries.lock();
         entries.set.range(first..=last).next().is_some()
     }
 
     pub(crate) fn contains(&self, entry: &CacheEntry) -> bool {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner).set.contains(entry)
+        self.entries.lock().set.contains(entry)
     }
 
     /// Adds an entry, evicting the oldest one if the cache is full.
     pub(crate) fn insert(&self, entry: CacheEntry) {
-        let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = self.entries.lock();
         if !entries.set.insert(entry) {
             return;
         }

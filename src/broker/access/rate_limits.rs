@@ -1,8 +1,8 @@
 //! Fixed-window rate limiting.
 
 use crate::{BrokerError, BrokerResult};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use tertulia_base::limits::RATE_LIMIT_ENTRIES_MAX;
 
 const MINUTE_MS: u64 = 60_000;
@@ -36,7 +36,7 @@ impl<K: Ord + Clone> RateLimiter<K> {
     }
 
     fn lock(&self) -> MutexGuard<'_, Windows<K>> {
-        self.windows.lock().unwrap_or_else(PoisonError::into_inner)
+        self.windows.lock()
     }
 
     /// Fails if the key has reached its limit.

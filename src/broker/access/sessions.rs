@@ -5,9 +5,10 @@ use super::passwords::password_caller;
 use crate::audit::{AuditOutcome, log_node_action};
 use crate::records::Step;
 use crate::{BrokerError, BrokerResult, Caller, Credential, RequestOrigin};
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, SessionId, UserId};
 use tertulia_base::limits;
@@ -46,12 +47,12 @@ pub(crate) struct OverLimitUsers {
 
 impl OverLimitUsers {
     fn insert(&self, user: UserId) {
-        self.users.lock().unwrap_or_else(PoisonError::into_inner).insert(user);
+        self.users.lock().insert(user);
         self.notify.notify_one();
     }
 
     fn take(&self) -> BTreeSet<UserId> {
-        std::mem::take(&mut *self.users.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.users.lock())
     }
 }
 

@@ -3,8 +3,9 @@
 
 use super::Access;
 use crate::{BrokerError, BrokerResult, Caller, RequestOrigin};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::ids::{ApiKeyId, Generation};
 use tertulia_base::shares::network_of;
@@ -37,7 +38,7 @@ struct ScopedKey {
 
 impl SigningKeys {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<ApiKeyId, Arc<ScopedKey>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn insert(&self, id: ApiKeyId, key: ScopedKey) {

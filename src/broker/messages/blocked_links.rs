@@ -1,7 +1,7 @@
 //! Tracks the links that cannot move their messages, to report why and to pace their retries.
 
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tertulia_base::ids::{Generation, SubscriptionId};
 use tertulia_base::limits::LINK_HOPS_MAX;
@@ -157,22 +157,18 @@ struct BlockedStream {
 pub(super) struct BlockedLinks(Mutex<BTreeMap<Generation, BlockedStream>>);
 
 impl BlockedLinks {
-    fn streams(&self) -> MutexGuard<'_, BTreeMap<Generation, BlockedStream>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn get(&self, stream: Generation, key: LinkKey) -> Option<Blockage> {
-        self.streams().get(&stream)?.links.get(&key).copied()
+        self.0.lock().get(&stream)?.links.get(&key).copied()
     }
 
     pub(super) fn clear(&self, stream: Generation) {
-        self.streams().remove(&stream);
+        self.0.lock().remove(&stream);
     }
 
     /// Replaces a stream's blocked links. Returns the delay of the retry that the caller must
     /// schedule, unless none is needed or an earlier one is pending.
     pub(super) fn replace(&self, stream: Generation, links: Blockages) -> Option<Duration> {
-        let mut streams = self.streams();
+        let mut streams = self.0.lock();
         let previous = streams.remove(&stream);
         let delay = links.values().map(Blockage::retry_delay).min()?;
         let now = Instant::now();
@@ -182,7 +178,7 @@ impl BlockedLinks {
     }
 
     pub(super) fn report(&self, stream: Generation) -> Vec<BlockedLink> {
-        let streams = self.streams();
+        let streams = self.0.lock();
         let links = streams.get(&stream).into_iter().flat_map(|it| &it.links);
         let describe = |(key, blockage): (&LinkKey, &Blockage)| BlockedLink {
             reader: key.reader,
@@ -194,7 +190,7 @@ impl BlockedLinks {
 
     /// Returns the number of links that are reported as blocked.
     pub(super) fn count(&self) -> usize {
-        let streams = self.streams();
+        let streams = self.0.lock();
         streams.values().flat_map(|it| it.links.values()).filter(|it| it.is_reported()).count()
     }
 }

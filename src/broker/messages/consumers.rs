@@ -18,8 +18,9 @@ use super::receipts::Receipt;
 use super::receive::{ReceiveMode, ReceiveRequest, ReceivedMessage, saturating_i32};
 use crate::{Action, BrokerError, BrokerResult, Caller};
 use futures_util::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tertulia_base::boxed;
 use tertulia_base::ids::RequesterId;
@@ -60,7 +61,7 @@ pub(crate) struct LeaseHolders(Mutex<BTreeMap<LeaseKey, Weak<ConsumerState>>>);
 
 impl LeaseHolders {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<LeaseKey, Weak<ConsumerState>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -254,7 +255,7 @@ impl ConsumerState {
     }
 
     fn lock(&self) -> MutexGuard<'_, DeliveryState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn now_ms(&self) -> u64 {

@@ -7,8 +7,8 @@ use super::links::DeadLetterRoute;
 use super::sources::Address;
 use crate::{BrokerError, BrokerResult, Entry};
 use futures_util::future::{FutureExt as _, join_all};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, SubscriptionId};
 use tertulia_base::names::QueueName;
@@ -27,11 +27,11 @@ pub(crate) struct FailureRates(Mutex<BTreeMap<Generation, f64>>);
 
 impl FailureRates {
     pub(crate) fn set(&self, rates: BTreeMap<Generation, f64>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = rates;
+        *self.0.lock() = rates;
     }
 
     fn get(&self, generation: Generation) -> f64 {
-        let rates = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let rates = self.0.lock();
         rates.get(&generation).copied().unwrap_or(0.)
     }
 }

@@ -9,8 +9,9 @@ use super::blocked_links::BlockCause;
 use crate::access::quotas::UserQuotas;
 use crate::{BrokerResult, Quota};
 use futures_util::stream::{self, StreamExt as _};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, SubscriptionId, UserId};
 use tertulia_base::limits::USAGE_CACHE_TTL;
@@ -206,7 +207,7 @@ impl Messaging {
     }
 
     fn meter(&self, user: UserId) -> Arc<watch::Sender<Meter>> {
-        let mut meters = self.meters.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut meters = self.meters.0.lock();
         meters.entry(user).or_default().clone()
     }
 

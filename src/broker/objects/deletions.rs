@@ -13,7 +13,7 @@
 use super::Objects;
 use super::{Object, record_name};
 use crate::{BrokerError, BrokerResult, Caller, Outcome, check_if_match};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::ids::UserId;
 use tertulia_metadata::{ChangeError, Draft};
@@ -287,7 +287,7 @@ impl Objects {
         }
         // Schedule the drop before freeing the name, so that the deletion task removes the data
         // even if another node frees the name or this request is canceled.
-        self.pending_drops.lock().unwrap_or_else(PoisonError::into_inner).insert(sealed.generation);
+        self.pending_drops.lock().insert(sealed.generation);
         let result = self.write_next_step(key, sealed, RecordState::Free, Value::Empty).await;
         self.deletion_signal.notify_one();
         match result {

@@ -12,8 +12,9 @@ use crate::error::CHANGED_CONCURRENTLY;
 use crate::records::Step;
 use crate::{BrokerError, BrokerResult, Outcome};
 use futures_util::FutureExt as _;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::ids::Generation;
 use tertulia_base::limits::OPERATION_TIMEOUT;
@@ -45,7 +46,7 @@ pub(super) struct Renewals {
 
 impl Renewals {
     fn started_ms(&self) -> MutexGuard<'_, BTreeMap<Generation, u64>> {
-        self.started_ms.lock().unwrap_or_else(PoisonError::into_inner)
+        self.started_ms.lock()
     }
 }
 

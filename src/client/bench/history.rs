@@ -15,9 +15,9 @@
 //!
 //! The lines are unordered.
 
+use parking_lot::Mutex;
 use std::fmt::Write as _;
 use std::io::{self, Write};
-use std::sync::{Mutex, PoisonError};
 
 /// A client operation.
 #[derive(Clone, Copy, Debug)]
@@ -60,7 +60,7 @@ impl History {
     /// Writes one line per operation. `ops` is not evaluated if the history is disabled.
     pub fn record(&self, span: Span, ops: impl Iterator<Item = (HistoryOp, String)>) {
         let Some(sink) = &self.0 else { return };
-        let mut sink = sink.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sink = sink.lock();
         let Sink { out, error, line } = &mut *sink;
         for (op, message) in ops {
             if error.is_some() {
@@ -78,7 +78,7 @@ impl History {
     /// Returns the first write error. The history is truncated at that point.
     pub fn finish(&self) -> io::Result<()> {
         let Some(sink) = &self.0 else { return Ok(()) };
-        let mut sink = sink.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sink = sink.lock();
         match sink.error.take() {
             Some(first_error) => Err(first_error),
             None => sink.out.flush(),
@@ -118,7 +118,7 @@ mod tests {
 
     impl Write for SharedBuffer {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            self.0.lock().unwrap().write(bytes)
+            self.0.lock().write(bytes)
         }
         fn flush(&mut self) -> io::Result<()> {
             Ok(())
@@ -137,7 +137,7 @@ mod tests {
         ];
         history.record(span, ops.into_iter().map(|(op, name)| (op, name.to_owned())));
         history.finish().unwrap();
-        let text = String::from_utf8(file.0.lock().unwrap().clone()).unwrap();
+        let text = String::from_utf8(file.0.lock().clone()).unwrap();
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(
             lines[0],

@@ -3,8 +3,8 @@
 //! A message is identified by its producer and a sequence number, so it takes only three bits to
 //! track.
 
+use parking_lot::{Mutex, MutexGuard};
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 
 /// Identifies a message of this run.
@@ -130,7 +130,7 @@ impl MessageLedger {
     }
 
     fn state(&self, producer: usize) -> MutexGuard<'_, ProducerState> {
-        self.producers[producer].lock().unwrap_or_else(PoisonError::into_inner)
+        self.producers[producer].lock()
     }
 
     /// Allocates a producer's next `count` sequence numbers and returns the first. Must be called
@@ -261,7 +261,8 @@ mod tests {
         fn ledger_matches_a_set_based_model(steps in prop::collection::vec(step(), 0..300)) {
             let ledger = MessageLedger::new(PRODUCERS);
             let mut next = [0; PRODUCERS];
-            let (mut attempted, mut responded) = (BTreeSet::new(), BTreeSet::new());
+            let mut attempted = BTreeSet::new();
+            let mut responded = BTreeSet::new();
             let (mut stored, mut rejected, mut received) =
                 (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
             for step in steps {

@@ -6,9 +6,10 @@ use super::pace::RunClock;
 use super::plan::Plan;
 use super::report::Latencies;
 use crate::{Call, Client, Connection, Problem, Response, TransportError, retry_delay};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// The maximum number of attempts per request.
@@ -72,7 +73,7 @@ pub(super) struct Run {
 
 impl Run {
     pub fn stats(&self) -> MutexGuard<'_, Measurements> {
-        self.stats.lock().unwrap_or_else(PoisonError::into_inner)
+        self.stats.lock()
     }
 
     pub fn end_ns(&self) -> u64 {

@@ -5,8 +5,9 @@ use super::ping;
 use async_trait::async_trait;
 use chitchat::transport::{Socket, Transport};
 use chitchat::{ChitchatMessage, Deserializable as _, Serializable as _};
+use parking_lot::Mutex;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::env::{Clock, DatagramSocket};
 use tertulia_base::limits;
@@ -40,7 +41,7 @@ impl EncryptedTransport {
 #[async_trait]
 impl Transport for EncryptedTransport {
     async fn open(&self, _addr: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
-        let socket = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let socket = self.0.lock().take();
         Ok(Box::new(socket.ok_or_else(|| anyhow::anyhow!("the gossip socket is already in use"))?))
     }
 }

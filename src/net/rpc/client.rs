@@ -8,10 +8,11 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{SplitSink, SplitStream};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tertulia_base::boxed;
 use tertulia_base::env::{ByteStream, Spawn};
@@ -64,12 +65,12 @@ struct Connection {
 impl Connection {
     /// Runs `f` on the in-flight calls. Returns `None` if the connection is closed.
     fn with<T>(&self, f: impl FnOnce(&mut InFlightCalls) -> T) -> Option<T> {
-        self.in_flight.lock().unwrap_or_else(PoisonError::into_inner).as_mut().map(f)
+        self.in_flight.lock().as_mut().map(f)
     }
 
     fn close(&self) {
         self.closed.cancel();
-        self.in_flight.lock().unwrap_or_else(PoisonError::into_inner).take();
+        self.in_flight.lock().take();
     }
 
     fn stalls_at(&self) -> Option<Instant> {

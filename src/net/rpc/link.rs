@@ -10,9 +10,10 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use metrics::Counter;
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tertulia_base::env::{Rng, Spawn};
 use tertulia_base::ids::NodeId;
@@ -185,7 +186,7 @@ impl ClassConnection {
         let Some(health) = self.deps.health.as_ref().filter(|_| self.class.is_monitored()) else {
             return;
         };
-        let mut issues = self.issues.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut issues = self.issues.lock();
         if is_present {
             issues.insert((issue, self.class));
         } else {

@@ -4,10 +4,11 @@
 use super::dial_failures::{is_hangup, is_secret_mismatch, secret_hint};
 use super::handshake::{Handshake, HandshakeError, LocalIdentity, NO_CLUSTER, connection_format};
 use super::{Class, ClientPool, Handler, PeerAddress, serve};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::boxed;
 use tertulia_base::connections::{ConnectionPermit, Connections};
@@ -89,7 +90,7 @@ struct LogLimiter(Mutex<BTreeMap<(IpAddr, String), Instant>>);
 
 impl LogLimiter {
     fn should_log(&self, from: IpAddr, error: &AcceptError) -> bool {
-        let mut logged = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged = self.0.lock();
         logged.retain(|_, logged_at| logged_at.elapsed() < LOG_WINDOW);
         let key = (from, error.to_string());
         let should_log = logged.len() < LOGS_PER_WINDOW_MAX && !logged.contains_key(&key);
@@ -233,10 +234,6 @@ impl ServerState {
         let peer = self.server.local.accept_handshake(&mut stream, cert_node).await?;
         Ok((stream, peer))
     }
-
-    fn connections(&self) -> std::sync::MutexGuard<'_, InboundConnections> {
-        self.connections.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// Keeps a connection registered and counted while it is being served.
@@ -252,7 +249,7 @@ impl ConnectionGuard {
         let key = (peer.node, peer.class, peer.cluster != NO_CLUSTER);
         let replaced = CancellationToken::new();
         {
-            let mut connections = state.connections();
+            let mut connections = state.connections.lock();
             match connections.get(&key) {
                 // This is a delayed connection from an earlier incarnation of the node.
                 Some((incarnation, _)) if *incarnation > peer.incarnation => {
@@ -274,7 +271,7 @@ impl ConnectionGuard {
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         metrics::gauge!("tertulia_peer_connections").decrement(1.0);
-        let mut connections = self.state.connections();
+        let mut connections = self.state.connections.lock();
         // Check under the lock, so that a newer connection's entry is not removed.
         if !self.replaced.is_cancelled() {
             connections.remove(&self.key);

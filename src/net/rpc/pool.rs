@@ -2,8 +2,9 @@
 
 use super::RpcClient;
 use crate::health::HealthTracker;
+use parking_lot::RwLock;
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use tertulia_base::ids::NodeId;
 
 type ClientFactory = Box<dyn Fn(NodeId) -> Arc<dyn RpcClient> + Send + Sync>;
@@ -39,7 +40,7 @@ impl ClientPool {
 
     /// Ends the reconnect backoff of a node's client, if it has one.
     pub fn reconnect_now(&self, node: NodeId) {
-        let clients = self.0.clients.read().unwrap_or_else(PoisonError::into_inner);
+        let clients = self.0.clients.read();
         if let Some(client) = clients.get(&node) {
             client.reconnect_now();
         }
@@ -47,12 +48,12 @@ impl ClientPool {
 
     /// Returns the client for a node, creating it if necessary.
     pub fn get(&self, node: NodeId) -> Arc<dyn RpcClient> {
-        let clients = self.0.clients.read().unwrap_or_else(PoisonError::into_inner);
+        let clients = self.0.clients.read();
         if let Some(client) = clients.get(&node) {
             return client.clone();
         }
         drop(clients);
-        let mut clients = self.0.clients.write().unwrap_or_else(PoisonError::into_inner);
+        let mut clients = self.0.clients.write();
         clients.entry(node).or_insert_with(|| (self.0.factory)(node)).clone()
     }
 }

@@ -7,9 +7,10 @@ use crate::health::HealthTracker;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::boxed;
 use tertulia_base::encode::encode;
@@ -168,14 +169,14 @@ impl Jobs {
 
     /// Cancels a call and frees its slot immediately, because the next call may follow at once.
     fn cancel(&self, id: u64) {
-        let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut running = self.running.lock();
         if let Some(cancel) = running.remove(&id) {
             cancel.cancel();
         }
     }
 
     fn count(&self) -> usize {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner).len()
+        self.running.lock().len()
     }
 
     /// Registers a call before it is spawned, so that a burst of calls cannot bypass the
@@ -188,12 +189,12 @@ impl Jobs {
         };
         let running = self.running.clone();
         let cancel = self.cancel.child_token();
-        running.lock().unwrap_or_else(PoisonError::into_inner).insert(id, cancel.clone());
+        running.lock().insert(id, cancel.clone());
         Job { id, running, cancel, outbox: self.outbox.clone(), permit }
     }
 
     fn is_running(&self, id: u64) -> bool {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner).contains_key(&id)
+        self.running.lock().contains_key(&id)
     }
 }
 
@@ -222,7 +223,7 @@ impl Job {
         drop(self.permit);
         {
             // A canceled call is already unregistered, and its id may belong to a new call.
-            let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut running = self.running.lock();
             if !self.cancel.is_cancelled() {
                 running.remove(&self.id);
             }

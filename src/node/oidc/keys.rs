@@ -4,10 +4,11 @@ use crate::config::{MappedAccess, OidcSettings};
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::jwk::{AlgorithmParameters, EllipticCurve, Jwk, KeyOperations, PublicKeyUse};
 use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, Header, Validation};
+use parking_lot::Mutex;
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use tertulia_base::limits::{OIDC_CACHED_TOKENS_MAX, OIDC_KEYS_PER_TOKEN_MAX};
 use tertulia_broker::access::oidc::TokenClaims;
 use tertulia_broker::{BrokerError, BrokerResult};
@@ -114,7 +115,7 @@ impl KeySet {
 
     pub(super) fn cached(&self, token: &str) -> Option<Arc<TokenClaims>> {
         let hash: [u8; 32] = Sha256::digest(token.as_bytes()).into();
-        self.verified.lock().unwrap_or_else(PoisonError::into_inner).get(&hash).cloned()
+        self.verified.lock().get(&hash).cloned()
     }
 
     /// Verifies a token and caches the result.
@@ -146,7 +147,7 @@ impl KeySet {
             key_fingerprint: key.fingerprint,
             ..map_claims(&payload, settings)?
         });
-        let mut verified = self.verified.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut verified = self.verified.lock();
         // Starting over costs one signature check for each token that is still in use.
         if verified.len() >= OIDC_CACHED_TOKENS_MAX {
             verified.clear();

@@ -4,9 +4,9 @@
 //! The first record of a kind is logged at once. Its repeats are counted, and the count is logged
 //! once a minute as a record with the same fields. Records of changes are never folded.
 
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tertulia_broker::audit::{AuditClass, AuditRecord};
 use tokio::time::Instant;
@@ -131,13 +131,9 @@ impl AuditRepeats {
         }))
     }
 
-    fn tables(&self) -> MutexGuard<'_, Tables> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Logs the counts of the records last logged at least `age` ago.
     pub(super) fn log_counts(&self, age: Duration) {
-        let due = self.tables().take_counts(age);
+        let due = self.0.lock().take_counts(age);
         for record in due {
             record.log(AuditClass::Count);
         }
@@ -156,7 +152,7 @@ impl<S: Subscriber> Layer<S> for AuditFilter {
         };
         let mut fields = RecordFields(AuditRecord::default());
         event.record(&mut fields);
-        let should_log = admit(&mut self.0.tables(), fields.0);
+        let should_log = admit(&mut self.0.0.lock(), fields.0);
         if !should_log {
             metrics::counter!("tertulia_audit_records_folded_total").increment(1);
         }
@@ -200,7 +196,7 @@ mod tests {
     #[test]
     fn flood_is_counted_exactly_in_bounded_memory() {
         let repeats = AuditRepeats::new();
-        let mut tables = repeats.tables();
+        let mut tables = repeats.0.lock();
         let logged = (0..20_000).filter(|n| tables.admit(denial(n % 5_000, *n))).count();
         assert_eq!((logged, tables.overflow.len()), (RECORDS_MAX, SOURCE_COUNTS_MAX + 1));
         let counted: u64 = tables.take_counts(Duration::ZERO).iter().map(|it| it.count).sum();
@@ -214,7 +210,7 @@ mod tests {
     #[test]
     fn one_source_cannot_hide_the_denials_of_another() {
         let repeats = AuditRepeats::new();
-        let mut tables = repeats.tables();
+        let mut tables = repeats.0.lock();
         let logged = (0..5_000).filter(|n| tables.admit(denial(1, *n))).count();
         assert_eq!(logged, RECORDS_PER_SOURCE_MAX);
         assert!(tables.admit(denial(2, 0)));
@@ -224,12 +220,12 @@ mod tests {
     fn counts_and_admin_reads_are_logged_once_per_window() {
         let repeats = AuditRepeats::new();
         for is_first in [true, false, false] {
-            assert_eq!(repeats.tables().admit(denial(1, 1)), is_first);
-            assert_eq!(repeats.tables().admit_admin_read(denial(1, 1)), is_first);
+            assert_eq!(repeats.0.lock().admit(denial(1, 1)), is_first);
+            assert_eq!(repeats.0.lock().admit_admin_read(denial(1, 1)), is_first);
         }
-        assert!(repeats.tables().take_counts(Duration::MAX).is_empty());
-        let counts = repeats.tables().take_counts(Duration::ZERO);
+        assert!(repeats.0.lock().take_counts(Duration::MAX).is_empty());
+        let counts = repeats.0.lock().take_counts(Duration::ZERO);
         assert_eq!(counts, [AuditRecord { count: 2, ..denial(1, 1) }]);
-        assert!(repeats.tables().admit_admin_read(denial(1, 1)));
+        assert!(repeats.0.lock().admit_admin_read(denial(1, 1)));
     }
 }

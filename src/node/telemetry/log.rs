@@ -6,8 +6,8 @@
 
 use super::audit::{AuditFilter, AuditRepeats};
 use super::repeats::{RepeatFilter, Repeats};
+use parking_lot::{Condvar, Mutex};
 use std::io::{self, Write};
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tertulia_base::limits::{LOG_DEDUP_WINDOW, LOG_WAITING_BYTES_MAX};
 use tertulia_broker::audit::{AUDIT_TARGET, AuditClass};
@@ -77,7 +77,7 @@ pub fn init_log(format: LineFormat, directives: &str) -> Result<(), LogError> {
         reason = "the log thread outlives the runtime and is not used in simulations"
     )]
     std::thread::Builder::new().name("log".to_owned()).spawn(write_lines)?;
-    QUEUE.backlog().has_writer = true;
+    QUEUE.backlog.lock().has_writer = true;
     std::panic::set_hook(Box::new(|panic| {
         QUEUE.push(format!("{panic}\n{}\n", std::backtrace::Backtrace::capture()).as_bytes(), None);
         // A panic on the main thread exits the process. Other panics are caught, and their threads
@@ -98,7 +98,7 @@ fn build_filter(directives: &str) -> Result<EnvFilter, tracing_subscriber::filte
 /// Writes the remaining log lines and then `exit_message` to standard error. If logging is
 /// initialized, this takes at most one second.
 pub fn flush_log(exit_message: &str) {
-    if !QUEUE.backlog().has_writer {
+    if !QUEUE.backlog.lock().has_writer {
         let _ = io::stderr().write_all(exit_message.as_bytes());
         return;
     }
@@ -114,7 +114,7 @@ fn write_lines() {
     loop {
         let (lines, audit_records) = QUEUE.take();
         let is_written = !lines.is_empty() && io::stderr().write_all(&lines).is_ok();
-        let mut backlog = QUEUE.backlog();
+        let mut backlog = QUEUE.backlog.lock();
         if is_written {
             metrics::counter!("tertulia_audit_records_written_total").increment(audit_records);
         } else {
@@ -176,10 +176,6 @@ impl LogBacklog {
 }
 
 impl LogQueue {
-    fn backlog(&self) -> MutexGuard<'_, LogBacklog> {
-        self.backlog.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Queues a line, or drops it if the queue is full. `class` is set for an audit record.
     fn push(&self, line: &[u8], class: Option<AuditClass>) {
         let bytes_max = match class {
@@ -187,7 +183,7 @@ impl LogQueue {
             Some(AuditClass::Repeatable | AuditClass::Count) => DENIAL_BACKLOG_BYTES_MAX,
             Some(AuditClass::Change | AuditClass::AdminRead) => CHANGE_BACKLOG_BYTES_MAX,
         };
-        let mut backlog = self.backlog();
+        let mut backlog = self.backlog.lock();
         let audit_records = u64::from(class.is_some());
         if backlog.lines.len() + line.len() > bytes_max {
             return backlog.count_dropped(line, audit_records);
@@ -202,19 +198,15 @@ impl LogQueue {
     /// Takes all queued lines and the number of audit records among them. Returns an empty buffer
     /// if none arrive within [`REPEAT_CHECK_INTERVAL`].
     fn take(&self) -> (Vec<u8>, u64) {
-        let wait_result =
-            self.changed.wait_timeout_while(self.backlog(), REPEAT_CHECK_INTERVAL, |it| {
-                it.lines.is_empty()
-            });
-        let (mut backlog, _) = wait_result.unwrap_or_else(PoisonError::into_inner);
+        let mut backlog = self.backlog.lock();
+        self.changed.wait_while_for(&mut backlog, |it| it.lines.is_empty(), REPEAT_CHECK_INTERVAL);
         backlog.is_writing = true;
         (std::mem::take(&mut backlog.lines), std::mem::take(&mut backlog.audit_records))
     }
 
     fn flush_within(&self, timeout: Duration) {
-        drop(self.changed.wait_timeout_while(self.backlog(), timeout, |it| {
-            it.is_writing || !it.lines.is_empty()
-        }));
+        let is_busy = |it: &mut LogBacklog| it.is_writing || !it.lines.is_empty();
+        self.changed.wait_while_for(&mut self.backlog.lock(), is_busy, timeout);
     }
 }
 

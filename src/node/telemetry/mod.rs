@@ -14,7 +14,7 @@ pub use log::{LineFormat, LogError, flush_log, init_log};
 
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
 use names::{METRICS, Metric, MetricKind};
-use std::sync::{Mutex, PoisonError};
+use parking_lot::Mutex;
 
 /// A handle to the process's metrics recorder.
 #[derive(Clone)]
@@ -46,7 +46,7 @@ pub struct MetricsError(#[from] BuildError);
 /// Returns an error if a different recorder is already installed.
 pub fn install() -> Result<Metrics, MetricsError> {
     static INSTALLED: Mutex<Option<Metrics>> = Mutex::new(None);
-    let mut installed = INSTALLED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut installed = INSTALLED.lock();
     if let Some(metrics) = installed.as_ref() {
         return Ok(metrics.clone());
     }

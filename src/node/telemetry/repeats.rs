@@ -3,9 +3,9 @@
 //! Without this, a client in a retry loop could cause thousands of log lines per second and fill
 //! the disk.
 
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fmt::{Debug, Write as _};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tertulia_base::limits::LOG_VARIANTS_MAX;
 use tertulia_broker::audit::AUDIT_TARGET;
@@ -41,7 +41,7 @@ impl Repeats {
     fn admit(&self, metadata: &'static Metadata<'static>, line: LineText) -> bool {
         let LineText { mut text, failure, address } = line;
         text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));
-        let mut by_kind = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut by_kind = self.0.lock();
         let variants = by_kind.entry((metadata.name(), failure.clone())).or_default();
         let is_known = variants.contains_key(&text);
         let should_log = !is_known && variants.len() < LOG_VARIANTS_MAX;
@@ -63,7 +63,7 @@ impl Repeats {
     /// not recurred.
     pub(super) fn log_counts(&self, age: Duration) {
         let mut due = Vec::new();
-        let mut by_kind = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut by_kind = self.0.lock();
         for variants in by_kind.values_mut() {
             variants.retain(|text, repeat| {
                 let elapsed = repeat.logged_at.elapsed();

@@ -7,9 +7,9 @@ use hyper::client::conn::http1;
 use hyper::http::response::Parts;
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::VecDeque;
 use std::pin::{Pin, pin};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tertulia_base::env::ByteStream;
 use tertulia_base::tasks::{Step, Wake};
@@ -89,7 +89,7 @@ pub(super) struct Pool(Mutex<VecDeque<Idle>>);
 impl Pool {
     /// Locks the pool and closes its expired connections.
     fn lock(&self) -> MutexGuard<'_, VecDeque<Idle>> {
-        let mut idle = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.0.lock();
         let expired = idle.partition_point(|it| it.since.elapsed() >= IDLE_TIMEOUT);
         idle.drain(..expired);
         idle

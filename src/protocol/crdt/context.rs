@@ -385,7 +385,9 @@ mod tests {
                            b in prop::collection::vec(0..102u64, 0..40),
                            c in prop::collection::vec(0..102u64, 0..40)) {
             let join = |left: &DotSet, right: &DotSet| { let mut left = left.clone(); left.merge(right); left };
-            let (a, b, c) = (set(&a), set(&b), set(&c));
+            let a = set(&a);
+            let b = set(&b);
+            let c = set(&c);
             prop_assert_eq!(join(&a, &b), join(&b, &a));
             prop_assert_eq!(join(&join(&a, &b), &c), join(&a, &join(&b, &c)));
             prop_assert_eq!(join(&a, &a), a.clone());
@@ -398,7 +400,8 @@ mod tests {
         #[test]
         fn intersection_contains_common_dots(a in prop::collection::vec(0..102u64, 0..60),
                                              b in prop::collection::vec(0..102u64, 0..60)) {
-            let (a, b) = (set(&a), set(&b));
+            let a = set(&a);
+            let b = set(&b);
             let result = a.intersection(&b);
             prop_assert_eq!(&result, &b.intersection(&a));
             for n in 0..90 {
@@ -410,7 +413,8 @@ mod tests {
         #[test]
         fn subtract_removes_exactly_the_common_dots(a in prop::collection::vec(0..90u64, 0..60),
                                                     b in prop::collection::vec(0..102u64, 0..60)) {
-            let (before, other) = (set(&a), set(&b));
+            let before = set(&a);
+            let other = set(&b);
             let mut remaining = before.clone();
             let removed = remaining.subtract(&other);
             for n in 0..90 {
@@ -424,7 +428,8 @@ mod tests {
         #[test]
         fn subtracting_a_superset_leaves_nothing(a in prop::collection::vec(0..102u64, 0..60),
                                          b in prop::collection::vec(0..102u64, 0..60)) {
-            let (a, b) = (set(&a), set(&b));
+            let a = set(&a);
+            let b = set(&b);
             let mut union = a.clone();
             union.merge(&b);
             let mut difference = a;

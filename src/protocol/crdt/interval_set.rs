@@ -269,7 +269,9 @@ mod tests {
             b in prop::collection::vec((0..2u8, 0..60u64, any::<u64>()), 0..30),
             c in prop::collection::vec((0..2u8, 0..60u64, any::<u64>()), 0..30),
         ) {
-            let (a, b, c) = (build_set_and_model(&a).0, build_set_and_model(&b).0, build_set_and_model(&c).0);
+            let a = build_set_and_model(&a).0;
+            let b = build_set_and_model(&b).0;
+            let c = build_set_and_model(&c).0;
             let join = |x: &IntervalSet, y: &IntervalSet| { let mut x = x.clone(); x.merge(y); x };
             prop_assert_eq!(join(&a, &b), join(&b, &a));
             prop_assert_eq!(join(&join(&a, &b), &c), join(&a, &join(&b, &c)));

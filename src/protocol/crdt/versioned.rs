@@ -67,7 +67,9 @@ mod tests {
         fn f8_join_is_commutative_associative_and_idempotent(a: u64, b: u64, c: u64, small: u64) {
             // Also use small versions, so that equal versions occur.
             for (a, b, c) in [(a, b, c), (small % 3, a % 3, b % 3)] {
-                let (a, b, c) = (at_version(a), at_version(b), at_version(c));
+                let a = at_version(a);
+                let b = at_version(b);
+                let c = at_version(c);
                 prop_assert_eq!(join(a.clone(), b.clone()), join(b.clone(), a.clone()));
                 let left = join(join(a.clone(), b.clone()), c.clone());
                 let right = join(a.clone(), join(b.clone(), c.clone()));

@@ -204,7 +204,8 @@ mod tests {
     proptest! {
         #[test]
         fn behaves_like_a_map_of_sizes(ops in prop::collection::vec((0..2_000u64, 0..9usize), 0..300)) {
-            let (mut sizes, mut map) = (Sizes::default(), BTreeMap::new());
+            let mut sizes = Sizes::default();
+            let mut map = BTreeMap::new();
             for (n, bytes) in ops {
                 let dot = if n % 7 == 0 {
                     Dot::Keyed(KeyedId([u8::try_from(n % 251).unwrap_or(0); 16]))

@@ -320,7 +320,9 @@ proptest! {
     #[test]
     fn single_replica_upholds_invariants(steps in prop::collection::vec(step(), 1..120)) {
         let mut replica = TestReplica::new();
-        let (mut now, mut wall_ms, mut incarnation) = (0u64, 0u64, 1u64);
+        let mut now = 0u64;
+        let mut wall_ms = 0u64;
+        let mut incarnation = 1u64;
         let mut unsettled: BTreeSet<Dot> = BTreeSet::new();
         let mut acked: BTreeSet<Dot> = BTreeSet::new();
         let mut fences: BTreeMap<Dot, u64> = BTreeMap::new();

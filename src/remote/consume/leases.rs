@@ -4,10 +4,10 @@ use crate::broker::RemoteBroker;
 use crate::parsers::Source;
 use bytes::Bytes;
 use hyper::Method;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tertulia_base::limits;
 use tertulia_base::rng::{Rng, SystemRng};
@@ -240,7 +240,7 @@ impl LeaseClient {
     }
 
     fn take_connection(&self) -> RemoteBroker {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.idle.lock();
         let last = idle.len() - 1;
         if last == 0 {
             let spare = idle[0].fork();
@@ -250,7 +250,7 @@ impl LeaseClient {
     }
 
     fn return_connection(&self, broker: RemoteBroker) {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.idle.lock();
         // After a failover, later requests skip the failed node too.
         idle.retain(|other| other.endpoint() == broker.endpoint());
         idle.push(broker);

@@ -1,7 +1,7 @@
 //! Summarizes expiries in the log, so that none is silent and many do not flood it.
 
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -59,7 +59,7 @@ impl ExpiryLog {
             return;
         }
         let mut name = name();
-        let mut summary = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut summary = self.0.lock();
         if summary.by_name.len() >= NAMES_MAX && !summary.by_name.contains_key(&name) {
             name = "all others".to_owned();
         }
@@ -69,7 +69,7 @@ impl ExpiryLog {
     }
 
     pub(super) fn flush_if_due(&self) {
-        let mut summary = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut summary = self.0.lock();
         if summary.logged_at.is_none_or(|at| at.elapsed() >= INTERVAL) {
             summary.flush();
         }

@@ -9,10 +9,11 @@ use super::stats::{Kept, OLDEST_SCAN_TIMEOUT, SyncState};
 use super::wire::{ForwardRequest, ForwardResult};
 use crate::replica::stream_cell::StreamCell;
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::env::blocking;
 use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
@@ -52,7 +53,7 @@ impl Operations {
     /// Returns the stats of all loaded readers, largest backlog first. The result is cached long
     /// enough that counting uses at most 5% of a core.
     pub fn loaded_reader_stats(&self) -> Arc<[ReaderStats]> {
-        let mut cache = self.stats_cache.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.stats_cache.0.lock();
         let started_at = Instant::now();
         cache.take_if(|(expires_at, _)| *expires_at <= started_at);
         let count = || {
@@ -65,7 +66,7 @@ impl Operations {
     /// Clears the cache, so that the next call counts again.
     #[cfg(any(test, feature = "checks"))]
     pub fn clear_stats_cache(&self) {
-        self.stats_cache.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        self.stats_cache.0.lock().take();
     }
 
     fn compute_reader_stats(&self) -> Vec<ReaderStats> {

@@ -7,8 +7,8 @@
 use super::Operations;
 use super::send::{Dedup, NewMessage};
 use crate::quorum::coordinator::StreamRef;
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tertulia_base::clock::Clock as _;
 use tertulia_base::ids::Generation;
@@ -30,10 +30,10 @@ pub(super) struct SendIdBudget {
 
 impl SendIdBudget {
     fn try_take(&self, stream: Generation, count: usize) -> bool {
-        if self.suspended.lock().unwrap_or_else(PoisonError::into_inner).contains(&stream) {
+        if self.suspended.lock().contains(&stream) {
             return false;
         }
-        let mut period = self.period.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut period = self.period.lock();
         period.take_if(|(started, _)| started.elapsed() >= Duration::from_secs(1));
         let (_, used) = period.get_or_insert_with(|| (Instant::now(), 0));
         let fits = *used + count <= SEND_IDS_PER_SECOND_MAX;
@@ -45,7 +45,7 @@ impl SendIdBudget {
 impl Operations {
     /// Stops generating ids for sends to `streams`, and resumes it for all other streams.
     pub fn suspend_send_ids(&self, streams: BTreeSet<Generation>) {
-        *self.send_ids.suspended.lock().unwrap_or_else(PoisonError::into_inner) = streams;
+        *self.send_ids.suspended.lock() = streams;
     }
 
     /// Returns a copy of `messages` in which those without a key have a generated id. Returns `None`

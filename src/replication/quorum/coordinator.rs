@@ -11,10 +11,11 @@ use super::responses::response_channel;
 use super::spares::{SpareRound, Spares};
 use crate::replica::{Replica, StoreFailed};
 use futures_util::FutureExt as _;
+use parking_lot::RwLock;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::boxed;
 use tertulia_base::cluster_clock::ClusterClock;
@@ -159,7 +160,7 @@ impl Coordinator {
         replicas: usize,
     ) -> Option<StreamRef> {
         let cached = {
-            let streams = self.streams.read().unwrap_or_else(PoisonError::into_inner);
+            let streams = self.streams.read();
             streams.get(&generation).cloned()
         };
         let layout = self.deps.layouts.current();
@@ -171,7 +172,7 @@ impl Coordinator {
                     None => self.deps.keys.unwrap(generation, wrapped_key)?,
                 };
                 let view = layout.placement.view_of(generation, replicas);
-                let mut streams = self.streams.write().unwrap_or_else(PoisonError::into_inner);
+                let mut streams = self.streams.write();
                 streams.insert(generation, (key.clone(), view.clone()));
                 (key, view)
             }
@@ -228,7 +229,7 @@ impl Coordinator {
 
     /// Drops the cached key and the in-memory state of a deleted stream.
     pub fn forget(&self, generation: Generation) {
-        self.streams.write().unwrap_or_else(PoisonError::into_inner).remove(&generation);
+        self.streams.write().remove(&generation);
         self.deps.replica.forget(generation);
     }
 

@@ -3,8 +3,9 @@
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use parking_lot::RwLock;
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::encode::encode;
 use tertulia_base::ids::NodeId;
@@ -113,18 +114,18 @@ impl Peers {
 
     /// Adds a peer.
     pub fn insert(&mut self, node: NodeId, peer: Arc<dyn Peer>) {
-        self.cache.write().unwrap_or_else(PoisonError::into_inner).insert(node, peer);
+        self.cache.write().insert(node, peer);
     }
 
     /// Returns the replica on a node, creating its peer on first use.
     pub fn get(&self, node: NodeId) -> Option<Arc<dyn Peer>> {
-        let cache = self.cache.read().unwrap_or_else(PoisonError::into_inner);
+        let cache = self.cache.read();
         if let Some(peer) = cache.get(&node) {
             return Some(peer.clone());
         }
         drop(cache);
         let client = self.clients.as_ref()?.get(node);
-        let mut cache = self.cache.write().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.cache.write();
         Some(cache.entry(node).or_insert_with(|| Arc::new(RemotePeer::from_arc(client))).clone())
     }
 

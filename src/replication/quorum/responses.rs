@@ -2,7 +2,8 @@
 //! arrived to decide the outcome.
 
 use super::peers::CallError;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
+use std::sync::Arc;
 use std::task::{Poll, Waker};
 use tertulia_base::ids::NodeId;
 use tertulia_protocol::op::Response;
@@ -26,7 +27,7 @@ pub(crate) struct ResponseSender(Arc<Mutex<ResponseQueue>>);
 pub(crate) struct ResponseReceiver(Arc<Mutex<ResponseQueue>>);
 
 fn lock(state: &Mutex<ResponseQueue>) -> MutexGuard<'_, ResponseQueue> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
+    state.lock()
 }
 
 /// Creates the channel for one request. The receiver is not woken until `min_responses` replicas

@@ -9,8 +9,9 @@
 //! round runs without spares, to check whether they are still the slowest.
 
 use super::batching::PeerCall;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::ids::NodeId;
 use tertulia_protocol::op::Request;
@@ -94,14 +95,10 @@ impl Spares {
         PeerCall::is_batchable(request) && request.size_hint() <= REQUEST_BYTES_MAX
     }
 
-    fn stats(&self) -> MutexGuard<'_, BTreeMap<Vec<NodeId>, RoundStats>> {
-        self.stats.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Starts a round that needs only a majority of `replicas`.
     pub(super) fn start_round(&self, replicas: &[NodeId]) -> SpareRound {
         let started_at = Instant::now();
-        let stats = self.stats();
+        let stats = self.stats.lock();
         let recent =
             stats.get(replicas).filter(|it| started_at < it.measured_at + RESELECTION_INTERVAL);
         let (slowest, average) =
@@ -134,7 +131,7 @@ impl Spares {
         pending: Vec<NodeId>,
     ) {
         let now = Instant::now();
-        let mut stats = self.stats();
+        let mut stats = self.stats.lock();
         let elapsed = (now - round.started_at).min(SPARE_SYNC_DELAY);
         let slowest = if 2 * pending.len() < replicas.len() { pending } else { Vec::new() };
         let Some(entry) = stats.get_mut(replicas) else {
@@ -220,6 +217,6 @@ mod tests {
         assert_eq!(permits.len(), CALLS_MAX);
         advance(2 * RESELECTION_INTERVAL).await;
         spares.finish_round(&spares.start_round(&NODES[1..]), &NODES[1..], Vec::new());
-        assert_eq!(spares.stats().len(), 1);
+        assert_eq!(spares.stats.lock().len(), 1);
     }
 }

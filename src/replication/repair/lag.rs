@@ -9,9 +9,10 @@ use super::{NEXT_ROUND, REPAIR_TASK, RepairError, RepairRequest, RepairResponse,
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::stream_cell::StreamCell;
 use futures_util::stream::{self, StreamExt as _};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tertulia_base::ids::{Generation, NodeId};
 use tertulia_base::limits::REPLICA_LAG_THRESHOLD;
@@ -112,7 +113,7 @@ impl Task for LagProbes {
 impl Repairer {
     /// Returns the lagging replicas as of the last probes.
     pub(crate) fn lagging(&self) -> MutexGuard<'_, LagByPeer> {
-        self.lag.lagging.lock().unwrap_or_else(PoisonError::into_inner)
+        self.lag.lagging.lock()
     }
 
     /// Starts measuring a peer's lag, for as long as it is in the layout.

@@ -7,7 +7,7 @@ use crate::replica::Replica;
 use crate::replica::rows::ROW_BYTES;
 use crate::replica::stream_cell::StreamCell;
 use std::collections::BTreeSet;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, NodeId};
 use tertulia_protocol::crdt::context::DotSet;
@@ -26,7 +26,7 @@ struct Claim {
 impl Claim {
     /// Claims those `messages` that are not already being pulled from another peer.
     fn acquire(cell: &Arc<StreamCell>, mut messages: DotSet) -> Self {
-        let mut missing = cell.missing.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut missing = cell.missing.lock();
         messages.subtract(&missing.being_pulled);
         missing.being_pulled.merge(&messages);
         Self { cell: cell.clone(), messages }
@@ -35,7 +35,7 @@ impl Claim {
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        let mut missing = self.cell.missing.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut missing = self.cell.missing.lock();
         missing.being_pulled.subtract(&self.messages);
     }
 }
@@ -145,7 +145,7 @@ impl Repairer {
         let sequenced = plan.messages.numbered();
         if skip_in_flight {
             let overdue = {
-                let mut missing = cell.missing.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut missing = cell.missing.lock();
                 missing.record_comparison(peer, sequenced, Instant::now())
             };
             let claim = Claim::acquire(&cell, overdue);

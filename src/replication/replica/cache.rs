@@ -7,9 +7,10 @@
 //! A poisoned cell makes no further decisions, so it is replaced even if it is referenced.
 
 use super::stream_cell::StreamCell;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use tertulia_base::ids::Generation;
 use tertulia_protocol::stream::TokenBuckets;
 use tokio::sync::OnceCell;
@@ -63,7 +64,7 @@ impl LoadedStreams {
         generation: Generation,
         may_create: impl FnOnce() -> bool,
     ) -> Option<CacheSlot> {
-        let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = self.entries.lock();
         if let Some(entry) = entries.streams.get_mut(&generation) {
             entry.is_used = true;
             let poisoned = entry.slot.get().filter(|cell| cell.is_poisoned()).cloned();
@@ -91,44 +92,44 @@ impl LoadedStreams {
     /// Returns the highest sequence number allocated in this incarnation for a stream that was
     /// evicted or cleared, or 0 if there is none.
     pub(crate) fn last_sequence(&self, generation: Generation) -> u64 {
-        let entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let entries = self.entries.lock();
         entries.last_sequences.get(&generation).copied().unwrap_or(0)
     }
 
     /// Saves the highest sequence number of a stream whose rows are about to be deleted. If a
     /// number were reused, other replicas would mistake the new message for the old one [R10].
     pub(crate) fn save_last_sequence(&self, generation: Generation) {
-        let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = self.entries.lock();
         let cell = entries.streams.get(&generation).and_then(|entry| entry.slot.get().cloned());
         cell.into_iter().for_each(|cell| entries.record_sequence(&cell));
     }
 
     /// Removes and returns the token buckets that a stream had when it was evicted.
     pub(crate) fn take_token_buckets(&self, generation: Generation) -> Option<TokenBuckets> {
-        let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = self.entries.lock();
         entries.token_buckets.remove(&generation)
     }
 
     /// Returns a stream's cell if it is loaded.
     pub(crate) fn get(&self, generation: Generation) -> Option<Arc<StreamCell>> {
-        let entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let entries = self.entries.lock();
         entries.streams.get(&generation)?.cell()
     }
 
     /// Returns whether another stream can be loaded without an eviction.
     pub(crate) fn has_capacity(&self) -> bool {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner).streams.len() < self.max
+        self.entries.lock().streams.len() < self.max
     }
 
     /// Returns the cells of all loaded streams.
     pub(crate) fn cells(&self) -> Vec<Arc<StreamCell>> {
-        let entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let entries = self.entries.lock();
         entries.streams.values().filter_map(CachedStream::cell).collect()
     }
 
     /// Removes a stream whose data was deleted.
     pub(crate) fn forget(&self, generation: Generation) {
-        let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = self.entries.lock();
         entries.streams.remove(&generation);
         entries.last_sequences.remove(&generation);
         entries.token_buckets.remove(&generation);

@@ -1,8 +1,8 @@
 //! Schedules the compaction of a stream's context, which closes gaps and prunes old
 //! incarnations [F16].
 
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tertulia_base::ids::LinkId;
 use tertulia_base::limits::{
@@ -40,7 +40,7 @@ impl CompactionSchedule {
     /// Counts messages forwarded over a link. Returns whether to close the gaps they left, and
     /// whether to prune old incarnations as well.
     pub(crate) fn record_forwarded_messages(&self, link: LinkId, copies: usize) -> (bool, bool) {
-        let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut links = self.links.lock();
         let schedule = links.entry(link).or_default();
         schedule.count += copies;
         if schedule.count < CLOSE_GAPS_AFTER_MESSAGES
@@ -58,9 +58,6 @@ impl CompactionSchedule {
     /// Starts a new pruning period for the stream itself if the previous one has elapsed. Returns
     /// whether the caller should prune old incarnations now.
     pub(crate) fn start_pruning_if_due(&self) -> bool {
-        start_period_if_due(
-            &mut self.incarnations_pruned_at.lock().unwrap_or_else(PoisonError::into_inner),
-            FOLD_INCARNATIONS_INTERVAL,
-        )
+        start_period_if_due(&mut self.incarnations_pruned_at.lock(), FOLD_INCARNATIONS_INTERVAL)
     }
 }

@@ -9,10 +9,11 @@ use super::Replica;
 use super::losses::{Loss, LossReports};
 use super::rows::{delete, put};
 use super::scan::STREAM_TABLES;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::ops::Bound;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tertulia_base::boxed;
 use tertulia_base::clock::Clock;
 use tertulia_base::ids::Generation;
@@ -133,8 +134,7 @@ impl CorruptionTracker {
     }
 
     fn update<T>(&self, update: impl FnOnce(&mut BTreeMap<Generation, Stage>) -> T) -> T {
-        let mut streams: MutexGuard<'_, _> =
-            self.streams.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut streams: MutexGuard<'_, _> = self.streams.lock();
         let result = update(&mut streams);
         self.count.store(streams.len(), Ordering::Release);
         result

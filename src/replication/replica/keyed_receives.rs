@@ -1,8 +1,9 @@
 //! The receives with an idempotency key that are running or waiting on a stream. Attempts with the
 //! same key find each other here [F43].
 
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use tertulia_base::ids::RequesterId;
 use tokio::sync::watch;
 
@@ -23,7 +24,7 @@ pub(crate) struct KeyedReceive {
 
 impl KeyedReceives {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<RequesterId, Weak<KeyedReceive>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns the shared state of a request, which is created if no other attempt has it.

@@ -2,10 +2,10 @@
 //! and is part of the node's health until an operator clears it.
 
 use super::rows::{delete, put};
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use tertulia_base::ids::Generation;
 use tertulia_metadata::Catalog;
 use tertulia_protocol::crdt::context::DotSet;
@@ -96,7 +96,7 @@ impl LossReports {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Generation, LossReport>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns the number of reports, and the number of lost messages in them.

@@ -2,10 +2,11 @@
 
 use super::Replica;
 use super::stream_cell::StreamCell;
+use parking_lot::Mutex as Lock;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
-use std::sync::{Arc, Mutex as Lock, PoisonError};
+use std::sync::Arc;
 use tertulia_base::ids::{Generation, NodeId};
 use tertulia_protocol::stream::{MessageId, Position};
 use tokio::sync::Notify;
@@ -35,12 +36,12 @@ struct PeerQueue {
 impl RepairQueue {
     /// Records that a stream has changed on this node.
     pub fn mark_changed(&self, stream: Generation) {
-        self.changed.lock().unwrap_or_else(PoisonError::into_inner).insert(stream);
+        self.changed.lock().insert(stream);
     }
 
     /// Queues a stream for comparison with a peer.
     pub fn push_for(&self, peer: NodeId, stream: Generation) {
-        let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut peers = self.peers.lock();
         let due = peers.entry(peer).or_default();
         if let Entry::Vacant(entry) = due.streams.entry(stream) {
             entry.insert(Instant::now());
@@ -49,22 +50,22 @@ impl RepairQueue {
     }
 
     pub(crate) fn signal_for(&self, peer: NodeId) -> Arc<Notify> {
-        let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut peers = self.peers.lock();
         peers.entry(peer).or_default().signal.clone()
     }
 
     /// Drops the queue of a peer that has left.
     pub(crate) fn remove_peer(&self, peer: NodeId) {
-        self.peers.lock().unwrap_or_else(PoisonError::into_inner).remove(&peer);
+        self.peers.lock().remove(&peer);
     }
 
     pub(crate) fn take_changed_streams(&self) -> BTreeSet<Generation> {
-        std::mem::take(&mut *self.changed.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.changed.lock())
     }
 
     /// Takes up to `max` streams that are due for comparison with a peer.
     pub(crate) fn take_for(&self, peer: NodeId, max: usize) -> BTreeMap<Generation, Instant> {
-        let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut peers = self.peers.lock();
         let Some(PeerQueue { streams, in_progress, last, .. }) = peers.get_mut(&peer) else {
             return BTreeMap::new();
         };
@@ -78,7 +79,7 @@ impl RepairQueue {
 
     /// Records that the streams taken for a peer have been compared. Requeued streams remain due.
     pub(crate) fn finish_round(&self, peer: NodeId) {
-        let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut peers = self.peers.lock();
         peers.entry(peer).or_default().in_progress.clear();
     }
 
@@ -87,7 +88,7 @@ impl RepairQueue {
         peer: NodeId,
         due: impl IntoIterator<Item = (Generation, Instant)>,
     ) {
-        let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut peers = self.peers.lock();
         let streams = &mut peers.entry(peer).or_default().streams;
         for (stream, since) in due {
             let earliest = streams.entry(stream).or_insert(since);
@@ -97,20 +98,20 @@ impl RepairQueue {
 
     /// Returns, for each stream that is due for comparison with a peer, when it became due.
     pub fn due_times(&self, peer: NodeId) -> BTreeMap<Generation, Instant> {
-        let peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let peers = self.peers.lock();
         let Some(due) = peers.get(&peer) else { return BTreeMap::new() };
         due.streams.iter().chain(&due.in_progress).map(|(stream, at)| (*stream, *at)).collect()
     }
 
     /// Returns the number of streams queued for a peer.
     pub(crate) fn len_for(&self, peer: NodeId) -> usize {
-        let peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let peers = self.peers.lock();
         peers.get(&peer).map_or(0, |due| due.streams.len())
     }
 
     /// Returns the number of queued comparisons across all peers.
     pub fn len(&self) -> usize {
-        let peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let peers = self.peers.lock();
         peers.values().map(|due| due.streams.len()).sum()
     }
 

@@ -367,7 +367,8 @@ mod tests {
         #[test]
         fn key_order_matches_dispatch_order(a in any_position(), b in any_position()) {
             let stream = Generation([7; 16]);
-            let (x, y) = (message_key(stream, a), message_key(stream, b));
+            let x = message_key(stream, a);
+            let y = message_key(stream, b);
             prop_assert_eq!(x.cmp(&y), a.cmp(&b));
             prop_assert_eq!(parse_message_key(&x), Some(a));
             let reader = SubscriptionId([9; 16]);

@@ -7,7 +7,7 @@
 //! backlog, and falls by one for every two deliveries. Each replica votes on all sends and leases, so
 //! the nodes need no coordination.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use parking_lot::Mutex;
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
@@ -75,13 +75,9 @@ impl Window {
 }
 
 impl SendThrottle {
-    fn window(&self) -> MutexGuard<'_, Option<Window>> {
-        self.window.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records that `count` messages were leased to a consumer, which left `ready` messages.
     pub(super) fn record_deliveries(&self, count: u64, ready: u64) {
-        let mut guard = self.window();
+        let mut guard = self.window.lock();
         let now = Instant::now();
         let window = guard.get_or_insert_with(|| Window::new(now, ready + count));
         let pairs = (window.deliveries % 2 + count) >> 1;
@@ -98,13 +94,14 @@ impl SendThrottle {
 
     /// Returns the limit on ready messages and the time of the last delivery, if a limit applies.
     fn limit(&self) -> Option<(u64, Instant)> {
-        let limit = self.window().as_ref().and_then(|it| Some((it.limit?, it.last_delivery_at)));
+        let limit =
+            self.window.lock().as_ref().and_then(|it| Some((it.limit?, it.last_delivery_at)));
         limit.filter(|(_, last_delivery_at)| last_delivery_at.elapsed() < WINDOW)
     }
 
     /// Accepts the current backlog, so that later sends do not have to make up for it.
     fn raise_limit(&self, ready: u64) {
-        if let Some(Window { limit: Some(limit), .. }) = &mut *self.window() {
+        if let Some(Window { limit: Some(limit), .. }) = &mut *self.window.lock() {
             *limit = ready.max(*limit);
         }
     }

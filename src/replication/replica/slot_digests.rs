@@ -2,10 +2,10 @@
 //! any stream differs.
 
 use super::{Replica, settings};
+use parking_lot::MutexGuard;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{MutexGuard, PoisonError};
 use tertulia_base::ids::Generation;
 
 /// Identifies a group of streams that have the same replicas.
@@ -100,7 +100,7 @@ fn mix(stream: Generation, digest: u64) -> u64 {
 
 impl Replica {
     pub(crate) fn slots(&self) -> MutexGuard<'_, SlotDigests> {
-        self.slots.lock().unwrap_or_else(PoisonError::into_inner)
+        self.slots.lock()
     }
 
     /// Returns whether a digest is recorded for the stream.

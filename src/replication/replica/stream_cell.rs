@@ -6,11 +6,12 @@ use super::keyed_receives::KeyedReceives;
 use super::missing::MissingMessages;
 use super::routes::Routes;
 use super::send_throttle::SendThrottle;
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, PoisonError};
 use tertulia_base::ids::{Generation, SubscriptionId, UserId};
 use tertulia_base::limits::{self, OPERATION_TIMEOUT};
 use tertulia_base::shares::Ledger;
@@ -61,10 +62,6 @@ impl MemoryBudget {
         self.payload_bytes.load(Relaxed) < limits::PAYLOAD_CACHE_BYTES_MAX
     }
 
-    fn delivery_meta(&self) -> MutexGuard<'_, Ledger<UserId>> {
-        self.delivery_meta.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the number of stored messages that are corrupt.
     pub(crate) fn corrupt_messages(&self) -> usize {
         self.corrupt_messages.load(Relaxed)
@@ -75,7 +72,7 @@ impl MemoryBudget {
             metrics::gauge!("tertulia_payload_cache_bytes").set(total);
         }
         if before.1 != after.1 {
-            let mut delivery_meta = self.delivery_meta();
+            let mut delivery_meta = self.delivery_meta.lock();
             delivery_meta.resize(owner, before.1, after.1);
             metrics::gauge!("tertulia_delivery_metadata_entries").set(delivery_meta.total() as f64);
         }
@@ -117,7 +114,7 @@ pub struct MaintenanceQueue {
 impl MaintenanceQueue {
     /// Adds a stream, unless it is already queued.
     pub fn push(&self, stream: Generation) {
-        let mut streams = self.streams.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut streams = self.streams.lock();
         if streams.insert(stream) {
             self.signal.notify_one();
         }
@@ -125,18 +122,18 @@ impl MaintenanceQueue {
 
     /// Adds a topic whose links this node must run, even if it is not the dispatcher [F45].
     pub fn push_published(&self, topic: Generation) {
-        self.published.lock().unwrap_or_else(PoisonError::into_inner).insert(topic);
+        self.published.lock().insert(topic);
         self.push(topic);
     }
 
     /// Returns whether [`Self::push_published`] added the topic since the last call.
     pub fn take_published(&self, topic: Generation) -> bool {
-        self.published.lock().unwrap_or_else(PoisonError::into_inner).remove(&topic)
+        self.published.lock().remove(&topic)
     }
 
     /// Returns the number of queued streams.
     pub fn len(&self) -> usize {
-        self.streams.lock().unwrap_or_else(PoisonError::into_inner).len()
+        self.streams.lock().len()
     }
 
     /// Returns `true` if no stream is queued.
@@ -146,7 +143,7 @@ impl MaintenanceQueue {
 
     /// Removes and returns all queued streams.
     pub fn take(&self) -> BTreeSet<Generation> {
-        std::mem::take(&mut *self.streams.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.streams.lock())
     }
 }
 
@@ -163,13 +160,9 @@ pub struct ActiveCells {
 type CellId = (Generation, u64);
 
 impl ActiveCells {
-    fn cells(&self) -> MutexGuard<'_, BTreeSet<CellId>> {
-        self.cells.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the streams that have an active cell.
     pub(super) fn streams(&self) -> BTreeSet<Generation> {
-        self.cells().iter().map(|(stream, _)| *stream).collect()
+        self.cells.lock().iter().map(|(stream, _)| *stream).collect()
     }
 }
 
@@ -254,7 +247,7 @@ pub struct StreamCell {
     owner: UserId,
     /// Held for one decision and never across an await. Commits are queued under this lock, so they
     /// are in decision order.
-    state: Mutex<State>,
+    state: std::sync::Mutex<State>,
     /// Whether the cell is listed in `active`. Both change only while `state` is locked.
     is_active: AtomicBool,
     active: Arc<ActiveCells>,
@@ -291,7 +284,7 @@ impl StreamCell {
     /// Returns, for each new subscription, the position up to which this node has backfilled older
     /// messages.
     pub(crate) fn backfill_cursors(&self) -> MutexGuard<'_, BTreeMap<SubscriptionId, Position>> {
-        self.backfill_cursors.lock().unwrap_or_else(PoisonError::into_inner)
+        self.backfill_cursors.lock()
     }
 
     /// Creates the cell for a loaded stream.
@@ -306,11 +299,11 @@ impl StreamCell {
         let accounted = memory_use(&stream);
         budget.account(owner, MemoryUse::default(), accounted);
         let id = (generation, active.next_id.fetch_add(1, Relaxed));
-        active.cells().insert(id);
+        active.cells.lock().insert(id);
         Self {
             generation,
             owner,
-            state: Mutex::new(State { stream, accounted }),
+            state: std::sync::Mutex::new(State { stream, accounted }),
             is_active: AtomicBool::new(true),
             active,
             id,
@@ -336,7 +329,7 @@ impl StreamCell {
     /// arrived by now.
     pub(crate) fn check_persistent_corruption(&self) -> DotSet {
         let corrupt = self.decide(|stream| stream.corrupt_dots());
-        let mut last = self.last_corrupt.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last_corrupt.lock();
         let persistent = match &*last {
             Some((checked_at, _)) if checked_at.elapsed() < OPERATION_TIMEOUT => {
                 return DotSet::new();
@@ -351,25 +344,25 @@ impl StreamCell {
     /// Returns the topic's subscription filters, which are compiled once per subscription set.
     pub fn routes(&self) -> Arc<Routes> {
         let set = self.decide(|stream| stream.subscriptions().clone());
-        let mut routes = self.routes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut routes = self.routes.lock();
         routes.take_if(|routes| !Arc::ptr_eq(routes.subscriptions(), &set));
         routes.get_or_insert_with(|| Arc::new(Routes::compile(set))).clone()
     }
 
     /// Returns whether the owner's share allows storing delivery metadata for another message.
     pub fn can_store_delivery_meta(&self) -> bool {
-        self.budget.delivery_meta().allows(self.owner, 1)
+        self.budget.delivery_meta.lock().allows(self.owner, 1)
     }
 
     /// Returns whether any consumer is waiting on this cell.
     pub fn has_waiters(&self) -> bool {
-        let notifiers = self.notifiers.lock().unwrap_or_else(PoisonError::into_inner);
+        let notifiers = self.notifiers.lock();
         notifiers.values().any(|notifier| notifier.waiters.load(Relaxed) > 0)
     }
 
     /// Returns the number of consumers waiting on a reader.
     pub fn waiter_count(&self, id: SubscriptionId) -> usize {
-        let notifiers = self.notifiers.lock().unwrap_or_else(PoisonError::into_inner);
+        let notifiers = self.notifiers.lock();
         let reader_notifiers = Side::ALL.into_iter().filter_map(|side| notifiers.get(&(id, side)));
         reader_notifiers.map(|notifier| notifier.waiters.load(Relaxed)).sum()
     }
@@ -392,7 +385,7 @@ impl StreamCell {
         let _reload = ReloadOnPanic(self);
         let mut state = self.state.lock().ok()?;
         if !self.is_active.swap(true, Relaxed) {
-            self.active.cells().insert(self.id);
+            self.active.cells.lock().insert(self.id);
         }
         let result = f(&mut state.stream);
         let usage = memory_use(&state.stream);
@@ -418,13 +411,12 @@ impl StreamCell {
     /// Removes the cell from [`ActiveCells`] until its next decision, unless the stream may need
     /// maintenance or has a waiting consumer. Returns whether the cell stays active.
     pub(super) fn recheck_active(&self) -> bool {
-        let had_corrupt =
-            self.last_corrupt.lock().unwrap_or_else(PoisonError::into_inner).is_some();
+        let had_corrupt = self.last_corrupt.lock().is_some();
         let _reload = ReloadOnPanic(self);
         let Ok(state) = self.state.lock() else { return false };
         let is_needed = had_corrupt || state.stream.needs_maintenance() || self.has_waiters();
         if !is_needed && self.is_active.swap(false, Relaxed) {
-            self.active.cells().remove(&self.id);
+            self.active.cells.lock().remove(&self.id);
         }
         is_needed
     }
@@ -473,7 +465,7 @@ impl StreamCell {
 
     /// Returns the notifier for one side of a reader.
     pub fn notifier(&self, id: SubscriptionId, side: Side) -> Arc<Notifier> {
-        let mut notifiers = self.notifiers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut notifiers = self.notifiers.lock();
         notifiers.entry((id, side)).or_default().clone()
     }
 
@@ -482,7 +474,7 @@ impl StreamCell {
         if messages == 0 {
             return;
         }
-        let notifiers = self.notifiers.lock().unwrap_or_else(PoisonError::into_inner);
+        let notifiers = self.notifiers.lock();
         if let Some(notifier) = notifiers.get(&(id, side)) {
             notifier.notify(messages);
         }
@@ -493,7 +485,7 @@ impl StreamCell {
     /// local timer fires when that lease expires.
     pub fn renotify(&self) {
         let awaited: Vec<_> = {
-            let notifiers = self.notifiers.lock().unwrap_or_else(PoisonError::into_inner);
+            let notifiers = self.notifiers.lock();
             let awaited =
                 notifiers.iter().filter(|(_, notifier)| notifier.waiters.load(Relaxed) > 0);
             awaited.map(|(key, notifier)| (*key, notifier.clone())).collect()
@@ -508,7 +500,7 @@ impl StreamCell {
 
     /// Wakes all consumers, for example after the stream was sealed or its readers changed.
     pub fn notify_all(&self) {
-        let notifiers = self.notifiers.lock().unwrap_or_else(PoisonError::into_inner);
+        let notifiers = self.notifiers.lock();
         for notifier in notifiers.values() {
             notifier.signal.notify_waiters();
         }
@@ -519,6 +511,6 @@ impl Drop for StreamCell {
     fn drop(&mut self) {
         let usage = self.state.get_mut().unwrap_or_else(PoisonError::into_inner).accounted;
         self.budget.account(self.owner, usage, MemoryUse::default());
-        self.active.cells().remove(&self.id);
+        self.active.cells.lock().remove(&self.id);
     }
 }

@@ -1,11 +1,12 @@
 //! The certificate that a listener serves, which can be replaced at runtime.
 
 use super::TlsError;
+use parking_lot::RwLock;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 /// A certificate chain with its matching private key.
@@ -52,13 +53,13 @@ impl ServingCert {
 
     /// Serves `certificate` in all future handshakes.
     pub fn replace(&self, certificate: &Certificate) {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = certificate.certified.clone();
+        *self.0.write() = certificate.certified.clone();
     }
 }
 
 impl ResolvesServerCert for ServingCert {
     fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(self.0.read().unwrap_or_else(PoisonError::into_inner).clone())
+        Some(self.0.read().clone())
     }
 }
 

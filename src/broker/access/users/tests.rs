@@ -63,7 +63,7 @@ async fn first_admin_promotion_completes_after_crash() {
     let ana = broker.records.catalog.user(&name).unwrap().user().unwrap().id;
     let key = RecordKey::new(Kind::FirstAdmin, Vec::new());
     broker.access.add_credential(&key, Value::FirstAdmin(ana)).await.unwrap();
-    *broker.access.no_admin_since_ms.lock().unwrap() = Some(0);
+    *broker.access.no_admin_since_ms.lock() = Some(0);
     assert!(!user(&broker, "eva").await.is_admin);
     assert!(broker.records.catalog.user(&name).unwrap().user().unwrap().admin);
 }

@@ -4,8 +4,9 @@ use super::{CloseMode, ConsumerState, Handle, StopReason};
 use crate::access::permissions::require_scope;
 use crate::messages::Messaging;
 use crate::{BrokerError, BrokerResult, Caller};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use tertulia_base::boxed;
 use tertulia_base::ids::{NodeId, UserId};
 use tertulia_base::limits::DETACH_TIMEOUT;
@@ -33,7 +34,7 @@ impl OpenConsumers {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Weak<ConsumerState>>> {
-        self.consumers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.consumers.lock()
     }
 
     pub(super) fn insert(&self, consumer: &Arc<ConsumerState>) {

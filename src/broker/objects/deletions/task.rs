@@ -4,8 +4,7 @@ use super::{build_seal, key_from_seal_name};
 use crate::objects::{Objects, record_name};
 use crate::{BrokerError, BrokerResult};
 use futures_util::future::BoxFuture;
-use std::collections::BTreeSet;
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::env::blocking;
 use tertulia_base::ids::Generation;
@@ -33,7 +32,7 @@ impl Task for Deletions {
             objects.find_pending_drops().await;
         }
         let error = objects.finish_deletions().await;
-        let backlog = objects.catalog.sealed_records().len() + objects.pending_drops().len();
+        let backlog = objects.catalog.sealed_records().len() + objects.pending_drops.lock().len();
         Step::next(Wake::event_or(RUN_INTERVAL)).backlog(backlog).error(error)
     }
 
@@ -74,10 +73,6 @@ impl Objects {
         result.map_or(Ok(()), |result| result.map(drop))
     }
 
-    fn pending_drops(&self) -> MutexGuard<'_, BTreeSet<Generation>> {
-        self.pending_drops.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Completes as many pending deletions as possible. Returns the last error, if any.
     pub(crate) async fn finish_deletions(&self) -> Option<String> {
         let mut last_error = None;
@@ -110,9 +105,9 @@ impl Objects {
         }
         // Other nodes may have freed names whose data is still stored on this node.
         let deleted_streams = self.catalog.take_deleted_streams();
-        self.pending_drops().extend(deleted_streams);
+        self.pending_drops.lock().extend(deleted_streams);
         // Work on a copy, so that a panic loses no entry.
-        let to_drop = self.pending_drops().clone();
+        let to_drop = self.pending_drops.lock().clone();
         let tasks = self.coordinator.replica().tasks();
         for generation in to_drop {
             match self.catalog.stream_by_generation(generation) {
@@ -134,7 +129,7 @@ impl Objects {
                     }
                 }
             }
-            self.pending_drops().remove(&generation);
+            self.pending_drops.lock().remove(&generation);
         }
         last_error
     }
@@ -226,7 +221,7 @@ impl Objects {
             };
             let Some((last, _)) = streams.last() else { return };
             after = Some(*last);
-            let mut pending = self.pending_drops();
+            let mut pending = self.pending_drops.lock();
             for (generation, meta) in streams {
                 if meta.seal.is_some_and(|seal| self.is_stream_deleted(generation, &seal)) {
                     pending.insert(generation);

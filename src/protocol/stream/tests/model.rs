@@ -544,7 +544,10 @@ proptest! {
         let rules = DeliveryRules { backoff_min_ms: min_ms, backoff_max_ms: max_ms, ..rules() };
         let mut replica = TestReplica::with_rules(StreamKind::Queue, rules);
         replica.send(1);
-        let (mut now, mut failure_count, mut last_backoff_ms, mut incarnation) = (0u64, 0u32, 0u64, 1);
+        let mut now = 0u64;
+        let mut failure_count = 0u32;
+        let mut last_backoff_ms = 0u64;
+        let mut incarnation = 1;
         for (outcome, duration_ms) in outcomes {
             let items = replica.receive(1, duration_ms, now);
             prop_assert_eq!(items.len(), 1, "the message should be due");
