@@ -31,7 +31,7 @@ use tertulia_net::membership::{Health, Member, Members, SecretReport};
 use tertulia_protocol::layout::members::InitialLayout;
 use tertulia_protocol::layout::versions::Layout;
 use tertulia_replication::operations::Operations;
-use tertulia_replication::operations::stats::NodeLag;
+use tertulia_replication::operations::admin::stats::NodeLag;
 use tertulia_replication::quorum::coordinator::Coordinator;
 use tertulia_replication::repair::Repairer;
 use tertulia_security::Keys;

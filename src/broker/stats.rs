@@ -1,7 +1,7 @@
 //! Current statistics and a one-hour history for queues and subscriptions. They are for
 //! monitoring, and only one decision depends on them (see `backlogs`).
 //!
-//! Every node polls all members for their stats (`replication::operations::cluster_stats`) and
+//! Every node polls all members for their stats (`replication::operations::admin::cluster_stats`) and
 //! caches the responses in memory. Any node can therefore sort all queues by depth without a remote
 //! call, and report how old the stats are.
 
@@ -31,7 +31,7 @@ use tertulia_base::shares::{FairPermit, FairPool};
 use tertulia_base::tasks::{Step, Task, TaskRunner, Wake};
 use tertulia_metadata::Catalog;
 use tertulia_replication::operations::Operations;
-use tertulia_replication::operations::cluster_stats::STATS_TASK;
+use tertulia_replication::operations::admin::cluster_stats::STATS_TASK;
 use tertulia_replication::quorum::coordinator::Coordinator;
 use tertulia_security::Keys;
 use tokio::sync::{OnceCell, Semaphore, watch};

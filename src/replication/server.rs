@@ -1,7 +1,7 @@
 //! RPC handlers for other nodes' requests about streams.
 
 use super::operations::Operations;
-use super::operations::carried_acks::CarriedAcks;
+use super::operations::receive::carried_acks::CarriedAcks;
 use super::operations::receive::{LeasedBatch, ReceiveError, ReceiveOptions};
 use super::operations::wire::{ForwardRequest, ForwardResult, StreamVersion};
 use super::quorum::coordinator::StreamRef;

@@ -52,17 +52,17 @@ use tertulia_replication::maintenance::Maintenance;
 use tertulia_replication::maintenance::link_backlog::LinkBacklog;
 use tertulia_replication::maintenance::links::{Link as DeliveryLink, Provenance};
 use tertulia_replication::operations::Operations;
-use tertulia_replication::operations::browse::BrowseOptions;
-use tertulia_replication::operations::browse::MessageSnapshot;
-use tertulia_replication::operations::carried_acks::CarriedAcks;
-use tertulia_replication::operations::purge::RedriveResult;
+use tertulia_replication::operations::admin::browse::BrowseOptions;
+use tertulia_replication::operations::admin::browse::MessageSnapshot;
+use tertulia_replication::operations::admin::purge::RedriveResult;
+use tertulia_replication::operations::admin::subscribe::Backfill;
+use tertulia_replication::operations::receive::carried_acks::CarriedAcks;
+use tertulia_replication::operations::receive::wait::MessageListener;
 use tertulia_replication::operations::receive::{
     Delivery, LeasedBatch, ReceiveError, ReceiveOptions,
 };
 use tertulia_replication::operations::send::{NewMessage, Sender, StoreOutcome};
 use tertulia_replication::operations::settle::SettleOutcome;
-use tertulia_replication::operations::subscribe::Backfill;
-use tertulia_replication::operations::wait::MessageListener;
 use tertulia_replication::operations::wire::{FORWARD_CALL, ForwardRequest, ForwardResult};
 use tertulia_replication::quorum::coordinator::{Coordinator, CoordinatorDeps, StreamRef};
 use tertulia_replication::quorum::deadline::Deadline;

@@ -26,8 +26,8 @@ use tertulia_protocol::crdt::dot::Dot;
 use tertulia_protocol::message::envelope::Header;
 use tertulia_protocol::record::{Kind, Queue, Record, RecordKey, RecordState, Topic, Value};
 use tertulia_protocol::stream::{MIN_DOT, Position};
-pub use tertulia_replication::operations::backup::PAGE_MESSAGES_MAX;
-use tertulia_replication::operations::backup::{
+pub use tertulia_replication::operations::admin::backup::PAGE_MESSAGES_MAX;
+use tertulia_replication::operations::admin::backup::{
     ExportOptions, ExportedMessage, ReaderState, RestoredMessage,
 };
 use tertulia_replication::operations::send::Sender;

@@ -14,7 +14,7 @@ use tertulia_base::ids::{Generation, NodeId};
 use tertulia_protocol::layout::placement::Placement;
 use tertulia_protocol::layout::view::{View, ViewId};
 use tertulia_protocol::quorum::is_quorum;
-use tertulia_replication::operations::node_reports::NodeReport;
+use tertulia_replication::operations::admin::node_reports::NodeReport;
 
 /// The effect of stopping a node now.
 #[derive(Clone, Debug, PartialEq, Eq)]

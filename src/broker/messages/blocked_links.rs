@@ -8,7 +8,7 @@ use tertulia_base::limits::LINK_HOPS_MAX;
 use tertulia_protocol::admission::Ingress;
 use tertulia_protocol::op::ReplicaError;
 use tertulia_replication::maintenance::links::Link;
-use tertulia_replication::operations::link_status::BlockedLink;
+use tertulia_replication::operations::admin::link_status::BlockedLink;
 use tokio::time::Instant;
 
 /// The pause before a link tries again, while its queue's consumers keep making room.

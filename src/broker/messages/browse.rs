@@ -13,7 +13,7 @@ use tertulia_protocol::message::envelope::{Content, DeadLetterReason};
 use tertulia_protocol::record::Permission;
 pub use tertulia_protocol::stream::MessageStatus;
 use tertulia_protocol::stream::{MessageId, MessageState, Position};
-use tertulia_replication::operations::browse::{BrowseOptions, MessageSnapshot};
+use tertulia_replication::operations::admin::browse::{BrowseOptions, MessageSnapshot};
 use tertulia_replication::operations::settle::SettleOutcome;
 
 #[derive(Clone, Debug)]

@@ -10,7 +10,7 @@ use crate::objects::{key_name, record_name};
 use tertulia_base::limits::METRICS_QUEUES_MAX;
 use tertulia_protocol::record::{Queue, Record, Value};
 use tertulia_protocol::stream::MessageStatus;
-use tertulia_replication::operations::cluster_stats::ReaderStats;
+use tertulia_replication::operations::admin::cluster_stats::ReaderStats;
 
 /// Returns the oldest age that all APIs and metrics report: the time since the oldest unsettled
 /// message that is not a dead letter first became due, or 0 if there is none.

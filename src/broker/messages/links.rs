@@ -24,7 +24,7 @@ use tertulia_protocol::record::{
 use tertulia_protocol::stream::MessageId;
 use tertulia_replication::maintenance::link_backlog::LinkBacklog;
 use tertulia_replication::maintenance::links::{Link, Provenance};
-use tertulia_replication::operations::link_status::BlockedLink;
+use tertulia_replication::operations::admin::link_status::BlockedLink;
 use tertulia_replication::operations::send::StoreOutcome;
 use tertulia_replication::quorum::coordinator::StreamRef;
 use tertulia_replication::replica::settings;

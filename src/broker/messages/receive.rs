@@ -16,11 +16,11 @@ use tertulia_protocol::message::envelope::Content;
 use tertulia_protocol::op::SettleAction;
 use tertulia_protocol::settings::Ordering;
 use tertulia_protocol::stream::MessageId;
-use tertulia_replication::operations::carried_acks::CarriedAcks;
+use tertulia_replication::operations::receive::carried_acks::CarriedAcks;
+use tertulia_replication::operations::receive::wait::MessageListener;
 use tertulia_replication::operations::receive::{
     Delivery, LeasedBatch, ReceiveError, ReceiveOptions,
 };
-use tertulia_replication::operations::wait::MessageListener;
 use tertulia_replication::replica::stream_cell::Side;
 use tokio::time::Instant;
 

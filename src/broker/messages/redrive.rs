@@ -12,7 +12,7 @@ use tertulia_base::limits::{OPERATION_TIMEOUT, REDRIVE_BATCH_MAX};
 use tertulia_protocol::admission::Ingress;
 use tertulia_protocol::record::{DeletionState, Permission};
 use tertulia_protocol::stream::{MessageId, MessageState};
-use tertulia_replication::operations::browse::{BrowseOptions, MessageSnapshot};
+use tertulia_replication::operations::admin::browse::{BrowseOptions, MessageSnapshot};
 use tertulia_replication::operations::send::NewMessage;
 use tertulia_replication::operations::settle::SettleOutcome;
 use tokio::time::Instant;

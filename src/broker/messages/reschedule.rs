@@ -14,8 +14,8 @@ use tertulia_protocol::message::envelope::Original;
 use tertulia_protocol::op::ReplicaError;
 use tertulia_protocol::record::Permission;
 use tertulia_protocol::stream::MessageState;
-use tertulia_replication::operations::browse::MessageSnapshot;
-use tertulia_replication::operations::moves::{self, Move, MoveOutcome};
+use tertulia_replication::operations::admin::browse::MessageSnapshot;
+use tertulia_replication::operations::admin::moves::{self, Move, MoveOutcome};
 use tertulia_replication::operations::send::{Dedup, NewMessage, Sender};
 
 const UNKNOWN_OUTCOME: BrokerError = BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown };

@@ -13,7 +13,7 @@ use tertulia_protocol::op::{self, Reasons, ReleaseOutcome, SettleAction, SettleI
 use tertulia_protocol::record::Permission;
 use tertulia_protocol::settings::Ordering;
 use tertulia_protocol::stream::MessageId;
-use tertulia_replication::operations::carried_acks::CarriedAcks;
+use tertulia_replication::operations::receive::carried_acks::CarriedAcks;
 use tertulia_replication::operations::settle::SettleOutcome;
 use tertulia_replication::replica::settings;
 

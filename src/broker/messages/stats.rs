@@ -14,8 +14,8 @@ use tertulia_base::ids::{Generation, SubscriptionId};
 use tertulia_base::names::QueueName;
 use tertulia_protocol::op::ReplicaError;
 use tertulia_protocol::record::{Queue, Record, Subscription, Topic};
-use tertulia_replication::operations::stats::QuorumStats;
-pub use tertulia_replication::operations::stats::SyncState;
+use tertulia_replication::operations::admin::stats::QuorumStats;
+pub use tertulia_replication::operations::admin::stats::SyncState;
 use tertulia_replication::quorum::coordinator::StreamRef;
 
 /// The maximum number of queues whose stats are queried concurrently.

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use tertulia_base::ids::{Generation, LinkId, NodeId};
 use tertulia_protocol::stream::MessageStatus;
-use tertulia_replication::operations::cluster_stats::ReaderStats;
+use tertulia_replication::operations::admin::cluster_stats::ReaderStats;
 
 /// The number of steps retained, which amounts to one hour.
 pub(super) const STEPS: u64 = 360;

@@ -5,9 +5,9 @@
 
 use super::Maintenance;
 use super::expiry_log::Expired;
-use crate::operations::internal_leases::{BATCH_MESSAGES, positions_with_purpose};
 use crate::operations::payloads::Payload;
 use crate::operations::settle::SettleOutcome;
+use crate::operations::settle::internal_leases::{BATCH_MESSAGES, positions_with_purpose};
 use crate::quorum::coordinator::StreamRef;
 use crate::quorum::routing::Route;
 use crate::replica::read::MessageRow;

@@ -5,8 +5,8 @@
 //! between the two steps, the transfer is repeated.
 
 use super::Maintenance;
+use crate::operations::admin::purge::unleased_item;
 use crate::operations::payloads::Payload;
-use crate::operations::purge::unleased_item;
 use crate::operations::send::StoreOutcome;
 use crate::operations::settle::SettleOutcome;
 use crate::quorum::coordinator::StreamRef;

@@ -1,12 +1,12 @@
 //! The requests that can be coalesced: small sends, receives and settlements.
 
 use super::Operations;
-use super::carried_acks::CarriedAcks;
 use super::coalescer::{Coalesce, QueuedRequest};
+use super::receive::carried_acks::CarriedAcks;
 use super::receive::{LeasedBatch, ReceiveError, ReceiveOptions};
+use super::send::votes::EarlyOutcomes;
 use super::send::{NewMessage, Sender, StoreOutcome};
 use super::settle::{Round, SettleOutcome};
-use super::store_votes::EarlyOutcomes;
 use crate::quorum::coordinator::StreamRef;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join_all};

@@ -6,12 +6,12 @@
 //! deadline [R54].
 
 use super::Operations;
-use super::carried_acks::CarriedAcks;
+use super::receive::carried_acks::CarriedAcks;
 use super::receive::{LeasedBatch, ReceiveError, ReceiveOptions};
+use super::send::ids::RETRY_WINDOW_MS;
 use super::send::{Dedup, NewMessage, Sender, StoreOutcome};
-use super::send_ids::RETRY_WINDOW_MS;
+use super::settle::withdraw::WithdrawGuard;
 use super::wire::{DISPATCH_TIMEOUT, FORWARD_CALL, ForwardRequest, ForwardResult};
-use super::withdraw::WithdrawGuard;
 use crate::quorum::coordinator::StreamRef;
 use crate::quorum::peers::CallError;
 use std::sync::Arc;

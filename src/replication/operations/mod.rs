@@ -1,40 +1,17 @@
 //! Client operations: send, receive, settle, browse, purge and subscribe. Each operation runs on
 //! one node, which calls a quorum of replicas.
 
-mod active_leases;
-pub mod backup;
-pub mod browse;
-pub mod carried_acks;
-pub mod cluster_stats;
+pub mod admin;
 mod coalesced;
 mod coalescer;
-pub mod consumers;
 pub(super) mod failure_reasons;
 mod forward;
-mod grant;
-pub(super) mod internal_leases;
-pub(super) mod keyed_receive;
-pub mod link_status;
-mod loss_reports;
-pub mod moves;
-pub mod node_reports;
 pub(super) mod payloads;
-pub mod purge;
 pub mod receive;
 pub(super) mod refill;
-pub(super) mod rejected_grants;
-pub mod retry;
 pub mod send;
-mod send_ids;
 pub mod settle;
-pub mod stats;
-mod store_rounds;
-mod store_votes;
-pub mod subscribe;
-pub mod throttling;
-pub mod wait;
 pub mod wire;
-pub(super) mod withdraw;
 
 use super::quorum::coordinator::Coordinator;
 use super::repair::Repairer;
@@ -55,12 +32,12 @@ pub struct Operations {
     sends: Arc<Coalescer<CoalescedSend>>,
     receives: Arc<Coalescer<CoalescedReceive>>,
     settlements: Arc<Coalescer<CoalescedSettlement>>,
-    stats_cache: cluster_stats::StatsCache,
-    send_ids: send_ids::SendIdBudget,
-    readiness_probe: OnceLock<node_reports::ReadinessProbe>,
-    saturation_probe: OnceLock<throttling::SaturationProbe>,
-    link_probe: OnceLock<link_status::LinkProbe>,
-    consumer_canceller: OnceLock<consumers::ConsumerCanceller>,
+    stats_cache: admin::cluster_stats::StatsCache,
+    send_ids: send::ids::SendIdBudget,
+    readiness_probe: OnceLock<admin::node_reports::ReadinessProbe>,
+    saturation_probe: OnceLock<send::throttling::SaturationProbe>,
+    link_probe: OnceLock<admin::link_status::LinkProbe>,
+    consumer_canceller: OnceLock<admin::consumers::ConsumerCanceller>,
 }
 
 impl Operations {
@@ -73,8 +50,8 @@ impl Operations {
             sends: Coalescer::new(coordinator.replica().spawn().clone()),
             receives: Coalescer::new(coordinator.replica().spawn().clone()),
             settlements: Coalescer::new(coordinator.replica().spawn().clone()),
-            stats_cache: cluster_stats::StatsCache::default(),
-            send_ids: send_ids::SendIdBudget::default(),
+            stats_cache: admin::cluster_stats::StatsCache::default(),
+            send_ids: send::ids::SendIdBudget::default(),
             readiness_probe: OnceLock::new(),
             saturation_probe: OnceLock::new(),
             link_probe: OnceLock::new(),

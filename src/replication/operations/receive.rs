@@ -4,8 +4,14 @@
 //! dispatcher picks messages from the head of its local replica, decrypts them and requests leases.
 //! It releases the messages that it fails to lease or deliver.
 
+pub mod carried_acks;
+pub(crate) mod grant;
+pub(crate) mod keyed;
+pub(crate) mod rejected_grants;
+pub mod wait;
+
 use super::Operations;
-use super::carried_acks::CarriedAcks;
+use super::receive::carried_acks::CarriedAcks;
 use crate::quorum::coordinator::StreamRef;
 use crate::quorum::routing::Route;
 use crate::replica::stream_cell::{Side, StreamCell};

@@ -1,9 +1,14 @@
 //! The send path: assigns message ids, encrypts the messages and stores them on a majority.
 
+pub(crate) mod ids;
+pub(crate) mod rounds;
+pub mod throttling;
+pub(crate) mod votes;
+
 use super::Operations;
 use super::coalesced::{CoalescedSend, is_small};
-use super::store_rounds::LocalVote;
-use super::store_votes::EarlyOutcomes;
+use super::send::rounds::LocalVote;
+use super::send::votes::EarlyOutcomes;
 use crate::quorum::coordinator::StreamRef;
 use crate::quorum::routing::Route;
 use crate::replica::routes::Routes;

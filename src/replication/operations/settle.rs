@@ -1,5 +1,8 @@
 //! Settlement: records the outcome of leased messages on a majority.
 
+pub(crate) mod internal_leases;
+pub(crate) mod withdraw;
+
 use super::Operations;
 use super::coalesced::{CoalescedSettlement, is_small};
 use crate::quorum::coordinator::{CATCH_UP_DELAY, QuorumRequest, StreamRef};

@@ -1,13 +1,16 @@
 //! Wire format of the operations that are forwarded to another node.
 
-use super::backup::{ExportOptions, ExportPage};
-use super::browse::{BrowseOptions, BrowsePage, MessageSnapshot};
-use super::purge::RedriveResult;
+use super::admin::backup::{ExportOptions, ExportPage};
+use super::admin::browse::{BrowseOptions, BrowsePage, MessageSnapshot};
+use super::admin::cluster_stats::ReaderStats;
+use super::admin::link_status::BlockedLink;
+use super::admin::node_reports::NodeReport;
+use super::admin::purge::RedriveResult;
+use super::admin::stats::{Stats, Totals};
+use super::admin::subscribe::Backfill;
 use super::receive::{Delivery, ReceiveError, ReceiveOptions};
 use super::send::{NewMessage, Sender, StoreOutcome};
 use super::settle::SettleOutcome;
-use super::stats::{Stats, Totals};
-use super::subscribe::Backfill;
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::losses::LossReport;
 use crate::replica::stream_cell::Side;
@@ -107,16 +110,16 @@ pub enum ForwardResult {
     Backfilled(bool),
     Totals(Totals),
     /// The stats of the streams that the node dispatches.
-    ClusterStats(Vec<super::cluster_stats::ReaderStats>),
+    ClusterStats(Vec<ReaderStats>),
     /// A lease handle for each leased message. The caller uses it to settle the message.
     Leased(Vec<SettleItem>),
-    NodeReport(super::node_reports::NodeReport),
+    NodeReport(NodeReport),
     /// The flag is set if the user has such a consumer.
     ConsumerCancelled(bool),
     Exported(ExportPage),
     /// `None` if the node's disk has failed or stalled.
     FormatReport(Option<FormatReport>),
-    BlockedLinks(Vec<super::link_status::BlockedLink>),
+    BlockedLinks(Vec<BlockedLink>),
     LossReports(Vec<LossReport>),
     /// The flag is set if the deletion is durable.
     LossReportsCleared(bool),

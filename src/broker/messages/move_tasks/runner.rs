@@ -22,7 +22,7 @@ use tertulia_base::rules::{Rule, rule_on};
 use tertulia_base::tasks::{OnStop, Step, Task, TaskRunner, Wake, changed};
 use tertulia_protocol::record::{MoveTask, MoveTaskState, Queue, Record, RecordKey, RecordState};
 use tertulia_protocol::stream::Position;
-use tertulia_replication::operations::browse::{BrowseOptions, BrowsePage};
+use tertulia_replication::operations::admin::browse::{BrowseOptions, BrowsePage};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 

@@ -8,7 +8,7 @@ use crate::Outcome;
 use tertulia_base::limits::SUBSCRIPTIONS_PER_TOPIC_MAX;
 use tertulia_protocol::op;
 use tertulia_protocol::stream::SubscriptionSet;
-use tertulia_replication::operations::subscribe::Backfill;
+use tertulia_replication::operations::admin::subscribe::Backfill;
 
 const STILL_BACKFILLING: BrokerError = BrokerError::Overloaded {
     reason: "the subscription is still starting: adding earlier messages to it takes time and needs \

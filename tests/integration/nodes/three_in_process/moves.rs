@@ -2,7 +2,7 @@
 
 use super::*;
 use tertulia_base::clock::Clock;
-use tertulia_replication::operations::moves::{Move, MoveOutcome, RescheduleOutcome};
+use tertulia_replication::operations::admin::moves::{Move, MoveOutcome, RescheduleOutcome};
 use tertulia_replication::operations::send::Sender;
 
 const HOUR_MS: u64 = 3_600_000;

@@ -1,7 +1,7 @@
 //! Finds active leases, so that a manager can force-release one without its receipt [R57], and so
 //! that a queue or subscription does not expire while it has any [F68].
 
-use super::Operations;
+use crate::operations::Operations;
 use crate::quorum::coordinator::{QuorumRequest, StreamRef};
 use crate::replica::Replica;
 use std::cmp::Reverse;

@@ -1,9 +1,9 @@
 //! Acknowledgments that a receive carries. They travel to the dispatcher with the receive, and from
 //! there to the replicas together with its lease request, so both take one round trip.
 
-use super::Operations;
-use super::receive::{LeasedBatch, ReceiveError, ReceiveOptions};
-use super::settle::{Round, SettleOutcome};
+use crate::operations::Operations;
+use crate::operations::receive::{LeasedBatch, ReceiveError, ReceiveOptions};
+use crate::operations::settle::{Round, SettleOutcome};
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::settings::reader_rules;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use tertulia_protocol::op::{ReplicaError, SettleItem};
 /// Acknowledgments of leases that have not expired, and their outcomes so far.
 #[derive(Clone, Debug, Default)]
 pub struct CarriedAcks {
-    pub(super) items: Vec<SettleItem>,
+    pub(crate) items: Vec<SettleItem>,
     outcomes: Vec<SettleOutcome>,
 }
 
@@ -32,7 +32,7 @@ impl CarriedAcks {
 
     /// Adds the outcomes of an attempt. If an earlier attempt may have been recorded, only a
     /// success changes the outcome [G7].
-    pub(super) fn record(&mut self, attempt: impl IntoIterator<Item = SettleOutcome>) {
+    pub(crate) fn record(&mut self, attempt: impl IntoIterator<Item = SettleOutcome>) {
         for (outcome, new) in self.outcomes.iter_mut().zip(attempt) {
             *outcome = match (*outcome, new) {
                 (SettleOutcome::Done, _) | (_, SettleOutcome::Done) => SettleOutcome::Done,
@@ -43,7 +43,7 @@ impl CarriedAcks {
     }
 
     /// Adds an attempt that may have run, but did not report its outcomes.
-    pub(super) fn record_unknown(&mut self) {
+    pub(crate) fn record_unknown(&mut self) {
         self.record(std::iter::repeat(SettleOutcome::Unknown));
     }
 }

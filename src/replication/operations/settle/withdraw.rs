@@ -1,8 +1,8 @@
 //! Withdraws leases that were never delivered, or that only a minority granted [R25].
 
-use super::Operations;
-use super::receive::{Lease, LeasedBatch, ReceiveOptions};
-use super::settle::SettleOutcome;
+use crate::operations::Operations;
+use crate::operations::receive::{Lease, LeasedBatch, ReceiveOptions};
+use crate::operations::settle::SettleOutcome;
 use crate::quorum::coordinator::StreamRef;
 use std::sync::Arc;
 use std::time::Duration;

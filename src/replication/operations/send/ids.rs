@@ -4,8 +4,8 @@
 //! Such a message is stored like one with a deduplication key, which costs more than a sequence
 //! number. Ids are therefore assigned only at light load, and a send that gets none is not retried.
 
-use super::Operations;
-use super::send::{Dedup, NewMessage};
+use crate::operations::Operations;
+use crate::operations::send::{Dedup, NewMessage};
 use crate::quorum::coordinator::StreamRef;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -17,11 +17,11 @@ use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow};
 use tokio::time::Instant;
 
 /// The shortest deduplication window that covers all attempts of one send.
-pub(super) const RETRY_WINDOW_MS: u64 = 2 * OPERATION_TIMEOUT.as_secs() * 1_000;
+pub(crate) const RETRY_WINDOW_MS: u64 = 2 * OPERATION_TIMEOUT.as_secs() * 1_000;
 
 /// Decides which sends get ids.
 #[derive(Default)]
-pub(super) struct SendIdBudget {
+pub(crate) struct SendIdBudget {
     /// The start of the current second, and the number of ids assigned in it.
     period: Mutex<Option<(Instant, usize)>>,
     /// The streams that get no ids.
@@ -50,7 +50,7 @@ impl Operations {
 
     /// Returns a copy of `messages` in which those without a key have a generated id. Returns `None`
     /// if none of them needs one, if the budget is used up, or if ids are suspended for `stream`.
-    pub(super) fn with_send_ids(
+    pub(crate) fn with_send_ids(
         &self,
         stream: Generation,
         messages: &[NewMessage],
@@ -74,7 +74,7 @@ impl Operations {
     }
 
     /// Returns whether the local replica accepts the generated ids in `messages`, if there are any.
-    pub(super) fn accepts_send_ids(&self, stream: &StreamRef, messages: &[NewMessage]) -> bool {
+    pub(crate) fn accepts_send_ids(&self, stream: &StreamRef, messages: &[NewMessage]) -> bool {
         let key_count =
             || Some(self.replica.loaded_cell(stream.generation)?.decide(|it| it.dedup_key_count()));
         !messages.iter().any(|it| matches!(it.dedup, Some(Dedup::Generated(_))))

@@ -2,8 +2,8 @@
 //! they cannot tell whether it is safe to stop another node. The same applies to the format levels
 //! that members support.
 
-use super::Operations;
-use super::wire::{ForwardRequest, ForwardResult};
+use crate::operations::Operations;
+use crate::operations::wire::{ForwardRequest, ForwardResult};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,8 +1,8 @@
 //! Reads messages without leasing them.
 
-use super::Operations;
-use super::payloads::Payload;
-use super::wire::{ForwardRequest, ForwardResult};
+use crate::operations::Operations;
+use crate::operations::payloads::Payload;
+use crate::operations::wire::{ForwardRequest, ForwardResult};
 use crate::quorum::coordinator::StreamRef;
 use crate::quorum::routing::Route;
 use crate::replica::scan;

@@ -5,9 +5,9 @@
 //! copy, the message is in both queues. Both operations run in their own task, so neither a client
 //! disconnect nor an orderly stop interrupts them.
 
-use super::Operations;
-use super::send::{NewMessage, Sender, StoreOutcome};
-use super::settle::SettleOutcome;
+use crate::operations::Operations;
+use crate::operations::send::{NewMessage, Sender, StoreOutcome};
+use crate::operations::settle::SettleOutcome;
 use crate::quorum::coordinator::StreamRef;
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
@@ -87,7 +87,7 @@ pub enum RescheduleOutcome {
 impl Operations {
     /// Runs `work` to completion, even if the caller is canceled. Returns `None` if it panics or
     /// outlasts the shutdown deadline.
-    pub(super) async fn run_to_completion<T: Send + 'static>(
+    pub(crate) async fn run_to_completion<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
     ) -> Option<T> {

@@ -8,12 +8,12 @@
 //!
 //! A retry may overlap the first attempt. A dispatcher runs them one after the other [F43].
 
-use super::Operations;
-use super::payloads::Payload;
-use super::receive::{
+use crate::operations::Operations;
+use crate::operations::payloads::Payload;
+use crate::operations::receive::{
     Delivery, Lease, LeasedBatch, ReceiveError, ReceiveOptions, earliest, order_hlc,
 };
-use super::settle::SettleOutcome;
+use crate::operations::settle::SettleOutcome;
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::Replica;
 use crate::replica::stream_cell::StreamCell;

@@ -3,9 +3,9 @@
 //! The broker decides a topic's subscription set by consensus, in a metadata register. This module
 //! activates the decided set on the topic's replicas [R36].
 
-use super::Operations;
-use super::payloads::Payload;
-use super::wire::{ForwardRequest, ForwardResult};
+use crate::operations::Operations;
+use crate::operations::payloads::Payload;
+use crate::operations::wire::{ForwardRequest, ForwardResult};
 use crate::quorum::coordinator::{CATCH_UP_DELAY, StreamRef};
 use crate::quorum::routing::Route;
 use crate::repair::{RepairError, RepairRequest, RepairResponse};

@@ -1,6 +1,6 @@
 //! Counts the replicas' votes on storing one message.
 
-use super::send::StoreOutcome;
+use crate::operations::send::StoreOutcome;
 use std::collections::{BTreeMap, BTreeSet};
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::NodeId;
@@ -15,7 +15,7 @@ use tertulia_protocol::stream::MessageId;
 pub(crate) type EarlyOutcomes<'a> = dyn FnMut(&dyn Fn(usize) -> Option<StoreOutcome>) + Send + 'a;
 
 /// A message that holds the deduplication key of another one [F2].
-pub(super) struct Occupant {
+pub(crate) struct Occupant {
     is_same_content: bool,
     /// The earliest timestamp that a replica reported for it.
     hlc: Hlc,
@@ -24,28 +24,28 @@ pub(super) struct Occupant {
 }
 
 /// The votes on one message during a round.
-pub(super) struct StoreTally<'a> {
-    pub(super) id: MessageId,
+pub(crate) struct StoreTally<'a> {
+    pub(crate) id: MessageId,
     /// The earliest timestamp under which a replica stores the message.
-    pub(super) hlc: Hlc,
-    pub(super) matched: usize,
-    pub(super) is_duplicate: bool,
+    pub(crate) hlc: Hlc,
+    pub(crate) matched: usize,
+    pub(crate) is_duplicate: bool,
     /// Whether the coordinator's replica had the message before this send.
-    pub(super) is_retry: bool,
+    pub(crate) is_retry: bool,
     /// Whether a replica that also stores a conflicting message was counted.
-    pub(super) is_contested: bool,
+    pub(crate) is_contested: bool,
     /// Whether this is the first round. If so, a replica that already has the message must have it
     /// from an earlier send.
-    pub(super) is_first_round: bool,
-    pub(super) tally: Tally,
+    pub(crate) is_first_round: bool,
+    pub(crate) tally: Tally,
     /// The conflicting messages that hold this message's key.
-    pub(super) conflicts: BTreeMap<KeyedId, Occupant>,
-    pub(super) view: &'a View,
-    pub(super) last_error: ReplicaError,
+    pub(crate) conflicts: BTreeMap<KeyedId, Occupant>,
+    pub(crate) view: &'a View,
+    pub(crate) last_error: ReplicaError,
 }
 
 impl StoreTally<'_> {
-    pub(super) fn reject(&mut self, node: NodeId, error: ReplicaError) {
+    pub(crate) fn reject(&mut self, node: NodeId, error: ReplicaError) {
         // An unreachable replica must not hide the limit that the others have reached.
         if error != ReplicaError::Overloaded {
             self.last_error = error;
@@ -53,7 +53,7 @@ impl StoreTally<'_> {
         self.tally.record_no(node);
     }
 
-    pub(super) fn record_vote(&mut self, node: NodeId, vote: Option<&StoreVote>) {
+    pub(crate) fn record_vote(&mut self, node: NodeId, vote: Option<&StoreVote>) {
         match vote.copied() {
             Some(StoreVote::Stored | StoreVote::KnownUpTo(_)) => self.tally.record_yes(node),
             // The replica may have voted for the conflicting message too [F74]. A retry must
@@ -78,7 +78,7 @@ impl StoreTally<'_> {
         }
     }
 
-    pub(super) fn record_no_response(&mut self, node: NodeId) {
+    pub(crate) fn record_no_response(&mut self, node: NodeId) {
         self.tally.record_lost(node);
     }
 
@@ -88,7 +88,7 @@ impl StoreTally<'_> {
     }
 
     /// Returns whether no further response can change the outcome.
-    pub(super) fn is_final(&self) -> bool {
+    pub(crate) fn is_final(&self) -> bool {
         let is_disputed = !self.conflicts.is_empty() && !self.tally.is_complete();
         self.tally.has_quorum()
             || self.winner().is_some()
@@ -97,14 +97,14 @@ impl StoreTally<'_> {
 
     /// Returns the outcome if the message is new and stored on a majority, which no later response
     /// or round can undo [R30]. Only the first round can determine whether the message is new [G8].
-    pub(super) fn early_outcome(&self) -> Option<StoreOutcome> {
+    pub(crate) fn early_outcome(&self) -> Option<StoreOutcome> {
         let is_new = |stored: &StoreOutcome| {
             matches!(stored, StoreOutcome::Done { is_duplicate: false, .. })
         };
         (self.is_first_round && self.tally.has_quorum()).then(|| self.outcome()).filter(is_new)
     }
 
-    pub(super) fn outcome(&self) -> StoreOutcome {
+    pub(crate) fn outcome(&self) -> StoreOutcome {
         if let Some((id, Occupant { is_same_content, hlc, nodes })) = self.winner() {
             return StoreOutcome::lost_to((*id, *hlc), *is_same_content, nodes.len());
         }
@@ -126,7 +126,7 @@ impl StoreTally<'_> {
 
 impl StoreOutcome {
     /// Returns the outcome of a send whose key a majority has assigned to the message `winner`.
-    pub(super) fn lost_to(
+    pub(crate) fn lost_to(
         (winner, hlc): (KeyedId, Hlc),
         is_same_content: bool,
         copies: usize,

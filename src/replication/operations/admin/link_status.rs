@@ -1,7 +1,7 @@
 //! Why links are blocked. Only the dispatcher of their source knows, and other nodes query it.
 
-use super::Operations;
-use super::wire::{ForwardRequest, ForwardResult};
+use crate::operations::Operations;
+use crate::operations::wire::{ForwardRequest, ForwardResult};
 use crate::quorum::coordinator::StreamRef;
 use crate::quorum::routing::Route;
 use serde::{Deserialize, Serialize};

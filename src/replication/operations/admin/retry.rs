@@ -1,9 +1,9 @@
 //! Ends the backoff of failed messages. A retry is a reschedule with no delay, so it leases each
 //! message first and never takes one from a consumer [F18].
 
-use super::Operations;
-use super::internal_leases::BATCH_MESSAGES;
-use super::settle::SettleOutcome;
+use crate::operations::Operations;
+use crate::operations::settle::SettleOutcome;
+use crate::operations::settle::internal_leases::BATCH_MESSAGES;
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::Replica;
 use std::collections::BTreeMap;

@@ -1,8 +1,8 @@
 //! Updates the dispatcher's state from the votes that rejected a lease, so that it does not request
 //! the same messages again.
 
-use super::Operations;
-use super::receive::LeasedBatch;
+use crate::operations::Operations;
+use crate::operations::receive::LeasedBatch;
 use crate::repair::{ATTEMPTS_MAX, RepairRequest, RepairResponse};
 use crate::replica::stream_cell::StreamCell;
 use std::collections::{BTreeMap, BTreeSet};

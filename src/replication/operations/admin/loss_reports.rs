@@ -1,8 +1,8 @@
 //! Reads and clears the loss reports of any node.
 
-use super::Operations;
-use super::node_reports::REPORT_TIMEOUT;
-use super::wire::{ForwardRequest, ForwardResult};
+use crate::operations::Operations;
+use crate::operations::admin::node_reports::REPORT_TIMEOUT;
+use crate::operations::wire::{ForwardRequest, ForwardResult};
 use crate::replica::losses::LossReport;
 use tertulia_base::boxed;
 use tertulia_base::ids::NodeId;

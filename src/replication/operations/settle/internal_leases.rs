@@ -1,9 +1,9 @@
 //! Internal leases, which the broker takes like any consumer in order to drop, move or dead-letter
 //! messages [F18].
 
-use super::Operations;
-use super::purge::unleased_item;
-use super::wire::{ForwardRequest, ForwardResult};
+use crate::operations::Operations;
+use crate::operations::admin::purge::unleased_item;
+use crate::operations::wire::{ForwardRequest, ForwardResult};
 use crate::quorum::coordinator::{QuorumRequest, StreamRef};
 use crate::quorum::routing::Route;
 use crate::replica::stream_cell::StreamCell;
@@ -60,7 +60,7 @@ impl Operations {
 
     /// Dead-letters the messages that were waiting for a receive, within half of the time that the
     /// receive has left. It goes on after a failure, and leaves the rest to the next one.
-    pub(super) async fn dead_letter_for_receive(
+    pub(crate) async fn dead_letter_for_receive(
         self: &Arc<Self>,
         cell: &Arc<StreamCell>,
         stream: &StreamRef,

@@ -1,7 +1,7 @@
 //! Routes the cancellation of a push consumer to the node that runs it.
 
-use super::Operations;
-use super::wire::{DISPATCH_TIMEOUT, ForwardRequest, ForwardResult};
+use crate::operations::Operations;
+use crate::operations::wire::{DISPATCH_TIMEOUT, ForwardRequest, ForwardResult};
 use tertulia_base::boxed;
 use tertulia_base::ids::{NodeId, UserId};
 use tertulia_protocol::record::NameLimits;

@@ -1,7 +1,7 @@
 //! Decides which sends are subject to their queue's throttle. See `replica::send_throttle`.
 
-use super::Operations;
-use super::send::{Dedup, NewMessage};
+use crate::operations::Operations;
+use crate::operations::send::{Dedup, NewMessage};
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::stream_cell::Side;
 use tertulia_base::ids::SubscriptionId;
@@ -30,7 +30,7 @@ impl Operations {
     }
 
     /// Waits for the queue's consumers, if they are falling behind and the CPU is saturated.
-    pub(super) async fn throttle(&self, stream: &StreamRef, messages: &[NewMessage]) {
+    pub(crate) async fn throttle(&self, stream: &StreamRef, messages: &[NewMessage]) {
         if let Some(is_saturated) = self.saturation_probe.get()
             && messages.iter().all(can_wait)
             && let Some(cell) = self.replica.loaded_cell(stream.generation)

@@ -1,8 +1,8 @@
 //! Stores messages on the replicas. This takes one round, or several if the layout changes.
 
-use super::Operations;
-use super::send::StoreOutcome;
-use super::store_votes::{EarlyOutcomes, StoreTally};
+use crate::operations::Operations;
+use crate::operations::send::StoreOutcome;
+use crate::operations::send::votes::{EarlyOutcomes, StoreTally};
 use crate::quorum::coordinator::{QuorumRequest, StreamRef};
 use crate::quorum::peers::CallError;
 use crate::replica::StoreFailed;
@@ -29,11 +29,11 @@ const CONFLICT_BACKOFF_MS: [u64; 9] = [0, 5, 15, 40, 100, 200, 400, 800, 1_200];
 
 /// The operation submitted to the coordinator's local replica, with that replica's votes and commit
 /// ticket.
-pub(super) type LocalVote = (StoreOp, Vec<StoreVote>, Ticket);
+pub(crate) type LocalVote = (StoreOp, Vec<StoreVote>, Ticket);
 
 impl Operations {
     /// Replicates the messages that the local replica has accepted.
-    pub(super) async fn replicate(
+    pub(crate) async fn replicate(
         &self,
         stream: &StreamRef,
         (op, votes, ticket): LocalVote,

@@ -1,9 +1,11 @@
 //! Requests leases on the messages that a receive picked, and counts the replicas' votes.
 
-use super::Operations;
-use super::payloads::{DecryptedBatch, DecryptedMessage};
-use super::receive::{Delivery, Lease, LeasedBatch, ReceiveError, ReceiveOptions, order_hlc};
-use super::rejected_grants::VoteHints;
+use crate::operations::Operations;
+use crate::operations::payloads::{DecryptedBatch, DecryptedMessage};
+use crate::operations::receive::rejected_grants::VoteHints;
+use crate::operations::receive::{
+    Delivery, Lease, LeasedBatch, ReceiveError, ReceiveOptions, order_hlc,
+};
 use crate::quorum::coordinator::{QuorumRequest, StreamRef};
 use crate::replica::stream_cell::{Side, StreamCell};
 use std::sync::Arc;
@@ -15,7 +17,7 @@ use tertulia_protocol::quorum::Tally;
 
 impl Operations {
     /// Requests leases on the messages, and returns those that a majority granted.
-    pub(super) async fn grant(
+    pub(crate) async fn grant(
         self: &Arc<Self>,
         mut decrypted: DecryptedBatch,
         stream: &StreamRef,

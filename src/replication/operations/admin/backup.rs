@@ -3,11 +3,11 @@
 //! A restored message gets a derived dot, like a link's copy. The dot depends only on the message's
 //! index in the backup, so repeating a request stores nothing twice, however late it is [F78].
 
-use super::Operations;
-use super::payloads::Payload;
-use super::send::{Sender, StoreOutcome};
-use super::settle::SettleOutcome;
-use super::wire::{ForwardRequest, ForwardResult};
+use crate::operations::Operations;
+use crate::operations::payloads::Payload;
+use crate::operations::send::{Sender, StoreOutcome};
+use crate::operations::settle::SettleOutcome;
+use crate::operations::wire::{ForwardRequest, ForwardResult};
 use crate::quorum::coordinator::StreamRef;
 use crate::quorum::routing::Route;
 use crate::replica::settings::reader_rules;

@@ -1,8 +1,8 @@
 //! Administrative operations: delete one message, purge, redrive.
 
-use super::Operations;
-use super::settle::SettleOutcome;
-use super::wire::{ForwardRequest, ForwardResult};
+use crate::operations::Operations;
+use crate::operations::settle::SettleOutcome;
+use crate::operations::wire::{ForwardRequest, ForwardResult};
 use crate::quorum::coordinator::{CATCH_UP_DELAY, StreamRef};
 use crate::quorum::routing::Route;
 use crate::replica::stream_cell::StreamCell;

@@ -1,8 +1,8 @@
 //! Message counts and replica status. The results are estimates, and no decision depends on them.
 //! Every replica is queried, because any of them may have missed changes.
 
-use super::Operations;
-use super::wire::{ForwardRequest, ForwardResult};
+use crate::operations::Operations;
+use crate::operations::wire::{ForwardRequest, ForwardResult};
 use crate::quorum::coordinator::StreamRef;
 use crate::quorum::routing::Route;
 use crate::replica::stream_cell::{Side, StreamCell};
@@ -21,7 +21,7 @@ use tokio::time::timeout;
 
 /// The time that a request may spend on disk to find the oldest message. A scan that takes longer
 /// continues with the next request.
-pub(super) const OLDEST_SCAN_TIMEOUT: Duration = Duration::from_millis(250);
+pub(crate) const OLDEST_SCAN_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// A reader's message counts by state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,7 +59,7 @@ pub struct Kept {
 }
 
 impl Kept {
-    pub(super) fn of(state: &Stream) -> Self {
+    pub(crate) fn of(state: &Stream) -> Self {
         let Counts { ready, delayed, bytes, .. } = state.counts(SubscriptionId::HISTORY);
         Self { messages: ready + delayed, bytes }
     }
@@ -112,7 +112,7 @@ impl Operations {
 
     /// Finds a reader's oldest message, if it is only on disk. This function may be canceled at any
     /// point, and the next call continues from there.
-    pub(super) async fn scan_for_oldest(
+    pub(crate) async fn scan_for_oldest(
         &self,
         cell: &StreamCell,
         stream: &StreamRef,

@@ -4,9 +4,9 @@
 //! only the streams that it dispatches, so each stream is counted once across the cluster. If a
 //! reader's oldest message is only on disk, each polling round looks it up before counting.
 
-use super::Operations;
-use super::stats::{Kept, OLDEST_SCAN_TIMEOUT, SyncState};
-use super::wire::{ForwardRequest, ForwardResult};
+use crate::operations::Operations;
+use crate::operations::admin::stats::{Kept, OLDEST_SCAN_TIMEOUT, SyncState};
+use crate::operations::wire::{ForwardRequest, ForwardResult};
 use crate::replica::stream_cell::StreamCell;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
@@ -47,7 +47,7 @@ pub struct ReaderStats {
 
 /// This node's most recent stats, with their expiry time.
 #[derive(Default)]
-pub(super) struct StatsCache(Mutex<Option<(Instant, Arc<[ReaderStats]>)>>);
+pub(crate) struct StatsCache(Mutex<Option<(Instant, Arc<[ReaderStats]>)>>);
 
 impl Operations {
     /// Returns the stats of all loaded readers, largest backlog first. The result is cached long

@@ -1,7 +1,7 @@
 //! Waits for messages on the local replica or on a remote one.
 
-use super::Operations;
-use super::wire::{ForwardRequest, ForwardResult};
+use crate::operations::Operations;
+use crate::operations::wire::{ForwardRequest, ForwardResult};
 use crate::quorum::coordinator::StreamRef;
 use crate::quorum::routing::Route;
 use crate::replica::stream_cell::{Notifier, Side, StreamCell};
