@@ -60,5 +60,6 @@ pub use client::RegistersDeps;
 pub use key_lock::{KeyLock, KeyLocks};
 pub use layouts::Layouts;
 pub use registers::{ChangeError, Draft, Registers, RegistersOpenError};
+pub use rows::has_initial_layout;
 pub use tombstone_gc::TombstoneGcCursor;
 pub use wire::RECORDS_CALL;

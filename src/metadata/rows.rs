@@ -6,7 +6,7 @@ use super::catalog::Scan;
 use super::registers::RegistersOpenError;
 use std::ops::Bound;
 use tertulia_protocol::record::{Kind, Record, RecordKey};
-use tertulia_store::{Row, RowOp, Table};
+use tertulia_store::{Lookup, Row, RowOp, SurvivingRows, Table};
 
 /// Version of the row format.
 pub(super) const FORMAT: u8 = 1;
@@ -82,6 +82,11 @@ pub(super) fn read_layout(scan: &impl Scan) -> Result<Option<Record>, RegistersO
         layout = Some(decode(Kind::Layout, &row)?);
     }
     Ok(layout)
+}
+
+/// Returns whether the rows of a damaged store prove that the layout has never changed.
+pub fn has_initial_layout(rows: &SurvivingRows) -> bool {
+    rows.get(Table::Node, LAYOUT_KEY) == Lookup::Absent
 }
 
 /// Decodes a record from its row. `kind` is only used in errors.

@@ -40,6 +40,11 @@ pub trait IndexRules: Sync {
     /// Returns every key in a lost range of [`Table::Pending`] that a stored message may have had.
     /// Keys outside those ranges are ignored.
     fn pending_keys(&self, rows: &SurvivingRows, key: &[u8]) -> Vec<Vec<u8>>;
+
+    /// Returns whether a row that was once deleted from [`Table::Pending`] need never be restored.
+    fn are_deletions_final(&self, _rows: &SurvivingRows) -> bool {
+        false
+    }
 }
 
 /// The result of [`SurvivingRows::get`].
@@ -68,6 +73,14 @@ impl SurvivingRows<'_> {
             Some(Ok(None)) if !self.is_lost(table, key) => Lookup::Absent,
             _ => Lookup::Unknown,
         }
+    }
+
+    /// Returns the surviving keys of a table that start with `prefix`.
+    pub fn keys(&self, table: Table, prefix: &[u8]) -> Vec<Vec<u8>> {
+        let entries = self.tables.get(&table).and_then(|rows| rows.range(prefix..).ok());
+        let entries = entries.into_iter().flatten().map_while(Result::ok);
+        let keys = entries.map(|(key, _)| key.value().to_vec());
+        keys.take_while(|key| key.starts_with(prefix)).collect()
     }
 
     /// Returns whether a table may have lost a row whose key starts with `prefix`.
@@ -227,13 +240,14 @@ impl Reindexer<'_> {
         let original_len = self.original_len(Table::Pending)?;
         if pending.len()? != original_len {
             let deleted = self.deleted_in_journal(&pending)?;
-            // A deletion alone proves nothing: a replica that moves away and back writes its rows
-            // again, and that record may be gone.
-            if pending.len()? != original_len + deleted.len() as u64 {
-                return Ok(());
+            let is_exact = pending.len()? == original_len + deleted.len() as u64;
+            if is_exact || self.rows.index_rules.are_deletions_final(&others) {
+                for key in deleted {
+                    pending.remove(&key[..])?;
+                }
             }
-            for key in deleted {
-                pending.remove(&key[..])?;
+            if !is_exact {
+                return Ok(());
             }
         }
         self.lost_in(Table::Pending).try_for_each(|range| mark_verified(&mut pending, range))

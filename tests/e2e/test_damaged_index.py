@@ -136,14 +136,15 @@ def test_pending_page_loses_no_message(node):
     assert problems(node) == []
 
 
-def test_forgotten_acknowledgments_are_reported(node):
+def test_acknowledgments_count_even_if_others_may_be_forgotten(node):
     late = f"{TOPIC}/subscriptions/late"
     create(node, TOPIC, FIRST, SECOND)
     sent = send(node, TOPIC, 100)
-    acknowledge(node, FIRST, 50)
+    acknowledged = acknowledge(node, FIRST, 50)
+    # The store cannot tell which rows this subscription had.
     create(node, late)
     damage(node, "pending", root)
-    assert [consume(node, path) for path in (FIRST, SECOND, late)] == [sent, sent, set()]
+    assert [consume(node, path) for path in (FIRST, SECOND, late)] == [sent - acknowledged, sent, set()]
     assert "topics/events: acknowledged messages may be delivered again" in problems(node)[-1]
 
 

@@ -1,10 +1,12 @@
 //! Tells the store which rows of a stream to restore after it has lost a page.
 
 use super::rows::{
-    dedup_entry_key, parse_message_key, sizes_key, subscriptions_key, unsettled_key,
+    dedup_entry_key, parse_message_key, parse_reader, sizes_key, subscriptions_key, unsettled_key,
 };
 use super::scan::decode_message;
+use std::collections::BTreeSet;
 use tertulia_base::ids::{Generation, SubscriptionId};
+use tertulia_metadata::has_initial_layout;
 use tertulia_protocol::crdt::dot::Dot;
 use tertulia_protocol::stream::{DedupEntry, Position, Sizes, SubscriptionSet};
 use tertulia_store::{IndexRules, Lookup, SurvivingRows, Table};
@@ -39,6 +41,12 @@ impl IndexRules for StreamIndexes {
         let readers = possible_readers(rows, stream, key);
         readers.into_iter().map(|reader| unsettled_key(stream, reader, position)).collect()
     }
+
+    /// A deletion records an acknowledgment, unless the replica moved away. It may then have come
+    /// back, and the journal may no longer have the record that wrote its rows again.
+    fn are_deletions_final(&self, rows: &SurvivingRows) -> bool {
+        has_initial_layout(rows)
+    }
 }
 
 fn parse_key(key: &[u8]) -> Option<(Generation, Position)> {
@@ -59,10 +67,14 @@ fn is_listed(rows: &SurvivingRows, stream: Generation, dot: Dot) -> Option<bool>
 
 /// Returns the subscriptions that may have had a message. One that was created after the publish
 /// may have been backfilled with it. Only the salvage can decrypt the message to rule that out.
-fn possible_readers(rows: &SurvivingRows, stream: Generation, key: &[u8]) -> Vec<SubscriptionId> {
+fn possible_readers(
+    rows: &SurvivingRows,
+    stream: Generation,
+    key: &[u8],
+) -> BTreeSet<SubscriptionId> {
     let set = match rows.get(Table::Streams, &subscriptions_key(stream)) {
         Lookup::Found(row) => postcard::from_bytes::<SubscriptionSet>(&row.bytes).ok(),
-        Lookup::Absent => return Vec::new(),
+        Lookup::Absent => return BTreeSet::new(),
         Lookup::Unknown => None,
     };
     let message = match rows.get(Table::Messages, key) {
@@ -72,7 +84,10 @@ fn possible_readers(rows: &SurvivingRows, stream: Generation, key: &[u8]) -> Vec
     let header = message.as_ref().map(|message| &message.envelope.header);
     match set {
         Some(set) if header.is_none_or(|header| header.set_version < set.version) => {
-            set.filters.into_keys().collect()
+            // A removed subscription keeps its rows until they are swept, and the store counts them.
+            let keys = rows.keys(Table::Streams, &stream.0);
+            let with_state = keys.iter().filter_map(|key| parse_reader(key));
+            set.filters.into_keys().chain(with_state).collect()
         }
         _ => header.into_iter().flat_map(|header| &header.matched).copied().collect(),
     }
