@@ -14,7 +14,6 @@ use tertulia_base::build_info::{IS_UNOPTIMIZED, unoptimized_notice};
 use tertulia_base::env::{Clock as _, Spawn as _, SystemSpawn};
 use tertulia_base::os;
 use tertulia_base::rng::SystemRng;
-use tertulia_base::tasks::{Step, TaskRunner, Wake};
 use tertulia_node::config::{self, LogFormat, Overrides, SECRET_VARIABLE, Settings};
 use tertulia_node::deps::BeforeServingHook;
 use tertulia_node::member_file::MemberFile;
@@ -33,8 +32,6 @@ use zeroize::Zeroizing;
 const WALL_CLOCK_MIN_MS: u64 = 1_767_225_600_000;
 /// The flag that makes a node stop when its parent process exits.
 pub(super) const UNTIL_STDIN_CLOSES: &str = "--until-stdin-closes";
-/// How often the metrics recorder runs its periodic maintenance.
-const METRICS_INTERVAL: Duration = Duration::from_secs(5);
 /// How often a node checks whether the cluster has an administrator yet.
 const SETUP_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the startup banner waits for the node to become ready.
@@ -238,13 +235,7 @@ fn build_deps(settings: &Settings) -> Result<NodeDeps, CliError> {
     let disk = open_disk(settings)?;
     let secret = load_secret(settings)?;
     let metrics = telemetry::install().map_err(|error| CliError::new(FAILURE, error))?;
-    let handle = metrics.clone();
-    let mut deps = NodeDeps::system(Arc::new(disk), secret, Arc::new(move || handle.render()));
-    // The metrics belong to the process, so their maintenance is not one of the node's tasks.
-    TaskRunner::system().start_fn("metrics", Wake::NOW, metrics, |metrics| async move {
-        metrics.run_maintenance();
-        Step::next(Wake::after(METRICS_INTERVAL))
-    });
+    let mut deps = NodeDeps::system(Arc::new(disk), secret, Arc::new(move || metrics.render()));
     deps.spawn.task(Box::pin(systemd::report_readiness(deps.readiness.subscribe())));
     deps.admin_password = admin_password(settings)?;
     join_file::write_for_new_store(settings)?;

@@ -1,6 +1,17 @@
 //! The catalog's records and their indexes. All indexes are derived from the records in one place
 //! (`apply`), so they cannot diverge.
 
+// Every node applies every record, and does so again at startup. A record that caused a panic here
+// would put the whole cluster into a crash loop.
+#![deny(
+    clippy::arithmetic_side_effects,
+    clippy::expect_used,
+    clippy::indexing_slicing,
+    clippy::panic,
+    clippy::string_slice,
+    clippy::unreachable
+)]
+
 use super::digests::Buckets;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

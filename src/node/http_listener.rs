@@ -4,6 +4,7 @@
 use super::certificate::CertReloader;
 use super::deps::NodeDeps;
 use super::start_error::StartError;
+use super::telemetry;
 use super::wiring;
 use crate::config::Settings;
 use std::net::SocketAddr;
@@ -66,6 +67,7 @@ impl HttpListener {
             rng: deps.rng.clone(),
             api: OnceLock::new(),
         });
+        telemetry::start_maintenance(&tasks);
         let tls = reloader.as_ref().map(CertReloader::config);
         let cert_reload = reloader.map(|reloader| reloader.start(&tasks));
         let local_addr = listener.local_addr();

@@ -15,6 +15,13 @@ pub use log::{LineFormat, LogError, flush_log, init_log};
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
 use names::{METRICS, Metric, MetricKind};
 use parking_lot::Mutex;
+use std::sync::Arc;
+use std::time::Duration;
+use tertulia_base::tasks::{Step, TaskRunner, Wake};
+
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
+
+static INSTALLED: Mutex<Option<Metrics>> = Mutex::new(None);
 
 /// A handle to the process's metrics recorder.
 #[derive(Clone)]
@@ -27,12 +34,16 @@ impl Metrics {
     pub fn render(&self) -> String {
         self.handle.render()
     }
+}
 
-    /// Drains recorded samples into the histograms. Call this every few seconds, or the samples
-    /// accumulate in memory.
-    pub fn run_maintenance(&self) {
-        self.handle.run_upkeep();
-    }
+/// Starts the task that drains recorded samples into the histograms. Without it, they would
+/// accumulate in memory until the next scrape. Does nothing unless the recorder is installed.
+pub(crate) fn start_maintenance(tasks: &Arc<TaskRunner>) {
+    let Some(metrics) = INSTALLED.lock().clone() else { return };
+    tasks.start_fn("metrics", Wake::NOW, metrics, |metrics| async move {
+        metrics.handle.run_upkeep();
+        Step::next(Wake::after(MAINTENANCE_INTERVAL))
+    });
 }
 
 /// The recorder cannot be installed: another one is already installed, or a bucket list is empty.
@@ -45,7 +56,6 @@ pub struct MetricsError(#[from] BuildError);
 /// # Errors
 /// Returns an error if a different recorder is already installed.
 pub fn install() -> Result<Metrics, MetricsError> {
-    static INSTALLED: Mutex<Option<Metrics>> = Mutex::new(None);
     let mut installed = INSTALLED.lock();
     if let Some(metrics) = installed.as_ref() {
         return Ok(metrics.clone());
@@ -196,7 +206,7 @@ mod tests {
         let second = install().unwrap();
         metrics::counter!("tertulia_leases_total").increment(0);
         for metrics in [first, second] {
-            metrics.run_maintenance();
+            metrics.handle.run_upkeep();
             let text = metrics.render();
             assert!(text.contains("tertulia_leases_total "), "{text}");
             assert!(text.contains("tertulia_build_info{version=\""), "{text}");

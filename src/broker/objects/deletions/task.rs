@@ -65,11 +65,10 @@ impl Objects {
     /// reports the panic, and a later step finds the work again.
     pub(in crate::objects) async fn isolated<T>(
         &self,
-        object: &Record,
+        object: Generation,
         work: BoxFuture<'_, BrokerResult<T>>,
     ) -> BrokerResult<()> {
-        let result =
-            self.coordinator.replica().tasks().isolate(TASK, object.generation, work).await;
+        let result = self.coordinator.replica().tasks().isolate(TASK, object, work).await;
         result.map_or(Ok(()), |result| result.map(drop))
     }
 
@@ -77,7 +76,9 @@ impl Objects {
     pub(crate) async fn finish_deletions(&self) -> Option<String> {
         let mut last_error = None;
         for (key, record) in self.catalog.sealed_records() {
-            if let Err(error) = self.isolated(&record, Box::pin(self.finish_deletion(&key))).await {
+            if let Err(error) =
+                self.isolated(record.generation, Box::pin(self.finish_deletion(&key))).await
+            {
                 tracing::warn!(kind = ?key.kind, name = record_name(&key), ?error, "failed to complete deletion; will retry");
                 last_error = Some(error.to_string());
             }
@@ -92,8 +93,9 @@ impl Objects {
             last_error = Some(error.to_string());
         }
         for (key, record) in self.draining_queues() {
-            if let Err(error) =
-                self.isolated(&record, Box::pin(self.delete_if_drained(&key, &record))).await
+            if let Err(error) = self
+                .isolated(record.generation, Box::pin(self.delete_if_drained(&key, &record)))
+                .await
             {
                 tracing::warn!(
                     queue = record_name(&key),
@@ -155,11 +157,15 @@ impl Objects {
         streams.retain(|stream| self.catalog.stream_record(*stream).is_none());
         for stream in streams {
             let schedules = self.catalog.schedules_of(stream);
-            if let Some(schedule) = schedules.first().and_then(|(_, record)| record.schedule())
-                && self.is_deletion_confirmed(&schedule.parent, stream).await
-            {
-                self.delete_schedules(stream).await?;
-            }
+            let deletion = async {
+                if let Some(schedule) = schedules.first().and_then(|(_, record)| record.schedule())
+                    && self.is_deletion_confirmed(&schedule.parent, stream).await
+                {
+                    self.delete_schedules(stream).await?;
+                }
+                Ok(())
+            };
+            self.isolated(stream, Box::pin(deletion)).await?;
         }
         Ok(())
     }

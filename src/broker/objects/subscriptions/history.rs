@@ -71,8 +71,9 @@ impl Objects {
             // A set may be decided and yet not active. Any use of the topic loads a replica.
             let active = self.operations.loaded_keep_epoch(record.generation).unwrap_or(decided);
             if active < epoch(&record)
-                && let Err(error) =
-                    self.isolated(&record, Box::pin(self.apply_keep_setting(&record))).await
+                && let Err(error) = self
+                    .isolated(record.generation, Box::pin(self.apply_keep_setting(&record)))
+                    .await
             {
                 let topic = record_name(&key);
                 tracing::warn!(topic, ?error, "failed to apply `keep_seconds`; will retry");

@@ -48,7 +48,10 @@ impl Objects {
                 topic.flatten().is_some_and(|(_, it)| it.state == RecordState::Live);
             if is_topic_live
                 && let Err(error) = self
-                    .isolated(&record, Box::pin(self.activate_subscription(&key, &record)))
+                    .isolated(
+                        record.generation,
+                        Box::pin(self.activate_subscription(&key, &record)),
+                    )
                     .await
             {
                 tracing::warn!(
@@ -59,36 +62,35 @@ impl Objects {
                 last_error = Some(error.to_string());
             }
         }
-        let mut orphans = Vec::new();
-        for (key, record) in self.catalog.orphaned_subscriptions() {
-            if self.is_orphan(&key, &record).await {
-                orphans.push((key, record));
+        for batch in self.catalog.orphaned_subscriptions().chunks(DELETE_BATCH_SIZE) {
+            let removals = batch.iter().map(|(key, record)| {
+                self.isolated(record.generation, Box::pin(self.remove_if_orphaned(key, record)))
+            });
+            if let Some(error) = join_all(removals).await.into_iter().find_map(Result::err) {
+                tracing::warn!(
+                    ?error,
+                    "failed to delete subscriptions whose topic or target queue no longer exists; will retry"
+                );
+                return Some(error.to_string());
             }
-        }
-        if let Err(error) = self.remove_subscriptions(orphans).await {
-            tracing::warn!(
-                ?error,
-                "failed to delete subscriptions whose topic or target queue no longer exists; will retry"
-            );
-            last_error = Some(error.to_string());
         }
         last_error
     }
 
-    /// Returns whether the subscription's topic or target queue was deleted.
-    async fn is_orphan(&self, key: &RecordKey, record: &Record) -> bool {
-        let Some(subscription) = record.subscription() else { return false };
+    /// Deletes a subscription if its topic or target queue was deleted.
+    async fn remove_if_orphaned(&self, key: &RecordKey, record: &Record) -> BrokerResult<()> {
+        let Some(subscription) = record.subscription() else { return Ok(()) };
         let name = record_name(key);
         let topic = name.split_once('/').map_or("", |(topic, _)| topic);
         let topic = (RecordKey::new(Kind::Topic, topic), subscription.topic);
         let target = subscription.deliver_to.as_ref();
         let target = target.map(|it| (RecordKey::new(Kind::Queue, &*it.name), it.generation));
-        for (key, generation) in [Some(topic), target].into_iter().flatten() {
-            if self.is_deletion_confirmed(&key, generation).await {
-                return true;
+        for (parent, generation) in [Some(topic), target].into_iter().flatten() {
+            if self.is_deletion_confirmed(&parent, generation).await {
+                return self.remove_subscription(key, record).await;
             }
         }
-        false
+        Ok(())
     }
 
     async fn remove_subscriptions(

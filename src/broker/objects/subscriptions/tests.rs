@@ -515,6 +515,27 @@ async fn f17_recreated_topic_has_no_subscriptions() {
 }
 
 #[tokio::test]
+async fn orphan_that_always_panics_does_not_hold_up_the_others() {
+    let (broker, _, _, eva) = setup().await;
+    let bad = put(&broker, &eva, "a", &defaults()).await;
+    put(&broker, &eva, "b", &defaults()).await;
+    force_deletion_state(&broker, &RecordKey::new(Kind::Topic, "news"), RecordState::Free).await;
+    broker.cluster.tasks().inject_panics_for(Some(bad.generation));
+    broker.objects.finish_deletions().await;
+    assert_eq!((state(&broker, "a"), state(&broker, "b")), (RecordState::Live, RecordState::Free));
+}
+
+#[tokio::test]
+async fn deletion_of_the_former_owner_spares_a_transferred_subscription() {
+    let (broker, root, ana, eva) = setup().await;
+    let before_transfer = put(&broker, &eva, "a", &defaults()).await;
+    let policy = OwnershipPolicy::Transfer(ana.name.clone());
+    broker.objects.delete_user(&root, "eva", policy, None).await.unwrap();
+    broker.objects.remove_subscription(&key("a"), &before_transfer).await.unwrap();
+    assert_eq!(state(&broker, "a"), RecordState::Live);
+}
+
+#[tokio::test]
 async fn subscriptions_of_a_deleted_user_are_deleted_only_on_request() {
     let (broker, root, ana, eva) = setup().await;
     put(&broker, &eva, "a", &defaults()).await;
