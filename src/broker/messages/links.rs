@@ -310,7 +310,7 @@ impl Messaging {
                 return Err(ReplicaError::Sealed.into());
             }
             // An attempt reads its messages and leases dead letters, so skip one that would fail.
-            // An oversized message needs no room, because it is dead-lettered.
+            // An oversized message takes no space in the queue, because it is dead-lettered.
             let size = backlog.size_of(*first);
             if load.is_some_and(|it| !it.is_starved()) && size <= limits.message_bytes {
                 if size > room_bytes {

@@ -121,7 +121,7 @@ class Source:
             page = call(client, "GET", f"{self.path}/messages?{query}&cursor={page['next_cursor']}")
 
     def check_nothing_is_missing(self, client):
-        """Checks that every confirmed message that nobody has tried to settle is listed, in whichever state."""
+        """Checks that every confirmed message with no settlement attempt is listed, in any state."""
         accounted_for = self.browse(client).keys() | {message.label for message, _ in self.unconfirmed}
         if lost := [it for it in self._in_state(READY, DELAYED, LEASED, DEAD) if it.label not in accounted_for]:
             raise Violation(f"{self.path} lost {len(lost)} messages whose bodies are intact, such as {lost[0].label}")

@@ -92,3 +92,12 @@ fn reboot_costs_no_turn() {
         assert_eq!(order(&mut replica).last(), Some(&1_000));
     }
 }
+
+#[test]
+fn retention_counts_from_the_end_of_a_detached_lease() {
+    const HOUR_MS: u64 = 3_600_000;
+    for replica in queues_after(&[SettleAction::Detach { duration_ms: HOUR_MS }]) {
+        let first = StoredMessage::from_bytes(replica.messages.values().next().unwrap()).unwrap();
+        assert!(replica.stream.expires_at_ms(Q, &first, HOUR_MS) > 2 * HOUR_MS);
+    }
+}

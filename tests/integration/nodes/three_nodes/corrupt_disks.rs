@@ -124,6 +124,19 @@ async fn r8_single_node_with_lost_page_serves_intact_data() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sole_replica_still_knows_its_acknowledged_messages_after_a_salvage() {
+    let mut cluster = start_with_messages(1).await;
+    let lease = cluster.receive_up_to(cluster.node(0), 1).await.unwrap().remove(0).lease;
+    cluster.ack(cluster.node(0), &lease).await;
+    corrupt_page_and_read(&mut cluster, 0, Table::Sizes).await;
+    let replica = cluster.node(0).replication().coordinator.replica();
+    eventually("the queue is healthy again", WAIT_TIMEOUT, async || replica.is_healthy(STREAM))
+        .await;
+    let cell = replica.cell(STREAM).await.unwrap();
+    assert!(cell.decide(|stream| stream.is_known(lease.position.1)));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r8_member_that_lost_votes_does_not_vote_again() {
     let mut cluster = start_with_messages(3).await;
     cluster.stop_node(2).await;
