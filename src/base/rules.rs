@@ -9,7 +9,7 @@ macro_rules! rules {
     ($($(#[$list_doc:meta])+ $list:ident: $count:literal = {
         $($(#[$doc:meta])+ $name:ident = $id:literal,)+
     })+) => {
-        /// A rule that a test can disable. `docs/protocol.md` has an entry for each rule id.
+        /// A rule that a test can disable. `docs/protocol.md` has an entry under each name.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Rule {
             $($($(#[$doc])+ $name,)+)+
@@ -18,7 +18,7 @@ macro_rules! rules {
         impl Rule {
             $($(#[$list_doc])+ pub const $list: [Self; $count] = [$(Self::$name),+];)+
 
-            /// Returns the id that comments, test names and `docs/protocol.md` use for this rule.
+            /// Returns the rule's short alias, which appears in the names of its tests.
             pub const fn id(self) -> &'static str {
                 match self {
                     $($(Self::$name => $id,)+)+
@@ -358,13 +358,13 @@ mod switches {
     use std::cell::Cell;
     use std::sync::LazyLock;
 
-    /// The environment variable that holds the id of the rule to disable in a test process.
+    /// The environment variable that holds the name or id of the rule to disable in a test process.
     pub const DISABLED_RULE_VAR: &str = "TERTULIA_TEST_WITHOUT";
 
     pub(super) static DISABLED_IN_PROCESS: LazyLock<Option<Rule>> = LazyLock::new(|| {
-        let id = std::env::var(DISABLED_RULE_VAR).ok()?;
+        let value = std::env::var(DISABLED_RULE_VAR).ok()?;
         let mut rules = Rule::COORDINATION.into_iter().chain(Rule::METADATA);
-        rules.find(|rule| rule.id() == id)
+        rules.find(|rule| format!("{rule:?}") == value || rule.id() == value)
     });
 
     thread_local! {
