@@ -1,10 +1,12 @@
 //! Checks source rules that neither Cargo nor Clippy enforces: module order within a crate, file
-//! and function sizes, metric names, rule ids, and required manifest lines. Files are parsed as
+//! and function sizes, metric names, citations, and required manifest lines. Files are parsed as
 //! tokens, so a path is found wherever it appears: in a `use`, a function body, a macro, or a
 //! string inside an attribute.
 
 #![allow(clippy::unwrap_used)]
 
+#[path = "tidy/citations.rs"]
+mod citations;
 #[path = "tidy/formats.rs"]
 mod formats;
 #[path = "tidy/manifests.rs"]
@@ -569,49 +571,6 @@ fn source_follows_rules() {
         })
         .collect();
     assert!(lines.is_empty(), "{} violations\n{}", lines.len(), lines.join("\n"));
-}
-
-/// Returns the rule ids that `text` cites, as in `[R24]` or `[R42, F3]`.
-fn rule_ids(text: &str) -> BTreeSet<String> {
-    let is_rule_id = |word: &&str| {
-        let (kind, number) = word.split_at_checked(1).unwrap_or_default();
-        matches!(kind, "F" | "G" | "H" | "R")
-            && (1..=2).contains(&number.len())
-            && number.parse::<u8>().is_ok()
-    };
-    let listed = text.split('[').skip(1).filter_map(|rest| rest.split_once(']'));
-    listed.flat_map(|(list, _)| list.split(", ")).filter(is_rule_id).map(str::to_owned).collect()
-}
-
-/// Every rule id in the code must be documented in `docs/protocol.md`, and every guarantee in
-/// `docs/guarantees.md`.
-#[test]
-fn every_rule_id_is_documented() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let mut files = Vec::new();
-    ["src", "tests"].iter().for_each(|dir| collect_source_files(&root.join(dir), &mut files));
-    let texts: Vec<String> =
-        files.iter().map(|file| std::fs::read_to_string(file).unwrap()).collect();
-    let cited: BTreeSet<String> = texts.iter().flat_map(|text| rule_ids(text)).collect();
-    let rules = include_str!("../../docs/protocol.md");
-    let guarantees = include_str!("../../docs/guarantees.md");
-    let entries = |text: &str| -> BTreeSet<String> {
-        let first = text.lines().filter_map(|line| line.strip_prefix("| ")?.split_once(" |"));
-        first.flat_map(|(id, _)| rule_ids(&format!("[{id}]"))).collect()
-    };
-    let rules = entries(rules);
-    let guarantees = entries(guarantees);
-    let is_missing = |id: &&String| !rules.contains(*id) && !guarantees.contains(*id);
-    let missing: Vec<&String> = cited.iter().filter(is_missing).collect();
-    assert!(missing.is_empty(), "docs/protocol.md does not document {missing:?}");
-    let is_unused = |id: &&String| {
-        let in_name = format!("{}_", id.to_lowercase());
-        !texts.iter().any(|text| text.contains(id.as_str()) || text.contains(&in_name))
-    };
-    let unused: Vec<&String> = rules.iter().filter(is_unused).collect();
-    assert!(unused.is_empty(), "no code cites these documented rule ids: {unused:?}");
-    println!("tidy: {} rule ids documented", cited.len());
-    assert!(cited.len() > 50);
 }
 
 /// Returns the rules that a file with this path and text violates.

@@ -1,0 +1,116 @@
+//! Keeps the rules, failure schedules and guarantees that comments cite consistent with
+//! `docs/protocol.md`, `docs/guarantees.md` and the switches in `base::rules`.
+
+use super::collect_source_files;
+use regex::Regex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
+
+const PROTOCOL: &str = include_str!("../../../docs/protocol.md");
+const GUARANTEES: &str = include_str!("../../../docs/guarantees.md");
+const SWITCHES: &str = include_str!("../../../src/base/rules.rs");
+
+/// Returns the capture groups of each match.
+fn captures<'a, const N: usize>(pattern: &str, text: &'a str) -> Vec<[&'a str; N]> {
+    Regex::new(pattern).unwrap().captures_iter(text).map(|found| found.extract().1).collect()
+}
+
+/// Returns the name of each documented rule, and its comma-separated ids.
+fn documented_rules() -> BTreeMap<&'static str, &'static str> {
+    let entries = captures(r"- \*\*([A-Za-z]+)\*\* \(([RF0-9, ]+)\)", PROTOCOL);
+    entries.into_iter().map(|[name, ids]| (name, ids)).collect()
+}
+
+fn documented_schedules() -> impl Iterator<Item = &'static str> {
+    captures::<1>(r"- \*\*(H[0-9]+)\*\*", PROTOCOL).into_iter().flatten()
+}
+
+/// Returns the text of each Rust file.
+fn sources() -> BTreeMap<PathBuf, String> {
+    let mut files = Vec::new();
+    for dir in ["src", "tests"] {
+        collect_source_files(&Path::new(env!("CARGO_MANIFEST_DIR")).join(dir), &mut files);
+    }
+    files.into_iter().map(|file| (file.clone(), std::fs::read_to_string(file).unwrap())).collect()
+}
+
+/// Returns what the comments in `source` cite: the rule names in brackets, and all ids. Code spans
+/// and the texts of links are not citations.
+fn citations(source: &str) -> BTreeSet<String> {
+    static CITATION: LazyLock<Regex> = LazyLock::new(|| {
+        let id = "[RFGH][0-9]{1,3}";
+        let item = format!("(?:{id}|(?:[A-Z][a-z]+){{2,}})");
+        let list = format!(r"\[({item}(?:, {item})*)\](?:[^(]|$)");
+        Regex::new(&format!(r"`[^`]*`|{list}|(?-u:\b({id})\b)")).unwrap()
+    });
+    let comments: Vec<&str> = source
+        .lines()
+        .filter_map(|line| line.split_once("//"))
+        .filter(|(code, _)| code.matches('"').count().is_multiple_of(2))
+        .map(|(_, comment)| comment.trim_start_matches(['/', '!', ' ']))
+        .collect();
+    CITATION
+        .captures_iter(&comments.join(" "))
+        .filter_map(|found| found.get(1).or(found.get(2)))
+        .flat_map(|list| list.as_str().split(", ").map(str::to_owned))
+        .collect()
+}
+
+#[test]
+fn comments_cite_documented_names() {
+    let rules = documented_rules();
+    let guarantees = captures::<1>("(G[0-9]+)", GUARANTEES).into_iter().flatten();
+    let known: BTreeSet<&str> =
+        rules.keys().copied().chain(documented_schedules()).chain(guarantees).collect();
+    let mut unknown = Vec::new();
+    for (file, text) in sources() {
+        for cited in citations(&text).iter().filter(|cited| !known.contains(cited.as_str())) {
+            unknown.push(format!("{}: {cited}", file.display()));
+        }
+    }
+    assert!(
+        unknown.is_empty(),
+        "unknown citations; cite a rule by its name in docs/protocol.md, not by its id\n{}",
+        unknown.join("\n")
+    );
+}
+
+#[test]
+fn every_switch_is_documented() {
+    let rules = documented_rules();
+    let switches = captures(r#"([A-Za-z]+) = "([RF][0-9]+)""#, SWITCHES);
+    assert!(!switches.is_empty(), "nothing was checked");
+    for [name, id] in switches {
+        let is_documented = rules.get(name).is_some_and(|ids| ids.split(", ").any(|i| i == id));
+        assert!(is_documented, "docs/protocol.md has no entry for {name} ({id})");
+    }
+}
+
+#[test]
+fn every_documented_rule_and_schedule_is_used() {
+    let code: String = sources().into_values().collect();
+    let entries: BTreeSet<&str> =
+        documented_rules().into_keys().chain(documented_schedules()).collect();
+    let cited = citations(&code);
+    let tested = captures::<1>("[ _]h0?([0-9]+)", &code);
+    let is_used = |entry: &str| {
+        cited.contains(entry)
+            || SWITCHES.contains(&format!(" {entry} = "))
+            || entry.strip_prefix('H').is_some_and(|number| tested.contains(&[number]))
+    };
+    let unused: Vec<&str> = entries.into_iter().filter(|entry| !is_used(entry)).collect();
+    assert!(unused.is_empty(), "no code refers to these entries of docs/protocol.md: {unused:?}");
+}
+
+#[test]
+fn citations_are_recognized() {
+    for (source, expected) in [
+        ("/// Why [SomeRule,\n/// OtherRule, H120].", &["H120", "OtherRule", "SomeRule"][..]),
+        ("f(); // Violates R24 [F4].", &["F4", "R24"]),
+        ("//! [`SomeType`], `[SomeType]`, [SomeSite](url) and UTF8.", &[]),
+        ("f(R24, [SomeType]);", &[]),
+    ] {
+        assert_eq!(Vec::from_iter(citations(source)), expected, "{source}");
+    }
+}
