@@ -111,7 +111,8 @@ pub const INLINE_WORK_BYTES_MAX: usize = 256 << 10;
 /// Maximum number of inputs larger than [`INLINE_WORK_BYTES_MAX`] that are parsed concurrently.
 /// Parsing also uses at most half of the cores. Further inputs wait.
 pub const LARGE_PARSE_CONCURRENCY: usize = 4;
-/// Timeout for an operation, excluding time spent waiting for messages [R54].
+/// Timeout for an operation, excluding time spent waiting for messages. No node starts any part of
+/// the operation later than this [R54].
 pub const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum number of open event streams and WebSockets, divided fairly among users. Further

@@ -55,7 +55,8 @@ pub trait Os: Sync {
     fn allocate(&self, file: &File, len: u64) -> io::Result<()>;
     /// Frees the disk space of a range, which then reads as zeros. The file keeps its length.
     fn punch_hole(&self, file: &File, offset: u64, len: u64) -> io::Result<()>;
-    /// Evicts a synced range from the page cache [R56]. Does nothing on a system that cannot.
+    /// Evicts a synced range from the page cache, which may hold pages that a failed fsync never
+    /// wrote [R56]. Does nothing on a system that cannot.
     fn drop_cache(&self, file: &File, offset: u64, len: NonZeroU64) -> io::Result<()>;
     /// Creates an empty file that has no name, and disappears when it is closed.
     fn anonymous_file(&self) -> io::Result<File>;

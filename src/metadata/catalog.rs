@@ -1,4 +1,4 @@
-//! This node's full copy of the decided records. Reads are local and never wait [G10].
+//! This node's full copy of the decided records. Reads are local and never wait.
 
 mod iter;
 mod schedules;

@@ -14,11 +14,12 @@
 //! request is denied, for example with "not found", a majority of the acceptors confirms the
 //! denial [R41], so a name created through one node is immediately visible through any other.
 //!
-//! # Why a revoked permission stops working everywhere [R42, F3]
+//! # Why a revoked permission stops working everywhere
 //! A revocation completes once every member knows of it, or once a majority of the acceptors does
-//! and [`tertulia_base::limits::REVOCATION_TIMEOUT`] has passed. A node trusts its copy of a record
-//! for [`tertulia_base::limits::RECORD_CACHE_TTL`] after syncing with enough acceptors to intersect
-//! every majority. After that it queries a majority, and responds with 503 if none is reachable.
+//! and [`tertulia_base::limits::REVOCATION_TIMEOUT`] has passed [F3]. A node trusts its copy of a
+//! record for [`tertulia_base::limits::RECORD_CACHE_TTL`] after syncing with enough acceptors to
+//! intersect every majority [R42]. After that it queries a majority, and responds with 503 if none
+//! is reachable.
 //!
 //! # Membership changes and recovery
 //! A node that becomes an acceptor of a record copies what the previous acceptors may have promised

@@ -111,8 +111,8 @@ impl Registers {
             return Ok(());
         }
         // Confirm the layout first, because it determines the record's acceptors. Both reads go
-        // through `Self::confirm`, so that the mutation test for R41 disables them too. Otherwise
-        // they could hide the mutation in a slow test run.
+        // through `Self::confirm`, so that the switch in it disables them too [R41]. Otherwise they
+        // could hide the mutation in a slow test run.
         if !self.client.is_layout_fresh() {
             self.confirm(&RecordKey::layout()).await?;
         }

@@ -35,9 +35,9 @@ pub struct NodeIdentity {
 pub struct Stamp {
     /// Increases with every start of the node.
     pub incarnation: Incarnation,
-    /// The number of commits so far [R4].
+    /// The number of commits so far. Peers record it to detect a restore from an older backup [R4].
     pub commit: u64,
-    /// The service clock [F11].
+    /// The service clock, from which leases and retention resume after a restart [F11].
     pub service: ServiceStamp,
     /// The hybrid logical clock.
     pub hlc: Hlc,

@@ -140,7 +140,8 @@ impl Node {
                 &keys,
             )?;
             store = Some(startup.store.clone());
-            // The incarnation is fsynced before the node does anything else [R10].
+            // The incarnation is fsynced before the node does anything else, so that a crash cannot
+            // cause a message id to be reused [R10].
             startup.put(rows).await?;
             tracing::info!(node = %startup.identity.node, incarnation = startup.incarnation.0, "opened the store");
             let node = Self::finish_startup(deps, settings, keys, (startup, listener)).await?;

@@ -5,8 +5,9 @@
 //! It must not know about disks, sockets, clocks or tasks. Time comes in as a number and changes go out as values,
 //! so every rule can be tested on its own and model-checked.
 //!
-//! The replication and metadata crates pass a request and the current state to a function here, then persist the
-//! changes that it returns. Ids such as `[R20]`, `[F4]` and `[H6]` refer to entries in `docs/protocol.md`.
+//! The replication and metadata crates pass a request and the current state to a function here,
+//! then persist the changes that it returns. Citations such as `[FencingTokensIncrease]` and `[H6]`
+//! refer to the rules and failure schedules in `docs/protocol.md`.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 

@@ -18,7 +18,7 @@ mod actions;
 
 pub use actions::{ReleaseOutcome, SettleAction};
 
-/// The outcome of a write [R30].
+/// The outcome of a write. A missed majority does not prove that nothing was stored [R30].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QuorumOutcome {
     /// The write is durable on a majority.
@@ -43,9 +43,10 @@ pub struct Voter {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpHeader {
     pub stream: Generation,
-    /// The version of the stream's record that the coordinator acted on [F20].
+    /// The version of the stream's record that the coordinator acted on. A replica with an older
+    /// version fetches the record first [F20].
     pub record_version: u64,
-    /// The view in which votes will be counted [R3].
+    /// The view in which votes will be counted. A replica in another view rejects the request [R3].
     pub view: ViewId,
 }
 
@@ -87,7 +88,7 @@ pub struct LeaseOp {
 /// disagree, the greater value is newer.
 pub type Failures = (u32, u32);
 
-/// The purpose of a lease [F18].
+/// The purpose of a lease. Like a consumer, the broker leases a message before it acts on it [F18].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Purpose {
     /// Delivers ready messages.
@@ -124,7 +125,8 @@ impl Purpose {
 pub struct LeaseDot {
     /// The message's position in the dispatch order.
     pub position: Position,
-    /// The message itself, for a replica that lacks it [R27].
+    /// The message itself, for a replica that lacks it and could otherwise not grant the lease
+    /// [R27].
     pub envelope: Option<Arc<Envelope>>,
     /// For a topic message, the subscriptions for which it is unsettled at the sending replica.
     /// Subscriptions added later are not listed.
@@ -146,7 +148,8 @@ impl LeaseDot {
 pub struct SettleOp {
     pub header: OpHeader,
     pub reader: SubscriptionId,
-    /// Whether to return the votes without writing anything [F4].
+    /// Whether to return the votes without writing anything, so that a late ack that a majority
+    /// rejects is stored nowhere [F4].
     pub check_only: bool,
     /// One item per receipt.
     pub items: Vec<SettleItem>,
@@ -216,17 +219,19 @@ pub enum Request {
     /// Undoes all grants of a request whose response was lost, and rejects any further lease under
     /// that request id [R25].
     Withdraw(OpHeader, SubscriptionId, RequesterId),
-    /// Returns the messages that are leased to this request [F26].
+    /// Returns the messages that are leased to this request, so that its retry gets the same ones
+    /// [F26].
     ListLeases(OpHeader, SubscriptionId, RequesterId),
     /// Runs several requests, each with its own response. Batches cannot be nested.
     Batch(Vec<Request>),
-    /// Returns the active consumer lease on this message, in the same form as
-    /// [`Self::ListLeases`] [R57].
+    /// Returns the active consumer lease on this message, in the same form as [`Self::ListLeases`].
+    /// A force release uses it to find the lease [R57].
     FindLease(OpHeader, SubscriptionId, Dot),
     /// Returns up to this many messages that are waiting for a retry. If dots are given, only those
     /// messages are considered [F44].
     ListRetrying(OpHeader, SubscriptionId, Option<Vec<Dot>>, usize),
-    /// Returns the number of a reader's messages that have an active lease [F68].
+    /// Returns the number of a reader's messages that have an active lease. Any such lease prevents
+    /// idle expiry [F68].
     CountLeases(OpHeader, SubscriptionId),
 }
 
@@ -369,7 +374,8 @@ pub enum StoreVote {
     /// that this replica has seen from its origin. If the origin never allocated that number, the
     /// vote does not count [R14].
     KnownUpTo(u64),
-    /// Like `Known`, but repair has also stored a conflicting message [F74].
+    /// Like `Known`, but repair has also stored a conflicting message, so the vote counts only for
+    /// a client's retry [F74].
     Contested(Hlc),
 }
 
@@ -442,7 +448,7 @@ pub enum Change {
     PutDeliveryMeta(Dot, DeliveryMeta),
     /// Deletes delivery metadata that is no longer needed.
     DeleteDeliveryMeta(Dot),
-    /// Stores a keyed message's deduplication entry [F1].
+    /// Stores a keyed message's deduplication entry.
     PutDedupEntry(KeyedId, DedupEntry),
     /// Deletes the deduplication entry of a settled message whose window has expired.
     DeleteDedupEntry(KeyedId),

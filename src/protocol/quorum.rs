@@ -262,9 +262,9 @@ mod tests {
             prop_assert!(!is_quorum(&old, &later) || is_quorum(&new, &later));
         }
 
-        /// [R2, R48] After a change, every majority includes a node that knows each decision made
-        /// before or during the change, provided that each replica that must copy has done so from
-        /// a read quorum of the old replicas.
+        /// After a change, every majority includes a node that knows each decision made before or
+        /// during the change, provided that each replica that must copy has done so from a read
+        /// quorum of the old replicas [R2, R48].
         #[test]
         #[cfg_attr(debug_assertions, ignore = "slow")]
         fn r48_majority_sees_decisions_from_before_a_change(

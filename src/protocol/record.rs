@@ -72,7 +72,7 @@ impl RecordKey {
     }
 }
 
-/// The lifecycle state of a record [F5].
+/// The lifecycle state of a record. A deletion seals the data before it frees the name [F5].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RecordState {
     /// The record is in use.
@@ -248,7 +248,8 @@ pub struct Topic {
     pub created_ms: u64,
     /// The time of the last change, in wall-clock ms.
     pub updated_ms: u64,
-    /// Incremented whenever `keep_seconds` changes from 0 or to 0 [F69].
+    /// Incremented whenever `keep_seconds` changes from 0 or to 0, so that a stalled change cannot
+    /// undo a later one [F69].
     pub keep_epoch: u64,
 }
 
@@ -316,7 +317,7 @@ pub struct Subscription {
     /// subscription.
     pub deliver_to: Option<Target>,
     pub phase: Phase,
-    /// The number of versions of the record that only noted a use [F66].
+    /// The number of versions of the record that only noted a use, to postpone idle expiry [F66].
     pub renewals: u64,
     /// The creation time, in wall-clock ms.
     pub created_ms: u64,
@@ -357,7 +358,7 @@ pub struct Queue {
     /// The number of purges started. It is part of the ids of keyed messages, so each purge frees
     /// all keys.
     pub purges: u64,
-    /// The number of versions of the record that only noted a use [F66].
+    /// The number of versions of the record that only noted a use, to postpone idle expiry [F66].
     pub renewals: u64,
     /// Key-value metadata that users define. The broker does not interpret it.
     pub tags: BTreeMap<String, String>,

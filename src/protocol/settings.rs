@@ -64,7 +64,7 @@ settings! {
         20 idle_seconds: i32 = 0, seconds(0, TEN_YEARS_SECONDS);
         /// The delivery order: oldest first as long as nothing fails (best effort); each group in order, to one
         /// consumer at a time (group); or the group with the fewest leased messages first (fair).
-        12 ordering: Ordering = Ordering::BestEffort, Ordering::KIND, immutable; // [F20]
+        12 ordering: Ordering = Ordering::BestEffort, Ordering::KIND, immutable;
     }
     // Queues and topics.
     retention {
@@ -77,7 +77,7 @@ settings! {
         /// The maximum total size of all messages. 0 means no limit.
         11 max_bytes: i64 = 0, bytes(0, STREAM_BYTES_MAX);
         /// The number of replicas of each message, capped at the number of nodes.
-        3 replicas: i32 = 3, count(1, REPLICAS_MAX as i64), immutable; // [F20]
+        3 replicas: i32 = 3, count(1, REPLICAS_MAX as i64), immutable;
     }
     // Topics only.
     topic {

@@ -71,7 +71,8 @@ impl Header {
         file.sync()
     }
 
-    /// Persists `level` if it is higher than the stored one [R66].
+    /// Persists `level` if it is higher than the stored one. This must precede any commit that
+    /// needs the level [R66].
     pub(super) fn raise(&mut self, file: &GuardedFile, level: FormatLevel) -> io::Result<()> {
         if level > self.level && rule_on(Rule::LevelPrecedesCommits) {
             self.level = level;

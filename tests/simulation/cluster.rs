@@ -625,7 +625,7 @@ impl Cluster {
                     let ran_out_of_space = machine.disk.borrow().current().has_failed_for_space();
                     assert!(
                         !ran_out_of_space,
-                        "{} exited because its disk was full, which violates R9: {reason}",
+                        "{} exited because its disk was full, instead of rejecting writes: {reason}",
                         machine.name
                     );
                     self.handle_unreadable_store(index, &reason);

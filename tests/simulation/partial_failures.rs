@@ -150,7 +150,7 @@ fn check(failure: Failure, nodes: usize) -> TestResult {
 fn check_mutant(failure: Failure, nodes: usize, symptom: &str) -> TestResult {
     match without(Rule::UnhealthyNodesAreAvoided, || check(failure, nodes)) {
         Err(error) if error.contains(DURING_FAULT) && error.contains(symptom) => Ok(()),
-        other => Err(format!("expected {symptom:?} without F38, got {other:?}")),
+        other => Err(format!("expected {symptom:?} without the rule, got {other:?}")),
     }
 }
 
@@ -268,7 +268,7 @@ pub fn check_rule<F: Future<Output = TestResult> + 'static>(
     run()?;
     match without(rule, run) {
         Err(error) if error.contains(symptom) => Ok(()),
-        other => Err(format!("expected {symptom:?} without {}, got {other:?}", rule.id())),
+        other => Err(format!("expected {symptom:?} without {rule:?}, got {other:?}")),
     }
 }
 

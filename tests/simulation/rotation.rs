@@ -26,7 +26,7 @@ fn check_offline_member() -> TestResult {
     run()?;
     match without(Rule::RewrapRequiresAllMembers, run) {
         Err(error) if error.contains("the message is unavailable") => Ok(()),
-        other => Err(format!("expected an unavailable message without F48, got {other:?}")),
+        other => Err(format!("expected an unavailable message without the rule, got {other:?}")),
     }
 }
 
@@ -35,7 +35,7 @@ fn check_interrupted_creation() -> TestResult {
     run()?;
     match without(Rule::UndecidedVotesNeedTheirSecret, run) {
         Err(error) if error.contains("the queue is unusable") => Ok(()),
-        other => Err(format!("expected an unusable queue without R65, got {other:?}")),
+        other => Err(format!("expected an unusable queue without the rule, got {other:?}")),
     }
 }
 

@@ -73,7 +73,7 @@ fn check<F: Future<Output = TestResult> + 'static>(
     run()?;
     rules.iter().try_for_each(|rule| match without(*rule, run) {
         Err(error) if error.contains(expected) => Ok(()),
-        other => Err(format!("expected `{expected}` without {}, got {other:?}", rule.id())),
+        other => Err(format!("expected `{expected}` without {rule:?}, got {other:?}")),
     })
 }
 

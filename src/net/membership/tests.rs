@@ -170,7 +170,7 @@ async fn node_with_different_secret_is_ignored() {
 
 /// Every node stores these entries for every other node, and gossips changes twice a second.
 #[test]
-fn r38_gossip_state_is_small() {
+fn gossip_state_is_small() {
     let typical = Member {
         incarnation: Incarnation(12),
         rpc: Some("192.168.100.101:7421".parse().unwrap()),

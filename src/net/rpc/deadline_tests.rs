@@ -1,4 +1,4 @@
-//! Tests of calls that are delayed in a buffer [R54].
+//! Tests that a call that is delayed in a buffer never starts after its deadline [R54].
 #![allow(clippy::unwrap_used)]
 
 use super::{CallRejection, Class, Handler, PeerClient, RpcError, serve};

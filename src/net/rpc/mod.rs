@@ -8,13 +8,13 @@
 //! would delay a vote queued behind it, regardless of priority. With separate connections the
 //! kernel shares the bandwidth, and each class has its own limit.
 //!
-//! # Late calls never start [R54]
+//! # Late calls never start
 //! A frame can sit in a buffer for an hour if a process freezes or the network stalls. Clock skew
 //! between nodes is unbounded, so a timestamp from the caller cannot reveal this. The server
-//! therefore measures a call's age on *its own* clock. Every [`limits::PEER_HEARTBEAT_INTERVAL`] it
-//! sends its clock reading in a `Heartbeat`, and each call carries the last reading that the caller
-//! had received. That reading predates the call, so `now - heartbeat_ms` is never less than the
-//! call's time in transit, regardless of skew.
+//! therefore measures a call's age on *its own* clock [R54]. Every
+//! [`limits::PEER_HEARTBEAT_INTERVAL`] it sends its clock reading in a `Heartbeat`, and each call
+//! carries the last reading that the caller had received. That reading predates the call, so `now -
+//! heartbeat_ms` is never less than the call's time in transit, regardless of skew.
 //!
 //! A call older than its deadline (the remaining time of its operation) plus
 //! [`limits::CALL_DEADLINE_SLACK`] is rejected without being processed, and an accepted call gets

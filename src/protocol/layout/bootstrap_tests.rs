@@ -378,7 +378,7 @@ fn f13_one_of_several_empty_single_node_clusters_survives() {
     );
 }
 
-/// [R4] The data directory was restored from a backup taken before other nodes joined. The node
+/// The data directory was restored from a backup taken before other nodes joined [R4]. The node
 /// must detect this, or it would make decisions as if it were still the only member.
 #[test]
 fn r4_single_node_with_outdated_layout_detects_its_stale_store() {

@@ -619,8 +619,8 @@ mod tests {
         assert_eq!(after.former_members, [1, 2, 5].map(NodeId).into());
     }
 
-    /// [R15] The node may still have old data from its former share, and it has missed the updates
-    /// made in the meantime.
+    /// The node may still have old data from its former share, and it has missed the updates made
+    /// in the meantime [R15].
     #[test]
     fn r15_regained_share_is_copied_from_scratch() {
         let first = layout(1..5).apply(join(8), NONE_LOST).unwrap();

@@ -292,7 +292,7 @@ pub struct Envelope {
     pub original: Option<Arc<Original>>,
 }
 
-/// The message that a link or a move has copied [F17].
+/// The message that a link or a move has copied. The copy's id is derived from it [F17].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Original {
     /// The stream that contains the original.

@@ -190,8 +190,8 @@ fn steps(acceptors: usize) -> impl Strategy<Value = Vec<Step>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
-    /// [G9, F8] With any proposers and any message loss, one record is decided per version and no
-    /// decided record is lost.
+    /// With any proposers and any message loss, one record is decided per version and no decided
+    /// record is lost [G9, F8].
     #[test]
     fn g9_one_record_is_decided_per_version(
         (acceptors, steps) in (1..6usize).prop_flat_map(|acceptors| (Just(acceptors), steps(acceptors))),
@@ -205,7 +205,7 @@ proptest! {
     }
 }
 
-/// [H43] One of two proposers is preempted between its prepare and accept phases. Its late `accept`
+/// One of two proposers is preempted between its prepare and accept phases [H43]. Its late `accept`
 /// must not reach a majority.
 pub(crate) fn h43_late_accept() {
     let mut world = World::new(3);

@@ -40,7 +40,8 @@ impl IdleSnapshot {
 pub struct LeaseSnapshot {
     /// The highest fencing token that the replica has granted or rejected.
     pub max_counter: u64,
-    /// The highest fencing token under which a message was moved [R58].
+    /// The highest fencing token under which a message was moved. It stands in for the tombstones
+    /// that reject acks under earlier leases [R58].
     pub max_move_counter: u64,
     /// The replica's service clock at the time of the response, in ms. Times in `attempts` are
     /// meaningful only relative to it [R22].

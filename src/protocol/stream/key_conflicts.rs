@@ -120,7 +120,7 @@ impl Stream {
         }
     }
 
-    /// Returns whether this replica has pinned a message [F47].
+    /// Returns whether this replica has pinned a message, because a link may have copied it [F47].
     pub fn is_pinned(&self, dot: Dot) -> bool {
         dot.key().and_then(|id| self.dedup_keys.get(id)).is_some_and(|it| it.is_pinned)
     }

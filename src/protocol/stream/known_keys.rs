@@ -15,7 +15,7 @@ const FORWARDED_DEDUP_WINDOW_MS: u64 = 60_000;
 /// The deduplication state of a keyed message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DedupEntry {
-    /// The keyed hash of the content [F2].
+    /// The keyed hash of the content, which distinguishes a retry from a conflicting send [F2].
     pub content_mac: [u8; 32],
     /// The timestamp under which this replica stores the message.
     pub hlc: Hlc,
@@ -25,7 +25,7 @@ pub struct DedupEntry {
     pub original: Option<Arc<Original>>,
     /// The number of subscriptions that the message matched. Always 0 in queues.
     pub matched_count: usize,
-    /// Whether a link may have copied the message [F47].
+    /// Whether a link may have copied the message, in which case repair must not replace it [F47].
     pub is_pinned: bool,
 }
 

@@ -27,7 +27,7 @@ use tertulia_base::ids::{RequesterId, SubscriptionId};
 pub struct DeliveryMeta {
     /// The message's timestamp. Together with the dot, it forms the position.
     pub hlc: Hlc,
-    /// When the message entered the stream [F11].
+    /// When the message entered the stream. Its deadlines count from this moment [F11].
     pub enqueued_at: Moment,
     /// The time from `enqueued_at` until the message is due, in ms.
     pub delay_ms: u64,

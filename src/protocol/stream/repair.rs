@@ -65,7 +65,7 @@ pub struct RepairMessage {
     pub pending: Vec<SubscriptionId>,
     /// When the message's retention started. See [`Moment::retained_from_ms`].
     pub retained_from_ms: u64,
-    /// Whether a link may have copied the message [F47].
+    /// Whether a link may have copied the message, in which case repair must not replace it [F47].
     pub is_pinned: bool,
 }
 

@@ -150,7 +150,8 @@ impl Stream {
         }
     }
 
-    /// Returns whether a queue may store a batch beyond the limits of its node [F93].
+    /// Returns whether a queue may store a batch beyond the limits of its node, which a transfer
+    /// may do while the queue has nothing to deliver [F93].
     pub fn may_overdraw(&mut self, op: &StoreOp) -> bool {
         // A repeated batch adds nothing, and its source needs the vote to settle the originals.
         op.envelopes.iter().all(|it| self.is_known(it.header.dot))

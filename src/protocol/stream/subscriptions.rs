@@ -19,7 +19,8 @@ pub struct SubscriptionSet {
     /// pending for one of them on some replica, that does not prove that the subscription has
     /// settled it.
     pub backfilling: BTreeSet<SubscriptionId>,
-    /// The `keep_epoch` of the topic's record that `filters` reflects [F69].
+    /// The `keep_epoch` of the topic's record that `filters` reflects. Only a higher one may start
+    /// or stop the keeping of messages [F69].
     pub keep_epoch: u64,
 }
 
@@ -31,7 +32,7 @@ pub type SetFingerprint = (u64, u64);
 
 impl SubscriptionSet {
     /// Returns the version and hash of the subscription set. Equal versions with different hashes
-    /// mean that two sets were decided under one version, which violates [R36].
+    /// mean that two sets were decided under one version, which must never happen [R36].
     pub fn fingerprint(&self) -> SetFingerprint {
         (self.version, fnv(self))
     }

@@ -185,7 +185,7 @@ async fn run_faults(mut cluster: Cluster, load: Arc<Load>, clients: JoinSet<()>)
     );
 }
 
-/// H4: a node's data directory is restored from an older backup. The node detects this before it
+/// A node's data directory is restored from an older backup [H4]. The node detects this before it
 /// votes, keeps its data, and starts over only after it has been removed from the layout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r4_f14_g17_node_restored_from_stale_backup_waits_for_replacement() {

@@ -33,7 +33,7 @@ class Result:
     faults: list = field(default_factory=list)
     outcome: str | None = None
     restarts: int = 0
-    was_unavailable: bool = False  # a queue was unavailable while another node was down, which G19 allows
+    was_unavailable: bool = False  # a queue was unavailable while another node was down, which is allowed (G19)
     violation: str | None = None
 
 

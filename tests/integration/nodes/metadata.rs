@@ -203,8 +203,8 @@ async fn g11_revoked_session_or_grant_is_rejected_on_every_node() {
     assert_eq!(permission_name(Permission::Send), "send");
 }
 
-/// [F3] A revocation waits for an offline member for as long as that member could still trust its
-/// cached record.
+/// A revocation waits for an offline member for as long as that member could still trust its cached
+/// record [F3].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f3_revocation_waits_for_offline_member() {
     let mut cluster = Cluster::start().await;
@@ -223,8 +223,8 @@ async fn f3_revocation_waits_for_offline_member() {
     assert_eq!(cluster.authenticate(2, &token).await.err(), Some(BrokerError::Unauthenticated));
 }
 
-/// [F3] A request that finds the permission already revoked waits just as long, because the first
-/// request may still be waiting.
+/// A request that finds the permission already revoked waits just as long, because the first
+/// request may still be waiting [F3].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f3_repeated_revocation_waits_as_long_as_the_first() {
     let mut cluster = Cluster::start().await;
@@ -260,7 +260,7 @@ async fn f3_repeated_revocation_waits_as_long_as_the_first() {
     );
 }
 
-/// [G11] A password change waits for an offline member only once, not once per revoked session.
+/// A password change waits for an offline member only once, not once per revoked session [G11].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn g11_password_change_completes_in_time_with_offline_member() {
     const NEW_PASSWORD: &str = "another horse battery";
@@ -297,7 +297,7 @@ async fn g11_password_change_completes_in_time_with_offline_member() {
     }
 }
 
-/// [R42] A node that has no contact with any peer stops trusting its cached records.
+/// A node that has no contact with any peer stops trusting its cached records [R42].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r42_partitioned_node_fails_closed() {
     let mut cluster = Cluster::start().await;
@@ -331,7 +331,7 @@ async fn r42_partitioned_node_fails_closed() {
     cluster.broker(2).objects.put_queue(&caller, "r", QueueChange::default()).await.unwrap();
 }
 
-/// [R42] A pattern grant is in the owner's record. A node that was offline during the revocation
+/// A pattern grant is in the owner's record [R42]. A node that was offline during the revocation
 /// must refresh that record, although the request names only the queue.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r42_returning_node_does_not_honor_a_revoked_pattern_grant() {
@@ -360,8 +360,8 @@ async fn r42_returning_node_does_not_honor_a_revoked_pattern_grant() {
     assert!(matches!(error, Some(BrokerError::Forbidden { .. })), "{error:?}");
 }
 
-/// [R41] A node that was offline syncs the records it missed, and queries the acceptors until it
-/// has them.
+/// A node that was offline syncs the records it missed, and queries the acceptors until it has them
+/// [R41].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r41_returning_node_finds_queues_created_while_it_was_offline() {
     let mut cluster = Cluster::start().await;
@@ -396,7 +396,7 @@ async fn r41_returning_node_finds_queues_created_while_it_was_offline() {
         .expect("the node should sync the remaining records");
 }
 
-/// [R41] A node that was offline does not report an API key or a session as not found. Otherwise a
+/// A node that was offline does not report an API key or a session as not found [R41]. Otherwise a
 /// user who revokes one through that node would wrongly assume that it is no longer valid.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r41_revocation_by_id_queries_other_nodes() {
@@ -437,7 +437,7 @@ async fn r41_revocation_by_id_queries_other_nodes() {
     assert_eq!(result, Err(BrokerError::SessionNotFound));
 }
 
-/// [R41, F3] A node that was offline revokes all credentials, also those created in the meantime.
+/// A node that was offline revokes all credentials, also those created in the meantime [R41, F3].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r41_revoking_all_credentials_covers_unknown_ones() {
     let mut cluster = Cluster::start().await;
@@ -458,8 +458,8 @@ async fn r41_revoking_all_credentials_covers_unknown_ones() {
     }
 }
 
-/// [R41] A node that was offline does not attribute a receipt or a message id to an earlier queue
-/// with the same name.
+/// A node that was offline does not attribute a receipt or a message id to an earlier queue with
+/// the same name [R41].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r41_returning_node_accepts_receipts_issued_elsewhere() {
     // Records sync in the order of their name hashes, and this name comes last.
@@ -496,7 +496,7 @@ async fn r41_returning_node_accepts_receipts_issued_elsewhere() {
     assert_eq!(message.unwrap().id, deliveries[1].id);
 }
 
-/// [R41] A node that was offline does not reject a request because of stale records. In this test,
+/// A node that was offline does not reject a request because of stale records [R41]. In this test,
 /// it has missed a user's deletion, a queue update, and the deletion of another user's only queue.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r41_returning_node_does_not_reject_based_on_stale_records() {
@@ -540,8 +540,8 @@ async fn r41_returning_node_does_not_reject_based_on_stale_records() {
     assert!(results.2.is_ok(), "{:?}", results.2.err());
 }
 
-/// [R40] A node does not treat a user that it has not synced yet as deleted, so that user's
-/// resources are preserved.
+/// A node does not treat a user that it has not synced yet as deleted, so that user's resources are
+/// preserved [R40].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r40_returning_node_keeps_resources_of_unsynced_users() {
     // Records sync in the order of their name hashes: first the topic and its subscription, then
@@ -595,7 +595,7 @@ async fn r40_returning_node_keeps_resources_of_unsynced_users() {
     cluster.broker(0).objects.get_subscription(&eva_caller, topic, "s").await.unwrap();
 }
 
-/// [F5] A delete-if-empty was aborted because the queue was not empty. A node that was offline at
+/// A delete-if-empty was aborted because the queue was not empty [F5]. A node that was offline at
 /// the time must not complete the deletion, even if it now finds the queue empty.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f5_returning_node_does_not_complete_aborted_deletion() {
@@ -625,7 +625,7 @@ async fn f5_returning_node_does_not_complete_aborted_deletion() {
     cluster.broker(0).objects.get_subscription(&caller, "news", "s").await.unwrap();
 }
 
-/// [R41] A node that was offline does not know of any administrator at first. A user who registers
+/// A node that was offline does not know of any administrator at first [R41]. A user who registers
 /// through that node must not be treated as the cluster's first user.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r41_registering_at_returning_node_does_not_grant_admin() {
@@ -650,7 +650,7 @@ async fn r41_registering_at_returning_node_does_not_grant_admin() {
     assert!(cluster.broker(2).access.get_user(&caller, root).await.unwrap().value.admin);
 }
 
-/// [G12] [H48] A re-created queue is immediately empty through every node.
+/// A re-created queue is immediately empty through every node [G12, H48].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn g12_recreated_queue_is_empty_on_every_node() {
     let cluster = Cluster::start().await;
@@ -688,8 +688,8 @@ async fn g12_recreated_queue_is_empty_on_every_node() {
     }
 }
 
-/// [R36] [H42] Each version of a topic has exactly one subscription set, regardless of the node
-/// through which a client subscribes. A publish that starts after a subscribe has returned sees the
+/// Each version of a topic has exactly one subscription set, regardless of the node through which a
+/// client subscribes [R36, H42]. A publish that starts after a subscribe has returned sees the
 /// subscription.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r36_publish_sees_subscriptions_created_through_any_node() {
@@ -875,8 +875,8 @@ fn queue_key(queue: &str) -> RecordKey {
     RecordKey::new(Kind::Queue, queue)
 }
 
-/// [F28] Short-lived queues leave nothing behind, and a node that was offline or restarted does not
-/// mistake an old record for a new one.
+/// Short-lived queues leave nothing behind, and a node that was offline or restarted does not
+/// mistake an old record for a new one [F28].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f28_tombstones_are_collected_and_versions_keep_increasing() {
     // A node that misses the request to collect a tombstone waits for its next full round, which

@@ -326,7 +326,7 @@ async fn non_replica_is_notified_of_message_and_can_remove_it() {
     assert!(cluster.receive_at(others[0], 1, LEASE_MS).await.unwrap().is_empty());
 }
 
-/// [G18] The first replica queried has the message but cannot read it. The message must not be
+/// The first replica queried has the message but cannot read it [G18]. The message must not be
 /// reported as missing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn g18_non_replica_finds_message_that_is_corrupt_on_one_replica() {

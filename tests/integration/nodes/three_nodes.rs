@@ -148,8 +148,8 @@ async fn g19_cluster_tolerates_stopped_node_and_reconnects() {
     assert!(matches!(outcome, StoreOutcome::Done { copies: 3, .. }), "{outcome:?}");
 }
 
-/// H4, H12: a data directory that is restored from an older backup lacks the node's later votes,
-/// and the node would reuse its sequence numbers.
+/// A data directory that is restored from an older backup lacks the node's later votes, and the
+/// node would reuse its sequence numbers [H4, H12].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r4_f14_node_restored_from_old_backup_does_not_vote() {
     let mut cluster = Cluster::start().await;

@@ -34,7 +34,7 @@ slow_tests! {
     h114_orphaned_grants_do_not_block_acks:
         check_rule(3, ack_beside_orphans, Rule::UndeliverableLeasesDoNotBlockAcks, "G19");
     h115_coalesced_receives_keep_their_keys:
-        check_rule(3, retry_coalesced_receives, Rule::KeyedReceivesAreNotMerged, "F26");
+        check_rule(3, retry_coalesced_receives, Rule::KeyedReceivesAreNotMerged, "the retries got");
 }
 
 /// Creates the queue and stores the messages on all replicas. Returns those, dispatcher first.
@@ -258,7 +258,7 @@ async fn retry_coalesced_receives(script: Rc<Script>) -> TestResult {
         retried.push(receive(b, key).await);
     }
     if first != retried {
-        return Err(format!("F26: received {first:?}, but the retries got {retried:?}"));
+        return Err(format!("received {first:?}, but the retries got {retried:?}"));
     }
     assert_eq!(first.iter().flatten().flatten().collect::<BTreeSet<_>>().len(), 20);
     assert_eq!(lease(&script, b, json!({ "max_messages": 100 })).await?.len(), 20);

@@ -67,9 +67,9 @@ enum Variant {
     Correct,
     /// A request that won part of a batch treats the whole batch as won.
     PartialAsFull,
-    /// Disables F4. This variant checks only that acknowledgments are final, and never releases a
-    /// message.
-    WithoutF4,
+    /// Replicas accept an ack under a superseded lease [F4]. This variant checks only that
+    /// acknowledgments are final, and never releases a message.
+    AcceptStaleAcks,
 }
 
 struct Batches {
@@ -79,7 +79,7 @@ struct Batches {
 
 impl Batches {
     fn new(variant: Variant) -> Self {
-        let rule = (variant == Variant::WithoutF4).then_some(Rule::AckRequiresCurrentLease);
+        let rule = (variant == Variant::AcceptStaleAcks).then_some(Rule::AckRequiresCurrentLease);
         Self { variant, streams: StreamStates::new(rule) }
     }
 
@@ -151,7 +151,9 @@ impl Batches {
                 world.requests[index as usize].acked |= accepted << node;
                 world.is_acked |= is_majority(acked | accepted << node);
             }
-            Action::Release(_) if leased & RELEASED != 0 && self.variant != Variant::WithoutF4 => {
+            Action::Release(_)
+                if leased & RELEASED != 0 && self.variant != Variant::AcceptStaleAcks =>
+            {
                 world.requests[index as usize].leased &= !RELEASED;
                 for node in 0..REPLICAS {
                     self.run(
@@ -219,7 +221,7 @@ impl Model for Batches {
         let ack_is_final = Property::always(ACK_IS_FINAL, |_, world: &World| !world.is_redelivered);
         match self.variant {
             Variant::PartialAsFull => vec![single_holder],
-            Variant::WithoutF4 => vec![ack_is_final],
+            Variant::AcceptStaleAcks => vec![ack_is_final],
             Variant::Correct => vec![
                 single_holder,
                 ack_is_final,
@@ -258,6 +260,10 @@ fn g3_treating_partial_grant_as_full_allows_two_holders() {
 }
 
 #[test]
-fn h06_without_f4_acked_batch_message_is_redelivered() {
-    assert_violates("batch lease without F4", Batches::new(Variant::WithoutF4), ACK_IS_FINAL);
+fn h06_f4_without_lease_check_acked_batch_message_is_redelivered() {
+    assert_violates(
+        "batch lease without AckRequiresCurrentLease",
+        Batches::new(Variant::AcceptStaleAcks),
+        ACK_IS_FINAL,
+    );
 }

@@ -93,8 +93,9 @@ impl World {
         self.receives.iter().all(|it| it.held(self.now) != 0)
     }
 
-    /// Returns whether the group is shared at most as F51 allows: one consumer holds only messages
-    /// that have expired in the other's batch, and that are older than all which the other holds.
+    /// Returns whether the group is shared only in the one permitted way [F51]: one consumer holds
+    /// only messages that have expired in the other's batch, and that are older than all which the
+    /// other holds.
     fn is_exclusive(&self) -> bool {
         let took_over = |taker: Receive, owner: Receive| {
             let older = (1u8 << owner.held(self.now).trailing_zeros()) - 1;
@@ -355,19 +356,19 @@ fn f51_group_is_exclusive_despite_expiry_and_revival() {
 }
 
 #[test]
-fn h81_without_f49_batch_skips_message() {
+fn h81_f49_without_predecessor_check_batch_skips_message() {
     let model = race_model(Some(Rule::BatchesSkipNoMessage));
-    assert_violates("racing group batches without F49", model, GAPLESS);
+    assert_violates("racing group batches without BatchesSkipNoMessage", model, GAPLESS);
 }
 
 #[test]
-fn h82_without_f50_end_of_batch_overtakes_head() {
+fn h82_f50_without_gap_check_end_of_batch_overtakes_head() {
     let model = race_model(Some(Rule::DeliveredBatchesAreGapless));
-    assert_violates("racing group batches without F50", model, GAPLESS);
+    assert_violates("racing group batches without DeliveredBatchesAreGapless", model, GAPLESS);
 }
 
 #[test]
-fn h83_without_f51_two_consumers_hold_group() {
+fn h83_f51_without_group_lock_two_consumers_hold_group() {
     let model = settlement_model(Some(Rule::EveryLeaseLocksItsGroup));
-    assert_violates("settling a group batch without F51", model, EXCLUSIVE);
+    assert_violates("settling a group batch without EveryLeaseLocksItsGroup", model, EXCLUSIVE);
 }

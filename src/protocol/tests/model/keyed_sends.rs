@@ -290,14 +290,14 @@ fn f1_f2_one_content_per_key_is_stored_and_delivered() {
 }
 
 #[test]
-fn h40_without_f2_or_r11_two_contents_are_stored() {
+fn h40_f2_r11_without_content_checks_two_contents_are_stored() {
     assert_violates(
-        "three sends with one key, without F2",
+        "three sends with one key, without RejectKeyConflicts",
         race_model(Some(Rule::RejectKeyConflicts)),
         SINGLE_CONTENT,
     );
     assert_violates(
-        "three sends with one key, without R11",
+        "three sends with one key, without VotesCoverContent",
         race_model(Some(Rule::VotesCoverContent)),
         SINGLE_CONTENT,
     );
@@ -332,9 +332,9 @@ fn f1_message_is_delivered_once_despite_key_gc() {
 }
 
 #[test]
-fn h16_without_f1_message_is_redelivered() {
+fn h16_f1_without_unanimous_key_gc_message_is_redelivered() {
     assert_violates(
-        "key collection after an ack, without F1",
+        "key collection after an ack, without KeyGcRequiresAllReplicas",
         expiry_model(Some(Rule::KeyGcRequiresAllReplicas)),
         DELIVERED_ONCE,
     );
@@ -346,9 +346,9 @@ fn r31_reused_key_creates_new_message() {
 }
 
 #[test]
-fn h39_without_r31_reused_key_loses_message() {
+fn h39_r31_without_unique_ids_reused_key_loses_message() {
     assert_violates(
-        "key reuse without R31",
+        "key reuse without KeyedIdsAreUniquePerSend",
         reuse_model(Some(Rule::KeyedIdsAreUniquePerSend)),
         NO_SEND_LOST,
     );

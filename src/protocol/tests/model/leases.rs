@@ -403,15 +403,15 @@ fn g5_released_message_is_leased_again() {
 }
 
 #[test]
-fn h06_without_f4_acked_message_is_redelivered() {
+fn h06_f4_without_lease_check_acked_message_is_redelivered() {
     let model =
         Leases { ticks: 3, releases: false, disabled_rule: Some(Rule::AckRequiresCurrentLease) };
-    assert_violates("competing leases without F4", model, ACK_IS_FINAL);
+    assert_violates("competing leases without AckRequiresCurrentLease", model, ACK_IS_FINAL);
 }
 
 #[test]
-fn h26_without_r24_fencing_token_regresses() {
+fn h26_r24_without_token_check_fencing_token_regresses() {
     let model =
         Leases { ticks: 3, releases: true, disabled_rule: Some(Rule::FencingTokensIncrease) };
-    assert_violates("competing leases without R24", model, FENCE_INCREASES);
+    assert_violates("competing leases without FencingTokensIncrease", model, FENCE_INCREASES);
 }

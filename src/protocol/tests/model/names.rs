@@ -255,5 +255,9 @@ fn g9_only_one_proposer_creates_name() {
 #[test]
 fn h43_without_promises_both_proposers_create_name() {
     let model = Names { ballots_max: [1, 1], disabled_rule: Some(Rule::AcceptorsHonorPromises) };
-    assert_violates("concurrent updates of a name, without R37", model, SINGLE_DECISION);
+    assert_violates(
+        "concurrent updates of a name, without AcceptorsHonorPromises",
+        model,
+        SINGLE_DECISION,
+    );
 }

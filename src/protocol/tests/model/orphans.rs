@@ -85,7 +85,7 @@ enum Scenario {
 struct Orphans {
     ticks: u8,
     scenario: Scenario,
-    /// Whether replicas check old grants [F10].
+    /// Whether replicas check old grants, and drop those that cannot reach a majority [F10].
     checks_grants: bool,
     streams: StreamStates<LeaseAction>,
 }
@@ -331,10 +331,10 @@ fn f10_only_orphaned_grants_are_dropped() {
 }
 
 #[test]
-fn h27_without_f10_rejected_grant_is_completed() {
+fn h27_f10_without_promises_rejected_grant_is_completed() {
     let model = || Orphans::new(0, Scenario::Basic, Some(Rule::RejectAbandonedBallots));
-    assert_violates("orphaned grants without F10", model(), LEASE_SURVIVES);
-    assert_violates("orphaned grants without F10", model(), SINGLE_HOLDER);
+    assert_violates("orphaned grants without RejectAbandonedBallots", model(), LEASE_SURVIVES);
+    assert_violates("orphaned grants without RejectAbandonedBallots", model(), SINGLE_HOLDER);
 }
 
 #[test]

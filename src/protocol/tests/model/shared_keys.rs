@@ -43,7 +43,8 @@ enum Action {
 }
 
 struct SharedKeys {
-    /// Whether F53 is enabled.
+    /// Whether a duplicate succeeds only once a majority stores the message that holds its key
+    /// [F53].
     requires_majority: bool,
     streams: StreamStates<KeyOp>,
 }
@@ -152,7 +153,7 @@ fn f53_duplicate_implies_majority_stores_earlier_message() {
 }
 
 #[test]
-fn h85_without_f53_duplicate_refers_to_minority_message() {
-    let name = "different bodies under a shared key, without F53";
+fn h85_f53_without_majority_check_duplicate_refers_to_minority_message() {
+    let name = "different bodies under a shared key, without DuplicatesRequireMajority";
     assert_violates(name, SharedKeys::new(false), ORIGINAL_IS_SAFE);
 }

@@ -106,7 +106,7 @@ async fn f21_password_change_invalidates_cached_password() {
     basic_auth("another horse battery").await.unwrap();
 }
 
-/// [H48] A node comes back with messages of the old queue after the name has been reused.
+/// A node comes back with messages of the old queue after the name has been reused [H48].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r39_h48_recreated_queue_does_not_inherit_old_messages() {
     let mut cluster = Cluster::start().await;
@@ -138,7 +138,7 @@ async fn r39_h48_recreated_queue_does_not_inherit_old_messages() {
     assert!(deliveries.is_empty(), "{}", text(&deliveries[0].content.body));
 }
 
-/// [H52] Concurrent permission changes do not overwrite each other.
+/// Concurrent permission changes do not overwrite each other [H52].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r43_h52_concurrent_grant_changes_all_apply() {
     let cluster = Cluster::start().await;
@@ -186,7 +186,7 @@ async fn r43_h52_concurrent_grant_changes_all_apply() {
     }
 }
 
-/// [H54] The session is revoked during a long poll, and then a message arrives.
+/// The session is revoked during a long poll, and then a message arrives [H54].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r45_h54_long_poll_fails_after_logout_on_another_node() {
     let cluster = Cluster::start().await;

@@ -53,7 +53,7 @@ async fn r17_message_id_not_allocated_by_a_replica_is_rejected() {
     assert_eq!(response, Response::Stored(vec![StoreVote::Stored]));
 }
 
-/// H16: a node that is no longer a replica drops its data. If it became a replica again, that data
+/// A node that is no longer a replica drops its data [H16]. If it became a replica again, that data
 /// could resurrect messages that the other replicas have since garbage-collected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r15_r10_former_replica_drops_data_and_never_reuses_sequences() {

@@ -78,7 +78,8 @@ async fn r30_settling_lost_lease_returns_409_while_one_node_is_down() {
         (Method::PATCH, lost.as_str(), json!({ "lease_seconds": 60 })),
         (Method::POST, releases.as_str(), requeue),
     ];
-    // Once the receipt has expired, a read-only round comes first [F4].
+    // Once the receipt has expired, a read-only round comes first, so that no replica stores a
+    // rejected ack [F4].
     for elapsed_ms in [0, 120_000] {
         cluster.clocks.iter().for_each(|clock| clock.advance_ms(elapsed_ms));
         for node in nodes {
