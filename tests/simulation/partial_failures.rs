@@ -5,6 +5,7 @@
 mod idle;
 mod lagging;
 mod load;
+mod outdated_layouts;
 mod receives;
 mod replay;
 mod schedules;

@@ -12,7 +12,7 @@ use std::time::Duration;
 use tertulia_base::rules::Rule;
 use tokio::time::{Instant, sleep, sleep_until};
 
-const TARGET: &str = "/queues/target";
+pub(super) const TARGET: &str = "/queues/target";
 /// How often a test races with repair, which runs about once a second.
 const ROUNDS: usize = 5;
 
@@ -43,12 +43,12 @@ async fn create(script: &Script, settings: Value) -> TestResult<[usize; 3]> {
 }
 
 /// Sends a message and returns its path.
-async fn send_one(script: &Script, node: usize, message: Value) -> TestResult<String> {
+pub(super) async fn send_one(script: &Script, node: usize, message: Value) -> TestResult<String> {
     let response = send(script, node, json!([message])).await?;
     Ok(format!("{QUEUE}/messages/{}", response["results"][0]["id"].as_str().unwrap()))
 }
 
-async fn cut_link(script: &Script, from: usize, to: usize) {
+pub(super) async fn cut_link(script: &Script, from: usize, to: usize) {
     script
         .inject(vec![Fault::Partition { from, to, is_one_way: false, ms: UNTIL_HEALED_MS }])
         .await;
