@@ -5,6 +5,7 @@
 //! differ do they exchange intervals of sequence numbers, and only missing messages are
 //! transferred. All calls use the `Repair` class, so they do not delay client requests.
 
+mod calls;
 pub(super) mod compare_all;
 mod corrupt_messages;
 mod corrupt_pages;
@@ -14,6 +15,7 @@ pub(super) mod key_conflicts;
 pub(super) mod lag;
 mod majority_reads;
 pub(super) mod pull;
+pub(super) mod requests;
 mod resync;
 mod salvage;
 pub mod schedule;
@@ -33,8 +35,6 @@ use pull::{KeyedPull, defer_rejection};
 pub(crate) use schedule::{NEXT_ROUND, REPAIR_TASK};
 pub use scrubber::ScrubSettings;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 use tertulia_base::ids::{NodeId, SubscriptionId};
 use tertulia_base::limits::{PULL_BYTES_MAX, PULL_MESSAGES_MAX};
 use tertulia_protocol::crdt::context::DotSet;
@@ -45,8 +45,6 @@ use tertulia_store::WriteClass;
 use tokio::sync::{Mutex, Semaphore};
 pub use wire::{RepairRequest, RepairResponse};
 
-/// A repair call fails after this long without any response data from the peer.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of keyed message summaries per response.
 const KEYED_SUMMARIES_MAX: usize = 2_048;
 /// Maximum number of keyed messages that a call may request, or that wait to be pulled.
@@ -114,8 +112,6 @@ pub struct Repairer {
     /// Held while a stream's rows are salvaged or deleted. Interleaving the two could leave a
     /// context without its messages.
     rewrite_lock: Mutex<()>,
-    /// The highest layout version that a peer has reported.
-    peer_layout_version: AtomicU64,
     lag: lag::LagMonitor,
 }
 
@@ -129,27 +125,8 @@ impl Repairer {
             replica,
             majority_checks,
             rewrite_lock: Mutex::default(),
-            peer_layout_version: AtomicU64::new(0),
             lag: lag::LagMonitor::default(),
         })
-    }
-
-    pub(super) async fn call_peer(
-        &self,
-        peer: NodeId,
-        request: RepairRequest,
-    ) -> Result<RepairResponse, RepairError> {
-        let peer = self.coordinator.peers().get(peer).ok_or(RepairError::NoResponse)?;
-        let response = wire::call(&*peer, &request, RESPONSE_TIMEOUT).await?;
-        if let RepairResponse::Summary(_, version)
-        | RepairResponse::SubscriptionsVersion(_, version) = &response
-        {
-            self.peer_layout_version.fetch_max(*version, Ordering::SeqCst);
-        }
-        match response {
-            RepairResponse::Rejected => Err(RepairError::NoResponse),
-            response => Ok(response),
-        }
     }
 
     pub(super) async fn fetch_subscriptions(
@@ -157,10 +134,8 @@ impl Repairer {
         cell: &Arc<StreamCell>,
         peer: NodeId,
     ) -> Result<(), RepairError> {
-        let request = RepairRequest::Subscriptions(cell.generation);
-        let RepairResponse::Subscriptions(set) = self.call_peer(peer, request).await? else {
-            return Err(RepairError::NoResponse);
-        };
+        let request = requests::Subscriptions { stream: cell.generation };
+        let set = self.call_peer(peer, request).await?;
         let replica = &self.replica;
         let rules = |id| settings::reader_rules(replica.catalog(), cell.generation, id);
         let size = (WriteClass::Reserve, (4 + set.filters.len()) * ROW_BYTES);
@@ -186,12 +161,8 @@ impl Repairer {
         let mut after = None;
         let mut deferred_error = None;
         loop {
-            let request = RepairRequest::Keyed(cell.generation, bucket, after);
-            let RepairResponse::Keyed(fingerprint, summaries) =
-                self.call_peer(peer, request).await?
-            else {
-                return Err(RepairError::NoResponse);
-            };
+            let request = requests::Keyed { stream: cell.generation, bucket, after };
+            let (fingerprint, summaries) = self.call_peer(peer, request).await?;
             let Some(last) = summaries.last() else { return deferred_error.map_or(Ok(()), Err) };
             after = Some(last.id);
             let is_end = summaries.len() < KEYED_SUMMARIES_MAX;
@@ -256,11 +227,8 @@ impl Repairer {
             drop(self.replica.admit(WriteClass::Growth, PULL_BYTES_MAX)?);
             let _pulling = self.lag.start_pull();
             let batch = &remaining[..remaining.len().min(PULL_MESSAGES_MAX)];
-            let request = RepairRequest::PullKeyed(stream.generation, batch.to_vec());
-            let RepairResponse::Messages(messages, next) = self.call_peer(peer, request).await?
-            else {
-                return Err(RepairError::NoResponse);
-            };
+            let request = requests::PullKeyed { stream: stream.generation, ids: batch.to_vec() };
+            let (messages, next) = self.call_peer(peer, request).await?;
             self.store_messages(stream, cell, messages).await?;
             let last = next.and_then(|(_, dot)| batch.iter().position(|id| dot == Dot::Keyed(*id)));
             remaining = &remaining[last.map_or(batch.len(), |last| last + 1)..];
@@ -281,12 +249,9 @@ impl Repairer {
         // Do not pull while the disk is full, or the same messages would be transferred repeatedly.
         drop(self.replica.admit(WriteClass::Growth, PULL_BYTES_MAX)?);
         let _pulling = self.lag.start_pull();
-        let fetch_page = |after| async move {
-            let request = RepairRequest::Pull(stream.generation, dots.clone(), after);
-            match self.call_peer(peer, request).await? {
-                RepairResponse::Messages(messages, next) => Ok((messages, next)),
-                _ => Err(RepairError::NoResponse),
-            }
+        let fetch_page = |after| {
+            let request = requests::Pull { stream: stream.generation, dots: dots.clone(), after };
+            self.call_peer(peer, request)
         };
         let (mut messages, mut next) = fetch_page(None).await?;
         while next.is_some() {
@@ -327,10 +292,9 @@ impl Repairer {
         mut dots: DotSet,
     ) -> Result<(), RepairError> {
         while !dots.is_empty() {
-            let request = RepairRequest::Attempts(cell.generation, reader, dots.clone());
-            let RepairResponse::Attempts(attempts) = self.call_peer(peer, request).await? else {
-                return Err(RepairError::NoResponse);
-            };
+            let request =
+                requests::Attempts { stream: cell.generation, reader, dots: dots.clone() };
+            let attempts = self.call_peer(peer, request).await?;
             if attempts.is_empty() {
                 return Ok(());
             }

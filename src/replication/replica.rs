@@ -23,6 +23,7 @@ pub(super) mod rows;
 pub mod scan;
 pub(super) mod send_throttle;
 pub mod settings;
+mod shared_read;
 pub mod slot_digests;
 pub(super) mod store;
 pub mod stream_cell;

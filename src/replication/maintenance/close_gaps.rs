@@ -6,11 +6,12 @@
 use super::Maintenance;
 use super::links::Link;
 use crate::quorum::coordinator::StreamRef;
-use crate::repair::{RepairRequest, RepairResponse};
+use crate::repair::requests;
 use crate::replica::stream_cell::StreamCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tertulia_base::boxed;
+use tertulia_base::ids::NodeId;
 use tertulia_base::limits::PAST_INCARNATIONS_MAX;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::crdt::context::DotSet;
@@ -98,15 +99,9 @@ impl Maintenance {
         stream: &StreamRef,
         path: CopyPath,
     ) -> Option<Vec<IncarnationRanges>> {
-        let responses = self
-            .repairer
-            .query_all_strict(stream, RepairRequest::Incarnations(stream.generation, path))
-            .await?;
-        let report = |(_, response)| match response {
-            RepairResponse::Incarnations(report) => Some(report),
-            _ => None,
-        };
-        responses.into_iter().map(report).collect()
+        let request = requests::Incarnations { stream: stream.generation, path };
+        let responses = self.repairer.query_all(stream, request).await.require_all()?;
+        Some(responses.into_iter().map(|(_, ranges)| ranges).collect())
     }
 
     /// Marks dots as seen on the replicas. An unreachable replica learns of them through repair.
@@ -123,38 +118,45 @@ impl Maintenance {
     /// stream does not respond, because it may be the only one that has seen a sequence number.
     #[boxed]
     pub async fn close_gaps(&self, link: &Link) -> Option<()> {
-        let source = link.source.generation;
-        let open =
-            self.close_settled_gaps(link, RepairRequest::Progress(source, link.reader)).await?;
+        let stream = link.source.generation;
+        let reader = link.reader;
+        let progress =
+            self.repairer.query_all(&link.source, requests::Progress { stream, reader }).await;
+        let reports = progress
+            .require_all()?
+            .into_iter()
+            .map(|(node, it)| (node, SourceReport::from_progress(&it)))
+            .collect();
+        let open = self.close_settled_gaps(link, reports).await?;
         if open > OPEN_GAPS_MAX {
             // The progress ends at the first pending message, which may be delayed, leased or dead
             // for days.
-            self.close_settled_gaps(link, RepairRequest::Summary(source)).await?;
+            let summaries =
+                self.repairer.query_all(&link.source, requests::Summary { stream }).await;
+            let mut reports = BTreeMap::new();
+            for (node, summary) in summaries.require_all()? {
+                reports.insert(node, SourceReport::from_summary(summary.value, reader)?);
+            }
+            self.close_settled_gaps(link, reports).await?;
         }
         Some(())
     }
 
-    /// Closes the gaps that the source's responses to `request` show to be settled. Returns the
+    /// Closes the gaps that the reports of the source's replicas show to be settled. Returns the
     /// number of gaps that stay open.
-    async fn close_settled_gaps(&self, link: &Link, request: RepairRequest) -> Option<usize> {
-        let mut reports = BTreeMap::new();
-        for (node, response) in self.repairer.query_all_strict(&link.source, request).await? {
-            let report = match response {
-                RepairResponse::Progress(progress) => SourceReport::from_progress(&progress),
-                RepairResponse::Summary(it, _) => SourceReport::from_summary(*it, link.reader)?,
-                _ => return None,
-            };
-            reports.insert(node, report);
-        }
+    async fn close_settled_gaps(
+        &self,
+        link: &Link,
+        reports: BTreeMap<NodeId, SourceReport>,
+    ) -> Option<usize> {
         let source = SourceState::new(link.id, &reports);
         // Query the target after the source, so that all messages forwarded earlier have arrived.
-        let request = RepairRequest::Gaps(link.target.generation, source.limits());
-        let responses = self.repairer.query_all_strict(&link.target, request).await?;
+        let request = requests::Gaps { stream: link.target.generation, limits: source.limits() };
+        let responses = self.repairer.query_all(&link.target, request).await.require_all()?;
         let required =
             if rule_on(Rule::ClosingGapsRequiresAllReplicas) { responses.len() } else { 1 };
         let mut unseen: Option<DotSet> = None;
-        for (_, response) in responses.into_iter().take(required) {
-            let RepairResponse::Gaps(gaps) = response else { return None };
+        for (_, gaps) in responses.into_iter().take(required) {
             unseen = Some(unseen.map_or(gaps.clone(), |unseen| unseen.intersection(&gaps)));
         }
         let unseen = unseen?;

@@ -7,7 +7,7 @@
 
 use super::Maintenance;
 use crate::quorum::coordinator::StreamRef;
-use crate::repair::{RepairRequest, RepairResponse};
+use crate::repair::requests;
 use crate::replica::rows::ROW_BYTES;
 use crate::replica::stream_cell::StreamCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -127,7 +127,7 @@ impl Maintenance {
         let are_settled = match self.coordinator.find_stream(stream) {
             Some(source) => {
                 let dots = copies.iter().map(|(_, dot)| *dot).collect();
-                let request = RepairRequest::NotPending(stream, reader, dots);
+                let request = requests::NotPending { stream, reader, dots };
                 self.confirm_on_all(&source, request, copies.len()).await?
             }
             None if self.coordinator.has_record(stream) => return None,
@@ -143,12 +143,11 @@ impl Maintenance {
     async fn confirm_on_all(
         &self,
         stream: &StreamRef,
-        request: RepairRequest,
+        request: impl requests::Request<Response = Vec<bool>>,
         count: usize,
     ) -> Option<Vec<bool>> {
         let mut confirmed = vec![true; count];
-        for (_, response) in self.repairer.query_all_strict(stream, request).await? {
-            let RepairResponse::Settled(flags) = response else { return None };
+        for (_, flags) in self.repairer.query_all(stream, request).await.require_all()? {
             for (i, is_confirmed) in confirmed.iter_mut().enumerate() {
                 *is_confirmed &= flags.get(i) == Some(&true);
             }
@@ -166,7 +165,7 @@ impl Maintenance {
     ) -> Option<()> {
         let replica = &self.replica;
         let windows = replica.with_state(cell, |state, _| state.dedup_windows(ids));
-        let request = RepairRequest::CanForget(stream.generation, windows.clone());
+        let request = requests::CanForget { stream: stream.generation, windows: windows.clone() };
         let are_expired = self.confirm_on_all(stream, request, windows.len()).await?;
         let expired = windows.into_iter().zip(are_expired).filter(|(_, is_expired)| *is_expired);
         let ids: Vec<KeyedId> = expired.map(|((id, _), _)| id).collect();

@@ -122,7 +122,8 @@ impl Maintenance {
     ) -> Result<usize, ReplicaError> {
         let keyed: Vec<KeyedId> = positions.iter().filter_map(|(_, dot)| dot.key()).collect();
         if !keyed.is_empty() {
-            let winners = self.repairer.stored_on_majority(&link.source, &keyed).await;
+            let source = link.source.with_new_deadline();
+            let winners = self.repairer.stored_on_majority(&source, &keyed).await;
             positions.retain(|(_, dot)| dot.key().is_none_or(|key| winners.contains(&key)));
         }
         if positions.is_empty() { Ok(0) } else { self.forward(link, positions).await }

@@ -3,7 +3,7 @@
 
 use super::Maintenance;
 use crate::quorum::coordinator::StreamRef;
-use crate::repair::{ATTEMPTS_MAX, RepairRequest, RepairResponse};
+use crate::repair::{ATTEMPTS_MAX, requests};
 use crate::replica::Replica;
 use crate::replica::rows::ROW_BYTES;
 use crate::replica::stream_cell::StreamCell;
@@ -140,13 +140,16 @@ impl Maintenance {
             }
             let peers = stream.view.replicas().into_iter().filter(|node| *node != local_node);
             let query = |node| {
-                let request =
-                    RepairRequest::Attempts(stream.generation, reader, long_leases.clone());
+                let request = requests::Attempts {
+                    stream: stream.generation,
+                    reader,
+                    dots: long_leases.clone(),
+                };
                 self.repairer.call_peer(node, request)
             };
             for response in join_all(peers.map(query)).await {
                 // An unresponsive replica is queried again in the next round.
-                let Ok(RepairResponse::Attempts(mut attempts)) = response else { continue };
+                let Ok(mut attempts) = response else { continue };
                 attempts.retain(|attempt| !matches!(attempt.state, LeaseState::Leased { .. }));
                 if attempts.is_empty() {
                     continue;

@@ -36,6 +36,10 @@ impl Deadline {
         Self { expires_at: full.expires_at.min(Instant::now() + time_left), is_forwarded: true }
     }
 
+    pub(crate) fn expires_at(&self) -> Instant {
+        self.expires_at
+    }
+
     /// Returns the remaining time, or zero after the deadline.
     pub fn remaining(&self) -> Duration {
         self.expires_at.saturating_duration_since(Instant::now())

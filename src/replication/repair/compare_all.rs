@@ -8,7 +8,7 @@
 //! differ are compared as if they had changed.
 
 use super::Repairer;
-use super::{RepairRequest, RepairResponse};
+use super::{RepairResponse, requests};
 use crate::replica::Replica;
 use crate::replica::slot_digests::SlotKey;
 use tertulia_base::ids::NodeId;
@@ -50,8 +50,8 @@ impl Repairer {
             view.contains(replica.node()) && view.contains(peer)
         });
         while !remaining.is_empty() {
-            let request = RepairRequest::Slots(replica.node(), remaining.clone());
-            let Ok(RepairResponse::Slots(differing)) = self.call_peer(peer, request).await else {
+            let request = requests::Slots { sender: replica.node(), digests: remaining.clone() };
+            let Ok(differing) = self.call_peer(peer, request).await else {
                 return false;
             };
             let Some((last, _)) = differing.last() else { break };

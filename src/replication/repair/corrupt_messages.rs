@@ -1,7 +1,7 @@
 //! Discards corrupt messages that no other replica has [R13].
 
 use super::Repairer;
-use super::{RepairError, RepairRequest, RepairResponse};
+use super::{RepairError, requests};
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::rows::ROW_BYTES;
 use crate::replica::stream_cell::StreamCell;
@@ -81,7 +81,7 @@ impl Repairer {
             let read = self
                 .replica
                 .serve_messages(cell, move || Ok((std::mem::take(&mut remaining), None)));
-            let Ok(RepairResponse::Messages(messages, next)) = read.await else { return };
+            let Ok((messages, next)) = read.await else { return };
             let mut intact: DotSet = messages.iter().map(|it| it.envelope.header.dot).collect();
             let stored = self.store_messages(stream, cell, messages).await;
             intact.subtract(&cell.decide(|state| state.corrupt_dots()));
@@ -102,16 +102,16 @@ impl Repairer {
         dots: &DotSet,
     ) -> Option<DotSet> {
         let generation = cell.generation;
-        let summary = self.call_peer(node, RepairRequest::Summary(generation)).await.ok()?;
-        let RepairResponse::Summary(peer_summary, _) = summary else { return None };
+        let request = requests::Summary { stream: generation };
+        let peer_summary = self.call_peer(node, request).await.ok()?.value;
         if peer_summary.subscriptions != cell.decide(|state| state.subscriptions().fingerprint()) {
             return None;
         }
         let mut unsettled = peer_summary.all_pending().intersection(dots);
         let keyed: Vec<KeyedId> = dots.keyed().collect();
         for ids in keyed.chunks(MESSAGES_PER_CALL_MAX) {
-            let call = self.call_peer(node, RepairRequest::Settled(generation, ids.to_vec()));
-            let RepairResponse::Settled(flags) = call.await.ok()? else { return None };
+            let request = requests::Settled { stream: generation, ids: ids.to_vec() };
+            let flags = self.call_peer(node, request).await.ok()?;
             for (id, is_settled) in ids.iter().zip(flags) {
                 if !is_settled {
                     unsettled.insert(Dot::Keyed(*id));

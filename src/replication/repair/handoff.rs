@@ -1,7 +1,7 @@
 //! Handoff: copies a stream to a node that becomes its replica in a new layout [R2, R49].
 
 use super::Repairer;
-use super::{ATTEMPTS_MAX, RepairError, RepairRequest, RepairResponse, SourceCompleteness};
+use super::{ATTEMPTS_MAX, RepairError, RepairResponse, SourceCompleteness, requests};
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::Replica;
 use crate::replica::rows::ROW_BYTES;
@@ -100,8 +100,8 @@ impl Repairer {
         from: NodeId,
     ) -> Result<SourceCompleteness, RepairError> {
         let cell = self.replica.cell(stream.generation).await?;
-        let (completeness, has_same_subscriptions) = self.sync_from(stream, from, false).await?;
-        if !has_same_subscriptions {
+        let report = self.sync_from(stream, from, false).await?;
+        if !report.has_same_subscriptions {
             // Settlements cannot be compared across different subscription sets [R36]. Repair will
             // soon bring the newer set to the peer.
             return Err(RepairError::NoResponse);
@@ -109,7 +109,7 @@ impl Repairer {
         for reader in cell.decide(|state| state.readers()) {
             self.take_over_leases(&cell, from, reader).await?;
         }
-        Ok(completeness)
+        Ok(report.completeness)
     }
 
     /// Takes over, in one call, those `streams` that have no unsettled messages on the other
@@ -127,10 +127,8 @@ impl Repairer {
         if streams.is_empty() {
             return Ok(streams);
         }
-        let request = RepairRequest::Idle(streams.clone());
-        let RepairResponse::Idle(states) = self.call_peer(from, request).await? else {
-            return Err(RepairError::NoResponse);
-        };
+        let request = requests::Idle { streams: streams.clone() };
+        let states = self.call_peer(from, request).await?;
         let merges = streams.into_iter().zip(states).filter_map(|(stream, idle)| {
             let idle = idle?;
             Some(async move { self.apply_idle_snapshot(stream, &idle).await.then_some(stream) })
@@ -168,10 +166,8 @@ impl Repairer {
     ) -> Result<(), RepairError> {
         let mut after = None;
         loop {
-            let request = RepairRequest::Leases(cell.generation, reader, after);
-            let RepairResponse::Leases(leases) = self.call_peer(from, request).await? else {
-                return Err(RepairError::NoResponse);
-            };
+            let request = requests::Leases { stream: cell.generation, reader, after };
+            let leases = self.call_peer(from, request).await?;
             let size = (WriteClass::Reserve, (1 + leases.attempts.len()) * ROW_BYTES);
             self.replica
                 .apply_repair(cell, size, |state, now_ms| {

@@ -5,7 +5,7 @@
 //! the peer whether it has all of that. The probes run apart from the comparisons, because a round
 //! of those takes as long as its transfers.
 
-use super::{NEXT_ROUND, REPAIR_TASK, RepairError, RepairRequest, RepairResponse, Repairer};
+use super::{NEXT_ROUND, REPAIR_TASK, RepairError, Repairer, requests};
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::stream_cell::StreamCell;
 use futures_util::stream::{self, StreamExt as _};
@@ -204,7 +204,8 @@ impl Repairer {
         peer: NodeId,
         baseline: &Baseline,
     ) -> Result<bool, RepairError> {
-        let summary = self.summary_from(peer, cell.generation).await?;
+        let stream = cell.generation;
+        let summary = self.call_peer(peer, requests::Summary { stream }).await?.value;
         if cell.inspect(|state| state.is_ahead_of(&summary, baseline)) {
             return Ok(false);
         }
@@ -212,10 +213,8 @@ impl Repairer {
         if ids.is_empty() {
             return Ok(true);
         }
-        match self.call_peer(peer, RepairRequest::Holds(cell.generation, ids)).await? {
-            RepairResponse::Settled(is_held) => Ok(!is_held.contains(&false)),
-            _ => Err(RepairError::NoResponse),
-        }
+        let are_held = self.call_peer(peer, requests::Holds { stream, ids }).await?;
+        Ok(!are_held.contains(&false))
     }
 }
 

@@ -1,7 +1,7 @@
 //! Catch-up: a replica pulls the state that a peer has and it lacks.
 
-use super::Repairer;
-use super::{RepairError, RepairRequest, RepairResponse};
+use super::requests::{self, WithLayout};
+use super::{RepairError, Repairer};
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::Replica;
 use crate::replica::rows::ROW_BYTES;
@@ -9,7 +9,7 @@ use crate::replica::stream_cell::StreamCell;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tertulia_base::boxed;
-use tertulia_base::ids::{Generation, NodeId};
+use tertulia_base::ids::NodeId;
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::KeyedId;
 use tertulia_protocol::stream::{SetFingerprint, Stream, Summary};
@@ -92,6 +92,15 @@ pub enum SourceCompleteness {
     Partial,
 }
 
+/// What a catch-up found out about the peer.
+pub(super) struct SyncReport {
+    pub(super) completeness: SourceCompleteness,
+    /// If the subscription sets differ, the peer's settlements were not merged.
+    pub(super) has_same_subscriptions: bool,
+    /// The version of the peer's layout, as of its last summary.
+    pub(super) layout_version: u64,
+}
+
 impl Repairer {
     /// Pulls from a peer all of a stream's data that this replica lacks.
     ///
@@ -116,19 +125,18 @@ impl Repairer {
         self.sync_from(stream, peer, true).await.map(drop)
     }
 
-    /// Merges a peer's state into this replica. Returns whether the peer could provide all of its
-    /// messages, and whether it has the same subscription set. If the subscription sets differ, the
-    /// peer's settlements are not merged.
+    /// Merges a peer's state into this replica.
     pub(super) async fn sync_from(
         &self,
         stream: &StreamRef,
         peer: NodeId,
         skip_in_flight: bool,
-    ) -> Result<(SourceCompleteness, bool), RepairError> {
+    ) -> Result<SyncReport, RepairError> {
         let replica = &self.replica;
         let generation = stream.generation;
         let cell = replica.cell(generation).await?;
-        let mut summary = self.summary_from(peer, generation).await?;
+        let fetch_summary = || self.call_peer(peer, requests::Summary { stream: generation });
+        let WithLayout { value: mut summary, mut layout_version } = fetch_summary().await?;
         self.sync_subscriptions(&cell, peer, summary.subscriptions).await?;
         let size = (WriteClass::Reserve, 16 * ROW_BYTES);
         let plan = replica
@@ -163,14 +171,17 @@ impl Repairer {
         }
         if has_pulled && !skip_in_flight {
             // The peer may have discovered corrupt messages while reading them for this pull.
-            summary = self.summary_from(peer, generation).await?;
+            WithLayout { value: summary, layout_version } = fetch_summary().await?;
         }
         let is_complete =
             cell.decide(|state| summary.corrupt.iter().all(|dot| state.is_known(dot)));
-        Ok((
-            if is_complete { SourceCompleteness::Complete } else { SourceCompleteness::Partial },
-            plan.has_same_subscriptions,
-        ))
+        let completeness =
+            if is_complete { SourceCompleteness::Complete } else { SourceCompleteness::Partial };
+        Ok(SyncReport {
+            completeness,
+            has_same_subscriptions: plan.has_same_subscriptions,
+            layout_version,
+        })
     }
 
     /// Merges the peer's keyed messages in the buckets that differ.
@@ -223,17 +234,6 @@ impl Repairer {
             metrics::counter!("tertulia_invariant_violations_total", "kind" => "subscription_set_conflict").increment(1);
         }
         Ok(())
-    }
-
-    pub(super) async fn summary_from(
-        &self,
-        peer: NodeId,
-        stream: Generation,
-    ) -> Result<Summary, RepairError> {
-        match self.call_peer(peer, RepairRequest::Summary(stream)).await? {
-            RepairResponse::Summary(summary, _) => Ok(*summary),
-            _ => Err(RepairError::NoResponse),
-        }
     }
 }
 

@@ -2,7 +2,7 @@
 //! replicas, and only then votes again [R8].
 
 use super::salvage::Redundancy;
-use super::{RepairRequest, RepairResponse, Repairer, SourceCompleteness};
+use super::{Repairer, SourceCompleteness, requests};
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::corruption::{Stage, clear_marker_op, marked_loss};
 use crate::replica::losses::Loss;
@@ -189,9 +189,7 @@ impl Repairer {
     ) -> BTreeMap<NodeId, SubscriptionSet> {
         let mut sets = BTreeMap::new();
         for node in nodes {
-            if let Ok(RepairResponse::Subscriptions(set)) =
-                self.call_peer(node, RepairRequest::Subscriptions(stream)).await
-            {
+            if let Ok(set) = self.call_peer(node, requests::Subscriptions { stream }).await {
                 sets.insert(node, set);
             }
         }

@@ -1,7 +1,7 @@
 //! Reads all messages of a stream on this node, to detect corruption before a consumer needs them.
 
 use super::Repairer;
-use super::{RepairError, RepairRequest, RepairResponse};
+use super::{RepairError, RepairResponse, requests};
 use crate::replica::{Replica, scan};
 use tertulia_base::boxed;
 use tertulia_base::env::blocking;
@@ -62,7 +62,7 @@ impl Replica {
         Ok(ScrubBatch { corrupt, bytes, next })
     }
 
-    /// Handles [`RepairRequest::Verify`].
+    /// Handles [`requests::Verify`].
     pub(super) async fn handle_verify(
         &self,
         stream: Generation,
@@ -107,10 +107,8 @@ impl Repairer {
         let mut peer_corrupt = DotSet::new();
         let mut after = None;
         loop {
-            let request = RepairRequest::Verify(stream, after);
-            let RepairResponse::Verify(corrupt, next) = self.call_peer(peer, request).await? else {
-                return Err(RepairError::NoResponse);
-            };
+            let request = requests::Verify { stream, after };
+            let (corrupt, next) = self.call_peer(peer, request).await?;
             peer_corrupt.merge(&corrupt);
             after = next;
             if after.is_none() {
@@ -150,10 +148,7 @@ impl Repairer {
     ) -> Result<usize, RepairError> {
         let replica = &self.replica;
         let cell = replica.cell(stream).await?;
-        let request = RepairRequest::Summary(stream);
-        let RepairResponse::Summary(summary, _) = self.call_peer(peer, request).await? else {
-            return Err(RepairError::NoResponse);
-        };
+        let summary = self.call_peer(peer, requests::Summary { stream }).await?.value;
         let (missing, local_digests) = replica.with_state(&cell, |state, now_ms| {
             let corrupt = summary.corrupt.iter().filter(|dot| !state.is_known(*dot)).count();
             (state.missing_messages(&summary).iter().count() + corrupt, state.keyed_digests(now_ms))
@@ -164,10 +159,9 @@ impl Repairer {
             .iter()
             .filter(|(bucket_id, digest)| local_digests.get(bucket_id) != Some(digest))
         {
-            let request = RepairRequest::Keyed(stream, *bucket.0, None);
-            if let RepairResponse::Keyed(_, summaries) = self.call_peer(peer, request).await? {
-                count += cell.decide(|state| state.missing_keyed_ids(&summaries).len());
-            }
+            let request = requests::Keyed { stream, bucket: *bucket.0, after: None };
+            let (_, summaries) = self.call_peer(peer, request).await?;
+            count += cell.decide(|state| state.missing_keyed_ids(&summaries).len());
         }
         Ok(count)
     }

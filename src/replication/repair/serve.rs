@@ -1,5 +1,6 @@
 //! Serves the repair requests of other replicas.
 
+use super::requests::MessagePage;
 use super::{ATTEMPTS_MAX, KEYED_SUMMARIES_MAX, PULL_IDS_MAX, RepairRequest, RepairResponse};
 use crate::replica::stream_cell::StreamCell;
 use crate::replica::{Replica, scan};
@@ -99,8 +100,9 @@ impl Replica {
             | RepairRequest::Progress(stream, _)
             | RepairRequest::Gaps(stream, _)
             | RepairRequest::Incarnations(stream, _) => {
-                let layout_version = self.deps.layouts.current().layout.version;
                 self.query_stream(stream, |state, now_ms| {
+                    // Read under the stream's lock, so that the version is no older than the state.
+                    let layout_version = self.deps.layouts.current().layout.version;
                     query_state(state, request, layout_version, now_ms)
                 })
                 .await
@@ -176,7 +178,9 @@ impl Replica {
                 positions.into_iter().filter(|position| dots.contains(position.1)).collect();
             Ok::<_, scan::LoadError>((requested, next))
         };
-        self.serve_messages(&self.cell_for_repair(stream).await?, next_page).await
+        let (messages, next) =
+            self.serve_messages(&self.cell_for_repair(stream).await?, next_page).await?;
+        Ok(RepairResponse::Messages(messages, next))
     }
 
     /// Responds with the requested keyed messages. Their rows are not adjacent, so they are read
@@ -189,17 +193,19 @@ impl Replica {
         let cell = self.cell_for_repair(stream).await?;
         let ids = &ids[..ids.len().min(PULL_IDS_MAX)];
         let mut positions = cell.decide(|state| state.keyed_positions(ids));
-        self.serve_messages(&cell, move || Ok((std::mem::take(&mut positions), None))).await
+        let (messages, next) =
+            self.serve_messages(&cell, move || Ok((std::mem::take(&mut positions), None))).await?;
+        Ok(RepairResponse::Messages(messages, next))
     }
 
-    /// Responds with the messages at the positions that `next_page` returns, and with a cursor to
+    /// Returns the messages at the positions that `next_page` returns, and a cursor to
     /// continue from. Calls `next_page` repeatedly until the response is full or there are no more
     /// pages.
     pub(super) async fn serve_messages(
         &self,
         cell: &Arc<StreamCell>,
         mut next_page: impl FnMut() -> Result<scan::PositionPage, scan::LoadError> + Send + 'static,
-    ) -> Result<RepairResponse, ReplicaError> {
+    ) -> Result<MessagePage, ReplicaError> {
         let store = self.store().clone();
         let stream = cell.generation;
         store.barrier().await.map_err(|_| ReplicaError::Stopping)?;
@@ -251,6 +257,6 @@ impl Replica {
                 .filter(|message| !message.pending.is_empty())
                 .collect()
         });
-        Ok(RepairResponse::Messages(messages, next))
+        Ok((messages, next))
     }
 }

@@ -142,8 +142,8 @@ impl Replica {
         let Some(cell) = self.cell_if_loaded(generation).await? else { return Ok(()) };
         let (stream, _) = self.read(generation).await?;
         cell.decide(|state| *state = stream);
-        *cell.confirmed_at.lock().await = None;
-        *cell.subscriptions_confirmed_at.lock().await = None;
+        cell.majority_sync.reset().await;
+        cell.subscriptions_sync.reset().await;
         cell.notify_all();
         Ok(())
     }

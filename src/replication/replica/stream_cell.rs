@@ -6,6 +6,7 @@ use super::keyed_receives::KeyedReceives;
 use super::missing::MissingMessages;
 use super::routes::Routes;
 use super::send_throttle::SendThrottle;
+use super::shared_read::SharedRead;
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use std::cmp::Ordering;
@@ -257,11 +258,10 @@ pub struct StreamCell {
     notifiers: Mutex<BTreeMap<(SubscriptionId, Side), Arc<Notifier>>>,
     pub(crate) keyed_receives: KeyedReceives,
     pub(crate) send_throttle: SendThrottle,
-    /// When the last successful comparison with a read quorum started. Locked while a comparison
-    /// runs.
-    pub(crate) confirmed_at: tokio::sync::Mutex<Option<tokio::time::Instant>>,
-    /// When subscription sets were last fetched from a read quorum. Locked during the fetch.
-    pub(crate) subscriptions_confirmed_at: tokio::sync::Mutex<Option<tokio::time::Instant>>,
+    /// Compares the whole stream with a majority.
+    pub(crate) majority_sync: SharedRead,
+    /// Fetches the subscription set from a majority.
+    pub(crate) subscriptions_sync: SharedRead,
     /// When leases were last fetched from another replica. Locked during the fetch.
     pub(crate) leases_fetched_at: tokio::sync::Mutex<Option<tokio::time::Instant>>,
     /// Held while messages are dead-lettered. Two concurrent rounds would block each other's
@@ -312,8 +312,8 @@ impl StreamCell {
             notifiers: Mutex::default(),
             keyed_receives: KeyedReceives::default(),
             send_throttle: SendThrottle::default(),
-            confirmed_at: tokio::sync::Mutex::default(),
-            subscriptions_confirmed_at: tokio::sync::Mutex::default(),
+            majority_sync: SharedRead::default(),
+            subscriptions_sync: SharedRead::default(),
             leases_fetched_at: tokio::sync::Mutex::default(),
             dead_letter_lock: tokio::sync::Mutex::default(),
             backfill_cursors: Mutex::default(),

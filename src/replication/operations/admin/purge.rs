@@ -271,7 +271,7 @@ impl Operations {
             let result = self.redrive_local((stream, &cell), reader, max).await?;
             if result.remaining > 0
                 || !rule_on(Rule::RedrivesRequireMajority)
-                || self.repairer.confirm_no_dead_letters((stream, &cell), reader).await
+                || self.repairer.confirm_no_dead_letters(stream, &cell, reader).await
             {
                 return Ok(result);
             }

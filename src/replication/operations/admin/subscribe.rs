@@ -8,7 +8,6 @@ use crate::operations::payloads::Payload;
 use crate::operations::wire::{ForwardRequest, ForwardResult};
 use crate::quorum::coordinator::{CATCH_UP_DELAY, StreamRef};
 use crate::quorum::routing::Route;
-use crate::repair::{RepairError, RepairRequest, RepairResponse};
 use crate::replica::stream_cell::StreamCell;
 use futures_util::future::try_join_all;
 use serde::{Deserialize, Serialize};
@@ -277,27 +276,6 @@ impl Operations {
         {
             return true;
         }
-        let query =
-            |peer| async move { self.fetch_newer_subscriptions(cell, peer).await.map(|()| true) };
-        let confirmed_at = &cell.subscriptions_confirmed_at;
-        let round = self.repairer.query_quorum(stream, confirmed_at, Instant::now(), query);
-        tokio::time::timeout(stream.deadline.remaining(), round).await.unwrap_or(false)
-    }
-
-    async fn fetch_newer_subscriptions(
-        &self,
-        cell: &Arc<StreamCell>,
-        peer: NodeId,
-    ) -> Result<(), RepairError> {
-        let request = RepairRequest::SubscriptionsVersion(cell.generation);
-        let RepairResponse::SubscriptionsVersion(peer_version, _) =
-            self.repairer.call_peer(peer, request).await?
-        else {
-            return Err(RepairError::NoResponse);
-        };
-        match peer_version > cell.decide(|state| state.subscriptions().version) {
-            true => self.repairer.fetch_subscriptions(cell, peer).await,
-            false => Ok(()),
-        }
+        self.repairer.sync_subscription_set(stream, cell).await
     }
 }

@@ -3,7 +3,7 @@
 
 use crate::operations::Operations;
 use crate::operations::receive::LeasedBatch;
-use crate::repair::{ATTEMPTS_MAX, RepairRequest, RepairResponse};
+use crate::repair::{ATTEMPTS_MAX, requests};
 use crate::replica::stream_cell::StreamCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -145,9 +145,8 @@ impl Operations {
         let replica = &self.replica;
         let mut after = None;
         loop {
-            let request = RepairRequest::Leases(cell.generation, reader, after);
-            let Ok(RepairResponse::Leases(leases)) = self.repairer.call_peer(peer, request).await
-            else {
+            let request = requests::Leases { stream: cell.generation, reader, after };
+            let Ok(leases) = self.repairer.call_peer(peer, request).await else {
                 return;
             };
             let now_ms = replica.service_clock().now_ms();
