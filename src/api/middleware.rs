@@ -26,7 +26,6 @@ use tertulia_base::ids::RequesterId;
 use tertulia_base::limits::{OPERATION_TIMEOUT, PARAMETERS_MAX};
 use tertulia_base::memory::{Account, Reservation};
 use tertulia_broker::error::Outcome;
-use tertulia_dto::codes;
 use tertulia_dto::problem::{self, Problem};
 use tertulia_httpd::body::discard;
 use tertulia_httpd::head_error::HeadError;
@@ -47,6 +46,7 @@ use tertulia_request::site;
 use tertulia_request::state::ApiState;
 use tertulia_rest::legacy::{self};
 use tertulia_rest::spec;
+use tertulia_types::codes;
 use tokio::time::Instant;
 
 pub const X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
@@ -202,7 +202,7 @@ impl ApiEndpoint {
             Ok(Err(error)) => {
                 let template = route.map_or("", |route| route.template);
                 let problem = problem::from_error(&error).with_path_names(template, uri.path());
-                if problem.status >= 500 && problem.code == codes::INTERNAL.id {
+                if problem.body.status >= 500 && problem.body.code == codes::INTERNAL.id {
                     tracing::error!(request_id = ctx.request_id, %error, "request failed with an internal error");
                 }
                 respond_checked(problem, ctx, route)
@@ -357,10 +357,10 @@ fn timeout_problem(ctx: &RequestContext) -> Problem {
 fn respond_checked(problem: Problem, ctx: &RequestContext, route: Option<MatchedPath>) -> Response {
     if let Some(op) = ctx.operation.filter(|_| cfg!(feature = "checks")) {
         assert!(
-            op.declares_code(&problem.code),
+            op.declares_code(&problem.body.code),
             "`{}` returned `{}`, which is not listed in the operations table",
             op.id,
-            problem.code
+            problem.body.code
         );
     }
     respond(problem, ctx, route)
@@ -372,8 +372,8 @@ fn respond(mut problem: Problem, ctx: &RequestContext, route: Option<MatchedPath
         return sqs::reject(&problem.into(), ctx);
     }
     audit::set_problem(&ctx.audit, &problem);
-    problem.request_id.clone_from(&ctx.request_id);
-    problem.node.clone_from(&ctx.app.node);
+    problem.body.request_id.clone_from(&ctx.request_id);
+    problem.body.node.clone_from(&ctx.app.node);
     let mut response = problem.to_response();
     if response.status() == StatusCode::METHOD_NOT_ALLOWED {
         let allow = routes::allowed_methods(route.map_or("", |route| route.template));

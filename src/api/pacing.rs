@@ -7,11 +7,11 @@ use std::net::IpAddr;
 use std::time::Duration;
 use tertulia_base::limits::{PACED_BURST, PACED_INTERVAL, PACED_WAIT_MAX};
 use tertulia_base::shares::network_of;
-use tertulia_dto::codes;
 use tertulia_dto::problem::Problem;
 use tertulia_request::context::RequestContext;
 use tertulia_request::operations::EXTRA_PATHS;
 use tertulia_request::routes::MatchedPath;
+use tertulia_types::codes;
 use tokio::time::Instant;
 
 /// Spaces the requests of each address, using the generic cell rate algorithm (ITU-T I.371).

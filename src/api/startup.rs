@@ -12,12 +12,12 @@ use std::sync::{Arc, OnceLock};
 use tertulia_aws::sqs;
 use tertulia_base::env::Rng;
 use tertulia_base::ids::NodeId;
-use tertulia_dto::codes;
 use tertulia_dto::problem::Problem;
 use tertulia_httpd::App;
 use tertulia_request::readiness::Readiness;
 use tertulia_request::state::MetricsAccess;
 use tertulia_rest::exposition::allows_anonymous;
+use tertulia_types::codes;
 use tokio::sync::watch;
 
 /// An endpoint that stands in for the API during startup.
@@ -84,8 +84,8 @@ impl StartupEndpoint {
     fn problem(&self, request_id: &str) -> Problem {
         let starting = || Problem::new(codes::STARTING, "the node is starting");
         let mut problem = self.ready.borrow().problem().unwrap_or_else(starting);
-        problem.node = self.node.get().map(NodeId::to_string).unwrap_or_default();
-        request_id.clone_into(&mut problem.request_id);
+        problem.body.node = self.node.get().map(NodeId::to_string).unwrap_or_default();
+        request_id.clone_into(&mut problem.body.request_id);
         problem
     }
 }

@@ -6,17 +6,19 @@ use poem_openapi::OpenApi;
 use tertulia_broker::error::BrokerError;
 use tertulia_broker::messages::browse;
 use tertulia_broker::{Page, Source};
-use tertulia_dto::browse::{
-    BrowsedMessage, MessageInclude, MessagePage, MoveRequest, RedriveRequest, RedriveResult,
-    RescheduleRequest, RescheduleResult,
-};
-use tertulia_dto::failures::{RetryRequest, RetryResult};
+use tertulia_dto::browse::browsed_message;
+use tertulia_dto::convert::{FromBroker, IntoBroker, to_page};
 use tertulia_dto::problem::Problem;
-use tertulia_dto::scalars::Time;
-use tertulia_dto::settlements::ReleaseRequest;
 use tertulia_request::auth::Auth;
 use tertulia_request::body::{EmptyResponse, JsonBody, JsonResponse};
 use tertulia_request::params::{MessageSegment, Path, QueueSegment};
+use tertulia_types::browse::{
+    BrowsedMessage, MessageInclude, MessagePage, MoveRequest, RedriveRequest, RedriveResult,
+    RescheduleRequest, RescheduleResult,
+};
+use tertulia_types::failures::{RetryRequest, RetryResult};
+use tertulia_types::scalars::Time;
+use tertulia_types::settlements::ReleaseRequest;
 
 /// Handlers for `/queues/{queue}/messages/{message_id}`, `…/retries`, `…/redrives` and `…/moves`.
 pub struct BrowseRoutes;
@@ -79,7 +81,8 @@ impl BrowseRoutes {
         body: JsonBody<RescheduleRequest>,
     ) -> Result<JsonResponse<RescheduleResult>, Problem> {
         let messages = &auth.app.broker.messages;
-        let future = messages.reschedule(&auth.caller, &queue.0.0, &message_id.0.0, body.0.into());
+        let future =
+            messages.reschedule(&auth.caller, &queue.0.0, &message_id.0.0, body.0.into_broker());
         let rescheduled = Box::pin(future).await?;
         Ok(JsonResponse::ok(RescheduleResult {
             id: rescheduled.id,
@@ -116,8 +119,8 @@ impl BrowseRoutes {
     ) -> Result<JsonResponse<RetryResult>, Problem> {
         let broker = &auth.app.broker;
         let source = Source::Queue(&queue.0.0);
-        let future = broker.messages.retry(&auth.caller, source, body.0.into());
-        Ok(JsonResponse::ok(future.await?.into()))
+        let future = broker.messages.retry(&auth.caller, source, body.0.into_broker());
+        Ok(JsonResponse::ok(RetryResult::from_broker(future.await?)))
     }
 
     /// Redrive dead letters
@@ -131,8 +134,8 @@ impl BrowseRoutes {
     ) -> Result<JsonResponse<RedriveResult>, Problem> {
         let broker = &auth.app.broker;
         let source = Source::Queue(&queue.0.0);
-        let future = broker.messages.redrive(&auth.caller, source, body.0.into());
-        Ok(JsonResponse::ok(future.await?.into()))
+        let future = broker.messages.redrive(&auth.caller, source, body.0.into_broker());
+        Ok(JsonResponse::ok(RedriveResult::from_broker(future.await?)))
     }
 
     /// Move messages to another queue
@@ -145,12 +148,12 @@ impl BrowseRoutes {
         body: JsonBody<MoveRequest>,
     ) -> Result<JsonResponse<RedriveResult>, Problem> {
         let MoveRequest { to, max_messages, message_ids } = body.0;
-        let selection = RedriveRequest { max_messages, message_ids }.into();
+        let selection = RedriveRequest { max_messages, message_ids }.into_broker();
         let future =
             auth.app.broker.messages.move_messages(&auth.caller, (&queue.0.0, &to), selection);
         let report =
             Box::pin(future).await.map_err(|error| move_problem(error, Some(to.as_str())))?;
-        Ok(JsonResponse::ok(report.into()))
+        Ok(JsonResponse::ok(RedriveResult::from_broker(report)))
     }
 }
 
@@ -168,7 +171,7 @@ pub fn move_problem(error: BrokerError, to: Option<&str>) -> Problem {
 pub(super) fn message_response(message: browse::BrowsedMessage) -> JsonResponse<BrowsedMessage> {
     let bytes = message.content.size();
     let memory = message.memory.clone();
-    JsonResponse::with_messages(BrowsedMessage::new(message, true), bytes, memory)
+    JsonResponse::with_messages(browsed_message(message, true), bytes, memory)
 }
 
 /// Builds the response for a page of messages.
@@ -180,6 +183,6 @@ pub(super) fn page_response(
     let omitted = |it: &browse::BrowsedMessage| if with_body { 0 } else { it.content.body.len() };
     let bytes = page.items.iter().map(|it| it.content.size() - omitted(it)).sum();
     let memory = page.items.first().and_then(|message| message.memory.clone());
-    let page = MessagePage::from_page(page, |message| BrowsedMessage::new(message, with_body));
+    let page = to_page(page, |message| browsed_message(message, with_body));
     JsonResponse::with_messages(page, bytes, memory)
 }

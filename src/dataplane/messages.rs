@@ -6,19 +6,23 @@ use poem_openapi::OpenApi;
 use std::time::Duration;
 use tertulia_base::limits;
 use tertulia_broker::{self as broker, Source};
-use tertulia_dto::browse::{MessageInclude, MessagePage, MessageState, PurgeResult};
-use tertulia_dto::messages::{
-    Durability, ReceiveRequest, ReceiveResponse, ReceivedMessage, SendRequest, SendResponse,
-    SendResult,
-};
-use tertulia_dto::problem::{FieldError, Problem};
+use tertulia_dto::convert::{FromBroker, IntoBroker};
+use tertulia_dto::messages::send_result;
+use tertulia_dto::problem::Problem;
 use tertulia_dto::problem_names::name_objects;
-use tertulia_dto::settlements::{SettlementRequest, SettlementResponse};
 use tertulia_httpd::in_flight::SlotHandle;
 use tertulia_request::auth::Auth;
 use tertulia_request::body::{JsonBody, JsonResponse};
 use tertulia_request::params::{Cursor, IdempotencyKey, Limit, Path, Query, QueueSegment};
 use tertulia_request::trace::with_traceparent;
+use tertulia_types::browse::{MessageInclude, MessagePage, MessageState, PurgeResult};
+use tertulia_types::codes;
+use tertulia_types::messages::{
+    Durability, ReceiveRequest, ReceiveResponse, ReceivedMessage, SendRequest, SendResponse,
+    SendResult,
+};
+use tertulia_types::problem::FieldError;
+use tertulia_types::settlements::{SettlementRequest, SettlementResponse};
 
 /// The typical size in a response of a message's metadata, plus the result of one settlement.
 const DELIVERY_METADATA_BYTES: usize = 1_024;
@@ -45,7 +49,7 @@ impl MessageRoutes {
         key: IdempotencyKey,
         body: JsonBody<SendRequest>,
     ) -> Result<JsonResponse<SendResponse>, Problem> {
-        let durability = durability.0.unwrap_or(Durability::Quorum).into();
+        let durability = durability.0.unwrap_or(Durability::Quorum).into_broker();
         let messages = with_traceparent(body.0.messages, auth.traceparent.as_ref());
         let broker = &auth.app.broker;
         let caller = &auth.caller;
@@ -73,7 +77,7 @@ impl MessageRoutes {
     ) -> Result<JsonResponse<MessagePage>, Problem> {
         let broker = &auth.app.broker;
         let source = Source::Queue(&queue.0.0);
-        let state = state.0.map(Into::into);
+        let state = state.0.map(IntoBroker::into_broker);
         let future =
             broker.messages.browse(&auth.caller, source, state, cursor.text(), limit.get());
         Ok(page_response(future.await?, include.0))
@@ -119,12 +123,12 @@ pub(super) async fn receive_from(
 ) -> Result<JsonResponse<ReceiveResponse>, Problem> {
     let broker = &auth.app.broker;
     if let Some(settlements) = body.settlements.take() {
-        let request = broker::ReceiveRequest { key, ..body.into() };
+        let request = broker::ReceiveRequest { key, ..body.into_broker() };
         return Box::pin(settle_and_receive(auth, source, settlements, request)).await;
     }
     let wait_seconds =
         body.wait_seconds.unwrap_or_else(|| broker.messages.default_wait_seconds(source));
-    let request = broker::ReceiveRequest { key, wait_seconds, ..body.into() };
+    let request = broker::ReceiveRequest { key, wait_seconds, ..body.into_broker() };
     let wait = u64::try_from(request.wait_seconds).unwrap_or(0);
     // The long-poll wait does not count toward the operation timeout.
     auth.deadline.set(limits::OPERATION_TIMEOUT + Duration::from_secs(wait));
@@ -147,8 +151,7 @@ async fn settle_and_receive(
     let (statuses, received) =
         messages.settle_and_receive(&auth.caller, source, settlements, request).await?;
     // The error of the receive alone would claim that the request changed nothing.
-    let as_unknown =
-        |error| Problem { outcome: Some("unknown".to_owned()), ..Problem::from(error) };
+    let as_unknown = |error| Problem::from(error).with_outcome(Some(broker::Outcome::Unknown));
     let received = received.map_err(as_unknown)?;
     Ok(receive_response(received, Some(batch.into_response(statuses, source).0)))
 }
@@ -160,7 +163,7 @@ fn receive_response(
     let bytes =
         messages.iter().map(|message| message.content.size() + DELIVERY_METADATA_BYTES).sum();
     let memory = messages.first().and_then(|message| message.memory.clone());
-    let messages = messages.into_iter().map(ReceivedMessage::from).collect();
+    let messages = messages.into_iter().map(ReceivedMessage::from_broker).collect();
     JsonResponse::with_messages(ReceiveResponse { messages, settlements }, bytes, memory)
 }
 
@@ -172,12 +175,12 @@ pub(crate) fn send_response(
     target: (&str, &str),
 ) -> Result<SendResponse, Problem> {
     let outcomes = results.into_iter().enumerate();
-    let outcomes: Vec<_> = outcomes.map(|(i, result)| SendResult::new(i, result.status)).collect();
+    let outcomes: Vec<_> = outcomes.map(|(i, result)| send_result(i, result.status)).collect();
     let failed_count = outcomes.iter().filter(|(_, problem)| problem.is_some()).count();
     if failed_count < outcomes.len() || outcomes.is_empty() {
         let failed_count = i32::try_from(failed_count).unwrap_or(i32::MAX);
         let with_names = |(result, problem): (SendResult, Option<Problem>)| SendResult {
-            detail: problem.map(|problem| name_objects(&problem.detail, &[target])),
+            detail: problem.map(|problem| name_objects(&problem.body.detail, &[target])),
             ..result
         };
         let results = outcomes.into_iter().map(with_names).collect();
@@ -192,15 +195,15 @@ pub(crate) fn send_response(
 pub(super) fn batch_problem(problems: Vec<Problem>, field: impl Fn(usize) -> String) -> Problem {
     let errors = problems.iter().enumerate().map(|(index, problem)| FieldError {
         field: field(index),
-        message: problem.detail.clone(),
-        code: problem.code.clone(),
+        message: problem.body.detail.clone(),
+        code: problem.body.code.clone(),
     });
-    let errors = Some(errors.collect());
-    let unknown = problems.iter().find(|problem| problem.outcome.as_deref() == Some("unknown"));
+    let errors = errors.collect();
+    let unknown =
+        problems.iter().find(|problem| problem.body.outcome.as_deref() == Some("unknown"));
     let primary = unknown.or(problems.first()).cloned();
-    let primary =
-        primary.unwrap_or_else(|| Problem::new(tertulia_dto::codes::INTERNAL, "internal error"));
-    Problem { errors, ..primary }
+    let primary = primary.unwrap_or_else(|| Problem::new(codes::INTERNAL, "internal error"));
+    primary.with_errors(errors)
 }
 
 #[cfg(test)]
@@ -238,14 +241,17 @@ mod tests {
     #[test]
     fn batch_with_no_stored_message_fails() {
         let problem = send_response(vec![failed(), failed()], QUEUE).unwrap_err();
-        assert_eq!((problem.status, problem.code.as_str()), (409, "draining"));
-        assert_eq!(problem.errors.unwrap()[1].field, "messages[1]");
+        assert_eq!((problem.body.status, problem.body.code.as_str()), (409, "draining"));
+        assert_eq!(problem.body.errors.unwrap()[1].field, "messages[1]");
         let mismatch =
             || result(SendStatus::Failed(BrokerError::IdempotencyMismatch { key: None }));
         let problem = send_response(vec![mismatch(), mismatch()], QUEUE).unwrap_err();
-        assert_eq!((problem.status, problem.code.as_str()), (422, "idempotency-mismatch"));
+        assert_eq!(
+            (problem.body.status, problem.body.code.as_str()),
+            (422, "idempotency-mismatch")
+        );
         let unknown = result(SendStatus::Unknown("late".into()));
         let problem = send_response(vec![failed(), unknown], QUEUE).unwrap_err();
-        assert_eq!((problem.status, problem.outcome.as_deref()), (503, Some("unknown")));
+        assert_eq!((problem.body.status, problem.body.outcome.as_deref()), (503, Some("unknown")));
     }
 }

@@ -3,16 +3,20 @@
 use super::messages::batch_problem;
 use poem_openapi::OpenApi;
 use tertulia_broker::{Action, Broker, Caller, ExtendedLease, SettleStatus, Settlement, Source};
-use tertulia_dto::codes;
 use tertulia_dto::problem::Problem;
 use tertulia_dto::problem_names::name_objects;
 use tertulia_dto::settlements::{
-    LeaseExtension, LeaseView, ReceiptPosition, ReleaseRequest, SettlementRequest,
-    SettlementResponse, SettlementResult, release_settlement, to_settle_result,
+    ReceiptPosition, lease_view, parse_items, release_settlement, settlement_result,
+    to_settle_result,
 };
 use tertulia_request::auth::Auth;
 use tertulia_request::body::{EmptyResponse, JsonBody, JsonResponse};
 use tertulia_request::params::{Path, QueueSegment, ReceiptSegment};
+use tertulia_types::codes;
+use tertulia_types::settlements::{
+    LeaseExtension, LeaseView, ReleaseRequest, SettlementRequest, SettlementResponse,
+    SettlementResult,
+};
 
 /// Handlers for `/queues/{queue}/leases/{receipt}` and `/queues/{queue}/settlements`.
 pub struct SettlementRoutes;
@@ -118,7 +122,7 @@ impl SettlementBatch {
             (position, item.map(|valid| settlements.push(valid)))
         };
         let items: Vec<(_, Result<(), Problem>)> =
-            body.into_items(prefix).into_iter().map(check).collect();
+            parse_items(body, prefix).into_iter().map(check).collect();
         if let (true, Some((_, Err(problem)))) = (settlements.is_empty(), items.first()) {
             return Err(problem.clone());
         }
@@ -135,7 +139,7 @@ impl SettlementBatch {
         let mut statuses = statuses.into_iter();
         let to_result = |(position, check): (_, Result<(), Problem>)| {
             let status = check.map(|()| statuses.next().unwrap_or(SettleStatus::Unknown));
-            SettlementResult::new(position, status)
+            settlement_result(position, status)
         };
         let outcomes: Vec<_> = self.items.into_iter().map(to_result).collect();
         let is_unresolved =
@@ -144,7 +148,7 @@ impl SettlementBatch {
             let problems = outcomes.iter().filter_map(|(_, problem)| problem.clone()).collect();
             batch_problem(problems, |i| {
                 let SettlementResult { action, index, .. } = &outcomes[i].0;
-                format!("{}{}[{index}]", self.prefix, action.as_str())
+                format!("{}{action}[{index}]", self.prefix)
             })
         });
         let failed = outcomes.iter().filter(|(_, problem)| problem.is_some()).count();
@@ -154,7 +158,7 @@ impl SettlementBatch {
         };
         let with_names =
             |(result, problem): (SettlementResult, Option<Problem>)| SettlementResult {
-                detail: problem.map(|problem| name_objects(&problem.detail, objects)),
+                detail: problem.map(|problem| name_objects(&problem.body.detail, objects)),
                 ..result
             };
         let results = outcomes.into_iter().map(with_names).collect();
@@ -174,7 +178,7 @@ pub(super) async fn extend_one(
     let settlement = Settlement::new(receipt.clone(), action);
     let lease = settle_one(&auth.app.broker, &auth.caller, source, settlement).await?;
     let lease = lease.ok_or_else(|| Problem::new(codes::INTERNAL, "internal error"))?;
-    Ok(JsonResponse::ok(LeaseView::new(receipt, &lease)))
+    Ok(JsonResponse::ok(lease_view(receipt, &lease)))
 }
 
 /// Settles one lease.

@@ -5,18 +5,10 @@ use super::messages::{receive_from, send_response};
 use super::settlements::{extend_one, force_release, settle_all, settle_one};
 use poem_openapi::OpenApi;
 use tertulia_broker::{Action, PublishResult, Settlement, Source};
-use tertulia_dto::browse::{
-    BrowsedMessage, MessageInclude, MessagePage, MessageState, PurgeResult, RedriveRequest,
-    RedriveResult,
-};
-use tertulia_dto::failures::{RetryRequest, RetryResult};
-use tertulia_dto::messages::{Durability, ReceiveRequest, ReceiveResponse, SendRequest};
+use tertulia_dto::convert::{FromBroker, IntoBroker};
 use tertulia_dto::problem::Problem;
-use tertulia_dto::publish::PublishResponse;
-use tertulia_dto::settlements::{
-    LeaseExtension, LeaseView, ReleaseRequest, SettlementRequest, SettlementResponse,
-    release_settlement,
-};
+use tertulia_dto::publish::with_matches;
+use tertulia_dto::settlements::release_settlement;
 use tertulia_request::auth::Auth;
 use tertulia_request::body::{EmptyResponse, JsonBody, JsonResponse};
 use tertulia_request::params::{
@@ -24,6 +16,16 @@ use tertulia_request::params::{
     SubscriptionSegment, TopicSegment,
 };
 use tertulia_request::trace::with_traceparent;
+use tertulia_types::browse::{
+    BrowsedMessage, MessageInclude, MessagePage, MessageState, PurgeResult, RedriveRequest,
+    RedriveResult,
+};
+use tertulia_types::failures::{RetryRequest, RetryResult};
+use tertulia_types::messages::{Durability, ReceiveRequest, ReceiveResponse, SendRequest};
+use tertulia_types::publish::PublishResponse;
+use tertulia_types::settlements::{
+    LeaseExtension, LeaseView, ReleaseRequest, SettlementRequest, SettlementResponse,
+};
 
 /// Handlers for `/topics/{topic}/messages` and `/topics/{topic}/subscriptions/{subscription}/…`.
 pub struct TopicMessageRoutes;
@@ -35,7 +37,7 @@ pub(crate) fn publish_response(
 ) -> Result<PublishResponse, Problem> {
     let matched = outcomes.iter().map(|outcome| outcome.matched).collect();
     let results = outcomes.into_iter().map(|outcome| outcome.result).collect();
-    Ok(PublishResponse::new(send_response(results, ("topic", topic))?, matched))
+    Ok(with_matches(send_response(results, ("topic", topic))?, matched))
 }
 
 fn source<'a>(topic: &'a Path<TopicSegment>, name: &'a Path<SubscriptionSegment>) -> Source<'a> {
@@ -63,7 +65,7 @@ impl TopicMessageRoutes {
         key: IdempotencyKey,
         body: JsonBody<SendRequest>,
     ) -> Result<JsonResponse<PublishResponse>, Problem> {
-        let durability = durability.0.unwrap_or(Durability::Quorum).into();
+        let durability = durability.0.unwrap_or(Durability::Quorum).into_broker();
         let messages = with_traceparent(body.0.messages, auth.traceparent.as_ref());
         let broker = &auth.app.broker;
         let caller = &auth.caller;
@@ -101,7 +103,7 @@ impl TopicMessageRoutes {
     ) -> Result<JsonResponse<MessagePage>, Problem> {
         let broker = &auth.app.broker;
         let source = source(&topic, &subscription);
-        let state = state.0.map(Into::into);
+        let state = state.0.map(IntoBroker::into_broker);
         let future =
             broker.messages.browse(&auth.caller, source, state, cursor.text(), limit.get());
         Ok(page_response(future.await?, include.0))
@@ -143,8 +145,8 @@ impl TopicMessageRoutes {
     ) -> Result<JsonResponse<RetryResult>, Problem> {
         let messages = &auth.app.broker.messages;
         let source = source(&topic, &subscription);
-        let future = messages.retry(&auth.caller, source, body.0.into());
-        Ok(JsonResponse::ok(future.await?.into()))
+        let future = messages.retry(&auth.caller, source, body.0.into_broker());
+        Ok(JsonResponse::ok(RetryResult::from_broker(future.await?)))
     }
 
     /// Redrive a subscription's dead letters
@@ -164,7 +166,8 @@ impl TopicMessageRoutes {
     ) -> Result<JsonResponse<RedriveResult>, Problem> {
         let messages = &auth.app.broker.messages;
         let source = source(&topic, &subscription);
-        Ok(JsonResponse::ok(messages.redrive(&auth.caller, source, body.0.into()).await?.into()))
+        let report = messages.redrive(&auth.caller, source, body.0.into_broker()).await?;
+        Ok(JsonResponse::ok(RedriveResult::from_broker(report)))
     }
 
     /// Get a subscription message

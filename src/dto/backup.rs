@@ -1,37 +1,34 @@
-//! Types for backups and definitions.
+//! Validation for backups, and the bodies that embed the backup format of `tertulia-protocol`.
 
-use super::messages::OutgoingMessage;
-use super::non_null;
-use super::objects::{Strict, objects};
-use super::scalars::scalar;
-use super::validate::{Bound, Constraint, Validate, Violations, bound};
+use crate::validate::{Bound, Constraint, Validate, Violations, bound};
 use poem::http::Uri;
+use poem_openapi::Object;
 use poem_openapi::registry::{MetaSchema, MetaSchemaRef};
-use poem_openapi::types::{ParseError, ParseFromJSON, ParseResult, ToJSON, Type};
-use poem_openapi::{Enum, Object};
 use serde::{Deserialize, Deserializer, Serialize};
-use std::borrow::Cow;
 use tertulia_base::limits::KEY_CHARS_MAX;
-use tertulia_broker::backup::Content;
-pub use tertulia_broker::backup::{Definitions, Message, PAGE_MESSAGES_MAX};
+use tertulia_broker::backup::{Content, Definitions, Message, PAGE_MESSAGES_MAX};
 use tertulia_broker::messages::schedules::ParentName;
 use tertulia_protocol::message::trace::is_traceparent;
+use tertulia_types::backup::{DefinitionsExportRequest, MessagesExportRequest, StreamKind};
+use tertulia_types::impl_schema;
+use tertulia_types::messages::OutgoingMessage;
+use tertulia_types::objects::{Strict, non_null, objects};
+use tertulia_types::schemas::inline;
 
 /// The largest integer that every JSON parser can represent.
 const INTEGER_MAX: i64 = (1 << 53) - 1;
 
 /// Returns the schema of an object in the format of a backup. That format is documented in one
 /// place, `docs/backup.md`, and clients need only pass it on.
-fn exported_schema() -> MetaSchema {
-    let any = MetaSchemaRef::Inline(Box::new(MetaSchema::ANY));
-    MetaSchema { additional_properties: Some(Box::new(any)), ..MetaSchema::new("object") }
+fn exported_schema() -> MetaSchemaRef {
+    let any = inline(MetaSchema::ANY);
+    inline(MetaSchema { additional_properties: Some(Box::new(any)), ..MetaSchema::new("object") })
 }
 
 /// Applies the rules of a send to everything but the body, which the broker checks.
 fn check_content(violations: &mut Violations, field: &str, content: &Content) {
     let message = OutgoingMessage {
         body: Some(String::new()),
-        body_base64: None,
         content_type: content.content_type.clone(),
         attributes: Some(content.attributes.clone()),
         attribute_types: Some(content.attribute_types.clone()),
@@ -41,10 +38,7 @@ fn check_content(violations: &mut Violations, field: &str, content: &Content) {
         aws_trace_header: content.aws_trace_header.clone(),
         // The broker may have derived it, so the limits of a send do not apply.
         dedup_id: None,
-        delay_seconds: None,
-        deliver_at: None,
-        ttl_seconds: None,
-        traceparent: None,
+        ..OutgoingMessage::default()
     };
     violations.check_nested(field, Some(&message));
     if !content.traceparent.as_deref().is_none_or(is_traceparent) {
@@ -64,7 +58,7 @@ fn is_webhook_url(text: &str) -> bool {
 
 #[derive(Serialize)]
 pub struct ExportedDefinitions(pub Definitions);
-scalar!(ExportedDefinitions, exported_schema());
+impl_schema!(ExportedDefinitions, exported_schema());
 
 impl<'de> Deserialize<'de> for ExportedDefinitions {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
@@ -75,19 +69,7 @@ impl<'de> Deserialize<'de> for ExportedDefinitions {
 #[derive(Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ExportedMessage(pub Message);
-scalar!(ExportedMessage, exported_schema());
-
-/// Selects a page of definitions.
-#[derive(Debug, Default, Object, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct DefinitionsExportRequest {
-    /// Whether to include password hashes, API keys and webhooks. Default: false.
-    #[serde(default, deserialize_with = "non_null")]
-    pub include_credentials: Option<bool>,
-    /// The `next_cursor` of the previous page. Omit it for the first page.
-    #[serde(default, deserialize_with = "non_null")]
-    pub cursor: Option<String>,
-}
+impl_schema!(ExportedMessage, exported_schema());
 
 impl Validate for DefinitionsExportRequest {
     const IS_BODY_OPTIONAL: bool = true;
@@ -141,39 +123,12 @@ impl Validate for DefinitionsImportRequest {
     }
 }
 
-/// Whether a name refers to a queue or to a topic.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Enum, Serialize, Deserialize)]
-#[oai(rename_all = "snake_case")]
-#[serde(rename_all = "snake_case")]
-pub enum StreamKind {
-    Queue,
-    Topic,
-}
-
-impl StreamKind {
-    pub fn with_name(self, name: &str) -> ParentName<'_> {
-        match self {
-            Self::Queue => ParentName::Queue(name),
-            Self::Topic => ParentName::Topic(name),
-        }
+/// Returns the broker's name for a queue or topic.
+pub fn stream_name(kind: StreamKind, name: &str) -> ParentName<'_> {
+    match kind {
+        StreamKind::Queue => ParentName::Queue(name),
+        StreamKind::Topic => ParentName::Topic(name),
     }
-}
-
-/// Selects a page of the messages of a queue or topic.
-#[derive(Debug, Object, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct MessagesExportRequest {
-    /// Whether to read a queue or a topic.
-    pub kind: StreamKind,
-    /// The name of the queue or topic.
-    pub name: String,
-    /// Only include messages that may have been moved or redriven since this time, in milliseconds
-    /// since 1970. Default: all messages.
-    #[serde(default, deserialize_with = "non_null")]
-    pub moved_since_ms: Option<i64>,
-    /// The `next_cursor` of the previous page. Omit it for the first page.
-    #[serde(default, deserialize_with = "non_null")]
-    pub cursor: Option<String>,
 }
 
 impl Validate for MessagesExportRequest {

@@ -1,19 +1,28 @@
 //! Deserializes and validates JSON request bodies, without an intermediate value tree.
 
-use crate::codes;
 pub use crate::lenient::Nulls;
 use crate::lenient::{normalize, repair_values};
-use crate::objects::Strict;
 use crate::problem::{Problem, truncate};
 use crate::validate::{Validate, Violations};
-use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Deserializer};
+use tertulia_types::codes;
+
+/// A `T` that is deserialized with [`Validate::deserialize_body`].
+struct Body<T>(T);
+
+impl<'de, T: Validate> Deserialize<'de> for Body<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        T::deserialize_body(deserializer).map(Self)
+    }
+}
 
 /// Deserializes and validates a body. A `null` field is treated as absent.
 ///
 /// # Errors
 /// Returns 400 `malformed-request` if the body is not JSON, and 422 `validation-failed` if a field
 /// is invalid.
-pub fn decode<T: DeserializeOwned + Validate>(bytes: &[u8]) -> Result<T, Problem> {
+pub fn decode<T: Validate>(bytes: &[u8]) -> Result<T, Problem> {
     decode_with(bytes, Nulls::Drop)
 }
 
@@ -21,15 +30,12 @@ pub fn decode<T: DeserializeOwned + Validate>(bytes: &[u8]) -> Result<T, Problem
 ///
 /// # Errors
 /// The same as those of [`decode`].
-pub fn decode_with<T: DeserializeOwned + Validate>(
-    bytes: &[u8],
-    nulls: Nulls,
-) -> Result<T, Problem> {
+pub fn decode_with<T: Validate>(bytes: &[u8], nulls: Nulls) -> Result<T, Problem> {
     // Generated Go clients send `null` for an omitted body.
     let is_absent = bytes.is_empty() || bytes.trim_ascii() == b"null";
     let bytes = if is_absent && T::IS_BODY_OPTIONAL { b"{}" } else { bytes };
-    let value = match serde_json::from_slice::<Strict<T>>(bytes) {
-        Ok(Strict(value)) => value,
+    let value = match serde_json::from_slice::<Body<T>>(bytes) {
+        Ok(Body(value)) => value,
         Err(_) => parse_leniently(check_json(bytes)?, nulls)?,
     };
     let mut violations = Violations::default();
@@ -52,7 +58,7 @@ fn check_json(bytes: &[u8]) -> Result<&str, Problem> {
 }
 
 /// Normalizes and parses JSON that failed strict deserialization.
-fn parse_leniently<T: DeserializeOwned + Validate>(json: &str, nulls: Nulls) -> Result<T, Problem> {
+fn parse_leniently<T: Validate>(json: &str, nulls: Nulls) -> Result<T, Problem> {
     let value = parse_with_path(&match normalize(json, Nulls::Drop) {
         json if T::REPAIRS_VALUES => repair_values(json),
         json => json,
@@ -63,7 +69,7 @@ fn parse_leniently<T: DeserializeOwned + Validate>(json: &str, nulls: Nulls) -> 
     // In a PATCH, null could mean either "clear" or "leave unchanged", so reject it instead of
     // guessing.
     parse_with_path(&normalize(json, Nulls::Keep)).map_err(|problem| {
-        let field = problem.errors.into_iter().flatten().next().map(|error| error.field);
+        let field = problem.body.errors.into_iter().flatten().next().map(|error| error.field);
         let message = "must not be null; omit the field to keep its value, or clear it with \
                        \"\" (for a name) or 0 (for a limit)";
         Problem::invalid(field.unwrap_or_default(), message, "type")
@@ -71,10 +77,10 @@ fn parse_leniently<T: DeserializeOwned + Validate>(json: &str, nulls: Nulls) -> 
 }
 
 /// Parses JSON while tracking the path, so that an error can name the invalid field.
-fn parse_with_path<T: DeserializeOwned>(json: &str) -> Result<T, Problem> {
+fn parse_with_path<T: Validate>(json: &str) -> Result<T, Problem> {
     let mut deserializer = serde_json::Deserializer::from_str(json);
-    match serde_path_to_error::deserialize::<_, Strict<T>>(&mut deserializer) {
-        Ok(Strict(value)) => Ok(value),
+    match serde_path_to_error::deserialize::<_, Body<T>>(&mut deserializer) {
+        Ok(Body(value)) => Ok(value),
         // The input is well-formed JSON, so any error is a schema mismatch.
         Err(error) => {
             let path = error.path().to_string();

@@ -1,20 +1,22 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::messages::{ReceiveRequest, SendRequest};
-use crate::queues::QueueConfig;
-use crate::sessions::SessionRequest;
-use crate::settlements::{SettlementAction, SettlementRequest};
-use crate::subscriptions::SubscriptionConfig;
+use crate::convert::IntoBroker;
+use crate::settlements::parse_items;
 use tertulia_broker as broker;
+use tertulia_types::messages::{ReceiveRequest, SendRequest};
+use tertulia_types::queues::QueueConfig;
+use tertulia_types::sessions::SessionRequest;
+use tertulia_types::settlements::{SettlementAction, SettlementRequest};
+use tertulia_types::subscriptions::SubscriptionConfig;
 
 /// Returns the error code and the first invalid field, or `None` if the body is valid.
-fn decode_error<T: DeserializeOwned + Validate>(body: &[u8]) -> Option<(String, String)> {
+fn decode_error<T: Validate>(body: &[u8]) -> Option<(String, String)> {
     let problem = decode::<T>(body).err()?;
-    let field = problem.errors.map(|errors| errors[0].field.clone());
-    Some((problem.code, field.unwrap_or_default()))
+    let field = problem.body.errors.map(|errors| errors[0].field.clone());
+    Some((problem.body.code, field.unwrap_or_default()))
 }
 
-fn assert_rejected<T: DeserializeOwned + Validate>(body: &str, code: &str, field: &str) {
+fn assert_rejected<T: Validate>(body: &str, code: &str, field: &str) {
     assert_eq!(decode_error::<T>(body.as_bytes()), Some((code.into(), field.into())), "{body}");
 }
 
@@ -129,7 +131,7 @@ fn message_is_scheduled_by_delay_or_timestamp() {
     ] {
         let mut request = decode::<SendRequest>(batch(schedule).as_bytes()).unwrap();
         let message = request.messages.pop().unwrap();
-        assert_eq!(broker::OutgoingMessage::from(message).due, due, "{schedule}");
+        assert_eq!(message.into_broker().due, due, "{schedule}");
     }
 }
 
@@ -137,11 +139,8 @@ fn message_is_scheduled_by_delay_or_timestamp() {
 fn bodies_reach_the_broker_unchanged() {
     let body = r#"{"messages": [{"body": "é"}, {"body_base64": "AP8="}]}"#;
     let request = decode::<SendRequest>(body.as_bytes()).unwrap();
-    let bodies: Vec<_> = request
-        .messages
-        .into_iter()
-        .map(|m| broker::OutgoingMessage::from(m).content.body)
-        .collect();
+    let bodies: Vec<_> =
+        request.messages.into_iter().map(|m| m.into_broker().content.body).collect();
     let binary = broker::Body::Binary(bytes::Bytes::from_static(&[0, 255]));
     assert_eq!(bodies, [broker::Body::Text("é".into()), binary]);
 }
@@ -159,7 +158,7 @@ fn body_may_be_omitted_if_all_fields_are_optional() {
 fn settlements_keep_order_and_allow_duplicate_receipts() {
     let body = r#"{"release": [{"receipt": "c"}], "extend": [{"receipt": "b", "lease_seconds": 5}],
         "ack": ["a"]}"#;
-    let items = |body: &str| decode::<SettlementRequest>(body.as_bytes()).unwrap().into_items("");
+    let items = |body: &str| parse_items(decode(body.as_bytes()).unwrap(), "");
     let (positions, settlements): (Vec<_>, Vec<_>) = items(body).into_iter().unzip();
     let actions: Vec<_> = positions.iter().map(|position| position.action).collect();
     use SettlementAction::{Ack, Extend, Release};
@@ -175,7 +174,7 @@ fn settlements_keep_order_and_allow_duplicate_receipts() {
     assert_rejected::<SettlementRequest>(&ack_batch(1_001).to_string(), "validation-failed", "ack");
     let item = r#"{"extend": [{"receipt": "b", "lease_seconds": -1}]}"#;
     let problem = items(item).remove(0).1.unwrap_err();
-    assert_eq!(problem.errors.unwrap()[0].field, "extend[0].lease_seconds");
+    assert_eq!(problem.body.errors.unwrap()[0].field, "extend[0].lease_seconds");
 }
 
 #[test]
@@ -200,7 +199,7 @@ fn no_json_value_in_one_item_fails_a_batch_of_settlements() {
                     {{"receipt": "d", "delay_seconds": {value}}},
                     {{"receipt": "e", "reason": "\ud83d"}}]}}"#
         );
-        let items = decode::<SettlementRequest>(body.as_bytes()).unwrap().into_items("");
+        let items = parse_items(decode(body.as_bytes()).unwrap(), "");
         let is_valid: Vec<_> = items.iter().map(|(_, item)| item.is_ok()).collect();
         assert_eq!(is_valid, [false, true, false, false, false, is_number, true], "value {index}");
     }

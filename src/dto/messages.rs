@@ -1,64 +1,168 @@
-//! Request and response types for sending and receiving messages.
+//! Validation and conversions for sending and receiving messages.
 
-mod send;
-
-pub use send::{Durability, OutgoingMessage, SendRequest, SendResponse, SendResult};
-
-use super::non_null;
-use super::objects::non_null_object;
-use super::scalars::{Base64, Time, format_uuid};
-use super::settlements::{SettlementRequest, SettlementResponse};
-use super::validate::{Bound, Constraint, Validate, Violations, bound};
-use poem_openapi::{Enum, Object};
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use crate::convert::{FromBroker, IntoBroker, format_uuid, same_variants, to_i32};
+use crate::problem::Problem;
+use crate::validate::{Bound, Constraint, Validate, Violations, bound};
 use tertulia_base::limits;
-use tertulia_broker::{self as broker, Body, DeadLetterReason};
+use tertulia_broker::messages::send::Due;
+use tertulia_broker::{self as broker, Body, DeadLetterReason, SendStatus};
+use tertulia_protocol::message::attributes::{DEFAULT_TYPE, check_type, is_attribute_key};
+use tertulia_protocol::message::trace::is_traceparent;
+use tertulia_types::codes;
+use tertulia_types::messages::{
+    DeadLetterInfo, Durability, OutgoingMessage, ReceiveFrom, ReceiveRequest, ReceivedMessage,
+    SendRequest, SendResult,
+};
+use tertulia_types::scalars::{Base64, Time};
 
-/// Options for receiving messages.
-#[derive(Debug, Default, Object, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct ReceiveRequest {
-    /// The maximum number of messages to return. The response may contain fewer. Default: 1.
-    #[serde(default, deserialize_with = "non_null")]
-    pub max_messages: Option<i32>,
-    /// With `ordering: group`, the maximum number of consecutive messages of one group. Process
-    /// them in the order returned. Later messages wait until all their leases have ended. It
-    /// cannot exceed 1 with `auto_ack`. Default: 1.
-    #[serde(default, deserialize_with = "non_null")]
-    pub max_per_group: Option<i32>,
-    /// How long to wait for the first message (long polling), in seconds. Default: the queue's
-    /// `wait_seconds`, or 0 for a subscription.
-    #[serde(default, deserialize_with = "non_null")]
-    pub wait_seconds: Option<i32>,
-    /// The lease duration, in seconds. With 0, the lease expires on delivery, and its receipt works
-    /// until the message is leased again. Default: the queue's `lease_seconds`.
-    #[serde(default, deserialize_with = "non_null")]
-    pub lease_seconds: Option<i32>,
-    /// Whether to acknowledge the messages before returning them. They are then delivered at most
-    /// once and have no receipt. Default: false.
-    #[serde(default, deserialize_with = "non_null")]
-    pub auto_ack: Option<bool>,
-    /// The messages to receive: `ready` for ready messages, or `dead` for dead letters. Default:
-    /// `ready`.
-    #[serde(default, deserialize_with = "non_null")]
-    pub from: Option<ReceiveFrom>,
-    /// Leases to settle before receiving, which saves a request. Such a receive does not wait, so
-    /// `wait_seconds` must be 0 or absent. If it fails with the outcome `unknown`, the settlements
-    /// may have been recorded, and it is safe to send them again.
-    #[serde(default, deserialize_with = "non_null_object")]
-    pub settlements: Option<SettlementRequest>,
+impl Validate for SendRequest {
+    const BOUNDS: &'static [Bound] =
+        &[bound("messages", Constraint::Items(1, limits::SEND_BATCH_MAX))];
+
+    fn validate(&self, violations: &mut Violations) {
+        violations.check_count::<Self>("messages", self.messages.len());
+        if self.messages.len() <= limits::SEND_BATCH_MAX {
+            violations.check_each("messages", &self.messages);
+        }
+    }
 }
 
-/// The kind of messages to receive.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Enum, Serialize, Deserialize)]
-#[oai(rename_all = "snake_case")]
-#[serde(rename_all = "snake_case")]
-pub enum ReceiveFrom {
-    /// Messages that are waiting to be received.
-    Ready,
-    /// Dead letters.
-    Dead,
+impl Validate for OutgoingMessage {
+    const BOUNDS: &'static [Bound] = &[
+        bound("body_base64", Constraint::Base64),
+        bound("content_type", Constraint::Printable(1, limits::CONTENT_TYPE_CHARS_MAX)),
+        bound("attributes", Constraint::Map(limits::ATTRIBUTES_MAX, usize::MAX)),
+        bound("routing_key", Constraint::RoutingKey(limits::ROUTING_KEY_CHARS_MAX)),
+        bound("group_id", Constraint::Text(1, limits::KEY_CHARS_MAX)),
+        bound("priority", Constraint::Number(0, limits::PRIORITY_MAX as i64)),
+        bound("delay_seconds", Constraint::Number(0, limits::DELAY_SECONDS_MAX as i64)),
+        bound("ttl_seconds", Constraint::Number(1, limits::DELAY_SECONDS_MAX as i64)),
+        // The message of a schedule has all fields but these two.
+        bound("dedup_id", Constraint::Text(1, limits::KEY_CHARS_MAX)),
+        bound("aws_trace_header", Constraint::Printable(1, limits::AWS_TRACE_HEADER_CHARS_MAX)),
+    ];
+
+    fn validate(&self, violations: &mut Violations) {
+        match (&self.body, &self.body_base64) {
+            (Some(_), None) | (None, Some(_)) => {}
+            (None, None) => {
+                violations.add("body", "either body or body_base64 is required", "required")
+            }
+            (Some(_), Some(_)) => {
+                violations.add(
+                    "body_base64",
+                    "specify either body or body_base64, not both",
+                    "conflict",
+                );
+            }
+        }
+        violations.check_text::<Self>("content_type", self.content_type.as_deref());
+        violations.check_map::<Self>("attributes", self.attributes.as_ref(), is_attribute_key);
+        for (key, type_name) in self.attribute_types.iter().flatten() {
+            let message = match self.attributes.as_ref().and_then(|it| it.get(key)) {
+                Some(value) => check_type(type_name, value).err().map(|error| error.to_string()),
+                None => Some("is not in attributes; add it there, or remove its type".to_owned()),
+            };
+            if let Some(message) = message {
+                let key: String = key.chars().take(40).collect();
+                violations.add("attribute_types", format!("attribute {key:?} {message}"), "type");
+            }
+        }
+        violations.check_text::<Self>("aws_trace_header", self.aws_trace_header.as_deref());
+        violations.check_text::<Self>("routing_key", self.routing_key.as_deref());
+        violations.check_text::<Self>("group_id", self.group_id.as_deref());
+        violations.check_number::<Self>("priority", self.priority);
+        violations.check_text::<Self>("dedup_id", self.dedup_id.as_deref());
+        violations.check_number::<Self>("delay_seconds", self.delay_seconds);
+        violations.check_number::<Self>("ttl_seconds", self.ttl_seconds);
+        if self.delay_seconds.is_some() && self.deliver_at.is_some() {
+            violations.add(
+                "deliver_at",
+                "specify either delay_seconds or deliver_at, not both",
+                "conflict",
+            );
+        }
+    }
+}
+
+impl IntoBroker<broker::OutgoingMessage> for OutgoingMessage {
+    fn into_broker(self) -> broker::OutgoingMessage {
+        let body = match (self.body_base64, self.body) {
+            (Some(bytes), _) => Body::Binary(bytes.0),
+            (None, text) => Body::Text(text.unwrap_or_default()),
+        };
+        let due = match (self.deliver_at, self.delay_seconds) {
+            (Some(at), _) => Due::At(at.0),
+            (None, Some(seconds)) => Due::After(seconds),
+            (None, None) => Due::Default,
+        };
+        let mut attribute_types = self.attribute_types.unwrap_or_default();
+        attribute_types.retain(|_, type_name| type_name != DEFAULT_TYPE);
+        let defaults = broker::Content::new(body);
+        let content = broker::Content {
+            content_type: self.content_type.unwrap_or(defaults.content_type),
+            attributes: self.attributes.unwrap_or_default(),
+            attribute_types,
+            routing_key: self.routing_key,
+            group: self.group_id,
+            priority: self.priority.and_then(|it| u8::try_from(it).ok()).unwrap_or_default(),
+            traceparent: self.traceparent.filter(|text| is_traceparent(text)),
+            aws_trace_header: self.aws_trace_header,
+            ..defaults
+        };
+        broker::OutgoingMessage {
+            content,
+            dedup_id: self.dedup_id,
+            ignores_mismatch: false,
+            due,
+            ttl_seconds: self.ttl_seconds,
+        }
+    }
+}
+
+same_variants!(Durability, broker::Durability, [Quorum, All]);
+
+/// Returns the result for the message at `index`, and the error if the message is not known to
+/// be stored.
+pub fn send_result(index: usize, status: SendStatus) -> (SendResult, Option<Problem>) {
+    let (status_name, problem) = match status {
+        SendStatus::Stored { id, uuid, sequence_number, replicas, is_duplicate } => {
+            let status_name = if is_duplicate { "duplicate" } else { "stored" };
+            let stored = SendResult {
+                id: Some(id),
+                uuid: Some(format_uuid(uuid)),
+                sequence_number: Some(sequence_number.to_string()),
+                replicas: Some(replicas),
+                ..result_with_status(index, status_name, false)
+            };
+            return (stored, None);
+        }
+        SendStatus::Failed(error) => ("failed", Problem::from(error)),
+        SendStatus::Unknown(detail) => {
+            let outcome = Some(broker::error::Outcome::Unknown);
+            ("unknown", Problem::new(codes::NOT_ENOUGH_REPLICAS, detail).with_outcome(outcome))
+        }
+    };
+    let result = SendResult {
+        code: Some(problem.body.code.clone()),
+        detail: Some(problem.body.detail.clone()),
+        ..result_with_status(index, status_name, problem.body.retryable)
+    };
+    (result, Some(problem))
+}
+
+fn result_with_status(index: usize, status: &str, retryable: bool) -> SendResult {
+    SendResult {
+        index: to_i32(index),
+        status: status.to_owned(),
+        id: None,
+        uuid: None,
+        sequence_number: None,
+        replicas: None,
+        code: None,
+        detail: None,
+        retryable,
+    }
 }
 
 impl Validate for ReceiveRequest {
@@ -85,132 +189,22 @@ impl Validate for ReceiveRequest {
     }
 }
 
-impl From<ReceiveRequest> for broker::ReceiveRequest {
-    fn from(request: ReceiveRequest) -> Self {
-        Self {
-            max_messages: request.max_messages.unwrap_or(1),
-            max_per_group: request.max_per_group.unwrap_or(1),
-            wait_seconds: request.wait_seconds.unwrap_or(0),
-            lease_seconds: request.lease_seconds,
-            auto_ack: request.auto_ack.unwrap_or(false),
-            from_dead: request.from == Some(ReceiveFrom::Dead),
+impl IntoBroker<broker::ReceiveRequest> for ReceiveRequest {
+    fn into_broker(self) -> broker::ReceiveRequest {
+        broker::ReceiveRequest {
+            max_messages: self.max_messages.unwrap_or(1),
+            max_per_group: self.max_per_group.unwrap_or(1),
+            wait_seconds: self.wait_seconds.unwrap_or(0),
+            lease_seconds: self.lease_seconds,
+            auto_ack: self.auto_ack.unwrap_or(false),
+            from_dead: self.from == Some(ReceiveFrom::Dead),
             key: None,
         }
     }
 }
 
-/// The result of a receive request.
-#[derive(Debug, Object, Serialize)]
-pub struct ReceiveResponse {
-    /// The received messages. Empty if no message was available.
-    pub messages: Vec<ReceivedMessage>,
-    /// The results of the request's `settlements`. Present only if it had any.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub settlements: Option<SettlementResponse>,
-}
-
-/// A received message. It has either `body` or `body_base64`, depending on how it was sent.
-#[derive(Debug, Object, Serialize)]
-pub struct ReceivedMessage {
-    /// The unique id of the message.
-    pub id: String,
-    /// The id that the message keeps when it is dead-lettered, moved or redriven.
-    pub uuid: String,
-    /// A decimal number that increases with the order of the messages in a group. It can exceed 64
-    /// bits.
-    pub sequence_number: String,
-    /// The receipt that you need to acknowledge the message, release it or extend its lease.
-    /// Omitted only with `auto_ack`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub receipt: Option<String>,
-    /// The message body, if it was sent as text.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub body: Option<String>,
-    /// The message body in standard, padded base64, if it was sent as binary data.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub body_base64: Option<Base64>,
-    /// The media type of the body.
-    pub content_type: String,
-    /// Key-value metadata set by the sender.
-    pub attributes: BTreeMap<String, String>,
-    /// The types of the attributes that are not plain strings. A `Binary` value is in base64.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub attribute_types: Option<BTreeMap<String, String>>,
-    /// The routing key that subscription filters match against.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub routing_key: Option<String>,
-    /// The id of the message group.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub group_id: Option<String>,
-    /// The priority of the message. Omitted if it is 0.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub priority: Option<i32>,
-    /// The deduplication id that the sender specified, or that `content_dedup` derived.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub dedup_id: Option<String>,
-    /// The username of the authenticated sender.
-    pub sender: String,
-    /// The time at which the message was sent.
-    pub sent_at: Time,
-    /// The approximate time at which the message was first received from this queue or
-    /// subscription.
-    pub first_received_at: Time,
-    /// The number of times the message has been leased. If it is greater than 1, a consumer may
-    /// already have processed the message.
-    pub receive_count: i32,
-    /// The number of leases that expired or were released as `failed`.
-    pub failure_count: i32,
-    /// A number that increases with every lease of the message. Store it with your result and
-    /// reject writes that carry a lower token.
-    pub fencing_token: i64,
-    /// The time at which the lease expires, according to the node's clock.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub lease_expires_at: Option<Time>,
-    /// The time left on the lease when the response was sent, in milliseconds.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub lease_remaining_ms: Option<i32>,
-    /// The topic that the message was published to, if a subscription delivered it to this queue.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub topic: Option<String>,
-    /// Where and why the message was dead-lettered. Present only for dead letters.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub dead_letter: Option<DeadLetterInfo>,
-    /// The W3C Trace Context `traceparent` that the message was sent with, if any.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub traceparent: Option<String>,
-    /// The AWS X-Ray trace header that the message was sent with, if any.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub aws_trace_header: Option<String>,
-    /// The time of the tick, if a schedule sent the message.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub scheduled_at: Option<Time>,
-}
-
-/// Where and why a message was dead-lettered.
-#[derive(Debug, Object, Serialize)]
-pub struct DeadLetterInfo {
-    /// The queue in which the message was dead-lettered. Empty if the request uses an API key that
-    /// is limited to other names.
-    pub source_queue: String,
-    /// The cause. `max_failures`: the message reached the queue's failure limit. `poison`: a
-    /// consumer released it as `poison`. `expired`: its time to live or retention period elapsed.
-    /// New values may be added.
-    pub reason: String,
-    /// The `reason` that the consumer gave for the message's last failure, if any.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub detail: Option<String>,
-    /// The time at which the message was dead-lettered.
-    pub dead_lettered_at: Time,
-    /// The number of times the message had been received until then, including in any queue that
-    /// dead-lettered it before.
-    pub receive_count: i32,
-    /// The approximate time of the first of those receives, if there was one.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub first_received_at: Option<Time>,
-}
-
-impl From<broker::DeadLetterInfo> for DeadLetterInfo {
-    fn from(info: broker::DeadLetterInfo) -> Self {
+impl FromBroker<broker::DeadLetterInfo> for DeadLetterInfo {
+    fn from_broker(info: broker::DeadLetterInfo) -> Self {
         let reason = match info.reason {
             DeadLetterReason::MaxFailures => "max_failures",
             DeadLetterReason::Poison => "poison",
@@ -221,7 +215,7 @@ impl From<broker::DeadLetterInfo> for DeadLetterInfo {
             reason: reason.to_owned(),
             detail: info.last_error.and_then(|error| error.reason).map(|reason| reason.0),
             dead_lettered_at: Time(info.dead_lettered_ms),
-            receive_count: i32::try_from(info.receive_count).unwrap_or(i32::MAX),
+            receive_count: to_i32(info.receive_count),
             first_received_at: info.first_received_ms.map(Time),
         }
     }
@@ -235,8 +229,8 @@ pub(super) fn split_body(body: Body) -> (Option<String>, Option<Base64>) {
     }
 }
 
-impl From<broker::ReceivedMessage> for ReceivedMessage {
-    fn from(message: broker::ReceivedMessage) -> Self {
+impl FromBroker<broker::ReceivedMessage> for ReceivedMessage {
+    fn from_broker(message: broker::ReceivedMessage) -> Self {
         let content = message.content;
         let (body, body_base64) = split_body(content.body);
         Self {
@@ -265,7 +259,7 @@ impl From<broker::ReceivedMessage> for ReceivedMessage {
             traceparent: content.traceparent,
             aws_trace_header: content.aws_trace_header,
             scheduled_at: content.scheduled_ms.map(Time),
-            dead_letter: content.dead_letter.map(DeadLetterInfo::from),
+            dead_letter: content.dead_letter.map(DeadLetterInfo::from_broker),
         }
     }
 }

@@ -1,19 +1,19 @@
 //! Error responses in the RFC 9457 `application/problem+json` format. All broker and framework
 //! errors are translated here. A 500 response never exposes internal details.
 
-use super::codes::{self, Code};
+use crate::convert::FromBroker;
 use poem::error::{MethodNotAllowedError, NotFoundError, ResponseError};
 use poem::http::StatusCode;
 use poem::http::header::{HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
 use poem::{IntoResponse, Response};
-use poem_openapi::Object;
 use poem_openapi::error as openapi;
 use serde::Serialize;
 use tertulia_base::limits;
+use tertulia_broker::error::{BrokerError, FieldViolation, Outcome};
 use tertulia_broker::{Quota, redact_tokens};
 use tertulia_httpd::head_error::HeadError;
-
-use tertulia_broker::error::{BrokerError, FieldViolation, Outcome};
+use tertulia_types::codes::{self, Code};
+use tertulia_types::problem::{self as types, FieldError};
 
 /// The content type of every problem.
 pub const CONTENT_TYPE: &str = "application/problem+json";
@@ -22,56 +22,18 @@ const TYPE_BASE: &str = "https://tertulia.dev/problems/";
 /// The default value of `Retry-After`.
 const RETRY_AFTER_SECONDS: i32 = 1;
 
-/// RFC 9457 problem details. This is the body of every error response.
-#[derive(Clone, Debug, PartialEq, Eq, Object, Serialize)]
+/// The error of a request. It wraps the response body so that `?` can convert the errors of the
+/// broker, which `tertulia-types` does not know.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(transparent)]
 pub struct Problem {
-    /// A URI that identifies the problem type. Its last segment is `code`.
-    #[oai(rename = "type")]
-    #[serde(rename = "type")]
-    pub kind: String,
-    /// A short summary of the problem type. It is the same for every occurrence.
-    pub title: String,
-    /// The HTTP status code.
-    pub status: i32,
-    /// A human-readable explanation of this occurrence.
-    pub detail: String,
-    /// A machine-readable error code. New values may be added.
-    pub code: String,
-    /// The request's id in the node's log.
-    pub request_id: String,
-    /// The id of the node that responded.
-    pub node: String,
-    /// Whether the same request may succeed later.
-    pub retryable: bool,
-    /// The outcome of a failed write: `not_stored` (it did not and will not take effect) or
-    /// `unknown` (it may or may not have taken effect). New values may be added.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub outcome: Option<String>,
-    /// How many seconds to wait before retrying. Equal to the `Retry-After` header.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub retry_after_seconds: Option<i32>,
-    /// The fields, headers and parameters that caused the error. If there are several, the list may
-    /// be incomplete.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub errors: Option<Vec<FieldError>>,
-}
-
-/// An error in one field, header or parameter of a request.
-#[derive(Clone, Debug, PartialEq, Eq, Object, Serialize)]
-pub struct FieldError {
-    /// The location of the error, such as `messages[3].body`, `query.limit`, `header.If-Match` or
-    /// `path.queue`.
-    pub field: String,
-    /// A human-readable description of the error.
-    pub message: String,
-    /// A machine-readable error code. New values may be added.
-    pub code: String,
+    pub body: types::Problem,
 }
 
 impl Problem {
     /// Creates a problem. The request id and node are filled in when the response is sent.
     pub fn new(code: Code, detail: impl Into<String>) -> Self {
-        Self {
+        let body = types::Problem {
             kind: format!("{TYPE_BASE}{}", code.id),
             title: code.title.to_owned(),
             status: i32::from(code.status),
@@ -83,7 +45,8 @@ impl Problem {
             outcome: None,
             retry_after_seconds: code.has_retry_after().then_some(RETRY_AFTER_SECONDS),
             errors: None,
-        }
+        };
+        Self { body }
     }
 
     /// Creates a 422 `validation-failed` problem for one field.
@@ -113,8 +76,8 @@ impl Problem {
                 field => format!("{field}: {}", first.message),
             },
         );
-        let errors = violations.into_iter().map(FieldError::from).collect();
-        Self { errors: Some(errors), ..Self::new(codes::VALIDATION_FAILED, detail) }
+        let errors = violations.into_iter().map(FieldError::from_broker).collect();
+        Self::new(codes::VALIDATION_FAILED, detail).with_errors(errors)
     }
 
     /// Creates a 503 `not-enough-replicas` problem. `outcome` is `None` for reads.
@@ -133,15 +96,24 @@ impl Problem {
                 "the broker's storage did not respond in time; retry, and check GET /v1/cluster for the cause, or /readyz if that also fails"
             }
         };
-        Self {
-            outcome: outcome.map(|o| outcome_str(o).to_owned()),
-            ..Self::new(codes::NOT_ENOUGH_REPLICAS, detail)
-        }
+        Self::new(codes::NOT_ENOUGH_REPLICAS, detail).with_outcome(outcome)
+    }
+
+    /// Sets the outcome of a failed write.
+    pub fn with_outcome(mut self, outcome: Option<Outcome>) -> Self {
+        self.body.outcome = outcome.map(|it| outcome_str(it).to_owned());
+        self
+    }
+
+    /// Sets the fields, headers and parameters that caused the problem.
+    pub fn with_errors(mut self, errors: Vec<FieldError>) -> Self {
+        self.body.errors = Some(errors);
+        self
     }
 
     /// Overrides the default retry delay. The minimum is one second.
     pub fn retry_after(mut self, seconds: i32) -> Self {
-        self.retry_after_seconds = Some(seconds.max(1));
+        self.body.retry_after_seconds = Some(seconds.max(1));
         self
     }
 
@@ -149,13 +121,12 @@ impl Problem {
     pub fn to_response(&self) -> Response {
         let json = serde_json::to_string(self).expect("a problem always serializes");
         let body = redact_tokens(&json);
-        let status = u16::try_from(self.status).ok().and_then(|s| StatusCode::from_u16(s).ok());
-        let status = status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+        let status = self.status();
         let mut response = Response::builder().status(status).content_type(CONTENT_TYPE).body(body);
         if status == StatusCode::UNAUTHORIZED {
             response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         }
-        if let Some(seconds) = self.retry_after_seconds {
+        if let Some(seconds) = self.body.retry_after_seconds {
             response.headers_mut().insert(RETRY_AFTER, HeaderValue::from(seconds));
         }
         response
@@ -170,15 +141,15 @@ fn outcome_str(outcome: Outcome) -> &'static str {
     }
 }
 
-impl From<FieldViolation> for FieldError {
-    fn from(violation: FieldViolation) -> Self {
+impl FromBroker<FieldViolation> for FieldError {
+    fn from_broker(violation: FieldViolation) -> Self {
         Self { field: violation.field, message: violation.message, code: violation.code.to_owned() }
     }
 }
 
 impl std::fmt::Display for Problem {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}: {}", self.code, self.detail)
+        self.body.fmt(f)
     }
 }
 
@@ -186,7 +157,7 @@ impl std::error::Error for Problem {}
 
 impl ResponseError for Problem {
     fn status(&self) -> StatusCode {
-        u16::try_from(self.status)
+        u16::try_from(self.body.status)
             .ok()
             .and_then(|s| StatusCode::from_u16(s).ok())
             .unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
@@ -210,7 +181,7 @@ impl poem_openapi::ApiResponse for Problem {
     }
 
     fn register(registry: &mut poem_openapi::registry::Registry) {
-        <Self as poem_openapi::types::Type>::register(registry);
+        <types::Problem as poem_openapi::types::Type>::register(registry);
     }
 }
 
@@ -229,12 +200,12 @@ impl From<BrokerError> for Problem {
                     ),
                     code: "differs".to_owned(),
                 };
-                Self { errors: Some(differences.iter().map(to_error).collect()), ..problem }
+                problem.with_errors(differences.iter().map(to_error).collect())
             }
             BrokerError::UserQuotaExceeded { quota, .. } => {
                 let field = format!("quotas.{}", quota.name());
                 let violation = FieldViolation::new(&field, "quota", error.to_string());
-                Self { errors: Some(vec![violation.into()]), ..problem }
+                problem.with_errors(vec![FieldError::from_broker(violation)])
             }
             BrokerError::RateLimited { retry_after_seconds } => {
                 problem.retry_after(retry_after_seconds)
@@ -361,17 +332,16 @@ pub fn from_head_error(error: HeadError) -> Problem {
     match error {
         // `too-large` is the only code with two statuses: 431 for the request head, and 413
         // otherwise.
-        HeadError::TooLarge => Problem {
-            status: i32::from(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE.as_u16()),
-            ..Problem::new(
-                codes::TOO_LARGE,
-                format!(
-                    "the request line and headers exceed the limit of {} bytes or {} header fields",
-                    limits::HEADER_BYTES_MAX,
-                    limits::HEADER_FIELDS_MAX
-                ),
-            )
-        },
+        HeadError::TooLarge => {
+            let detail = format!(
+                "the request line and headers exceed the limit of {} bytes or {} header fields",
+                limits::HEADER_BYTES_MAX,
+                limits::HEADER_FIELDS_MAX
+            );
+            let mut problem = Problem::new(codes::TOO_LARGE, detail);
+            problem.body.status = i32::from(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE.as_u16());
+            problem
+        }
         HeadError::Malformed => Problem::new(
             codes::MALFORMED_REQUEST,
             "the request line or headers are not valid HTTP/1.1, or there is not exactly one `Host` header",

@@ -3,10 +3,10 @@
 //! Broker errors refer to an object only by its kind. Names come from the request, so a problem
 //! cannot reveal an object that the caller may not see.
 
-use super::codes;
-use super::problem::{Problem, truncate};
+use crate::problem::{Problem, truncate};
 use tertulia_broker::redact_tokens;
 use tertulia_httpd::uri::percent_decode;
+use tertulia_types::codes;
 
 /// The maximum length of a name in a problem.
 const NAME_CHARS_MAX: usize = 200;
@@ -19,8 +19,10 @@ impl Problem {
             return self;
         }
         // The path names the source of a move or redrive, but only its destination can be full.
-        if self.status == 429 && (template.ends_with("/moves") || template.ends_with("/redrives")) {
-            self.detail = self.detail.replace("this queue or topic", "the destination");
+        if self.body.status == 429
+            && (template.ends_with("/moves") || template.ends_with("/redrives"))
+        {
+            self.body.detail = self.body.detail.replace("this queue or topic", "the destination");
         }
         let segments = template.split('/').zip(path.split('/'));
         let objects = segments.filter_map(|(parameter, segment)| {
@@ -36,7 +38,7 @@ impl Problem {
 
     fn with_names(mut self, objects: &[(&str, impl AsRef<str>)]) -> Self {
         if !objects.is_empty() && self.is_about_object() {
-            self.detail = name_objects(&self.detail, objects);
+            self.body.detail = name_objects(&self.body.detail, objects);
         }
         self
     }
@@ -44,11 +46,11 @@ impl Problem {
     /// Returns false for problems with the request's format or credentials, or with the node.
     /// Validation errors name a field instead.
     fn is_about_object(&self) -> bool {
-        let is = |code: codes::Code| self.code == code.id;
-        match self.status {
+        let is = |code: codes::Code| self.body.code == code.id;
+        match self.body.status {
             403 | 404 | 409 | 412 => !is(codes::REGISTRATION_CLOSED) && !is(codes::NOT_FOUND),
             // Unlike an oversized request body, an oversized message is listed in `errors`.
-            413 => self.errors.is_some(),
+            413 => self.body.errors.is_some(),
             422 => !is(codes::VALIDATION_FAILED),
             429 => !is(codes::RATE_LIMITED),
             _ => is(codes::NOT_ENOUGH_REPLICAS) || is(codes::OVERLOADED),

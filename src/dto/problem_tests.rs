@@ -48,15 +48,15 @@ fn errors_with_codes() -> Vec<(BrokerError, &'static str)> {
 fn every_error_has_its_code_and_headers() {
     for (error, code) in errors_with_codes() {
         let problem = Problem::from(error);
-        assert_eq!(problem.code, code);
-        assert!(problem.kind.ends_with(&format!("/{code}")));
+        assert_eq!(problem.body.code, code);
+        assert!(problem.body.kind.ends_with(&format!("/{code}")));
         let response = problem.to_response();
         assert_eq!(response.content_type(), Some(CONTENT_TYPE));
-        let has_retry_after = matches!(problem.status, 429 | 503);
+        let has_retry_after = matches!(problem.body.status, 429 | 503);
         assert_eq!(response.header("retry-after").is_some(), has_retry_after, "{code}");
         assert_eq!(
             response.header("www-authenticate"),
-            (problem.status == 401).then_some("Bearer")
+            (problem.body.status == 401).then_some("Bearer")
         );
     }
     let limited = Problem::from(BrokerError::RateLimited { retry_after_seconds: 7 });
@@ -67,17 +67,23 @@ fn every_error_has_its_code_and_headers() {
 fn server_error_hides_details() {
     let error = poem::Error::from_string("secret path /x", StatusCode::INTERNAL_SERVER_ERROR);
     let problem = from_error(&error);
-    assert_eq!((problem.code.as_str(), problem.detail.as_str()), ("internal", "internal error"));
-    assert_eq!(from_status(StatusCode::BAD_GATEWAY, "x").code, "internal");
+    assert_eq!(
+        (problem.body.code.as_str(), problem.body.detail.as_str()),
+        ("internal", "internal error")
+    );
+    assert_eq!(from_status(StatusCode::BAD_GATEWAY, "x").body.code, "internal");
 }
 
 #[test]
 fn http_layer_errors_keep_their_detail() {
     let error = poem::Error::from_string("at most 5 bytes", StatusCode::PAYLOAD_TOO_LARGE);
     let problem = from_error(&error);
-    assert_eq!((problem.code.as_str(), problem.detail.as_str()), ("too-large", "at most 5 bytes"));
+    assert_eq!(
+        (problem.body.code.as_str(), problem.body.detail.as_str()),
+        ("too-large", "at most 5 bytes")
+    );
     let bare = from_error(&poem::Error::from_status(StatusCode::SERVICE_UNAVAILABLE));
-    assert_eq!((bare.code.as_str(), bare.retry_after_seconds), ("overloaded", Some(1)));
+    assert_eq!((bare.body.code.as_str(), bare.body.retry_after_seconds), ("overloaded", Some(1)));
 }
 
 #[test]
@@ -86,6 +92,7 @@ fn not_found_names_the_resource_from_the_path() {
     let detail = |error| {
         Problem::from(error)
             .with_path_names(template, "/v1/topics/news/subscriptions/sports")
+            .body
             .detail
     };
     assert!(detail(BrokerError::TopicNotFound).starts_with("topic `news` not found; "));
@@ -106,6 +113,6 @@ fn limits_name_the_resource_from_the_path() {
         quota("deduplication keys in this queue or topic"),
     ] {
         let problem = Problem::from(error).with_path_names("/{queue}", "/orders");
-        assert!(problem.detail.contains("queue `orders`"), "{problem}");
+        assert!(problem.body.detail.contains("queue `orders`"), "{problem}");
     }
 }

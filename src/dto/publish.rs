@@ -1,59 +1,20 @@
-//! Response types for publishing to a topic.
+//! Converts the results of a publish to a response.
 
-use super::messages::{SendResponse, SendResult};
-use poem_openapi::Object;
-use serde::Serialize;
+use tertulia_types::messages::{SendResponse, SendResult};
+use tertulia_types::publish::{PublishResponse, PublishResult};
 
-/// The result of a publish in which at least one message was stored.
-#[derive(Debug, Object, Serialize)]
-pub struct PublishResponse {
-    /// One result per message, in request order.
-    pub results: Vec<PublishResult>,
-    /// The number of messages whose status is `failed` or `unknown`.
-    pub failed_count: i32,
-}
-
-/// The result of publishing one message.
-#[derive(Debug, Object, Serialize)]
-pub struct PublishResult {
-    /// The zero-based index of the message in the request.
-    pub index: i32,
-    /// The outcome. `stored`: the message is durably stored. `duplicate`: an earlier publish with
-    /// the same `dedup_id` or `Idempotency-Key` already stored it. `failed`: it will never be
-    /// delivered. `unknown`: it may or may not be delivered. New values may be added.
-    pub status: String,
-    /// The id of the message, if it was stored.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub id: Option<String>,
-    /// The number of replicas that had persisted the message when the response was sent.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub replicas: Option<i32>,
-    /// The error code. Present if the status is `failed` or `unknown`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub code: Option<String>,
-    /// A human-readable description of the error.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub detail: Option<String>,
-    /// Whether publishing the message again may succeed.
-    pub retryable: bool,
-    /// The number of subscriptions that the message matched.
-    pub matched_subscriptions: i32,
-}
-
-impl PublishResponse {
-    /// Combines the result of each message with the number of subscriptions that it matched.
-    pub fn new(response: SendResponse, matches: Vec<i32>) -> Self {
-        let to_result = |(result, match_count): (SendResult, i32)| PublishResult {
-            index: result.index,
-            status: result.status,
-            id: result.id,
-            replicas: result.replicas,
-            code: result.code,
-            detail: result.detail,
-            retryable: result.retryable,
-            matched_subscriptions: match_count,
-        };
-        let results = response.results.into_iter().zip(matches).map(to_result).collect();
-        Self { results, failed_count: response.failed_count }
-    }
+/// Combines the result of each message with the number of subscriptions that it matched.
+pub fn with_matches(response: SendResponse, matches: Vec<i32>) -> PublishResponse {
+    let to_result = |(result, match_count): (SendResult, i32)| PublishResult {
+        index: result.index,
+        status: result.status,
+        id: result.id,
+        replicas: result.replicas,
+        code: result.code,
+        detail: result.detail,
+        retryable: result.retryable,
+        matched_subscriptions: match_count,
+    };
+    let results = response.results.into_iter().zip(matches).map(to_result).collect();
+    PublishResponse { results, failed_count: response.failed_count }
 }

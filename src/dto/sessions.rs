@@ -1,38 +1,22 @@
-//! Request and response types for sessions.
+//! Validation and conversions for sessions.
 
-use super::scalars::{Secret, Time};
-use super::validate::{Bound, Constraint, Validate, Violations, bound};
-use super::{non_null, page};
-use poem_openapi::Object;
-use serde::{Deserialize, Serialize};
+use crate::convert::FromBroker;
+use crate::validate::{Bound, Constraint, Validate, Violations, bound};
 use tertulia_base::ids::SessionId;
 use tertulia_base::limits;
-use tertulia_broker::NewSession;
+use tertulia_broker::{NewSession, SessionOptions};
 use tertulia_protocol::record::Session;
+use tertulia_types::scalars::{Secret, Time};
+use tertulia_types::sessions::{SessionCreated, SessionRequest, SessionView};
 
 /// The minimum lifetime of a session, in seconds.
 const SESSION_SECONDS_MIN: i64 = 60;
 
-/// Credentials and options for creating a session.
-#[derive(Debug, Object, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct SessionRequest {
-    /// The username.
-    pub username: String,
-    /// The user's password.
-    pub password: Secret,
-    /// The lifetime of the session, in seconds. Default: 43200 (12 hours).
-    #[serde(default, deserialize_with = "non_null")]
-    pub ttl_seconds: Option<i32>,
-    /// Whether the session is valid only from the IP address that created it. Default: false.
-    #[serde(default, deserialize_with = "non_null")]
-    pub bind_ip: Option<bool>,
-}
-
-impl SessionRequest {
-    /// Returns the requested session lifetime in seconds, or the default.
-    pub fn ttl_or_default(&self) -> i32 {
-        self.ttl_seconds.unwrap_or(limits::SESSION_SECONDS_DEFAULT)
+/// Returns the requested options, with defaults for those that are absent.
+pub fn session_options(request: &SessionRequest) -> SessionOptions {
+    SessionOptions {
+        ttl_seconds: request.ttl_seconds.unwrap_or(limits::SESSION_SECONDS_DEFAULT),
+        is_address_bound: request.bind_ip.unwrap_or(false),
     }
 }
 
@@ -54,22 +38,8 @@ impl Validate for SessionRequest {
     }
 }
 
-/// A newly created session, including its token.
-#[derive(Debug, Object, Serialize)]
-pub struct SessionCreated {
-    /// The token to send in the `Authorization: Bearer` header. It starts with `tts_` and is
-    /// returned only once.
-    pub token: Secret,
-    /// The unique id of the session.
-    pub session_id: String,
-    /// The user that the session belongs to.
-    pub username: String,
-    /// The time at which the session expires.
-    pub expires_at: Time,
-}
-
-impl From<NewSession> for SessionCreated {
-    fn from(created: NewSession) -> Self {
+impl FromBroker<NewSession> for SessionCreated {
+    fn from_broker(created: NewSession) -> Self {
         Self {
             token: Secret::new(created.token.as_str()),
             session_id: created.session.id.to_string(),
@@ -79,39 +49,15 @@ impl From<NewSession> for SessionCreated {
     }
 }
 
-/// A session.
-#[derive(Debug, Object, Serialize)]
-pub struct SessionView {
-    /// The unique id of the session.
-    pub session_id: String,
-    /// The user that the session belongs to.
-    pub username: String,
-    /// The time at which the session was created.
-    pub created_at: Time,
-    /// The time at which the session expires.
-    pub expires_at: Time,
-    /// The client address from which the session was created.
-    pub address: String,
-    /// Whether this is the session that authenticated the current request.
-    pub current: bool,
-}
-
-impl SessionView {
-    /// Builds the view of a session. `current` is the session that authenticated the request, if
-    /// any.
-    pub fn new(session: Session, current: Option<SessionId>) -> Self {
-        Self {
-            session_id: session.id.to_string(),
-            current: current == Some(session.id),
-            username: session.user_name,
-            created_at: Time(session.created_ms),
-            expires_at: Time(session.expires_ms),
-            address: session.address,
-        }
+/// Builds the view of a session. `current` is the session that authenticated the request, if
+/// any.
+pub fn session_view(session: Session, current: Option<SessionId>) -> SessionView {
+    SessionView {
+        session_id: session.id.to_string(),
+        current: current == Some(session.id),
+        username: session.user_name,
+        created_at: Time(session.created_ms),
+        expires_at: Time(session.expires_ms),
+        address: session.address,
     }
 }
-
-page!(
-    /// A page of sessions.
-    SessionPage of SessionView
-);

@@ -2,14 +2,14 @@
 //! [`tertulia_protocol::settings`].
 
 use super::validate::{Constraint, Violations};
-use serde::de::{Error, MapAccess, Visitor};
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::de::{DeserializeSeed, Error, MapAccess, Visitor};
+use serde::{Deserialize, Deserializer};
 use serde_json::json;
 use std::fmt;
-use std::marker::PhantomData;
 use tertulia_protocol::settings::{
     Change, DeliveryChange, Kind, QueueChange, Setting, TopicChange, Value,
 };
+use tertulia_types::settings::Settings;
 
 /// The name of each OpenAPI schema that contains settings, paired with its settings table.
 pub const SCHEMAS: [(&str, &[Setting]); 3] = [
@@ -18,46 +18,53 @@ pub const SCHEMAS: [(&str, &[Setting]); 3] = [
     ("SubscriptionConfig", DeliveryChange::SETTINGS),
 ];
 
-/// Settings as a JSON object with one field for each setting that is specified.
-#[derive(Clone, Debug, Default)]
-pub struct Settings<C>(pub C);
+/// Returns the complete settings of a resource, for use in a response.
+pub fn from_config<C: Change>(config: &C::Config) -> Settings {
+    let values = C::from_config(config).values().into_iter();
+    let visible = values.filter(|(setting, _)| !setting.hidden);
+    visible.map(|(setting, value)| (setting.name, to_json(value))).collect()
+}
 
-impl<C: Change> Settings<C> {
-    /// Builds the complete settings of a resource, for use in a response.
-    pub fn from_config(config: &C::Config) -> Self {
-        Self(C::from_config(config))
-    }
-
-    /// Adds an error for each invalid value.
-    pub fn validate(&self, violations: &mut Violations) {
-        for violation in self.0.validate().err().unwrap_or_default() {
-            violations.add(violation.field, violation.message, violation.code);
+/// Converts settings whose names and types [`read_field`] has checked.
+pub(crate) fn to_change<C: Change>(settings: &Settings) -> C {
+    let mut change = C::default();
+    for setting in C::SETTINGS {
+        let value = settings.get(setting.name).map(|json| ValueSeed(setting).deserialize(json));
+        if let Some(Ok(value)) = value {
+            change.set(setting.tag, value);
         }
     }
+    change
+}
 
-    /// Reads the value of the field `name` from `map`.
-    ///
-    /// # Errors
-    /// Returns an error if the field is unknown or repeated, or if its value has the wrong type.
-    pub fn read_field<'de, A: MapAccess<'de>>(
-        &mut self,
-        name: &str,
-        map: &mut A,
-    ) -> Result<(), A::Error> {
-        let setting = C::SETTINGS.iter().find(|setting| setting.name == name && !setting.hidden);
-        let setting = setting.ok_or_else(|| Error::unknown_field(name, &[]))?;
-        if self.0.get(setting.tag).is_some() {
-            return Err(Error::duplicate_field(setting.name));
-        }
-        self.0.set(setting.tag, map.next_value_seed(ValueSeed(setting))?);
-        Ok(())
+/// Adds an error for each invalid value.
+pub(crate) fn validate<C: Change>(settings: &Settings, violations: &mut Violations) {
+    for violation in to_change::<C>(settings).validate().err().unwrap_or_default() {
+        violations.add(violation.field, violation.message, violation.code);
     }
+}
+
+/// Reads the value of the field `name` from `map` into `settings`. Fails if the field is repeated
+/// or is not in `table`, or if its value has the wrong type.
+pub(crate) fn read_field<'de, A: MapAccess<'de>>(
+    table: &'static [Setting],
+    name: &str,
+    map: &mut A,
+    settings: &mut Settings,
+) -> Result<(), A::Error> {
+    let setting = table.iter().find(|setting| setting.name == name && !setting.hidden);
+    let setting = setting.ok_or_else(|| Error::unknown_field(name, &[]))?;
+    if settings.get(name).is_some() {
+        return Err(Error::duplicate_field(setting.name));
+    }
+    settings.insert(name, to_json(map.next_value_seed(ValueSeed(setting))?));
+    Ok(())
 }
 
 /// Deserializes a value according to the type of its setting.
 struct ValueSeed(&'static Setting);
 
-impl<'de> serde::de::DeserializeSeed<'de> for ValueSeed {
+impl<'de> DeserializeSeed<'de> for ValueSeed {
     type Value = Value;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
@@ -76,32 +83,22 @@ impl<'de> serde::de::DeserializeSeed<'de> for ValueSeed {
     }
 }
 
-impl<'de, C: Change> Deserialize<'de> for Settings<C> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct SettingsVisitor<C>(PhantomData<C>);
-        impl<'de, C: Change> Visitor<'de> for SettingsVisitor<C> {
-            type Value = Settings<C>;
+/// Deserializes an object that may contain only the settings in the given table.
+pub(crate) struct SettingsVisitor(pub &'static [Setting]);
 
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("an object")
-            }
+impl<'de> Visitor<'de> for SettingsVisitor {
+    type Value = Settings;
 
-            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Settings<C>, A::Error> {
-                let mut settings = Settings::default();
-                while let Some(name) = map.next_key::<String>()? {
-                    settings.read_field(&name, &mut map)?;
-                }
-                Ok(settings)
-            }
-        }
-        deserializer.deserialize_map(SettingsVisitor(PhantomData))
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
     }
-}
 
-impl<C: Change> Serialize for Settings<C> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let values = self.0.values().into_iter().filter(|(setting, _)| !setting.hidden);
-        serializer.collect_map(values.map(|(setting, value)| (setting.name, to_json(value))))
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Settings, A::Error> {
+        let mut settings = Settings::default();
+        while let Some(name) = map.next_key::<String>()? {
+            read_field(self.0, &name, &mut map, &mut settings)?;
+        }
+        Ok(settings)
     }
 }
 

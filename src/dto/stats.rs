@@ -1,223 +1,65 @@
-//! Response types for current and historical statistics of queues, topics and subscriptions.
+//! Converts current and historical statistics to responses.
 
-use super::scalars::Time;
-use poem_openapi::{Enum, Object};
-use serde::Serialize;
+use crate::convert::{FromBroker, same_variants, to_i64};
 use tertulia_broker::{Broker, stats};
+use tertulia_types::scalars::Time;
+use tertulia_types::stats::{
+    ResourceKind, ResourceStats, StatsHistory, StatsPage, StatsSample, StatsSort,
+};
 
-/// The type of resource that statistics describe.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Enum)]
-#[oai(rename_all = "snake_case")]
-pub enum ResourceKind {
-    /// A queue.
-    Queue,
-    /// A topic. Its statistics are the totals of the subscriptions that the caller can access.
-    Topic,
-    /// A subscription.
-    Subscription,
-}
+same_variants!(ResourceKind, stats::ResourceKind, [Queue, Topic, Subscription]);
 
-impl From<ResourceKind> for stats::ResourceKind {
-    fn from(kind: ResourceKind) -> Self {
-        match kind {
-            ResourceKind::Queue => Self::Queue,
-            ResourceKind::Topic => Self::Topic,
-            ResourceKind::Subscription => Self::Subscription,
-        }
+same_variants!(
+    StatsSort,
+    stats::StatsSort,
+    [Name, Ready, Leased, Delayed, Retrying, Dead, Bytes, OldestAge]
+);
+
+/// Converts a page returned by the broker.
+pub fn stats_page(broker: &Broker, listed: stats::StatsPage) -> StatsPage {
+    StatsPage {
+        items: listed.page.items.into_iter().map(|row| resource_stats(broker, row)).collect(),
+        next_cursor: listed.page.next,
+        total_count: to_i64(listed.total),
+        stats_age_ms: to_i64(listed.stats_age_ms),
     }
 }
 
-/// The sort key. `name` sorts in ascending order. The other keys sort in descending order, with
-/// ties broken by name.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Enum)]
-#[oai(rename_all = "snake_case")]
-pub enum StatsSort {
-    Name,
-    Ready,
-    Leased,
-    Delayed,
-    Retrying,
-    Dead,
-    Bytes,
-    OldestAge,
-}
-
-impl From<StatsSort> for stats::StatsSort {
-    fn from(sort: StatsSort) -> Self {
-        match sort {
-            StatsSort::Name => Self::Name,
-            StatsSort::Ready => Self::Ready,
-            StatsSort::Leased => Self::Leased,
-            StatsSort::Delayed => Self::Delayed,
-            StatsSort::Retrying => Self::Retrying,
-            StatsSort::Dead => Self::Dead,
-            StatsSort::Bytes => Self::Bytes,
-            StatsSort::OldestAge => Self::OldestAge,
-        }
+fn resource_stats(broker: &Broker, row: stats::ResourceStats) -> ResourceStats {
+    let kind = match row.kind {
+        stats::ResourceKind::Queue => "queue",
+        stats::ResourceKind::Topic => "topic",
+        stats::ResourceKind::Subscription => "subscription",
+    };
+    let [ready, leased, delayed, retrying, dead] = row.sample.level.messages.map(to_i64);
+    let (dead_letter_queue, in_dead_letter_queue) = row.in_dead_letter_queue.unzip();
+    ResourceStats {
+        kind: kind.to_owned(),
+        name: row.name,
+        owner: broker.access.user_name(row.owner).unwrap_or_default(),
+        paused: row.is_paused,
+        ready,
+        blocked: to_i64(row.blocked),
+        leased,
+        delayed,
+        retrying,
+        dead,
+        dead_letter_queue,
+        in_dead_letter_queue: in_dead_letter_queue.map(to_i64),
+        is_dead_letter_queue: row.is_dead_letter_queue,
+        bytes: to_i64(row.sample.level.bytes),
+        oldest_age_seconds: to_i64(row.sample.oldest_age_seconds()),
+        consumers_waiting: to_i64(row.consumers_waiting),
+        replicas_behind: to_i64(row.replicas_behind),
+        in_per_second: row.sample.in_per_second,
+        out_per_second: row.sample.out_per_second,
+        failures_per_second: row.sample.failures_per_second,
+        stats_age_ms: row.stats_age_ms.map(to_i64),
     }
 }
 
-/// Statistics of a queue, topic or subscription, as last reported to the responding node.
-#[derive(Debug, Object, Serialize)]
-pub struct ResourceStats {
-    /// The resource type: `queue`, `topic` or `subscription`. New values may be added.
-    pub kind: String,
-    /// The name of the resource. For a subscription, the format is `topic/subscription`.
-    pub name: String,
-    /// The username of the owner. For a subscription, this is its creator.
-    pub owner: String,
-    /// Whether delivery is paused. While it is paused, receive requests return no messages.
-    pub paused: bool,
-    /// The number of messages waiting to be received.
-    pub ready: i64,
-    /// The number of ready messages that are blocked by an earlier message in their group.
-    pub blocked: i64,
-    /// The number of messages currently leased to consumers.
-    pub leased: i64,
-    /// The number of messages whose delay has not elapsed yet, except retrying ones.
-    pub delayed: i64,
-    /// The number of messages that have failed and are waiting for their next attempt.
-    pub retrying: i64,
-    /// The number of dead letters. In a dead-letter queue, those that were moved there count as dead
-    /// rather than ready.
-    pub dead: i64,
-    /// The name of the resource's dead-letter queue. Omitted if it has none.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub dead_letter_queue: Option<String>,
-    /// The number of dead letters that were moved from this resource to its `dead_letter_queue` and
-    /// are still in it. They are not included in `dead`. Omitted if there is no dead-letter queue.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub in_dead_letter_queue: Option<i64>,
-    /// Whether this queue is the `dead_letter_queue` of another queue or subscription.
-    pub is_dead_letter_queue: bool,
-    /// The total stored size of all messages, in bytes.
-    pub bytes: i64,
-    /// The time since the oldest unsettled message first became due, in seconds, or 0 if there is
-    /// none. It covers ready, blocked, leased and retrying messages, but not dead letters.
-    pub oldest_age_seconds: i64,
-    /// The number of consumers waiting for messages.
-    pub consumers_waiting: i64,
-    /// The number of replicas that are offline or lagging.
-    pub replicas_behind: i64,
-    /// Messages stored per second, averaged over the last 10 to 20 seconds.
-    pub in_per_second: f64,
-    /// Messages settled, expired, moved or purged per second, averaged over the last 10 to 20
-    /// seconds.
-    pub out_per_second: f64,
-    /// Leases that expired or were released as `failed` or `poison`, per second, averaged over the
-    /// last 10 to 20 seconds.
-    pub failures_per_second: f64,
-    /// The age of these statistics, in milliseconds. Omitted if no node has reported statistics for
-    /// the resource yet; its counts are then 0. A node reports statistics for every resource that
-    /// has been used since the node started. Shortly after startup, it adds all other resources
-    /// that contain messages.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub stats_age_ms: Option<i64>,
-}
-
-/// A page of resource statistics.
-#[derive(Debug, Object, Serialize)]
-pub struct StatsPage {
-    /// The items on this page, in the requested order.
-    pub items: Vec<ResourceStats>,
-    /// Pass this value as `cursor` to get the next page. Omitted on the last page.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub next_cursor: Option<String>,
-    /// The total number of items across all pages.
-    pub total_count: i64,
-    /// The time since the responding node last collected statistics from the members, in
-    /// milliseconds.
-    pub stats_age_ms: i64,
-}
-
-fn to_i64(number: u64) -> i64 {
-    i64::try_from(number).unwrap_or(i64::MAX)
-}
-
-impl StatsPage {
-    /// Converts a page returned by the broker.
-    pub fn new(broker: &Broker, stats_page: stats::StatsPage) -> Self {
-        Self {
-            items: stats_page
-                .page
-                .items
-                .into_iter()
-                .map(|row| ResourceStats::new(broker, row))
-                .collect(),
-            next_cursor: stats_page.page.next,
-            total_count: to_i64(stats_page.total as u64),
-            stats_age_ms: to_i64(stats_page.stats_age_ms),
-        }
-    }
-}
-
-impl ResourceStats {
-    fn new(broker: &Broker, row: stats::ResourceStats) -> Self {
-        let kind = match row.kind {
-            stats::ResourceKind::Queue => "queue",
-            stats::ResourceKind::Topic => "topic",
-            stats::ResourceKind::Subscription => "subscription",
-        };
-        let [ready, leased, delayed, retrying, dead] = row.sample.level.messages.map(to_i64);
-        let (dead_letter_queue, in_dead_letter_queue) = row.in_dead_letter_queue.unzip();
-        Self {
-            kind: kind.to_owned(),
-            name: row.name,
-            owner: broker.access.user_name(row.owner).unwrap_or_default(),
-            paused: row.is_paused,
-            ready,
-            blocked: to_i64(row.blocked),
-            leased,
-            delayed,
-            retrying,
-            dead,
-            dead_letter_queue,
-            in_dead_letter_queue: in_dead_letter_queue.map(to_i64),
-            is_dead_letter_queue: row.is_dead_letter_queue,
-            bytes: to_i64(row.sample.level.bytes),
-            oldest_age_seconds: to_i64(row.sample.oldest_age_seconds()),
-            consumers_waiting: to_i64(row.consumers_waiting),
-            replicas_behind: to_i64(row.replicas_behind),
-            in_per_second: row.sample.in_per_second,
-            out_per_second: row.sample.out_per_second,
-            failures_per_second: row.sample.failures_per_second,
-            stats_age_ms: row.stats_age_ms.map(to_i64),
-        }
-    }
-}
-
-/// Message counts and rates at one point in time, totaled over one or more queues and
-/// subscriptions.
-#[derive(Debug, Object, Serialize)]
-pub struct StatsSample {
-    /// The time at which the sample was taken.
-    pub at: Time,
-    /// The number of messages waiting to be received.
-    pub ready: i64,
-    /// The number of messages leased to consumers.
-    pub leased: i64,
-    /// The number of messages whose delay had not elapsed, except retrying ones.
-    pub delayed: i64,
-    /// The number of messages that had failed and were waiting for their next attempt.
-    pub retrying: i64,
-    /// The number of dead letters, including those in dead-letter queues.
-    pub dead: i64,
-    /// The total stored size of all messages, in bytes.
-    pub bytes: i64,
-    /// The time since the oldest unsettled message first became due, in seconds, or 0 if there was
-    /// none. It covers ready, blocked, leased and retrying messages, but not dead letters.
-    pub oldest_age_seconds: i64,
-    /// Messages stored per second. A published message counts once for each subscription that it
-    /// matches.
-    pub in_per_second: f64,
-    /// Messages settled, expired, moved or purged per second.
-    pub out_per_second: f64,
-    /// Leases that expired or were released as `failed` or `poison`, per second.
-    pub failures_per_second: f64,
-}
-
-impl From<stats::Sample> for StatsSample {
-    fn from(sample: stats::Sample) -> Self {
+impl FromBroker<stats::Sample> for StatsSample {
+    fn from_broker(sample: stats::Sample) -> Self {
         let [ready, leased, delayed, retrying, dead] = sample.level.messages.map(to_i64);
         Self {
             at: Time(sample.at_ms),
@@ -235,18 +77,9 @@ impl From<stats::Sample> for StatsSample {
     }
 }
 
-/// Statistics for the last hour, or since the responding node started if that is more recent.
-#[derive(Debug, Object, Serialize)]
-pub struct StatsHistory {
-    /// The interval between samples, in seconds.
-    pub step_seconds: i64,
-    /// The samples, oldest first.
-    pub samples: Vec<StatsSample>,
-}
-
-impl From<Vec<stats::Sample>> for StatsHistory {
-    fn from(samples: Vec<stats::Sample>) -> Self {
-        let samples = samples.into_iter().map(Into::into).collect();
+impl FromBroker<Vec<stats::Sample>> for StatsHistory {
+    fn from_broker(samples: Vec<stats::Sample>) -> Self {
+        let samples = samples.into_iter().map(FromBroker::from_broker).collect();
         Self { step_seconds: to_i64(stats::STEP_SECONDS), samples }
     }
 }

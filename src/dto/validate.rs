@@ -2,11 +2,14 @@
 //! OpenAPI document.
 
 use crate::problem::Problem;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use tertulia_base::ids::NodeId;
 use tertulia_base::names::{NAME_PATTERN, QueueName, UserName};
 use tertulia_broker::error::FieldViolation;
+use tertulia_types::objects::Strict;
 
 /// Matches printable ASCII strings, which are safe to use in a header.
 pub const PRINTABLE_PATTERN: &str = "^[ -~]*$";
@@ -72,7 +75,7 @@ pub const fn bound(field: &'static str, constraint: Constraint) -> Bound {
 }
 
 /// A request type that can validate its fields.
-pub trait Validate: Sized + Send {
+pub trait Validate: DeserializeOwned + Send {
     /// Whether the request body is optional. A missing body is treated as `{}`.
     const IS_BODY_OPTIONAL: bool = false;
     /// Whether an unpaired surrogate in a string becomes U+FFFD, and a number that overflows an
@@ -80,6 +83,15 @@ pub trait Validate: Sized + Send {
     const REPAIRS_VALUES: bool = false;
     /// The constraints on the type's fields.
     const BOUNDS: &'static [Bound] = &[];
+
+    /// Deserializes a whole request body. The types that hold settings override this, because only
+    /// the server knows which settings exist.
+    ///
+    /// # Errors
+    /// Returns an error if the body is not an object, or if a field is unknown or has the wrong type.
+    fn deserialize_body<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Strict::deserialize(deserializer).map(|Strict(body)| body)
+    }
 
     /// Adds an entry to `violations` for each invalid field.
     fn validate(&self, violations: &mut Violations);

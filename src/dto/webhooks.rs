@@ -1,33 +1,12 @@
-//! Request and response types for webhooks.
+//! Validation and conversions for webhooks.
 
-use super::non_null;
-use super::scalars::Time;
-use super::validate::{Bound, Constraint, Validate, Violations, bound};
-use poem_openapi::Object;
-use serde::{Deserialize, Serialize};
+use crate::convert::{FromBroker, IntoBroker};
+use crate::validate::{Bound, Constraint, Validate, Violations, bound};
 use tertulia_base::limits;
 use tertulia_broker::messages::webhooks::{WebhookInfo, WebhookRequest};
 use tertulia_protocol::record::CredentialId;
-
-/// The settings of a webhook.
-#[derive(Object, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct WebhookConfig {
-    /// The HTTPS URL that gets one `POST` per message, with a `ReceivedMessage` as its body. Its
-    /// host must have only public addresses, unless the operator allows others.
-    pub url: String,
-    /// The signing secret: `whsec_` followed by 24 to 64 bytes in base64. Default: the current
-    /// secret, or a random one for a new webhook.
-    #[serde(default, deserialize_with = "non_null", skip_serializing_if = "Option::is_none")]
-    pub secret: Option<String>,
-    /// The maximum number of concurrent requests. Default: 10.
-    #[serde(default, deserialize_with = "non_null", skip_serializing_if = "Option::is_none")]
-    pub max_in_flight: Option<i32>,
-    /// How long to wait for a response, in seconds, including the time to connect. A timeout counts
-    /// as a failed delivery. Default: 30.
-    #[serde(default, deserialize_with = "non_null", skip_serializing_if = "Option::is_none")]
-    pub timeout_seconds: Option<i32>,
-}
+use tertulia_types::scalars::Time;
+use tertulia_types::webhooks::{WebhookConfig, WebhookView};
 
 impl Validate for WebhookConfig {
     const BOUNDS: &'static [Bound] = &[
@@ -45,47 +24,25 @@ impl Validate for WebhookConfig {
     }
 }
 
-impl From<WebhookConfig> for WebhookRequest {
-    fn from(config: WebhookConfig) -> Self {
-        Self {
-            url: config.url,
-            secret: config.secret.map(Into::into),
-            max_in_flight: config
+impl IntoBroker<WebhookRequest> for WebhookConfig {
+    fn into_broker(self) -> WebhookRequest {
+        WebhookRequest {
+            url: self.url,
+            secret: self.secret.map(Into::into),
+            max_in_flight: self
                 .max_in_flight
                 .map_or(limits::WEBHOOK_IN_FLIGHT_DEFAULT, i32::unsigned_abs),
-            timeout_seconds: config
+            timeout_seconds: self
                 .timeout_seconds
                 .map_or(limits::WEBHOOK_TIMEOUT_SECONDS_DEFAULT, i32::unsigned_abs),
         }
     }
 }
 
-/// The webhook of a queue or subscription.
-#[derive(Object, Serialize)]
-pub struct WebhookView {
-    /// The status: `active`, `paused` or `suspended`. A webhook is paused with its queue or
-    /// subscription. It is suspended while `set_by` lacks a permission, after `api_key_id` is
-    /// revoked, and while webhooks are disabled. New values may be added.
-    pub status: String,
-    /// A human-readable explanation of why the webhook is suspended.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub status_detail: Option<String>,
-    /// The user who last set the webhook, and with whose permissions it receives messages.
-    pub set_by: String,
-    /// The API key with which the webhook was set. Omitted if it was set with another credential.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub api_key_id: Option<String>,
-    /// The time at which the webhook last changed.
-    pub updated_at: Time,
-    /// The signing secret. It is returned only once, when the webhook is created.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub secret: Option<String>,
-    /// The settings, without the secret. You can send this object back unchanged in a request.
-    pub config: WebhookConfig,
-}
-
-impl From<WebhookInfo> for WebhookView {
-    fn from(WebhookInfo { url, webhook, secret, is_paused, suspension }: WebhookInfo) -> Self {
+impl FromBroker<WebhookInfo> for WebhookView {
+    fn from_broker(
+        WebhookInfo { url, webhook, secret, is_paused, suspension }: WebhookInfo,
+    ) -> Self {
         let status = match suspension {
             Some(_) => "suspended",
             None if is_paused => "paused",

@@ -11,9 +11,9 @@ use std::borrow::Cow;
 use std::net::IpAddr;
 use std::sync::Arc;
 use tertulia_broker::audit::{AuditGuard, AuditOutcome, AuditTrail};
-use tertulia_dto::codes;
 use tertulia_dto::problem::{self, Problem};
 use tertulia_httpd::uri::percent_decode;
+use tertulia_types::codes;
 
 /// Creates the trail of a request.
 pub fn new_trail(
@@ -130,15 +130,15 @@ pub fn describe_legacy_parameters(
 
 /// Sets the outcome of a request that failed with `problem`.
 pub fn set_problem(trail: &AuditTrail, problem: &Problem) {
-    let outcome = match problem.status {
+    let outcome = match problem.body.status {
         401 | 403 => AuditOutcome::Denied,
-        _ if problem.code == codes::INVALID_RECEIPT.id => AuditOutcome::Denied,
+        _ if problem.body.code == codes::INVALID_RECEIPT.id => AuditOutcome::Denied,
         500 => AuditOutcome::Unknown,
-        _ if problem.outcome.as_deref() == Some("unknown") => AuditOutcome::Unknown,
+        _ if problem.body.outcome.as_deref() == Some("unknown") => AuditOutcome::Unknown,
         429 | 501.. => AuditOutcome::Failed,
         _ => AuditOutcome::Invalid,
     };
-    trail.set_outcome(outcome, &problem.code);
+    trail.set_outcome(outcome, &problem.body.code);
 }
 
 /// Sets the outcome from the response's status, unless a problem has already set it. Only legacy

@@ -13,9 +13,9 @@ use std::time::Duration;
 use tertulia_base::boxed;
 use tertulia_broker::Caller;
 use tertulia_broker::error::BrokerError;
-use tertulia_dto::codes;
 use tertulia_dto::problem::{self, Problem};
 use tertulia_httpd::in_flight::SlotHandle;
+use tertulia_types::codes;
 use zeroize::Zeroizing;
 
 /// An extractor for the authenticated caller and the request context.

@@ -11,15 +11,14 @@ use poem_openapi::registry::{
 use poem_openapi::types::Type;
 use poem_openapi::{ApiExtractor, ApiExtractorType, ApiResponse, ExtractParamOptions};
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use tertulia_base::env::run_cpu_bound;
 use tertulia_base::limits::RESPONSE_OVERHEAD_BYTES;
 use tertulia_base::memory::Reservation;
-use tertulia_dto::codes;
 use tertulia_dto::decode::{Nulls, decode_with};
 use tertulia_dto::problem::Problem;
 use tertulia_dto::validate::Validate;
+use tertulia_types::codes;
 
 /// The content type of request bodies and of successful JSON responses.
 const JSON: &str = "application/json";
@@ -30,7 +29,7 @@ const RESPONSE_METADATA_BYTES: usize = 1_024;
 /// A JSON request body that has been deserialized and validated.
 pub struct JsonBody<T>(pub T);
 
-impl<'a, T: DeserializeOwned + Validate + Type + 'static> ApiExtractor<'a> for JsonBody<T> {
+impl<'a, T: Validate + Type + 'static> ApiExtractor<'a> for JsonBody<T> {
     const TYPES: &'static [ApiExtractorType] = &[ApiExtractorType::RequestObject];
     type ParamType = ();
     type ParamRawType = ();
@@ -270,7 +269,8 @@ mod tests {
 
     #[tokio::test]
     async fn responses_omit_absent_fields() {
-        use tertulia_dto::messages::{ReceiveResponse, ReceivedMessage};
+        use tertulia_dto::convert::FromBroker;
+        use tertulia_types::messages::{ReceiveResponse, ReceivedMessage};
         let message = |body, receipt: Option<&str>| broker::ReceivedMessage {
             id: "m".into(),
             receipt: receipt.map(str::to_owned),
@@ -291,7 +291,7 @@ mod tests {
         let bytes = broker::Body::Binary(bytes::Bytes::from_static(&[0, 255]));
         let messages =
             vec![message(broker::Body::Text("é".into()), Some("r")), message(bytes, None)];
-        let messages = messages.into_iter().map(ReceivedMessage::from).collect();
+        let messages = messages.into_iter().map(ReceivedMessage::from_broker).collect();
         let mut response = JsonResponse::ok(ReceiveResponse { messages, settlements: None })
             .etag("abc")
             .into_response();

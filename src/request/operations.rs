@@ -6,7 +6,7 @@ mod table;
 pub use table::OPERATIONS;
 
 use tertulia_base::limits;
-use tertulia_dto::codes::{self, Code};
+use tertulia_types::codes::{self, Code};
 
 /// Who is authorized to call an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

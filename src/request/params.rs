@@ -13,15 +13,16 @@ use tertulia_base::names::{
     NAME_PATTERN, NameError, NamePattern, QueueName, ScheduleName, SubscriptionName, TopicName,
     UserName,
 };
-use tertulia_dto::browse::{MessageInclude, MessageState};
-use tertulia_dto::messages::Durability;
 use tertulia_dto::problem::Problem;
-use tertulia_dto::queues::{DeletionMode, QueueInclude};
-use tertulia_dto::scalars::{Pattern, pattern_schema, string_schema};
-use tertulia_dto::stats::{ResourceKind, StatsSort};
-use tertulia_dto::topics::{TopicDeletionMode, TopicInclude};
-use tertulia_dto::users::OwnedResources;
 use tertulia_dto::validate::NODE_PATTERN;
+use tertulia_types::browse::{MessageInclude, MessageState};
+use tertulia_types::messages::Durability;
+use tertulia_types::queues::{DeletionMode, QueueInclude};
+use tertulia_types::scalars::Pattern;
+use tertulia_types::schemas::{pattern_schema, string_schema};
+use tertulia_types::stats::{ResourceKind, StatsSort};
+use tertulia_types::topics::{TopicDeletionMode, TopicInclude};
+use tertulia_types::users::OwnedResources;
 
 /// The pattern of opaque strings: ids, receipts, cursors and etags.
 pub const OPAQUE_PATTERN: &str = "^[A-Za-z0-9_-]+$";
@@ -418,7 +419,7 @@ macro_rules! enum_values {
     )*};
 }
 enum_values!(
-    tertulia_dto::grants::GrantKind,
+    tertulia_types::grants::GrantKind,
     ResourceKind,
     StatsSort,
     Durability,
@@ -555,7 +556,11 @@ mod tests {
         }
         for invalid in [b"".as_slice(), b"a b", b"\x7f", "é".as_bytes(), &long] {
             let problem = parse_key(&[invalid]).unwrap_err();
-            assert_eq!(problem.errors.unwrap()[0].field, "header.Idempotency-Key", "{invalid:?}");
+            assert_eq!(
+                problem.body.errors.unwrap()[0].field,
+                "header.Idempotency-Key",
+                "{invalid:?}"
+            );
         }
         assert!(parse_key(&[b"a", b"a"]).is_err(), "a repeated header is ambiguous");
     }
@@ -567,7 +572,7 @@ mod tests {
         }
         assert_eq!(parse_if_match("*").unwrap(), None);
         for text in ["", "\"a\", \"b\"", "\"", "a b"] {
-            assert_eq!(parse_if_match(text).unwrap_err().code, "validation-failed", "{text}");
+            assert_eq!(parse_if_match(text).unwrap_err().body.code, "validation-failed", "{text}");
         }
     }
 }

@@ -3,8 +3,9 @@
 
 use poem::Request;
 use tertulia_broker as broker;
-use tertulia_dto::messages::OutgoingMessage;
+use tertulia_dto::convert::IntoBroker;
 use tertulia_protocol::message::trace::is_traceparent;
+use tertulia_types::messages::OutgoingMessage;
 
 /// Returns the request's `traceparent` header, if it is well-formed.
 pub fn parse_traceparent(request: &Request) -> Option<String> {
@@ -18,7 +19,7 @@ pub fn with_traceparent(
     parent: Option<&String>,
 ) -> Vec<broker::OutgoingMessage> {
     let convert = |message: OutgoingMessage| {
-        let mut message = broker::OutgoingMessage::from(message);
+        let mut message = message.into_broker();
         message.content.traceparent = message.content.traceparent.or_else(|| parent.cloned());
         message
     };

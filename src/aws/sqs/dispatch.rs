@@ -39,7 +39,7 @@ pub fn error_response(protocol: Protocol, error: &SqsError, request_id: &str) ->
     if let Ok(code) = HeaderValue::try_from(format!("{};{}", error.code, error.fault())) {
         headers.insert(QUERY_ERROR, code);
     }
-    if let Some(seconds) = error.problem.as_ref().and_then(|it| it.retry_after_seconds) {
+    if let Some(seconds) = error.problem.as_ref().and_then(|it| it.body.retry_after_seconds) {
         headers.insert(header::RETRY_AFTER, HeaderValue::from(seconds));
     }
     response

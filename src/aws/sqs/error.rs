@@ -3,8 +3,8 @@
 
 use poem::http::StatusCode;
 use tertulia_broker::{BrokerError, redact_tokens};
-use tertulia_dto::codes;
 use tertulia_dto::problem::{Problem, truncate};
+use tertulia_types::codes;
 
 /// The maximum length of a message, which may quote the client's input.
 const MESSAGE_CHARS_MAX: usize = 500;
@@ -108,8 +108,8 @@ impl SqsError {
 
 impl From<Problem> for SqsError {
     fn from(problem: Problem) -> Self {
-        let is = |code: codes::Code| problem.code == code.id;
-        let constructor: fn(String) -> Self = match problem.status {
+        let is = |code: codes::Code| problem.body.code == code.id;
+        let constructor: fn(String) -> Self = match problem.body.status {
             _ if is(codes::QUEUE_NOT_FOUND) => Self::queue_does_not_exist,
             _ if is(codes::ALREADY_EXISTS) || is(codes::CONFIG_CONFLICT) => Self::queue_name_exists,
             _ if is(codes::DRAINING) => Self::queue_deleted_recently,
@@ -125,7 +125,7 @@ impl From<Problem> for SqsError {
             500.. => Self::internal_failure,
             _ => Self::invalid_parameter_value,
         };
-        let error = constructor(problem.detail.clone());
+        let error = constructor(problem.body.detail.clone());
         Self { problem: Some(Box::new(problem)), ..error }
     }
 }

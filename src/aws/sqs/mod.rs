@@ -37,7 +37,7 @@ use tertulia_base::limits::{BODY_COST_FACTOR, OPERATION_TIMEOUT};
 use tertulia_base::memory::Reservation;
 use tertulia_broker::audit::AuditOutcome;
 use tertulia_broker::{BrokerError, Caller, Signature, sha256};
-use tertulia_dto::{codes, problem};
+use tertulia_dto::problem;
 use tertulia_httpd::in_flight::SlotHandle;
 use tertulia_request::aws::{AwsRequest, Protocol, TARGET};
 use tertulia_request::context::RequestContext;
@@ -45,6 +45,7 @@ use tertulia_request::memory::{charge_request, memory_full_problem};
 use tertulia_request::running_handler::HandlerFuture;
 use tertulia_request::running_handler::RunningHandler;
 use tertulia_request::{audit, site};
+use tertulia_types::codes;
 use tokio::time::Instant;
 
 /// The maximum size of a body. Escaping can quadruple a message of 1 MiB.

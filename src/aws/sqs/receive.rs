@@ -12,7 +12,7 @@ use tertulia_base::env::run_cpu_bound;
 use tertulia_base::limits::{LEASE_SECONDS_MAX, OPERATION_TIMEOUT};
 use tertulia_base::memory::Reservation;
 use tertulia_broker::{ReceiveRequest, ReceivedMessage, Source};
-use tertulia_dto::scalars::format_uuid;
+use tertulia_dto::convert::format_uuid;
 use tertulia_httpd::in_flight::SlotHandle;
 use tertulia_protocol::settings::QueueConfig;
 use tertulia_request::params::IdempotencyKey;

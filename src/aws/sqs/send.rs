@@ -10,7 +10,7 @@ use tertulia_base::env::run_cpu_bound;
 use tertulia_base::limits::{AWS_TRACE_HEADER_CHARS_MAX, KEY_CHARS_MAX};
 use tertulia_broker::messages::send::Due;
 use tertulia_broker::{BrokerError, Durability, Outcome, OutgoingMessage, SendStatus};
-use tertulia_dto::scalars::format_uuid;
+use tertulia_dto::convert::format_uuid;
 use tertulia_protocol::settings::QueueConfig;
 
 const DELAY_SECONDS_MAX: i32 = 900;

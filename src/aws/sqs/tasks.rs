@@ -10,7 +10,7 @@ use tertulia_base::ids::MoveTaskId;
 use tertulia_broker::BrokerError;
 use tertulia_broker::messages::move_tasks::HISTORY_MAX;
 use tertulia_broker::messages::moves::TARGET_NOT_FOUND;
-use tertulia_dto::scalars::format_uuid;
+use tertulia_dto::convert::format_uuid;
 use tertulia_protocol::record::{MoveTask, MoveTaskState};
 
 /// The highest rate limit that SQS accepts, in messages per second.

@@ -65,7 +65,7 @@ pub(super) async fn authenticate(
         Err(problem) => Err(problem),
     };
     let reason_if_rejected = match &caller {
-        Err(problem) if !problem.retryable => CloseReason::Unauthenticated,
+        Err(problem) if !problem.body.retryable => CloseReason::Unauthenticated,
         _ => CloseReason::Overloaded,
     };
     let admitted = caller.and_then(|caller| AdmittedCaller::admit(caller, context));

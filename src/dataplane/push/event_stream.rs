@@ -13,7 +13,7 @@ use tertulia_base::limits;
 use tertulia_base::memory::attach_reservation;
 use tertulia_broker::messages::consumers::ConsumerOptions;
 use tertulia_broker::{CloseMode, Consumer, FlowControl, SourceName, StopReason};
-use tertulia_dto::messages::ReceivedMessage;
+use tertulia_dto::convert::FromBroker;
 use tertulia_dto::problem::Problem;
 use tertulia_httpd::stall::{BusyProbe, StallExemption};
 use tertulia_request::auth::Auth;
@@ -23,6 +23,7 @@ use tertulia_request::params::{
     TopicSegment,
 };
 use tertulia_request::push_slots::PushSlot;
+use tertulia_types::messages::ReceivedMessage;
 
 /// The handlers for the `…/stream` routes and for `/consumers`.
 pub struct MessageStreamRoutes;
@@ -138,7 +139,9 @@ fn events(feed: EventFeed) -> impl Stream<Item = io::Result<Bytes>> + Send {
                     Err(_) => ":\n\n".to_owned(),
                     Ok(Ok(mut message)) => {
                         memory = message.memory.take();
-                        run_cpu_bound(message.content.size(), || message_event(&message.into()))
+                        run_cpu_bound(message.content.size(), || {
+                            message_event(&ReceivedMessage::from_broker(message))
+                        })
                     }
                     Ok(Err(stop_reason)) => {
                         feed.state = FeedState::Closing;
@@ -174,7 +177,7 @@ pub(super) fn closing_event(stop_reason: StopReason) -> String {
     let reason = match stop_reason {
         StopReason::Stopping => "stopping".to_owned(),
         StopReason::Cancelled => "cancelled".to_owned(),
-        StopReason::Rejected(error) => Problem::from(error).code,
+        StopReason::Rejected(error) => Problem::from(error).body.code,
     };
     format!("event: closing\ndata: {{\"reason\":\"{reason}\"}}\n\n")
 }

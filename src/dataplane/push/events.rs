@@ -8,12 +8,13 @@ use poem_openapi::OpenApi;
 use serde::Serialize;
 use tertulia_broker::StopReason;
 use tertulia_broker::stats::Watcher;
-use tertulia_dto::operations::ClusterView;
+use tertulia_dto::convert::FromBroker;
 use tertulia_dto::problem::Problem;
-use tertulia_dto::stats::StatsSample;
 use tertulia_request::auth::Auth;
 use tertulia_request::body::EventStream;
 use tertulia_request::push_slots::PushSlot;
+use tertulia_types::operations::ClusterView;
+use tertulia_types::stats::StatsSample;
 
 /// The handler for `/events`.
 pub struct EventRoutes;
@@ -50,8 +51,8 @@ impl StatsFeed {
     async fn next(&mut self) -> Result<String, StopReason> {
         let totals =
             self.watcher.next().await.map_err(StopReason::Rejected)?.ok_or(StopReason::Stopping)?;
-        let mut text = event("stats", &StatsSample::from(totals));
-        let cluster = event("cluster", &ClusterView::from(self.watcher.cluster().await));
+        let mut text = event("stats", &StatsSample::from_broker(totals));
+        let cluster = event("cluster", &ClusterView::from_broker(self.watcher.cluster().await));
         if cluster != self.last_cluster_event {
             text.push_str(&cluster);
             self.last_cluster_event = cluster;

@@ -1,22 +1,21 @@
 //! WebSocket frames. Request frames contain JSON and are validated like REST request bodies.
 //! Response frames carry the same bodies and problems as REST responses.
 
-use serde::de::{self, DeserializeOwned, IgnoredAny, Unexpected, Visitor};
+use serde::de::{self, IgnoredAny, Unexpected, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use std::fmt;
 use tertulia_base::limits;
 use tertulia_base::names::{QueueName, SubscriptionName, TopicName};
 use tertulia_broker::SourceName;
-use tertulia_dto::codes;
 use tertulia_dto::decode::decode;
-use tertulia_dto::messages::{OutgoingMessage, ReceivedMessage, SendRequest};
-use tertulia_dto::non_null;
-use tertulia_dto::objects::objects;
 use tertulia_dto::problem::Problem;
-use tertulia_dto::scalars::Secret;
-use tertulia_dto::settlements::ReleaseOutcome;
 use tertulia_dto::validate::{Bound, Constraint, Validate, Violations, bound};
 use tertulia_request::params::IdempotencyKey;
+use tertulia_types::codes;
+use tertulia_types::messages::{OutgoingMessage, ReceivedMessage, SendRequest};
+use tertulia_types::objects::{non_null, objects};
+use tertulia_types::scalars::Secret;
+use tertulia_types::settlements::ReleaseOutcome;
 
 /// The maximum length of a string `ref`, in characters.
 const REF_CHARS_MAX: usize = 128;
@@ -122,10 +121,7 @@ pub(super) fn parse(text: &str) -> (Option<Reference>, Result<Op, Problem>) {
     (Some(envelope.reference), op)
 }
 
-fn decode_op<T: DeserializeOwned + Validate>(
-    text: &str,
-    op: impl Fn(T) -> Op,
-) -> Result<Op, Problem> {
+fn decode_op<T: Validate>(text: &str, op: impl Fn(T) -> Op) -> Result<Op, Problem> {
     decode(text.as_bytes()).map(op)
 }
 
@@ -316,10 +312,10 @@ struct ResponseFrame<'a, T> {
 /// The result of a successful operation, which determines the response's status and body type.
 pub(super) enum FrameResult {
     NoContent,
-    Sent(tertulia_dto::messages::SendResponse),
-    Published(tertulia_dto::publish::PublishResponse),
+    Sent(tertulia_types::messages::SendResponse),
+    Published(tertulia_types::publish::PublishResponse),
     Consumer(SubscribeResponse),
-    Lease(tertulia_dto::settlements::LeaseView),
+    Lease(tertulia_types::settlements::LeaseView),
 }
 
 /// The response body for `subscribe`.
@@ -350,7 +346,7 @@ pub(super) fn encode_response(
             to_json(&ResponseFrame { reference, status: 200, body: Some(body) })
         }
         Err(problem) => {
-            to_json(&ResponseFrame { reference, status: problem.status, body: Some(problem) })
+            to_json(&ResponseFrame { reference, status: problem.body.status, body: Some(problem) })
         }
     }
 }

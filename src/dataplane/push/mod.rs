@@ -19,7 +19,7 @@ use tertulia_request::context::RequestContext;
 
 /// Fills in the request id and the node of a problem that is sent in a frame.
 fn with_request_info(mut problem: Problem, context: &RequestContext) -> Problem {
-    problem.request_id.clone_from(&context.request_id);
-    problem.node.clone_from(&context.app.node);
+    problem.body.request_id.clone_from(&context.request_id);
+    problem.body.node.clone_from(&context.app.node);
     problem
 }

@@ -8,8 +8,9 @@ use crate::topic_messages::publish_response;
 use std::sync::Arc;
 use tertulia_broker::error::BrokerError;
 use tertulia_broker::{Action, Broker, Caller, Durability, Settlement, Source};
+use tertulia_dto::convert::IntoBroker;
 use tertulia_dto::problem::Problem;
-use tertulia_dto::settlements::{LeaseView, release_settlement};
+use tertulia_dto::settlements::{lease_view, release_settlement};
 
 /// Converts a broker error to a problem. An error that names the `Idempotency-Key` header is
 /// changed to name the frame's `idempotency_key` field.
@@ -29,7 +30,7 @@ fn to_frame_problem(error: BrokerError) -> Problem {
 
 /// Writes an audit record if a settlement was denied.
 fn log_settle_denial(caller: &Caller, source: Source<'_>, problem: &Problem) {
-    if problem.status == 403 {
+    if problem.body.status == 403 {
         source.log_denial(caller, "settle", &BrokerError::Forbidden { required: "receive" });
     }
 }
@@ -53,7 +54,7 @@ pub(super) async fn execute(
     };
     match op {
         Op::Send(frame) => {
-            let messages = frame.messages.into_iter().map(Into::into).collect();
+            let messages = frame.messages.into_iter().map(IntoBroker::into_broker).collect();
             let key = frame.idempotency_key.as_deref();
             let result =
                 broker.messages.send(caller, &frame.queue, messages, Durability::Quorum, key).await;
@@ -63,7 +64,7 @@ pub(super) async fn execute(
                 .map_err(|problem| problem.with_name("queue", &frame.queue))
         }
         Op::Publish(frame) => {
-            let messages = frame.messages.into_iter().map(Into::into).collect();
+            let messages = frame.messages.into_iter().map(IntoBroker::into_broker).collect();
             let durability = Durability::Quorum;
             let key = frame.idempotency_key.as_deref();
             let publish =
@@ -86,7 +87,7 @@ pub(super) async fn execute(
             let action = Action::Extend { lease_seconds: frame.lease_seconds };
             let settlement = Settlement::new(frame.receipt.clone(), action);
             let lease = settle(settlement).await?.ok_or_else(frames::internal_error)?;
-            Ok(FrameResult::Lease(LeaseView::new(frame.receipt, &lease)))
+            Ok(FrameResult::Lease(lease_view(frame.receipt, &lease)))
         }
         _ => Err(frames::internal_error()),
     }

@@ -28,6 +28,7 @@ use tertulia_broker::Caller;
 use tertulia_broker::error::BrokerError;
 use tertulia_broker::messages::consumers::{ConsumerOptions, Handle};
 use tertulia_broker::{CloseMode, Consumer, FlowControl, ReceivedMessage, StopReason};
+use tertulia_dto::convert::FromBroker;
 use tertulia_dto::problem::{Problem, from_error};
 use tertulia_httpd::in_flight::{SlotHandle, SlotPermit, TooManyRequests};
 use tertulia_httpd::stall::{BusyProbe, StallExemption};
@@ -294,7 +295,7 @@ impl WebSocketSession {
             Ok(mut message) => {
                 let memory = message.memory.take();
                 let text = run_cpu_bound(message.content.size(), || {
-                    frames::encode_message(&format!("c{id}"), &message.into())
+                    frames::encode_message(&format!("c{id}"), &FromBroker::from_broker(message))
                 });
                 self.outbox.push(Message::text(text), memory);
                 if self.outbox.is_full() {

@@ -28,8 +28,9 @@ use tertulia_base::shares::FairPool;
 use tertulia_base::tasks::{TaskRunner, Wake};
 use tertulia_broker::ReceivedMessage;
 use tertulia_broker::messages::webhooks::{Call, CallOutcome, WebhookClient};
-use tertulia_dto::messages::ReceivedMessage as MessageBody;
+use tertulia_dto::convert::FromBroker;
 use tertulia_net::membership::Members;
+use tertulia_types::messages::ReceivedMessage as MessageBody;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_rustls::TlsConnector;
@@ -207,7 +208,8 @@ impl WebhookClient for Client {
         Box::pin(async move {
             let _memory = message.memory.take();
             let size = message.content.size();
-            let body = run_cpu_bound(size, || serde_json::to_vec(&MessageBody::from(message)));
+            let body =
+                run_cpu_bound(size, || serde_json::to_vec(&MessageBody::from_broker(message)));
             let result = match body {
                 Ok(body) => self.post(&call, body.into()).await,
                 Err(error) => Err(error.to_string()),

@@ -1,7 +1,7 @@
 //! The entries of the operations table, in document order.
 
 use super::{AccessRule, Operation};
-use tertulia_dto::codes;
+use tertulia_types::codes;
 
 macro_rules! operations {
     ($($id:ident $method:ident $path:literal $tag:ident $access:ident$(($permission:literal))?;

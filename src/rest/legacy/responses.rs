@@ -104,9 +104,9 @@ impl From<BrokerError> for MomError {
 impl From<Problem> for MomError {
     /// Keeps the problem's status, except that 422 becomes 400.
     fn from(problem: Problem) -> Self {
-        let status = u16::try_from(problem.status).unwrap_or(500);
-        let field = problem.errors.as_ref().and_then(|errors| errors.first());
-        let message = match (problem.code.as_str(), field) {
+        let status = u16::try_from(problem.body.status).unwrap_or(500);
+        let field = problem.body.errors.as_ref().and_then(|errors| errors.first());
+        let message = match (problem.body.code.as_str(), field) {
             ("validation-failed", Some(field)) => validation_message(&field.field, &field.code),
             (code, _) => problem_message(code),
         };
@@ -115,7 +115,7 @@ impl From<Problem> for MomError {
             None => message.to_owned(),
         };
         let status = if status == 422 { 400 } else { status };
-        Self { status, message, retry_after: problem.retry_after_seconds }
+        Self { status, message, retry_after: problem.body.retry_after_seconds }
     }
 }
 

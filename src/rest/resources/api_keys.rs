@@ -1,13 +1,14 @@
 //! Creating, listing and deleting API keys.
 
 use poem_openapi::OpenApi;
-use tertulia_dto::api_keys::{ApiKeyCreated, ApiKeyPage, ApiKeyRequest, ApiKeyView};
+use tertulia_dto::api_keys::{api_key_created, name_limits};
+use tertulia_dto::convert::{FromBroker, IntoBroker, to_page};
 use tertulia_dto::problem::Problem;
-use tertulia_dto::scalars::Secret;
-use tertulia_protocol::record::Permission;
 use tertulia_request::auth::Auth;
 use tertulia_request::body::{EmptyResponse, JsonBody, JsonResponse};
 use tertulia_request::params::{ApiKeySegment, Cursor, Limit, Path, Query};
+use tertulia_types::api_keys::{ApiKeyCreated, ApiKeyPage, ApiKeyRequest, ApiKeyView};
+use tertulia_types::scalars::Secret;
 
 /// Handlers for `/api-keys`.
 pub struct ApiKeyRoutes;
@@ -21,17 +22,17 @@ impl ApiKeyRoutes {
         auth: Auth,
         body: JsonBody<ApiKeyRequest>,
     ) -> Result<JsonResponse<ApiKeyCreated>, Problem> {
-        let names = body.0.name_limits();
+        let names = name_limits(&body.0);
         let ApiKeyRequest { name, expires_at, scopes, .. } = body.0;
         let expires_at_ms = expires_at.map(|time| time.0);
-        let scopes = scopes.map(|scopes| scopes.into_iter().map(Permission::from).collect());
+        let scopes = scopes.map(|scopes| scopes.into_iter().map(IntoBroker::into_broker).collect());
         let broker = &auth.app.broker;
         let (secret, key) = broker
             .access
             .create_limited_api_key(&auth.caller, &name, expires_at_ms, scopes, names)
             .await?;
         let secret_access_key = Secret::new(broker.access.secret_access_key(&key)?.as_str());
-        let created = ApiKeyCreated::new(Secret::new(secret.as_str()), secret_access_key, key);
+        let created = api_key_created(Secret::new(secret.as_str()), secret_access_key, key);
         Ok(JsonResponse::created(created))
     }
 
@@ -48,7 +49,7 @@ impl ApiKeyRoutes {
         let broker = &auth.app.broker;
         let page =
             broker.access.list_api_keys(&auth.caller, "me", cursor.text(), limit.get()).await?;
-        Ok(JsonResponse::ok(ApiKeyPage::from_page(page, ApiKeyView::from)))
+        Ok(JsonResponse::ok(to_page(page, ApiKeyView::from_broker)))
     }
 
     /// Delete an API key

@@ -2,12 +2,13 @@
 
 use poem_openapi::OpenApi;
 use tertulia_dto::backup::{
-    DefinitionsExport, DefinitionsExportRequest, DefinitionsImportRequest, ExportedDefinitions,
-    ExportedMessage, MessagesExport, MessagesExportRequest, MessagesImportRequest,
+    DefinitionsExport, DefinitionsImportRequest, ExportedDefinitions, ExportedMessage,
+    MessagesExport, MessagesImportRequest, stream_name,
 };
 use tertulia_dto::problem::Problem;
 use tertulia_request::auth::Auth;
 use tertulia_request::body::{EmptyResponse, JsonBody, JsonResponse};
+use tertulia_types::backup::{DefinitionsExportRequest, MessagesExportRequest};
 
 /// Handlers for `/definitions` and `/backup`.
 pub struct BackupRoutes;
@@ -52,7 +53,7 @@ impl BackupRoutes {
         body: JsonBody<MessagesExportRequest>,
     ) -> Result<JsonResponse<MessagesExport>, Problem> {
         let MessagesExportRequest { kind, name, moved_since_ms, cursor } = &body.0;
-        let name = kind.with_name(name);
+        let name = stream_name(*kind, name);
         let since_ms = moved_since_ms.map(i64::unsigned_abs);
         let backups = &auth.app.broker.backups;
         let future = backups.export_messages(&auth.caller, name, since_ms, cursor.as_deref());
@@ -70,7 +71,7 @@ impl BackupRoutes {
         body: JsonBody<MessagesImportRequest>,
     ) -> Result<EmptyResponse, Problem> {
         let MessagesImportRequest { kind, name, restore_id, first_index, messages } = body.0;
-        let name = kind.with_name(&name);
+        let name = stream_name(kind, &name);
         let start = (&*restore_id, first_index.unsigned_abs());
         let messages = messages.into_iter().map(|it| it.0).collect();
         auth.app.broker.backups.import_messages(&auth.caller, name, start, messages).await?;

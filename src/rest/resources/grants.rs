@@ -2,15 +2,15 @@
 //! pattern.
 
 use poem_openapi::OpenApi;
-use tertulia_dto::grants::{GrantKind, GrantPage, GrantRequest, GrantView};
+use tertulia_dto::convert::{FromBroker, IntoBroker, to_page};
 use tertulia_dto::problem::Problem;
-use tertulia_dto::scalars::Pattern;
-use tertulia_protocol::record::{Kind, Permission};
 use tertulia_request::auth::Auth;
 use tertulia_request::body::{EmptyResponse, JsonBody, JsonResponse};
 use tertulia_request::params::{
     Cursor, Grantee, GranteeSegment, Grantor, Limit, Path, Query, QueueSegment,
 };
+use tertulia_types::grants::{GrantKind, GrantPage, GrantRequest, GrantView};
+use tertulia_types::scalars::Pattern;
 
 /// Handlers for `/queues/{queue}/grants` and `/users/{username}/grants`.
 pub struct GrantRoutes;
@@ -33,7 +33,7 @@ impl GrantRoutes {
         let name = &queue.0.0;
         let page =
             broker.objects.list_grants(&auth.caller, name, cursor.text(), limit.get()).await?;
-        Ok(JsonResponse::ok(GrantPage::from_page(page, GrantView::from)))
+        Ok(JsonResponse::ok(to_page(page, GrantView::from_broker)))
     }
 
     /// Grant permissions on a queue
@@ -51,14 +51,14 @@ impl GrantRoutes {
         username: Path<GranteeSegment>,
         body: JsonBody<GrantRequest>,
     ) -> Result<JsonResponse<GrantView>, Problem> {
-        let permissions = body.0.permissions.into_iter().map(Permission::from);
+        let permissions = body.0.permissions.into_iter().map(IntoBroker::into_broker);
         let broker = &auth.app.broker;
         let caller = &auth.caller;
         let grant = broker
             .objects
             .put_grant(caller, &queue.0.0, &username.0.0, permissions.collect())
             .await?;
-        Ok(JsonResponse::ok(grant.into()))
+        Ok(JsonResponse::ok(GrantView::from_broker(grant)))
     }
 
     /// Revoke permissions on a queue
@@ -94,7 +94,7 @@ impl GrantRoutes {
         let objects = &auth.app.broker.objects;
         let owner = &username.0.0;
         let page = objects.list_pattern_grants(&auth.caller, owner, cursor.text(), limit.get());
-        Ok(JsonResponse::ok(GrantPage::from_page(page.await?, GrantView::from)))
+        Ok(JsonResponse::ok(to_page(page.await?, GrantView::from_broker)))
     }
 
     /// Grant permissions by pattern
@@ -118,10 +118,10 @@ impl GrantRoutes {
         kind: Query<GrantKind>,
         body: JsonBody<GrantRequest>,
     ) -> Result<JsonResponse<GrantView>, Problem> {
-        let permissions = body.0.permissions.into_iter().map(Permission::from);
+        let permissions = body.0.permissions.into_iter().map(IntoBroker::into_broker);
         let objects = &auth.app.broker.objects;
         let owner = &username.0.0;
-        let kind = kind.0.map(Kind::from);
+        let kind = kind.0.map(IntoBroker::into_broker);
         let grant = objects
             .put_pattern_grant(
                 &auth.caller,
@@ -132,7 +132,7 @@ impl GrantRoutes {
                 permissions.collect(),
             )
             .await?;
-        Ok(JsonResponse::ok(grant.into()))
+        Ok(JsonResponse::ok(GrantView::from_broker(grant)))
     }
 
     /// Revoke a pattern grant
@@ -156,7 +156,7 @@ impl GrantRoutes {
     ) -> Result<EmptyResponse, Problem> {
         let objects = &auth.app.broker.objects;
         let owner = &username.0.0;
-        let kind = kind.0.map(Kind::from);
+        let kind = kind.0.map(IntoBroker::into_broker);
         objects.delete_pattern_grant(&auth.caller, owner, &pattern.0.0, &grantee.0.0, kind).await?;
         Ok(EmptyResponse::no_content())
     }

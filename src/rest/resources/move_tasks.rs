@@ -2,11 +2,12 @@
 
 use poem_openapi::OpenApi;
 use tertulia_dataplane::browse::move_problem;
-use tertulia_dto::move_tasks::{MoveTaskList, MoveTaskRequest, MoveTaskView};
+use tertulia_dto::convert::FromBroker;
 use tertulia_dto::problem::Problem;
 use tertulia_request::auth::Auth;
 use tertulia_request::body::{JsonBody, JsonResponse};
 use tertulia_request::params::{Path, QueueSegment, TaskSegment};
+use tertulia_types::move_tasks::{MoveTaskList, MoveTaskRequest, MoveTaskView};
 
 /// Handlers for `/queues/{queue}/move-tasks`.
 pub struct MoveTaskRoutes;
@@ -28,7 +29,7 @@ impl MoveTaskRoutes {
         let rate = rate.map(i32::unsigned_abs);
         let future = messages.start_move_task(&auth.caller, (&queue.0.0, to), rate);
         let task = future.await.map_err(|error| move_problem(error, to))?;
-        Ok(JsonResponse::created(task.into()))
+        Ok(JsonResponse::created(MoveTaskView::from_broker(task)))
     }
 
     /// List move tasks
@@ -40,7 +41,7 @@ impl MoveTaskRoutes {
         queue: Path<QueueSegment>,
     ) -> Result<JsonResponse<MoveTaskList>, Problem> {
         let future = auth.app.broker.messages.list_move_tasks(&auth.caller, &queue.0.0);
-        let items = future.await?.into_iter().map(MoveTaskView::from).collect();
+        let items = future.await?.into_iter().map(MoveTaskView::from_broker).collect();
         Ok(JsonResponse::ok(MoveTaskList { items }))
     }
 
@@ -60,6 +61,6 @@ impl MoveTaskRoutes {
     ) -> Result<JsonResponse<MoveTaskView>, Problem> {
         let messages = &auth.app.broker.messages;
         let future = messages.cancel_move_task(&auth.caller, &queue.0.0, &task_id.0.0);
-        Ok(JsonResponse::ok(future.await?.into()))
+        Ok(JsonResponse::ok(MoveTaskView::from_broker(future.await?)))
     }
 }

@@ -2,16 +2,16 @@
 
 use poem_openapi::OpenApi;
 use tertulia_base::ids::NodeId;
-use tertulia_dto::layout::{LayoutChange, LayoutChangeRequest, LayoutView};
-use tertulia_dto::ok_to_stop::StopCheck;
-use tertulia_dto::operations::{
-    ClusterView, Liveness, Readiness, TaskPage, TaskView, UpgradeResult,
-};
+use tertulia_dto::convert::{FromBroker, IntoBroker, to_page};
+use tertulia_dto::operations::task_view;
 use tertulia_dto::problem::Problem;
 use tertulia_request::auth::Auth;
 use tertulia_request::body::{EmptyResponse, JsonBody, JsonResponse, MetricsResponse};
 use tertulia_request::context::RequestContext;
 use tertulia_request::params::Path;
+use tertulia_types::layout::{LayoutChange, LayoutChangeRequest, LayoutView};
+use tertulia_types::ok_to_stop::StopCheck;
+use tertulia_types::operations::{ClusterView, Liveness, Readiness, TaskPage, UpgradeResult};
 
 /// Handlers for `/v1/cluster`, the probes and `/metrics`.
 pub struct OperatorRoutes;
@@ -21,13 +21,15 @@ impl OperatorRoutes {
     /// Get the cluster's nodes and their health
     #[oai(path = "/v1/cluster", method = "get", operation_id = "get_cluster")]
     async fn cluster(&self, auth: Auth) -> JsonResponse<ClusterView> {
-        JsonResponse::ok(auth.app.broker.cluster.state_for(&auth.caller).await.into())
+        let state = auth.app.broker.cluster.state_for(&auth.caller).await;
+        JsonResponse::ok(ClusterView::from_broker(state))
     }
 
     /// Get the cluster layout
     #[oai(path = "/v1/cluster/layout", method = "get", operation_id = "get_layout")]
     async fn layout(&self, auth: Auth) -> Result<JsonResponse<LayoutView>, Problem> {
-        Ok(JsonResponse::ok(auth.app.broker.cluster.layout(&auth.caller).await?.into()))
+        let layout = auth.app.broker.cluster.layout(&auth.caller).await?;
+        Ok(JsonResponse::ok(LayoutView::from_broker(layout)))
     }
 
     /// Change the cluster layout
@@ -37,8 +39,9 @@ impl OperatorRoutes {
         auth: Auth,
         body: JsonBody<LayoutChangeRequest>,
     ) -> Result<JsonResponse<LayoutChange>, Problem> {
-        let request = body.0.to_change_request();
-        let change = auth.app.broker.cluster.change_layout(&auth.caller, request).await?.into();
+        let request = body.0.into_broker();
+        let change = auth.app.broker.cluster.change_layout(&auth.caller, request).await?;
+        let change = LayoutChange::from_broker(change);
         Ok(if request.is_dry_run {
             JsonResponse::ok(change)
         } else {
@@ -49,7 +52,8 @@ impl OperatorRoutes {
     /// Raise the cluster's format level
     #[oai(path = "/v1/cluster/upgrade", method = "post", operation_id = "upgrade_cluster")]
     async fn upgrade(&self, auth: Auth) -> Result<JsonResponse<UpgradeResult>, Problem> {
-        Ok(JsonResponse::ok(auth.app.broker.cluster.upgrade(&auth.caller).await?.into()))
+        let upgrade = auth.app.broker.cluster.upgrade(&auth.caller).await?;
+        Ok(JsonResponse::ok(UpgradeResult::from_broker(upgrade)))
     }
 
     /// Clear the reports of data loss
@@ -72,14 +76,14 @@ impl OperatorRoutes {
         node: Path<NodeId>,
     ) -> Result<JsonResponse<StopCheck>, Problem> {
         let impact = auth.app.broker.cluster.stop_impact(&auth.caller, node.0).await?;
-        Ok(JsonResponse::ok(impact.into()))
+        Ok(JsonResponse::ok(StopCheck::from_broker(impact)))
     }
 
     /// List the node's background tasks
     #[oai(path = "/v1/cluster/tasks", method = "get", operation_id = "list_tasks")]
     async fn tasks(&self, auth: Auth) -> Result<JsonResponse<TaskPage>, Problem> {
         let page = auth.app.broker.cluster.list_tasks(&auth.caller).await?;
-        Ok(JsonResponse::ok(TaskPage::from_page(page, TaskView::from)))
+        Ok(JsonResponse::ok(to_page(page, |(name, task)| task_view(name, task))))
     }
 
     /// Check liveness

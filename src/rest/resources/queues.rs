@@ -2,14 +2,17 @@
 
 use poem_openapi::OpenApi;
 use tertulia_broker::{DeletionOutcome, Entry, MessagePolicy};
+use tertulia_dto::convert::{FromBroker, IntoBroker, to_page};
 use tertulia_dto::problem::Problem;
-use tertulia_dto::queues::{
-    DeletionMode, QueueConfig, QueueInclude, QueuePage, QueueView, TagChange,
-};
+use tertulia_dto::queues::queue_view;
 use tertulia_protocol::record::Queue;
 use tertulia_request::auth::Auth;
 use tertulia_request::body::{EmptyResponse, JsonBody, JsonResponse};
 use tertulia_request::params::{Cursor, IfMatch, Limit, Owner, Path, Prefix, Query, QueueSegment};
+use tertulia_types::browse::QueueStats;
+use tertulia_types::queues::{
+    DeletionMode, QueueConfig, QueueInclude, QueuePage, QueueView, TagChange,
+};
 
 /// Handlers for `/queues`.
 pub struct QueueRoutes;
@@ -27,7 +30,7 @@ impl QueueRoutes {
     ) -> Result<JsonResponse<QueueView>, Problem> {
         let broker = &auth.app.broker;
         let (created, entry) =
-            broker.objects.put_queue(&auth.caller, &queue.0.0, body.0.settings.0).await?;
+            broker.objects.put_queue(&auth.caller, &queue.0.0, body.0.into_broker()).await?;
         Ok(queue_response(
             if created { JsonResponse::created } else { JsonResponse::ok },
             &auth,
@@ -69,10 +72,10 @@ impl QueueRoutes {
         }
         let mut stats = stats.into_iter();
         let item = |entry| QueueView {
-            stats: stats.next().flatten().map(Into::into),
-            ..QueueView::new(broker, caller, entry)
+            stats: stats.next().flatten().map(QueueStats::from_broker),
+            ..queue_view(broker, caller, entry)
         };
-        Ok(JsonResponse::ok(QueuePage::from_page(page, item)))
+        Ok(JsonResponse::ok(to_page(page, item)))
     }
 
     /// Get a queue
@@ -85,11 +88,10 @@ impl QueueRoutes {
     ) -> Result<JsonResponse<QueueView>, Problem> {
         let broker = &auth.app.broker;
         let entry = broker.objects.get_queue(&auth.caller, &queue.0.0).await?;
-        let stats = Some(broker.messages.queue_stats(&entry).await?.into());
+        let stats = Some(QueueStats::from_broker(broker.messages.queue_stats(&entry).await?));
         let blocked = broker.messages.blocked_links(entry.record.generation).await.pop();
         let status_detail = blocked.map(|it| it.reason);
-        let view =
-            QueueView { stats, status_detail, ..QueueView::new(broker, &auth.caller, entry) };
+        let view = QueueView { stats, status_detail, ..queue_view(broker, &auth.caller, entry) };
         let etag = view.etag.clone();
         Ok(JsonResponse::ok(view).etag(&etag))
     }
@@ -108,7 +110,7 @@ impl QueueRoutes {
     ) -> Result<JsonResponse<QueueView>, Problem> {
         let broker = &auth.app.broker;
         let name = &queue.0.0;
-        let change = body.0.settings.0;
+        let change = body.0.into_broker();
         let entry =
             broker.objects.update_queue(&auth.caller, name, change, if_match.etag()).await?;
         Ok(queue_response(JsonResponse::ok, &auth, entry))
@@ -169,7 +171,7 @@ fn queue_response(
     auth: &Auth,
     entry: Entry<Queue>,
 ) -> JsonResponse<QueueView> {
-    let view = QueueView::new(&auth.app.broker, &auth.caller, entry);
+    let view = queue_view(&auth.app.broker, &auth.caller, entry);
     let etag = view.etag.clone();
     respond(view).etag(&etag)
 }

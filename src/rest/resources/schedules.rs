@@ -2,11 +2,12 @@
 
 use poem_openapi::OpenApi;
 use tertulia_broker::messages::schedules::{ParentName, ScheduleInfo};
+use tertulia_dto::convert::{FromBroker, IntoBroker};
 use tertulia_dto::problem::Problem;
-use tertulia_dto::schedules::{ScheduleConfig, ScheduleList, ScheduleView};
 use tertulia_request::auth::Auth;
 use tertulia_request::body::{EmptyResponse, JsonBody, JsonResponse};
 use tertulia_request::params::{IfMatch, Path, QueueSegment, ScheduleSegment, TopicSegment};
+use tertulia_types::schedules::{ScheduleConfig, ScheduleList, ScheduleView};
 
 /// The queue or topic of a schedule, and the schedule's name.
 type Names<'a> = (ParentName<'a>, &'a str);
@@ -200,14 +201,16 @@ impl TopicScheduleRoutes {
 
 async fn put(auth: &Auth, names: Names<'_>, body: ScheduleConfig) -> Result<ViewResponse, Problem> {
     let messages = &auth.app.broker.messages;
-    let change = body.into();
+    let change = body.into_broker();
     let (is_created, info) = messages.put_schedule(&auth.caller, names, &change).await?;
     Ok(with_etag(if is_created { JsonResponse::created } else { JsonResponse::ok }, info))
 }
 
 async fn list(auth: &Auth, parent: ParentName<'_>) -> Result<JsonResponse<ScheduleList>, Problem> {
     let schedules = auth.app.broker.messages.list_schedules(&auth.caller, parent).await?;
-    Ok(JsonResponse::ok(ScheduleList { items: schedules.into_iter().map(Into::into).collect() }))
+    Ok(JsonResponse::ok(ScheduleList {
+        items: schedules.into_iter().map(ScheduleView::from_broker).collect(),
+    }))
 }
 
 async fn get(auth: &Auth, names: Names<'_>) -> Result<ViewResponse, Problem> {
@@ -222,7 +225,7 @@ async fn update(
     body: ScheduleConfig,
 ) -> Result<ViewResponse, Problem> {
     let messages = &auth.app.broker.messages;
-    let change = body.into();
+    let change = body.into_broker();
     let info = messages.update_schedule(&auth.caller, names, &change, if_match).await?;
     Ok(with_etag(JsonResponse::ok, info))
 }
@@ -237,7 +240,7 @@ async fn delete(
 }
 
 fn with_etag(respond: fn(ScheduleView) -> ViewResponse, info: ScheduleInfo) -> ViewResponse {
-    let view = ScheduleView::from(info);
+    let view = ScheduleView::from_broker(info);
     let etag = view.etag.clone();
     respond(view).etag(&etag)
 }

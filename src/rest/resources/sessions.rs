@@ -1,13 +1,15 @@
 //! Logging in and out, and listing and revoking sessions.
 
 use poem_openapi::OpenApi;
-use tertulia_broker::{Credential, SessionOptions};
+use tertulia_broker::Credential;
+use tertulia_dto::convert::{FromBroker, to_page};
 use tertulia_dto::problem::Problem;
-use tertulia_dto::sessions::{SessionCreated, SessionPage, SessionRequest, SessionView};
+use tertulia_dto::sessions::{session_options, session_view};
 use tertulia_request::auth::Auth;
 use tertulia_request::body::{EmptyResponse, JsonBody, JsonResponse};
 use tertulia_request::context::RequestContext;
 use tertulia_request::params::{Cursor, Limit, Path, Query, SessionSegment};
+use tertulia_types::sessions::{SessionCreated, SessionPage, SessionRequest};
 
 /// Handlers for `/sessions`.
 pub struct SessionRoutes;
@@ -23,15 +25,12 @@ impl SessionRoutes {
     ) -> Result<JsonResponse<SessionCreated>, Problem> {
         let request = body.0;
         let broker = &ctx.app.broker;
-        let options = SessionOptions {
-            ttl_seconds: request.ttl_or_default(),
-            is_address_bound: request.bind_ip.unwrap_or(false),
-        };
+        let options = session_options(&request);
         let name = &request.username;
         let password = request.password.as_str();
         let session = broker.access.log_in(name, password, options, ctx.origin()).await?;
         let _ = ctx.user.set(session.user_name.clone());
-        Ok(JsonResponse::created(session.into()))
+        Ok(JsonResponse::created(SessionCreated::from_broker(session)))
     }
 
     /// List your sessions
@@ -79,5 +78,5 @@ pub(super) async fn list(
         _ => None,
     };
     let page = auth.app.broker.access.list_sessions(&auth.caller, username, cursor, limit).await?;
-    Ok(JsonResponse::ok(SessionPage::from_page(page, |session| SessionView::new(session, current))))
+    Ok(JsonResponse::ok(to_page(page, |session| session_view(session, current))))
 }

@@ -3,13 +3,15 @@
 use poem_openapi::OpenApi;
 use tertulia_broker::Source;
 use tertulia_broker::stats::{StatsQuery, StatsScope};
+use tertulia_dto::convert::{FromBroker, IntoBroker};
 use tertulia_dto::problem::Problem;
-use tertulia_dto::stats::{ResourceKind, StatsHistory, StatsPage, StatsSort};
+use tertulia_dto::stats::stats_page;
 use tertulia_request::auth::Auth;
 use tertulia_request::body::JsonResponse;
 use tertulia_request::params::{
     Cursor, Limit, Path, Query, QueueSegment, Search, SubscriptionSegment, TopicSegment,
 };
+use tertulia_types::stats::{ResourceKind, StatsHistory, StatsPage, StatsSort};
 
 /// Handlers for `/stats` and `…/stats/history`.
 pub struct StatsRoutes;
@@ -33,15 +35,15 @@ impl StatsRoutes {
         cursor: Query<Cursor>,
     ) -> Result<JsonResponse<StatsPage>, Problem> {
         let query = StatsQuery {
-            kind: kind.0.map(Into::into),
+            kind: kind.0.map(IntoBroker::into_broker),
             search: search.text().unwrap_or_default().to_owned(),
-            sort: sort.0.map(Into::into).unwrap_or_default(),
+            sort: sort.0.map(IntoBroker::into_broker).unwrap_or_default(),
             cursor: cursor.text().map(str::to_owned),
             limit: limit.get(),
         };
         let broker = &auth.app.broker;
         let page = broker.stats.list(&auth.caller, query).await?;
-        Ok(JsonResponse::ok(StatsPage::new(broker, page)))
+        Ok(JsonResponse::ok(stats_page(broker, page)))
     }
 
     /// Get total statistics for the last hour
@@ -104,5 +106,5 @@ async fn history(
     scope: StatsScope<'_>,
 ) -> Result<JsonResponse<StatsHistory>, Problem> {
     let samples = auth.app.broker.stats.history(&auth.caller, scope).await?;
-    Ok(JsonResponse::ok(samples.into()))
+    Ok(JsonResponse::ok(StatsHistory::from_broker(samples)))
 }

@@ -3,15 +3,18 @@
 use poem_openapi::OpenApi;
 use tertulia_broker::Entry;
 use tertulia_broker::error::BrokerError;
+use tertulia_dto::convert::{FromBroker, IntoBroker, to_page};
 use tertulia_dto::problem::Problem;
-use tertulia_dto::subscriptions::{
-    FilterTestRequest, FilterTestResult, SubscriptionConfig, SubscriptionPage, SubscriptionView,
-};
+use tertulia_dto::subscriptions::subscription_view;
 use tertulia_protocol::record::Subscription;
 use tertulia_request::auth::Auth;
 use tertulia_request::body::{EmptyResponse, JsonBody, JsonResponse};
 use tertulia_request::params::{
     Cursor, IfMatch, Limit, Path, Query, SubscriptionSegment, TopicSegment,
+};
+use tertulia_types::browse::QueueStats;
+use tertulia_types::subscriptions::{
+    FilterTestRequest, FilterTestResult, SubscriptionConfig, SubscriptionPage, SubscriptionView,
 };
 
 /// Handlers for `/topics/{topic}/subscriptions`.
@@ -29,7 +32,7 @@ impl SubscriptionRoutes {
         body: JsonBody<FilterTestRequest>,
     ) -> Result<JsonResponse<FilterTestResult>, Problem> {
         let objects = &auth.app.broker.objects;
-        let test = body.0.into();
+        let test = body.0.into_broker();
         let (subscriptions, filter_matches) =
             objects.test_filters(&auth.caller, &topic.0.0, &test).await?;
         Ok(JsonResponse::ok(FilterTestResult { subscriptions, filter_matches }))
@@ -53,7 +56,7 @@ impl SubscriptionRoutes {
         let deliver_to = body.0.deliver_to.clone();
         let topic = &topic.0.0;
         let name = &subscription.0.0;
-        let config = body.0.into();
+        let config = body.0.into_broker();
         let broker = &auth.app.broker;
         let result = broker.objects.put_subscription(&auth.caller, topic, name, &config).await;
         let (created, entry) = result.map_err(|error| match (&error, deliver_to) {
@@ -96,8 +99,8 @@ impl SubscriptionRoutes {
             Some(entry) => broker.messages.blocked_links(entry.value.topic).await,
             None => Vec::new(),
         };
-        let item = |entry| SubscriptionView::new(broker, caller, topic, entry, &blocked);
-        Ok(JsonResponse::ok(SubscriptionPage::from_page(page, item)))
+        let item = |entry| subscription_view(broker, caller, topic, entry, &blocked);
+        Ok(JsonResponse::ok(to_page(page, item)))
     }
 
     /// Get a subscription
@@ -118,9 +121,10 @@ impl SubscriptionRoutes {
         let name = &subscription.0.0;
         let broker = &auth.app.broker;
         let entry = broker.objects.get_subscription(&auth.caller, topic, name).await?;
-        let stats = Some(broker.messages.subscription_stats(&entry).await?.into());
+        let stats =
+            Some(QueueStats::from_broker(broker.messages.subscription_stats(&entry).await?));
         let blocked = broker.messages.blocked_links(entry.value.topic).await;
-        let view = SubscriptionView::new(broker, &auth.caller, topic, entry, &blocked);
+        let view = subscription_view(broker, &auth.caller, topic, entry, &blocked);
         let view = SubscriptionView { stats, ..view };
         let etag = view.etag.clone();
         Ok(JsonResponse::ok(view).etag(&etag))
@@ -146,7 +150,7 @@ impl SubscriptionRoutes {
     ) -> Result<JsonResponse<SubscriptionView>, Problem> {
         let topic = &topic.0.0;
         let name = &subscription.0.0;
-        let change = body.0.into();
+        let change = body.0.into_broker();
         let broker = &auth.app.broker;
         let caller = &auth.caller;
         let entry = broker
@@ -189,7 +193,7 @@ async fn subscription_response(
     entry: Entry<Subscription>,
 ) -> JsonResponse<SubscriptionView> {
     let blocked = auth.app.broker.messages.blocked_links(entry.value.topic).await;
-    let view = SubscriptionView::new(&auth.app.broker, &auth.caller, topic, entry, &blocked);
+    let view = subscription_view(&auth.app.broker, &auth.caller, topic, entry, &blocked);
     let etag = view.etag.clone();
     respond(view).etag(&etag)
 }

@@ -2,14 +2,18 @@
 
 use poem_openapi::OpenApi;
 use tertulia_broker::Entry;
-use tertulia_dto::grants::{GrantPage, GrantRequest, GrantView};
+use tertulia_dto::convert::{FromBroker, IntoBroker, to_page};
 use tertulia_dto::problem::Problem;
-use tertulia_dto::topics::{TopicConfig, TopicDeletionMode, TopicInclude, TopicPage, TopicView};
-use tertulia_protocol::record::{Permission, Topic};
+use tertulia_dto::topics::topic_view;
+use tertulia_protocol::record::Topic;
 use tertulia_request::auth::Auth;
 use tertulia_request::body::{EmptyResponse, JsonBody, JsonResponse};
 use tertulia_request::params::{
     Cursor, GranteeSegment, IfMatch, Limit, Owner, Path, Prefix, Query, TopicSegment,
+};
+use tertulia_types::grants::{GrantPage, GrantRequest, GrantView};
+use tertulia_types::topics::{
+    TopicConfig, TopicDeletionMode, TopicInclude, TopicPage, TopicStats, TopicView,
 };
 
 /// Handlers for `/topics`.
@@ -28,7 +32,7 @@ impl TopicRoutes {
     ) -> Result<JsonResponse<TopicView>, Problem> {
         let broker = &auth.app.broker;
         let (created, entry) =
-            broker.objects.put_topic(&auth.caller, &topic.0.0, body.0.settings.0).await?;
+            broker.objects.put_topic(&auth.caller, &topic.0.0, body.0.into_broker()).await?;
         Ok(topic_response(
             if created { JsonResponse::created } else { JsonResponse::ok },
             &auth,
@@ -70,10 +74,10 @@ impl TopicRoutes {
         }
         let mut stats = stats.into_iter();
         let item = |entry| TopicView {
-            stats: stats.next().flatten().map(Into::into),
-            ..TopicView::new(broker, caller, entry)
+            stats: stats.next().flatten().map(TopicStats::from_broker),
+            ..topic_view(broker, caller, entry)
         };
-        Ok(JsonResponse::ok(TopicPage::from_page(page, item)))
+        Ok(JsonResponse::ok(to_page(page, item)))
     }
 
     /// Get a topic
@@ -86,8 +90,8 @@ impl TopicRoutes {
     ) -> Result<JsonResponse<TopicView>, Problem> {
         let broker = &auth.app.broker;
         let entry = broker.objects.get_topic(&auth.caller, &topic.0.0).await?;
-        let stats = Some(broker.messages.topic_stats(&entry).await?.into());
-        let view = TopicView { stats, ..TopicView::new(broker, &auth.caller, entry) };
+        let stats = Some(TopicStats::from_broker(broker.messages.topic_stats(&entry).await?));
+        let view = TopicView { stats, ..topic_view(broker, &auth.caller, entry) };
         let etag = view.etag.clone();
         Ok(JsonResponse::ok(view).etag(&etag))
     }
@@ -106,7 +110,7 @@ impl TopicRoutes {
     ) -> Result<JsonResponse<TopicView>, Problem> {
         let broker = &auth.app.broker;
         let name = &topic.0.0;
-        let change = body.0.settings.0;
+        let change = body.0.into_broker();
         let entry =
             broker.objects.update_topic(&auth.caller, name, change, if_match.etag()).await?;
         Ok(topic_response(JsonResponse::ok, &auth, entry))
@@ -156,7 +160,7 @@ impl TopicGrantRoutes {
             .objects
             .list_topic_grants(&auth.caller, name, cursor.text(), limit.get())
             .await?;
-        Ok(JsonResponse::ok(GrantPage::from_page(page, GrantView::from)))
+        Ok(JsonResponse::ok(to_page(page, GrantView::from_broker)))
     }
 
     /// Grant permissions on a topic
@@ -174,14 +178,14 @@ impl TopicGrantRoutes {
         username: Path<GranteeSegment>,
         body: JsonBody<GrantRequest>,
     ) -> Result<JsonResponse<GrantView>, Problem> {
-        let permissions = body.0.permissions.into_iter().map(Permission::from);
+        let permissions = body.0.permissions.into_iter().map(IntoBroker::into_broker);
         let broker = &auth.app.broker;
         let caller = &auth.caller;
         let grant = broker
             .objects
             .put_topic_grant(caller, &topic.0.0, &username.0.0, permissions.collect())
             .await?;
-        Ok(JsonResponse::ok(grant.into()))
+        Ok(JsonResponse::ok(GrantView::from_broker(grant)))
     }
 
     /// Revoke permissions on a topic
@@ -211,7 +215,7 @@ fn topic_response(
     auth: &Auth,
     entry: Entry<Topic>,
 ) -> JsonResponse<TopicView> {
-    let view = TopicView::new(&auth.app.broker, &auth.caller, entry);
+    let view = topic_view(&auth.app.broker, &auth.caller, entry);
     let etag = view.etag.clone();
     respond(view).etag(&etag)
 }

@@ -1,14 +1,15 @@
 //! Listing and revoking the sessions and API keys of a given user.
 
 use poem_openapi::OpenApi;
-use tertulia_dto::api_keys::{ApiKeyPage, ApiKeyView};
+use tertulia_dto::convert::{FromBroker, to_page};
 use tertulia_dto::problem::Problem;
-use tertulia_dto::sessions::SessionPage;
 use tertulia_request::auth::Auth;
 use tertulia_request::body::{EmptyResponse, JsonResponse};
 use tertulia_request::params::{
     ApiKeySegment, Cursor, Limit, Path, Query, SessionSegment, UserSegment,
 };
+use tertulia_types::api_keys::{ApiKeyPage, ApiKeyView};
+use tertulia_types::sessions::SessionPage;
 
 /// Handlers for `/users/{username}/sessions` and `/users/{username}/api-keys`.
 pub struct UserCredentialRoutes;
@@ -79,7 +80,7 @@ impl UserCredentialRoutes {
         let access = &auth.app.broker.access;
         let name = &username.0.0;
         let page = access.list_api_keys(&auth.caller, name, cursor.text(), limit.get()).await?;
-        Ok(JsonResponse::ok(ApiKeyPage::from_page(page, ApiKeyView::from)))
+        Ok(JsonResponse::ok(to_page(page, ApiKeyView::from_broker)))
     }
 
     /// Delete all of a user's API keys

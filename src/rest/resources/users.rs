@@ -3,14 +3,18 @@
 use poem_openapi::OpenApi;
 use tertulia_base::names::UserName;
 use tertulia_broker as broker;
+use tertulia_dto::convert::{FromBroker, IntoBroker, to_page};
 use tertulia_dto::problem::Problem;
-use tertulia_dto::scalars::Secret;
-use tertulia_dto::users::{OwnedResources, Registration, UserPage, UserPatch, UserView};
+use tertulia_dto::users::with_credential;
 use tertulia_protocol::record::{Quotas, User};
 use tertulia_request::auth::{Auth, OptionalAuth};
 use tertulia_request::body::{EmptyResponse, JsonBody, JsonResponse};
 use tertulia_request::params::{
     Cursor, IfMatch, Limit, NewOwner, Path, Prefix, Query, UserSegment,
+};
+use tertulia_types::scalars::Secret;
+use tertulia_types::users::{
+    OwnedResources, Registration, UserPage, UserPatch, UserUsage, UserView,
 };
 
 /// Handlers for `/users`.
@@ -35,7 +39,7 @@ impl UserRoutes {
             .register_with_token(token, caller, origin, &username, password.as_str())
             .await
             .map_err(|error| Problem::from(error).with_name("user", &username))?;
-        Ok(user_response(JsonResponse::created, user))
+        Ok(user_response(JsonResponse::created, UserView::from_broker(user)))
     }
 
     /// List users
@@ -54,7 +58,7 @@ impl UserRoutes {
         let broker = &auth.app.broker;
         let page =
             broker.access.list_users(&auth.caller, prefix, cursor.text(), limit.get()).await?;
-        Ok(JsonResponse::ok(UserPage::from_page(page, UserView::from)))
+        Ok(JsonResponse::ok(to_page(page, UserView::from_broker)))
     }
 
     /// Get the current user
@@ -64,8 +68,12 @@ impl UserRoutes {
         // Clients call this to check their credentials, so skip the expensive usage count unless
         // the user has quotas.
         let has_quotas = user.value.quotas != Quotas::default();
-        let view = if has_quotas { view_with_usage(&auth, user).await } else { user.into() };
-        Ok(user_response(JsonResponse::ok, view.with_credential(&auth.caller)))
+        let view = if has_quotas {
+            view_with_usage(&auth, user).await
+        } else {
+            UserView::from_broker(user)
+        };
+        Ok(user_response(JsonResponse::ok, with_credential(view, &auth.caller)))
     }
 
     /// Get a user
@@ -94,10 +102,10 @@ impl UserRoutes {
     ) -> Result<JsonResponse<UserView>, Problem> {
         let broker = &auth.app.broker;
         let name = &username.0.0;
-        let patch = body.0.into();
+        let patch = body.0.into_broker();
         let etag = if_match.etag();
         let user = broker.access.update_user(&auth.caller, name, patch, etag).await?;
-        Ok(user_response(JsonResponse::ok, user))
+        Ok(user_response(JsonResponse::ok, UserView::from_broker(user)))
     }
 
     /// Delete a user
@@ -128,17 +136,16 @@ impl UserRoutes {
 /// Builds the response for a user, with its `ETag` header.
 fn user_response(
     respond: fn(UserView) -> JsonResponse<UserView>,
-    user: impl Into<UserView>,
+    view: UserView,
 ) -> JsonResponse<UserView> {
-    let view: UserView = user.into();
     let etag = view.etag.clone();
     respond(view).etag(&etag)
 }
 
 /// Describes a user, including the usage of their queues and topics.
 async fn view_with_usage(auth: &Auth, user: broker::Entry<User>) -> UserView {
-    let usage = Some(auth.app.broker.messages.user_usage(user.value.id).await.into());
-    UserView { usage, ..user.into() }
+    let usage = auth.app.broker.messages.user_usage(user.value.id).await;
+    UserView { usage: Some(UserUsage::from_broker(usage)), ..UserView::from_broker(user) }
 }
 
 /// Combines the `owned` and `new_owner` parameters, and checks that they are consistent.

@@ -2,11 +2,12 @@
 
 use poem_openapi::OpenApi;
 use tertulia_broker::Source;
+use tertulia_dto::convert::{FromBroker, IntoBroker};
 use tertulia_dto::problem::Problem;
-use tertulia_dto::webhooks::{WebhookConfig, WebhookView};
 use tertulia_request::auth::Auth;
 use tertulia_request::body::{EmptyResponse, JsonBody, JsonResponse};
 use tertulia_request::params::{Path, QueueSegment, SubscriptionSegment, TopicSegment};
+use tertulia_types::webhooks::{WebhookConfig, WebhookView};
 
 type ViewResult = Result<JsonResponse<WebhookView>, Problem>;
 
@@ -105,15 +106,15 @@ impl WebhookRoutes {
 
 async fn put(auth: &Auth, source: Source<'_>, body: WebhookConfig) -> ViewResult {
     let messages = &auth.app.broker.messages;
-    let request = body.into();
+    let request = body.into_broker();
     let info = messages.put_webhook(&auth.caller, source, &request).await?;
     let respond = if info.secret.is_some() { JsonResponse::created } else { JsonResponse::ok };
-    Ok(respond(info.into()))
+    Ok(respond(WebhookView::from_broker(info)))
 }
 
 async fn get(auth: &Auth, source: Source<'_>) -> ViewResult {
     let info = auth.app.broker.messages.get_webhook(&auth.caller, source).await?;
-    Ok(JsonResponse::ok(info.into()))
+    Ok(JsonResponse::ok(WebhookView::from_broker(info)))
 }
 
 async fn delete(auth: &Auth, source: Source<'_>) -> Result<EmptyResponse, Problem> {

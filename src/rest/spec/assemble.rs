@@ -14,10 +14,11 @@ use serde_json::json;
 use serde_yaml_ng::{Mapping, Value};
 use std::collections::{BTreeMap, BTreeSet};
 use tertulia_dto as dto;
-use tertulia_dto::codes::{self, Code};
-use tertulia_dto::problem::{self, Problem};
+use tertulia_dto::problem;
 use tertulia_protocol::settings::Kind;
 use tertulia_request::operations::{AccessRule, OPERATIONS, Operation, TAGS};
+use tertulia_types::codes::{self, Code};
+use tertulia_types::problem::Problem;
 
 const INTRODUCTION: &str = "A leaderless replicated message broker. You can send any request \
     to any node.\n\nTo try the API from this page, call `register_user`. Then select **Authorize** \

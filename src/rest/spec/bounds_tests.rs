@@ -2,12 +2,12 @@
 //! with the field's name, and the OpenAPI document has the same bounds.
 #![allow(clippy::unwrap_used)]
 use poem_openapi::types::Type;
-use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tertulia_dto::decode::decode;
 use tertulia_dto::validate::Constraint;
 use tertulia_dto::validate::Validate;
-use tertulia_dto::*;
+use tertulia_dto::{bounds, settings, validate};
+use tertulia_types::*;
 
 /// Returns valid and invalid sample values for a constraint.
 fn samples(constraint: Constraint, template: &Value) -> (Vec<Value>, Vec<Value>) {
@@ -84,13 +84,13 @@ fn samples(constraint: Constraint, template: &Value) -> (Vec<Value>, Vec<Value>)
     }
 }
 
-fn check<T: DeserializeOwned + Validate + Type>(example: &Value) {
+fn check<T: Validate + Type>(example: &Value) {
     check_with::<T>(|_| example.clone());
 }
 
 /// Checks all bounds of `T`. Takes an example per field, because some fields are valid only in
 /// certain requests.
-fn check_with<T: DeserializeOwned + Validate + Type>(example: impl Fn(&str) -> Value) {
+fn check_with<T: Validate + Type>(example: impl Fn(&str) -> Value) {
     let schemas = settings::SCHEMAS.iter().filter(|(name, _)| *name == T::name());
     let setting_bounds = schemas
         .flat_map(|(_, settings)| *settings)
@@ -110,7 +110,8 @@ fn check_with<T: DeserializeOwned + Validate + Type>(example: impl Fn(&str) -> V
                 let mut body = example.clone();
                 body[bound.field] = value.clone();
                 let problem = decode::<T>(body.to_string().as_bytes()).err();
-                let field = problem.and_then(|p| p.errors).map(|errors| errors[0].field.clone());
+                let field =
+                    problem.and_then(|p| p.body.errors).map(|errors| errors[0].field.clone());
                 let is_reported =
                     field.as_ref().is_some_and(|field| field.starts_with(bound.field));
                 let value_text = value.to_string();
@@ -141,12 +142,12 @@ fn openapi_bounds_match_validation() {
     check::<messages::OutgoingMessage>(&json!({ "body_base64": "" }));
     check::<messages::ReceiveRequest>(&json!({}));
     check::<browse::RedriveRequest>(&json!({ "message_ids": ["a"] }));
-    check::<tertulia_dto::failures::RetryRequest>(&json!({ "message_ids": ["a"] }));
+    check::<failures::RetryRequest>(&json!({ "message_ids": ["a"] }));
     check::<browse::MoveRequest>(&json!({ "to": "a", "message_ids": ["a"] }));
     check::<move_tasks::MoveTaskRequest>(&json!({}));
     check::<schedules::ScheduleConfig>(&json!({}));
     check::<schedules::ScheduleMessage>(&json!({ "body_base64": "" }));
-    check::<tertulia_dto::webhooks::WebhookConfig>(&json!({ "url": "a" }));
+    check::<webhooks::WebhookConfig>(&json!({ "url": "a" }));
     check::<subscriptions::FilterTestRequest>(&json!({}));
     check::<browse::RescheduleRequest>(&json!({ "delay_seconds": 1 }));
     check::<settlements::LeaseExtension>(&json!({ "lease_seconds": 1 }));
@@ -155,7 +156,7 @@ fn openapi_bounds_match_validation() {
     check::<grants::GrantRequest>(&json!({ "permissions": ["send"] }));
     check::<backup::MessagesExportRequest>(&json!({ "kind": "queue", "name": "a" }));
     let message = json!({ "order": [1, 0], "sender": "a", "sent_at_ms": 1, "content": {} });
-    check::<backup::MessagesImportRequest>(&json!({
+    check::<tertulia_dto::backup::MessagesImportRequest>(&json!({
         "kind": "queue", "name": "a", "restore_id": "a", "first_index": 0, "messages": [message]
     }));
     let node = "5f0c1d2e3a4b5c6d";

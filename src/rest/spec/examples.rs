@@ -4,10 +4,10 @@
 //! receipts and ids must be filled in.
 
 use tertulia_broker::error::{FieldViolation, Outcome};
-use tertulia_dto::codes::{self, Code};
 use tertulia_dto::problem::Problem;
-use tertulia_dto::settings::Settings;
+use tertulia_dto::settings;
 use tertulia_protocol::settings::{Change, DeliveryChange, QueueChange, TopicChange};
+use tertulia_types::codes::{self, Code};
 
 /// The request id used in examples.
 const REQUEST_ID: &str = "Zm9vYmFyYmF6cXV4MTIzNA";
@@ -312,7 +312,7 @@ fn message_or_status_response(schema: &str) -> Option<String> {
 
 /// Returns an example error response for an error code.
 pub fn problem(code: Code) -> Problem {
-    let problem = match code {
+    let mut problem = match code {
         codes::VALIDATION_FAILED => Problem::from_violations(vec![FieldViolation {
             field: "messages[0].body".to_owned(),
             message: "either body or body_base64 is required".to_owned(),
@@ -321,12 +321,14 @@ pub fn problem(code: Code) -> Problem {
         codes::NOT_ENOUGH_REPLICAS => Problem::not_enough_replicas(Some(Outcome::Unknown)),
         code => Problem::new(code, code.title.to_lowercase()),
     };
-    Problem { request_id: REQUEST_ID.to_owned(), node: NODE.to_owned(), ..problem }
+    problem.body.request_id = REQUEST_ID.to_owned();
+    problem.body.node = NODE.to_owned();
+    problem
 }
 
 /// Replaces `$SETTINGS` in an example with the default settings.
 fn with_defaults<C: Change>(example: &str) -> String {
-    let object = serde_json::to_string(&Settings::<C>::from_config(&C::Config::default()));
+    let object = serde_json::to_string(&settings::from_config::<C>(&C::Config::default()));
     example
         .replace("$SETTINGS", object.expect("settings are serializable").trim_matches(['{', '}']))
 }

@@ -2,10 +2,10 @@
 use super::*;
 use serde_json::Value;
 use tertulia_dto::decode::decode;
-use tertulia_dto::{
+use tertulia_request::operations::{self, OPERATIONS};
+use tertulia_types::{
     api_keys, browse, grants, messages, queues, sessions, settlements, subscriptions, topics, users,
 };
-use tertulia_request::operations::{self, OPERATIONS};
 
 fn document() -> Value {
     serde_json::from_str(&json()).unwrap()
@@ -172,9 +172,7 @@ fn examples_match_their_schemas() {
 
 #[test]
 fn request_examples_are_accepted() {
-    fn assert_accepted<T: serde::de::DeserializeOwned + tertulia_dto::validate::Validate>(
-        operation: &str,
-    ) {
+    fn assert_accepted<T: tertulia_dto::validate::Validate>(operation: &str) {
         let example = examples::request(operation).unwrap();
         decode::<T>(example.as_bytes()).map(drop).unwrap();
     }
@@ -192,11 +190,11 @@ fn request_examples_are_accepted() {
     assert_accepted::<subscriptions::SubscriptionConfig>("put_subscription");
     assert_accepted::<subscriptions::SubscriptionConfig>("update_subscription");
     assert_accepted::<browse::RedriveRequest>("redrive_queue");
-    assert_accepted::<tertulia_dto::failures::RetryRequest>("retry_queue");
+    assert_accepted::<tertulia_types::failures::RetryRequest>("retry_queue");
     assert_accepted::<browse::MoveRequest>("move_messages");
-    assert_accepted::<tertulia_dto::move_tasks::MoveTaskRequest>("start_move_task");
-    assert_accepted::<tertulia_dto::schedules::ScheduleConfig>("put_queue_schedule");
-    assert_accepted::<tertulia_dto::webhooks::WebhookConfig>("put_queue_webhook");
+    assert_accepted::<tertulia_types::move_tasks::MoveTaskRequest>("start_move_task");
+    assert_accepted::<tertulia_types::schedules::ScheduleConfig>("put_queue_schedule");
+    assert_accepted::<tertulia_types::webhooks::WebhookConfig>("put_queue_webhook");
     assert_accepted::<subscriptions::FilterTestRequest>("test_filters");
     assert_accepted::<messages::SendRequest>("send_messages");
     assert_accepted::<messages::ReceiveRequest>("receive_messages");

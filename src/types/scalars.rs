@@ -4,8 +4,6 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use poem_openapi::registry::{MetaSchema, MetaSchemaRef};
-use poem_openapi::types::{ParseError, ParseFromJSON, ParseResult, ToJSON, Type};
 use serde::de::{Error as _, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::borrow::Cow;
@@ -15,75 +13,15 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use zeroize::Zeroizing;
 
-/// Implements the `poem_openapi` traits for a scalar type with the given schema.
-macro_rules! scalar {
-    ($name:ident, $schema:expr) => {
-        impl Type for $name {
-            const IS_REQUIRED: bool = true;
-            type RawValueType = Self;
-            type RawElementValueType = Self;
-
-            fn name() -> Cow<'static, str> {
-                stringify!($name).into()
-            }
-
-            fn schema_ref() -> MetaSchemaRef {
-                MetaSchemaRef::Inline(Box::new($schema))
-            }
-
-            fn as_raw_value(&self) -> Option<&Self> {
-                Some(self)
-            }
-
-            fn raw_element_iter<'a>(&'a self) -> Box<dyn Iterator<Item = &'a Self> + 'a> {
-                Box::new(std::iter::once(self))
-            }
-        }
-
-        impl ParseFromJSON for $name {
-            fn parse_from_json(value: Option<serde_json::Value>) -> ParseResult<Self> {
-                serde_json::from_value(value.unwrap_or_default()).map_err(ParseError::custom)
-            }
-        }
-
-        impl ToJSON for $name {
-            fn to_json(&self) -> Option<serde_json::Value> {
-                serde_json::to_value(self).ok()
-            }
-        }
-    };
-}
-pub(super) use scalar;
-
-/// The regular expression that a [`Pattern`] must match.
-const PATTERN_SYNTAX: &str = "^(\\*|[A-Za-z0-9][A-Za-z0-9._-]{0,127}\\*?)$";
-
 /// The name of a queue or topic, or a prefix followed by `*`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 #[serde(transparent)]
 pub struct Pattern(pub NamePattern);
-scalar!(Pattern, pattern_schema());
-
-/// Returns the schema of a [`Pattern`].
-pub fn pattern_schema() -> MetaSchema {
-    string_schema(PATTERN_SYNTAX, 1, 129)
-}
-
-/// Returns the schema of a string with a pattern and length bounds.
-pub fn string_schema(pattern: &str, min: usize, max: usize) -> MetaSchema {
-    MetaSchema {
-        pattern: Some(pattern.to_owned()),
-        min_length: Some(min),
-        max_length: Some(max),
-        ..MetaSchema::new("string")
-    }
-}
 
 /// A timestamp in milliseconds since the Unix epoch, serialized as RFC 3339 in UTC with millisecond
 /// precision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Time(pub u64);
-scalar!(Time, MetaSchema::new_with_format("string", "date-time"));
 
 impl fmt::Display for Time {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -127,8 +65,6 @@ impl<'de> Deserialize<'de> for Time {
 /// Binary data, serialized as standard, padded base64.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Base64(pub Bytes);
-// The schema omits `format: byte` because client generators disagree on whether to decode it.
-scalar!(Base64, MetaSchema::new("string"));
 
 impl Serialize for Base64 {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -156,17 +92,9 @@ impl<'de> Deserialize<'de> for Base64 {
     }
 }
 
-/// Returns the text form of a UUID.
-pub fn format_uuid(bytes: [u8; 16]) -> String {
-    let mut buffer = [0; 32];
-    let hex = base16ct::lower::encode_str(&bytes, &mut buffer).expect("each byte has two digits");
-    [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-")
-}
-
 /// A password or token. It is zeroized on drop and redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(Zeroizing<String>);
-scalar!(Secret, MetaSchema::new_with_format("string", "password"));
 
 impl Secret {
     /// Copies `text` into a new secret.

@@ -1,14 +1,8 @@
 //! Batch items that are parsed one by one, so that an invalid item does not fail the others.
 
-use super::validate::Validate;
-use crate::decode::decode;
-use crate::problem::{FieldError, Problem};
-use poem_openapi::registry::{MetaSchemaRef, Registry};
-use poem_openapi::types::{ParseError, ParseFromJSON, ParseResult, ToJSON, Type};
-use serde::de::{self, DeserializeOwned, IgnoredAny, MapAccess, SeqAccess, Visitor};
-use serde::{Deserialize, Deserializer};
+use serde::de::{self, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
-use std::borrow::Cow;
 use std::fmt;
 use std::marker::PhantomData;
 use tertulia_base::limits::REASON_CHARS_MAX;
@@ -17,12 +11,12 @@ use tertulia_base::limits::REASON_CHARS_MAX;
 const FIELDS_MAX: usize = 8;
 
 /// Any JSON value in the place of a `T`, which must be a string or an object of scalars. The OpenAPI
-/// document shows the schema of `T`.
-#[derive(Debug)]
+/// document shows the schema of `T`, and a client converts a `T` with `into`.
+#[derive(Clone, Debug)]
 pub struct BatchItem<T>(Shallow, PhantomData<T>);
 
 /// A JSON value, without the parts that no item uses, so that its size is bounded.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 enum Shallow {
     /// A scalar, or an empty array in place of any array. Strings are cut to the length of the
     /// longest field, which is a release's reason.
@@ -32,40 +26,56 @@ enum Shallow {
     Object(Box<str>),
 }
 
+impl From<String> for BatchItem<String> {
+    fn from(text: String) -> Self {
+        Self(Shallow::Value(Value::String(text)), PhantomData)
+    }
+}
+
 impl BatchItem<String> {
-    /// Returns the string.
-    ///
-    /// # Errors
-    /// Returns a 422 `validation-failed` problem for `path` if the item is not a string.
-    pub fn into_string(self, path: impl fmt::Display) -> Result<String, Problem> {
+    /// Returns the item if it is a string.
+    pub fn into_string(self) -> Option<String> {
         match self.0 {
-            Shallow::Value(Value::String(text)) => Ok(text),
-            _ => Err(Problem::invalid(path.to_string(), "must be a string", "type")),
+            Shallow::Value(Value::String(text)) => Some(text),
+            _ => None,
         }
     }
 }
 
-impl<T: DeserializeOwned + Validate> BatchItem<T> {
-    /// Deserializes and validates the object.
-    ///
-    /// # Errors
-    /// Returns a 422 `validation-failed` problem whose fields start with `path`.
-    pub fn parse(&self, path: impl fmt::Display) -> Result<T, Problem> {
-        let Shallow::Object(json) = &self.0 else {
-            return Err(Problem::invalid(path.to_string(), "must be an object", "type"));
-        };
-        decode(json.as_bytes()).map_err(|mut problem| {
-            let prefix = |error: &mut FieldError| error.field = format!("{path}.{}", error.field);
-            problem.errors.iter_mut().flatten().for_each(prefix);
-            problem.detail = format!("{path}.{}", problem.detail);
-            problem
-        })
+impl<T> BatchItem<T> {
+    pub(crate) fn from_object(object: &T) -> Self
+    where
+        T: Serialize,
+    {
+        let json = serde_json::to_string(object).expect("an object of scalars always serializes");
+        Self(Shallow::Object(json.into()), PhantomData)
+    }
+
+    /// Returns the item as JSON text if it is an object.
+    pub fn object_json(&self) -> Option<&str> {
+        match &self.0 {
+            Shallow::Object(json) => Some(json),
+            Shallow::Value(_) => None,
+        }
     }
 
     /// Returns a string field, even if the item is invalid.
     pub fn string_field(&self, name: &str) -> Option<String> {
         let item: Value = serde_json::from_str(&self.0.to_string()).ok()?;
         Some(item.get(name)?.as_str()?.to_owned())
+    }
+}
+
+impl<T> Serialize for BatchItem<T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match &self.0 {
+            Shallow::Value(value) => value.serialize(serializer),
+            Shallow::Object(json) => {
+                let object: Value =
+                    serde_json::from_str(json).map_err(serde::ser::Error::custom)?;
+                object.serialize(serializer)
+            }
+        }
     }
 }
 
@@ -154,47 +164,9 @@ impl fmt::Display for Shallow {
 }
 
 /// Returns the first `count` characters of `text`.
-pub(super) fn first_chars(text: &str, count: usize) -> &str {
+pub fn first_chars(text: &str, count: usize) -> &str {
     if text.len() <= count {
         return text;
     }
     text.char_indices().nth(count).map_or(text, |(end, _)| &text[..end])
-}
-
-impl<T: Type> Type for BatchItem<T> {
-    const IS_REQUIRED: bool = true;
-    type RawValueType = Self;
-    type RawElementValueType = Self;
-
-    fn name() -> Cow<'static, str> {
-        T::name()
-    }
-
-    fn schema_ref() -> MetaSchemaRef {
-        T::schema_ref()
-    }
-
-    fn register(registry: &mut Registry) {
-        T::register(registry);
-    }
-
-    fn as_raw_value(&self) -> Option<&Self> {
-        Some(self)
-    }
-
-    fn raw_element_iter<'a>(&'a self) -> Box<dyn Iterator<Item = &'a Self> + 'a> {
-        Box::new(std::iter::once(self))
-    }
-}
-
-impl<T: Type> ParseFromJSON for BatchItem<T> {
-    fn parse_from_json(value: Option<Value>) -> ParseResult<Self> {
-        serde_json::from_value(value.unwrap_or_default()).map_err(ParseError::custom)
-    }
-}
-
-impl<T: Type> ToJSON for BatchItem<T> {
-    fn to_json(&self) -> Option<Value> {
-        serde_json::from_str(&self.0.to_string()).ok()
-    }
 }

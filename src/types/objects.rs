@@ -1,4 +1,4 @@
-//! Strict and size-limited deserializers for objects, lists and maps.
+//! Strict and size-limited deserializers for the objects, lists and maps in requests.
 //!
 //! A struct that derives `Deserialize` also accepts a JSON array and assigns the items to its
 //! fields by position. These deserializers reject that form.
@@ -29,6 +29,17 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Strict<T> {
         }
         deserializer.deserialize_map(ObjectVisitor(PhantomData)).map(Self)
     }
+}
+
+/// Deserializes an optional request field that may be omitted but must not be null. The server
+/// strips nulls from the requests that allow them.
+///
+/// # Errors
+/// Returns an error if the value is null or is not a valid `T`.
+pub fn non_null<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    deserializer: D,
+) -> Result<Option<T>, D::Error> {
+    T::deserialize(deserializer).map(Some)
 }
 
 /// Deserializes a list of objects. Stores at most `MAX + 1` items: enough for validation to reject
