@@ -31,7 +31,7 @@ use tertulia_net::membership::{Health, Member, Members, SecretReport};
 use tertulia_protocol::layout::members::InitialLayout;
 use tertulia_protocol::layout::versions::Layout;
 use tertulia_replication::operations::Operations;
-use tertulia_replication::operations::admin::stats::NodeLag;
+use tertulia_replication::operations::admin::replica_status::NodeLag;
 use tertulia_replication::quorum::coordinator::Coordinator;
 use tertulia_replication::repair::Repairer;
 use tertulia_security::Keys;
@@ -238,7 +238,7 @@ impl ClusterControl {
     #[boxed]
     pub async fn state(&self) -> ClusterState {
         let deps = &self.cluster;
-        let replica_counts = self.operations.streams_by_member().await;
+        let replica_counts = self.operations.replica_status.streams_by_member().await;
         let mut gossip = deps.members.borrow().clone();
         // After a recovery, nodes of both the original and the recovered cluster may run at the
         // same addresses. Clients must not be directed to the other cluster.
@@ -320,7 +320,7 @@ impl ClusterControl {
         };
         let if_local = |text: &str| if is_local { text.to_owned() } else { String::new() };
         let replica_count = replica_counts.get(&node).copied().unwrap_or(0);
-        let lag = self.operations.lag_of(node);
+        let lag = self.operations.replica_status.lag_of(node);
         NodeState {
             node,
             address: gossiped.map_or_else(|| if_local(&deps.address), |member| member.http.clone()),

@@ -228,7 +228,7 @@ async fn topic_stats_count_each_message_once_across_subscriptions() {
     let record = broker.records.catalog.topic(&name).unwrap();
     let stream = broker.objects.stream_ref(&record, record.topic().unwrap()).unwrap();
     let reader = tertulia_base::ids::SubscriptionId::from_generation(record.generation);
-    broker.messages.maintenance.maintain(&stream, reader).await.unwrap();
+    broker.messages.maintenance.expiry.maintain(&stream, reader).await.unwrap();
     let after = topic_stats().await;
     assert_eq!(
         (after.messages, after.approximate),

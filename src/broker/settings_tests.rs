@@ -506,7 +506,7 @@ async fn leased_message_does_not_block_expiry_of_later_ones() {
     let name = tertulia_base::names::QueueName::parse("q").unwrap();
     let record = broker.records.catalog.queue(&name).unwrap();
     let stream = broker.objects.live_stream(&record).unwrap();
-    assert_eq!(broker.messages.operations.totals(&stream).await.unwrap().messages, 1);
+    assert_eq!(broker.messages.operations.counter.totals(&stream).await.unwrap().messages, 1);
 }
 
 #[tokio::test]

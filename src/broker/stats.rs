@@ -231,7 +231,7 @@ impl StatsCollector {
     async fn poll_members(self: &Arc<Self>, round_ms: u64) -> Option<NodeId> {
         let now_ms = self.uptime_ms();
         let collector = self.clone();
-        let responses = self.operations.cluster_stats().await;
+        let responses = self.operations.cluster_stats.collect().await;
         let active = self.coordinator.layouts().current();
         let silent =
             active.layout.member_ids().find(|id| responses.iter().all(|(node, _)| node != id));
@@ -255,7 +255,7 @@ impl StatsCollector {
             let backlogged = backlogs::backlogged(&stats.history);
             drop(stats);
             let sources = backlogs::link_sources(&collector.catalog, backlogged);
-            collector.operations.suspend_send_ids(sources);
+            collector.operations.sends.suspend_send_ids(sources);
         };
         blocking(&**self.coordinator.replica().spawn(), merge).await;
         self.rounds.send_replace(Arc::default());

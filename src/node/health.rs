@@ -56,7 +56,7 @@ impl HealthMonitor {
     pub(super) fn new(node: &Node) -> Self {
         let ready = node.ready.subscribe();
         let layouts = node.replication.coordinator.layouts().clone();
-        node.replication.operations.set_readiness_probe(Box::new(move || {
+        node.replication.operations.reporter.set_readiness_probe(Box::new(move || {
             let is_joining = layouts.is_joining();
             match *ready.borrow() {
                 Readiness::Ready => true,

@@ -282,7 +282,7 @@ impl PeerNetwork {
         let replica = replication.coordinator.replica();
         let mut handlers = BTreeMap::from([
             (REPAIR_CALL, repair_handler(replica.clone())),
-            (FORWARD_CALL, forward_handler(replication.operations.clone())),
+            (FORWARD_CALL, forward_handler(&replication.coordinator, &replication.operations)),
             (RECORDS_CALL, metadata_handler),
         ]);
         handlers.extend(replica_handlers(replica));

@@ -154,7 +154,7 @@ fn enable_send_throttle(replication: &Replication, deps: &NodeDeps, settings: &S
     let utilization = deps.cpu_utilization.clone();
     let percent = settings.send_throttle_cpu_percent;
     let is_saturated = move || percent < 100 && utilization() * 100.0 >= percent as f64;
-    replication.operations.set_saturation_probe(Box::new(is_saturated));
+    replication.operations.sends.set_saturation_probe(Box::new(is_saturated));
 }
 
 /// Starts fetching the identity provider's keys, if one is configured.
@@ -301,9 +301,9 @@ fn connect_replication(
     });
     reporter.start(tasks, clients.clone(), peers.layouts.clone());
     peers.serve(&replication, registers.handler(), clients, spawn, tasks);
-    replication.maintenance.clone().start_repair(tasks);
-    replication.maintenance.clone().start_grant_checks(tasks);
-    replication.maintenance.clone().start_key_gc(tasks);
+    replication.maintenance.checks.clone().start_repair(tasks);
+    replication.maintenance.orphan_leases.clone().start_grant_checks(tasks);
+    replication.maintenance.key_gc.clone().start_key_gc(tasks);
     Ok((registers, replication))
 }
 

@@ -15,7 +15,7 @@
 //! - [`quorum`]: calls the replicas of a stream, counts their votes, and picks the node that runs
 //!   an operation.
 //! - [`repair`]: compares streams with other replicas and pulls what is missing (anti-entropy).
-//! - [`operations`]: client operations: send, receive, settle, browse, purge, subscribe.
+//! - [`operations`]: client operations: send, receive, settle and administration.
 //! - [`maintenance`]: background work: expiry, dead-lettering, links and garbage collection.
 //! - [`server`]: handles calls from other nodes.
 #![forbid(unsafe_code)]
@@ -53,7 +53,7 @@ impl Replication {
         let coordinator = Coordinator::new(deps);
         let repairer = Repairer::new(&coordinator);
         let operations = Operations::new(&coordinator, &repairer);
-        let maintenance = Maintenance::new(&operations, &repairer);
+        let maintenance = Maintenance::new(&coordinator, &repairer, &operations);
         Self { coordinator, repairer, operations, maintenance }
     }
 }

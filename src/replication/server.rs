@@ -4,7 +4,7 @@ use super::operations::Operations;
 use super::operations::receive::carried_acks::CarriedAcks;
 use super::operations::receive::{LeasedBatch, ReceiveError, ReceiveOptions};
 use super::operations::wire::{ForwardRequest, ForwardResult, StreamVersion};
-use super::quorum::coordinator::StreamRef;
+use super::quorum::coordinator::{Coordinator, StreamRef};
 use super::quorum::deadline::Deadline;
 use super::quorum::peers::{REPLICA_CALL, SPARE_CALL};
 use super::quorum::spares::SPARE_SYNC_DELAY;
@@ -25,18 +25,14 @@ use tertulia_store::Flush;
 /// The approximate size of a reply for 100 messages, in bytes.
 const REPLY_BYTES: usize = 512;
 
-impl Operations {
-    /// Runs an operation that another node forwarded, within its remaining time.
-    pub(crate) async fn run_forwarded(
-        self: &Arc<Self>,
-        operation: ForwardRequest,
-        time_left: Duration,
-    ) -> ForwardResult {
-        self.try_run_forwarded(operation, Deadline::forwarded(time_left))
-            .await
-            .unwrap_or_else(ForwardResult::Rejected)
-    }
+/// Runs the operations that other nodes forward to this one.
+struct ForwardServer {
+    coordinator: Arc<Coordinator>,
+    replica: Arc<Replica>,
+    operations: Arc<Operations>,
+}
 
+impl ForwardServer {
     /// Looks up the target stream on this node. Fails with `Behind` if the caller has a newer
     /// record [F20], or if the local replica is missing or corrupt. The caller then tries another
     /// node.
@@ -83,14 +79,15 @@ impl Operations {
     }
 
     /// Runs a forwarded receive. Fails with `Behind` if another replica may do better.
-    async fn dispatch(
-        self: &Arc<Self>,
+    async fn serve_receive(
+        &self,
         stream: &StreamRef,
         options: &ReceiveOptions,
         requester: RequesterId,
         mut acks: CarriedAcks,
     ) -> Result<ForwardResult, ReplicaError> {
-        let received = self.ack_and_receive_local(stream, options, requester, &mut acks).await;
+        let received =
+            self.operations.receives.dispatch(stream, options, requester, &mut acks).await;
         if received.as_ref().is_err_and(|error| self.is_local_failure(stream, error)) {
             return Err(ReplicaError::Behind);
         }
@@ -100,8 +97,9 @@ impl Operations {
         ))
     }
 
-    async fn try_run_forwarded(
-        self: &Arc<Self>,
+    /// Runs an operation that another node forwarded, within its remaining time.
+    async fn run(
+        &self,
         operation: ForwardRequest,
         deadline: Deadline,
     ) -> Result<ForwardResult, ReplicaError> {
@@ -110,90 +108,121 @@ impl Operations {
                 // The send may be the copy of a move, whose original stays unless it is confirmed.
                 let _token = self.replica.tasks().delay_stop().ok_or(ReplicaError::Behind)?;
                 let stream = self.resolve_target(target, deadline).await?;
-                let stored = self.store_local(&stream, &sender, messages, all_replicas).await;
+                let stored =
+                    self.operations.sends.admit(&stream, &sender, messages, all_replicas).await;
                 self.schedule_links(&stream);
                 ForwardResult::Stored(stored)
             }
             ForwardRequest::Receive(target, options, requester, acks) => {
                 let stream = self.resolve_target(target, deadline).await?;
-                self.dispatch(&stream, &options, requester, CarriedAcks::new(acks)).await?
+                self.serve_receive(&stream, &options, requester, CarriedAcks::new(acks)).await?
             }
             ForwardRequest::Watch(target, reader, side) => {
                 let stream = self.resolve_target(target, deadline).await?;
-                let listener = self.listen(&stream, reader, side).await?;
+                let listener = self.operations.listeners.listen(&stream, reader, side).await?;
                 let _ = tokio::time::timeout(WATCH_TIMEOUT, listener.signal().notified()).await;
                 ForwardResult::Watched
             }
             ForwardRequest::Browse(target, reader, options, retention_ms) => {
                 let stream = self.resolve_target(target, deadline).await?;
-                ForwardResult::Browsed(self.browse(&stream, reader, options, retention_ms).await?)
+                ForwardResult::Browsed(
+                    self.operations.browser.browse(&stream, reader, options, retention_ms).await?,
+                )
             }
             ForwardRequest::Find(target, reader, id, retention_ms) => {
                 let stream = self.resolve_target(target, deadline).await?;
                 ForwardResult::Found(
-                    self.find(&stream, reader, id, retention_ms).await?.map(Box::new),
+                    self.operations
+                        .browser
+                        .find(&stream, reader, id, retention_ms)
+                        .await?
+                        .map(Box::new),
                 )
             }
             ForwardRequest::Redrive(target, reader, max) => {
                 let stream = self.resolve_target(target, deadline).await?;
-                ForwardResult::Redriven(self.redrive(&stream, reader, max).await?)
+                ForwardResult::Redriven(
+                    self.operations.redriver.redrive(&stream, reader, max).await?,
+                )
             }
             ForwardRequest::Stats(target, reader) => {
                 let stream = self.resolve_target(target, deadline).await?;
-                ForwardResult::Stats(self.local_stats(&stream, reader).await?)
+                ForwardResult::Stats(self.operations.counter.local_stats(&stream, reader).await?)
             }
             ForwardRequest::Totals(target) => ForwardResult::Totals(
-                self.local_totals(&self.resolve_target(target, deadline).await?).await?,
+                self.operations
+                    .counter
+                    .local_totals(&self.resolve_target(target, deadline).await?)
+                    .await?,
             ),
             ForwardRequest::LeaseForMove(target, reader, positions) => {
                 let _token = self.replica.tasks().delay_stop().ok_or(ReplicaError::Behind)?;
                 let stream = self.resolve_target(target, deadline).await?;
-                let leases = self.lease_for_move(&stream, reader, positions).await?;
-                self.delay_stop_until_settled(&stream, reader, &leases);
+                let leases = self
+                    .operations
+                    .internal_leases
+                    .lease_for_move(&stream, reader, positions)
+                    .await?;
+                self.operations.internal_leases.delay_stop_until_settled(&stream, reader, &leases);
                 ForwardResult::Leased(leases)
             }
             ForwardRequest::BlockedLinks(stream) => {
-                ForwardResult::BlockedLinks(self.local_blocked_links(stream))
+                ForwardResult::BlockedLinks(self.operations.link_status.local_blocked_links(stream))
             }
-            ForwardRequest::ClusterStats => {
-                ForwardResult::ClusterStats(self.dispatched_reader_stats().await)
+            ForwardRequest::ClusterStats => ForwardResult::ClusterStats(
+                self.operations.cluster_stats.dispatched_reader_stats().await,
+            ),
+            ForwardRequest::NodeReport => {
+                ForwardResult::NodeReport(self.operations.reporter.local_report())
             }
-            ForwardRequest::NodeReport => ForwardResult::NodeReport(self.local_report()),
             ForwardRequest::FormatReport => {
-                ForwardResult::FormatReport(self.local_format_report().await)
+                ForwardResult::FormatReport(self.operations.reporter.local_format_report().await)
             }
-            ForwardRequest::LossReports => ForwardResult::LossReports(self.local_loss_reports()),
-            ForwardRequest::ClearLossReports => {
-                ForwardResult::LossReportsCleared(self.clear_local_loss_reports().await)
+            ForwardRequest::LossReports => {
+                ForwardResult::LossReports(self.operations.reporter.local_loss_reports())
             }
+            ForwardRequest::ClearLossReports => ForwardResult::LossReportsCleared(
+                self.operations.reporter.clear_local_loss_reports().await,
+            ),
             ForwardRequest::CancelConsumer(number, user, names) => {
-                ForwardResult::ConsumerCancelled(self.cancel_local_consumer(
+                ForwardResult::ConsumerCancelled(self.operations.consumers.cancel_local_consumer(
                     number,
                     user,
                     names.as_ref(),
                 ))
             }
             ForwardRequest::Export(target, options) => ForwardResult::Exported(
-                self.export_local(&self.resolve_target(target, deadline).await?, options).await?,
+                self.operations
+                    .backup
+                    .export_local(&self.resolve_target(target, deadline).await?, options)
+                    .await?,
             ),
             ForwardRequest::Backfill(target, backfill) => {
                 let stream = self.resolve_target(target, deadline).await?;
-                ForwardResult::Backfilled(self.backfill_reader(&stream, &backfill).await?)
+                ForwardResult::Backfilled(
+                    self.operations.subscriptions.backfill_reader(&stream, &backfill).await?,
+                )
             }
         })
     }
 }
 
 /// Returns the handler for operations that other nodes forward.
-pub fn forward_handler(operations: Arc<Operations>) -> Handler {
+pub fn forward_handler(coordinator: &Arc<Coordinator>, operations: &Arc<Operations>) -> Handler {
+    let server = Arc::new(ForwardServer {
+        coordinator: coordinator.clone(),
+        replica: coordinator.replica().clone(),
+        operations: operations.clone(),
+    });
     Arc::new(move |body: Bytes, time_left: Duration| {
-        let operations = operations.clone();
+        let server = server.clone();
         Box::pin(async move {
             let result = match postcard::from_bytes::<ForwardRequest>(&body) {
-                Ok(operation) => operations.run_forwarded(operation, time_left).await,
+                Ok(operation) => server.run(operation, Deadline::forwarded(time_left)).await,
                 // The request is malformed and was not run.
-                Err(_) => ForwardResult::Rejected(ReplicaError::Behind),
+                Err(_) => Err(ReplicaError::Behind),
             };
+            let result = result.unwrap_or_else(ForwardResult::Rejected);
             Some(encode_exact(&result).into())
         })
     })

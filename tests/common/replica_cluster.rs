@@ -54,7 +54,7 @@ use tertulia_replication::maintenance::links::{Link as DeliveryLink, Provenance}
 use tertulia_replication::operations::Operations;
 use tertulia_replication::operations::admin::browse::BrowseOptions;
 use tertulia_replication::operations::admin::browse::MessageSnapshot;
-use tertulia_replication::operations::admin::purge::RedriveResult;
+use tertulia_replication::operations::admin::redrive::RedriveResult;
 use tertulia_replication::operations::admin::subscribe::Backfill;
 use tertulia_replication::operations::receive::carried_acks::CarriedAcks;
 use tertulia_replication::operations::receive::wait::MessageListener;
@@ -402,7 +402,7 @@ impl ReplicaCluster {
 
     /// Returns whether `node` reports that the replica on `peer` is behind.
     pub fn is_behind(&self, node: usize, peer: usize) -> bool {
-        self.0.members[node].operations.lag_of(NodeId(peer as u64)).streams > 0
+        self.0.members[node].operations.replica_status.lag_of(NodeId(peer as u64)).streams > 0
     }
 
     /// Starts three nodes whose stream is a topic.
@@ -500,10 +500,10 @@ impl ReplicaCluster {
     async fn serve(&self, node: usize, net: &Arc<MemoryNet>, spawn: &Arc<dyn Spawn>) {
         let addr: SocketAddr = format!("127.0.0.1:{}", 7_000 + node).parse().unwrap();
         let listener = net.bind(addr).await.unwrap();
-        let Member { replica, operations, .. } = &self.0.members[node];
+        let Member { replica, coordinator, operations, .. } = &self.0.members[node];
         let mut handlers = BTreeMap::from(replica_handlers(replica));
         handlers.insert(REPAIR_CALL, repair_handler(replica.clone()));
-        handlers.insert(FORWARD_CALL, forward_handler(operations.clone()));
+        handlers.insert(FORWARD_CALL, forward_handler(coordinator, operations));
         let handlers = Arc::new(handlers);
         let spawner = spawn.clone();
         spawn.task(Box::pin(async move {
@@ -570,7 +570,7 @@ impl ReplicaCluster {
 
     /// Makes a node garbage-collect the deduplication keys that have expired on all replicas.
     pub async fn gc_dedup_keys(&self, node: usize) {
-        self.0.members[node].maintenance.gc_dedup_keys().await;
+        self.0.members[node].maintenance.key_gc.gc_dedup_keys().await;
     }
 
     /// Makes a node drop its data as if it had been removed from the layout. Returns the number of
@@ -707,7 +707,7 @@ impl ReplicaCluster {
     /// Starts the repair tasks of all nodes.
     pub fn start_repair(&self) {
         for member in &self.0.members {
-            member.maintenance.clone().start_repair(member.replica.tasks());
+            member.maintenance.checks.clone().start_repair(member.replica.tasks());
         }
     }
 
@@ -718,7 +718,10 @@ impl ReplicaCluster {
 
     /// Makes a node check all its lease grants, regardless of their age.
     pub async fn check_grants(&self, node: usize) {
-        self.run_and_wait_idle(self.0.members[node].maintenance.check_grants(Duration::ZERO)).await;
+        self.run_and_wait_idle(
+            self.0.members[node].maintenance.orphan_leases.check_grants(Duration::ZERO),
+        )
+        .await;
     }
 
     /// Truncates all message rows on a node's disk to half their length.
@@ -896,6 +899,7 @@ impl ReplicaCluster {
     pub async fn listen_at(&self, node: usize) -> MessageListener {
         let Member { operations, stream, .. } = &self.0.members[node];
         operations
+            .listeners
             .listen(&stream.with_new_deadline(), SubscriptionId::QUEUE, Side::Ready)
             .await
             .unwrap()
@@ -905,6 +909,7 @@ impl ReplicaCluster {
     pub async fn find_at(&self, node: usize, id: MessageId) -> Option<MessageSnapshot> {
         let Member { operations, stream, .. } = &self.0.members[node];
         operations
+            .browser
             .find(&stream.with_new_deadline(), SubscriptionId::QUEUE, id, u64::MAX)
             .await
             .unwrap()
@@ -918,6 +923,7 @@ impl ReplicaCluster {
     ) -> Vec<tertulia_protocol::lease::Attempt> {
         let Member { operations, stream, .. } = &self.0.members[node];
         operations
+            .leases
             .active_leases(&stream.with_new_deadline(), SubscriptionId::QUEUE, dot)
             .await
             .unwrap()
@@ -927,14 +933,14 @@ impl ReplicaCluster {
     pub async fn retry_at(&self, node: usize, now_ms: u64) -> u64 {
         let Member { operations, stream, .. } = &self.0.members[node];
         let stream = stream.with_new_deadline();
-        let retrying = operations.retry((&stream, SubscriptionId::QUEUE), None, 100, now_ms);
+        let retrying = operations.retrier.retry(&stream, SubscriptionId::QUEUE, None, 100, now_ms);
         self.run_and_wait_idle(retrying).await.unwrap().retried
     }
 
     /// Redrives dead letters, with `node` as the coordinator.
     pub async fn redrive_at(&self, node: usize, max: usize) -> RedriveResult {
         let Member { operations, stream, .. } = &self.0.members[node];
-        self.run_and_wait_idle(operations.redrive(
+        self.run_and_wait_idle(operations.redriver.redrive(
             &stream.with_new_deadline(),
             SubscriptionId::QUEUE,
             max,
@@ -951,7 +957,7 @@ impl ReplicaCluster {
     /// Removes a message, with `node` as the coordinator.
     pub async fn remove_at(&self, node: usize, id: MessageId) -> SettleOutcome {
         let Member { operations, stream, .. } = &self.0.members[node];
-        self.run_and_wait_idle(operations.remove(
+        self.run_and_wait_idle(operations.purger.remove(
             &stream.with_new_deadline(),
             SubscriptionId::QUEUE,
             id,
@@ -969,7 +975,7 @@ impl ReplicaCluster {
         reader: SubscriptionId,
     ) -> Result<Option<u64>, ReplicaError> {
         let Member { operations, stream, .. } = &self.0.members[node];
-        self.run_and_wait_idle(operations.purge(&stream.with_new_deadline(), reader)).await
+        self.run_and_wait_idle(operations.purger.purge(&stream.with_new_deadline(), reader)).await
     }
 
     /// Returns the stream's digest on each node.
@@ -994,7 +1000,7 @@ impl ReplicaCluster {
     ) -> StoreOutcome {
         let sender = Sender { id: UserId([1; 16]), name: "alice".into() };
         let Member { operations, stream, .. } = &self.0.members[node];
-        self.run_and_wait_idle(operations.store(
+        self.run_and_wait_idle(operations.sends.send(
             &stream.with_new_deadline(),
             &sender,
             vec![message],
@@ -1010,7 +1016,7 @@ impl ReplicaCluster {
         let sender = Sender { id: UserId([1; 16]), name: "alice".into() };
         let operations = &self.0.members[node].operations;
         let stream = self.forwarded_stream_ref(node);
-        self.run_and_wait_idle(operations.store(&stream, &sender, vec![message], false))
+        self.run_and_wait_idle(operations.sends.send(&stream, &sender, vec![message], false))
             .await
             .remove(0)
     }
@@ -1027,7 +1033,7 @@ impl ReplicaCluster {
         let sender = Sender { id: UserId([user; 16]), name: format!("user-{user}") };
         let operations = &self.0.members[0].operations;
         let stream = self.forwarded_stream_ref(0);
-        operations.store(&stream, &sender, vec![message], false).await.remove(0)
+        operations.sends.send(&stream, &sender, vec![message], false).await.remove(0)
     }
 
     /// Sends a batch, and returns the outcome of each message.
@@ -1039,7 +1045,7 @@ impl ReplicaCluster {
         let sender = Sender { id: UserId([1; 16]), name: "alice".into() };
         let Member { operations, stream, .. } = &self.0.members[node];
         let stream = stream.with_new_deadline();
-        self.run_and_wait_idle(operations.store(&stream, &sender, messages, false)).await
+        self.run_and_wait_idle(operations.sends.send(&stream, &sender, messages, false)).await
     }
 
     pub async fn send_batch_at(&self, node: usize, messages: Vec<NewMessage>) {
@@ -1074,7 +1080,7 @@ impl ReplicaCluster {
         let mut acks = CarriedAcks::new(acks);
         let options = receive_options((SubscriptionId::QUEUE, None), 1, 60_000);
         let received =
-            self.run_and_wait_idle(operations.ack_and_receive(&stream, &options, &mut acks)).await;
+            self.run_and_wait_idle(operations.receives.receive(&stream, &options, &mut acks)).await;
         (acks.into_outcomes(), received.map(LeasedBatch::into_deliveries))
     }
 
@@ -1084,14 +1090,17 @@ impl ReplicaCluster {
         let options = receive_options((SubscriptionId::QUEUE, None), 1, 30_000);
         let stream = stream.with_new_deadline();
         let options = ReceiveOptions { retention_ms, ..options };
-        let batch = self.run_and_wait_idle(operations.try_receive(&stream, &options)).await;
+        let acks = &mut CarriedAcks::default();
+        let batch =
+            self.run_and_wait_idle(operations.receives.receive(&stream, &options, acks)).await;
         batch.unwrap().into_deliveries()
     }
 
     /// Makes a node expire the messages that it considers expired, and returns their number.
     pub async fn expire_at(&self, node: usize) -> u64 {
         let Member { maintenance, stream, .. } = &self.0.members[node];
-        let report = self.run_and_wait_idle(maintenance.maintain(stream, SubscriptionId::QUEUE));
+        let report =
+            self.run_and_wait_idle(maintenance.expiry.maintain(stream, SubscriptionId::QUEUE));
         report.await.unwrap().expired
     }
 
@@ -1151,7 +1160,7 @@ impl ReplicaCluster {
         let Member { operations, stream, .. } = &self.0.members[node];
         let set = SubscriptionSet { version, filters, ..SubscriptionSet::default() };
         self.run_and_wait_idle(
-            operations.activate_subscriptions(&stream.with_new_deadline(), &set),
+            operations.subscriptions.activate_subscriptions(&stream.with_new_deadline(), &set),
         )
         .await
         .unwrap();
@@ -1166,12 +1175,14 @@ impl ReplicaCluster {
         set.filters.insert(reader, Filter::default());
         set.version = set.version + 1;
         set.backfilling = [reader].into();
-        self.run_and_wait_idle(operations.activate_subscriptions(&stream, &set)).await.unwrap();
+        self.run_and_wait_idle(operations.subscriptions.activate_subscriptions(&stream, &set))
+            .await
+            .unwrap();
         let backfill = Backfill { reader, filter: Filter::default(), replay_from_ms: Some(0) };
         set.version = set.version + 1;
         set.backfilling = [].into();
-        operations.backfill_reader(&stream, &backfill).await.is_ok()
-            && operations.activate_subscriptions_on_all(&stream, &set).await.is_ok()
+        operations.subscriptions.backfill_reader(&stream, &backfill).await.is_ok()
+            && operations.subscriptions.activate_subscriptions_on_all(&stream, &set).await.is_ok()
     }
 
     pub async fn receive_as(
@@ -1192,9 +1203,10 @@ impl ReplicaCluster {
         lease_ms: u64,
     ) -> Result<LeasedBatch, ReceiveError> {
         let Member { operations, stream, .. } = &self.0.members[node];
-        self.run_and_wait_idle(operations.try_receive(
+        self.run_and_wait_idle(operations.receives.receive(
             &stream.with_new_deadline(),
             &receive_options((reader, requester), max, lease_ms),
+            &mut CarriedAcks::default(),
         ))
         .await
     }
@@ -1236,6 +1248,7 @@ impl ReplicaCluster {
             bytes_max: 1 << 20,
         };
         let page = operations
+            .browser
             .browse(&stream.with_new_deadline(), SubscriptionId::QUEUE, browse, 600_000)
             .await;
         page.map(|page| page.items.len())
@@ -1255,16 +1268,16 @@ impl ReplicaCluster {
         let maintenance = &self.0.members[node].maintenance;
         let link = self.self_link(node);
         let mut positions =
-            LinkBacklog::open(maintenance, &link).await?.next_batch(u64::MAX).await?;
+            LinkBacklog::open(&maintenance.links, &link).await?.next_batch(u64::MAX).await?;
         positions.retain(|(_, dot)| filter(*dot));
-        self.run_and_wait_idle(maintenance.forward(&link, positions)).await
+        self.run_and_wait_idle(maintenance.links.forward(&link, positions)).await
     }
 
     /// Makes a node close the gaps in the sequence numbers of the forwarded messages.
     pub async fn close_gaps_at(&self, node: usize) {
         let maintenance = &self.0.members[node].maintenance;
         let link = self.self_link(node);
-        maintenance.close_gaps(&link).await.expect("all replicas should respond");
+        maintenance.compactor.close_gaps(&link).await.expect("all replicas should respond");
     }
 
     /// Returns the number of gaps in the sequence numbers of forwarded messages, for each node's
@@ -1293,7 +1306,7 @@ impl ReplicaCluster {
     /// Makes a node merge the retired incarnations that have no messages left into one entry.
     pub async fn prune_incarnations_at(&self, node: usize) -> Option<()> {
         let Member { maintenance, stream, .. } = &self.0.members[node];
-        maintenance.prune_incarnations(&stream.with_new_deadline()).await
+        maintenance.compactor.prune_incarnations(&stream.with_new_deadline()).await
     }
 
     /// Receives messages, waiting for a notification whenever none are ready.
@@ -1305,6 +1318,7 @@ impl ReplicaCluster {
     ) -> Vec<Delivery> {
         let Member { operations, stream, .. } = &self.0.members[0];
         let listener = operations
+            .listeners
             .listen(&stream.with_new_deadline(), SubscriptionId::QUEUE, Side::Ready)
             .await
             .unwrap();
@@ -1331,7 +1345,7 @@ impl ReplicaCluster {
 
     pub async fn settle_at(&self, node: usize, item: SettleItem, is_late: bool) -> SettleOutcome {
         let Member { operations, stream, .. } = &self.0.members[node];
-        self.run_and_wait_idle(operations.settle(
+        self.run_and_wait_idle(operations.settlements.settle(
             &stream.with_new_deadline(),
             SubscriptionId::QUEUE,
             vec![item],
@@ -1348,7 +1362,7 @@ impl ReplicaCluster {
         item: SettleItem,
     ) -> SettleOutcome {
         let Member { operations, stream, .. } = &self.0.members[node];
-        self.run_and_wait_idle(operations.settle(
+        self.run_and_wait_idle(operations.settlements.settle(
             &stream.with_new_deadline(),
             reader,
             vec![item],
@@ -1458,7 +1472,9 @@ impl ReplicaCluster {
         let Member { operations, stream, .. } = &self.0.members[node];
         let stream = StreamRef { record_version, ..stream.with_new_deadline() };
         let messages = vec![NewMessage::new(content(text))];
-        self.run_and_wait_idle(operations.store(&stream, &sender, messages, false)).await.remove(0)
+        self.run_and_wait_idle(operations.sends.send(&stream, &sender, messages, false))
+            .await
+            .remove(0)
     }
 
     /// Sends a store request for this message id to one replica only, and returns its response.

@@ -93,7 +93,7 @@ impl Backups {
             .unwrap_or_else(|| (moved_since_ms.map(first_position), latest_ms()));
         let bytes_max = self.memory.page_bytes_max().min(PAGE_BYTES_MAX);
         let options = ExportOptions { after, only_keyed: moved_since_ms.is_some(), bytes_max };
-        let page = self.messages.operations.export(&target.stream, options).await;
+        let page = self.messages.operations.backup.export(&target.stream, options).await;
         let page = match self.messages.translate_result(&target.address, page).await {
             // The deletion may be canceled. A retry finds out.
             Err(BrokerError::QueueNotFound | BrokerError::TopicNotFound) => {
@@ -156,7 +156,8 @@ impl Backups {
             let field = || format!("messages[{index}]");
             restored.push(message.map_err(|it| BrokerError::invalid(&field(), "invalid", it))?);
         }
-        let result = self.messages.operations.restore(&target.stream, set_version, &restored).await;
+        let result =
+            self.messages.operations.backup.restore(&target.stream, set_version, &restored).await;
         self.messages.translate_result(&target.address, result).await
     }
 

@@ -27,7 +27,7 @@ impl ClusterControl {
             return Vec::new();
         }
         let label = node_label(node.node, &node.address);
-        let reports = self.operations.loss_reports(node.node).await;
+        let reports = self.operations.reporter.loss_reports(node.node).await;
         reports.iter().map(|it| format!("{label}: {}: {}", it.resource, describe(it))).collect()
     }
 
@@ -43,7 +43,7 @@ impl ClusterControl {
             if health.loss_reports > 0 {
                 let detail = format!("lost_messages={}", health.lost_messages);
                 caller.audit("clear_losses", ("node", &node.to_string()), &detail);
-                calls.push(self.operations.clear_loss_reports(node));
+                calls.push(self.operations.reporter.clear_loss_reports(node));
             }
         }
         if join_all(calls).await.contains(&false) {

@@ -75,7 +75,8 @@ impl Messaging {
             limit,
             bytes_max: self.memory.page_bytes_max(),
         };
-        let query = self.operations.browse(&info.stream, info.reader, options, info.retention_ms);
+        let query =
+            self.operations.browser.browse(&info.stream, info.reader, options, info.retention_ms);
         let page = self.translate_result(&info.address, query.await).await?;
         let memory =
             self.reserve_memory(caller, page.items.iter().map(|snapshot| &snapshot.content))?;
@@ -102,7 +103,7 @@ impl Messaging {
         id: &str,
     ) -> BrokerResult<BrowsedMessage> {
         let (info, id) = self.resolve_message(caller, source, Permission::Browse, id).await?;
-        let lookup = self.operations.find(&info.stream, info.reader, id, info.retention_ms);
+        let lookup = self.operations.browser.find(&info.stream, info.reader, id, info.retention_ms);
         let snapshot = self.translate_result(&info.address, lookup.await).await?;
         let memory =
             self.reserve_memory(caller, snapshot.iter().map(|snapshot| &snapshot.content))?;
@@ -146,7 +147,7 @@ impl Messaging {
     ) -> BrokerResult<()> {
         let (info, parsed_id) =
             self.resolve_message(caller, source, Permission::Manage, id).await?;
-        match self.operations.remove(&info.stream, info.reader, parsed_id).await {
+        match self.operations.purger.remove(&info.stream, info.reader, parsed_id).await {
             SettleOutcome::Done | SettleOutcome::Lost => {}
             SettleOutcome::Rejected(error) => {
                 return Err(self.translate_error(&info.address, error).await);
@@ -173,7 +174,7 @@ impl Messaging {
             self.objects.record_purge(caller, name).await?;
         }
         let info = self.resolve_source(caller, source, Permission::Manage).await?;
-        let result = self.operations.purge(&info.stream, info.reader).await;
+        let result = self.operations.purger.purge(&info.stream, info.reader).await;
         let count = match result {
             Ok(Some(count)) => count,
             Ok(None) => return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown }),

@@ -51,8 +51,13 @@ impl Fixture {
             self.broker.records.catalog.stream_by_generation(receipt.generation).unwrap();
         let stream = self.broker.objects.live_stream(&record).unwrap();
         let items = vec![receipt.to_settle_item(action)];
-        let outcomes =
-            self.broker.messages.operations.settle(&stream, receipt.reader, items, false).await;
+        let outcomes = self
+            .broker
+            .messages
+            .operations
+            .settlements
+            .settle(&stream, receipt.reader, items, false)
+            .await;
         assert_eq!(outcomes, [SettleOutcome::Done]);
     }
 

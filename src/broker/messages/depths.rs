@@ -39,7 +39,7 @@ impl Messaging {
     /// Updates the aggregate gauges, which have no queue label. Messages are counted only by their
     /// dispatcher, so a sum over all nodes counts each message once.
     pub fn update_total_metrics(&self) {
-        let readers = self.operations.loaded_reader_stats();
+        let readers = self.operations.cluster_stats.loaded_reader_stats();
         let locally_dispatched = || readers.iter().filter(|stats| stats.is_dispatcher);
         for status in MessageStatus::ALL {
             let count: u64 = locally_dispatched().map(|stats| stats.depth.count(status)).sum();
@@ -48,12 +48,12 @@ impl Messaging {
         let due_ms = locally_dispatched().filter_map(|stats| stats.depth.oldest_due_ms).min();
         let oldest = age_seconds(due_ms, self.clock.wall_ms());
         metrics::gauge!("tertulia_oldest_message_age_seconds").set(oldest as f64);
-        let kept = self.operations.dispatched_kept();
+        let kept = self.operations.cluster_stats.dispatched_kept();
         metrics::gauge!("tertulia_kept_messages").set(kept.messages as f64);
         metrics::gauge!("tertulia_kept_bytes").set(kept.bytes as f64);
         metrics::gauge!("tertulia_links_blocked").set(self.blocked_links.count() as f64);
         // Not limited to dispatched streams, because the dispatcher may be the one that is behind.
-        let under_replicated = self.operations.under_replicated_count();
+        let under_replicated = self.operations.replica_status.under_replicated_count();
         metrics::gauge!("tertulia_queues_under_replicated").set(under_replicated as f64);
     }
 
@@ -79,7 +79,7 @@ impl Messaging {
                 replicas_behind: stats.replicas_behind,
             })
         };
-        let readers = self.operations.loaded_reader_stats();
+        let readers = self.operations.cluster_stats.loaded_reader_stats();
         let mut depths = readers.iter().filter_map(to_depth);
         (depths.by_ref().take(METRICS_QUEUES_MAX).collect(), depths.count())
     }

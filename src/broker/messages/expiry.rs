@@ -143,6 +143,7 @@ impl Messaging {
         for reader in cell.decide(|state| state.readers()) {
             let report = self
                 .maintenance
+                .expiry
                 .maintain(&stream.with_new_deadline(), reader)
                 .await
                 .map_err(to_error)?;
@@ -193,7 +194,7 @@ impl Messaging {
             }
             _ = self.tasks().isolate(TASK, record.generation, self.scan_stream(&record)).await;
         }
-        self.maintenance.log_expiries();
+        self.maintenance.expiry.log_expiries();
         match (is_last_page, kind) {
             (false, _) => last.map(|last| (kind, last)),
             (true, Kind::Queue) => Some((Kind::Topic, Vec::new())),
@@ -235,11 +236,11 @@ impl Messaging {
         retention_ms: u64,
     ) {
         let maintenance = &self.maintenance;
-        let is_expired = maintenance.is_head_expired(stream, reader, retention_ms).await;
+        let is_expired = maintenance.expiry.is_head_expired(stream, reader, retention_ms).await;
         if !matches!(is_expired, Ok(true)) {
             return;
         }
-        if let Err(error) = maintenance.expire_head(stream, reader, retention_ms).await {
+        if let Err(error) = maintenance.expiry.expire_head(stream, reader, retention_ms).await {
             tracing::debug!(%error, stream = %stream.generation, "failed to drop expired messages");
         }
     }

@@ -43,13 +43,14 @@ impl Messaging {
         let stream = &info.stream;
         let reader = info.reader;
         let address = &info.address;
-        let leases = match self.operations.active_leases(stream, reader, parsed_id.dot()).await {
-            Ok(leases) => leases,
-            Err(Some(error)) => return Err(self.translate_error(address, error).await),
-            Err(None) => {
-                return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored });
-            }
-        };
+        let leases =
+            match self.operations.leases.active_leases(stream, reader, parsed_id.dot()).await {
+                Ok(leases) => leases,
+                Err(Some(error)) => return Err(self.translate_error(address, error).await),
+                Err(None) => {
+                    return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored });
+                }
+            };
         for Attempt { position, requester, counter, receive_count, failure_count, .. } in leases {
             let receipt = Receipt {
                 generation: stream.generation,

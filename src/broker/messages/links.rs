@@ -145,9 +145,11 @@ impl Messaging {
                 _ => {}
             }
         }
-        let Ok(positions) = self.operations.positions_of(source, &ids).await else { return };
+        let Ok(positions) = self.operations.browser.positions_of(source, &ids).await else {
+            return;
+        };
         let forwards = links.iter().map(|link| {
-            let future = self.maintenance.forward(link, positions.clone());
+            let future = self.maintenance.links.forward(link, positions.clone());
             (link, self.move_within_quotas(link, future))
         });
         let results = self.run_moves(forwards.collect()).await;
@@ -208,7 +210,7 @@ impl Messaging {
     pub async fn blocked_links(&self, stream: Generation) -> Vec<BlockedLink> {
         let record = self.catalog.stream_record(stream).filter(|it| self.has_links(it));
         match record.and_then(|it| self.objects.live_stream(&it)) {
-            Some(stream) => self.operations.blocked_links(&stream).await,
+            Some(stream) => self.operations.link_status.blocked_links(&stream).await,
             None => Vec::new(),
         }
     }
@@ -288,7 +290,7 @@ impl Messaging {
         link: &Link,
         blockage: &mut Option<Blockage>,
     ) -> Result<(), BlockCause> {
-        let mut backlog = LinkBacklog::open(&self.maintenance, link).await?;
+        let mut backlog = LinkBacklog::open(&self.maintenance.links, link).await?;
         let limits = self.target_limits(link);
         let was_blocked = blockage.is_some();
         let mut result = Ok(());
@@ -322,7 +324,7 @@ impl Messaging {
             }
             let forward = async || {
                 let link = link.with_new_deadline();
-                let future = self.maintenance.forward_leftovers(&link, positions.clone());
+                let future = self.maintenance.links.forward_leftovers(&link, positions.clone());
                 self.move_within_quotas(&link, future).await
             };
             let mut moved = forward().await?;
@@ -346,7 +348,7 @@ impl Messaging {
 
     async fn target_load(&self, link: &Link) -> Option<Load> {
         let target = link.target.with_new_deadline();
-        let stats = self.operations.stats(&target, SubscriptionId::QUEUE).await.ok()?.stats;
+        let stats = self.operations.counter.stats(&target, SubscriptionId::QUEUE).await.ok()?.stats;
         Some(Load::from(&stats.depth))
     }
 

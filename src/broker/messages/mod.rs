@@ -99,7 +99,10 @@ impl Messaging {
     ) -> Self {
         let blocked_links = Arc::new(blocked_links::BlockedLinks::default());
         let probe = blocked_links.clone();
-        deps.replication.operations.set_link_probe(Box::new(move |stream| probe.report(stream)));
+        deps.replication
+            .operations
+            .link_status
+            .set_link_probe(Box::new(move |stream| probe.report(stream)));
         Self {
             records: records.clone(),
             access: access.clone(),

@@ -49,7 +49,7 @@ impl Messaging {
             target = Some(Target { name: name.to_owned(), generation });
         }
         let creator = caller.to_task_creator()?;
-        let query = self.operations.stats(&source.stream, source.reader);
+        let query = self.operations.counter.stats(&source.stream, source.reader);
         let stats = self.translate_result(&source.address, query.await).await?.stats;
         let task = MoveTask {
             id: MoveTaskId::random(&*self.rng),

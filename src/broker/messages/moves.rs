@@ -137,8 +137,12 @@ impl Messaging {
                 limit,
                 bytes_max: self.memory.page_bytes_max(),
             };
-            let query =
-                self.operations.browse(&from.stream, from.reader, options, from.retention_ms);
+            let query = self.operations.browser.browse(
+                &from.stream,
+                from.reader,
+                options,
+                from.retention_ms,
+            );
             let page = self.translate_result(&from.address, query.await).await?;
             self.move_snapshots(caller, route, &page.items, &mut skips, report).await?;
             after = page.next;
@@ -154,7 +158,7 @@ impl Messaging {
                          target's limits, or select other messages with message_ids",
             });
         }
-        let stats_query = self.operations.stats(&from.stream, from.reader);
+        let stats_query = self.operations.counter.stats(&from.stream, from.reader);
         let stats = self.translate_result(&from.address, stats_query.await).await?.stats;
         let total = saturating_i64(stats.depth.total());
         // Only a call that reaches the end of the queue may report 0. Do not subtract the skipped
@@ -178,7 +182,8 @@ impl Messaging {
             if from.stream.generation != route.from.stream.generation {
                 return Err(BrokerError::MessageNotFound);
             }
-            let lookup = self.operations.find(&from.stream, from.reader, id, from.retention_ms);
+            let lookup =
+                self.operations.browser.find(&from.stream, from.reader, id, from.retention_ms);
             match self.translate_result(&from.address, lookup.await).await? {
                 Some(snapshot) => {
                     self.move_snapshots(caller, route, &[snapshot], &mut skips, report).await?

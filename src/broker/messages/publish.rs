@@ -46,7 +46,7 @@ impl Messaging {
         } else {
             let sender = Sender { id: caller.user, name: caller.name.to_string() };
             let wait_for_all = durability == Durability::All;
-            self.operations.store(&stream, &sender, accepted, wait_for_all).await
+            self.operations.sends.send(&stream, &sender, accepted, wait_for_all).await
         };
         self.forward_published_messages(&record, value, &outcomes).await;
         // Messages that failed validation have no entry in `outcomes`.

@@ -175,7 +175,7 @@ impl Messaging {
         request.check_auto_ack()?;
         let side = if request.from_dead { Side::Dead } else { Side::Ready };
         let mut target = (info.stream.generation, info.reader);
-        let listen = self.operations.listen(&info.stream, info.reader, side).await;
+        let listen = self.operations.listeners.listen(&info.stream, info.reader, side).await;
         let mut listener = self.translate_result(&info.address, listen).await?;
         // A paused source may have resumed before the listener existed, so resolve it again.
         let mut cached = (!info.is_paused)
@@ -197,7 +197,8 @@ impl Messaging {
             if is_recreated || listener.is_stale(&info.stream) {
                 // The source was recreated or its replicas changed, so the listener is obsolete.
                 target = (info.stream.generation, info.reader);
-                let listen = self.operations.listen(&info.stream, info.reader, side).await;
+                let listen =
+                    self.operations.listeners.listen(&info.stream, info.reader, side).await;
                 drop(wakeup);
                 listener = self.translate_result(&info.address, listen).await?;
                 continue;
@@ -296,7 +297,7 @@ impl Messaging {
             in_flight_max: usize::try_from(info.delivery.max_in_flight).unwrap_or(1),
             retention_ms: info.retention_ms,
         };
-        let batch = self.operations.ack_and_receive(&info.stream, &options, acks).await;
+        let batch = self.operations.receives.receive(&info.stream, &options, acks).await;
         Err(match batch {
             Ok(batch) => return Ok(batch),
             Err(ReceiveError::Rejected(error)) => self.translate_error(&info.address, error).await,
@@ -339,7 +340,8 @@ impl Messaging {
         if auto_ack {
             let ack = |delivery: &Delivery| delivery.lease.to_settle_item(SettleAction::Ack);
             let items = batch.deliveries.iter().map(ack).collect();
-            let request = self.operations.settle(&info.stream, info.reader, items, false);
+            let request =
+                self.operations.settlements.settle(&info.stream, info.reader, items, false);
             let outcomes = request.await;
             // Omit messages that no majority settled, because another consumer may receive
             // them [F12].

@@ -103,13 +103,13 @@ impl Messaging {
         let moves_left = max.saturating_sub(report.moved as usize);
         // Even with no moves left, only a majority can confirm that nothing remains [F85].
         if scan_result.is_ok() {
-            let request = self.operations.redrive(&from.stream, from.reader, moves_left);
+            let request = self.operations.redriver.redrive(&from.stream, from.reader, moves_left);
             let in_place = self.translate_result(&from.address, request.await).await?;
             report.moved += saturating_i64(in_place.moved);
             report.remaining = saturating_i64(in_place.remaining);
         }
         if scan_result != Ok(true) {
-            let stats_query = self.operations.stats(&from.stream, from.reader);
+            let stats_query = self.operations.counter.stats(&from.stream, from.reader);
             let stats = self.translate_result(&from.address, stats_query.await).await?;
             // Do not subtract the skipped messages, which may have been acknowledged meanwhile.
             report.remaining = saturating_i64(stats.stats.depth.total().max(1));
@@ -137,8 +137,12 @@ impl Messaging {
         };
         let mut skips = Skips::default();
         while from.is_queue() {
-            let query =
-                self.operations.browse(&from.stream, from.reader, options, from.retention_ms);
+            let query = self.operations.browser.browse(
+                &from.stream,
+                from.reader,
+                options,
+                from.retention_ms,
+            );
             let mut page = self.translate_result(&from.address, query.await).await?;
 
             page.items.retain(|snapshot| snapshot.content.dead_letter.is_some());
@@ -170,7 +174,8 @@ impl Messaging {
                 MessageId::At(position) => Some(position),
                 // A keyed id does not contain the position, so look it up.
                 MessageId::Keyed(_) => {
-                    let lookup = self.operations.locate_anywhere(&from.stream, from.reader, id);
+                    let lookup =
+                        self.operations.browser.locate_anywhere(&from.stream, from.reader, id);
                     self.translate_result(&from.address, lookup.await).await?
                 }
             };
@@ -190,7 +195,8 @@ impl Messaging {
         let mut skips = Skips::default();
         for id in self.sort_oldest_first(caller, source, ids).await? {
             let (from, id) = self.resolve_message(caller, source, Permission::Manage, id).await?;
-            let lookup = self.operations.find(&from.stream, from.reader, id, from.retention_ms);
+            let lookup =
+                self.operations.browser.find(&from.stream, from.reader, id, from.retention_ms);
             match self.translate_result(&from.address, lookup.await).await? {
                 Some(snapshot) if snapshot.content.dead_letter.is_some() && from.is_queue() => {
                     self.move_to_origin(
@@ -210,6 +216,7 @@ impl Messaging {
                     let outcome = match snapshot.state != MessageState::Leased && !is_blocked {
                         true => {
                             self.operations
+                                .redriver
                                 .redrive_at(&from.stream, from.reader, snapshot.position, is_dead)
                                 .await
                         }

@@ -60,7 +60,7 @@ impl Messaging {
             self.resolve_message(caller, Source::Queue(queue), Permission::Manage, id).await?;
         let SourceInfo { stream, reader, address, retention_ms, .. } = &info;
         for _ in 0..RESCHEDULE_ATTEMPTS {
-            let lookup = self.operations.find(stream, *reader, parsed_id, *retention_ms);
+            let lookup = self.operations.browser.find(stream, *reader, parsed_id, *retention_ms);
             let snapshot = self.translate_result(address, lookup.await).await?;
             let snapshot = snapshot.ok_or(BrokerError::MessageNotFound)?;
             let was_received = snapshot.receive_count > 0;
@@ -74,10 +74,11 @@ impl Messaging {
             if delay_ms > 0 {
                 self.authorize_delay(caller, Source::Queue(queue)).await?;
             }
-            let request = self.operations.reschedule(
+            let request = self.operations.mover.reschedule(
                 stream,
                 snapshot.position,
-                (now_ms, delay_ms),
+                now_ms,
+                delay_ms,
                 was_received,
             );
             match self.translate_result(address, request.await).await? {
@@ -154,7 +155,7 @@ impl Messaging {
         for to in destinations.values() {
             self.translate_result(&to.address, self.check_disk_space(ingress, to).await).await?;
         }
-        let outcomes = self.operations.move_all(&from.stream, moves).await;
+        let outcomes = self.operations.mover.move_all(&from.stream, moves).await;
         let outcomes = self.translate_result(&from.address, outcomes).await?;
         self.objects.notify_if_drained(from.stream.generation);
         destinations.values().for_each(|to| self.wake_link(to));
@@ -188,7 +189,7 @@ impl Messaging {
         {
             return Ok(());
         }
-        let stats = self.operations.stats(&to.stream, to.reader).await?.stats;
+        let stats = self.operations.counter.stats(&to.stream, to.reader).await?.stats;
         if Load::from(&stats.depth).is_starved() { Ok(()) } else { Err(ReplicaError::DiskFull) }
     }
 

@@ -40,7 +40,7 @@ impl Messaging {
             }
         };
         let now_ms = self.clock.wall_ms();
-        let request = self.operations.retry((&info.stream, info.reader), dots, max, now_ms);
+        let request = self.operations.retrier.retry(&info.stream, info.reader, dots, max, now_ms);
         let result = self.translate_result(&info.address, request.await).await?;
         let skipped = match selection {
             Selection::Oldest(_) => result.skipped,

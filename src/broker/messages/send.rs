@@ -189,7 +189,7 @@ impl Messaging {
         } else {
             let sender = Sender { id: caller.user, name: caller.name.to_string() };
             let wait_for_all = durability == Durability::All;
-            self.operations.store(&stream, &sender, accepted, wait_for_all).await
+            self.operations.sends.send(&stream, &sender, accepted, wait_for_all).await
         };
         let results = self.build_send_results(&target, outcomes, validations, key).await;
         let count =

@@ -162,7 +162,7 @@ impl Messaging {
         for (receipt, result) in receipts.iter().zip(results) {
             let (Ok(receipt), Some(SettleOutcome::Unknown)) = (receipt, *result) else { continue };
             let id = MessageId::from_position(receipt.position);
-            match self.operations.find(&info.stream, info.reader, id, u64::MAX).await {
+            match self.operations.browser.find(&info.stream, info.reader, id, u64::MAX).await {
                 Ok(None) => *result = Some(SettleOutcome::Lost),
                 Ok(Some(_)) => {}
                 Err(_) => break,
@@ -279,8 +279,10 @@ impl Messaging {
             let (indexes, items): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
             let stream = &pending.info.stream;
             let reader = pending.info.reader;
-            let request =
-                self.operations.settle_with_reasons(stream, reader, items, is_late, reasons);
+            let request = self
+                .operations
+                .settlements
+                .settle_with_reasons(stream, reader, items, is_late, reasons);
             let outcomes = request.await;
             pending.record(indexes, outcomes);
         }
@@ -324,7 +326,8 @@ impl Messaging {
             let dot = item.position.1;
             let operations = &self.operations;
             (outcome != ReleaseOutcome::Requeue).then(|| {
-                let ciphertext = operations.encrypt_reason(&info.stream, info.reader, dot, reason);
+                let ciphertext =
+                    operations.settlements.encrypt_reason(&info.stream, info.reader, dot, reason);
                 ((dot, item.counter), ciphertext)
             })
         };

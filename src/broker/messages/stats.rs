@@ -14,8 +14,8 @@ use tertulia_base::ids::{Generation, SubscriptionId};
 use tertulia_base::names::QueueName;
 use tertulia_protocol::op::ReplicaError;
 use tertulia_protocol::record::{Queue, Record, Subscription, Topic};
+pub use tertulia_replication::operations::admin::replica_status::SyncState;
 use tertulia_replication::operations::admin::stats::QuorumStats;
-pub use tertulia_replication::operations::admin::stats::SyncState;
 use tertulia_replication::quorum::coordinator::StreamRef;
 
 /// The maximum number of queues whose stats are queried concurrently.
@@ -140,7 +140,7 @@ impl Messaging {
     #[boxed]
     pub async fn topic_stats(&self, entry: &Entry<Topic>) -> BrokerResult<TopicStats> {
         let stream = self.objects.stream_ref(&entry.record, &entry.value)?;
-        let totals = self.operations.totals(&stream).await;
+        let totals = self.operations.counter.totals(&stream).await;
         let totals = self.objects.map_topic_error(stream.generation, totals).await?;
         let approximate = totals.is_being_purged;
         Ok(TopicStats {
@@ -157,7 +157,7 @@ impl Messaging {
     async fn count_in_dead_letter_queue(&self, record: &Record) -> Option<i64> {
         let route = DeadLetterRoute::of(&self.catalog, record)?;
         let stream = self.objects.live_stream(&route.target)?;
-        let stats = self.operations.stats(&stream, SubscriptionId::QUEUE).await.ok()?.stats;
+        let stats = self.operations.counter.stats(&stream, SubscriptionId::QUEUE).await.ok()?.stats;
         Some(saturating_i64(route.count_in(&stats.depth.dead_letters_by_link)))
     }
 
@@ -168,12 +168,12 @@ impl Messaging {
         reader: SubscriptionId,
     ) -> Result<QueueStats, ReplicaError> {
         let (quorum_stats, in_dead_letter_queue) = tokio::join!(
-            self.operations.stats(stream, reader),
+            self.operations.counter.stats(stream, reader),
             self.count_in_dead_letter_queue(record).boxed(),
         );
         let QuorumStats { stats, is_estimate } = quorum_stats?;
         let [ready, leased, delayed, retrying, dead] = stats.depth.messages.map(saturating_i64);
-        let state = |node| self.operations.sync_state(node, stream.generation);
+        let state = |node| self.operations.replica_status.sync_state(node, stream.generation);
         let replicas = stream.view.replicas();
         let age = age_seconds(stats.depth.oldest_due_ms, self.clock.wall_ms());
         Ok(QueueStats {

@@ -170,7 +170,8 @@ impl Messaging {
                 if !overdrafts.contains_key(&queue.generation) {
                     overdrafts.retain(|it, _| self.catalog.stream_record(*it).is_some());
                 }
-                let stats = self.operations.stats(queue, SubscriptionId::QUEUE).await?.stats;
+                let stats =
+                    self.operations.counter.stats(queue, SubscriptionId::QUEUE).await?.stats;
                 let overdraft = overdrafts.entry(queue.generation).or_default();
                 if !overdraft.allows_batch(Load::from(&stats.depth)) {
                     return Err(BlockCause::Quota);
@@ -182,9 +183,9 @@ impl Messaging {
                 None
             }
         };
-        let before = self.operations.totals(queue).await?;
+        let before = self.operations.counter.totals(queue).await?;
         let moved_count = forward.await?;
-        let bytes = self.operations.totals(queue).await.map_or(before.bytes, |it| it.bytes);
+        let bytes = self.operations.counter.totals(queue).await.map_or(before.bytes, |it| it.bytes);
         update_silently(&meter, |meter| {
             meter.add((moved_count as u64, bytes.saturating_sub(before.bytes)))
         });
@@ -246,8 +247,9 @@ impl Messaging {
             let operations = operations.clone();
             let tasks = coordinator.replica().tasks().clone();
             async move {
-                let totals =
-                    tasks.isolate(tasks::OTHER, generation, operations.totals(&stream?)).await;
+                let totals = tasks
+                    .isolate(tasks::OTHER, generation, operations.counter.totals(&stream?))
+                    .await;
                 totals.ok()?.ok().map(|it| (it.messages, it.bytes))
             }
         };
@@ -386,6 +388,6 @@ mod tests {
         broker.messages.publish(&ana, "t", message, Durability::Quorum, false, None).await.unwrap();
         let queue = broker.messages.catalog.queues_of(ana.user).remove(0).1;
         let queue = broker.messages.coordinator.find_stream(queue.generation).unwrap();
-        assert_eq!(broker.messages.operations.totals(&queue).await.unwrap().messages, 1);
+        assert_eq!(broker.messages.operations.counter.totals(&queue).await.unwrap().messages, 1);
     }
 }

@@ -27,7 +27,7 @@ async fn create_queue(broker: &Broker, caller: &Caller, name: &str, count: usize
 
 /// Runs a polling round with fresh stats, bypassing the members' short-lived stats cache.
 async fn run_round(broker: &Broker, round_ms: u64) {
-    broker.stats.operations.clear_stats_cache();
+    broker.stats.operations.cluster_stats.clear_stats_cache();
     broker.stats.poll_members(round_ms).await;
 }
 

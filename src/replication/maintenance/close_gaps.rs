@@ -3,10 +3,10 @@
 //! This closes the gaps between the sequence numbers of messages forwarded over a link, and forgets
 //! past incarnations of a node once all their messages are settled.
 
-use super::Maintenance;
-use super::links::Link;
-use crate::quorum::coordinator::StreamRef;
-use crate::repair::requests;
+use super::link::Link;
+use crate::quorum::coordinator::{Coordinator, StreamRef};
+use crate::repair::{Repairer, requests};
+use crate::replica::Replica;
 use crate::replica::stream_cell::StreamCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,10 +24,25 @@ use tertulia_protocol::stream::{
 /// The number of open gaps that justifies fetching the source's summaries, which may be large.
 const OPEN_GAPS_MAX: usize = 32;
 
-impl Maintenance {
+/// Keeps the sets of seen message ids small.
+pub struct ContextCompactor {
+    coordinator: Arc<Coordinator>,
+    replica: Arc<Replica>,
+    repairer: Arc<Repairer>,
+}
+
+impl ContextCompactor {
+    pub(super) fn new(coordinator: &Arc<Coordinator>, repairer: &Arc<Repairer>) -> Arc<Self> {
+        Arc::new(Self {
+            coordinator: coordinator.clone(),
+            replica: coordinator.replica().clone(),
+            repairer: repairer.clone(),
+        })
+    }
+
     /// Counts the messages forwarded over a link. Once enough have accumulated, closes the gaps
     /// between their sequence numbers in the background.
-    pub(crate) fn record_forwarded_messages(
+    pub(super) fn record_forwarded_messages(
         self: &Arc<Self>,
         cell: &StreamCell,
         link: &Link,
@@ -36,13 +51,13 @@ impl Maintenance {
         let (should_close, should_prune) =
             cell.compaction.record_forwarded_messages(link.id, count);
         if should_close {
-            let maintenance = self.clone();
+            let compactor = self.clone();
             let link = link.with_new_deadline();
             self.replica.spawn().task(Box::pin(async move {
                 // If a replica does not respond, the next batch of messages triggers a retry.
-                let _ = maintenance.close_gaps(&link).await;
+                let _ = compactor.close_gaps(&link).await;
                 if should_prune {
-                    let _ = maintenance.prune_copy_incarnations(&link).await;
+                    let _ = compactor.prune_copy_incarnations(&link).await;
                 }
             }));
         }
@@ -50,7 +65,7 @@ impl Maintenance {
 
     /// Forgets past incarnations in a stream that this node dispatches, if its context has
     /// accumulated many. Returns whether an attempt was made.
-    pub(crate) async fn prune_if_due(&self, cell: &StreamCell) -> bool {
+    pub(super) async fn prune_if_due(&self, cell: &StreamCell) -> bool {
         if cell.decide(|stream| stream.count_retirable_incarnations()) < PAST_INCARNATIONS_MAX {
             return false;
         }
@@ -81,7 +96,7 @@ impl Maintenance {
     }
 
     /// Forgets past incarnations among the messages that a link has forwarded to its target.
-    pub(crate) async fn prune_copy_incarnations(&self, link: &Link) -> Option<()> {
+    async fn prune_copy_incarnations(&self, link: &Link) -> Option<()> {
         let source = retirable_incarnations(&self.query_incarnations(&link.source, None).await?);
         // Query the target after the source, so that all messages forwarded earlier have arrived.
         let path = Some((link.id, 1));

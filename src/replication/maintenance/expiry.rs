@@ -3,17 +3,16 @@
 //!
 //! The broker follows the same steps as a consumer: lease on a majority, act, settle [F18].
 
-use super::Maintenance;
-use super::expiry_log::Expired;
-use crate::operations::payloads::Payload;
-use crate::operations::settle::SettleOutcome;
-use crate::operations::settle::internal_leases::{BATCH_MESSAGES, positions_with_purpose};
-use crate::quorum::coordinator::StreamRef;
+use super::expiry_log::{Expired, ExpiryLog};
+use crate::operations::disk_reader::{DiskReader, Payload};
+use crate::operations::settle::internal_leases::{BATCH_MESSAGES, InternalLeases};
+use crate::operations::settle::{SettleOutcome, Settlements};
+use crate::quorum::coordinator::{Coordinator, StreamRef};
 use crate::quorum::routing::Route;
 use crate::replica::read::MessageRow;
 use crate::replica::rows::ROW_BYTES;
 use crate::replica::stream_cell::StreamCell;
-use crate::replica::{scan, settings};
+use crate::replica::{Replica, scan, settings};
 use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::env::blocking;
@@ -35,7 +34,33 @@ pub struct MaintenanceReport {
     pub has_remaining: bool,
 }
 
-impl Maintenance {
+/// Expires and dead-letters messages, and deletes purged rows.
+pub struct Expiry {
+    coordinator: Arc<Coordinator>,
+    replica: Arc<Replica>,
+    disk_reader: Arc<DiskReader>,
+    settlements: Arc<Settlements>,
+    internal_leases: Arc<InternalLeases>,
+    expiry_log: ExpiryLog,
+}
+
+impl Expiry {
+    pub(super) fn new(
+        coordinator: &Arc<Coordinator>,
+        disk_reader: &Arc<DiskReader>,
+        settlements: &Arc<Settlements>,
+        internal_leases: &Arc<InternalLeases>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            coordinator: coordinator.clone(),
+            replica: coordinator.replica().clone(),
+            disk_reader: disk_reader.clone(),
+            settlements: settlements.clone(),
+            internal_leases: internal_leases.clone(),
+            expiry_log: ExpiryLog::default(),
+        })
+    }
+
     /// Expires and dead-letters a reader's due messages, and deletes purged rows.
     ///
     /// # Errors
@@ -43,7 +68,7 @@ impl Maintenance {
     /// due.
     #[boxed]
     pub async fn maintain(
-        self: &Arc<Self>,
+        &self,
         stream: &StreamRef,
         reader: SubscriptionId,
     ) -> Result<MaintenanceReport, ReplicaError> {
@@ -58,7 +83,9 @@ impl Maintenance {
             let dead_lettered = match rules.dead_letter_on_receive {
                 true => 0,
                 false => {
-                    self.operations.dead_letter_exhausted_messages(&cell, stream, reader).await?
+                    self.internal_leases
+                        .dead_letter_exhausted_messages(&cell, stream, reader)
+                        .await?
                 }
             };
             let due = replica.decide(&cell, reader, |state, _| {
@@ -90,7 +117,7 @@ impl Maintenance {
     /// Returns [`ReplicaError`] if the stream is deleted or unreadable.
     #[boxed]
     pub async fn expire_head(
-        self: &Arc<Self>,
+        &self,
         stream: &StreamRef,
         reader: SubscriptionId,
         retention_ms: u64,
@@ -109,7 +136,7 @@ impl Maintenance {
         loop {
             let stream = &stream.with_new_deadline();
             let (mut positions, next) =
-                self.operations.scan_positions(stream, reader, after, limit).await?;
+                self.disk_reader.scan_positions(stream, reader, after, limit).await?;
             // Skip the messages that cannot expire now although those behind them may.
             replica.decide(&cell, reader, |state, now_ms| {
                 positions.retain(|at| {
@@ -117,9 +144,8 @@ impl Maintenance {
                         && !state.is_retained_longer(reader, at.1, retention_ms, now_ms)
                 });
             });
-            let (expired_now, read_count) = self
-                .find_expired_messages((stream, &cell), &positions, (reader, retention_ms))
-                .await;
+            let (expired_now, read_count) =
+                self.find_expired_messages(stream, &cell, &positions, reader, retention_ms).await;
             // One unexpired message does not end the scan, because a link's copy entered later
             // than those around it. The scan stops once a full chunk contains no expired message.
             if expired_now.is_empty() && !positions.is_empty() && limit == BATCH_MESSAGES {
@@ -145,16 +171,19 @@ impl Maintenance {
     /// Returns the expired messages among `positions`, and the number of messages that were read.
     async fn find_expired_messages(
         &self,
-        (stream, cell): (&StreamRef, &StreamCell),
+        stream: &StreamRef,
+        cell: &StreamCell,
         positions: &[Position],
-        retention: (SubscriptionId, u64),
+        reader: SubscriptionId,
+        retention_ms: u64,
     ) -> (Vec<Position>, usize) {
         let payloads =
-            self.operations.read_payloads(stream, positions.to_vec(), RECEIVE_BYTES_MAX).await;
+            self.disk_reader.read_payloads(stream, positions.to_vec(), RECEIVE_BYTES_MAX).await;
         let position_if_expired = |(position, payload): (&Position, Payload)| match payload {
-            Payload::Found(message) => {
-                self.replica.has_expired(cell, retention, &message).then_some(*position)
-            }
+            Payload::Found(message) => self
+                .replica
+                .has_expired(cell, (reader, retention_ms), &message)
+                .then_some(*position),
             Payload::Missing => {
                 self.replica.mark_message_corrupt(cell, *position);
                 None
@@ -168,7 +197,7 @@ impl Maintenance {
     /// Drops expired messages, or dead-letters them if the queue is configured to. Returns how many
     /// were dropped or dead-lettered.
     async fn expire(
-        self: &Arc<Self>,
+        &self,
         cell: &StreamCell,
         stream: &StreamRef,
         reader: SubscriptionId,
@@ -185,7 +214,7 @@ impl Maintenance {
                 positions.extract_if(.., is_live).collect()
             });
             let count = self
-                .operations
+                .internal_leases
                 .lease_internal(stream, reader, live, Purpose::DeadLetterExpired)
                 .await?
                 .len() as u64;
@@ -194,8 +223,8 @@ impl Maintenance {
         }
         metrics::counter!("tertulia_messages_dead_lettered_total").increment(dead_lettered);
         let leases =
-            self.operations.lease_internal(stream, reader, positions, Purpose::Expire).await?;
-        let outcomes = self.operations.settle(stream, reader, leases, false).await;
+            self.internal_leases.lease_internal(stream, reader, positions, Purpose::Expire).await?;
+        let outcomes = self.settlements.settle(stream, reader, leases, false).await;
         let count =
             outcomes.iter().filter(|outcome| **outcome == SettleOutcome::Done).count() as u64;
         // Every kept message expires in the end, and no consumer misses it.
@@ -225,7 +254,7 @@ impl Maintenance {
             expired.extract_if(.., is_exhausted).collect()
         });
         let leasing =
-            self.operations.lease_internal(stream, reader, exhausted, Purpose::DeadLetter);
+            self.internal_leases.lease_internal(stream, reader, exhausted, Purpose::DeadLetter);
         Ok(leasing.await?.len() as u64)
     }
 
@@ -246,7 +275,7 @@ impl Maintenance {
             let mut after = None;
             loop {
                 let (positions, next) =
-                    self.operations.scan_positions(stream, reader, after, BATCH_MESSAGES).await?;
+                    self.disk_reader.scan_positions(stream, reader, after, BATCH_MESSAGES).await?;
                 after = next;
                 let admission =
                     replica.admit(WriteClass::Reserve, 4 * BATCH_MESSAGES * ROW_BYTES)?;
@@ -302,4 +331,9 @@ impl Maintenance {
         let age_ms = message.age_ms(self.replica.service_clock().now_ms());
         Ok(age_ms >= retention_ms.min(ttl_ms.unwrap_or(u64::MAX)))
     }
+}
+
+/// Returns the positions of the due messages that have the given purpose.
+fn positions_with_purpose(due: &[(Position, Purpose)], filter: Purpose) -> Vec<Position> {
+    due.iter().filter(|(_, purpose)| *purpose == filter).map(|(position, _)| *position).collect()
 }

@@ -5,9 +5,9 @@
 //! that forgot it [F1]. A message forwarded over a link is forgotten only once its original is
 //! settled too [F17].
 
-use super::Maintenance;
-use crate::quorum::coordinator::StreamRef;
-use crate::repair::requests;
+use crate::quorum::coordinator::{Coordinator, StreamRef};
+use crate::repair::{Repairer, requests};
+use crate::replica::Replica;
 use crate::replica::rows::ROW_BYTES;
 use crate::replica::stream_cell::StreamCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,7 +29,22 @@ const KEYS_PER_STREAM_MAX: usize = 100 * KEYS_PER_REQUEST;
 /// replica that had forgotten it.
 const GRACE_MS: u64 = (OPERATION_TIMEOUT.as_secs() + 1) * 1_000;
 
-impl Maintenance {
+/// Forgets expired deduplication keys.
+pub struct KeyGc {
+    coordinator: Arc<Coordinator>,
+    replica: Arc<Replica>,
+    repairer: Arc<Repairer>,
+}
+
+impl KeyGc {
+    pub(super) fn new(coordinator: &Arc<Coordinator>, repairer: &Arc<Repairer>) -> Arc<Self> {
+        Arc::new(Self {
+            coordinator: coordinator.clone(),
+            replica: coordinator.replica().clone(),
+            repairer: repairer.clone(),
+        })
+    }
+
     /// Starts the task that forgets expired keyed messages.
     pub fn start_key_gc(self: Arc<Self>, tasks: &Arc<TaskRunner>) {
         const NEXT: Wake = Wake::after(DEDUP_KEY_GC_INTERVAL);
@@ -91,13 +106,13 @@ impl Maintenance {
                     .or_default()
                     .push((id, original.dot));
             }
-            for (source, copies) in sources {
+            for ((source, reader), copies) in sources {
                 for chunk in copies.chunks(KEYS_PER_REQUEST) {
-                    if unresponsive.contains(&source.0) {
+                    if unresponsive.contains(&source) {
                         break;
                     }
-                    let Some(reports) = self.query_source(source, chunk).await else {
-                        unresponsive.insert(source.0);
+                    let Some(reports) = self.query_source(source, reader, chunk).await else {
+                        unresponsive.insert(source);
                         break;
                     };
                     let expired = replica.with_state(cell, |state, now_ms| {
@@ -121,7 +136,8 @@ impl Maintenance {
     /// original for the link's reader. Returns `None` if a replica did not respond.
     async fn query_source(
         &self,
-        (stream, reader): (Generation, SubscriptionId),
+        stream: Generation,
+        reader: SubscriptionId,
         copies: &[(KeyedId, Dot)],
     ) -> Option<Vec<(KeyedId, bool)>> {
         let are_settled = match self.coordinator.find_stream(stream) {

@@ -1,8 +1,7 @@
 //! Finds the messages that a link can move. It picks them from the reader's index, as a receive
 //! does, so messages that are not due cost nothing.
 
-use super::Maintenance;
-use super::links::Link;
+use super::links::{Link, LinkMover};
 use crate::replica::stream_cell::StreamCell;
 use std::sync::Arc;
 use tertulia_base::boxed;
@@ -13,7 +12,7 @@ use tertulia_protocol::stream::{Position, Stream};
 
 /// One pass over a link's backlog. A message that stays behind does not block later batches.
 pub struct LinkBacklog<'a> {
-    maintenance: &'a Maintenance,
+    links: &'a LinkMover,
     link: &'a Link,
     cell: Arc<StreamCell>,
     /// The ready messages of earlier batches that may still be pending. They stay picked until the
@@ -27,9 +26,9 @@ impl<'a> LinkBacklog<'a> {
     /// # Errors
     /// Returns [`ReplicaError`] if the stream is deleted or unreadable.
     #[inline]
-    pub async fn open(maintenance: &'a Maintenance, link: &'a Link) -> Result<Self, ReplicaError> {
-        let cell = maintenance.replica.cell(link.source.generation).await?;
-        Ok(Self { maintenance, link, cell, picked: Vec::new(), last_dead: None })
+    pub async fn open(links: &'a LinkMover, link: &'a Link) -> Result<Self, ReplicaError> {
+        let cell = links.replica.cell(link.source.generation).await?;
+        Ok(Self { links, link, cell, picked: Vec::new(), last_dead: None })
     }
 
     /// Returns the next batch, which is empty at the end of the pass. Only a batch of one message
@@ -39,7 +38,7 @@ impl<'a> LinkBacklog<'a> {
     /// Returns [`ReplicaError`] if the disk cannot be read.
     #[boxed]
     pub async fn next_batch(&mut self, bytes_max: u64) -> Result<Vec<Position>, ReplicaError> {
-        let Maintenance { replica, operations, .. } = self.maintenance;
+        let LinkMover { replica, disk_reader, .. } = self.links;
         let reader = self.link.reader;
         if self.link.ingress() == Ingress::DeadLetter {
             return Ok(replica.decide(&self.cell, reader, |state, _| {
@@ -64,7 +63,7 @@ impl<'a> LinkBacklog<'a> {
             if !batch.is_empty() || self.cell.decide(|it| it.refill_after(reader)).is_none() {
                 return Ok(batch);
             }
-            operations.refill(&self.cell, &self.link.source, reader).await?;
+            disk_reader.refill(&self.cell, &self.link.source, reader).await?;
         }
     }
 
@@ -84,7 +83,7 @@ impl Drop for LinkBacklog<'_> {
     fn drop(&mut self) {
         let reader = self.link.reader;
         if !self.picked.is_empty() {
-            self.maintenance.replica.decide(&self.cell, reader, |state, now_ms| {
+            self.links.replica.decide(&self.cell, reader, |state, now_ms| {
                 for position in &self.picked {
                     state.unpick(reader, state.local_position(*position), None, now_ms);
                 }

@@ -4,19 +4,21 @@
 //! stored on a majority of the target before the original is settled in the source. After a crash
 //! between the two steps, the transfer is repeated.
 
-use super::Maintenance;
-use crate::operations::admin::purge::unleased_item;
-use crate::operations::payloads::Payload;
-use crate::operations::send::StoreOutcome;
-use crate::operations::settle::SettleOutcome;
-use crate::quorum::coordinator::StreamRef;
+use super::close_gaps::ContextCompactor;
+use crate::operations::disk_reader::{DiskReader, Payload};
+use crate::operations::send::{Sends, StoreOutcome};
+use crate::operations::settle::internal_leases::InternalLeases;
+use crate::operations::settle::{SettleOutcome, Settlements, unleased_item};
+use crate::quorum::coordinator::Coordinator;
+use crate::repair::Repairer;
+use crate::replica::Replica;
 use crate::replica::stream_cell::StreamCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tertulia_base::boxed;
-use tertulia_base::clock::Clock;
+use tertulia_base::clock::Clock as _;
 use tertulia_base::hlc::Hlc;
-use tertulia_base::ids::{LinkId, SubscriptionId};
+use tertulia_base::ids::LinkId;
 use tertulia_base::limits::{LINK_HOPS_MAX, RECEIVE_BYTES_MAX};
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::admission::Ingress;
@@ -28,52 +30,13 @@ use tertulia_protocol::message::envelope::{
     Content, Envelope, GroupHash, Header, Original, Reason,
 };
 use tertulia_protocol::op::{
-    Purpose, Reasons, ReleaseOutcome, ReplicaError, Request, SettleAction, SettleItem, StoreOp,
-    StoreVote,
+    Purpose, Reasons, ReleaseOutcome, ReplicaError, SettleAction, SettleItem, StoreOp,
 };
 use tertulia_protocol::stream::{MessageState, Position};
 use tertulia_security::encryption::{copy_mac, group_hash};
 use tokio::time::Instant;
 
-/// A one-way connection from a reader of one stream to another stream.
-#[derive(Clone)]
-pub struct Link {
-    /// Identifies the link, and is the same on every node.
-    pub id: LinkId,
-    pub source: StreamRef,
-    /// The reader whose messages are forwarded.
-    pub reader: SubscriptionId,
-    pub target: StreamRef,
-    /// The source that is recorded in each copy.
-    pub provenance: Provenance,
-}
-
-impl Link {
-    pub fn ingress(&self) -> Ingress {
-        match self.provenance {
-            Provenance::Topic(_) => Ingress::Link,
-            Provenance::DeadLetter(_) => Ingress::DeadLetter,
-        }
-    }
-
-    /// Returns the link with fresh deadlines, for a background task's next operation.
-    pub fn with_new_deadline(&self) -> Self {
-        Self {
-            source: self.source.with_new_deadline(),
-            target: self.target.with_new_deadline(),
-            ..self.clone()
-        }
-    }
-}
-
-/// Where a forwarded message came from.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Provenance {
-    /// The topic that the message was published to.
-    Topic(String),
-    /// The queue or subscription in which the message was dead-lettered.
-    DeadLetter(String),
-}
+pub use super::link::{Link, Provenance};
 
 /// A copy to store in the target, with the position of its original.
 struct LinkCopy {
@@ -107,16 +70,49 @@ fn copy_timestamp(source: &Header, order_hlc: Option<Hlc>, keeps_order: bool) ->
     Hlc { wall_ms: hlc.wall_ms.saturating_add(delay_ms), ..hlc }
 }
 
-impl Maintenance {
-    /// Like [`Maintenance::forward`], but for messages that an earlier attempt left in the source.
+/// Moves messages over links.
+pub struct LinkMover {
+    coordinator: Arc<Coordinator>,
+    pub(super) replica: Arc<Replica>,
+    repairer: Arc<Repairer>,
+    pub(super) disk_reader: Arc<DiskReader>,
+    sends: Arc<Sends>,
+    settlements: Arc<Settlements>,
+    internal_leases: Arc<InternalLeases>,
+    compactor: Arc<ContextCompactor>,
+}
+
+impl LinkMover {
+    pub(super) fn new(
+        coordinator: &Arc<Coordinator>,
+        repairer: &Arc<Repairer>,
+        disk_reader: &Arc<DiskReader>,
+        sends: &Arc<Sends>,
+        settlements: &Arc<Settlements>,
+        internal_leases: &Arc<InternalLeases>,
+        compactor: &Arc<ContextCompactor>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            coordinator: coordinator.clone(),
+            replica: coordinator.replica().clone(),
+            repairer: repairer.clone(),
+            disk_reader: disk_reader.clone(),
+            sends: sends.clone(),
+            settlements: settlements.clone(),
+            internal_leases: internal_leases.clone(),
+            compactor: compactor.clone(),
+        })
+    }
+
+    /// Like [`Self::forward`], but for messages that an earlier attempt left in the source.
     /// A keyed message is skipped until a majority stores it, because a conflicting message may
     /// still win its deduplication key.
     ///
     /// # Errors
-    /// See [`Maintenance::forward`].
+    /// See [`Self::forward`].
     #[boxed]
     pub async fn forward_leftovers(
-        self: &Arc<Self>,
+        &self,
         link: &Link,
         mut positions: Vec<Position>,
     ) -> Result<usize, ReplicaError> {
@@ -140,7 +136,7 @@ impl Maintenance {
     /// first error.
     #[boxed]
     pub async fn forward(
-        self: &Arc<Self>,
+        &self,
         link: &Link,
         positions: Vec<Position>,
     ) -> Result<usize, ReplicaError> {
@@ -148,7 +144,7 @@ impl Maintenance {
         let mut pending = self.filter_movable_messages(link, &cell, &positions).await?;
         if link.ingress() == Ingress::DeadLetter {
             let dots = pending.iter().map(|it| it.position.1).collect();
-            let errors = self.operations.read_last_errors(&cell, &link.source, link.reader, dots);
+            let errors = self.disk_reader.read_last_errors(&cell, &link.source, link.reader, dots);
             for (source, error) in pending.iter_mut().zip(errors.await) {
                 source.last_error = error;
             }
@@ -160,7 +156,7 @@ impl Maintenance {
             let positions = pending.iter().map(|it| it.position).collect();
             // Read only as much as fits in memory.
             let payloads =
-                self.operations.read_payloads(&link.source, positions, RECEIVE_BYTES_MAX).await;
+                self.disk_reader.read_payloads(&link.source, positions, RECEIVE_BYTES_MAX).await;
             if payloads.is_empty() || link.source.deadline.remaining().is_zero() {
                 result = Err(ReplicaError::Overloaded);
                 break;
@@ -189,7 +185,7 @@ impl Maintenance {
             pending = rest;
         }
         if moved > 0 {
-            self.record_forwarded_messages(&cell, link, moved);
+            self.compactor.record_forwarded_messages(&cell, link, moved);
         }
         result.map(|()| moved)
     }
@@ -314,17 +310,18 @@ impl Maintenance {
         });
         let positions = rejected.keys().copied().collect();
         let mut leases =
-            self.operations.lease_internal(source, *reader, positions, Purpose::Move).await?;
+            self.internal_leases.lease_internal(source, *reader, positions, Purpose::Move).await?;
         let mut reasons = Reasons::new();
         for lease in &mut leases {
             lease.action =
                 SettleAction::Release { outcome: ReleaseOutcome::Poison, delay_ms: None };
             let dot = lease.position.1;
             let reason = &rejected[&lease.position];
-            let encrypted = self.operations.encrypt_reason(source, *reader, dot, reason);
+            let encrypted = self.settlements.encrypt_reason(source, *reader, dot, reason);
             reasons.insert((dot, lease.counter), encrypted);
         }
-        let outcomes = self.operations.settle_with_reasons(source, *reader, leases, false, reasons);
+        let outcomes =
+            self.settlements.settle_with_reasons(source, *reader, leases, false, reasons);
         let count = outcomes.await.iter().filter(|it| **it == SettleOutcome::Done).count();
         metrics::counter!("tertulia_messages_dead_lettered_total").increment(count as u64);
         Ok(count)
@@ -346,7 +343,7 @@ impl Maintenance {
         if pins.is_empty() || !is_replicated || !rule_on(Rule::LinksPinKeyedMessages) {
             return Ok(());
         }
-        let outcomes = self.operations.settle(&link.source, link.reader, pins, false).await;
+        let outcomes = self.settlements.settle(&link.source, link.reader, pins, false).await;
         match indexes.into_iter().zip(outcomes).find(|(_, it)| *it != SettleOutcome::Done) {
             Some((0, SettleOutcome::Rejected(error))) => return Err(error),
             Some((0, _)) => return Err(ReplicaError::Overloaded),
@@ -360,7 +357,7 @@ impl Maintenance {
     /// of those that could not be leased. Other messages need no lease, because only the link reads
     /// them. Returns the settlement for each remaining message.
     async fn lease_sources(
-        self: &Arc<Self>,
+        &self,
         link: &Link,
         copies: &mut Vec<LinkCopy>,
     ) -> Result<BTreeMap<Dot, SettleItem>, ReplicaError> {
@@ -373,7 +370,7 @@ impl Maintenance {
         }
         let positions = copies.iter().map(|copy| copy.position).collect();
         let leases = self
-            .operations
+            .internal_leases
             .lease_internal(&link.source, link.reader, positions, Purpose::DeliverDead)
             .await?;
         let leases: BTreeMap<Dot, SettleItem> =
@@ -384,7 +381,7 @@ impl Maintenance {
 
     /// Stores as many copies in the target as fit, in order. A full queue rejects an entire batch,
     /// so a rejected batch is retried in smaller pieces.
-    async fn store_copies(self: &Arc<Self>, link: &Link, copies: &[LinkCopy]) -> Vec<StoreOutcome> {
+    async fn store_copies(&self, link: &Link, copies: &[LinkCopy]) -> Vec<StoreOutcome> {
         let is_rejected = |it: &StoreOutcome| {
             use ReplicaError::{DiskFull, Full, TooManyKeys};
             matches!(it, StoreOutcome::NotStored(DiskFull | Full | TooManyKeys))
@@ -410,21 +407,14 @@ impl Maintenance {
         results
     }
 
-    async fn store_copy_batch(
-        self: &Arc<Self>,
-        link: &Link,
-        copies: &[LinkCopy],
-    ) -> Vec<StoreOutcome> {
+    async fn store_copy_batch(&self, link: &Link, copies: &[LinkCopy]) -> Vec<StoreOutcome> {
         let envelopes: Vec<Arc<Envelope>> = copies.iter().map(|c| c.envelope.clone()).collect();
-        let votes = vec![StoreVote::Stored; envelopes.len()];
         let op = StoreOp { header: link.target.header(), envelopes, closed: DotSet::new() };
-        let request = Arc::new(Request::Store(op));
-        let local = self.coordinator.local_vote(request.clone());
-        self.operations.run_store(&link.target, request, votes, local, (false, &mut |_| {})).await
+        self.sends.replicate_copies(&link.target, op).await
     }
 
     async fn move_copies(
-        self: &Arc<Self>,
+        &self,
         link: &Link,
         mut copies: Vec<LinkCopy>,
     ) -> Result<usize, ReplicaError> {
@@ -448,9 +438,9 @@ impl Maintenance {
             // Messages that could not be moved remain dead.
             let withdraw = |ack: SettleItem| SettleItem { action: SettleAction::Withdraw, ..ack };
             let withdrawals = leases.into_values().map(withdraw).collect();
-            self.operations.withdraw_items(&link.source, link.reader, withdrawals);
+            self.settlements.withdraw_items(&link.source, link.reader, withdrawals);
         }
-        let outcomes = self.operations.settle(&link.source, link.reader, items, false).await;
+        let outcomes = self.settlements.settle(&link.source, link.reader, items, false).await;
         let moved = outcomes.iter().filter(|outcome| **outcome == SettleOutcome::Done).count();
         metrics::counter!("tertulia_messages_forwarded_total").increment(moved as u64);
         match first_error {
@@ -521,8 +511,7 @@ impl Maintenance {
             matched: Vec::new(),
             ..source.clone()
         };
-        let envelope =
-            self.operations.encrypt_message(&link.target, (header, original), &plaintext);
+        let envelope = self.sends.encrypt_message(&link.target, header, original, &plaintext);
         Some(LinkCopy { position, envelope })
     }
 }

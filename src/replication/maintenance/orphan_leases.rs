@@ -1,9 +1,8 @@
 //! Finds and drops orphaned grants, which are leases that this replica granted but a majority did
 //! not. Such a grant would otherwise hide its messages until it expires [F10].
 
-use super::Maintenance;
-use crate::quorum::coordinator::StreamRef;
-use crate::repair::{ATTEMPTS_MAX, requests};
+use crate::quorum::coordinator::{Coordinator, StreamRef};
+use crate::repair::{ATTEMPTS_MAX, Repairer, requests};
 use crate::replica::Replica;
 use crate::replica::rows::ROW_BYTES;
 use crate::replica::stream_cell::StreamCell;
@@ -16,10 +15,10 @@ use tertulia_base::ids::{NodeId, RequesterId, SubscriptionId};
 use tertulia_base::limits::GRANT_CHECK_AGE;
 use tertulia_base::tasks::{Step, TaskRunner, Wake};
 use tertulia_protocol::lease::LeaseState;
-use tertulia_protocol::op::{OpHeader, ReplicaError, Request, Response};
+use tertulia_protocol::op::{Request, Response};
 use tertulia_protocol::quorum::is_read_quorum;
 use tertulia_protocol::stream::Stream;
-use tertulia_store::{Ticket, WriteClass};
+use tertulia_store::WriteClass;
 
 const TASK: &str = "orphan_leases";
 /// Number of grants checked per batch.
@@ -27,47 +26,22 @@ const GRANTS_PER_BATCH: usize = 256;
 /// How long the other replicas have to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl Replica {
-    /// Durably promises to reject these ballots, except those with an active lease on this replica.
-    pub(crate) async fn reject_ballots(
-        &self,
-        header: &OpHeader,
-        reader: SubscriptionId,
-        ballots: &[(RequesterId, u64)],
-    ) -> Result<(Ticket, Response), ReplicaError> {
-        let cell = self.cell_for(header).await?;
-        let admission = self.admit(WriteClass::Reserve, ballots.len() * ROW_BYTES)?;
-        let (ticket, rejected) = self.decide(&cell, reader, |stream, now_ms| {
-            let mut rejected = Vec::with_capacity(ballots.len());
-            let mut changes = Vec::new();
-            for ballot in ballots {
-                let (is_rejected, change) = stream.reject_ballot(reader, *ballot, now_ms);
-                rejected.push(is_rejected);
-                changes.extend(change);
-            }
-            (self.submit(admission, cell.generation, stream, changes), rejected)
-        });
-        Ok((ticket, Response::BallotsRejected(rejected)))
-    }
-
-    /// Revokes a request's grants on this replica, and rejects any further grants to it [R25].
-    pub(crate) async fn withdraw(
-        &self,
-        header: &OpHeader,
-        reader: SubscriptionId,
-        requester: RequesterId,
-    ) -> Result<(Ticket, Response), ReplicaError> {
-        let cell = self.cell_for(header).await?;
-        let admission = self.admit(WriteClass::Reserve, GRANTS_PER_BATCH * ROW_BYTES)?;
-        let ticket = self.decide(&cell, reader, |stream, now_ms| {
-            let changes = stream.withdraw_request(reader, requester, now_ms)?;
-            Ok(self.submit(admission, cell.generation, stream, changes))
-        })?;
-        Ok((ticket, Response::BallotsRejected(vec![true])))
-    }
+/// Drops the grants that missed a majority.
+pub struct OrphanLeases {
+    coordinator: Arc<Coordinator>,
+    replica: Arc<Replica>,
+    repairer: Arc<Repairer>,
 }
 
-impl Maintenance {
+impl OrphanLeases {
+    pub(super) fn new(coordinator: &Arc<Coordinator>, repairer: &Arc<Repairer>) -> Arc<Self> {
+        Arc::new(Self {
+            coordinator: coordinator.clone(),
+            replica: coordinator.replica().clone(),
+            repairer: repairer.clone(),
+        })
+    }
+
     /// Starts the task that periodically checks old grants.
     pub fn start_grant_checks(self: Arc<Self>, tasks: &Arc<TaskRunner>) {
         tasks.start_fn(TASK, Wake::after(GRANT_CHECK_AGE / 2), self, |it| async move {

@@ -1,16 +1,17 @@
 //! Operations that inspect and manage streams and nodes, as opposed to those of producers and
 //! consumers.
 
-pub(crate) mod active_leases;
+pub mod active_leases;
 pub mod backup;
 pub mod browse;
 pub mod cluster_stats;
 pub mod consumers;
 pub mod link_status;
-pub(crate) mod loss_reports;
 pub mod moves;
 pub mod node_reports;
 pub mod purge;
+pub mod redrive;
+pub mod replica_status;
 pub mod retry;
 pub mod stats;
 pub mod subscribe;

@@ -14,6 +14,7 @@
 use crate::quorum::coordinator::StreamRef;
 use futures_util::future::BoxFuture;
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tertulia_base::env::Spawn;
@@ -22,6 +23,9 @@ use tertulia_base::tasks::fail_if_poisoned;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
+/// Size limits for coalescing. A larger request gets its own quorum round.
+const SMALL_MESSAGES_MAX: usize = 16;
+const SMALL_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of requests per lane that run alone: one being committed and one waiting for the
 /// disks.
 const ALONE_MAX: usize = 2;
@@ -48,6 +52,47 @@ pub(super) trait Coalesce: Sized + Send + 'static {
     /// Runs a batch, and sends each request its outcome. A shared round uses the view and deadline
     /// of the first request.
     fn run(batch: Vec<QueuedRequest<Self>>) -> BoxFuture<'static, ()>;
+}
+
+/// Returns whether a request is small enough to be coalesced.
+pub(super) fn is_small(request: &impl Coalesce) -> bool {
+    let (messages, bytes) = request.size();
+    (1..=SMALL_MESSAGES_MAX).contains(&messages) && bytes <= SMALL_BYTES_MAX
+}
+
+/// Called during a round with a function that returns the outcome of a message by index, if it is
+/// already final.
+pub(super) type EarlyOutcomes<'a, T> = dyn FnMut(&dyn Fn(usize) -> Option<T>) + Send + 'a;
+
+/// The requests in a batch that still await a response, each with the index range of its messages
+/// in the batch.
+pub(super) struct PendingRequests<T>(Vec<(Range<usize>, oneshot::Sender<Vec<T>>)>);
+
+impl<T> PendingRequests<T> {
+    /// Takes each request's message count and response channel, in batch order.
+    pub(super) fn new(requests: impl Iterator<Item = (usize, oneshot::Sender<Vec<T>>)>) -> Self {
+        let mut end = 0;
+        let with_range = |(count, reply)| {
+            end += count;
+            (end - count..end, reply)
+        };
+        Self(requests.map(with_range).collect())
+    }
+
+    /// Responds to each request whose messages all have a final outcome.
+    pub(super) fn respond(&mut self, outcome_at: &dyn Fn(usize) -> Option<T>) {
+        for (range, reply) in std::mem::take(&mut self.0) {
+            match range.clone().map(outcome_at).collect() {
+                Some(outcomes) => drop(reply.send(outcomes)),
+                None => self.0.push((range, reply)),
+            }
+        }
+    }
+
+    /// Returns the channels of the requests that have no response yet, in batch order.
+    pub(super) fn into_replies(self) -> impl Iterator<Item = oneshot::Sender<Vec<T>>> {
+        self.0.into_iter().map(|(_, reply)| reply)
+    }
 }
 
 struct LaneState<R: Coalesce> {
@@ -161,8 +206,8 @@ impl<R: Coalesce> Coalescer<R> {
                 continue;
             }
             let (count, size) = request.size();
-            messages = messages + count;
-            bytes = bytes + size;
+            messages += count;
+            bytes += size;
             let fits = messages <= COALESCED_MESSAGES_MAX && bytes <= INLINE_WORK_BYTES_MAX;
             if let Some((first, _)) = batch.first_mut()
                 && !(fits && try_join(first.stream(), request.stream()))

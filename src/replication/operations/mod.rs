@@ -1,61 +1,127 @@
-//! Client operations: send, receive, settle, browse, purge and subscribe. Each operation runs on
-//! one node, which calls a quorum of replicas.
+//! Client operations. Each runs on one node, which calls a quorum of replicas.
+//!
+//! - [`send`] stores new messages.
+//! - [`settle`] ends or extends leases.
+//! - [`receive`] leases messages to consumers.
+//! - [`admin`] has all other operations, such as browse, purge, redrive and move.
+//!
+//! Each of these uses only those before it. They share `forward`, which runs an operation on another
+//! node, `coalescer`, which merges concurrent requests, and `disk_reader`.
 
 pub mod admin;
-mod coalesced;
 mod coalescer;
-pub(super) mod failure_reasons;
+pub(crate) mod disk_reader;
 mod forward;
-pub(super) mod payloads;
 pub mod receive;
-pub(super) mod refill;
 pub mod send;
 pub mod settle;
 pub mod wire;
 
 use super::quorum::coordinator::Coordinator;
 use super::repair::Repairer;
-use super::replica::Replica;
-use coalesced::{CoalescedReceive, CoalescedSend, CoalescedSettlement};
-use coalescer::Coalescer;
-use std::sync::{Arc, OnceLock};
-use tertulia_base::limits::LARGE_READS_BYTES_MAX;
-use tokio::sync::Semaphore;
+use admin::active_leases::ActiveLeases;
+use admin::backup::MessageBackup;
+use admin::browse::Browser;
+use admin::cluster_stats::ClusterStats;
+use admin::consumers::ConsumerRouter;
+use admin::link_status::LinkStatus;
+use admin::moves::Mover;
+use admin::node_reports::NodeReporter;
+use admin::purge::Purger;
+use admin::redrive::Redriver;
+use admin::replica_status::ReplicaStatus;
+use admin::retry::Retrier;
+use admin::stats::MessageCounter;
+use admin::subscribe::Subscriptions;
+use disk_reader::DiskReader;
+use forward::Forwarder;
+use receive::Receives;
+use receive::wait::Listeners;
+use send::Sends;
+use settle::Settlements;
+use settle::internal_leases::InternalLeases;
+use std::sync::Arc;
 
-/// Runs client operations.
+/// The components that run client operations.
 pub struct Operations {
-    pub(super) coordinator: Arc<Coordinator>,
-    pub(super) replica: Arc<Replica>,
-    repairer: Arc<Repairer>,
-    /// Limits concurrent disk reads of large messages, with one permit per byte.
-    large_reads: Arc<Semaphore>,
-    sends: Arc<Coalescer<CoalescedSend>>,
-    receives: Arc<Coalescer<CoalescedReceive>>,
-    settlements: Arc<Coalescer<CoalescedSettlement>>,
-    stats_cache: admin::cluster_stats::StatsCache,
-    send_ids: send::ids::SendIdBudget,
-    readiness_probe: OnceLock<admin::node_reports::ReadinessProbe>,
-    saturation_probe: OnceLock<send::throttling::SaturationProbe>,
-    link_probe: OnceLock<admin::link_status::LinkProbe>,
-    consumer_canceller: OnceLock<admin::consumers::ConsumerCanceller>,
+    pub sends: Arc<Sends>,
+    pub settlements: Arc<Settlements>,
+    pub receives: Arc<Receives>,
+    pub listeners: Arc<Listeners>,
+    pub leases: Arc<ActiveLeases>,
+    pub browser: Arc<Browser>,
+    pub purger: Arc<Purger>,
+    pub redriver: Arc<Redriver>,
+    pub mover: Arc<Mover>,
+    pub retrier: Arc<Retrier>,
+    pub subscriptions: Arc<Subscriptions>,
+    pub backup: Arc<MessageBackup>,
+    pub counter: Arc<MessageCounter>,
+    pub replica_status: Arc<ReplicaStatus>,
+    pub cluster_stats: Arc<ClusterStats>,
+    pub reporter: Arc<NodeReporter>,
+    pub consumers: Arc<ConsumerRouter>,
+    pub link_status: Arc<LinkStatus>,
+    pub(crate) disk_reader: Arc<DiskReader>,
+    pub(crate) internal_leases: Arc<InternalLeases>,
 }
 
 impl Operations {
+    /// Creates the components in dependency order.
     pub(super) fn new(coordinator: &Arc<Coordinator>, repairer: &Arc<Repairer>) -> Arc<Self> {
+        let forwarder = Forwarder::new(coordinator);
+        let disk_reader = DiskReader::new(coordinator.replica());
+        let sends = Sends::new(coordinator, repairer, &forwarder);
+        let settlements = Settlements::new(coordinator, repairer);
+        let internal_leases = InternalLeases::new(coordinator, &forwarder, &settlements);
+        let browser = Browser::new(coordinator, repairer, &forwarder, &disk_reader);
+        let replica_status = ReplicaStatus::new(coordinator, repairer);
         Arc::new(Self {
-            coordinator: coordinator.clone(),
-            replica: coordinator.replica().clone(),
-            repairer: repairer.clone(),
-            large_reads: Arc::new(Semaphore::new(LARGE_READS_BYTES_MAX)),
-            sends: Coalescer::new(coordinator.replica().spawn().clone()),
-            receives: Coalescer::new(coordinator.replica().spawn().clone()),
-            settlements: Coalescer::new(coordinator.replica().spawn().clone()),
-            stats_cache: admin::cluster_stats::StatsCache::default(),
-            send_ids: send::ids::SendIdBudget::default(),
-            readiness_probe: OnceLock::new(),
-            saturation_probe: OnceLock::new(),
-            link_probe: OnceLock::new(),
-            consumer_canceller: OnceLock::new(),
+            receives: Receives::new(
+                coordinator,
+                repairer,
+                &forwarder,
+                &disk_reader,
+                &settlements,
+                &internal_leases,
+            ),
+            listeners: Listeners::new(coordinator, &forwarder),
+            leases: ActiveLeases::new(coordinator),
+            purger: Purger::new(coordinator, &settlements, &browser),
+            redriver: Redriver::new(
+                coordinator,
+                repairer,
+                &forwarder,
+                &settlements,
+                &internal_leases,
+            ),
+            mover: Mover::new(coordinator, repairer, &sends, &settlements, &internal_leases),
+            retrier: Retrier::new(coordinator, &settlements, &internal_leases),
+            subscriptions: Subscriptions::new(coordinator, repairer, &forwarder, &disk_reader),
+            backup: MessageBackup::new(
+                coordinator,
+                repairer,
+                &forwarder,
+                &disk_reader,
+                &sends,
+                &settlements,
+            ),
+            counter: MessageCounter::new(coordinator, &forwarder, &disk_reader),
+            cluster_stats: ClusterStats::new(
+                coordinator,
+                &forwarder,
+                &disk_reader,
+                &replica_status,
+            ),
+            reporter: NodeReporter::new(coordinator, &forwarder),
+            consumers: ConsumerRouter::new(coordinator, &forwarder),
+            link_status: LinkStatus::new(coordinator, &forwarder),
+            disk_reader,
+            sends,
+            settlements,
+            internal_leases,
+            browser,
+            replica_status,
         })
     }
 }

@@ -1,266 +1,144 @@
-//! The dispatcher, which delivers messages to consumers.
+//! Receives: leases messages to consumers.
 //!
-//! Majority leases make it safe for any replica to dispatch, but normally only one does. The
-//! dispatcher picks messages from the head of its local replica, decrypts them and requests leases.
-//! It releases the messages that it fails to lease or deliver.
+//! Majority leases make it safe for any replica to deliver messages, but normally only the stream's
+//! dispatcher does. A receive takes these steps:
+//!
+//! 1. `receive` coalesces it with concurrent receives if it is small.
+//! 2. `route` forwards it, unless this node is the dispatcher.
+//! 3. `dispatch` records the acknowledgments that it carries, while `lease_next` finds its messages.
+//! 4. `lease_available` repeats `pick`, `decrypt_batch` and `grant` until a majority has granted
+//!    leases, or has confirmed that no message is ready.
 
+mod batch;
 pub mod carried_acks;
-pub(crate) mod grant;
-pub(crate) mod keyed;
-pub(crate) mod rejected_grants;
+mod failover;
+mod grant;
+mod keyed;
+mod rejected_grants;
 pub mod wait;
 
-use super::Operations;
-use super::receive::carried_acks::CarriedAcks;
-use crate::quorum::coordinator::StreamRef;
+use super::coalescer::{Coalesce, Coalescer, QueuedRequest, is_small};
+use super::disk_reader::{DiskReader, Payload};
+use super::forward::{Forwarded, Forwarder};
+use super::settle::internal_leases::InternalLeases;
+use super::settle::{Round, SettleOutcome, Settlements};
+use crate::quorum::coordinator::{Coordinator, StreamRef};
 use crate::quorum::routing::Route;
+use crate::repair::Repairer;
+use crate::replica::Replica;
+use crate::replica::settings::reader_rules;
 use crate::replica::stream_cell::{Side, StreamCell};
-use serde::{Deserialize, Serialize};
+use batch::{DecryptedBatch, DecryptedMessage, PickedBatch};
+use carried_acks::CarriedAcks;
+use failover::final_result;
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, join_all};
 use std::sync::Arc;
 use std::time::Duration;
-use tertulia_base::clock::Clock;
-use tertulia_base::hlc::Hlc;
-use tertulia_base::ids::{RequesterId, SubscriptionId};
+use tertulia_base::boxed;
+use tertulia_base::clock::Clock as _;
+use tertulia_base::ids::{Generation, RequesterId};
 use tertulia_base::limits::COMPARE_INTERVAL;
 use tertulia_base::rules::{Rule, rule_on};
-use tertulia_protocol::failure::LastError;
-use tertulia_protocol::lease::DeadLetterRecord;
-use tertulia_protocol::message::envelope::{Content, Header};
-use tertulia_protocol::op::{LeaseVote, ReplicaError, SettleAction, SettleItem};
-use tertulia_protocol::stream::{PickedMessage, Position};
+use tertulia_protocol::op::{ReplicaError, SettleItem};
+use tertulia_protocol::stream::Position;
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+pub use super::wire::receive::{Delivery, Lease, ReceiveError, ReceiveOptions};
+pub use batch::LeasedBatch;
+
+/// How many batches a receive joins without getting a share of their messages, before it runs alone.
+const UNSERVED_BATCHES_MAX: usize = 3;
 /// Maximum number of attempts for a receive that keeps losing its candidates to other requests.
 const CONTENDED_ATTEMPTS_MAX: u32 = 12;
 /// Initial and maximum backoff between those attempts. It is jittered and doubles each time.
 const BACKOFF_MS: u64 = 4;
 const BACKOFF_MAX_MS: u64 = 128;
 
-/// A leased message.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Delivery {
-    /// The unencrypted header.
-    pub header: Header,
-    pub content: Content,
-    pub lease: Lease,
-    /// The timestamp that orders the message within its group [F41].
-    pub order_hlc: Hlc,
-    /// When and why the message was dead-lettered, if it is dead.
-    pub dead_letter: Option<DeadLetterRecord>,
-    /// The most recent failure, if the message is dead.
-    pub last_error: Option<LastError>,
-    /// Whether the dispatcher knows that the message may have crashed a consumer [R61].
-    pub is_suspect: bool,
+/// Leases messages to consumers.
+pub struct Receives {
+    coordinator: Arc<Coordinator>,
+    replica: Arc<Replica>,
+    repairer: Arc<Repairer>,
+    forwarder: Arc<Forwarder>,
+    disk_reader: Arc<DiskReader>,
+    settlements: Arc<Settlements>,
+    internal_leases: Arc<InternalLeases>,
+    coalescer: Arc<Coalescer<CoalescedReceive>>,
 }
 
-/// Returns [`Delivery::order_hlc`]. Only a keyed message can have more than one timestamp.
-pub(super) fn order_hlc(cell: &StreamCell, header: &Header) -> Hlc {
-    let keyed = header.dot.key().and(header.group);
-    keyed.and_then(|_| cell.decide(|state| state.order_hlc(header.dot))).unwrap_or(header.hlc)
-}
-
-/// The parameters of a receive.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct ReceiveOptions {
-    pub reader: SubscriptionId,
-    /// Name of the requesting user.
-    pub holder: String,
-    /// The id of a request that the client may repeat. If `None`, a random id is
-    /// generated [F9, F26].
-    pub requester: Option<RequesterId>,
-    /// Whether to receive dead messages instead of ready ones.
-    pub from_dead: bool,
-    /// Maximum number of messages.
-    pub max: usize,
-    /// Maximum number of consecutive messages of one group, if the reader enforces group order.
-    pub max_per_group: usize,
-    /// Maximum total size. The first message is returned even if it is larger.
-    pub bytes_max: usize,
-    /// Duration of the leases.
-    pub duration_ms: u64,
-    /// Maximum number of the reader's messages that may be leased concurrently.
-    pub in_flight_max: usize,
-    /// Retention period of the messages.
-    pub retention_ms: u64,
-}
-
-impl ReceiveOptions {
-    /// Returns whether the receive is for ready or for dead messages.
-    pub fn side(&self) -> Side {
-        if self.from_dead { Side::Dead } else { Side::Ready }
-    }
-}
-
-/// A granted lease, from the holder's point of view.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct Lease {
-    /// Position of the leased message.
-    pub position: Position,
-    /// The request that holds the lease.
-    pub requester: RequesterId,
-    /// The fencing token.
-    pub counter: u64,
-    pub receive_count: u32,
-    pub failure_count: u32,
-    /// When the message was first leased to a consumer, in ms on the cluster clock.
-    pub first_received_ms: u64,
-    /// Start of the lease on `CLOCK_BOOTTIME`, read before the first request was sent [R20].
-    pub started_ms: u64,
-    pub duration_ms: u64,
-}
-
-impl Lease {
-    /// Returns whether the holder can still rely on the lease at the given `CLOCK_BOOTTIME`.
-    pub fn is_active_at(&self, boottime_ms: u64) -> bool {
-        boottime_ms.saturating_sub(self.started_ms) < self.duration_ms
+impl Receives {
+    pub(super) fn new(
+        coordinator: &Arc<Coordinator>,
+        repairer: &Arc<Repairer>,
+        forwarder: &Arc<Forwarder>,
+        disk_reader: &Arc<DiskReader>,
+        settlements: &Arc<Settlements>,
+        internal_leases: &Arc<InternalLeases>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            coordinator: coordinator.clone(),
+            replica: coordinator.replica().clone(),
+            repairer: repairer.clone(),
+            forwarder: forwarder.clone(),
+            disk_reader: disk_reader.clone(),
+            settlements: settlements.clone(),
+            internal_leases: internal_leases.clone(),
+            coalescer: Coalescer::new(coordinator.replica().spawn().clone()),
+        })
     }
 
-    /// Takes the message's history from a vote, and returns whether the vote is a grant. The
-    /// highest counts and the earliest time win, because a replica may have missed leases [F9].
-    pub(super) fn merge_vote(&mut self, vote: LeaseVote) -> bool {
-        let LeaseVote::Granted { receive_count, failure_count, first_received_ms } = vote else {
-            return false;
-        };
-        self.receive_count = self.receive_count.max(receive_count);
-        self.failure_count = self.failure_count.max(failure_count);
-        self.first_received_ms = earliest(self.first_received_ms, first_received_ms);
-        true
-    }
-
-    /// Builds a settlement for this lease.
-    pub fn to_settle_item(&self, action: SettleAction) -> SettleItem {
-        let Self { position, requester, counter, receive_count, failure_count, .. } = *self;
-        SettleItem { position, requester, counter, receive_count, failure_count, action }
-    }
-}
-
-/// Returns the earlier of two first receive times, of which 0 means unknown.
-pub(super) fn earliest(a_ms: u64, b_ms: u64) -> u64 {
-    if a_ms == 0 || b_ms == 0 { a_ms.max(b_ms) } else { a_ms.min(b_ms) }
-}
-
-/// The reason a receive failed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ReceiveError {
-    /// The request was rejected before any write.
-    Rejected(ReplicaError),
-    /// No majority responded.
-    NoQuorum,
-    /// Other requests repeatedly leased all candidates first. More messages may be available.
-    Contended,
-}
-
-/// A limit that keeps a receive from getting messages.
-#[derive(Clone, Copy)]
-enum Limit {
-    InFlight,
-    Rate,
-    Group,
-}
-
-impl Limit {
-    fn record(self) {
-        let counter = match self {
-            Self::InFlight => metrics::counter!("tertulia_in_flight_limited_total"),
-            Self::Rate => metrics::counter!("tertulia_delivery_rate_limited_total"),
-            Self::Group => metrics::counter!("tertulia_group_limited_total"),
-        };
-        counter.increment(1);
-    }
-}
-
-/// Returns the earliest start of a sync that can confirm an empty result. At a limit, every new
-/// message wakes a receive that cannot take it, so such receives share a recent sync. The limit of a
-/// group says nothing about the other groups.
-fn oldest_sync(limit: Option<Limit>, checked_at: Instant) -> Instant {
-    let is_at_limit = matches!(limit, Some(Limit::InFlight | Limit::Rate));
-    checked_at.checked_sub(COMPARE_INTERVAL).filter(|_| is_at_limit).unwrap_or(checked_at)
-}
-
-/// Messages picked for delivery. On drop, those that were not granted return to the queue.
-pub(crate) struct PickedBatch {
-    pub(crate) cell: Arc<StreamCell>,
-    pub(crate) operations: Arc<Operations>,
-    pub(crate) reader: SubscriptionId,
-    pub(crate) side: Side,
-    pub(crate) messages: Vec<PickedMessage>,
-}
-
-impl Drop for PickedBatch {
-    fn drop(&mut self) {
-        if self.messages.is_empty() {
-            return;
-        }
-        let now_ms = self.operations.replica.service_clock().now_ms();
-        let messages = std::mem::take(&mut self.messages);
-        let count = messages.len();
-        let keep_payload = self.operations.replica.can_cache_payloads();
-        let reader = self.reader;
-        self.cell.try_decide(|stream| {
-            for (position, payload) in messages {
-                stream.unpick(reader, position, payload.filter(|_| keep_payload), now_ms);
-            }
-        });
-        self.cell.notify(reader, self.side, count);
-    }
-}
-
-/// Leased messages on their way to the client. On drop, the leases are withdrawn unless the
-/// deliveries were taken.
-pub struct LeasedBatch {
-    pub(crate) operations: Arc<Operations>,
-    pub(crate) stream: StreamRef,
-    pub(crate) reader: SubscriptionId,
-    /// The leased messages in dispatch order.
-    pub deliveries: Vec<Delivery>,
-    /// Whether the response to an earlier attempt may have delivered the messages already. If so,
-    /// they are not withdrawn on drop.
-    pub(crate) is_repeat: bool,
-}
-
-impl LeasedBatch {
-    /// Takes the messages for delivery to the client. Their leases stay active.
-    pub fn into_deliveries(mut self) -> Vec<Delivery> {
-        std::mem::take(&mut self.deliveries)
-    }
-
-    /// Removes and returns the messages that would overtake an older one of their group [F50].
-    /// Groups with a redelivery move behind the others, like redeliveries in an unordered queue.
-    pub(super) fn take_out_of_order(&mut self, cell: &StreamCell) -> Vec<Delivery> {
-        let positions: Vec<Position> = self.deliveries.iter().map(|it| it.lease.position).collect();
-        let gapless = cell.decide(|state| state.select_gapless(self.reader, &positions));
-        let redelivered = self.deliveries.iter().filter(|it| it.lease.receive_count > 1);
-        let groups: Vec<_> = redelivered.filter_map(|it| it.header.group).collect();
-        self.deliveries.sort_by_key(|it| it.header.group.is_some_and(|it| groups.contains(&it)));
-        self.deliveries.extract_if(.., |it| !gapless.contains(&it.lease.position)).collect()
-    }
-
-    /// Splits off the first `count` messages, or all if there are fewer, for another client.
-    pub(super) fn split_off(&mut self, count: usize) -> Self {
-        let deliveries = self.deliveries.drain(..count.min(self.deliveries.len())).collect();
-        Self {
-            operations: self.operations.clone(),
-            stream: self.stream.clone(),
-            deliveries,
-            ..*self
-        }
-    }
-}
-
-impl Drop for LeasedBatch {
-    fn drop(&mut self) {
-        if self.is_repeat {
-            return;
-        }
-        let leases = self.deliveries.iter().map(|d| d.lease).collect();
-        self.operations.withdraw(&self.stream, self.reader, leases);
-    }
-}
-
-impl Operations {
-    /// Runs [`Self::ack_and_receive`] without coalescing.
-    pub(super) async fn receive_unbatched(
+    /// Leases the messages that are available now, and records `acks` in the same round. The batch
+    /// is empty if there are none.
+    ///
+    /// # Errors
+    /// Returns [`ReceiveError`] if the receive fails. No messages are leased in that case, but the
+    /// outcomes in `acks` are valid.
+    #[boxed]
+    pub async fn receive(
         self: &Arc<Self>,
+        stream: &StreamRef,
+        options: &ReceiveOptions,
+        acks: &mut CarriedAcks,
+    ) -> Result<LeasedBatch, ReceiveError> {
+        // The messages of a group must not be distributed among several clients.
+        if options.max_per_group > 1 {
+            return Box::pin(self.route(stream, options, acks)).await;
+        }
+        let mut unsent = acks.items.clone();
+        // A batch may run out of messages before it gets to this receive. Joining the next batch is
+        // much cheaper than a round of its own.
+        for _ in 0..UNSERVED_BATCHES_MAX {
+            let receive = CoalescedReceive {
+                receives: self.clone(),
+                stream: stream.clone(),
+                options: options.clone(),
+                acks: unsent.clone(),
+            };
+            if !is_small(&receive) {
+                break;
+            }
+            let Some((received, outcomes)) = self.coalescer.submit(receive).await else {
+                acks.record_unknown();
+                return Err(ReceiveError::NoQuorum);
+            };
+            // An acknowledgment in doubt is sent again, so that it keeps its group blocked [F76].
+            if !outcomes.contains(&SettleOutcome::Unknown) {
+                unsent.clear();
+            }
+            acks.record(outcomes);
+            if let Some(received) = received {
+                return received;
+            }
+        }
+        let acks = if unsent.is_empty() { &mut CarriedAcks::default() } else { acks };
+        Box::pin(self.route(stream, options, acks)).await
+    }
+
+    /// Runs a receive on the dispatcher, or on the next replica that can serve it.
+    async fn route(
+        &self,
         stream: &StreamRef,
         options: &ReceiveOptions,
         acks: &mut CarriedAcks,
@@ -269,36 +147,75 @@ impl Operations {
         let stream = &*current;
         self.coordinator.preload(stream).await;
         if let Route::Remote(nodes) = self.coordinator.route_to_dispatcher(stream) {
-            if let Some(received) = self.forward_receive(nodes, stream, options, acks).await {
-                return received;
-            }
-            if !self.coordinator.is_replica(stream) {
-                return Err(ReceiveError::NoQuorum);
+            match self.forward_receive(nodes, stream, options, acks).await {
+                Forwarded::RunLocally => {}
+                forwarded => return final_result(forwarded).unwrap_or(Err(ReceiveError::NoQuorum)),
             }
         }
         let requester = self.requester_id(options);
-        let received = self.ack_and_receive_local(stream, options, requester, acks).await;
+        let received = self.dispatch(stream, options, requester, acks).await;
         // If the receive found that the local replica is corrupt, forward it to another replica.
         if received.is_err()
             && !self.replica.is_healthy(stream.generation)
             && let Route::Remote(nodes) = self.coordinator.route_to_dispatcher(stream)
         {
-            return self.forward_receive(nodes, stream, options, acks).await.unwrap_or(received);
+            let forwarded = self.forward_receive(nodes, stream, options, acks).await;
+            return final_result(forwarded).unwrap_or(received);
         }
         received
     }
 
     /// Returns the id for one attempt of a receive [F9]. All attempts with the same idempotency key
     /// share part of the id.
-    pub(crate) fn requester_id(&self, options: &ReceiveOptions) -> RequesterId {
+    fn requester_id(&self, options: &ReceiveOptions) -> RequesterId {
         match options.requester {
             Some(request) => request.new_attempt(self.coordinator.rng()),
             None => RequesterId::random(self.coordinator.rng()),
         }
     }
 
-    pub(super) async fn receive_local(
-        self: &Arc<Self>,
+    /// Acknowledges messages and leases the next ones, with this node as the dispatcher.
+    pub(crate) async fn dispatch(
+        &self,
+        stream: &StreamRef,
+        options: &ReceiveOptions,
+        requester: RequesterId,
+        acks: &mut CarriedAcks,
+    ) -> Result<LeasedBatch, ReceiveError> {
+        let receiving = self.lease_next(stream, options, requester);
+        if acks.items.is_empty() {
+            return receiving.await;
+        }
+        let items = acks.items.clone();
+        let on_early = &mut |_: &dyn Fn(_) -> _| {};
+        let settling = self.settlements.settle_round(
+            stream,
+            options.reader,
+            items,
+            Round::RecordWithReceive,
+            on_early,
+        );
+        // The first poll records the acknowledgments in this replica, so the receive already sees
+        // the messages that they unblock.
+        let (outcomes, received) = futures_util::future::join(settling, Box::pin(receiving)).await;
+        let is_in_doubt = outcomes.contains(&SettleOutcome::Unknown);
+        acks.record(outcomes);
+        let batch = received?;
+        let has_ordered_messages = || {
+            let rules = reader_rules(self.replica.catalog(), stream.generation, options.reader);
+            rules.is_ordered() && batch.deliveries.iter().any(|it| it.header.group.is_some())
+        };
+        if is_in_doubt && has_ordered_messages() && rule_on(Rule::AcksPrecedeTheNextLease) {
+            // A message whose acknowledgment missed a majority may be delivered again, so the next
+            // one of its group has to wait [F76]. Dropping the batch withdraws its leases.
+            return Err(ReceiveError::NoQuorum);
+        }
+        Ok(batch)
+    }
+
+    /// Leases messages, after any other attempt with the same idempotency key has finished.
+    async fn lease_next(
+        &self,
         stream: &StreamRef,
         options: &ReceiveOptions,
         requester: RequesterId,
@@ -318,22 +235,22 @@ impl Operations {
             }
             None => None,
         };
-        let mut batch =
-            self.lease_available(&cell, stream, options, (requester, started_ms)).await?;
+        let attempt = ReceiveAttempt { id: requester, started_ms };
+        let mut batch = self.lease_available(&cell, stream, options, attempt).await?;
         self.add_delivery_reasons(&cell, &mut batch).await;
         Ok(batch)
     }
 
-    /// Picks and leases messages. `attempt` is the id and the start time of this attempt.
+    /// Picks and leases messages.
     ///
     /// A majority grants leases to a keyed request only if it holds none yet [R62]. The leases of
     /// an earlier attempt are therefore looked up only if this one gets no messages [F26].
     async fn lease_available(
-        self: &Arc<Self>,
+        &self,
         cell: &Arc<StreamCell>,
         stream: &StreamRef,
         options: &ReceiveOptions,
-        attempt: (RequesterId, u64),
+        attempt: ReceiveAttempt,
     ) -> Result<LeasedBatch, ReceiveError> {
         let mut checked_at = Instant::now();
         let mut is_confirmed = false;
@@ -397,35 +314,9 @@ impl Operations {
         }
     }
 
-    fn reached_limit(&self, cell: &StreamCell, options: &ReceiveOptions) -> Option<Limit> {
-        let reader = options.reader;
-        let now_ms = self.replica.service_clock().now_ms();
-        cell.decide(|state| {
-            if state.in_flight(reader) >= options.in_flight_max {
-                Some(Limit::InFlight)
-            } else if options.from_dead || state.counts(reader).ready == 0 {
-                None
-            } else if state.rate_allowance(reader, now_ms) == 0 {
-                Some(Limit::Rate)
-            } else {
-                state.is_group_limited(reader).then_some(Limit::Group)
-            }
-        })
-    }
-
-    pub(super) fn empty_batch(
-        self: &Arc<Self>,
-        stream: &StreamRef,
-        options: &ReceiveOptions,
-    ) -> LeasedBatch {
-        let operations = self.clone();
-        let stream = stream.clone();
-        let reader = options.reader;
-        LeasedBatch { operations, stream, reader, deliveries: Vec::new(), is_repeat: false }
-    }
-
+    /// Takes the first available messages from the local replica, so that no other receive gets them.
     async fn pick(
-        self: &Arc<Self>,
+        &self,
         cell: &Arc<StreamCell>,
         stream: &StreamRef,
         options: &ReceiveOptions,
@@ -453,16 +344,250 @@ impl Operations {
         loop {
             let Some((messages, needs_refill)) = try_pick(may_dead_letter) else {
                 // Do this before picking, because it unblocks the groups of those messages.
-                Box::pin(self.dead_letter_for_receive(cell, stream, reader)).await;
+                Box::pin(self.internal_leases.dead_letter_for_receive(cell, stream, reader)).await;
                 may_dead_letter = false;
                 continue;
             };
-            let cell = cell.clone();
-            let operations = self.clone();
             if !needs_refill {
-                return Ok(PickedBatch { cell, operations, reader, side, messages });
+                let replica = self.replica.clone();
+                return Ok(PickedBatch { cell: cell.clone(), replica, reader, side, messages });
             }
-            self.refill(&cell, stream, reader).await.map_err(ReceiveError::Rejected)?;
+            self.disk_reader.refill(cell, stream, reader).await.map_err(ReceiveError::Rejected)?;
         }
+    }
+
+    /// Decrypts the picked messages, reading them from disk if they are not in memory. Corrupt
+    /// messages are recorded for repair, and are never delivered or treated as settled [R13].
+    async fn decrypt_batch(
+        &self,
+        mut picked: PickedBatch,
+        stream: &StreamRef,
+        options: &ReceiveOptions,
+    ) -> DecryptedBatch {
+        let bytes_max = options.bytes_max;
+        let count = picked.messages.len();
+        let now_ms = self.replica.service_clock().now_ms();
+        let retention = (options.reader, options.retention_ms);
+        let uncached: Vec<Position> =
+            picked.messages.iter().filter(|(_, e)| e.is_none()).map(|(p, _)| *p).collect();
+        let (payloads, _permit) =
+            self.disk_reader.read_with_permit(stream, uncached, bytes_max).await;
+        let mut payloads = payloads.into_iter();
+        let mut messages = Vec::with_capacity(picked.messages.len());
+        let mut bytes = 0;
+        let mut rest = Vec::new();
+        for (position, payload) in std::mem::take(&mut picked.messages) {
+            let result = match payload {
+                Some(payload) => Payload::Found(payload),
+                None => payloads.next().unwrap_or(Payload::Skipped),
+            };
+            let is_full = bytes >= bytes_max && !messages.is_empty();
+            match result {
+                Payload::Found(payload) if is_full => rest.push((position, Some(payload))),
+                Payload::Skipped => rest.push((position, None)),
+                Payload::Found(stored)
+                    if self.replica.has_expired(&picked.cell, retention, &stored) =>
+                {
+                    picked
+                        .cell
+                        .decide(|state| state.mark_expired(options.reader, position, now_ms));
+                    picked.cell.schedule_maintenance();
+                }
+                Payload::Found(stored) => match stream.decrypt(&stored.envelope) {
+                    Some(content) => {
+                        bytes += content.memory_size();
+                        messages.push(DecryptedMessage { position, content, stored });
+                    }
+                    None => self.replica.mark_message_corrupt(&picked.cell, position),
+                },
+                Payload::Missing => self.replica.mark_message_corrupt(&picked.cell, position),
+            }
+        }
+        // If the last message exceeds the limit, put it back, unless it is the only one.
+        if bytes > bytes_max
+            && messages.len() > 1
+            && let Some(last) = messages.pop()
+        {
+            rest.push((last.position, Some(last.stored)));
+        }
+        let is_stuck = count > 0 && rest.len() == count;
+        picked.messages = rest;
+        let unleased = messages.iter().map(|m| (m.position, Some(m.stored.clone()))).collect();
+        let picked = PickedBatch {
+            cell: picked.cell.clone(),
+            replica: self.replica.clone(),
+            reader: options.reader,
+            side: options.side(),
+            messages: unleased,
+        };
+        DecryptedBatch { messages, picked, is_stuck }
+    }
+
+    /// Adds the last error to the dead messages in a batch of deliveries.
+    async fn add_delivery_reasons(&self, cell: &StreamCell, batch: &mut LeasedBatch) {
+        let index_if_dead = |(i, d): (usize, &Delivery)| d.dead_letter.map(|_| i);
+        let dead: Vec<usize> =
+            batch.deliveries.iter().enumerate().filter_map(index_if_dead).collect();
+        if dead.is_empty() {
+            return;
+        }
+        let dots = dead.iter().map(|i| batch.deliveries[*i].lease.position.1).collect();
+        let errors =
+            self.disk_reader.read_last_errors(cell, &batch.stream, batch.reader, dots).await;
+        for (i, error) in dead.into_iter().zip(errors) {
+            batch.deliveries[i].last_error = error;
+        }
+    }
+
+    fn reached_limit(&self, cell: &StreamCell, options: &ReceiveOptions) -> Option<Limit> {
+        let reader = options.reader;
+        let now_ms = self.replica.service_clock().now_ms();
+        cell.decide(|state| {
+            if state.in_flight(reader) >= options.in_flight_max {
+                Some(Limit::InFlight)
+            } else if options.from_dead || state.counts(reader).ready == 0 {
+                None
+            } else if state.rate_allowance(reader, now_ms) == 0 {
+                Some(Limit::Rate)
+            } else {
+                state.is_group_limited(reader).then_some(Limit::Group)
+            }
+        })
+    }
+
+    fn empty_batch(&self, stream: &StreamRef, options: &ReceiveOptions) -> LeasedBatch {
+        LeasedBatch {
+            settlements: self.settlements.clone(),
+            stream: stream.clone(),
+            reader: options.reader,
+            deliveries: Vec::new(),
+            is_repeat: false,
+        }
+    }
+}
+
+/// One attempt of a receive on the dispatcher.
+#[derive(Clone, Copy)]
+struct ReceiveAttempt {
+    /// The id under which the attempt requests leases.
+    id: RequesterId,
+    /// See [`Lease::started_ms`].
+    started_ms: u64,
+}
+
+/// A limit that keeps a receive from getting messages.
+#[derive(Clone, Copy)]
+enum Limit {
+    InFlight,
+    Rate,
+    Group,
+}
+
+impl Limit {
+    fn record(self) {
+        let counter = match self {
+            Self::InFlight => metrics::counter!("tertulia_in_flight_limited_total"),
+            Self::Rate => metrics::counter!("tertulia_delivery_rate_limited_total"),
+            Self::Group => metrics::counter!("tertulia_group_limited_total"),
+        };
+        counter.increment(1);
+    }
+}
+
+/// Returns the earliest start of a sync that can confirm an empty result. At a limit, every new
+/// message wakes a receive that cannot take it, so such receives share a recent sync. The limit of a
+/// group says nothing about the other groups.
+fn oldest_sync(limit: Option<Limit>, checked_at: Instant) -> Instant {
+    let is_at_limit = matches!(limit, Some(Limit::InFlight | Limit::Rate));
+    checked_at.checked_sub(COMPARE_INTERVAL).filter(|_| is_at_limit).unwrap_or(checked_at)
+}
+
+/// A receive, running on the client's node. Several without an idempotency key are merged into one
+/// receive, whose messages are then distributed among them.
+///
+/// A keyed receive needs its own grant to find its leases again [F83]. Those of a batch only start
+/// together, which lets them share socket writes, calls to the replicas and commits.
+struct CoalescedReceive {
+    receives: Arc<Receives>,
+    stream: StreamRef,
+    options: ReceiveOptions,
+    acks: Vec<SettleItem>,
+}
+
+impl CoalescedReceive {
+    /// Runs a keyed receive until it finishes or its client leaves.
+    async fn run_keyed(self, mut reply: oneshot::Sender<<Self as Coalesce>::Outcome>) {
+        let Self { receives, stream, options, acks } = self;
+        let mut acks = CarriedAcks::new(acks);
+        let received = tokio::select! {
+            biased;
+            () = reply.closed() => return,
+            received = receives.route(&stream, &options, &mut acks) => received,
+        };
+        let _ = reply.send((Some(received), acks.into_outcomes()));
+    }
+}
+
+impl Coalesce for CoalescedReceive {
+    /// All options except the message count and the key, because a lease has a single holder and
+    /// duration. The flag is set for keyed receives.
+    type Lane = (Generation, ReceiveOptions, bool);
+    /// The messages, and the outcomes of the acknowledgments. `None` means that the batch got fewer
+    /// messages than requested and none was left for this receive. More may be available, so the
+    /// receive retries before it returns an empty result [R26].
+    type Outcome = (Option<Result<LeasedBatch, ReceiveError>>, Vec<SettleOutcome>);
+
+    fn lane(&self) -> Self::Lane {
+        let options = ReceiveOptions { max: 0, requester: None, ..self.options.clone() };
+        (self.stream.generation, options, self.options.requester.is_some())
+    }
+
+    fn stream(&mut self) -> &mut StreamRef {
+        &mut self.stream
+    }
+
+    fn size(&self) -> (usize, usize) {
+        (self.options.max.max(self.acks.len()), 0)
+    }
+
+    fn timeout_outcome(&self) -> Self::Outcome {
+        (Some(Err(ReceiveError::NoQuorum)), Vec::new())
+    }
+
+    fn run(mut batch: Vec<QueuedRequest<Self>>) -> BoxFuture<'static, ()> {
+        if batch.first().is_some_and(|(it, _)| it.options.requester.is_some())
+            && rule_on(Rule::KeyedReceivesAreNotMerged)
+        {
+            let runs = batch.into_iter().map(|(receive, reply)| receive.run_keyed(reply));
+            return Box::pin(join_all(runs).map(drop));
+        }
+        Box::pin(async move {
+            // The first request has the deadline of the batch, even if its client has left.
+            let Some(stream) = batch.first().map(|(it, _)| it.stream.clone()) else { return };
+            batch.retain(|(_, reply)| !reply.is_closed());
+            let Some((Self { receives, options, .. }, _)) = batch.first() else { return };
+            let max = batch.iter().map(|(it, _)| it.options.max).sum();
+            let acks = batch.iter().flat_map(|(it, _)| it.acks.iter().copied());
+            let mut acks = CarriedAcks::new(acks.collect());
+            let options = ReceiveOptions { max, ..options.clone() };
+            let mut received = receives.route(&stream, &options, &mut acks).await;
+            let is_empty = received.as_ref().is_ok_and(|leased| leased.deliveries.is_empty());
+            let mut outcomes = acks.into_outcomes().into_iter();
+            // Leases that are not distributed, or not taken by their client, are withdrawn on
+            // drop [R25].
+            for (receive, reply) in batch {
+                let outcomes = outcomes.by_ref().take(receive.acks.len()).collect();
+                if reply.is_closed() {
+                    continue;
+                }
+                let share = received
+                    .as_mut()
+                    .map(|leased| leased.split_off(receive.options.max))
+                    .map_err(|error| *error);
+                let is_unserved =
+                    !is_empty && share.as_ref().is_ok_and(|it| it.deliveries.is_empty());
+                let _ = reply.send(((!is_unserved).then_some(share), outcomes));
+            }
+        })
     }
 }

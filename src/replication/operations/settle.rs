@@ -1,35 +1,34 @@
 //! Settlement: records the outcome of leased messages on a majority.
 
 pub(crate) mod internal_leases;
-pub(crate) mod withdraw;
+pub(super) mod withdraw;
 
-use super::Operations;
-use super::coalesced::{CoalescedSettlement, is_small};
-use crate::quorum::coordinator::{CATCH_UP_DELAY, QuorumRequest, StreamRef};
+use super::coalescer::{
+    Coalesce, Coalescer, EarlyOutcomes, PendingRequests, QueuedRequest, is_small,
+};
+use super::disk_reader::reason_associated_data;
+use crate::quorum::coordinator::{CATCH_UP_DELAY, Coordinator, QuorumRequest, StreamRef};
 use crate::quorum::peers::CallError;
-use serde::{Deserialize, Serialize};
+use crate::repair::Repairer;
+use crate::replica::Replica;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use std::sync::Arc;
 use tertulia_base::boxed;
-use tertulia_base::ids::SubscriptionId;
+use tertulia_base::cluster_clock::ClusterClock;
+use tertulia_base::ids::{Generation, RequesterId, SubscriptionId};
+use tertulia_protocol::crdt::dot::Dot;
+use tertulia_protocol::message::envelope::Reason;
 use tertulia_protocol::op::{
     QuorumOutcome, Reasons, ReplicaError, Request, Response, SettleAction, SettleItem, SettleOp,
     SettleVote,
 };
 use tertulia_protocol::quorum::Tally;
+use tertulia_protocol::stream::Position;
+use tertulia_security::encryption::encrypt_reason;
 use tokio::time::{Instant, timeout};
 
-/// The outcome of settling one message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum SettleOutcome {
-    /// The settlement is durable on a majority.
-    Done,
-    /// The lease was released or superseded by another one. No replica recorded the settlement.
-    Lost,
-    /// The settlement was rejected everywhere before any write.
-    Rejected(ReplicaError),
-    /// The settlement may or may not be recorded. It is safe to retry.
-    Unknown,
-}
+pub use super::wire::receive::SettleOutcome;
 
 /// What a round of settlements does.
 pub(super) enum Round {
@@ -58,11 +57,24 @@ impl Round {
     }
 }
 
-/// Called during a round with a function that returns the outcome of an item by index, if it is
-/// already final.
-type EarlyOutcomes<'a> = dyn FnMut(&dyn Fn(usize) -> Option<SettleOutcome>) + Send + 'a;
+/// Acknowledges, extends, releases and withdraws leases.
+pub struct Settlements {
+    coordinator: Arc<Coordinator>,
+    replica: Arc<Replica>,
+    repairer: Arc<Repairer>,
+    coalescer: Arc<Coalescer<CoalescedSettlement>>,
+}
 
-impl Operations {
+impl Settlements {
+    pub(super) fn new(coordinator: &Arc<Coordinator>, repairer: &Arc<Repairer>) -> Arc<Self> {
+        Arc::new(Self {
+            coordinator: coordinator.clone(),
+            replica: coordinator.replica().clone(),
+            repairer: repairer.clone(),
+            coalescer: Coalescer::new(coordinator.replica().spawn().clone()),
+        })
+    }
+
     /// Settles, extends or releases leases. `is_late` means that the leases have expired from the
     /// holder's point of view. In that case a majority is queried first, and a superseded lease
     /// yields [`SettleOutcome::Lost`] without any write [F4].
@@ -143,13 +155,13 @@ impl Operations {
             matches!(it.action, SettleAction::Extend { .. } | SettleAction::Renew { .. })
         };
         if !is_late || (stream.view.replicas().len() == 1 && !items.iter().any(is_extension)) {
-            let operations = self.clone();
+            let settlements = self.clone();
             let count = items.len();
             let request =
-                CoalescedSettlement { operations, stream: stream.clone(), reader, items, reasons };
+                CoalescedSettlement { settlements, stream: stream.clone(), reader, items, reasons };
             if is_small(&request) {
                 return self
-                    .settlements
+                    .coalescer
                     .submit(request)
                     .await
                     .unwrap_or_else(|| vec![SettleOutcome::Unknown; count]);
@@ -184,12 +196,12 @@ impl Operations {
 
     /// Runs one round on the replicas.
     pub(super) async fn settle_round(
-        self: &Arc<Self>,
+        &self,
         stream: &StreamRef,
         reader: SubscriptionId,
         items: Vec<SettleItem>,
         round: Round,
-        on_early: &mut EarlyOutcomes<'_>,
+        on_early: &mut EarlyOutcomes<'_, SettleOutcome>,
     ) -> Vec<SettleOutcome> {
         let check_only = matches!(round, Round::Check);
         if items.is_empty() {
@@ -247,6 +259,24 @@ impl Operations {
             |(tally, lost): (&Tally, &Tally)| classify(tally, lost.has_quorum(), error, check_only);
         tallies.iter().zip(&loss_reports).map(outcome).collect()
     }
+
+    /// Encrypts a failure reason for a settlement, so that no replica stores it as plaintext.
+    pub fn encrypt_reason(
+        &self,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+        dot: Dot,
+        reason: &Reason,
+    ) -> Bytes {
+        let key = &stream.key;
+        let aad = reason_associated_data(stream, reader);
+        encrypt_reason(key, &dot, &aad, reason.0.as_bytes(), self.coordinator.rng()).into()
+    }
+
+    /// Returns the clock on which holders time their leases.
+    pub(super) fn clock(&self) -> &ClusterClock {
+        self.coordinator.clock()
+    }
 }
 
 /// Derives the outcome from a tally. [`SettleOutcome::Lost`] requires a majority that reports the
@@ -267,6 +297,66 @@ fn classify(
             SettleOutcome::Rejected(error.unwrap_or(ReplicaError::Overloaded))
         }
         Some(QuorumOutcome::Unknown) | None => SettleOutcome::Unknown,
+    }
+}
+
+/// Builds a settlement that needs no lease.
+pub(crate) fn unleased_item(position: Position, action: SettleAction) -> SettleItem {
+    let requester = RequesterId([0; 16]);
+    SettleItem { position, requester, counter: 0, receive_count: 0, failure_count: 0, action }
+}
+
+/// A settlement of active leases whose receipts have been verified.
+struct CoalescedSettlement {
+    settlements: Arc<Settlements>,
+    stream: StreamRef,
+    reader: SubscriptionId,
+    items: Vec<SettleItem>,
+    reasons: Reasons,
+}
+
+impl Coalesce for CoalescedSettlement {
+    type Lane = (Generation, SubscriptionId);
+    type Outcome = Vec<SettleOutcome>;
+
+    fn lane(&self) -> Self::Lane {
+        (self.stream.generation, self.reader)
+    }
+
+    fn stream(&mut self) -> &mut StreamRef {
+        &mut self.stream
+    }
+
+    fn size(&self) -> (usize, usize) {
+        (self.items.len(), self.reasons.values().map(|reason| reason.len()).sum())
+    }
+
+    fn timeout_outcome(&self) -> Vec<SettleOutcome> {
+        vec![SettleOutcome::Rejected(ReplicaError::Overloaded); self.items.len()]
+    }
+
+    /// Responds to each settlement as soon as its outcome is final. Otherwise a lost lease, which
+    /// has to wait for all replicas, would delay the whole batch.
+    fn run(batch: Vec<QueuedRequest<Self>>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let Some((first, _)) = batch.first() else { return };
+            let settlements = first.settlements.clone();
+            let reader = first.reader;
+            let stream = settlements.coordinator.with_current_view(&first.stream).into_owned();
+            let mut items = Vec::new();
+            let mut reasons = Reasons::new();
+            let mut pending = PendingRequests::new(batch.into_iter().map(|(settlement, reply)| {
+                items.extend(&settlement.items);
+                reasons.extend(settlement.reasons);
+                (settlement.items.len(), reply)
+            }));
+            let mut respond =
+                |outcome_at: &dyn Fn(usize) -> Option<SettleOutcome>| pending.respond(outcome_at);
+            let settled = settlements
+                .settle_round(&stream, reader, items, Round::Record(reasons), &mut respond)
+                .await;
+            respond(&|i| settled.get(i).copied());
+        })
     }
 }
 

@@ -1,33 +1,28 @@
-//! Wire format of the operations that are forwarded to another node.
+//! The wire format of forwarded operations. Fields are encoded by position, so a released type must
+//! never change. Each operation re-exports the types that its callers need.
 
-use super::admin::backup::{ExportOptions, ExportPage};
-use super::admin::browse::{BrowseOptions, BrowsePage, MessageSnapshot};
-use super::admin::cluster_stats::ReaderStats;
-use super::admin::link_status::BlockedLink;
-use super::admin::node_reports::NodeReport;
-use super::admin::purge::RedriveResult;
-use super::admin::stats::{Stats, Totals};
-use super::admin::subscribe::Backfill;
-use super::receive::{Delivery, ReceiveError, ReceiveOptions};
-use super::send::{NewMessage, Sender, StoreOutcome};
-use super::settle::SettleOutcome;
+pub(super) mod admin;
+pub(super) mod receive;
+pub(super) mod send;
+
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::losses::LossReport;
 use crate::replica::stream_cell::Side;
+use admin::{
+    Backfill, BlockedLink, BrowseOptions, BrowsePage, ExportOptions, ExportPage, MessageSnapshot,
+    NodeReport, ReaderStats, RedriveResult, Stats, Totals,
+};
+use receive::{Delivery, ReceiveError, ReceiveOptions, SettleOutcome};
+use send::{NewMessage, Sender, StoreOutcome};
 use serde::{Deserialize, Serialize};
-use std::time::Duration;
 use tertulia_base::format::FormatReport;
 use tertulia_base::ids::{Generation, RequesterId, SubscriptionId, UserId};
-use tertulia_base::limits::OPERATION_TIMEOUT;
 use tertulia_protocol::op::{ReplicaError, SettleItem};
 use tertulia_protocol::record::NameLimits;
 use tertulia_protocol::stream::{MessageId, Position};
 
 /// The RPC kind for forwarded operations.
 pub const FORWARD_CALL: u16 = 3;
-
-/// How long a dispatcher has to serve a receive before the next node is tried.
-pub(super) const DISPATCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The stream that an operation targets, in the version known to the sender.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -77,18 +72,6 @@ pub enum ForwardRequest {
     LossReports,
     /// Delete the node's loss reports. The same restriction applies.
     ClearLossReports,
-}
-
-impl ForwardRequest {
-    /// Returns how long to wait for one node before trying the next, for a repeatable operation.
-    pub(super) fn timeout(&self) -> Duration {
-        match self {
-            // A backfill scans all stored messages.
-            Self::Backfill(..) => OPERATION_TIMEOUT,
-            Self::Export(..) => OPERATION_TIMEOUT / 2,
-            _ => DISPATCH_TIMEOUT,
-        }
-    }
 }
 
 /// The result of a forwarded operation.

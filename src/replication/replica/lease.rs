@@ -4,11 +4,17 @@ use super::rows::ROW_BYTES;
 use super::stream_cell::StreamCell;
 use super::{Replica, StoreFailed};
 use std::sync::Arc;
-use tertulia_base::ids::SubscriptionId;
+use tertulia_base::ids::{RequesterId, SubscriptionId};
+use tertulia_protocol::crdt::dot::Dot;
 use tertulia_protocol::message::envelope::Envelope;
-use tertulia_protocol::op::{LeaseOp, LeaseVote, Purpose, ReplicaError, Response, VoterResponse};
+use tertulia_protocol::op::{
+    LeaseOp, LeaseVote, OpHeader, Purpose, ReplicaError, Response, VoterResponse,
+};
 use tertulia_protocol::stream::Stream;
 use tertulia_store::{Flush, Ticket, WriteClass};
+
+/// The disk space that is reserved to withdraw the grants of one request.
+const WITHDRAWAL_BYTES: usize = 256 * ROW_BYTES;
 
 impl Replica {
     pub(super) async fn handle_lease(
@@ -107,5 +113,100 @@ impl Replica {
         votes: Vec<LeaseVote>,
     ) -> Result<VoterResponse, StoreFailed> {
         self.reply(ticket, Response::Leased(votes)).await
+    }
+
+    /// Returns the leases that a request holds on this replica.
+    pub(crate) async fn leases_of(
+        &self,
+        header: &OpHeader,
+        reader: SubscriptionId,
+        requester: RequesterId,
+    ) -> Result<(Ticket, Response), ReplicaError> {
+        let cell = self.cell_for(header).await?;
+        let leased =
+            self.decide(&cell, reader, |state, now_ms| state.leased_to(reader, requester, now_ms));
+        Ok((self.store().barrier(), Response::Leases(leased)))
+    }
+
+    /// Returns the active consumer lease on a message on this replica, if any.
+    pub(crate) async fn active_lease(
+        &self,
+        header: &OpHeader,
+        reader: SubscriptionId,
+        dot: Dot,
+    ) -> Result<(Ticket, Response), ReplicaError> {
+        let cell = self.cell_for(header).await?;
+        let active = self.decide(&cell, reader, |state, now_ms| {
+            // The broker takes internal leases to move or drop a message. These have an empty
+            // holder name.
+            let is_consumer_lease = state.lease_holder(reader, dot) != Some("");
+            state
+                .attempt(reader, dot)
+                .copied()
+                .filter(|it| is_consumer_lease && it.is_leased(now_ms))
+        });
+        Ok((self.store().barrier(), Response::Leases(active.into_iter().collect())))
+    }
+
+    pub(crate) async fn count_leases(
+        &self,
+        header: &OpHeader,
+        reader: SubscriptionId,
+    ) -> Result<(Ticket, Response), ReplicaError> {
+        let cell = self.cell_for(header).await?;
+        let count = self.decide(&cell, reader, |state, _| state.counts(reader).leased);
+        Ok((self.store().barrier(), Response::Count(count)))
+    }
+
+    /// Returns the messages that are waiting for a retry on this replica.
+    pub(crate) async fn list_retrying(
+        &self,
+        header: &OpHeader,
+        reader: SubscriptionId,
+        dots: Option<&[Dot]>,
+        max: usize,
+    ) -> Result<(Ticket, Response), ReplicaError> {
+        let cell = self.cell_for(header).await?;
+        let (messages, total) = self
+            .decide(&cell, reader, |state, now_ms| state.list_retrying(reader, dots, max, now_ms));
+        Ok((self.store().barrier(), Response::Retrying(messages, total)))
+    }
+
+    /// Durably promises to reject these ballots, except those with an active lease on this replica.
+    pub(crate) async fn reject_ballots(
+        &self,
+        header: &OpHeader,
+        reader: SubscriptionId,
+        ballots: &[(RequesterId, u64)],
+    ) -> Result<(Ticket, Response), ReplicaError> {
+        let cell = self.cell_for(header).await?;
+        let admission = self.admit(WriteClass::Reserve, ballots.len() * ROW_BYTES)?;
+        let (ticket, rejected) = self.decide(&cell, reader, |stream, now_ms| {
+            let mut rejected = Vec::with_capacity(ballots.len());
+            let mut changes = Vec::new();
+            for ballot in ballots {
+                let (is_rejected, change) = stream.reject_ballot(reader, *ballot, now_ms);
+                rejected.push(is_rejected);
+                changes.extend(change);
+            }
+            (self.submit(admission, cell.generation, stream, changes), rejected)
+        });
+        Ok((ticket, Response::BallotsRejected(rejected)))
+    }
+
+    /// Revokes a request's grants on this replica, and rejects any further grants to it [R25].
+    pub(crate) async fn withdraw(
+        &self,
+        header: &OpHeader,
+        reader: SubscriptionId,
+        requester: RequesterId,
+    ) -> Result<(Ticket, Response), ReplicaError> {
+        let cell = self.cell_for(header).await?;
+        let admission = self.admit(WriteClass::Reserve, WITHDRAWAL_BYTES)?;
+        let ticket = self.decide(&cell, reader, |stream, now_ms| {
+            let changes = stream.withdraw_request(reader, requester, now_ms)?;
+            Ok(self.submit(admission, cell.generation, stream, changes))
+        })?;
+        Ok((ticket, Response::BallotsRejected(vec![true])))
     }
 }

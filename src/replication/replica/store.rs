@@ -45,6 +45,16 @@ pub struct Assignment {
     pub first_attempt: Option<DeliveryMeta>,
 }
 
+/// A batch that the coordinator's own replica has accepted.
+pub struct LocalWrite {
+    /// The request for the other replicas.
+    pub op: StoreOp,
+    /// This replica's vote on each message.
+    pub votes: Vec<StoreVote>,
+    /// Completes once the votes are durable.
+    pub ticket: Ticket,
+}
+
 /// This replica's part in storing a batch.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Role {
@@ -101,7 +111,7 @@ impl Replica {
         header: OpHeader,
         id_sources: &[(IdSource, bool)],
         mut encrypt: impl FnMut(usize, Assignment) -> Arc<Envelope>,
-    ) -> Result<(StoreOp, Vec<StoreVote>, Ticket), ReplicaError> {
+    ) -> Result<LocalWrite, ReplicaError> {
         let _request_guard = self.deps.layouts.start_request();
         self.check_view(&header)?;
         let (_, bounds) = self.bounds(cell.generation).ok_or(ReplicaError::Sealed)?;
@@ -156,7 +166,7 @@ impl Replica {
         });
         let (op, votes, ticket, wake_at_ms) = stored?;
         self.after_store(cell, &op, wake_at_ms);
-        Ok((op, votes, ticket))
+        Ok(LocalWrite { op, votes, ticket })
     }
 
     /// Sets the stream's next timer and wakes the consumers waiting for the stored messages.

@@ -19,6 +19,7 @@ use tertulia_broker::{DeletionOutcome, MessagePolicy, QueueChange, SessionOption
 use tertulia_node::config::Settings;
 use tertulia_node::{Node, StartError};
 use tertulia_protocol::op::{SettleAction, SettleItem};
+use tertulia_replication::operations::receive::carried_acks::CarriedAcks;
 use tertulia_replication::operations::receive::{Delivery, Lease, ReceiveError, ReceiveOptions};
 use tertulia_replication::operations::send::{NewMessage, Sender, StoreOutcome};
 use tertulia_replication::operations::settle::SettleOutcome;
@@ -70,7 +71,8 @@ impl Cluster {
         let message = vec![NewMessage::new(content(text))];
         node.replication()
             .operations
-            .store(&self.stream(node), &sender, message, wait_for_all)
+            .sends
+            .send(&self.stream(node), &sender, message, wait_for_all)
             .await
             .remove(0)
     }
@@ -92,8 +94,13 @@ impl Cluster {
             in_flight_max: 120_000,
             retention_ms: u64::MAX,
         };
-        let granted =
-            node.replication().operations.try_receive(&self.stream(node), &options).await?;
+        let acks = &mut CarriedAcks::default();
+        let granted = node
+            .replication()
+            .operations
+            .receives
+            .receive(&self.stream(node), &options, acks)
+            .await?;
         Ok(granted.into_deliveries())
     }
 
@@ -109,6 +116,7 @@ impl Cluster {
         let stream = self.stream(node);
         node.replication()
             .operations
+            .settlements
             .settle(&stream, SubscriptionId::QUEUE, vec![item], false)
             .await
     }

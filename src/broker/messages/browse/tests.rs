@@ -469,11 +469,14 @@ async fn r34_move_retried_after_target_purge_stores_message_again() {
         limit: 1,
         bytes_max: 1,
     };
-    let page =
-        messages.operations.browse(&from.stream, from.reader, options, from.retention_ms).await;
+    let page = messages
+        .operations
+        .browser
+        .browse(&from.stream, from.reader, options, from.retention_ms)
+        .await;
     let message = copy_for_move(&from, &page.unwrap().items[0], &to);
     let sender = Sender { id: ana.user, name: "ana".into() };
-    messages.operations.store(&to.stream, &sender, vec![message], false).await;
+    messages.operations.sends.send(&to.stream, &sender, vec![message], false).await;
     assert_eq!(count_in_target(&broker, &ana).await, 1);
     messages.purge(&ana, Source::Queue("to")).await.unwrap();
     assert_eq!(

@@ -124,7 +124,8 @@ impl Messaging {
                 return;
             }
             if let Some(stream) = self.objects.live_stream(&record) {
-                let outcomes = self.operations.settle(&stream, reader, items.clone(), false).await;
+                let outcomes =
+                    self.operations.settlements.settle(&stream, reader, items.clone(), false).await;
                 self.objects.notify_if_drained(generation);
                 let should_retry = |outcome: &SettleOutcome| match outcome {
                     // A deleted reader has no leases either.

@@ -53,7 +53,9 @@ impl ConsumerState {
                 .iter()
                 .map(|(_, lease)| lease.receipt.to_settle_item(SettleAction::Ack))
                 .collect();
-            let remaining = self.messaging.operations.remaining_lease_ms(source(&batch[0]), &items);
+            let (stream, reader) = source(&batch[0]);
+            let remaining =
+                self.messaging.operations.leases.remaining_lease_ms(stream, reader, &items);
             for ((key, lease), remaining_ms) in batch.iter().zip(remaining) {
                 // A lease lasts slightly longer on the replicas than for its holder [R20].
                 let margin_ms = replica_lease_ms(lease.lease_ms) - lease.lease_ms + 1_000;

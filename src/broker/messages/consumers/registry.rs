@@ -27,7 +27,7 @@ impl OpenConsumers {
     pub(crate) fn new(operations: &Operations) -> Arc<Self> {
         let registry = Arc::<Self>::default();
         let shared = registry.clone();
-        operations.set_consumer_canceller(Box::new(move |number, user, names| {
+        operations.consumers.set_consumer_canceller(Box::new(move |number, user, names| {
             shared.drain(number, user, names)
         }));
         registry
@@ -85,7 +85,11 @@ impl Messaging {
             require_scope(caller, Permission::Receive)?;
         }
         let (node, number) = parse_id(id).ok_or(BrokerError::ConsumerNotFound)?;
-        match self.operations.cancel_consumer(node, number, caller.user, caller.name_limits()).await
+        match self
+            .operations
+            .consumers
+            .cancel_consumer(node, number, caller.user, caller.name_limits())
+            .await
         {
             Some(true) => Ok(()),
             Some(false) => Err(BrokerError::ConsumerNotFound),

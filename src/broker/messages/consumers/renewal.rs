@@ -82,7 +82,12 @@ impl ConsumerState {
         let renewals: Vec<_> = self.lock().unsettled.iter().filter_map(to_renewal).collect();
         for batch in renewals.chunks(SETTLEMENT_BATCH_MAX) {
             let items = batch.iter().map(|(_, _, item)| *item).collect();
-            let request = self.messaging.operations.settle(&info.stream, info.reader, items, false);
+            let request = self.messaging.operations.settlements.settle(
+                &info.stream,
+                info.reader,
+                items,
+                false,
+            );
             for ((key, expires_at_ms, _), outcome) in batch.iter().zip(request.await) {
                 match outcome {
                     SettleOutcome::Done => self.record_renewal(key, *expires_at_ms),
@@ -118,8 +123,12 @@ impl ConsumerState {
             return;
         }
         let items = vec![receipt.to_settle_item(SettleAction::Renew { duration_ms })];
-        let outcomes =
-            self.messaging.operations.settle(&info.stream, info.reader, items, false).await;
+        let outcomes = self
+            .messaging
+            .operations
+            .settlements
+            .settle(&info.stream, info.reader, items, false)
+            .await;
         if outcomes == [SettleOutcome::Done]
             && let Some(next) = self.lock().prefetched.front_mut()
             && lease_key(&next.receipt) == lease_key(&receipt)

@@ -312,7 +312,8 @@ impl Messaging {
             limit: run.batch_size(),
             bytes_max: self.memory.page_bytes_max(),
         };
-        let query = self.operations.browse(&from.stream, from.reader, options, from.retention_ms);
+        let query =
+            self.operations.browser.browse(&from.stream, from.reader, options, from.retention_ms);
         let mut page = self.translate_result(&from.address, query.await).await?;
         run.cut_off(&mut page);
         let mut route = None;

@@ -305,7 +305,7 @@ impl Messaging {
         }];
         self.charge_owner(parent.owner, &messages).await?;
         let sender = Sender { id: schedule.sender, name: schedule.sender_name.clone() };
-        let outcomes = self.operations.store(&parent.stream, &sender, messages, false).await;
+        let outcomes = self.operations.sends.send(&parent.stream, &sender, messages, false).await;
         if let Some(topic) = parent.record.topic() {
             self.forward_published_messages(&parent.record, topic, &outcomes).await;
         }

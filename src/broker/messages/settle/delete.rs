@@ -67,12 +67,12 @@ impl Messaging {
         let is_gone = |state| {
             matches!(state, MessageState::Dead | MessageState::Expired | MessageState::Settled)
         };
-        match self.operations.find(&info.stream, info.reader, id, u64::MAX).await {
+        match self.operations.browser.find(&info.stream, info.reader, id, u64::MAX).await {
             // A dead letter is leased while it is moved to its dead-letter queue.
             Ok(Some(message)) if message.dead_letter.is_none() && !is_gone(message.state) => {
                 outcome
             }
-            Ok(_) => match self.operations.remove(&info.stream, info.reader, id).await {
+            Ok(_) => match self.operations.purger.remove(&info.stream, info.reader, id).await {
                 SettleOutcome::Done => SettleOutcome::Done,
                 _ => SettleOutcome::Unknown,
             },

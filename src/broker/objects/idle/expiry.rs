@@ -184,7 +184,8 @@ impl Objects {
             (stream, SubscriptionId::from_generation(record.generation))
         };
         let Some(stream) = stream else { return Ok(()) };
-        let has_leases = self.operations.has_leases(&stream, reader).await.ok_or(NO_MAJORITY)?;
+        let has_leases =
+            self.operations.leases.has_leases(&stream, reader).await.ok_or(NO_MAJORITY)?;
         if has_leases && rule_on(Rule::LeasesBlockIdleExpiry) {
             return Ok(());
         }

@@ -54,7 +54,11 @@ impl Objects {
         let stream = self.stream_ref(record, topic)?;
         let set = self.update_subscription_set(record.generation, change).await;
         let set = set.map_err(|_| unknown())?;
-        self.operations.activate_subscriptions(&stream, &set).await.map_err(|_| unknown())
+        self.operations
+            .subscriptions
+            .activate_subscriptions(&stream, &set)
+            .await
+            .map_err(|_| unknown())
     }
 
     /// Completes the changes to `keep_seconds` that were interrupted. Returns the last error, if any.
@@ -69,7 +73,11 @@ impl Objects {
                 _ => 0,
             };
             // A set may be decided and yet not active. Any use of the topic loads a replica.
-            let active = self.operations.loaded_keep_epoch(record.generation).unwrap_or(decided);
+            let active = self
+                .operations
+                .subscriptions
+                .loaded_keep_epoch(record.generation)
+                .unwrap_or(decided);
             if active < epoch(&record)
                 && let Err(error) = self
                     .isolated(record.generation, Box::pin(self.apply_keep_setting(&record)))

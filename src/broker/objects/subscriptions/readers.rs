@@ -48,10 +48,11 @@ impl Objects {
                 let replay_from_ms = if let Start::At(ms) = value.start { Some(ms) } else { None };
                 let backfill =
                     Backfill { reader: id, filter: value.filter.clone(), replay_from_ms };
-                has_backlog = match self.operations.backfill_reader(&stream, &backfill).await {
-                    Err(op::ReplicaError::Overloaded) => return Err(STILL_BACKFILLING),
-                    result => self.map_topic_error(value.topic, result).await?,
-                };
+                has_backlog =
+                    match self.operations.subscriptions.backfill_reader(&stream, &backfill).await {
+                        Err(op::ReplicaError::Overloaded) => return Err(STILL_BACKFILLING),
+                        result => self.map_topic_error(value.topic, result).await?,
+                    };
             }
             self.finish_backfill(value.topic, &stream, id, has_backlog).await?;
         }
@@ -102,7 +103,7 @@ impl Objects {
             is_new
         };
         let set = self.update_subscription_set(*topic, add).await?;
-        let result = self.operations.activate_subscriptions(stream, &set).await;
+        let result = self.operations.subscriptions.activate_subscriptions(stream, &set).await;
         self.map_topic_error(*topic, result).await?;
         Ok(set.backfilling.contains(&id))
     }
@@ -119,8 +120,8 @@ impl Objects {
     ) -> BrokerResult<()> {
         let set = self.update_subscription_set(topic, |set| set.backfilling.remove(&id)).await?;
         let result = match has_backlog {
-            true => self.operations.activate_subscriptions_on_all(stream, &set).await,
-            false => self.operations.activate_subscriptions(stream, &set).await,
+            true => self.operations.subscriptions.activate_subscriptions_on_all(stream, &set).await,
+            false => self.operations.subscriptions.activate_subscriptions(stream, &set).await,
         };
         self.map_topic_error(topic, result).await
     }
@@ -138,7 +139,7 @@ impl Objects {
             set.filters.remove(&id).is_some()
         };
         let set = self.update_subscription_set(topic, remove).await?;
-        let result = self.operations.activate_subscriptions(stream, &set).await;
+        let result = self.operations.subscriptions.activate_subscriptions(stream, &set).await;
         self.map_topic_error(topic, result).await
     }
 

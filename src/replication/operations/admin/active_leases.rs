@@ -1,57 +1,33 @@
 //! Finds active leases, so that a manager can force-release one without its receipt [R57], and so
 //! that a queue or subscription does not expire while it has any [F68].
 
-use crate::operations::Operations;
-use crate::quorum::coordinator::{QuorumRequest, StreamRef};
+use crate::quorum::coordinator::{Coordinator, QuorumRequest, StreamRef};
 use crate::replica::Replica;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tertulia_base::boxed;
-use tertulia_base::ids::{NodeId, SubscriptionId};
+use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
 use tertulia_base::limits::COUNT_TIMEOUT;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::crdt::dot::Dot;
 use tertulia_protocol::layout::view::View;
-use tertulia_protocol::lease::Attempt;
-use tertulia_protocol::op::{OpHeader, ReplicaError, Request, Response};
+use tertulia_protocol::lease::{Attempt, LeaseState};
+use tertulia_protocol::op::{ReplicaError, Request, Response, SettleItem};
 use tertulia_protocol::quorum::is_quorum;
-use tertulia_store::Ticket;
 use tokio::sync::Notify;
 
-impl Replica {
-    /// Returns the active consumer lease on a message on this replica, if any.
-    pub(crate) async fn active_lease(
-        &self,
-        header: &OpHeader,
-        reader: SubscriptionId,
-        dot: Dot,
-    ) -> Result<(Ticket, Response), ReplicaError> {
-        let cell = self.cell_for(header).await?;
-        let active = self.decide(&cell, reader, |state, now_ms| {
-            // The broker takes internal leases to move or drop a message. These have an empty
-            // holder name.
-            let is_consumer_lease = state.lease_holder(reader, dot) != Some("");
-            state
-                .attempt(reader, dot)
-                .copied()
-                .filter(|it| is_consumer_lease && it.is_leased(now_ms))
-        });
-        Ok((self.store().barrier(), Response::Leases(active.into_iter().collect())))
-    }
-
-    pub(crate) async fn count_leases(
-        &self,
-        header: &OpHeader,
-        reader: SubscriptionId,
-    ) -> Result<(Ticket, Response), ReplicaError> {
-        let cell = self.cell_for(header).await?;
-        let count = self.decide(&cell, reader, |state, _| state.counts(reader).leased);
-        Ok((self.store().barrier(), Response::Count(count)))
-    }
+/// Looks up the leases that consumers hold.
+pub struct ActiveLeases {
+    coordinator: Arc<Coordinator>,
+    replica: Arc<Replica>,
 }
 
-impl Operations {
+impl ActiveLeases {
+    pub(crate) fn new(coordinator: &Arc<Coordinator>) -> Arc<Self> {
+        Arc::new(Self { coordinator: coordinator.clone(), replica: coordinator.replica().clone() })
+    }
+
     /// Returns whether a reader may have an active lease, or `None` if no majority responds.
     #[boxed]
     pub async fn has_leases(&self, stream: &StreamRef, reader: SubscriptionId) -> Option<bool> {
@@ -123,6 +99,37 @@ impl Operations {
             () = grace_period => {}
         }
         if reports.has_majority(view, |_| true) { Ok(reports.candidates(view)) } else { Err(error) }
+    }
+
+    /// Returns the remaining time of each lease in milliseconds, according to the local replica
+    /// only. The value is 0 for a settled or released lease, and `None` if the replica does not
+    /// know.
+    pub fn remaining_lease_ms(
+        &self,
+        stream: Generation,
+        reader: SubscriptionId,
+        leases: &[SettleItem],
+    ) -> Vec<Option<u64>> {
+        let replica = &self.replica;
+        let Some(cell) = replica.loaded_cell(stream) else { return vec![None; leases.len()] };
+        replica.with_state(&cell, |state, now_ms| {
+            let remaining = |lease: &SettleItem| {
+                let dot = lease.position.1;
+                match state.attempt(reader, dot) {
+                    Some(attempt) if attempt.matches(lease) => match attempt.state {
+                        // The lease may have been extended by a majority without this replica.
+                        LeaseState::Leased { until_ms } if until_ms <= now_ms => None,
+                        LeaseState::Leased { until_ms } => Some(until_ms - now_ms),
+                        LeaseState::Released { .. } | LeaseState::Dead => Some(0),
+                    },
+                    // This replica missed the lease, or granted another one that did not reach a
+                    // majority.
+                    Some(_) => None,
+                    None => state.is_settled(reader, dot).then_some(0),
+                }
+            };
+            leases.iter().map(remaining).collect()
+        })
     }
 }
 

@@ -3,16 +3,16 @@
 //! A restored message gets a derived dot, like a link's copy. The dot depends only on the message's
 //! index in the backup, so repeating a request stores nothing twice, however late it is [F78].
 
-use crate::operations::Operations;
-use crate::operations::payloads::Payload;
-use crate::operations::send::{Sender, StoreOutcome};
-use crate::operations::settle::SettleOutcome;
-use crate::operations::wire::{ForwardRequest, ForwardResult};
-use crate::quorum::coordinator::StreamRef;
+use crate::operations::disk_reader::{DiskReader, Payload};
+use crate::operations::forward::{Forwarder, calls};
+use crate::operations::send::{Sender, Sends, StoreOutcome};
+use crate::operations::settle::{SettleOutcome, Settlements};
+use crate::quorum::coordinator::{Coordinator, StreamRef};
 use crate::quorum::routing::Route;
+use crate::repair::Repairer;
+use crate::replica::Replica;
 use crate::replica::settings::reader_rules;
 use crate::replica::stream_cell::StreamCell;
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tertulia_base::boxed;
@@ -23,66 +23,25 @@ use tertulia_base::ids::{RequesterId, SubscriptionId, UserId};
 use tertulia_base::limits::SETTLEMENT_BATCH_MAX;
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::Dot;
-use tertulia_protocol::failure::{FailureKind, LastError};
+use tertulia_protocol::failure::FailureKind;
 use tertulia_protocol::lease::Attempt;
 use tertulia_protocol::message::envelope::{Content, DeadLetterReason, Envelope, Header};
 use tertulia_protocol::op::{
-    Reasons, ReleaseOutcome, ReplicaError, Request, SettleAction, SettleItem, StoreOp, StoreVote,
+    Reasons, ReleaseOutcome, ReplicaError, SettleAction, SettleItem, StoreOp,
 };
 use tertulia_protocol::stream::{MessageState, Position, Stream};
 use tertulia_security::encryption::{group_hash, send_mac};
 use tokio::time::Instant;
+
+pub use crate::operations::wire::admin::{ExportOptions, ExportPage, ExportedMessage, ReaderState};
 
 /// The maximum number of messages in a page.
 pub const PAGE_MESSAGES_MAX: usize = 500;
 /// A page ends once its messages have this many readers in total.
 const PAGE_READERS_MAX: usize = 2_000;
 /// The lease under which a restore records the state of a message. Real leases have higher tokens.
-const RESTORE_LEASE: (RequesterId, u64) = (RequesterId([0xff; 16]), 1);
-
-/// Selects the messages to export.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct ExportOptions {
-    /// Only include messages after this position.
-    pub after: Option<Position>,
-    /// Only include messages with a keyed dot, which every moved message has.
-    pub only_keyed: bool,
-    /// Maximum total payload size. The first message is returned even if it is larger.
-    pub bytes_max: usize,
-}
-
-/// The state of a message for a reader that has not settled it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReaderState {
-    pub reader: SubscriptionId,
-    pub receive_count: u32,
-    pub failure_count: u32,
-    /// When the message becomes due, in ms on the cluster clock. `None` if it already is.
-    pub due_ms: Option<u64>,
-    /// Why the message is dead, if it is.
-    pub dead_reason: Option<DeadLetterReason>,
-    /// Whether the message's TTL no longer applies [R35].
-    pub was_dead_lettered: bool,
-    pub last_error: Option<LastError>,
-}
-
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct ExportedMessage {
-    pub header: Header,
-    /// The timestamp that orders the message [F41].
-    pub order_hlc: Hlc,
-    pub content: Content,
-    /// Never empty.
-    pub readers: Vec<ReaderState>,
-}
-
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct ExportPage {
-    /// The messages in dispatch order. A page may be empty even if it is not the last.
-    pub items: Vec<ExportedMessage>,
-    /// Cursor for the next page, or `None` on the last page.
-    pub next: Option<Position>,
-}
+const RESTORE_REQUESTER: RequesterId = RequesterId([0xff; 16]);
+const RESTORE_COUNTER: u64 = 1;
 
 /// A message to restore. All times are in ms on the cluster clock.
 pub struct RestoredMessage {
@@ -100,73 +59,43 @@ pub struct RestoredMessage {
 }
 
 /// A message whose payload has not been read yet.
-type Pending = (Position, Hlc, Vec<ReaderState>);
+struct Pending {
+    position: Position,
+    order_hlc: Hlc,
+    readers: Vec<ReaderState>,
+}
 
-impl ReaderState {
-    /// Returns the state of a message that has never been leased.
-    pub fn new(reader: SubscriptionId) -> Self {
-        Self {
-            reader,
-            receive_count: 0,
-            failure_count: 0,
-            due_ms: None,
-            dead_reason: None,
-            was_dead_lettered: false,
-            last_error: None,
-        }
-    }
+/// Exports and restores messages.
+pub struct MessageBackup {
+    coordinator: Arc<Coordinator>,
+    replica: Arc<Replica>,
+    repairer: Arc<Repairer>,
+    forwarder: Arc<Forwarder>,
+    disk_reader: Arc<DiskReader>,
+    sends: Arc<Sends>,
+    settlements: Arc<Settlements>,
+}
 
-    /// Returns `None` if the message is settled or expired. The last error is left unset.
-    fn read(
-        stream: &Stream,
-        reader: SubscriptionId,
-        position: Position,
-        (now_ms, wall_ms): (u64, u64),
-    ) -> Option<Self> {
-        let due_ms = match stream.message_state(reader, position, now_ms) {
-            MessageState::Settled | MessageState::Expired => return None,
-            MessageState::Delayed => Some(stream.due_ms(reader, position.1)),
-            _ => None,
-        };
-        let attempt = stream.attempt(reader, position.1);
-        Some(Self {
-            reader,
-            receive_count: attempt.map_or(0, |it| it.receive_count),
-            failure_count: attempt.map_or(0, |it| it.failures(now_ms)),
-            due_ms: due_ms.map(|ms| wall_ms.saturating_add(ms.saturating_sub(now_ms))),
-            dead_reason: attempt.and_then(|it| it.dead_letter).map(|it| it.reason),
-            was_dead_lettered: attempt.is_some_and(Attempt::was_dead_lettered),
-            last_error: None,
+impl MessageBackup {
+    pub(crate) fn new(
+        coordinator: &Arc<Coordinator>,
+        repairer: &Arc<Repairer>,
+        forwarder: &Arc<Forwarder>,
+        disk_reader: &Arc<DiskReader>,
+        sends: &Arc<Sends>,
+        settlements: &Arc<Settlements>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            coordinator: coordinator.clone(),
+            replica: coordinator.replica().clone(),
+            repairer: repairer.clone(),
+            forwarder: forwarder.clone(),
+            disk_reader: disk_reader.clone(),
+            sends: sends.clone(),
+            settlements: settlements.clone(),
         })
     }
 
-    /// Returns the release that gives a new message this state. A replica applies it like the
-    /// release of a lease whose grant it missed.
-    fn to_release(&self, position: Position, max_failures: u32, wall_ms: u64) -> SettleItem {
-        let is_exhausted = max_failures > 0 && self.failure_count >= max_failures;
-        let outcome = match (self.dead_reason, self.last_error.as_ref().map(|it| it.kind)) {
-            (Some(reason), _) if reason != DeadLetterReason::MaxFailures || !is_exhausted => {
-                ReleaseOutcome::Poison
-            }
-            (_, Some(FailureKind::Disconnected)) => ReleaseOutcome::Disconnected,
-            (Some(_), _) | (_, Some(FailureKind::Released)) => ReleaseOutcome::Failed,
-            (None, _) => ReleaseOutcome::Requeue,
-        };
-        // Every other outcome counts one more failure.
-        let added = u32::from(outcome != ReleaseOutcome::Requeue);
-        let delay_ms = Some(self.due_ms.map_or(0, |ms| ms.saturating_sub(wall_ms)));
-        SettleItem {
-            position,
-            requester: RESTORE_LEASE.0,
-            counter: RESTORE_LEASE.1,
-            receive_count: self.receive_count,
-            failure_count: self.failure_count.saturating_sub(added),
-            action: SettleAction::Release { outcome, delay_ms },
-        }
-    }
-}
-
-impl Operations {
     /// Returns a page of a stream's unsettled messages, each once with all its readers. Every
     /// message whose send was acknowledged before the call is taken into account [F27]. Runs on the
     /// dispatcher if possible, which has the most recent counts.
@@ -181,14 +110,11 @@ impl Operations {
         options: ExportOptions,
     ) -> Result<ExportPage, ReplicaError> {
         self.coordinator.preload(stream).await;
-        if let Route::Remote(nodes) = self.coordinator.route_to_dispatcher(stream) {
-            let operation = ForwardRequest::Export(stream.version(), options);
-            match self.forward_repeatable(nodes, stream, operation).await {
-                Ok(ForwardResult::Exported(page)) => return Ok(page),
-                _ if self.coordinator.is_replica(stream) => {}
-                Ok(_) => return Err(ReplicaError::Overloaded),
-                Err(error) => return Err(error),
-            }
+        let call = || calls::export(stream, options);
+        if let Route::Remote(nodes) = self.coordinator.route_to_dispatcher(stream)
+            && let Some(result) = self.forwarder.forward(nodes, stream, call).await.into_result()
+        {
+            return result;
         }
         self.export_local(stream, options).await
     }
@@ -206,8 +132,12 @@ impl Operations {
             return Err(ReplicaError::Behind);
         }
         // A topic stores each message once for all readers, under `SubscriptionId::QUEUE`.
-        let scan =
-            self.scan_positions(stream, SubscriptionId::QUEUE, options.after, PAGE_MESSAGES_MAX);
+        let scan = self.disk_reader.scan_positions(
+            stream,
+            SubscriptionId::QUEUE,
+            options.after,
+            PAGE_MESSAGES_MAX,
+        );
         let (positions, mut next) = scan.await?;
         let wall_ms = self.coordinator.clock().wall_ms();
         let pending = self.replica.with_state(&cell, |state, now_ms| {
@@ -218,24 +148,21 @@ impl Operations {
             for position in
                 positions.iter().filter(|it| !options.only_keyed || it.1.key().is_some())
             {
-                let read = |id: &_| ReaderState::read(state, *id, *position, (now_ms, wall_ms));
+                let read = |id: &_| read_state(state, *id, *position, now_ms, wall_ms);
                 let states: Vec<_> = readers.iter().filter_map(read).collect();
                 if states.is_empty() {
                     continue;
                 }
                 bytes += state.sizes().get(position.1) as usize;
                 reader_count += states.len();
-                if let Some((last, ..)) = pending.last()
+                if let Some(last) = pending.last()
                     && (bytes > options.bytes_max || reader_count > PAGE_READERS_MAX)
                 {
-                    next = Some(*last);
+                    next = Some(last.position);
                     break;
                 }
-                pending.push((
-                    *position,
-                    state.order_hlc(position.1).unwrap_or(position.0),
-                    states,
-                ));
+                let order_hlc = state.order_hlc(position.1).unwrap_or(position.0);
+                pending.push(Pending { position: *position, order_hlc, readers: states });
             }
             pending
         });
@@ -252,14 +179,16 @@ impl Operations {
         cell: &StreamCell,
         pending: Vec<Pending>,
     ) -> Result<Vec<ExportedMessage>, ReplicaError> {
-        let positions = pending.iter().map(|(position, ..)| *position).collect();
-        let (payloads, _permit) = self.read_with_permit(stream, positions, usize::MAX).await;
+        let positions = pending.iter().map(|it| it.position).collect();
+        let (payloads, _permit) =
+            self.disk_reader.read_with_permit(stream, positions, usize::MAX).await;
         if payloads.len() < pending.len() {
             return Err(ReplicaError::Behind);
         }
         let mut items = Vec::new();
         let mut has_corrupt = false;
-        for ((position, order_hlc, readers), payload) in pending.into_iter().zip(payloads) {
+        for (Pending { position, order_hlc, readers }, payload) in pending.into_iter().zip(payloads)
+        {
             if let Payload::Found(stored) = payload
                 && let Some(content) = stream.decrypt(&stored.envelope)
             {
@@ -292,7 +221,7 @@ impl Operations {
         }
         for (reader, states) in failed {
             let dots = states.iter().map(|(dot, _)| *dot).collect();
-            let errors = self.read_last_errors(cell, stream, reader, dots).await;
+            let errors = self.disk_reader.read_last_errors(cell, stream, reader, dots).await;
             for ((_, state), error) in states.into_iter().zip(errors) {
                 state.last_error = error;
             }
@@ -306,7 +235,7 @@ impl Operations {
     /// Returns [`ReplicaError`] unless all of that is durable. Some messages may have been stored.
     #[boxed]
     pub async fn restore(
-        self: &Arc<Self>,
+        &self,
         stream: &StreamRef,
         set_version: u64,
         messages: &[RestoredMessage],
@@ -326,11 +255,8 @@ impl Operations {
         let bytes = messages.iter().map(|it| it.content.memory_size()).sum();
         let encrypt = |message| self.encrypt_restored(stream, set_version, message);
         let envelopes = run_cpu_bound(bytes, || messages.iter().map(encrypt).collect());
-        let request =
-            Arc::new(Request::Store(StoreOp { header: stream.header(), envelopes, closed }));
-        let local = self.coordinator.local_vote(request.clone());
-        let votes = vec![StoreVote::Stored; messages.len()];
-        for outcome in self.run_store(stream, request, votes, local, (false, &mut |_| {})).await {
+        let op = StoreOp { header: stream.header(), envelopes, closed };
+        for outcome in self.sends.replicate_copies(stream, op).await {
             match outcome {
                 StoreOutcome::Done { .. } => {}
                 StoreOutcome::NotStored(error) => return Err(error),
@@ -364,11 +290,11 @@ impl Operations {
             matched: readers.filter(|it| *it != SubscriptionId::QUEUE).collect(),
             ..Header::new(*position, sender.id, mac)
         };
-        self.encrypt_message(stream, (header, None), &plaintext)
+        self.sends.encrypt_message(stream, header, None, &plaintext)
     }
 
     async fn restore_states(
-        self: &Arc<Self>,
+        &self,
         stream: &StreamRef,
         messages: &[RestoredMessage],
     ) -> Result<(), ReplicaError> {
@@ -390,13 +316,15 @@ impl Operations {
             let mut items = Vec::new();
             let mut reasons = Reasons::new();
             for (position, state) in states {
-                items.push(state.to_release(*position, max_failures, wall_ms));
+                items.push(to_release(state, *position, max_failures, wall_ms));
                 if let Some(reason) = state.last_error.as_ref().and_then(|it| it.reason.as_ref()) {
-                    let encrypted = self.encrypt_reason(stream, reader, position.1, reason);
-                    reasons.insert((position.1, RESTORE_LEASE.1), encrypted);
+                    let encrypted =
+                        self.settlements.encrypt_reason(stream, reader, position.1, reason);
+                    reasons.insert((position.1, RESTORE_COUNTER), encrypted);
                 }
             }
-            releases.push(self.settle_with_reasons(stream, reader, items, false, reasons));
+            releases
+                .push(self.settlements.settle_with_reasons(stream, reader, items, false, reasons));
         }
         for outcome in futures_util::future::join_all(releases).await.into_iter().flatten() {
             match outcome {
@@ -407,5 +335,61 @@ impl Operations {
             }
         }
         Ok(())
+    }
+}
+
+/// Returns the state of a message for a reader, or `None` if it is settled or expired. The last
+/// error is left unset.
+fn read_state(
+    stream: &Stream,
+    reader: SubscriptionId,
+    position: Position,
+    now_ms: u64,
+    wall_ms: u64,
+) -> Option<ReaderState> {
+    let due_ms = match stream.message_state(reader, position, now_ms) {
+        MessageState::Settled | MessageState::Expired => return None,
+        MessageState::Delayed => Some(stream.due_ms(reader, position.1)),
+        _ => None,
+    };
+    let attempt = stream.attempt(reader, position.1);
+    Some(ReaderState {
+        reader,
+        receive_count: attempt.map_or(0, |it| it.receive_count),
+        failure_count: attempt.map_or(0, |it| it.failures(now_ms)),
+        due_ms: due_ms.map(|ms| wall_ms.saturating_add(ms.saturating_sub(now_ms))),
+        dead_reason: attempt.and_then(|it| it.dead_letter).map(|it| it.reason),
+        was_dead_lettered: attempt.is_some_and(Attempt::was_dead_lettered),
+        last_error: None,
+    })
+}
+
+/// Returns the release that gives a new message this state. A replica applies it like the
+/// release of a lease whose grant it missed.
+fn to_release(
+    state: &ReaderState,
+    position: Position,
+    max_failures: u32,
+    wall_ms: u64,
+) -> SettleItem {
+    let is_exhausted = max_failures > 0 && state.failure_count >= max_failures;
+    let outcome = match (state.dead_reason, state.last_error.as_ref().map(|it| it.kind)) {
+        (Some(reason), _) if reason != DeadLetterReason::MaxFailures || !is_exhausted => {
+            ReleaseOutcome::Poison
+        }
+        (_, Some(FailureKind::Disconnected)) => ReleaseOutcome::Disconnected,
+        (Some(_), _) | (_, Some(FailureKind::Released)) => ReleaseOutcome::Failed,
+        (None, _) => ReleaseOutcome::Requeue,
+    };
+    // Every other outcome counts one more failure.
+    let added = u32::from(outcome != ReleaseOutcome::Requeue);
+    let delay_ms = Some(state.due_ms.map_or(0, |ms| ms.saturating_sub(wall_ms)));
+    SettleItem {
+        position,
+        requester: RESTORE_REQUESTER,
+        counter: RESTORE_COUNTER,
+        receive_count: state.receive_count,
+        failure_count: state.failure_count.saturating_sub(added),
+        action: SettleAction::Release { outcome, delay_ms },
     }
 }

@@ -1,24 +1,24 @@
 //! Reads messages without leasing them.
 
-use crate::operations::Operations;
-use crate::operations::payloads::Payload;
-use crate::operations::wire::{ForwardRequest, ForwardResult};
-use crate::quorum::coordinator::StreamRef;
+use crate::operations::disk_reader::{DiskReader, Payload};
+use crate::operations::forward::{Forwarder, calls};
+use crate::quorum::coordinator::{Coordinator, StreamRef};
 use crate::quorum::routing::Route;
-use crate::replica::scan;
+use crate::repair::Repairer;
+use crate::replica::Replica;
 use crate::replica::stream_cell::StreamCell;
-use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::boxed;
-use tertulia_base::env::blocking;
-use tertulia_base::ids::{Generation, SubscriptionId};
+use tertulia_base::ids::SubscriptionId;
 use tertulia_base::rules::{Rule, rule_on};
-use tertulia_protocol::failure::LastError;
 use tertulia_protocol::lease::{Attempt, DeadLetterRecord, LeaseState};
-use tertulia_protocol::message::envelope::{Content, Header, StoredMessage};
-use tertulia_protocol::op::{ReplicaError, SettleItem};
-use tertulia_protocol::stream::{self, LeaseSnapshot, MessageId, MessageState, Position};
+use tertulia_protocol::message::envelope::{Content, StoredMessage};
+use tertulia_protocol::op::ReplicaError;
+use tertulia_protocol::stream;
+use tertulia_protocol::stream::{LeaseSnapshot, MessageId, MessageState, Position};
+
+pub use crate::operations::wire::admin::{BrowseOptions, BrowsePage, MessageSnapshot};
 
 /// Number of positions per disk scan.
 const POSITIONS_PER_SCAN: usize = 512;
@@ -28,72 +28,24 @@ const SCANS_MAX: usize = 64;
 /// A search also returns a cursor once it has waited this long for other replicas.
 const PEER_WAIT_MAX: Duration = Duration::from_millis(500);
 
-/// Selects the messages to browse.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct BrowseOptions {
-    /// Only include messages in this state.
-    pub state: Option<stream::MessageStatus>,
-    /// Only include messages that may be dead letters from other queues.
-    pub only_dead_letters: bool,
-    /// Only include messages after this position.
-    pub after: Option<Position>,
-    /// Maximum number of messages.
-    pub limit: usize,
-    /// Maximum total payload size. The first message is returned even if it is larger.
-    pub bytes_max: usize,
-}
-
-/// A message returned by browsing.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct MessageSnapshot {
-    /// Position in dispatch order.
-    pub position: Position,
-    pub state: MessageState,
-    /// The state that users see, or `None` if the message is settled or expired.
-    pub status: Option<stream::MessageStatus>,
-    /// The unencrypted header.
-    pub header: Header,
-    pub content: Content,
-    pub receive_count: u32,
-    pub failure_count: u32,
-    /// Time until the lease expires, if the message is leased.
-    pub lease_expires_in_ms: Option<u64>,
-    /// Time until the message is due, if it is delayed.
-    pub due_in_ms: Option<u64>,
-    /// User name of the lease holder.
-    pub holder: Option<String>,
-    /// When and why the message was dead-lettered.
-    pub dead_letter: Option<DeadLetterRecord>,
-    /// Whether the message is dead or was redriven in place, in which case its TTL no longer
-    /// applies [R35].
-    pub was_dead_lettered: bool,
-    /// The most recent failure, if the message has failed.
-    pub last_error: Option<LastError>,
-    /// Time until the message expires.
-    pub expires_in_ms: u64,
-}
-
-/// A page of browsed messages.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct BrowsePage {
-    /// The messages in dispatch order.
-    pub items: Vec<MessageSnapshot>,
-    /// Cursor for the next page, or `None` on the last page.
-    pub next: Option<Position>,
-}
-
 /// The part of a message's state that is available without reading its payload.
 struct MessageStatus {
     position: Position,
     state: MessageState,
     status: Option<stream::MessageStatus>,
-    /// The receive count and the failure count.
-    counts: (u32, u32),
+    receive_count: u32,
+    failure_count: u32,
     lease_expires_at_ms: Option<u64>,
     due_ms: Option<u64>,
     holder: Option<String>,
     dead_letter: Option<DeadLetterRecord>,
     was_dead_lettered: bool,
+}
+
+/// A page whose payloads have not been read yet.
+struct ScannedPage {
+    found: Vec<MessageStatus>,
+    next: Option<Position>,
 }
 
 fn read_statuses(
@@ -122,7 +74,8 @@ fn read_statuses(
                 position: *position,
                 state: status,
                 status: merged.status,
-                counts: attempt.map_or((0, 0), |a| (a.receive_count, a.failures(now_ms))),
+                receive_count: attempt.map_or(0, |a| a.receive_count),
+                failure_count: attempt.map_or(0, |a| a.failures(now_ms)),
                 lease_expires_at_ms,
                 due_ms: merged.due_ms,
                 holder,
@@ -148,8 +101,8 @@ impl MessageStatus {
             status: self.status,
             header: stored.envelope.header.clone(),
             content,
-            receive_count: self.counts.0,
-            failure_count: self.counts.1,
+            receive_count: self.receive_count,
+            failure_count: self.failure_count,
             lease_expires_in_ms: self.lease_expires_at_ms.map(|at| at.saturating_sub(now_ms)),
             due_in_ms: self.due_ms.map(|at| at.saturating_sub(now_ms)),
             holder: self.holder,
@@ -166,52 +119,29 @@ impl MessageStatus {
     }
 }
 
-impl Operations {
-    /// Returns the remaining time of each lease in milliseconds, according to the local replica
-    /// only. The value is 0 for a settled or released lease, and `None` if the replica does not
-    /// know.
-    pub fn remaining_lease_ms(
-        &self,
-        (stream, reader): (Generation, SubscriptionId),
-        leases: &[SettleItem],
-    ) -> Vec<Option<u64>> {
-        let replica = &self.replica;
-        let Some(cell) = replica.loaded_cell(stream) else { return vec![None; leases.len()] };
-        replica.with_state(&cell, |state, now_ms| {
-            let remaining = |lease: &SettleItem| {
-                let dot = lease.position.1;
-                match state.attempt(reader, dot) {
-                    Some(attempt) if attempt.matches(lease) => match attempt.state {
-                        // The lease may have been extended by a majority without this replica.
-                        LeaseState::Leased { until_ms } if until_ms <= now_ms => None,
-                        LeaseState::Leased { until_ms } => Some(until_ms - now_ms),
-                        LeaseState::Released { .. } | LeaseState::Dead => Some(0),
-                    },
-                    // This replica missed the lease, or granted another one that did not reach a
-                    // majority.
-                    Some(_) => None,
-                    None => state.is_settled(reader, dot).then_some(0),
-                }
-            };
-            leases.iter().map(remaining).collect()
-        })
-    }
+/// Lists and finds messages.
+pub struct Browser {
+    coordinator: Arc<Coordinator>,
+    replica: Arc<Replica>,
+    repairer: Arc<Repairer>,
+    forwarder: Arc<Forwarder>,
+    disk_reader: Arc<DiskReader>,
+}
 
-    /// Reads a page of a reader's positions from disk.
-    pub(crate) async fn scan_positions(
-        &self,
-        stream: &StreamRef,
-        reader: SubscriptionId,
-        after: Option<Position>,
-        limit: usize,
-    ) -> Result<scan::PositionPage, ReplicaError> {
-        let store = self.replica.store().clone();
-        let generation = stream.generation;
-        // Wait for queued writes, so that the scan sees them.
-        store.barrier().await.map_err(|_| ReplicaError::Stopping)?;
-        let read = move || scan::positions(&store, generation, reader, after, limit);
-        let page = blocking(&**self.replica.spawn(), read).await;
-        page.map_err(|error| self.replica.handle_read_error(generation, &error))
+impl Browser {
+    pub(crate) fn new(
+        coordinator: &Arc<Coordinator>,
+        repairer: &Arc<Repairer>,
+        forwarder: &Arc<Forwarder>,
+        disk_reader: &Arc<DiskReader>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            coordinator: coordinator.clone(),
+            replica: coordinator.replica().clone(),
+            repairer: repairer.clone(),
+            forwarder: forwarder.clone(),
+            disk_reader: disk_reader.clone(),
+        })
     }
 
     /// Returns the positions of the given messages, omitting those unknown to this replica.
@@ -243,12 +173,11 @@ impl Operations {
         retention_ms: u64,
     ) -> Result<BrowsePage, ReplicaError> {
         self.coordinator.preload(stream).await;
-        if let Route::Remote(nodes) = self.coordinator.route_to_replica(stream) {
-            let operation = ForwardRequest::Browse(stream.version(), reader, options, retention_ms);
-            return match self.forward_repeatable(nodes, stream, operation).await? {
-                ForwardResult::Browsed(page) => Ok(page),
-                _ => Err(ReplicaError::Overloaded),
-            };
+        let call = || calls::browse(stream, reader, options, retention_ms);
+        if let Route::Remote(nodes) = self.coordinator.route_to_replica(stream)
+            && let Some(result) = self.forwarder.forward(nodes, stream, call).await.into_result()
+        {
+            return result;
         }
         let cell = self.replica.cell(stream.generation).await?;
         // The first attempt may find corrupt messages, which the second attempt fetches from the
@@ -257,7 +186,7 @@ impl Operations {
             if !self.repairer.sync_with_quorum(stream, tokio::time::Instant::now()).await {
                 return Err(ReplicaError::Behind);
             }
-            match self.read_page((stream, &cell), reader, options, retention_ms).await {
+            match self.read_page(stream, &cell, reader, options, retention_ms).await {
                 Err(ReplicaError::Behind) => {}
                 page => return page,
             }
@@ -269,7 +198,8 @@ impl Operations {
     /// messages is corrupt.
     async fn read_page(
         &self,
-        (stream, cell): (&StreamRef, &Arc<StreamCell>),
+        stream: &StreamRef,
+        cell: &Arc<StreamCell>,
         reader: SubscriptionId,
         options: BrowseOptions,
         retention_ms: u64,
@@ -287,7 +217,7 @@ impl Operations {
         let mut waited = Duration::ZERO;
         for _ in 0..SCANS_MAX {
             let (mut positions, next) =
-                self.scan_positions(stream, reader, after, POSITIONS_PER_SCAN).await?;
+                self.disk_reader.scan_positions(stream, reader, after, POSITIONS_PER_SCAN).await?;
             is_end = next.is_none();
             after = positions.last().copied().or(after);
             cell.decide(|state| {
@@ -308,14 +238,10 @@ impl Operations {
             after = found.last().map(|status| status.position);
             is_end = false;
         }
-        let decrypting = self.decrypt_page(
-            (stream, cell),
-            found,
-            options,
-            (reader, retention_ms),
-            (after, is_end),
-        );
-        let mut page = decrypting.await?;
+        let next = after.filter(|_| !is_end);
+        let scanned = ScannedPage { found, next };
+        let mut page =
+            self.decrypt_page(stream, cell, reader, scanned, options, retention_ms).await?;
         self.add_last_errors(cell, stream, reader, &mut page.items).await;
         Ok(page)
     }
@@ -337,14 +263,16 @@ impl Operations {
 
     async fn decrypt_page(
         &self,
-        (stream, cell): (&StreamRef, &StreamCell),
-        found: Vec<MessageStatus>,
+        stream: &StreamRef,
+        cell: &StreamCell,
+        reader: SubscriptionId,
+        ScannedPage { found, next }: ScannedPage,
         options: BrowseOptions,
-        (reader, retention_ms): (SubscriptionId, u64),
-        (after, is_end): (Option<Position>, bool),
+        retention_ms: u64,
     ) -> Result<BrowsePage, ReplicaError> {
         let positions: Vec<Position> = found.iter().map(|status| status.position).collect();
-        let (payloads, _permit) = self.read_with_permit(stream, positions, options.bytes_max).await;
+        let (payloads, _permit) =
+            self.disk_reader.read_with_permit(stream, positions, options.bytes_max).await;
         if payloads.is_empty() && !found.is_empty() {
             // The first read failed. Return an error, because an empty page without a cursor would
             // look like the end of the queue.
@@ -353,7 +281,7 @@ impl Operations {
         }
         let mut payloads = payloads.into_iter();
         let now_ms = self.replica.service_clock().now_ms();
-        let mut page = BrowsePage { items: Vec::new(), next: after.filter(|_| !is_end) };
+        let mut page = BrowsePage { items: Vec::new(), next };
         let mut last = options.after;
         let mut has_corrupt = false;
         for status in found {
@@ -403,12 +331,11 @@ impl Operations {
         retention_ms: u64,
     ) -> Result<Option<MessageSnapshot>, ReplicaError> {
         self.coordinator.preload(stream).await;
-        if let Route::Remote(nodes) = self.coordinator.route_to_replica(stream) {
-            let operation = ForwardRequest::Find(stream.version(), reader, id, retention_ms);
-            return match self.forward_repeatable(nodes, stream, operation).await? {
-                ForwardResult::Found(message) => Ok(message.map(|message| *message)),
-                _ => Err(ReplicaError::Overloaded),
-            };
+        let call = || calls::find(stream, reader, id, retention_ms);
+        if let Route::Remote(nodes) = self.coordinator.route_to_replica(stream)
+            && let Some(result) = self.forwarder.forward(nodes, stream, call).await.into_result()
+        {
+            return result;
         }
         let replica = &self.replica;
         let cell = replica.cell(stream.generation).await?;
@@ -425,7 +352,8 @@ impl Operations {
             return Err(ReplicaError::Behind);
         }
         let peers = self.peer_lease_states(stream, reader, &[position]).await?;
-        let (mut payloads, permit) = self.read_with_permit(stream, vec![position], 1).await;
+        let (mut payloads, permit) =
+            self.disk_reader.read_with_permit(stream, vec![position], 1).await;
         let now_ms = replica.service_clock().now_ms();
         let status = read_statuses(&cell, reader, &[position], &peers, now_ms).pop();
         let is_read = !payloads.is_empty();
@@ -463,7 +391,7 @@ impl Operations {
         messages: &mut [MessageSnapshot],
     ) {
         let dots = messages.iter().map(|it| it.position.1).collect();
-        let errors = self.read_last_errors(cell, stream, reader, dots).await;
+        let errors = self.disk_reader.read_last_errors(cell, stream, reader, dots).await;
         for (message, error) in messages.iter_mut().zip(errors) {
             message.last_error = error;
         }
@@ -471,7 +399,7 @@ impl Operations {
 
     /// Returns the position of an unsettled message. Before returning `None`, syncs with a quorum,
     /// so that a message stored on a majority cannot be missed [F27].
-    pub(crate) async fn locate(
+    async fn locate(
         &self,
         cell: &Arc<StreamCell>,
         stream: &StreamRef,
@@ -491,5 +419,27 @@ impl Operations {
             return Err(ReplicaError::Overloaded);
         }
         Ok(position())
+    }
+
+    /// Returns the position of a message, which may be settled by now. This node need not be a replica.
+    ///
+    /// # Errors
+    /// Returns [`ReplicaError`] if the stream is deleted or unreadable, or too few replicas respond.
+    #[boxed]
+    pub async fn locate_anywhere(
+        &self,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+        id: MessageId,
+    ) -> Result<Option<Position>, ReplicaError> {
+        if self.coordinator.is_replica(stream) {
+            let cell = self.replica.cell(stream.generation).await?;
+            return self.locate(&cell, stream, reader, id).await;
+        }
+        match self.find(stream, reader, id, u64::MAX).await {
+            // A message whose only copy is corrupt blocks its group until it is removed.
+            Err(ReplicaError::Corrupt) if stream.view.replicas().len() == 1 => Ok(None),
+            found => Ok(found?.map(|message| message.position)),
+        }
     }
 }

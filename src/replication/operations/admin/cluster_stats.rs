@@ -4,52 +4,60 @@
 //! only the streams that it dispatches, so each stream is counted once across the cluster. If a
 //! reader's oldest message is only on disk, each polling round looks it up before counting.
 
-use crate::operations::Operations;
-use crate::operations::admin::stats::{Kept, OLDEST_SCAN_TIMEOUT, SyncState};
-use crate::operations::wire::{ForwardRequest, ForwardResult};
+use super::replica_status::{ReplicaStatus, SyncState};
+use super::stats::Kept;
+use crate::operations::disk_reader::{DiskReader, OLDEST_SCAN_TIMEOUT};
+use crate::operations::forward::{Forwarder, calls};
+use crate::quorum::coordinator::Coordinator;
+use crate::replica::Replica;
 use crate::replica::stream_cell::StreamCell;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::env::blocking;
 use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
-use tertulia_base::limits::{PEER_STATS_TIMEOUT, STATS_ENTRIES_MAX};
-use tertulia_protocol::stream::Depth;
+use tertulia_base::limits::STATS_ENTRIES_MAX;
 use tokio::time::{Instant, timeout};
+
+pub use crate::operations::wire::admin::ReaderStats;
 
 /// The name of the background task that collects the stats.
 pub const STATS_TASK: &str = "stats";
 
-/// The stats of a queue or subscription on one replica.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReaderStats {
-    /// The generation of the queue's or the subscription's record.
-    pub generation: Generation,
-    pub depth: Depth,
-    /// Number of failed deliveries since the stream was loaded.
-    pub failures: u64,
-    /// Number of deliveries that failed while this replica was the dispatcher.
-    pub dispatched_failures: u64,
-    /// Number of messages stored while this replica was the dispatcher. Resets when the stream is
-    /// reloaded.
-    pub arrivals: u64,
-    /// Number of consumers waiting on this replica.
-    pub waiting: u64,
-    /// Number of replicas that are offline or lagging.
-    pub replicas_behind: u64,
-    /// Whether this replica is the dispatcher.
-    pub is_dispatcher: bool,
-}
-
 /// This node's most recent stats, with their expiry time.
 #[derive(Default)]
-pub(crate) struct StatsCache(Mutex<Option<(Instant, Arc<[ReaderStats]>)>>);
+struct StatsCache(Mutex<Option<(Instant, Arc<[ReaderStats]>)>>);
 
-impl Operations {
+/// Collects the stats of all streams.
+pub struct ClusterStats {
+    coordinator: Arc<Coordinator>,
+    replica: Arc<Replica>,
+    forwarder: Arc<Forwarder>,
+    disk_reader: Arc<DiskReader>,
+    replica_status: Arc<ReplicaStatus>,
+    stats_cache: StatsCache,
+}
+
+impl ClusterStats {
+    pub(crate) fn new(
+        coordinator: &Arc<Coordinator>,
+        forwarder: &Arc<Forwarder>,
+        disk_reader: &Arc<DiskReader>,
+        replica_status: &Arc<ReplicaStatus>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            coordinator: coordinator.clone(),
+            replica: coordinator.replica().clone(),
+            forwarder: forwarder.clone(),
+            disk_reader: disk_reader.clone(),
+            replica_status: replica_status.clone(),
+            stats_cache: StatsCache::default(),
+        })
+    }
+
     /// Returns the stats of all loaded readers, largest backlog first. The result is cached long
     /// enough that counting uses at most 5% of a core.
     pub fn loaded_reader_stats(&self) -> Arc<[ReaderStats]> {
@@ -86,11 +94,12 @@ impl Operations {
         let Some(stream) = stream.filter(|it| self.coordinator.is_replica(it)) else {
             return readers;
         };
-        let is_lagging = |node: &NodeId| match self.sync_state(*node, cell.generation) {
-            SyncState::InSync => false,
-            SyncState::Behind => !stream.view.is_new(*node),
-            SyncState::Unreachable => true,
-        };
+        let is_lagging =
+            |node: &NodeId| match self.replica_status.sync_state(*node, cell.generation) {
+                SyncState::InSync => false,
+                SyncState::Behind => !stream.view.is_new(*node),
+                SyncState::Unreachable => true,
+            };
         let replicas_behind = stream.view.replicas().into_iter().filter(is_lagging).count() as u64;
         let is_dispatcher = self.coordinator.is_dispatcher(&stream);
         let ids = cell.inspect(|state| state.readers());
@@ -136,8 +145,8 @@ impl Operations {
     /// Returns the stats that this node reports to its peers. They cover the readers that it
     /// dispatches, limited to the [`STATS_ENTRIES_MAX`] with the largest backlogs.
     pub(crate) async fn dispatched_reader_stats(self: &Arc<Self>) -> Vec<ReaderStats> {
-        let operations = self.clone();
-        let count = move || dispatched(&operations.loaded_reader_stats());
+        let cluster_stats = self.clone();
+        let count = move || dispatched(&cluster_stats.loaded_reader_stats());
         blocking(&**self.replica.spawn(), count).await
     }
 
@@ -154,7 +163,7 @@ impl Operations {
                 });
                 for reader in readers {
                     let Some(stream) = self.coordinator.find_stream(cell.generation) else { break };
-                    self.scan_for_oldest(&cell, &stream, reader).await;
+                    self.disk_reader.scan_for_oldest(&cell, &stream, reader).await;
                 }
             };
             _ = self.replica.tasks().isolate(STATS_TASK, cell.generation, scan).await;
@@ -162,22 +171,18 @@ impl Operations {
     }
 
     /// Collects the stats of this node and of each member that responds within
-    /// [`PEER_STATS_TIMEOUT`].
+    /// [`tertulia_base::limits::PEER_STATS_TIMEOUT`].
     #[boxed]
-    pub async fn cluster_stats(self: &Arc<Self>) -> Vec<(NodeId, Vec<ReaderStats>)> {
-        let query = async |node| match self
-            .forward(node, ForwardRequest::ClusterStats, PEER_STATS_TIMEOUT)
-            .await
-        {
-            Ok(ForwardResult::ClusterStats(counts)) => Some((node, counts)),
-            _ => None,
+    pub async fn collect(self: &Arc<Self>) -> Vec<(NodeId, Vec<ReaderStats>)> {
+        let query = async |node| {
+            Some((node, self.forwarder.call_node(node, calls::cluster_stats()).await?))
         };
         let mut peers: Vec<NodeId> = self.coordinator.layouts().peers().into_iter().collect();
         peers.retain(|node| self.coordinator.is_up(*node));
-        let operations = self.clone();
+        let cluster_stats = self.clone();
         let count = async {
             _ = timeout(OLDEST_SCAN_TIMEOUT, self.scan_all_for_oldest()).await;
-            blocking(&**self.replica.spawn(), move || operations.loaded_reader_stats()).await
+            blocking(&**self.replica.spawn(), move || cluster_stats.loaded_reader_stats()).await
         };
         let (local, remote) = tokio::join!(count, join_all(peers.into_iter().map(query)));
         let mut remote: Vec<_> = remote.into_iter().flatten().collect();

@@ -1,7 +1,9 @@
 //! Routes the cancellation of a push consumer to the node that runs it.
 
-use crate::operations::Operations;
-use crate::operations::wire::{DISPATCH_TIMEOUT, ForwardRequest, ForwardResult};
+use crate::operations::forward::{Forwarder, calls};
+use crate::quorum::coordinator::Coordinator;
+use crate::replica::Replica;
+use std::sync::{Arc, OnceLock};
 use tertulia_base::boxed;
 use tertulia_base::ids::{NodeId, UserId};
 use tertulia_protocol::record::NameLimits;
@@ -10,7 +12,24 @@ use tertulia_protocol::record::NameLimits;
 /// limits, if there are any. Returns whether it was cancelled.
 pub type ConsumerCanceller = Box<dyn Fn(u64, UserId, Option<&NameLimits>) -> bool + Send + Sync>;
 
-impl Operations {
+/// Cancels push consumers on any node.
+pub struct ConsumerRouter {
+    coordinator: Arc<Coordinator>,
+    replica: Arc<Replica>,
+    forwarder: Arc<Forwarder>,
+    consumer_canceller: OnceLock<ConsumerCanceller>,
+}
+
+impl ConsumerRouter {
+    pub(crate) fn new(coordinator: &Arc<Coordinator>, forwarder: &Arc<Forwarder>) -> Arc<Self> {
+        Arc::new(Self {
+            coordinator: coordinator.clone(),
+            replica: coordinator.replica().clone(),
+            forwarder: forwarder.clone(),
+            consumer_canceller: OnceLock::new(),
+        })
+    }
+
     /// Sets the function that cancels this node's consumers. Only the first call has an effect.
     pub fn set_consumer_canceller(&self, canceller: ConsumerCanceller) {
         self.consumer_canceller.get_or_init(|| canceller);
@@ -44,10 +63,6 @@ impl Operations {
         if !is_known {
             return Some(false);
         }
-        let request = ForwardRequest::CancelConsumer(number, user, names.cloned());
-        match self.forward(node, request, DISPATCH_TIMEOUT).await {
-            Ok(ForwardResult::ConsumerCancelled(exists)) => Some(exists),
-            _ => None,
-        }
+        self.forwarder.call_node(node, calls::cancel_consumer(number, user, names.cloned())).await
     }
 }

@@ -1,28 +1,33 @@
 //! Why links are blocked. Only the dispatcher of their source knows, and other nodes query it.
 
-use crate::operations::Operations;
-use crate::operations::wire::{ForwardRequest, ForwardResult};
-use crate::quorum::coordinator::StreamRef;
+use crate::operations::forward::{Forwarder, calls};
+use crate::quorum::coordinator::{Coordinator, StreamRef};
 use crate::quorum::routing::Route;
-use serde::{Deserialize, Serialize};
+use std::sync::{Arc, OnceLock};
 use tertulia_base::boxed;
-use tertulia_base::ids::{Generation, SubscriptionId};
-use tertulia_base::limits::COUNT_TIMEOUT;
+use tertulia_base::ids::Generation;
 
-/// A link that cannot move its messages.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BlockedLink {
-    pub reader: SubscriptionId,
-    /// Whether the link leads to the reader's dead-letter queue.
-    pub moves_dead_letters: bool,
-    /// The cause and the remedy. It contains no names, which the caller may not be allowed to see.
-    pub reason: String,
-}
+pub use crate::operations::wire::admin::BlockedLink;
 
 /// Returns the blocked links of a stream that this node dispatches.
 pub type LinkProbe = Box<dyn Fn(Generation) -> Vec<BlockedLink> + Send + Sync>;
 
-impl Operations {
+/// Reports the blocked links of a stream.
+pub struct LinkStatus {
+    coordinator: Arc<Coordinator>,
+    forwarder: Arc<Forwarder>,
+    link_probe: OnceLock<LinkProbe>,
+}
+
+impl LinkStatus {
+    pub(crate) fn new(coordinator: &Arc<Coordinator>, forwarder: &Arc<Forwarder>) -> Arc<Self> {
+        Arc::new(Self {
+            coordinator: coordinator.clone(),
+            forwarder: forwarder.clone(),
+            link_probe: OnceLock::new(),
+        })
+    }
+
     /// Sets the source of [`Self::blocked_links`]. Only the first call has an effect.
     pub fn set_link_probe(&self, probe: LinkProbe) {
         let _ = self.link_probe.set(probe);
@@ -35,11 +40,8 @@ impl Operations {
         let Route::Remote(nodes) = self.coordinator.route_to_dispatcher(stream) else {
             return self.local_blocked_links(stream.generation);
         };
-        let request = ForwardRequest::BlockedLinks(stream.generation);
-        match self.forward(nodes[0], request, COUNT_TIMEOUT).await {
-            Ok(ForwardResult::BlockedLinks(links)) => links,
-            _ => Vec::new(),
-        }
+        let call = calls::blocked_links(stream.generation);
+        self.forwarder.call_node(nodes[0], call).await.unwrap_or_default()
     }
 
     pub(crate) fn local_blocked_links(&self, stream: Generation) -> Vec<BlockedLink> {

@@ -5,10 +5,12 @@
 //! copy, the message is in both queues. Both operations run in their own task, so neither a client
 //! disconnect nor an orderly stop interrupts them.
 
-use crate::operations::Operations;
-use crate::operations::send::{NewMessage, Sender, StoreOutcome};
-use crate::operations::settle::SettleOutcome;
-use crate::quorum::coordinator::StreamRef;
+use crate::operations::send::{NewMessage, Sender, Sends, StoreOutcome};
+use crate::operations::settle::internal_leases::InternalLeases;
+use crate::operations::settle::{SettleOutcome, Settlements};
+use crate::quorum::coordinator::{Coordinator, StreamRef};
+use crate::repair::Repairer;
+use crate::replica::Replica;
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,16 +19,12 @@ use tertulia_base::boxed;
 use tertulia_base::clock::Clock as _;
 use tertulia_base::ids::SubscriptionId;
 use tertulia_base::rules::{Rule, rule_on};
-use tertulia_base::tasks::OnStop;
 use tertulia_protocol::lease::Attempt;
 use tertulia_protocol::op::{ReplicaError, SettleAction, SettleItem};
-use tertulia_protocol::quorum::is_quorum;
 use tertulia_protocol::stream::Position;
 
 /// The part of a request's time that is reserved for its last copy and its response.
 const RESERVED_TIME: Duration = Duration::from_secs(3);
-/// How often a node checks whether another node's move has ended.
-const SETTLEMENT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A message to move, and the copy to store in the target.
 pub struct Move {
@@ -84,44 +82,32 @@ pub enum RescheduleOutcome {
     Unknown,
 }
 
-impl Operations {
-    /// Runs `work` to completion, even if the caller is canceled. Returns `None` if it panics or
-    /// outlasts the shutdown deadline.
-    pub(crate) async fn run_to_completion<T: Send + 'static>(
-        &self,
-        work: impl Future<Output = T> + Send + 'static,
-    ) -> Option<T> {
-        self.replica.tasks().spawn_to_completion(work).await.ok()
-    }
+/// Moves messages to another stream or to another due time.
+pub struct Mover {
+    coordinator: Arc<Coordinator>,
+    replica: Arc<Replica>,
+    repairer: Arc<Repairer>,
+    sends: Arc<Sends>,
+    settlements: Arc<Settlements>,
+    internal_leases: Arc<InternalLeases>,
+}
 
-    /// Makes an orderly stop wait for the leases of another node's move, if they cannot be
-    /// acknowledged without this node.
-    pub(crate) fn delay_stop_until_settled(
-        &self,
-        source: &StreamRef,
-        reader: SubscriptionId,
-        leases: &[SettleItem],
-    ) {
-        let others = source.view.replicas().into_iter().filter(|it| *it != self.replica.node());
-        if is_quorum(&source.view, &others.collect()) {
-            return;
-        }
-        let Some(cell) = self.replica.loaded_cell(source.generation) else { return };
-        let replica = self.replica.clone();
-        let mut leases = leases.to_vec();
-        let wait = async move {
-            while !leases.is_empty() {
-                tokio::time::sleep(SETTLEMENT_POLL_INTERVAL).await;
-                replica.with_state(&cell, |state, now_ms| {
-                    leases.retain(|lease| {
-                        let attempt = state.attempt(reader, lease.position.1);
-                        attempt
-                            .is_some_and(|it| it.counter == lease.counter && it.is_leased(now_ms))
-                    });
-                });
-            }
-        };
-        self.replica.tasks().spawn(OnStop::Finish, Box::pin(wait));
+impl Mover {
+    pub(crate) fn new(
+        coordinator: &Arc<Coordinator>,
+        repairer: &Arc<Repairer>,
+        sends: &Arc<Sends>,
+        settlements: &Arc<Settlements>,
+        internal_leases: &Arc<InternalLeases>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            coordinator: coordinator.clone(),
+            replica: coordinator.replica().clone(),
+            repairer: repairer.clone(),
+            sends: sends.clone(),
+            settlements: settlements.clone(),
+            internal_leases: internal_leases.clone(),
+        })
     }
 
     /// Moves up to 1,024 messages out of a queue. Messages in the same group move sequentially, and
@@ -138,15 +124,17 @@ impl Operations {
         if moves.is_empty() {
             return Ok(Vec::new());
         }
-        let operations = self.clone();
+        let mover = self.clone();
         let source = source.clone();
         let count = moves.len();
-        let moving = self.run_to_completion(async move {
+        let moving = self.replica.tasks().spawn_to_completion(async move {
             let positions = moves.iter().map(|it| it.position).collect();
-            let leases =
-                operations.lease_for_move(&source, SubscriptionId::QUEUE, positions).await?;
+            let leases = mover
+                .internal_leases
+                .lease_for_move(&source, SubscriptionId::QUEUE, positions)
+                .await?;
             if rule_on(Rule::MovesUseLatestSchedule) {
-                operations.update_copies(&source, &leases, &mut moves).await?;
+                mover.update_copies(&source, &leases, &mut moves).await?;
             }
             let mut leases: BTreeMap<_, _> =
                 leases.into_iter().map(|it| (it.position.1, it)).collect();
@@ -156,18 +144,18 @@ impl Operations {
                 let lease = leases.remove(&entry.position.1);
                 lanes.entry(lane).or_default().push((i, entry, lease));
             }
-            let lanes = lanes.into_values().map(|lane| operations.move_in_order(&source, lane));
+            let lanes = lanes.into_values().map(|lane| mover.move_in_order(&source, lane));
             let outcomes: BTreeMap<usize, MoveOutcome> =
                 join_all(lanes).await.into_iter().flatten().collect();
             Ok(outcomes.into_values().collect())
         });
-        moving.await.unwrap_or_else(|| Ok(vec![MoveOutcome::Unknown; count]))
+        moving.await.unwrap_or_else(|_| Ok(vec![MoveOutcome::Unknown; count]))
     }
 
     /// Updates the deadlines of the copies, which cannot change again while the originals are leased.
     /// Withdraws the leases if no majority responds.
     async fn update_copies(
-        self: &Arc<Self>,
+        &self,
         source: &StreamRef,
         leases: &[SettleItem],
         moves: &mut [Move],
@@ -189,10 +177,12 @@ impl Operations {
 
     /// Withdraws leases and waits for the result, so that the messages are available to the client's
     /// next request.
-    async fn withdraw_unused(self: &Arc<Self>, source: &StreamRef, mut leases: Vec<SettleItem>) {
+    async fn withdraw_unused(&self, source: &StreamRef, mut leases: Vec<SettleItem>) {
         if !leases.is_empty() {
             leases.iter_mut().for_each(|lease| lease.action = SettleAction::Withdraw);
-            self.settle(&source.with_new_deadline(), SubscriptionId::QUEUE, leases, false).await;
+            self.settlements
+                .settle(&source.with_new_deadline(), SubscriptionId::QUEUE, leases, false)
+                .await;
         }
     }
 
@@ -200,7 +190,7 @@ impl Operations {
     /// leases. Unless the node is stopping, the first message is always tried, so that every request
     /// makes progress.
     async fn move_in_order(
-        self: &Arc<Self>,
+        &self,
         source: &StreamRef,
         lane: Vec<(usize, Move, Option<SettleItem>)>,
     ) -> Vec<(usize, MoveOutcome)> {
@@ -227,7 +217,7 @@ impl Operations {
     }
 
     async fn copy_and_ack(
-        self: &Arc<Self>,
+        &self,
         source: &StreamRef,
         entry: Move,
         lease: SettleItem,
@@ -238,7 +228,7 @@ impl Operations {
             target = target.with_new_deadline();
         }
         let needs_reader = copy.only_subscription.is_some();
-        match self.store(&target, &sender, vec![copy], false).await.pop() {
+        match self.sends.send(&target, &sender, vec![copy], false).await.pop() {
             Some(StoreOutcome::Done { matched: 0, .. }) if needs_reader => {
                 return MoveOutcome::Rejected(ReplicaError::NoReader);
             }
@@ -248,6 +238,7 @@ impl Operations {
         }
         // Use a fresh deadline, because storing the copy may have used up the original one.
         match self
+            .settlements
             .settle(&source.with_new_deadline(), SubscriptionId::QUEUE, vec![lease], false)
             .await
             .pop()
@@ -268,15 +259,16 @@ impl Operations {
         self: &Arc<Self>,
         stream: &StreamRef,
         position: Position,
-        (from_ms, delay_ms): (u64, u64),
+        from_ms: u64,
+        delay_ms: u64,
         was_received: bool,
     ) -> Result<RescheduleOutcome, ReplicaError> {
-        let operations = self.clone();
+        let mover = self.clone();
         let stream = stream.clone();
         let reader = SubscriptionId::QUEUE;
-        let rescheduling = self.run_to_completion(async move {
+        let rescheduling = self.replica.tasks().spawn_to_completion(async move {
             let Some(lease) =
-                operations.lease_for_move(&stream, reader, vec![position]).await?.pop()
+                mover.internal_leases.lease_for_move(&stream, reader, vec![position]).await?.pop()
             else {
                 return Ok(RescheduleOutcome::Busy);
             };
@@ -284,7 +276,8 @@ impl Operations {
                 true => SettleAction::Reschedule { from_ms, delay_ms },
                 false => SettleAction::Withdraw,
             };
-            let settled = operations
+            let settled = mover
+                .settlements
                 .settle(
                     &stream.with_new_deadline(),
                     reader,

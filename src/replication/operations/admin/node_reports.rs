@@ -1,47 +1,47 @@
 //! Asks each member whether it can vote right now. Gossip and heartbeats lag behind a failure, so
 //! they cannot tell whether it is safe to stop another node. The same applies to the format levels
-//! that members support.
+//! that members support, and to the losses that they have recorded.
 
-use crate::operations::Operations;
-use crate::operations::wire::{ForwardRequest, ForwardResult};
+use crate::operations::forward::policy::REPORT_TIMEOUT;
+use crate::operations::forward::{Forwarder, calls};
+use crate::quorum::coordinator::Coordinator;
+use crate::replica::Replica;
+use crate::replica::losses::LossReport;
 use futures_util::future::join_all;
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::sync::{Arc, OnceLock};
 use tertulia_base::boxed;
 use tertulia_base::format::FormatReport;
-use tertulia_base::ids::{Generation, NodeId};
-use tertulia_net::health::HealthIssue;
-use tertulia_protocol::layout::view::ViewId;
+use tertulia_base::ids::NodeId;
 
-/// How long a member has to send its report.
-pub const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+pub use crate::operations::wire::admin::NodeReport;
+
+/// The maximum number of loss reports that are listed per node.
+const LISTED_REPORTS_MAX: usize = 100;
 /// The maximum number of corrupt streams that a report lists.
 const CORRUPT_STREAMS_MAX: usize = 1_000;
 
 /// Returns whether this node has finished starting, can do its work, and is not stopping.
 pub type ReadinessProbe = Box<dyn Fn() -> bool + Send + Sync>;
 
-/// A node's own account of its ability to vote.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeReport {
-    /// The result of the node's [`ReadinessProbe`].
-    pub is_ready: bool,
-    /// The view in which the node votes, or [`ViewId::NONE`].
-    pub voting_view: ViewId,
-    /// Whether the node votes for the replicas that the change in progress assigns to it.
-    pub is_change_cleanup_done: bool,
-    /// Whether the node votes for the replicas that it takes back by rejoining.
-    pub is_rejoin_cleanup_done: bool,
-    /// Whether the node rejects new messages for lack of space.
-    pub is_disk_full: bool,
-    /// The node's current issues, however recent.
-    pub issues: BTreeSet<HealthIssue>,
-    /// The streams that are corrupt on the node, or `None` if there are too many to list.
-    pub corrupt_streams: Option<BTreeSet<Generation>>,
+/// Produces this node's reports, and collects those of other nodes.
+pub struct NodeReporter {
+    coordinator: Arc<Coordinator>,
+    replica: Arc<Replica>,
+    forwarder: Arc<Forwarder>,
+    readiness_probe: OnceLock<ReadinessProbe>,
 }
 
-impl Operations {
+impl NodeReporter {
+    pub(crate) fn new(coordinator: &Arc<Coordinator>, forwarder: &Arc<Forwarder>) -> Arc<Self> {
+        Arc::new(Self {
+            coordinator: coordinator.clone(),
+            replica: coordinator.replica().clone(),
+            forwarder: forwarder.clone(),
+            readiness_probe: OnceLock::new(),
+        })
+    }
+
     /// Sets the source of [`NodeReport::is_ready`], which is false until then. Only the first call
     /// has an effect.
     pub fn set_readiness_probe(&self, probe: ReadinessProbe) {
@@ -63,7 +63,7 @@ impl Operations {
         }
     }
 
-    /// Returns the reports of those `nodes` that respond within [`REPORT_TIMEOUT`]. `nodes` may
+    /// Returns the reports of those `nodes` that respond within 2 seconds. `nodes` may
     /// include this node.
     #[boxed]
     pub async fn node_reports(&self, nodes: &BTreeSet<NodeId>) -> BTreeMap<NodeId, NodeReport> {
@@ -90,19 +90,42 @@ impl Operations {
         if node == self.replica.node() {
             return Some((node, self.local_format_report().await?));
         }
-        match self.forward(node, ForwardRequest::FormatReport, REPORT_TIMEOUT).await {
-            Ok(ForwardResult::FormatReport(report)) => Some((node, report?)),
-            _ => None,
-        }
+        Some((node, self.forwarder.call_node(node, calls::format_report()).await??))
     }
 
     async fn report_of(&self, node: NodeId) -> Option<(NodeId, NodeReport)> {
         if node == self.replica.node() {
             return Some((node, self.local_report()));
         }
-        match self.forward(node, ForwardRequest::NodeReport, REPORT_TIMEOUT).await {
-            Ok(ForwardResult::NodeReport(report)) => Some((node, report)),
-            _ => None,
+        Some((node, self.forwarder.call_node(node, calls::node_report()).await?))
+    }
+
+    /// Returns a node's largest loss reports, or none if it does not respond.
+    #[boxed]
+    pub async fn loss_reports(&self, node: NodeId) -> Vec<LossReport> {
+        if node == self.replica.node() {
+            return self.local_loss_reports();
         }
+        self.forwarder.call_node(node, calls::loss_reports()).await.unwrap_or_default()
+    }
+
+    pub(crate) fn local_loss_reports(&self) -> Vec<LossReport> {
+        self.replica.corruption().losses().largest(LISTED_REPORTS_MAX)
+    }
+
+    /// Deletes a node's loss reports, and returns whether it has confirmed that.
+    #[boxed]
+    pub async fn clear_loss_reports(&self, node: NodeId) -> bool {
+        if node == self.replica.node() {
+            return self.clear_local_loss_reports().await;
+        }
+        self.forwarder.call_node(node, calls::clear_loss_reports()).await == Some(true)
+    }
+
+    pub(crate) async fn clear_local_loss_reports(&self) -> bool {
+        let Ok(ticket) = self.replica.corruption().losses().clear(self.replica.store()) else {
+            return false;
+        };
+        matches!(tokio::time::timeout(REPORT_TIMEOUT, ticket).await, Ok(Ok(_)))
     }
 }

@@ -1,10 +1,9 @@
 //! Ends the backoff of failed messages. A retry is a reschedule with no delay, so it leases each
 //! message first and never takes one from a consumer [F18].
 
-use crate::operations::Operations;
-use crate::operations::settle::SettleOutcome;
-use crate::operations::settle::internal_leases::BATCH_MESSAGES;
-use crate::quorum::coordinator::StreamRef;
+use crate::operations::settle::internal_leases::{BATCH_MESSAGES, InternalLeases};
+use crate::operations::settle::{SettleOutcome, Settlements};
+use crate::quorum::coordinator::{Coordinator, StreamRef};
 use crate::replica::Replica;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,9 +11,8 @@ use tertulia_base::boxed;
 use tertulia_base::ids::SubscriptionId;
 use tertulia_base::limits::{OPERATION_TIMEOUT, REDRIVE_BATCH_MAX};
 use tertulia_protocol::crdt::dot::Dot;
-use tertulia_protocol::op::{OpHeader, ReplicaError, Request, Response, SettleAction, SettleItem};
+use tertulia_protocol::op::{ReplicaError, Request, Response, SettleAction, SettleItem};
 use tertulia_protocol::stream::Position;
-use tertulia_store::Ticket;
 
 /// The result of a retry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -27,23 +25,28 @@ pub struct RetryResult {
     pub skipped: u64,
 }
 
-impl Replica {
-    /// Returns the messages that are waiting for a retry on this replica.
-    pub(crate) async fn list_retrying(
-        &self,
-        header: &OpHeader,
-        reader: SubscriptionId,
-        dots: Option<&[Dot]>,
-        max: usize,
-    ) -> Result<(Ticket, Response), ReplicaError> {
-        let cell = self.cell_for(header).await?;
-        let (messages, total) = self
-            .decide(&cell, reader, |state, now_ms| state.list_retrying(reader, dots, max, now_ms));
-        Ok((self.store().barrier(), Response::Retrying(messages, total)))
-    }
+/// Makes failed messages due before their backoff ends.
+pub struct Retrier {
+    coordinator: Arc<Coordinator>,
+    replica: Arc<Replica>,
+    settlements: Arc<Settlements>,
+    internal_leases: Arc<InternalLeases>,
 }
 
-impl Operations {
+impl Retrier {
+    pub(crate) fn new(
+        coordinator: &Arc<Coordinator>,
+        settlements: &Arc<Settlements>,
+        internal_leases: &Arc<InternalLeases>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            coordinator: coordinator.clone(),
+            replica: coordinator.replica().clone(),
+            settlements: settlements.clone(),
+            internal_leases: internal_leases.clone(),
+        })
+    }
+
     /// Makes up to `max` retrying messages due at the cluster time `now_ms`. If `dots` is given,
     /// only those messages are considered. They keep their ids, positions and failure counts.
     ///
@@ -52,7 +55,8 @@ impl Operations {
     #[boxed]
     pub async fn retry(
         self: &Arc<Self>,
-        (stream, reader): (&StreamRef, SubscriptionId),
+        stream: &StreamRef,
+        reader: SubscriptionId,
         dots: Option<Vec<Dot>>,
         max: usize,
         now_ms: u64,
@@ -75,7 +79,7 @@ impl Operations {
             result.retried += count(SettleOutcome::Done) as u64;
             result.skipped += (batch.len() - leased) as u64;
             rest = later;
-            quota = quota - leased;
+            quota -= leased;
             // Reserve half of the time for the last batch and the response.
             if stream.deadline.remaining() < OPERATION_TIMEOUT / 2 {
                 break;
@@ -125,16 +129,16 @@ impl Operations {
         positions: Vec<Position>,
         from_ms: u64,
     ) -> Result<Vec<SettleOutcome>, ReplicaError> {
-        let operations = self.clone();
+        let retrier = self.clone();
         let stream = stream.clone();
-        let retrying = self.run_to_completion(async move {
+        let retrying = self.replica.tasks().spawn_to_completion(async move {
             let action = SettleAction::Reschedule { from_ms, delay_ms: 0 };
-            let leases = operations.lease_for_move(&stream, reader, positions).await?;
+            let leases = retrier.internal_leases.lease_for_move(&stream, reader, positions).await?;
             if leases.is_empty() {
                 return Ok(Vec::new());
             }
             let items = leases.into_iter().map(|lease| SettleItem { action, ..lease }).collect();
-            Ok(operations.settle(&stream.with_new_deadline(), reader, items, false).await)
+            Ok(retrier.settlements.settle(&stream.with_new_deadline(), reader, items, false).await)
         });
         retrying.await.unwrap_or(Err(ReplicaError::Stopping))
     }

@@ -1,69 +1,21 @@
-//! Message counts and replica status. The results are estimates, and no decision depends on them.
+//! Message counts of one stream. The results are estimates, and no decision depends on them.
 //! Every replica is queried, because any of them may have missed changes.
 
-use crate::operations::Operations;
-use crate::operations::wire::{ForwardRequest, ForwardResult};
-use crate::quorum::coordinator::StreamRef;
+use crate::operations::disk_reader::{DiskReader, OLDEST_SCAN_TIMEOUT};
+use crate::operations::forward::policy::Failure;
+use crate::operations::forward::{Forwarder, calls};
+use crate::quorum::coordinator::{Coordinator, StreamRef};
 use crate::quorum::routing::Route;
-use crate::replica::stream_cell::{Side, StreamCell};
-use futures_util::future::{BoxFuture, FutureExt as _, join_all};
-use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use crate::replica::Replica;
+use futures_util::future::join_all;
 use std::sync::Arc;
-use std::time::Duration;
 use tertulia_base::boxed;
-use tertulia_base::env::blocking;
-use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
-use tertulia_base::limits::{COUNT_TIMEOUT, WINDOW_MESSAGES_MAX};
+use tertulia_base::ids::{NodeId, SubscriptionId};
 use tertulia_protocol::op::ReplicaError;
-use tertulia_protocol::stream::{Counts, Depth, MessageStatus, Stream};
+use tertulia_protocol::stream::Depth;
 use tokio::time::timeout;
 
-/// The time that a request may spend on disk to find the oldest message. A scan that takes longer
-/// continues with the next request.
-pub(crate) const OLDEST_SCAN_TIMEOUT: Duration = Duration::from_millis(250);
-
-/// A reader's message counts by state.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Stats {
-    pub depth: Depth,
-    /// Number of consumers waiting on this node.
-    pub waiting: usize,
-}
-
-impl Stats {
-    /// Returns the number of messages in one state.
-    pub fn count(&self, status: MessageStatus) -> u64 {
-        self.depth.count(status)
-    }
-}
-
-/// A stream's totals across all its readers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Totals {
-    /// Number of distinct messages.
-    pub messages: u64,
-    /// Total stored size of the messages.
-    pub bytes: u64,
-    /// Whether purged rows are still being deleted.
-    pub is_being_purged: bool,
-    pub kept: Kept,
-}
-
-/// The messages that a topic keeps for replay.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Kept {
-    pub messages: u64,
-    /// Total stored size of the messages.
-    pub bytes: u64,
-}
-
-impl Kept {
-    pub(crate) fn of(state: &Stream) -> Self {
-        let Counts { ready, delayed, bytes, .. } = state.counts(SubscriptionId::HISTORY);
-        Self { messages: ready + delayed, bytes }
-    }
-}
+pub use crate::operations::wire::admin::{Kept, Stats, Totals};
 
 /// The combined counts of a stream's replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -74,29 +26,28 @@ pub struct QuorumStats {
     pub is_estimate: bool,
 }
 
-/// The state of a replica, as observed by this node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SyncState {
-    /// The replica is not known to be behind. It may lack changes that are younger than
-    /// [`tertulia_base::limits::REPLICA_LAG_THRESHOLD`], plus a few seconds to detect that.
-    InSync,
-    /// The replica lacks older changes, does not report what it has, or has not caught up since it
-    /// was unreachable.
-    Behind,
-    /// The replica's node does not respond.
-    Unreachable,
+/// Counts the messages of one stream.
+pub struct MessageCounter {
+    coordinator: Arc<Coordinator>,
+    replica: Arc<Replica>,
+    forwarder: Arc<Forwarder>,
+    disk_reader: Arc<DiskReader>,
 }
 
-/// How far another node lags behind this one.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct NodeLag {
-    /// Number of streams on which the node is behind.
-    pub streams: u64,
-    /// The longest time that any of these streams has been behind.
-    pub oldest: Duration,
-}
+impl MessageCounter {
+    pub(crate) fn new(
+        coordinator: &Arc<Coordinator>,
+        forwarder: &Arc<Forwarder>,
+        disk_reader: &Arc<DiskReader>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            coordinator: coordinator.clone(),
+            replica: coordinator.replica().clone(),
+            forwarder: forwarder.clone(),
+            disk_reader: disk_reader.clone(),
+        })
+    }
 
-impl Operations {
     /// Counts a reader's messages on the local replica.
     pub(crate) async fn local_stats(
         &self,
@@ -105,33 +56,10 @@ impl Operations {
     ) -> Result<Stats, ReplicaError> {
         let replica = &self.replica;
         let cell = replica.cell(stream.generation).await?;
-        _ = timeout(OLDEST_SCAN_TIMEOUT, self.scan_for_oldest(&cell, stream, reader)).await;
+        _ = timeout(OLDEST_SCAN_TIMEOUT, self.disk_reader.scan_for_oldest(&cell, stream, reader))
+            .await;
         let depth = replica.decide(&cell, reader, |state, _| state.depth(reader));
         Ok(Stats { depth, waiting: cell.waiter_count(reader) })
-    }
-
-    /// Finds a reader's oldest message, if it is only on disk. This function may be canceled at any
-    /// point, and the next call continues from there.
-    pub(crate) async fn scan_for_oldest(
-        &self,
-        cell: &StreamCell,
-        stream: &StreamRef,
-        reader: SubscriptionId,
-    ) {
-        // The oldest message is usually the first one.
-        let mut limit = 16;
-        while cell.inspect(|state| state.needs_oldest_scan(reader)) {
-            let notifier = cell.notifier(reader, Side::Ready);
-            let _lock = notifier.refill_lock.lock().await;
-            let Some(after) = cell.inspect(|state| state.start_oldest_scan(reader)) else { return };
-            let page = self.scan_positions(stream, reader, Some(after), limit).await;
-            let Ok((positions, next)) = page else { return };
-            cell.inspect(|state| state.finish_oldest_scan(reader, &positions));
-            if next.is_none() {
-                return;
-            }
-            limit = WINDOW_MESSAGES_MAX;
-        }
     }
 
     /// Returns a stream's totals across all its readers, counting each message once. Does not read
@@ -141,16 +69,13 @@ impl Operations {
     /// Returns [`ReplicaError`] if the stream is deleted or unreadable.
     #[boxed]
     pub async fn totals(&self, stream: &StreamRef) -> Result<Totals, ReplicaError> {
-        let Route::Remote(nodes) = self.coordinator.route_to_replica(stream) else {
-            return self.local_totals(stream).await;
-        };
-        match self
-            .forward_repeatable(nodes, stream, ForwardRequest::Totals(stream.version()))
-            .await?
+        let call = || calls::totals(stream);
+        if let Route::Remote(nodes) = self.coordinator.route_to_replica(stream)
+            && let Some(result) = self.forwarder.forward(nodes, stream, call).await.into_result()
         {
-            ForwardResult::Totals(totals) => Ok(totals),
-            _ => Err(ReplicaError::Overloaded),
+            return result;
         }
+        self.local_totals(stream).await
     }
 
     pub(crate) async fn local_totals(&self, stream: &StreamRef) -> Result<Totals, ReplicaError> {
@@ -174,12 +99,9 @@ impl Operations {
         stream: &StreamRef,
         reader: SubscriptionId,
     ) -> Result<QuorumStats, ReplicaError> {
-        let local_node = self.replica.node();
         let replicas = stream.view.replicas();
         let count = replicas.len();
-        let counting = replicas
-            .into_iter()
-            .map(|node| self.stats_from(node, node == local_node, stream, reader));
+        let counting = replicas.into_iter().map(|node| self.stats_from(node, stream, reader));
         let mut reports = Vec::with_capacity(count);
         let mut last_error = ReplicaError::Overloaded;
         for response in join_all(counting).await {
@@ -197,96 +119,20 @@ impl Operations {
         })
     }
 
-    fn stats_from<'a>(
-        &'a self,
+    async fn stats_from(
+        &self,
         node: NodeId,
-        is_local: bool,
-        stream: &'a StreamRef,
+        stream: &StreamRef,
         reader: SubscriptionId,
-    ) -> BoxFuture<'a, Result<Stats, ReplicaError>> {
-        async move {
-            if is_local {
-                return self.local_stats(stream, reader).await;
-            }
-            let operation = ForwardRequest::Stats(stream.version(), reader);
-            let timeouts = (stream.deadline.remaining().min(COUNT_TIMEOUT), Duration::ZERO);
-            match self.forward_while_healthy((node, stream), operation, timeouts).await {
-                Ok(ForwardResult::Stats(stats)) => Ok(stats),
-                Ok(ForwardResult::Rejected(error)) => Err(error),
-                _ => Err(ReplicaError::Overloaded),
-            }
+    ) -> Result<Stats, ReplicaError> {
+        if node == self.replica.node() {
+            return self.local_stats(stream, reader).await;
         }
-        .boxed()
-    }
-
-    /// Returns the number of streams that each member replicates.
-    #[boxed]
-    pub async fn streams_by_member(&self) -> BTreeMap<NodeId, u64> {
-        let spawn = self.replica.spawn().clone();
-        let catalog = Arc::clone(self.replica.catalog());
-        let layout = self.coordinator.layouts().current();
-        let count = move || {
-            let mut slots = BTreeMap::<(u16, usize), u64>::new();
-            for (stream, factor) in catalog.replication_factors() {
-                *slots.entry((layout.placement.slot_of(stream), factor)).or_default() += 1;
-            }
-            let mut counts = BTreeMap::new();
-            for ((slot, factor), streams) in slots {
-                for node in layout.placement.view_of_slot(slot, factor).replicas() {
-                    *counts.entry(node).or_default() += streams;
-                }
-            }
-            counts
-        };
-        // Count on a blocking thread, because there may be a very large number of streams.
-        blocking(&*spawn, count).await
-    }
-
-    /// Returns the observed state of a stream's replica on `node`. If this node does not replicate
-    /// the stream, the state only reflects whether `node` is reachable.
-    pub fn sync_state(&self, node: NodeId, stream: Generation) -> SyncState {
-        if !self.coordinator.is_up(node) {
-            return SyncState::Unreachable;
+        match self.forwarder.call_replica(node, stream, calls::stats(stream, reader)).await {
+            Ok(stats) => Ok(stats),
+            Err(Failure::Rejected(error)) => Err(error),
+            Err(_) => Err(ReplicaError::Overloaded),
         }
-        match self.repairer.lagging().get(&node).is_some_and(|it| it.contains_key(&stream)) {
-            true => SyncState::Behind,
-            false => SyncState::InSync,
-        }
-    }
-
-    /// Returns how far `node` lags behind this node, on the streams that both replicate. Replicas
-    /// that the layout change in progress adds are not counted.
-    pub fn lag_of(&self, node: NodeId) -> NodeLag {
-        let lagging = self.repairer.lagging();
-        let lags = lagging.get(&node).into_iter().flat_map(BTreeMap::values);
-        lags.filter(|lag| !lag.is_new_replica).fold(NodeLag::default(), |acc, lag| NodeLag {
-            streams: acc.streams + 1,
-            oldest: acc.oldest.max(lag.since.elapsed()),
-        })
-    }
-
-    /// Returns the number of streams that have a replica on an unreachable node, or that count
-    /// toward [`Self::lag_of`] for some node. Scans the catalog if a node is unreachable.
-    pub fn under_replicated_count(&self) -> usize {
-        let layouts = self.coordinator.layouts();
-        let mut streams = BTreeSet::new();
-        for (stream, lag) in self.repairer.lagging().values().flatten() {
-            if !lag.is_new_replica {
-                streams.insert(*stream);
-            }
-        }
-        let mut offline = layouts.peers();
-        offline.retain(|node| !self.coordinator.is_up(*node));
-        if layouts.is_voter() && !offline.is_empty() {
-            let layout = layouts.current();
-            for (stream, factor) in self.replica.catalog().replication_factors() {
-                let view = layout.placement.view_of(stream, factor);
-                if offline.iter().any(|node| view.contains(*node)) {
-                    streams.insert(stream);
-                }
-            }
-        }
-        streams.len()
     }
 }
 
@@ -304,6 +150,7 @@ fn median(reports: &[Stats]) -> Stats {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tertulia_protocol::stream::MessageStatus;
 
     fn stats(ready: u64, leased: u64, waiting: usize) -> Stats {
         let messages = [ready, leased, 0, 0, 0];

@@ -3,14 +3,14 @@
 //! The broker decides a topic's subscription set by consensus, in a metadata register. This module
 //! activates the decided set on the topic's replicas [R36].
 
-use crate::operations::Operations;
-use crate::operations::payloads::Payload;
-use crate::operations::wire::{ForwardRequest, ForwardResult};
-use crate::quorum::coordinator::{CATCH_UP_DELAY, StreamRef};
+use crate::operations::disk_reader::{DiskReader, Payload};
+use crate::operations::forward::{Forwarder, calls};
+use crate::quorum::coordinator::{CATCH_UP_DELAY, Coordinator, StreamRef};
 use crate::quorum::routing::Route;
+use crate::repair::Repairer;
+use crate::replica::Replica;
 use crate::replica::stream_cell::StreamCell;
 use futures_util::future::try_join_all;
-use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::hlc::Hlc;
@@ -19,10 +19,11 @@ use tertulia_base::limits::RECEIVE_BYTES_MAX;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::filter::{KeyCache, Matcher};
 use tertulia_protocol::message::envelope::{Content, Header};
-use tertulia_protocol::op::{ReplicaError, Request, SubscriptionOp};
-use tertulia_protocol::record::Filter;
+use tertulia_protocol::op::{ReplicaError, Request, Response, SubscriptionOp};
 use tertulia_protocol::stream::{MIN_DOT, Position, SubscriptionSet};
 use tokio::time::Instant;
+
+pub use crate::operations::wire::admin::Backfill;
 
 /// Number of messages scanned per batch when backfilling a new reader.
 const BACKFILL_BATCH_MESSAGES: usize = 200;
@@ -30,27 +31,31 @@ const BACKFILL_BATCH_MESSAGES: usize = 200;
 /// is read just after their send time, and the cluster clock may be adjusted in between.
 const REPLAY_MARGIN_MS: u64 = 1_000;
 
-/// Selects the stored messages that a new reader gets.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Backfill {
-    pub reader: SubscriptionId,
-    pub filter: Filter,
-    /// If set, the reader gets only kept messages that were published at or after this time, in ms
-    /// on the cluster clock.
-    pub replay_from_ms: Option<u64>,
+/// Activates a topic's readers and backfills new ones.
+pub struct Subscriptions {
+    coordinator: Arc<Coordinator>,
+    replica: Arc<Replica>,
+    repairer: Arc<Repairer>,
+    forwarder: Arc<Forwarder>,
+    disk_reader: Arc<DiskReader>,
 }
 
-impl Backfill {
-    /// Returns the reader whose messages are scanned, and the position after which the scan starts.
-    fn source(&self) -> (SubscriptionId, Option<Position>) {
-        // A topic stores each message once for all readers, under `SubscriptionId::QUEUE`.
-        let Some(from_ms) = self.replay_from_ms else { return (SubscriptionId::QUEUE, None) };
-        let wall_ms = from_ms.saturating_sub(REPLAY_MARGIN_MS);
-        (SubscriptionId::HISTORY, Some((Hlc { wall_ms, logical: 0, node: NodeId(0) }, MIN_DOT)))
+impl Subscriptions {
+    pub(crate) fn new(
+        coordinator: &Arc<Coordinator>,
+        repairer: &Arc<Repairer>,
+        forwarder: &Arc<Forwarder>,
+        disk_reader: &Arc<DiskReader>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            coordinator: coordinator.clone(),
+            replica: coordinator.replica().clone(),
+            repairer: repairer.clone(),
+            forwarder: forwarder.clone(),
+            disk_reader: disk_reader.clone(),
+        })
     }
-}
 
-impl Operations {
     /// Activates a decided subscription set on a majority of a topic's replicas. Any publish that
     /// starts afterward is evaluated against this set or a later one. The call is safe to repeat,
     /// even after a later set is active.
@@ -65,9 +70,13 @@ impl Operations {
         set: &SubscriptionSet,
     ) -> Result<(), ReplicaError> {
         let op = SubscriptionOp::Put(set.clone());
-        match self.apply_on_majority(stream, Request::Subscription(stream.header(), op)).await? {
-            Some(_) => Ok(()),
-            None => Err(ReplicaError::Overloaded),
+        let request = Request::Subscription(stream.header(), op);
+        let accept = |response| matches!(response, Response::Applied | Response::Count(_));
+        let (tally, error) = self.coordinator.poll(stream, request, accept).await;
+        match error {
+            _ if tally.has_quorum() => Ok(()),
+            Some(error) if tally.is_rejected() => Err(error),
+            _ => Err(ReplicaError::Overloaded),
         }
     }
 
@@ -112,15 +121,14 @@ impl Operations {
         backfill: &Backfill,
     ) -> Result<bool, ReplicaError> {
         self.coordinator.preload(stream).await;
-        if let Route::Remote(nodes) = self.coordinator.route_to_replica(stream) {
-            let operation = ForwardRequest::Backfill(stream.version(), backfill.clone());
-            return match self.forward_repeatable(nodes, stream, operation).await? {
-                ForwardResult::Backfilled(has_any) => Ok(has_any),
-                _ => Err(ReplicaError::Overloaded),
-            };
+        let call = || calls::backfill(stream, backfill.clone());
+        if let Route::Remote(nodes) = self.coordinator.route_to_replica(stream)
+            && let Some(result) = self.forwarder.forward(nodes, stream, call).await.into_result()
+        {
+            return result;
         }
         let id = backfill.reader;
-        let (source, first) = backfill.source();
+        let (source, first) = backfill_source(backfill);
         let cell = self.replica.cell(stream.generation).await?;
         let set = cell.decide(|state| state.subscriptions().clone());
         cell.backfill_cursors().retain(|id, _| set.backfilling.contains(id));
@@ -138,9 +146,12 @@ impl Operations {
             if set.filters.contains_key(&id) && !set.backfilling.contains(&id) {
                 return Ok(true);
             }
-            let (positions, next) =
-                self.scan_positions(stream, source, after, BACKFILL_BATCH_MESSAGES).await?;
-            let payloads = self.read_payloads(stream, positions.clone(), RECEIVE_BYTES_MAX).await;
+            let (positions, next) = self
+                .disk_reader
+                .scan_positions(stream, source, after, BACKFILL_BATCH_MESSAGES)
+                .await?;
+            let payloads =
+                self.disk_reader.read_payloads(stream, positions.clone(), RECEIVE_BYTES_MAX).await;
             let (matching, read_count) =
                 self.select_matching_messages(stream, &cell, backfill, &positions, payloads)?;
             // The scan of a corrupt replica skips the messages that it has lost [R13].
@@ -258,24 +269,27 @@ impl Operations {
         }
     }
 
-    /// Ensures that this replica has every subscription set that was active when the call started.
-    /// This costs one round trip to the other replicas, which is shared by all callers that were
-    /// already waiting.
-    ///
-    /// Only keyed messages need this. A keyed message evaluated against an outdated set is rejected
-    /// by a majority, but stays on this replica and spreads through repair. The retry is then
-    /// reported as a duplicate, and a reader that joined before the first attempt never gets the
-    /// message [R36]. The retry of an unkeyed message is a new message.
-    pub(crate) async fn confirm_subscriptions(
+    /// Applies a change to a stream's readers on every replica. Returns `false` if a replica did
+    /// not respond.
+    async fn apply_on_all(
         &self,
         stream: &StreamRef,
-        cell: &Arc<StreamCell>,
-    ) -> bool {
-        if stream.view.replicas() == [self.replica.node()]
-            || !rule_on(Rule::KeyedPublishSeesAllReaders)
-        {
-            return true;
+        request: Request,
+    ) -> Result<bool, ReplicaError> {
+        let accept = |response| matches!(response, Response::Applied);
+        let (tally, error) = self.coordinator.poll_all(stream, request, accept).await;
+        match error {
+            Some(ReplicaError::Behind) => Err(ReplicaError::Behind),
+            Some(error) if tally.is_rejected() => Err(error),
+            _ => Ok(tally.yes_count() == stream.view.replicas().len()),
         }
-        self.repairer.sync_subscription_set(stream, cell).await
     }
+}
+
+/// Returns the reader whose messages are scanned, and the position after which the scan starts.
+fn backfill_source(backfill: &Backfill) -> (SubscriptionId, Option<Position>) {
+    // A topic stores each message once for all readers, under `SubscriptionId::QUEUE`.
+    let Some(from_ms) = backfill.replay_from_ms else { return (SubscriptionId::QUEUE, None) };
+    let wall_ms = from_ms.saturating_sub(REPLAY_MARGIN_MS);
+    (SubscriptionId::HISTORY, Some((Hlc { wall_ms, logical: 0, node: NodeId(0) }, MIN_DOT)))
 }

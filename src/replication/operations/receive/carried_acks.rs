@@ -1,20 +1,13 @@
 //! Acknowledgments that a receive carries. They travel to the dispatcher with the receive, and from
 //! there to the replicas together with its lease request, so both take one round trip.
 
-use crate::operations::Operations;
-use crate::operations::receive::{LeasedBatch, ReceiveError, ReceiveOptions};
-use crate::operations::settle::{Round, SettleOutcome};
-use crate::quorum::coordinator::StreamRef;
-use crate::replica::settings::reader_rules;
-use std::sync::Arc;
-use tertulia_base::ids::RequesterId;
-use tertulia_base::rules::{Rule, rule_on};
+use crate::operations::settle::SettleOutcome;
 use tertulia_protocol::op::{ReplicaError, SettleItem};
 
 /// Acknowledgments of leases that have not expired, and their outcomes so far.
 #[derive(Clone, Debug, Default)]
 pub struct CarriedAcks {
-    pub(crate) items: Vec<SettleItem>,
+    pub(super) items: Vec<SettleItem>,
     outcomes: Vec<SettleOutcome>,
 }
 
@@ -32,7 +25,7 @@ impl CarriedAcks {
 
     /// Adds the outcomes of an attempt. If an earlier attempt may have been recorded, only a
     /// success changes the outcome [G7].
-    pub(crate) fn record(&mut self, attempt: impl IntoIterator<Item = SettleOutcome>) {
+    pub(super) fn record(&mut self, attempt: impl IntoIterator<Item = SettleOutcome>) {
         for (outcome, new) in self.outcomes.iter_mut().zip(attempt) {
             *outcome = match (*outcome, new) {
                 (SettleOutcome::Done, _) | (_, SettleOutcome::Done) => SettleOutcome::Done,
@@ -43,44 +36,8 @@ impl CarriedAcks {
     }
 
     /// Adds an attempt that may have run, but did not report its outcomes.
-    pub(crate) fn record_unknown(&mut self) {
+    pub(super) fn record_unknown(&mut self) {
         self.record(std::iter::repeat(SettleOutcome::Unknown));
-    }
-}
-
-impl Operations {
-    /// Acknowledges messages and leases the next ones, with this node as the dispatcher.
-    pub(crate) async fn ack_and_receive_local(
-        self: &Arc<Self>,
-        stream: &StreamRef,
-        options: &ReceiveOptions,
-        requester: RequesterId,
-        acks: &mut CarriedAcks,
-    ) -> Result<LeasedBatch, ReceiveError> {
-        let receiving = self.receive_local(stream, options, requester);
-        if acks.items.is_empty() {
-            return receiving.await;
-        }
-        let items = acks.items.clone();
-        let on_early = &mut |_: &dyn Fn(_) -> _| {};
-        let settling =
-            self.settle_round(stream, options.reader, items, Round::RecordWithReceive, on_early);
-        // The first poll records the acknowledgments in this replica, so the receive already sees
-        // the messages that they unblock.
-        let (outcomes, received) = futures_util::future::join(settling, Box::pin(receiving)).await;
-        let is_in_doubt = outcomes.contains(&SettleOutcome::Unknown);
-        acks.record(outcomes);
-        let batch = received?;
-        let has_ordered_messages = || {
-            let rules = reader_rules(self.replica.catalog(), stream.generation, options.reader);
-            rules.is_ordered() && batch.deliveries.iter().any(|it| it.header.group.is_some())
-        };
-        if is_in_doubt && has_ordered_messages() && rule_on(Rule::AcksPrecedeTheNextLease) {
-            // A message whose acknowledgment missed a majority may be delivered again, so the next
-            // one of its group has to wait [F76]. Dropping the batch withdraws its leases.
-            return Err(ReceiveError::NoQuorum);
-        }
-        Ok(batch)
     }
 }
 

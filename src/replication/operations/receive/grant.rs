@@ -1,28 +1,28 @@
 //! Requests leases on the messages that a receive picked, and counts the replicas' votes.
 
-use crate::operations::Operations;
-use crate::operations::payloads::{DecryptedBatch, DecryptedMessage};
-use crate::operations::receive::rejected_grants::VoteHints;
-use crate::operations::receive::{
-    Delivery, Lease, LeasedBatch, ReceiveError, ReceiveOptions, order_hlc,
-};
+use super::batch::{DecryptedBatch, DecryptedMessage, LeasedBatch, order_hlc};
+use super::rejected_grants::VoteHints;
+use super::{Delivery, Lease, ReceiveAttempt, ReceiveError, ReceiveOptions, Receives};
 use crate::quorum::coordinator::{QuorumRequest, StreamRef};
+use crate::replica::StoreFailed;
 use crate::replica::stream_cell::{Side, StreamCell};
 use std::sync::Arc;
-use tertulia_base::clock::Clock;
+use tertulia_base::clock::Clock as _;
 use tertulia_base::ids::{RequesterId, SubscriptionId};
 use tertulia_protocol::lease::DeadLetterRecord;
-use tertulia_protocol::op::{LeaseDot, LeaseOp, LeaseVote, Purpose, Request, Response};
+use tertulia_protocol::op::{
+    LeaseDot, LeaseOp, LeaseVote, Purpose, Request, Response, VoterResponse,
+};
 use tertulia_protocol::quorum::Tally;
 
-impl Operations {
+impl Receives {
     /// Requests leases on the messages, and returns those that a majority granted.
-    pub(crate) async fn grant(
-        self: &Arc<Self>,
+    pub(super) async fn grant(
+        &self,
         mut decrypted: DecryptedBatch,
         stream: &StreamRef,
         options: &ReceiveOptions,
-        (requester, started_ms): (RequesterId, u64),
+        ReceiveAttempt { id: requester, started_ms }: ReceiveAttempt,
     ) -> Result<LeasedBatch, ReceiveError> {
         let reader = options.reader;
         let duration_ms = options.duration_ms;
@@ -73,9 +73,13 @@ impl Operations {
         let full_op = with_payload(&cell, &op, &decrypted.messages);
         let deliveries = decrypted.messages.drain(..).map(deliver).collect();
         // From here on, dropping `batch` withdraws the leases.
-        let operations = self.clone();
-        let stream = stream.clone();
-        let batch = LeasedBatch { operations, stream, reader, deliveries, is_repeat: false };
+        let batch = LeasedBatch {
+            settlements: self.settlements.clone(),
+            stream: stream.clone(),
+            reader,
+            deliveries,
+            is_repeat: false,
+        };
         let replica = replica.clone();
         let local = async move { replica.reply_leased(ticket, votes).await };
         let [request, fallback] = [op, full_op].map(|op| Arc::new(Request::Lease(op)));
@@ -86,14 +90,11 @@ impl Operations {
 
     /// `batched_in` is the local replica if the request may hold several messages of one group.
     async fn count_grants(
-        self: &Arc<Self>,
+        &self,
         mut batch: LeasedBatch,
         batched_in: Option<&StreamCell>,
         request: QuorumRequest,
-        local: impl Future<
-            Output = Result<tertulia_protocol::op::VoterResponse, crate::replica::StoreFailed>,
-        > + Send
-        + 'static,
+        local: impl Future<Output = Result<VoterResponse, StoreFailed>> + Send + 'static,
     ) -> Result<LeasedBatch, ReceiveError> {
         let stream_ref = batch.stream.clone();
         let view = stream_ref.view.clone();
@@ -136,12 +137,10 @@ impl Operations {
         }
         // Dropping this withdraws the lost leases, even if the client disconnects during
         // `apply_hints` [R25].
-        let operations = self.clone();
-        let reader = batch.reader;
         let lost = LeasedBatch {
-            operations,
+            settlements: self.settlements.clone(),
             stream: stream_ref,
-            reader,
+            reader: batch.reader,
             deliveries: lost,
             is_repeat: false,
         };

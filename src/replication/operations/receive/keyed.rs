@@ -8,14 +8,12 @@
 //!
 //! A retry may overlap the first attempt. A dispatcher runs them one after the other [F43].
 
-use crate::operations::Operations;
-use crate::operations::payloads::Payload;
-use crate::operations::receive::{
-    Delivery, Lease, LeasedBatch, ReceiveError, ReceiveOptions, earliest, order_hlc,
-};
+use super::batch::{LeasedBatch, order_hlc};
+use super::{Delivery, Lease, ReceiveAttempt, ReceiveError, ReceiveOptions, Receives};
+use crate::operations::disk_reader::Payload;
 use crate::operations::settle::SettleOutcome;
+use crate::operations::wire::receive::earliest;
 use crate::quorum::coordinator::StreamRef;
-use crate::replica::Replica;
 use crate::replica::stream_cell::StreamCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,28 +21,12 @@ use tertulia_base::ids::{RequesterId, SubscriptionId};
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::crdt::dot::Dot;
 use tertulia_protocol::lease::Attempt;
-use tertulia_protocol::op::{OpHeader, ReplicaError, Request, Response, SettleAction};
-use tertulia_store::Ticket;
+use tertulia_protocol::op::{ReplicaError, Request, Response, SettleAction};
 
 /// The error for a leased message that this replica cannot read. Another replica may be able to.
 const UNREADABLE: ReceiveError = ReceiveError::Rejected(ReplicaError::Overloaded);
 
-impl Replica {
-    /// Returns the leases that a request holds on this replica.
-    pub(crate) async fn leases_of(
-        &self,
-        header: &OpHeader,
-        reader: SubscriptionId,
-        requester: RequesterId,
-    ) -> Result<(Ticket, Response), ReplicaError> {
-        let cell = self.cell_for(header).await?;
-        let leased =
-            self.decide(&cell, reader, |state, now_ms| state.leased_to(reader, requester, now_ms));
-        Ok((self.store().barrier(), Response::Leases(leased)))
-    }
-}
-
-impl Operations {
+impl Receives {
     /// Extends the leases that this request already holds and returns their messages [F26]. Returns
     /// `None` if it holds none.
     ///
@@ -52,19 +34,19 @@ impl Operations {
     /// Returns [`ReceiveError::NoQuorum`] if no majority responded. Also fails if a lease may be
     /// active but cannot be extended or its message cannot be read, because omitting the message
     /// would hide it until the lease expires.
-    pub(crate) async fn resume_receive(
-        self: &Arc<Self>,
+    pub(super) async fn resume_receive(
+        &self,
         cell: &Arc<StreamCell>,
         stream: &StreamRef,
         options: &ReceiveOptions,
-        (own_id, started_ms): (RequesterId, u64),
+        ReceiveAttempt { id: own_id, started_ms }: ReceiveAttempt,
     ) -> Result<Option<LeasedBatch>, ReceiveError> {
         let reader = options.reader;
         let Some(requester) = options.requester.filter(|_| rule_on(Rule::KeyedReceiveIsIdempotent))
         else {
             return Ok(None);
         };
-        let leased = self.query_leases(stream, reader, (requester, own_id)).await?;
+        let leased = self.query_leases(stream, reader, requester, own_id).await?;
         if leased.is_empty() {
             return Ok(None);
         }
@@ -90,9 +72,13 @@ impl Operations {
             leased.truncate(options.max);
         }
         let deliveries = self.extend_and_read(cell, stream, options, leased, started_ms).await?;
-        let operations = self.clone();
-        let stream = stream.clone();
-        let mut batch = LeasedBatch { operations, stream, reader, deliveries, is_repeat: true };
+        let mut batch = LeasedBatch {
+            settlements: self.settlements.clone(),
+            stream: stream.clone(),
+            reader,
+            deliveries,
+            is_repeat: true,
+        };
         if is_batched {
             batch.take_out_of_order(cell);
         }
@@ -119,7 +105,7 @@ impl Operations {
 
     /// Extends leases and returns their messages, except for the leases that have ended.
     async fn extend_and_read(
-        self: &Arc<Self>,
+        &self,
         cell: &StreamCell,
         stream: &StreamRef,
         options: &ReceiveOptions,
@@ -129,7 +115,7 @@ impl Operations {
         let reader = options.reader;
         let duration_ms = options.duration_ms;
         let positions = leased.iter().map(|attempt| attempt.position).collect();
-        let payloads = self.read_payloads(stream, positions, options.bytes_max).await;
+        let payloads = self.disk_reader.read_payloads(stream, positions, options.bytes_max).await;
         if payloads.is_empty() {
             return Err(UNREADABLE);
         }
@@ -149,7 +135,7 @@ impl Operations {
         let extend = |lease: &Lease| lease.to_settle_item(SettleAction::Renew { duration_ms });
         let items = leases.iter().map(extend).collect();
         // Check first, because a replica that missed a settlement still lists the lease [F4].
-        let outcomes = self.settle(stream, reader, items, true).await;
+        let outcomes = self.settlements.settle(stream, reader, items, true).await;
         if outcomes.iter().all(|outcome| *outcome == SettleOutcome::Lost) {
             // If this replica missed the settlement, it grants no new leases until it has caught
             // up [R62]. A failure shows when they are requested.
@@ -168,17 +154,14 @@ impl Operations {
             };
             let content = stream.decrypt(&stored.envelope).ok_or(UNREADABLE)?;
             let header = stored.envelope.header.clone();
-            let dead_letter = attempt.dead_letter;
-            let lease = *lease;
-            let is_suspect = attempt.is_suspect;
             deliveries.push(Delivery {
                 order_hlc: order_hlc(cell, &header),
                 header,
                 content,
-                lease,
-                dead_letter,
+                lease: *lease,
+                dead_letter: attempt.dead_letter,
                 last_error: None,
-                is_suspect,
+                is_suspect: attempt.is_suspect,
             });
         }
         Ok(deliveries)
@@ -190,7 +173,8 @@ impl Operations {
         &self,
         stream: &StreamRef,
         reader: SubscriptionId,
-        (requester, own_id): (RequesterId, RequesterId),
+        requester: RequesterId,
+        own_id: RequesterId,
     ) -> Result<Vec<Attempt>, ReceiveError> {
         let mut leased: BTreeMap<Dot, Attempt> = BTreeMap::new();
         let merge = |response| {

@@ -1,8 +1,8 @@
 //! Updates the dispatcher's state from the votes that rejected a lease, so that it does not request
 //! the same messages again.
 
-use crate::operations::Operations;
-use crate::operations::receive::LeasedBatch;
+use super::Receives;
+use super::batch::LeasedBatch;
 use crate::repair::{ATTEMPTS_MAX, requests};
 use crate::replica::stream_cell::StreamCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,7 +28,7 @@ const LEASE_QUERY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What lease votes reveal about other replicas, beyond yes or no.
 #[derive(Default)]
-pub(crate) struct VoteHints {
+pub(super) struct VoteHints {
     /// The highest fencing token that other replicas have seen.
     highest_counter: u64,
     /// Messages that have failed too often according to other replicas.
@@ -71,7 +71,7 @@ impl VoteHints {
     }
 }
 
-impl Operations {
+impl Receives {
     /// Applies the hints from rejected votes. The next ballot will exceed the highest that other
     /// replicas have seen, and messages reported as exhausted will be dead-lettered. A message
     /// whose content differs on another replica is scheduled for repair. If this receive did not
@@ -79,7 +79,7 @@ impl Operations {
     ///
     /// If nothing was leased, this replica first catches up with its peers. After being offline, it
     /// would otherwise pick the same messages repeatedly and never reach those behind them.
-    pub(crate) async fn apply_hints(&self, batch: &LeasedBatch, hints: VoteHints) {
+    pub(super) async fn apply_hints(&self, batch: &LeasedBatch, hints: VoteHints) {
         let VoteHints {
             highest_counter,
             exhausted,

@@ -1,22 +1,19 @@
 //! Waits for messages on the local replica or on a remote one.
 
-use crate::operations::Operations;
-use crate::operations::wire::{ForwardRequest, ForwardResult};
-use crate::quorum::coordinator::StreamRef;
+use crate::operations::forward::{Forwarder, calls};
+use crate::quorum::coordinator::{Coordinator, StreamRef};
 use crate::quorum::routing::Route;
+use crate::replica::Replica;
 use crate::replica::stream_cell::{Notifier, Side, StreamCell};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tertulia_base::boxed;
 use tertulia_base::ids::{NodeId, RequesterId, SubscriptionId};
-use tertulia_base::limits::WATCH_TIMEOUT;
 use tertulia_protocol::op::ReplicaError;
 use tertulia_protocol::stream::Stream;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// Extra time allowed for the response to a watch, in addition to [`WATCH_TIMEOUT`].
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Minimum delay before the next attempt, after the watch has failed on every replica.
 const RETRY_DELAY_MS: u64 = 500;
 
@@ -27,7 +24,7 @@ pub struct MessageListener {
     reader: SubscriptionId,
     side: Side,
     notifier: Arc<Notifier>,
-    operations: Arc<Operations>,
+    coordinator: Arc<Coordinator>,
     /// Cancels the remote watch on drop.
     _watch: Option<DropGuard>,
 }
@@ -68,8 +65,7 @@ impl MessageListener {
     /// Returns whether notifications may have stopped, because they come from the local replica and
     /// new messages now go to other replicas.
     pub fn is_stale(&self, stream: &StreamRef) -> bool {
-        self.cell.is_some()
-            && matches!(self.operations.coordinator.route_to_replica(stream), Route::Remote(_))
+        self.cell.is_some() && matches!(self.coordinator.route_to_replica(stream), Route::Remote(_))
     }
 }
 
@@ -85,7 +81,22 @@ impl Drop for MessageListener {
     }
 }
 
-impl Operations {
+/// Notifies waiting consumers of new messages.
+pub struct Listeners {
+    coordinator: Arc<Coordinator>,
+    replica: Arc<Replica>,
+    forwarder: Arc<Forwarder>,
+}
+
+impl Listeners {
+    pub(crate) fn new(coordinator: &Arc<Coordinator>, forwarder: &Arc<Forwarder>) -> Arc<Self> {
+        Arc::new(Self {
+            coordinator: coordinator.clone(),
+            replica: coordinator.replica().clone(),
+            forwarder: forwarder.clone(),
+        })
+    }
+
     /// Starts listening for messages. Check for messages *after* this call, or one that arrives in
     /// between is missed.
     ///
@@ -108,7 +119,7 @@ impl Operations {
             Route::Remote(nodes) => {
                 let notifier = Arc::<Notifier>::default();
                 let cancel = CancellationToken::new();
-                self.watch(nodes, stream.clone(), (reader, side), notifier.clone(), cancel.clone());
+                self.watch(nodes, stream.clone(), reader, side, notifier.clone(), cancel.clone());
                 (None, notifier, Some(cancel.drop_guard()))
             }
         };
@@ -117,8 +128,8 @@ impl Operations {
         // sees the waiting consumer.
         cell.iter().for_each(|cell| cell.decide(|_| ()));
         metrics::gauge!("tertulia_consumers_waiting").increment(1.0);
-        let operations = self.clone();
-        Ok(MessageListener { cell, reader, side, notifier, operations, _watch: watch })
+        let coordinator = self.coordinator.clone();
+        Ok(MessageListener { cell, reader, side, notifier, coordinator, _watch: watch })
     }
 
     /// Signals the local notifier whenever a message may have become ready on a remote replica. The
@@ -128,29 +139,26 @@ impl Operations {
         self: &Arc<Self>,
         nodes: Vec<NodeId>,
         stream: StreamRef,
-        (reader, side): (SubscriptionId, Side),
+        reader: SubscriptionId,
+        side: Side,
         notifier: Arc<Notifier>,
         cancel: CancellationToken,
     ) {
-        let operations = self.clone();
+        let listeners = self.clone();
         let watching = async move {
-            let timeouts = (WATCH_TIMEOUT + RESPONSE_TIMEOUT, Duration::ZERO);
-            let request = ForwardRequest::Watch(stream.version(), reader, side);
             loop {
                 for node in &nodes {
-                    let target = (*node, &stream);
                     loop {
-                        let result = operations
-                            .forward_while_healthy(target, request.clone(), timeouts)
-                            .await;
+                        let call = calls::watch(&stream, reader, side);
+                        let result = listeners.forwarder.call_replica(*node, &stream, call).await;
                         // After a failure, a message may have arrived unnoticed.
                         notifier.signal.notify_one();
-                        if !matches!(result, Ok(ForwardResult::Watched)) {
+                        if result.is_err() {
                             break;
                         }
                     }
                 }
-                let jitter = operations.coordinator.rng().below(RETRY_DELAY_MS);
+                let jitter = listeners.coordinator.rng().below(RETRY_DELAY_MS);
                 tokio::time::sleep(Duration::from_millis(RETRY_DELAY_MS + jitter)).await;
             }
         };

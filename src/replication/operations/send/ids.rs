@@ -4,24 +4,21 @@
 //! Such a message is stored like one with a deduplication key, which costs more than a sequence
 //! number. Ids are therefore assigned only at light load, and a send that gets none is not retried.
 
-use crate::operations::Operations;
-use crate::operations::send::{Dedup, NewMessage};
+use super::{Dedup, NewMessage, Sends};
+use crate::operations::forward::policy::RETRY_WINDOW_MS;
 use crate::quorum::coordinator::StreamRef;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tertulia_base::clock::Clock as _;
 use tertulia_base::ids::Generation;
-use tertulia_base::limits::{OPERATION_TIMEOUT, SEND_IDS_PER_SECOND_MAX, SEND_IDS_PER_STREAM_MAX};
+use tertulia_base::limits::{SEND_IDS_PER_SECOND_MAX, SEND_IDS_PER_STREAM_MAX};
 use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow};
 use tokio::time::Instant;
 
-/// The shortest deduplication window that covers all attempts of one send.
-pub(crate) const RETRY_WINDOW_MS: u64 = 2 * OPERATION_TIMEOUT.as_secs() * 1_000;
-
 /// Decides which sends get ids.
 #[derive(Default)]
-pub(crate) struct SendIdBudget {
+pub(super) struct SendIdBudget {
     /// The start of the current second, and the number of ids assigned in it.
     period: Mutex<Option<(Instant, usize)>>,
     /// The streams that get no ids.
@@ -42,7 +39,7 @@ impl SendIdBudget {
     }
 }
 
-impl Operations {
+impl Sends {
     /// Stops generating ids for sends to `streams`, and resumes it for all other streams.
     pub fn suspend_send_ids(&self, streams: BTreeSet<Generation>) {
         *self.send_ids.suspended.lock() = streams;
@@ -50,7 +47,7 @@ impl Operations {
 
     /// Returns a copy of `messages` in which those without a key have a generated id. Returns `None`
     /// if none of them needs one, if the budget is used up, or if ids are suspended for `stream`.
-    pub(crate) fn with_send_ids(
+    pub(super) fn with_send_ids(
         &self,
         stream: Generation,
         messages: &[NewMessage],
@@ -74,7 +71,7 @@ impl Operations {
     }
 
     /// Returns whether the local replica accepts the generated ids in `messages`, if there are any.
-    pub(crate) fn accepts_send_ids(&self, stream: &StreamRef, messages: &[NewMessage]) -> bool {
+    pub(super) fn accepts_send_ids(&self, stream: &StreamRef, messages: &[NewMessage]) -> bool {
         let key_count =
             || Some(self.replica.loaded_cell(stream.generation)?.decide(|it| it.dedup_key_count()));
         !messages.iter().any(|it| matches!(it.dedup, Some(Dedup::Generated(_))))

@@ -1,7 +1,6 @@
 //! Decides which sends are subject to their queue's throttle. See `replica::send_throttle`.
 
-use crate::operations::Operations;
-use crate::operations::send::{Dedup, NewMessage};
+use super::{Dedup, NewMessage, Sends};
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::stream_cell::Side;
 use tertulia_base::ids::SubscriptionId;
@@ -23,14 +22,14 @@ fn backlog(stream: &mut Stream) -> u64 {
     if Side::Ready.may_have_messages(stream, reader) { stream.counts(reader).ready } else { 0 }
 }
 
-impl Operations {
+impl Sends {
     /// Enables the throttling of sends. Only the first call has an effect.
     pub fn set_saturation_probe(&self, probe: SaturationProbe) {
         let _ = self.saturation_probe.set(probe);
     }
 
     /// Waits for the queue's consumers, if they are falling behind and the CPU is saturated.
-    pub(crate) async fn throttle(&self, stream: &StreamRef, messages: &[NewMessage]) {
+    pub(super) async fn throttle(&self, stream: &StreamRef, messages: &[NewMessage]) {
         if let Some(is_saturated) = self.saturation_probe.get()
             && messages.iter().all(can_wait)
             && let Some(cell) = self.replica.loaded_cell(stream.generation)

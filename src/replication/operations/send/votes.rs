@@ -1,21 +1,20 @@
 //! Counts the replicas' votes on storing one message.
 
-use crate::operations::send::StoreOutcome;
+use super::StoreOutcome;
+use crate::quorum::coordinator::StreamRef;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::NodeId;
-use tertulia_protocol::crdt::dot::{Dot, KeyedId};
+use tertulia_protocol::crdt::dot::KeyedId;
 use tertulia_protocol::layout::view::View;
-use tertulia_protocol::op::{QuorumOutcome, ReplicaError, StoreVote};
+use tertulia_protocol::message::envelope::Envelope;
+use tertulia_protocol::op::{QuorumOutcome, ReplicaError, StoreOp, StoreVote};
 use tertulia_protocol::quorum::{Tally, is_quorum};
 use tertulia_protocol::stream::MessageId;
 
-/// Called during a round with a function that returns the outcome of a message by index, if it is
-/// already stored.
-pub(crate) type EarlyOutcomes<'a> = dyn FnMut(&dyn Fn(usize) -> Option<StoreOutcome>) + Send + 'a;
-
 /// A message that holds the deduplication key of another one [F2].
-pub(crate) struct Occupant {
+struct Occupant {
     is_same_content: bool,
     /// The earliest timestamp that a replica reported for it.
     hlc: Hlc,
@@ -24,28 +23,28 @@ pub(crate) struct Occupant {
 }
 
 /// The votes on one message during a round.
-pub(crate) struct StoreTally<'a> {
-    pub(crate) id: MessageId,
+pub(super) struct StoreTally<'a> {
+    id: MessageId,
     /// The earliest timestamp under which a replica stores the message.
-    pub(crate) hlc: Hlc,
-    pub(crate) matched: usize,
-    pub(crate) is_duplicate: bool,
+    hlc: Hlc,
+    matched: usize,
+    is_duplicate: bool,
     /// Whether the coordinator's replica had the message before this send.
-    pub(crate) is_retry: bool,
+    is_retry: bool,
     /// Whether a replica that also stores a conflicting message was counted.
-    pub(crate) is_contested: bool,
+    is_contested: bool,
     /// Whether this is the first round. If so, a replica that already has the message must have it
     /// from an earlier send.
-    pub(crate) is_first_round: bool,
-    pub(crate) tally: Tally,
+    is_first_round: bool,
+    pub(super) tally: Tally,
     /// The conflicting messages that hold this message's key.
-    pub(crate) conflicts: BTreeMap<KeyedId, Occupant>,
-    pub(crate) view: &'a View,
-    pub(crate) last_error: ReplicaError,
+    conflicts: BTreeMap<KeyedId, Occupant>,
+    view: &'a View,
+    last_error: ReplicaError,
 }
 
 impl StoreTally<'_> {
-    pub(crate) fn reject(&mut self, node: NodeId, error: ReplicaError) {
+    pub(super) fn reject(&mut self, node: NodeId, error: ReplicaError) {
         // An unreachable replica must not hide the limit that the others have reached.
         if error != ReplicaError::Overloaded {
             self.last_error = error;
@@ -53,7 +52,7 @@ impl StoreTally<'_> {
         self.tally.record_no(node);
     }
 
-    pub(crate) fn record_vote(&mut self, node: NodeId, vote: Option<&StoreVote>) {
+    pub(super) fn record_vote(&mut self, node: NodeId, vote: Option<&StoreVote>) {
         match vote.copied() {
             Some(StoreVote::Stored | StoreVote::KnownUpTo(_)) => self.tally.record_yes(node),
             // The replica may have voted for the conflicting message too [F74]. A retry must
@@ -78,7 +77,7 @@ impl StoreTally<'_> {
         }
     }
 
-    pub(crate) fn record_no_response(&mut self, node: NodeId) {
+    pub(super) fn record_no_response(&mut self, node: NodeId) {
         self.tally.record_lost(node);
     }
 
@@ -88,7 +87,7 @@ impl StoreTally<'_> {
     }
 
     /// Returns whether no further response can change the outcome.
-    pub(crate) fn is_final(&self) -> bool {
+    pub(super) fn is_final(&self) -> bool {
         let is_disputed = !self.conflicts.is_empty() && !self.tally.is_complete();
         self.tally.has_quorum()
             || self.winner().is_some()
@@ -97,16 +96,16 @@ impl StoreTally<'_> {
 
     /// Returns the outcome if the message is new and stored on a majority, which no later response
     /// or round can undo [R30]. Only the first round can determine whether the message is new [G8].
-    pub(crate) fn early_outcome(&self) -> Option<StoreOutcome> {
+    pub(super) fn early_outcome(&self) -> Option<StoreOutcome> {
         let is_new = |stored: &StoreOutcome| {
             matches!(stored, StoreOutcome::Done { is_duplicate: false, .. })
         };
         (self.is_first_round && self.tally.has_quorum()).then(|| self.outcome()).filter(is_new)
     }
 
-    pub(crate) fn outcome(&self) -> StoreOutcome {
+    pub(super) fn outcome(&self) -> StoreOutcome {
         if let Some((id, Occupant { is_same_content, hlc, nodes })) = self.winner() {
-            return StoreOutcome::lost_to((*id, *hlc), *is_same_content, nodes.len());
+            return StoreOutcome::lost_to(*id, *hlc, *is_same_content, nodes.len());
         }
         match self.tally.outcome() {
             Some(QuorumOutcome::Done) => StoreOutcome::Done {
@@ -124,25 +123,26 @@ impl StoreTally<'_> {
     }
 }
 
-impl StoreOutcome {
-    /// Returns the outcome of a send whose key a majority has assigned to the message `winner`.
-    pub(crate) fn lost_to(
-        (winner, hlc): (KeyedId, Hlc),
-        is_same_content: bool,
-        copies: usize,
-    ) -> Self {
-        if !is_same_content {
-            return Self::NotStored(ReplicaError::ContentConflict);
-        }
-        let id = MessageId::Keyed(Dot::Keyed(winner));
-        Self::Done {
-            id,
-            hlc,
-            copies,
-            is_duplicate: true,
-            matched: 0,
-            is_local: false,
-            is_contested: false,
-        }
-    }
+/// Creates a tally for each message of a round, given the local replica's votes.
+pub(super) fn new_tallies<'a>(
+    stream: &'a StreamRef,
+    op: &StoreOp,
+    votes: &[StoreVote],
+    is_first_round: bool,
+) -> Vec<StoreTally<'a>> {
+    let is_known = |vote| matches!(vote, StoreVote::Known(_) | StoreVote::Contested(_));
+    let new = |(envelope, vote): (&Arc<Envelope>, StoreVote)| StoreTally {
+        id: MessageId::from_position((envelope.header.hlc, envelope.header.dot)),
+        hlc: envelope.header.hlc,
+        matched: envelope.header.subscription_count(),
+        is_duplicate: is_known(vote),
+        is_retry: is_known(vote),
+        is_contested: false,
+        is_first_round,
+        tally: Tally::new(stream.view.clone()),
+        conflicts: BTreeMap::new(),
+        view: &stream.view,
+        last_error: ReplicaError::Overloaded,
+    };
+    op.envelopes.iter().zip(votes.iter().copied()).map(new).collect()
 }

@@ -1,21 +1,23 @@
 //! Internal leases, which the broker takes like any consumer in order to drop, move or dead-letter
 //! messages [F18].
 
-use crate::operations::Operations;
-use crate::operations::admin::purge::unleased_item;
-use crate::operations::wire::{ForwardRequest, ForwardResult};
-use crate::quorum::coordinator::{QuorumRequest, StreamRef};
+use super::{Settlements, unleased_item};
+use crate::operations::forward::{Forwarder, calls};
+use crate::quorum::coordinator::{Coordinator, QuorumRequest, StreamRef};
 use crate::quorum::routing::Route;
+use crate::replica::Replica;
 use crate::replica::stream_cell::StreamCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 use tertulia_base::ids::{NodeId, RequesterId, SubscriptionId};
 use tertulia_base::rules::{Rule, rule_on};
+use tertulia_base::tasks::OnStop;
 use tertulia_protocol::op::{
     LeaseDot, LeaseOp, LeaseVote, Purpose, ReplicaError, Request, Response, SettleAction,
     SettleItem,
 };
-use tertulia_protocol::quorum::Tally;
+use tertulia_protocol::quorum::{Tally, is_quorum};
 use tertulia_protocol::stream::Position;
 
 /// Number of messages processed per batch.
@@ -27,6 +29,8 @@ const LEASE_MS: u64 = 30_000;
 const POSTPONE_MS_MIN: u64 = 1_000;
 /// The longest time for which an expiry is postponed before the replicas vote again, in ms.
 const POSTPONE_MS_MAX: u64 = 60_000;
+/// How often a node checks whether another node's move has ended.
+const SETTLEMENT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The result of one lease request.
 struct LeaseRound {
@@ -42,10 +46,31 @@ struct LeaseRound {
     due_in_ms: BTreeMap<Position, u64>,
 }
 
-impl Operations {
+/// Leases messages to the broker itself.
+pub(crate) struct InternalLeases {
+    coordinator: Arc<Coordinator>,
+    replica: Arc<Replica>,
+    forwarder: Arc<Forwarder>,
+    settlements: Arc<Settlements>,
+}
+
+impl InternalLeases {
+    pub(crate) fn new(
+        coordinator: &Arc<Coordinator>,
+        forwarder: &Arc<Forwarder>,
+        settlements: &Arc<Settlements>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            coordinator: coordinator.clone(),
+            replica: coordinator.replica().clone(),
+            forwarder: forwarder.clone(),
+            settlements: settlements.clone(),
+        })
+    }
+
     /// Dead-letters messages that have failed too often, and returns how many.
     pub(crate) async fn dead_letter_exhausted_messages(
-        self: &Arc<Self>,
+        &self,
         cell: &Arc<StreamCell>,
         stream: &StreamRef,
         reader: SubscriptionId,
@@ -61,7 +86,7 @@ impl Operations {
     /// Dead-letters the messages that were waiting for a receive, within half of the time that the
     /// receive has left. It goes on after a failure, and leaves the rest to the next one.
     pub(crate) async fn dead_letter_for_receive(
-        self: &Arc<Self>,
+        &self,
         cell: &Arc<StreamCell>,
         stream: &StreamRef,
         reader: SubscriptionId,
@@ -77,7 +102,7 @@ impl Operations {
     /// Leases messages to the broker. Returns a lease handle for each message that a majority
     /// granted. Each handle's action is preset to `Ack`.
     pub(crate) async fn lease_internal(
-        self: &Arc<Self>,
+        &self,
         stream: &StreamRef,
         reader: SubscriptionId,
         positions: Vec<Position>,
@@ -95,7 +120,7 @@ impl Operations {
         }
         // Withdraw the grants that missed a majority, or they would hide their messages until they
         // expire [R25].
-        self.withdraw_items(stream, reader, lost);
+        self.settlements.withdraw_items(stream, reader, lost);
         match error {
             Some(error) if won.is_empty() => Err(error),
             _ => Ok(won),
@@ -126,29 +151,25 @@ impl Operations {
     /// # Errors
     /// Returns [`ReplicaError`] if no majority voted.
     pub(crate) async fn lease_for_move(
-        self: &Arc<Self>,
+        &self,
         stream: &StreamRef,
         reader: SubscriptionId,
         positions: Vec<Position>,
     ) -> Result<Vec<SettleItem>, ReplicaError> {
-        if let Route::Remote(nodes) = self.coordinator.route_to_dispatcher(stream) {
-            let operation =
-                ForwardRequest::LeaseForMove(stream.version(), reader, positions.clone());
-            match self.forward_repeatable(nodes, stream, operation).await {
-                Ok(ForwardResult::Leased(won)) => return Ok(won),
-                Ok(_) | Err(ReplicaError::Overloaded) if self.coordinator.is_replica(stream) => {}
-                Ok(_) => return Err(ReplicaError::Overloaded),
-                Err(error) => return Err(error),
-            }
+        let call = || calls::lease_for_move(stream, reader, positions.clone());
+        if let Route::Remote(nodes) = self.coordinator.route_to_dispatcher(stream)
+            && let Some(result) = self.forwarder.forward(nodes, stream, call).await.into_result()
+        {
+            return result;
         }
         let mut round = self.lease_round(stream, reader, &positions, Purpose::Move).await?;
         if round.is_outbid && round.won.is_empty() {
             // This replica had missed some leases. It has now learned their fencing tokens, so try
             // again.
-            self.settle(stream, reader, round.lost, false).await;
+            self.settlements.settle(stream, reader, round.lost, false).await;
             round = self.lease_round(stream, reader, &positions, Purpose::Move).await?;
         }
-        self.withdraw_items(stream, reader, round.lost);
+        self.settlements.withdraw_items(stream, reader, round.lost);
         match round.has_quorum {
             true => Ok(round.won),
             false => Err(round.error.unwrap_or(ReplicaError::Overloaded)),
@@ -226,14 +247,36 @@ impl Operations {
         let has_quorum = voters.has_quorum();
         Ok(LeaseRound { won, lost, error, is_outbid, has_quorum, due_in_ms })
     }
-}
 
-/// Returns the positions of the due messages that have the given purpose.
-pub(crate) fn positions_with_purpose(
-    due: &[(Position, Purpose)],
-    filter: Purpose,
-) -> Vec<Position> {
-    due.iter().filter(|(_, purpose)| *purpose == filter).map(|(position, _)| *position).collect()
+    /// Makes an orderly stop wait for the leases of another node's move, if they cannot be
+    /// acknowledged without this node.
+    pub(crate) fn delay_stop_until_settled(
+        &self,
+        source: &StreamRef,
+        reader: SubscriptionId,
+        leases: &[SettleItem],
+    ) {
+        let others = source.view.replicas().into_iter().filter(|it| *it != self.replica.node());
+        if is_quorum(&source.view, &others.collect()) {
+            return;
+        }
+        let Some(cell) = self.replica.loaded_cell(source.generation) else { return };
+        let replica = self.replica.clone();
+        let mut leases = leases.to_vec();
+        let wait = async move {
+            while !leases.is_empty() {
+                tokio::time::sleep(SETTLEMENT_POLL_INTERVAL).await;
+                replica.with_state(&cell, |state, now_ms| {
+                    leases.retain(|lease| {
+                        let attempt = state.attempt(reader, lease.position.1);
+                        attempt
+                            .is_some_and(|it| it.counter == lease.counter && it.is_leased(now_ms))
+                    });
+                });
+            }
+        };
+        self.replica.tasks().spawn(OnStop::Finish, Box::pin(wait));
+    }
 }
 
 /// Records the time after which a replica would accept each message that it rejected, unless

@@ -1,13 +1,10 @@
 //! Withdraws leases that were never delivered, or that only a minority granted [R25].
 
-use crate::operations::Operations;
-use crate::operations::receive::{Lease, LeasedBatch, ReceiveOptions};
-use crate::operations::settle::SettleOutcome;
+use super::Settlements;
+use crate::operations::wire::receive::{Lease, ReceiveOptions, SettleOutcome};
 use crate::quorum::coordinator::StreamRef;
 use std::sync::Arc;
 use std::time::Duration;
-use tertulia_base::boxed;
-use tertulia_base::clock::Clock as _;
 use tertulia_base::ids::{RequesterId, SubscriptionId};
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::op::{Request, Response, SettleAction, SettleItem};
@@ -20,7 +17,7 @@ const WITHDRAW_BACKOFF: Duration = Duration::from_millis(50);
 /// Guards a receive that was forwarded to another node. If the guard is dropped before a response
 /// arrives, all grants to the request are withdrawn, even if the client has disconnected [R25].
 pub(crate) struct WithdrawGuard {
-    operations: Arc<Operations>,
+    settlements: Arc<Settlements>,
     stream: StreamRef,
     reader: SubscriptionId,
     /// `None` if a response arrived, or if the client can repeat the request to get the
@@ -30,7 +27,7 @@ pub(crate) struct WithdrawGuard {
 
 impl WithdrawGuard {
     pub(crate) fn new(
-        operations: &Arc<Operations>,
+        settlements: &Arc<Settlements>,
         stream: &StreamRef,
         options: &ReceiveOptions,
         requester: RequesterId,
@@ -38,9 +35,9 @@ impl WithdrawGuard {
         let should_withdraw =
             options.requester.is_none() && rule_on(Rule::ReleaseUndeliveredLeases);
         let requester = should_withdraw.then_some(requester);
-        let operations = operations.clone();
+        let settlements = settlements.clone();
         let stream = stream.clone();
-        Self { operations, stream, reader: options.reader, requester }
+        Self { settlements, stream, reader: options.reader, requester }
     }
 
     pub(crate) fn disarm(&mut self) {
@@ -51,57 +48,16 @@ impl WithdrawGuard {
 impl Drop for WithdrawGuard {
     fn drop(&mut self) {
         let Some(requester) = self.requester else { return };
-        let operations = self.operations.clone();
+        let settlements = self.settlements.clone();
         let stream = self.stream.clone();
         let reader = self.reader;
-        self.operations.replica.spawn().task(Box::pin(async move {
-            operations.withdraw_request(&stream, reader, requester).await;
+        self.settlements.replica.spawn().task(Box::pin(async move {
+            settlements.withdraw_request(&stream, reader, requester).await;
         }));
     }
 }
 
-impl LeasedBatch {
-    /// Keeps the active leases and withdraws the expired ones, whose messages may be leased to
-    /// another consumer by now [R20].
-    pub fn retain_active(&mut self) {
-        let now_ms = self.operations.coordinator.clock().boottime_ms();
-        let is_expired = |lease: &Lease| {
-            !lease.is_active_at(now_ms) && rule_on(Rule::ExpiredLeasesAreNotDelivered)
-        };
-        let expired = self.deliveries.extract_if(.., |it| is_expired(&it.lease)).map(|it| it.lease);
-        self.operations.withdraw(&self.stream, self.reader, expired.collect());
-    }
-
-    /// Shortens the leases to 0 seconds [F52]. The outcome does not matter: the consumer does not
-    /// rely on a lease, and one that stays active only delays the next delivery.
-    #[boxed]
-    pub async fn expire(&mut self) {
-        let expire = SettleAction::Extend { duration_ms: 0 };
-        let items = self.deliveries.iter().map(|it| it.lease.to_settle_item(expire)).collect();
-        self.operations.settle(&self.stream, self.reader, items, false).await;
-        self.deliveries.iter_mut().for_each(|it| it.lease.duration_ms = 0);
-    }
-
-    /// Keeps the settled messages, and withdraws those that were definitely not settled. They would
-    /// otherwise stay hidden until the lease expires, and count as failures. A message with an
-    /// unknown outcome is neither kept nor withdrawn [F12].
-    pub fn retain_settled(&mut self, outcomes: &[SettleOutcome]) {
-        let mut unsettled = Vec::new();
-        let mut outcomes = outcomes.iter();
-        self.deliveries.retain(|delivery| match outcomes.next() {
-            Some(SettleOutcome::Done) => true,
-            Some(SettleOutcome::Lost | SettleOutcome::Rejected(_)) => {
-                unsettled.push(delivery.lease);
-                false
-            }
-            Some(SettleOutcome::Unknown) => !rule_on(Rule::AutoAckRequiresMajority),
-            None => false,
-        });
-        self.operations.withdraw(&self.stream, self.reader, unsettled);
-    }
-}
-
-impl Operations {
+impl Settlements {
     /// Withdraws all grants to a request on every reachable replica, retrying until a majority
     /// confirms. The remaining replicas later detect the grants as orphans [F10].
     async fn withdraw_request(
@@ -166,10 +122,10 @@ impl Operations {
         if items.is_empty() {
             return;
         }
-        let operations = self.clone();
+        let settlements = self.clone();
         let stream = stream.clone();
         self.replica.spawn().task(Box::pin(async move {
-            operations.withdraw_with_retry(&stream, reader, items).await;
+            settlements.withdraw_with_retry(&stream, reader, items).await;
         }));
     }
 }

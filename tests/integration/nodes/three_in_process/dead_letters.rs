@@ -94,7 +94,7 @@ async fn miss_dead_lettering() -> (ReplicaCluster, MessageId) {
 /// Runs a redrive on node 2, and returns the numbers of redriven and remaining messages.
 async fn redrive(cluster: &ReplicaCluster) -> (u64, u64) {
     let (operations, stream) = cluster.operations_at(2);
-    let result = operations.redrive(&stream, SubscriptionId::QUEUE, 10).await.unwrap();
+    let result = operations.redriver.redrive(&stream, SubscriptionId::QUEUE, 10).await.unwrap();
     (result.moved, result.remaining)
 }
 
@@ -123,7 +123,7 @@ async fn f85_repeated_redrive_by_id_reaches_a_majority() {
     let position = cluster.find_at(2, id).await.unwrap().position;
     let (operations, stream) = cluster.operations_at(2);
     let redrive =
-        |is_dead| operations.redrive_at(&stream, SubscriptionId::QUEUE, position, is_dead);
+        |is_dead| operations.redriver.redrive_at(&stream, SubscriptionId::QUEUE, position, is_dead);
     cluster.disconnect(2);
     assert_eq!(redrive(true).await, SettleOutcome::Unknown);
     cluster.reconnect(2).await;

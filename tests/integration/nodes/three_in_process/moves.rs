@@ -19,8 +19,9 @@ async fn h118_f86_move_keeps_the_latest_schedule() {
         let position = cluster.find_at(2, id).await.unwrap().position;
         cluster.disconnect(2);
         let (operations, stream) = cluster.operations_at(0);
-        let schedule = (cluster.clock(0).wall_ms(), hours * HOUR_MS);
-        let outcome = operations.reschedule(&stream, position, schedule, false).await;
+        let now_ms = cluster.clock(0).wall_ms();
+        let outcome =
+            operations.mover.reschedule(&stream, position, now_ms, hours * HOUR_MS, false).await;
         assert_eq!(outcome, Ok(RescheduleOutcome::Done));
         cluster.reconnect(2).await;
 
@@ -29,7 +30,7 @@ async fn h118_f86_move_keeps_the_latest_schedule() {
         let target = stream.clone();
         let delay_ms_max = Some(4 * HOUR_MS);
         let entry = Move { position, target, sender, copy, delay_ms_max };
-        assert_eq!(operations.move_all(&stream, vec![entry]).await, Ok(vec![expected]));
+        assert_eq!(operations.mover.move_all(&stream, vec![entry]).await, Ok(vec![expected]));
         for hour in 0..=hours {
             cluster.reconnect(2).await;
             let deliveries = cluster.receive_at(0, 9, LEASE_MS).await.unwrap();

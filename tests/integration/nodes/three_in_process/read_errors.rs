@@ -54,8 +54,8 @@ async fn read_after_fault(
             };
             replica.handle(&Request::Lease(op)).await.unwrap();
         }
-        Read::HeadCheck => _ = maintenance.is_head_expired(&stream, QUEUE, 60_000).await,
-        Read::ExpirySweep => _ = maintenance.expire_head(&stream, QUEUE, 60_000).await,
+        Read::HeadCheck => _ = maintenance.expiry.is_head_expired(&stream, QUEUE, 60_000).await,
+        Read::ExpirySweep => _ = maintenance.expiry.expire_head(&stream, QUEUE, 60_000).await,
     }
     (!replica.corruption().is_empty(), cell.decide(|state| state.corrupt_count()))
 }
@@ -132,7 +132,7 @@ async fn message_in_unknown_format_is_not_treated_as_corrupt() {
     set_format(&cluster, node, 200).await;
     let error = scan::message(replica.store(), stream.generation, position).unwrap_err();
     assert!(error.to_string().contains("format 200"), "{error}");
-    _ = maintenance.is_head_expired(&stream, QUEUE, 60_000).await;
+    _ = maintenance.expiry.is_head_expired(&stream, QUEUE, 60_000).await;
     assert_ne!(cluster.browse_at(node).await, Ok(0));
     assert!(replica.corruption().is_empty());
     assert_eq!(cluster.corrupt_count(node).await, 0);

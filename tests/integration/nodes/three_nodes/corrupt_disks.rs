@@ -207,7 +207,7 @@ async fn g19_scrubbing_busy_queue_finds_no_corruption() {
     let sender = Sender { id: UserId([1; 16]), name: "alice".into() };
     let operations = &cluster.node(0).replication().operations;
     let stream = cluster.stream(cluster.node(0));
-    operations.store(&stream, &sender, vec![delayed; 1_000], false).await;
+    operations.sends.send(&stream, &sender, vec![delayed; 1_000], false).await;
     let sending = async || {
         for _ in 0..200 {
             cluster.send(0, "more", false).await;

@@ -123,7 +123,7 @@ async fn g30_replay_delivers_the_matching_messages_since_its_start() {
     assert_eq!(it.replay(earliest).await, ["a", "b", "c"]);
     assert_eq!(it.drain(subscription("live")).await, [""; 0]);
     assert_eq!(it.count_after(0).await, (3, 3));
-    let readers = it.broker.objects.operations.loaded_reader_stats();
+    let readers = it.broker.objects.operations.cluster_stats.loaded_reader_stats();
     assert_eq!(readers.len(), 1, "the history should not look like a subscription");
 }
 

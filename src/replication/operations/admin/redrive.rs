@@ -1,0 +1,159 @@
+//! Makes dead messages ready again, in the queue or subscription that holds them.
+
+use crate::operations::forward::{Forwarder, calls};
+use crate::operations::settle::internal_leases::InternalLeases;
+use crate::operations::settle::{SettleOutcome, Settlements, unleased_item};
+use crate::quorum::coordinator::{CATCH_UP_DELAY, Coordinator, StreamRef};
+use crate::quorum::routing::Route;
+use crate::repair::Repairer;
+use crate::replica::Replica;
+use crate::replica::stream_cell::StreamCell;
+use std::sync::Arc;
+use std::time::Duration;
+use tertulia_base::boxed;
+use tertulia_base::ids::SubscriptionId;
+use tertulia_base::rules::{Rule, rule_on};
+use tertulia_protocol::op::{ReplicaError, SettleAction};
+use tertulia_protocol::stream::Position;
+use tokio::time::Instant;
+
+pub use crate::operations::wire::admin::RedriveResult;
+
+/// How often a redrive catches up with replicas that report other dead letters.
+const REDRIVE_RETRIES_MAX: usize = 3;
+
+/// Makes dead messages ready again.
+pub struct Redriver {
+    coordinator: Arc<Coordinator>,
+    replica: Arc<Replica>,
+    repairer: Arc<Repairer>,
+    forwarder: Arc<Forwarder>,
+    settlements: Arc<Settlements>,
+    internal_leases: Arc<InternalLeases>,
+}
+
+impl Redriver {
+    pub(crate) fn new(
+        coordinator: &Arc<Coordinator>,
+        repairer: &Arc<Repairer>,
+        forwarder: &Arc<Forwarder>,
+        settlements: &Arc<Settlements>,
+        internal_leases: &Arc<InternalLeases>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            coordinator: coordinator.clone(),
+            replica: coordinator.replica().clone(),
+            repairer: repairer.clone(),
+            forwarder: forwarder.clone(),
+            settlements: settlements.clone(),
+            internal_leases: internal_leases.clone(),
+        })
+    }
+
+    /// Makes up to `max` dead messages ready again, oldest first.
+    ///
+    /// # Errors
+    /// Returns [`ReplicaError`] if the stream is deleted or unreadable.
+    #[boxed]
+    pub async fn redrive(
+        &self,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+        max: usize,
+    ) -> Result<RedriveResult, ReplicaError> {
+        self.coordinator.preload(stream).await;
+        let call = || calls::redrive(stream, reader, max);
+        if let Route::Remote(nodes) = self.coordinator.route_to_dispatcher(stream)
+            && let Some(result) = self.forwarder.forward(nodes, stream, call).await.into_result()
+        {
+            return result;
+        }
+        let cell = self.replica.cell(stream.generation).await?;
+        let mut retries = 0;
+        loop {
+            let result = self.redrive_local(stream, &cell, reader, max).await?;
+            if result.remaining > 0
+                || !rule_on(Rule::RedrivesRequireMajority)
+                || self.repairer.confirm_no_dead_letters(stream, &cell, reader).await
+            {
+                return Ok(result);
+            }
+            if result.moved > 0
+                || retries == REDRIVE_RETRIES_MAX
+                || !self.repairer.sync_with_quorum(stream, Instant::now()).await
+            {
+                return Ok(RedriveResult { remaining: 1, ..result });
+            }
+            // If the other replicas are the ones that lag, they catch up through repair.
+            let jitter_ms = self.coordinator.rng().below(CATCH_UP_DELAY.as_millis() as u64 / 4);
+            tokio::time::sleep(CATCH_UP_DELAY + Duration::from_millis(jitter_ms)).await;
+            retries += 1;
+        }
+    }
+
+    /// Redrives the dead letters that this replica knows of.
+    async fn redrive_local(
+        &self,
+        stream: &StreamRef,
+        cell: &Arc<StreamCell>,
+        reader: SubscriptionId,
+        max: usize,
+    ) -> Result<RedriveResult, ReplicaError> {
+        // Messages that failed too often are displayed as dead before they are dead-lettered, so
+        // dead-letter them now.
+        let mut dead_lettered = 0;
+        loop {
+            match self.internal_leases.dead_letter_exhausted_messages(cell, stream, reader).await? {
+                0 => break,
+                count => dead_lettered += count,
+            }
+            if dead_lettered >= max as u64 {
+                break;
+            }
+        }
+        metrics::counter!("tertulia_messages_dead_lettered_total").increment(dead_lettered);
+        // Exclude messages that are still waiting to be dead-lettered, because they cannot be
+        // redriven yet.
+        let oldest = || {
+            self.replica.decide(cell, reader, |state, _| {
+                (state.dead_positions(reader, None, max), state.counts(reader).dead)
+            })
+        };
+        let (mut dead, _) = oldest();
+        loop {
+            let items = dead
+                .iter()
+                .map(|position| unleased_item(*position, SettleAction::Redrive))
+                .collect();
+            let outcomes = self.settlements.settle(stream, reader, items, false).await;
+            let moved = outcomes.iter().filter(|it| **it == SettleOutcome::Done).count() as u64;
+            let (next, remaining) = oldest();
+            // If a concurrent request redrove all of these messages first, try the next ones.
+            // Otherwise this request would redrive nothing although dead messages remain.
+            let has_lost_race =
+                next != dead && outcomes.iter().all(|it| *it == SettleOutcome::Lost);
+            if !has_lost_race || stream.deadline.remaining().is_zero() {
+                return Ok(RedriveResult { moved, remaining });
+            }
+            dead = next;
+        }
+    }
+
+    /// Makes the dead message at `position` ready again. Unless the caller has seen that it `is_dead`,
+    /// a majority is queried first, so that a lagging replica does not make the outcome unknown.
+    #[boxed]
+    pub async fn redrive_at(
+        &self,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+        position: Position,
+        is_dead: bool,
+    ) -> SettleOutcome {
+        let items = vec![unleased_item(position, SettleAction::Redrive)];
+        self.settlements
+            .settle(stream, reader, items, !is_dead)
+            .await
+            .pop()
+            .unwrap_or(SettleOutcome::Unknown)
+    }
+}

@@ -1,0 +1,147 @@
+//! Pairs each [`ForwardRequest`] with the type of its response.
+
+use crate::operations::wire::admin::{
+    Backfill, BlockedLink, BrowseOptions, BrowsePage, ExportOptions, ExportPage, MessageSnapshot,
+    NodeReport, ReaderStats, RedriveResult, Stats, Totals,
+};
+use crate::operations::wire::receive::{Delivery, ReceiveError, ReceiveOptions, SettleOutcome};
+use crate::operations::wire::send::{NewMessage, Sender, StoreOutcome};
+use crate::operations::wire::{ForwardRequest, ForwardResult};
+use crate::quorum::coordinator::StreamRef;
+use crate::replica::losses::LossReport;
+use crate::replica::stream_cell::Side;
+use tertulia_base::format::FormatReport;
+use tertulia_base::ids::{Generation, RequesterId, SubscriptionId, UserId};
+use tertulia_protocol::op::SettleItem;
+use tertulia_protocol::record::NameLimits;
+use tertulia_protocol::stream::{MessageId, Position};
+
+/// A request whose response is a `T`.
+pub(crate) struct Call<T> {
+    pub(super) request: ForwardRequest,
+    /// Returns `None` for the response to a different request.
+    pub(super) parse: fn(ForwardResult) -> Option<T>,
+}
+
+/// Builds a [`Call`] from a request and the [`ForwardResult`] variant that answers it.
+macro_rules! call {
+    ($request:expr, $variant:ident) => {
+        call!($request, ForwardResult::$variant(response) => response)
+    };
+    ($request:expr, $pattern:pat => $response:expr) => {
+        Call {
+            request: $request,
+            parse: |result| if let $pattern = result { Some($response) } else { None },
+        }
+    };
+}
+
+/// The response to a [`receive`].
+pub(crate) struct ReceiveResponse {
+    pub(crate) deliveries: Result<Vec<Delivery>, ReceiveError>,
+    /// One outcome per acknowledgment.
+    pub(crate) acks: Vec<SettleOutcome>,
+}
+
+pub(crate) fn send(
+    stream: &StreamRef,
+    sender: Sender,
+    messages: Vec<NewMessage>,
+    all_replicas: bool,
+) -> Call<Vec<StoreOutcome>> {
+    call!(ForwardRequest::Store(stream.version(), sender, messages, all_replicas), Stored)
+}
+
+pub(crate) fn receive(
+    stream: &StreamRef,
+    options: ReceiveOptions,
+    requester: RequesterId,
+    acks: Vec<SettleItem>,
+) -> Call<ReceiveResponse> {
+    let request = ForwardRequest::Receive(stream.version(), options, requester, acks);
+    call!(request, ForwardResult::Received(deliveries, acks) => ReceiveResponse { deliveries, acks })
+}
+
+pub(crate) fn watch(stream: &StreamRef, reader: SubscriptionId, side: Side) -> Call<()> {
+    let request = ForwardRequest::Watch(stream.version(), reader, side);
+    call!(request, ForwardResult::Watched => ())
+}
+
+pub(crate) fn browse(
+    stream: &StreamRef,
+    reader: SubscriptionId,
+    options: BrowseOptions,
+    retention_ms: u64,
+) -> Call<BrowsePage> {
+    call!(ForwardRequest::Browse(stream.version(), reader, options, retention_ms), Browsed)
+}
+
+pub(crate) fn find(
+    stream: &StreamRef,
+    reader: SubscriptionId,
+    id: MessageId,
+    retention_ms: u64,
+) -> Call<Option<MessageSnapshot>> {
+    let request = ForwardRequest::Find(stream.version(), reader, id, retention_ms);
+    call!(request, ForwardResult::Found(message) => message.map(|it| *it))
+}
+
+pub(crate) fn redrive(
+    stream: &StreamRef,
+    reader: SubscriptionId,
+    max: usize,
+) -> Call<RedriveResult> {
+    call!(ForwardRequest::Redrive(stream.version(), reader, max), Redriven)
+}
+
+pub(crate) fn lease_for_move(
+    stream: &StreamRef,
+    reader: SubscriptionId,
+    positions: Vec<Position>,
+) -> Call<Vec<SettleItem>> {
+    call!(ForwardRequest::LeaseForMove(stream.version(), reader, positions), Leased)
+}
+
+pub(crate) fn backfill(stream: &StreamRef, backfill: Backfill) -> Call<bool> {
+    call!(ForwardRequest::Backfill(stream.version(), backfill), Backfilled)
+}
+
+pub(crate) fn export(stream: &StreamRef, options: ExportOptions) -> Call<ExportPage> {
+    call!(ForwardRequest::Export(stream.version(), options), Exported)
+}
+
+pub(crate) fn stats(stream: &StreamRef, reader: SubscriptionId) -> Call<Stats> {
+    call!(ForwardRequest::Stats(stream.version(), reader), Stats)
+}
+
+pub(crate) fn totals(stream: &StreamRef) -> Call<Totals> {
+    call!(ForwardRequest::Totals(stream.version()), Totals)
+}
+
+pub(crate) fn blocked_links(stream: Generation) -> Call<Vec<BlockedLink>> {
+    call!(ForwardRequest::BlockedLinks(stream), BlockedLinks)
+}
+
+pub(crate) fn cluster_stats() -> Call<Vec<ReaderStats>> {
+    call!(ForwardRequest::ClusterStats, ClusterStats)
+}
+
+pub(crate) fn node_report() -> Call<NodeReport> {
+    call!(ForwardRequest::NodeReport, NodeReport)
+}
+
+pub(crate) fn format_report() -> Call<Option<FormatReport>> {
+    call!(ForwardRequest::FormatReport, FormatReport)
+}
+
+pub(crate) fn loss_reports() -> Call<Vec<LossReport>> {
+    call!(ForwardRequest::LossReports, LossReports)
+}
+
+pub(crate) fn clear_loss_reports() -> Call<bool> {
+    call!(ForwardRequest::ClearLossReports, LossReportsCleared)
+}
+
+pub(crate) fn cancel_consumer(number: u64, user: UserId, names: Option<NameLimits>) -> Call<bool> {
+    call!(ForwardRequest::CancelConsumer(number, user, names), ConsumerCancelled)
+}

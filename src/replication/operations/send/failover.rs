@@ -1,0 +1,112 @@
+//! Sends that another node runs, and what their outcomes mean if they took several attempts.
+
+use super::{NewMessage, Sender, Sends, StoreOutcome};
+use crate::operations::forward::calls::Call;
+use crate::operations::forward::policy::Failure;
+use crate::operations::forward::{Forwarded, Operation, calls};
+use crate::quorum::coordinator::StreamRef;
+use std::sync::Arc;
+use tertulia_base::ids::NodeId;
+use tertulia_protocol::op::ReplicaError;
+
+impl Sends {
+    /// Stores messages through the first of `nodes` that can run the send, or else through this
+    /// node's replica.
+    pub(super) async fn forward_send(
+        self: &Arc<Self>,
+        nodes: Vec<NodeId>,
+        stream: &StreamRef,
+        sender: &Sender,
+        messages: Vec<NewMessage>,
+        all_replicas: bool,
+    ) -> Vec<StoreOutcome> {
+        let Some(with_ids) = self.with_send_ids(stream.generation, &messages) else {
+            return self.try_replicas(nodes, stream, sender, messages, all_replicas).await;
+        };
+        let mut outcomes =
+            self.try_replicas(nodes.clone(), stream, sender, with_ids, all_replicas).await;
+        let mut rejected = Vec::new();
+        for (i, (message, outcome)) in messages.into_iter().zip(&mut outcomes).enumerate() {
+            match outcome {
+                // Only this node has repeated the send, so it is new to the client.
+                StoreOutcome::Done { is_duplicate, .. } => *is_duplicate &= message.dedup.is_some(),
+                StoreOutcome::NotStored(ReplicaError::TooManyKeys) => rejected.push((i, message)),
+                _ => {}
+            }
+        }
+        // If the stream accepts no more ids, send those messages without one.
+        if !rejected.is_empty() {
+            let (indexes, messages): (Vec<_>, Vec<_>) = rejected.into_iter().unzip();
+            let retried = self.try_replicas(nodes, stream, sender, messages, all_replicas);
+            indexes.into_iter().zip(retried.await).for_each(|(i, outcome)| outcomes[i] = outcome);
+        }
+        outcomes
+    }
+
+    async fn try_replicas(
+        self: &Arc<Self>,
+        nodes: Vec<NodeId>,
+        stream: &StreamRef,
+        sender: &Sender,
+        messages: Vec<NewMessage>,
+        all_replicas: bool,
+    ) -> Vec<StoreOutcome> {
+        let mut may_have_been_stored = false;
+        let send = ForwardedSend {
+            stream,
+            sender,
+            messages: &messages,
+            all_replicas,
+            may_have_been_stored: &mut may_have_been_stored,
+        };
+        let outcomes = match self.forwarder.forward(nodes, stream, send).await {
+            Forwarded::Done(mut outcomes) => {
+                // `is_local` was set by the node that ran the send. This node stores the message
+                // only if the `Store` request reaches it, so clear the flag.
+                for outcome in &mut outcomes {
+                    if let StoreOutcome::Done { is_local, .. } = outcome {
+                        *is_local = false;
+                    }
+                }
+                outcomes
+            }
+            Forwarded::RunLocally => {
+                Box::pin(self.admit(stream, sender, messages, all_replicas)).await
+            }
+            Forwarded::Rejected(error) | Forwarded::Unavailable(error) => {
+                vec![StoreOutcome::NotStored(error); messages.len()]
+            }
+            Forwarded::Unknown => vec![StoreOutcome::Unknown; messages.len()],
+        };
+        let after_failover = |outcome| match outcome {
+            // Only this node has repeated the send, so the client is still racing for the key [F74].
+            StoreOutcome::Done { is_contested: true, .. } => StoreOutcome::Unknown,
+            outcome => StoreOutcome::Unknown.followed_by(outcome),
+        };
+        match may_have_been_stored {
+            true => outcomes.into_iter().map(after_failover).collect(),
+            false => outcomes,
+        }
+    }
+}
+
+struct ForwardedSend<'a> {
+    stream: &'a StreamRef,
+    sender: &'a Sender,
+    messages: &'a [NewMessage],
+    all_replicas: bool,
+    /// Set if an attempt has an unknown outcome, so that a later rejection is not final.
+    may_have_been_stored: &'a mut bool,
+}
+
+impl Operation for ForwardedSend<'_> {
+    type Response = Vec<StoreOutcome>;
+
+    fn start_attempt(&mut self) -> Call<Self::Response> {
+        calls::send(self.stream, self.sender.clone(), self.messages.to_vec(), self.all_replicas)
+    }
+
+    fn finish_attempt(&mut self, result: &Result<Self::Response, Failure>) {
+        *self.may_have_been_stored |= matches!(result, Err(Failure::InDoubt));
+    }
+}
