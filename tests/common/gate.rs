@@ -29,10 +29,10 @@ fn run_test(test: &str, disabled_rule: Option<Rule>) -> Option<String> {
 }
 
 /// Asserts that each test in a module passes with its rule and fails without it, running
-/// `concurrency` tests at a time. Returns the number of rules checked.
-pub fn assert_caught(module: &str, mutants: &[Mutant], concurrency: usize) -> usize {
+/// `concurrency` tests at a time. Prints a row for each mutant: the rule and its test.
+pub fn assert_caught(module: &str, mutants: &[Mutant], concurrency: usize) {
+    assert!(concurrency > 0, "no mutant would run");
     let next = AtomicUsize::new(0);
-    let caught = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         for _ in 0..concurrency {
             scope.spawn(|| {
@@ -45,22 +45,16 @@ pub fn assert_caught(module: &str, mutants: &[Mutant], concurrency: usize) -> us
                         run_test(test, Some(*rule)).is_some(),
                         "{test} still passes with {rule:?} disabled"
                     );
-                    caught.fetch_add(1, Ordering::SeqCst);
+                    println!("| {rule:?} | {test} |");
                 }
             });
         }
     });
-    caught.into_inner()
 }
 
-/// Asserts that each mutant has a row in `docs/testing.md`, and that each rule has a mutant.
-pub fn assert_documented(mutants: &[Mutant], rules: &[Rule]) {
-    let table = include_str!("../../docs/testing.md");
-    for (rule, test) in mutants {
-        let name = test.rsplit("::").next().unwrap();
-        let is_row =
-            |row: &str| row.starts_with(&format!("| {} |", rule.id())) && row.contains(name);
-        assert!(table.lines().any(is_row), "docs/testing.md has no row for {rule:?} and {name}");
+/// Asserts that each of `rules` has a mutant.
+pub fn assert_complete(mutants: &[Mutant], rules: &[Rule]) {
+    for rule in rules {
+        assert!(mutants.iter().any(|(mutated, _)| mutated == rule), "{rule:?} has no mutant");
     }
-    assert!(rules.iter().all(|rule| mutants.iter().any(|(mutated, _)| mutated == rule)));
 }

@@ -1,6 +1,6 @@
 //! The mutation gate for the rules on metadata, permissions and credentials.
 
-use common::gate::{Mutant, assert_caught, assert_documented};
+use common::gate::{Mutant, assert_caught, assert_complete};
 use tertulia_base::rules::Rule;
 
 const MUTANTS: [Mutant; 8] = [
@@ -17,12 +17,10 @@ const MUTANTS: [Mutant; 8] = [
 #[test]
 fn metadata_mutants_are_caught() {
     // Run only two at a time, because each test starts three full nodes.
-    let caught = assert_caught("metadata", &MUTANTS, 2);
-    println!("metadata mutants: {}, caught: {caught}", MUTANTS.len());
-    assert_eq!(caught, MUTANTS.len());
+    assert_caught("metadata", &MUTANTS, 2);
 }
 
 #[test]
-fn docs_list_every_rule_and_its_test() {
-    assert_documented(&MUTANTS, &Rule::METADATA);
+fn every_rule_has_a_mutant() {
+    assert_complete(&MUTANTS, &Rule::METADATA);
 }

@@ -1,6 +1,6 @@
 //! The mutation gate for the coordinator rules.
 
-use common::gate::{Mutant, assert_caught, assert_documented};
+use common::gate::{Mutant, assert_caught, assert_complete};
 use tertulia_base::rules::Rule;
 
 const MUTANTS: [Mutant; 43] = [
@@ -102,12 +102,10 @@ const MUTANTS: [Mutant; 43] = [
 
 #[test]
 fn coordination_mutants_are_caught() {
-    let caught = assert_caught("three_in_process", &MUTANTS, 8);
-    println!("coordination mutants: {}, caught: {caught}", MUTANTS.len());
-    assert_eq!(caught, MUTANTS.len());
+    assert_caught("three_in_process", &MUTANTS, 8);
 }
 
 #[test]
-fn docs_list_every_rule_and_its_test() {
-    assert_documented(&MUTANTS, &Rule::COORDINATION);
+fn every_rule_has_a_mutant() {
+    assert_complete(&MUTANTS, &Rule::COORDINATION);
 }

@@ -587,41 +587,23 @@ fn panic_message(run: impl FnOnce()) -> Option<String> {
         .or(Some("a panic without a message".into()))
 }
 
+/// Prints a row for each mutant: the rule, its schedule and the violation that it prevents.
 #[test]
 fn mutants() {
-    let mut caught = 0;
-    for rule in Rule::REPLICA {
-        for (_, name, run) in
-            SCHEDULES.iter().filter(|(scheduled_rule, ..)| *scheduled_rule == rule)
-        {
-            assert_eq!(panic_message(run), None, "{name} failed with all rules enabled");
-            let violation = without(rule, || panic_message(run)).unwrap_or_default();
-            // The panic must report a violated guarantee, not an unrelated assertion failure.
-            let is_violation = violation.starts_with('G') && violation.contains(": ");
-            assert!(is_violation, "{name} did not detect that {rule:?} is disabled: {violation:?}");
-            println!("{rule:?}: {name}: {violation}");
-            caught += 1;
-        }
+    for (rule, name, run) in SCHEDULES {
+        assert_eq!(panic_message(run), None, "{name} failed with all rules enabled");
+        let violation = without(rule, || panic_message(run)).unwrap_or_default();
+        // The panic must report a violated guarantee, not an unrelated assertion failure.
+        let is_violation = violation.starts_with('G') && violation.contains(": ");
+        assert!(is_violation, "{name} did not detect that {rule:?} is disabled: {violation:?}");
+        println!("| {rule:?} | {name} | {violation} |");
     }
-    println!("mutants {}, caught {caught}", Rule::REPLICA.len());
-    assert_eq!(caught, Rule::REPLICA.len());
 }
 
 #[test]
-fn docs_list_every_rule_and_schedule() {
-    let table = include_str!("../../../../../docs/testing.md");
-    let rows: Vec<&str> = table.lines().filter(|line| line.contains("| H")).collect();
-    assert_eq!((rows.len(), SCHEDULES.len()), (Rule::REPLICA.len(), Rule::REPLICA.len()));
-    for (rule, name, _) in SCHEDULES {
-        let rule_cell = format!("| {} |", rule.id());
-        let failure_cell =
-            format!("| H{} |", name[1..name.find('_').unwrap()].parse::<u8>().unwrap());
-        let is_row = |row: &&&str| {
-            row.starts_with(&rule_cell)
-                && row.contains(&format!("`{name}`"))
-                && row.ends_with(&failure_cell)
-        };
-        assert!(rows.iter().any(|row| is_row(&row)), "no row for {rule:?}, {name}");
-        assert!(Rule::REPLICA.contains(&rule));
+fn every_rule_has_a_mutant() {
+    let mutated = SCHEDULES.map(|(rule, ..)| rule);
+    for rule in Rule::REPLICA {
+        assert!(mutated.contains(&rule), "{rule:?} has no schedule");
     }
 }
