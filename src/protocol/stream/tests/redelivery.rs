@@ -1,6 +1,6 @@
 //! Tests for the place of a redelivered message in the dispatch order.
 use super::harness::*;
-use crate::message::envelope::GroupHash;
+use crate::message::envelope::{GroupHash, StoredMessage};
 use crate::op::{Purpose, ReleaseOutcome, SettleAction};
 use crate::stream::*;
 
