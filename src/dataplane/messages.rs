@@ -8,7 +8,7 @@ use tertulia_base::limits;
 use tertulia_broker::{self as broker, Source};
 use tertulia_dto::convert::{FromBroker, IntoBroker};
 use tertulia_dto::messages::send_result;
-use tertulia_dto::problem::Problem;
+use tertulia_dto::problem::{Problem, batch_problem};
 use tertulia_dto::problem_names::name_objects;
 use tertulia_httpd::in_flight::SlotHandle;
 use tertulia_request::auth::Auth;
@@ -16,12 +16,10 @@ use tertulia_request::body::{JsonBody, JsonResponse};
 use tertulia_request::params::{Cursor, IdempotencyKey, Limit, Path, Query, QueueSegment};
 use tertulia_request::trace::with_traceparent;
 use tertulia_types::browse::{MessageInclude, MessagePage, MessageState, PurgeResult};
-use tertulia_types::codes;
 use tertulia_types::messages::{
     Durability, ReceiveRequest, ReceiveResponse, ReceivedMessage, SendRequest, SendResponse,
     SendResult,
 };
-use tertulia_types::problem::FieldError;
 use tertulia_types::settlements::{SettlementRequest, SettlementResponse};
 
 /// The typical size in a response of a message's metadata, plus the result of one settlement.
@@ -188,22 +186,6 @@ pub(crate) fn send_response(
     }
     let problems: Vec<Problem> = outcomes.into_iter().filter_map(|(_, problem)| problem).collect();
     Err(batch_problem(problems, |index| format!("messages[{index}]")))
-}
-
-/// Returns the problem for a batch in which no item succeeded. If any item has an unknown outcome,
-/// its problem is used for the whole batch. Otherwise the first item's problem is used.
-pub(super) fn batch_problem(problems: Vec<Problem>, field: impl Fn(usize) -> String) -> Problem {
-    let errors = problems.iter().enumerate().map(|(index, problem)| FieldError {
-        field: field(index),
-        message: problem.body.detail.clone(),
-        code: problem.body.code.clone(),
-    });
-    let errors = errors.collect();
-    let unknown =
-        problems.iter().find(|problem| problem.body.outcome.as_deref() == Some("unknown"));
-    let primary = unknown.or(problems.first()).cloned();
-    let primary = primary.unwrap_or_else(|| Problem::new(codes::INTERNAL, "internal error"));
-    primary.with_errors(errors)
 }
 
 #[cfg(test)]

@@ -1,9 +1,8 @@
 //! Settling leases: acknowledge, extend, release.
 
-use super::messages::batch_problem;
 use poem_openapi::OpenApi;
 use tertulia_broker::{Action, Broker, Caller, ExtendedLease, SettleStatus, Settlement, Source};
-use tertulia_dto::problem::Problem;
+use tertulia_dto::problem::{Problem, batch_problem};
 use tertulia_dto::problem_names::name_objects;
 use tertulia_dto::settlements::{
     ReceiptPosition, lease_view, parse_items, release_settlement, settlement_result,

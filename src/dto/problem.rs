@@ -349,6 +349,22 @@ pub fn from_head_error(error: HeadError) -> Problem {
     }
 }
 
+/// Returns the problem for a batch in which no item succeeded. If any item has an unknown outcome,
+/// its problem is used for the whole batch. Otherwise the first item's problem is used.
+pub fn batch_problem(problems: Vec<Problem>, field: impl Fn(usize) -> String) -> Problem {
+    let errors = problems.iter().enumerate().map(|(index, problem)| FieldError {
+        field: field(index),
+        message: problem.body.detail.clone(),
+        code: problem.body.code.clone(),
+    });
+    let errors = errors.collect();
+    let unknown =
+        problems.iter().find(|problem| problem.body.outcome.as_deref() == Some("unknown"));
+    let primary = unknown.or(problems.first()).cloned();
+    let primary = primary.unwrap_or_else(|| Problem::new(codes::INTERNAL, "internal error"));
+    primary.with_errors(errors)
+}
+
 /// Returns the problem for a request that has no credentials.
 pub fn no_credentials() -> Problem {
     let detail = "authentication is required; use HTTP Basic, or send a session token or API key as a Bearer token";

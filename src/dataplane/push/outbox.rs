@@ -2,7 +2,6 @@
 //! and meanwhile its session must still receive acknowledgments and notice a shutdown.
 
 use super::metered::{self, Incoming, MeteredStream};
-use super::socket::CloseReason;
 use bytes::Bytes;
 use futures_util::SinkExt as _;
 use std::collections::VecDeque;
@@ -16,9 +15,9 @@ use tertulia_base::memory::Reservation;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 use tokio_tungstenite::WebSocketStream;
-use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::protocol::frame::Frame;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
+use tokio_tungstenite::tungstenite::{self, Message};
 
 /// A queue of outgoing frames. The session bounds its length.
 #[derive(Default)]
@@ -72,7 +71,7 @@ impl Outbox {
         &mut self,
         socket: &mut WebSocketStream<MeteredStream<S>>,
         can_read: bool,
-    ) -> Result<Progress, CloseReason> {
+    ) -> Result<Progress, tungstenite::Error> {
         poll_fn(|cx| {
             if let Some(since) = self.pending_since
                 && let Poll::Ready(result) = self.poll_flush(socket, cx)
@@ -92,7 +91,7 @@ impl Outbox {
     pub(super) async fn flush<S: AsyncRead + AsyncWrite + Unpin>(
         &mut self,
         socket: &mut WebSocketStream<MeteredStream<S>>,
-    ) -> Result<(), CloseReason> {
+    ) -> Result<(), tungstenite::Error> {
         poll_fn(|cx| self.poll_flush(socket, cx)).await
     }
 
@@ -100,16 +99,16 @@ impl Outbox {
         &mut self,
         socket: &mut WebSocketStream<MeteredStream<S>>,
         cx: &mut Context<'_>,
-    ) -> Poll<Result<(), CloseReason>> {
+    ) -> Poll<Result<(), tungstenite::Error>> {
         loop {
-            ready!(socket.poll_ready_unpin(cx)).map_err(|_| CloseReason::Failed)?;
+            ready!(socket.poll_ready_unpin(cx))?;
             let Some((frame, _memory)) = self.frames.pop_front() else {
-                ready!(socket.poll_flush_unpin(cx)).map_err(|_| CloseReason::Failed)?;
+                ready!(socket.poll_flush_unpin(cx))?;
                 self.pending_since = None;
                 self.pending_bytes = 0;
                 return Poll::Ready(Ok(()));
             };
-            socket.start_send_unpin(frame).map_err(|_| CloseReason::Failed)?;
+            socket.start_send_unpin(frame)?;
         }
     }
 }

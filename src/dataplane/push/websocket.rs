@@ -245,9 +245,10 @@ impl WebSocketSession {
                         self.deliver(result)?;
                     }
                 }
-                progress = self.outbox.exchange(&mut self.socket, can_read) => match progress? {
-                    Progress::Flushed(elapsed) => self.resume_after_flush(elapsed),
-                    Progress::Received(read) => self.handle_incoming(read).await?,
+                progress = self.outbox.exchange(&mut self.socket, can_read) => match progress {
+                    Ok(Progress::Flushed(elapsed)) => self.resume_after_flush(elapsed),
+                    Ok(Progress::Received(read)) => self.handle_incoming(read).await?,
+                    Err(_) => return Err(CloseReason::Failed),
                 },
             }
         }

@@ -1,6 +1,6 @@
 //! The OpenAPI document of the legacy routes, generated from the route table.
 
-use super::schemas;
+use super::schemas::{self, request_name};
 use crate::spec;
 use crate::spec::assemble::{info, map, to_value};
 use serde_json::json;
@@ -112,11 +112,6 @@ fn request_body(op: &MomOperation) -> Value {
             ]),
         ),
     ])
-}
-
-pub(super) fn request_name(op: &MomOperation) -> String {
-    let (first, rest) = op.name.split_at(1);
-    format!("{}{rest}Request", first.to_uppercase())
 }
 
 fn request_example(op: &MomOperation) -> serde_json::Map<String, serde_json::Value> {

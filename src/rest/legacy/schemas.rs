@@ -1,12 +1,11 @@
 //! The schemas of the legacy OpenAPI document.
 
 use super::bindings::EXCHANGE_PREFIX;
-use super::document::request_name;
 use crate::spec::assemble::to_value;
 use serde_json::{Value as Json, json};
 use serde_yaml_ng::{Mapping, Value};
 use tertulia_base::names::NAME_PATTERN;
-use tertulia_request::legacy::{MOM_OPERATIONS, Parameter};
+use tertulia_request::legacy::{MOM_OPERATIONS, MomOperation, Parameter};
 
 /// Returns all schemas, keyed by name.
 pub fn schemas() -> Value {
@@ -122,4 +121,10 @@ fn request_schemas() -> Vec<(String, Json)> {
         (request_name(op), schema)
     };
     ops.map(request).collect()
+}
+
+/// Returns the name of the schema of an operation's request body.
+pub(super) fn request_name(op: &MomOperation) -> String {
+    let (first, rest) = op.name.split_at(1);
+    format!("{}{rest}Request", first.to_uppercase())
 }

@@ -4,7 +4,6 @@
 
 use super::examples;
 use super::links;
-use super::{TITLE, VERSION};
 use crate::resources::RESOURCES;
 use poem_openapi::OpenApiService;
 use poem_openapi::registry::Registry;
@@ -19,6 +18,11 @@ use tertulia_protocol::settings::Kind;
 use tertulia_request::operations::{AccessRule, OPERATIONS, Operation, TAGS};
 use tertulia_types::codes::{self, Code};
 use tertulia_types::problem::Problem;
+
+/// The title of the OpenAPI document.
+const TITLE: &str = "Tertulia";
+/// The version of the OpenAPI document, which is the crate version.
+const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 const INTRODUCTION: &str = "A leaderless replicated message broker. You can send any request \
     to any node.\n\nTo try the API from this page, call `register_user`. Then select **Authorize** \

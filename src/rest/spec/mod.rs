@@ -12,11 +12,6 @@ use serde_yaml_ng::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
-/// The title of the OpenAPI document.
-pub const TITLE: &str = "Tertulia";
-/// The version of the OpenAPI document, which is the crate version.
-pub const VERSION: &str = env!("CARGO_PKG_VERSION");
-
 static DOCUMENT: LazyLock<Value> = LazyLock::new(assemble::document);
 static QUERY_PARAMETERS: LazyLock<BTreeMap<&'static str, BTreeSet<String>>> =
     LazyLock::new(collect_query_parameters);
