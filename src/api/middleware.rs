@@ -230,7 +230,7 @@ impl ApiEndpoint {
         let slot = self.app.slots.acquire(request, account.as_ref())?;
         ctx.deadline.set(OPERATION_TIMEOUT);
         let future = (self.handlers)(std::mem::take(request), route);
-        Ok(RunningHandler::new((future, slot, body), ctx))
+        Ok(RunningHandler::new(future, slot, body, ctx))
     }
 }
 

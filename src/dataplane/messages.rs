@@ -54,7 +54,7 @@ impl MessageRoutes {
         let queue = queue.0.0.as_str();
         let key = key.0.as_deref();
         let results = broker.messages.send(caller, queue, messages, durability, key).await?;
-        send_response(results, ("queue", queue)).map(JsonResponse::created)
+        send_response(results, "queue", queue).map(JsonResponse::created)
     }
 
     /// Browse messages
@@ -166,11 +166,12 @@ fn receive_response(
 }
 
 /// Builds the response to a batch send, with one result per message. If no message was stored,
-/// returns a problem that lists every failure instead. `target` is the kind and name of the queue
-/// or topic.
+/// returns a problem that lists every failure instead. `kind` and `name` identify the queue or topic
+/// in error messages.
 pub(crate) fn send_response(
     results: Vec<broker::SendResult>,
-    target: (&str, &str),
+    kind: &str,
+    name: &str,
 ) -> Result<SendResponse, Problem> {
     let outcomes = results.into_iter().enumerate();
     let outcomes: Vec<_> = outcomes.map(|(i, result)| send_result(i, result.status)).collect();
@@ -178,7 +179,7 @@ pub(crate) fn send_response(
     if failed_count < outcomes.len() || outcomes.is_empty() {
         let failed_count = i32::try_from(failed_count).unwrap_or(i32::MAX);
         let with_names = |(result, problem): (SendResult, Option<Problem>)| SendResult {
-            detail: problem.map(|problem| name_objects(&problem.body.detail, &[target])),
+            detail: problem.map(|problem| name_objects(&problem.body.detail, &[(kind, name)])),
             ..result
         };
         let results = outcomes.into_iter().map(with_names).collect();
@@ -194,8 +195,6 @@ mod tests {
     use super::*;
     use tertulia_broker::SendStatus;
     use tertulia_broker::error::BrokerError;
-
-    const QUEUE: (&str, &str) = ("queue", "orders");
 
     fn result(status: SendStatus) -> broker::SendResult {
         broker::SendResult { status }
@@ -214,7 +213,7 @@ mod tests {
             replicas: 1,
             is_duplicate: false,
         });
-        let response = send_response(vec![failed(), stored], QUEUE).unwrap();
+        let response = send_response(vec![failed(), stored], "queue", "orders").unwrap();
         assert_eq!(response.failed_count, 1);
         assert_eq!(response.results[0].code.as_deref(), Some("draining"));
         assert_eq!((response.results[1].index, response.results[1].status.as_str()), (1, "stored"));
@@ -222,18 +221,18 @@ mod tests {
 
     #[test]
     fn batch_with_no_stored_message_fails() {
-        let problem = send_response(vec![failed(), failed()], QUEUE).unwrap_err();
+        let problem = send_response(vec![failed(), failed()], "queue", "orders").unwrap_err();
         assert_eq!((problem.body.status, problem.body.code.as_str()), (409, "draining"));
         assert_eq!(problem.body.errors.unwrap()[1].field, "messages[1]");
         let mismatch =
             || result(SendStatus::Failed(BrokerError::IdempotencyMismatch { key: None }));
-        let problem = send_response(vec![mismatch(), mismatch()], QUEUE).unwrap_err();
+        let problem = send_response(vec![mismatch(), mismatch()], "queue", "orders").unwrap_err();
         assert_eq!(
             (problem.body.status, problem.body.code.as_str()),
             (422, "idempotency-mismatch")
         );
         let unknown = result(SendStatus::Unknown("late".into()));
-        let problem = send_response(vec![failed(), unknown], QUEUE).unwrap_err();
+        let problem = send_response(vec![failed(), unknown], "queue", "orders").unwrap_err();
         assert_eq!((problem.body.status, problem.body.outcome.as_deref()), (503, Some("unknown")));
     }
 }

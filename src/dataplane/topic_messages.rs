@@ -37,7 +37,7 @@ pub(crate) fn publish_response(
 ) -> Result<PublishResponse, Problem> {
     let matched = outcomes.iter().map(|outcome| outcome.matched).collect();
     let results = outcomes.into_iter().map(|outcome| outcome.result).collect();
-    Ok(with_matches(send_response(results, ("topic", topic))?, matched))
+    Ok(with_matches(send_response(results, "topic", topic)?, matched))
 }
 
 fn source<'a>(topic: &'a Path<TopicSegment>, name: &'a Path<SubscriptionSegment>) -> Source<'a> {

@@ -24,23 +24,31 @@ const CANCEL_ON_DISCONNECT: [&str; 2] = ["receive_messages", "receive_subscripti
 /// completes, it continues in a new task. This is rare, so most requests avoid the cost of
 /// spawning.
 pub struct RunningHandler<'a> {
-    /// The handler's future, with the request slot and body reservation that it holds until it
-    /// completes.
-    work: Option<(HandlerFuture, SlotGuard, Option<Reservation>)>,
+    /// `None` once the handler has completed or panicked.
+    work: Option<Work>,
     /// Spawns the handler if it is dropped early. `None` means that it is canceled instead.
     spawn_on_drop: Option<&'a dyn Spawn>,
     audit: Arc<AuditTrail>,
 }
 
+/// A handler's future, with the request slot and body reservation that it holds until it completes.
+struct Work {
+    future: HandlerFuture,
+    slot: SlotGuard,
+    body: Option<Reservation>,
+}
+
 impl<'a> RunningHandler<'a> {
     pub fn new(
-        work: (HandlerFuture, SlotGuard, Option<Reservation>),
+        future: HandlerFuture,
+        slot: SlotGuard,
+        body: Option<Reservation>,
         ctx: &'a RequestContext,
     ) -> Self {
         let is_cancelable = ctx.operation.is_some_and(|op| CANCEL_ON_DISCONNECT.contains(&op.id))
             || ctx.aws_action().is_some_and(|action| action.is_receive);
         Self {
-            work: Some(work),
+            work: Some(Work { future, slot, body }),
             spawn_on_drop: (ctx.is_write() && !is_cancelable).then_some(&*ctx.app.spawn),
             audit: Arc::clone(&ctx.audit),
         }
@@ -53,7 +61,7 @@ impl Future for RunningHandler<'_> {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         // Take the future out while polling, so that a handler that panics is never polled again.
         let Some(mut work) = self.work.take() else { return Poll::Pending };
-        let poll = work.0.as_mut().poll(cx);
+        let poll = work.future.as_mut().poll(cx);
         self.work = poll.is_pending().then_some(work);
         poll
     }
@@ -61,7 +69,9 @@ impl Future for RunningHandler<'_> {
 
 impl Drop for RunningHandler<'_> {
     fn drop(&mut self) {
-        if let Some((spawn, (future, slot, body))) = self.spawn_on_drop.zip(self.work.take()) {
+        if let Some(spawn) = self.spawn_on_drop
+            && let Some(Work { future, slot, body }) = self.work.take()
+        {
             // The audit record waits for the handler. If that panics or the node stops first, the
             // outcome remains unknown.
             let trail = Arc::clone(&self.audit);

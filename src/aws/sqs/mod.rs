@@ -150,7 +150,7 @@ pub async fn start_handler<'a>(
         let result = dispatch::dispatch(&call, input).await;
         Ok(result.unwrap_or_else(|error| reject(&error, &context)))
     });
-    Ok(RunningHandler::new((handler, slot, Some(body_memory)), ctx))
+    Ok(RunningHandler::new(handler, slot, Some(body_memory), ctx))
 }
 
 /// Returns the caller who signed the request and its `body`. The key is looked up again, because it

@@ -165,14 +165,21 @@ mod tests {
 
     const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
-    /// Returns a client, the server side of its connection, and the server's memory budget.
-    async fn connect() -> (WebSocketStream<DuplexStream>, MeteredStream<DuplexStream>, Memory) {
+    struct Connection {
+        client: WebSocketStream<DuplexStream>,
+        /// The server's side of the connection.
+        stream: MeteredStream<DuplexStream>,
+        /// The server's memory budget.
+        memory: Memory,
+    }
+
+    async fn connect() -> Connection {
         let (client_io, server_io) = duplex(MESSAGE_BYTES_MAX);
         let memory = Memory::default();
         let client = WebSocketStream::from_raw_socket(client_io, Role::Client, None).await;
         let account = memory.anonymous_account([192, 0, 2, 1].into());
         let reservation = reserve(&account).unwrap();
-        (client, MeteredStream::new(server_io, account, reservation), memory)
+        Connection { client, stream: MeteredStream::new(server_io, account, reservation), memory }
     }
 
     fn large_message() -> Message {
@@ -181,7 +188,7 @@ mod tests {
 
     #[tokio::test]
     async fn large_message_is_rejected_before_authentication() {
-        let (mut client, stream, _) = connect().await;
+        let Connection { mut client, stream, .. } = connect().await;
         client.send(large_message()).await.unwrap();
         let result = next(&mut stream.into_anonymous_socket().await).await;
         assert!(matches!(result, Some(Err(tungstenite::Error::Capacity(_)))));
@@ -189,7 +196,7 @@ mod tests {
 
     #[tokio::test]
     async fn large_message_right_after_hello_arrives_intact() {
-        let (mut client, stream, _) = connect().await;
+        let Connection { mut client, stream, .. } = connect().await;
         client.send(Message::text("hello")).await.unwrap();
         client.send(large_message()).await.unwrap();
         drop(client);
@@ -201,7 +208,7 @@ mod tests {
 
     #[tokio::test]
     async fn ping_between_fragments_does_not_affect_accounting() {
-        let (mut client, stream, memory) = connect().await;
+        let Connection { mut client, stream, memory } = connect().await;
         let mut socket = stream.into_authenticated_socket(MESSAGE_BYTES_MAX).await;
         for (opcode, is_final) in [(Data::Text, false), (Data::Continue, true)] {
             let fragment =
@@ -229,7 +236,7 @@ mod tests {
 
     #[tokio::test]
     async fn fragmented_text_arrives_intact() {
-        let (mut client, stream, _) = connect().await;
+        let Connection { mut client, stream, .. } = connect().await;
         // Fragment boundaries fall inside these multi-byte characters.
         let text = Message::text("€".repeat(limits::RESPONSE_CHUNK_BYTES));
         let mut outbox = Outbox::default();
@@ -240,7 +247,7 @@ mod tests {
 
     #[tokio::test]
     async fn frames_are_received_while_client_is_not_reading() {
-        let (mut client, stream, _) = connect().await;
+        let Connection { mut client, stream, .. } = connect().await;
         let mut socket = stream.into_authenticated_socket(MESSAGE_BYTES_MAX).await;
         let mut outbox = Outbox::default();
         outbox.push(Message::text("x".repeat(2 * MESSAGE_BYTES_MAX)), None);

@@ -59,7 +59,7 @@ pub(super) async fn execute(
             let result =
                 broker.messages.send(caller, &frame.queue, messages, Durability::Quorum, key).await;
             let result = result.inspect_err(|it| log_denial("send", ("queue", &frame.queue), it));
-            send_response(result.map_err(to_frame_problem)?, ("queue", &frame.queue))
+            send_response(result.map_err(to_frame_problem)?, "queue", &frame.queue)
                 .map(FrameResult::Sent)
                 .map_err(|problem| problem.with_name("queue", &frame.queue))
         }

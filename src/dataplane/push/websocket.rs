@@ -144,7 +144,12 @@ impl PendingUpgrade {
     }
 }
 
-type PullResult = (u32, Consumer, Result<ReceivedMessage, StopReason>);
+/// A consumer that has finished waiting for a message.
+struct PullResult {
+    id: u32,
+    consumer: Consumer,
+    result: Result<ReceivedMessage, StopReason>,
+}
 
 /// The state of an authenticated WebSocket connection.
 struct WebSocketSession {
@@ -173,7 +178,7 @@ struct WebSocketSession {
 fn pull(id: u32, mut consumer: Consumer) -> BoxFuture<'static, PullResult> {
     Box::pin(async move {
         let result = consumer.next().await;
-        (id, consumer, result)
+        PullResult { id, consumer, result }
     })
 }
 
@@ -200,7 +205,7 @@ impl WebSocketSession {
         for handle in self.consumers.values() {
             handle.cancel();
         }
-        while let Some((_, consumer, result)) = self.pulls.next().await {
+        while let Some(PullResult { consumer, result, .. }) = self.pulls.next().await {
             if let Ok(message) = result {
                 consumer.withdraw(&message);
             }
@@ -291,7 +296,8 @@ impl WebSocketSession {
         self.pulls.extend(consumers.map(|(id, consumer)| pull(id, consumer)));
     }
 
-    fn deliver(&mut self, (id, consumer, result): PullResult) -> Result<(), CloseReason> {
+    fn deliver(&mut self, pulled: PullResult) -> Result<(), CloseReason> {
+        let PullResult { id, consumer, result } = pulled;
         match result {
             Ok(mut message) => {
                 let memory = message.memory.take();
@@ -363,7 +369,7 @@ impl WebSocketSession {
             }
             Ok(op) => match self.slot_handle.acquire_another(self.caller.user) {
                 Ok(permit) => {
-                    self.spawn_operation(reference, (op, bytes), (reservation, permit));
+                    self.spawn_operation(reference, op, bytes, reservation, permit);
                     return;
                 }
                 Err(error @ TooManyRequests) => Err(from_error(&error.into())),
@@ -381,8 +387,10 @@ impl WebSocketSession {
     fn spawn_operation(
         &mut self,
         reference: Option<Reference>,
-        (op, frame_bytes): (Op, usize),
-        permits: (Reservation, SlotPermit),
+        op: Op,
+        frame_bytes: usize,
+        reservation: Reservation,
+        permit: SlotPermit,
     ) {
         let broker = self.context.app.broker.clone();
         let caller = self.caller.clone();
@@ -398,7 +406,8 @@ impl WebSocketSession {
             }
             let outcome = execute(&broker, &caller, op).await;
             let _ = result_tx.send(outcome);
-            drop(permits);
+            drop(reservation);
+            drop(permit);
         });
         let context = self.context.clone();
         self.operations.push(weight, async move {

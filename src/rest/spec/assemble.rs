@@ -178,13 +178,16 @@ fn operation(op: &Operation, mut generated: Value) -> Value {
         match examples::request_variants(op.id) {
             [] => media["example"] = parse_json(example),
             extra => {
-                let variants = [("plain", "Minimal example", example)]
-                    .into_iter()
-                    .chain(extra.iter().copied());
-                let to_entry = |(name, description, text): (&str, &str, &str)| {
+                let plain =
+                    examples::Variant { name: "plain", summary: "Minimal example", json: example };
+                let variants = std::iter::once(&plain).chain(extra);
+                let to_entry = |variant: &examples::Variant| {
                     (
-                        name.into(),
-                        map([("summary", description.into()), ("value", parse_json(text))]),
+                        variant.name.into(),
+                        map([
+                            ("summary", variant.summary.into()),
+                            ("value", parse_json(variant.json)),
+                        ]),
                     )
                 };
                 media["examples"] = Value::Mapping(variants.map(to_entry).collect());

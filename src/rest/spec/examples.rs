@@ -76,32 +76,42 @@ pub fn request(operation: &str) -> Option<&'static str> {
     })
 }
 
-/// Returns additional example request bodies for an operation id, each as a name, a summary and the
-/// JSON text.
-pub fn request_variants(operation: &str) -> &'static [(&'static str, &'static str, &'static str)] {
+/// One of several example request bodies for an operation.
+pub struct Variant {
+    pub name: &'static str,
+    pub summary: &'static str,
+    pub json: &'static str,
+}
+
+/// Returns additional example request bodies for an operation id.
+pub fn request_variants(operation: &str) -> &'static [Variant] {
     match operation {
         "send_messages" | "publish_messages" => &[
-            (
-                "delay",
-                "Delayed by one minute",
-                r#"{"messages": [{"body": "later", "delay_seconds": 60}]}"#,
-            ),
-            (
-                "key",
-                "Deduplicated by id",
-                r#"{"messages": [{"body": "once", "dedup_id": "order-17"}]}"#,
-            ),
-            (
-                "group",
-                "Ordered within a group",
-                r#"{"messages": [{"body": "first", "group_id": "table-4"}]}"#,
-            ),
-            (
-                "priority",
-                "Delivered ahead of the backlog",
-                r#"{"messages": [{"body": "urgent", "priority": 9}]}"#,
-            ),
-            ("bytes", "Binary body", r#"{"messages": [{"body_base64": "AAEC"}]}"#),
+            Variant {
+                name: "delay",
+                summary: "Delayed by one minute",
+                json: r#"{"messages": [{"body": "later", "delay_seconds": 60}]}"#,
+            },
+            Variant {
+                name: "key",
+                summary: "Deduplicated by id",
+                json: r#"{"messages": [{"body": "once", "dedup_id": "order-17"}]}"#,
+            },
+            Variant {
+                name: "group",
+                summary: "Ordered within a group",
+                json: r#"{"messages": [{"body": "first", "group_id": "table-4"}]}"#,
+            },
+            Variant {
+                name: "priority",
+                summary: "Delivered ahead of the backlog",
+                json: r#"{"messages": [{"body": "urgent", "priority": 9}]}"#,
+            },
+            Variant {
+                name: "bytes",
+                summary: "Binary body",
+                json: r#"{"messages": [{"body_base64": "AAEC"}]}"#,
+            },
         ],
         _ => &[],
     }
