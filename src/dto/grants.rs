@@ -24,8 +24,8 @@ pub fn sorted_permissions(permissions: BTreeSet<record::Permission>) -> Vec<Open
 impl IntoBroker<record::Kind> for GrantKind {
     fn into_broker(self) -> record::Kind {
         match self {
-            GrantKind::Queue => record::Kind::Queue,
-            GrantKind::Topic => record::Kind::Topic,
+            Self::Queue => record::Kind::Queue,
+            Self::Topic => record::Kind::Topic,
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Validation and conversions for queues.
 
-use crate::convert::IntoBroker;
+use crate::convert::{IntoBroker, same_variants};
 use crate::grants::sorted_permissions;
 use crate::settings::{self, SettingsVisitor};
 use crate::validate::{Bound, Constraint, Validate, Violations, bound};
@@ -9,7 +9,7 @@ use tertulia_base::limits::TAGS_MAX;
 use tertulia_broker::{self as broker, Broker, Caller, Entry, QueueChange};
 use tertulia_protocol::record::{self, Kind, Queue};
 use tertulia_protocol::settings::Change as _;
-use tertulia_types::queues::{LinkView, QueueConfig, QueueView, TagChange};
+use tertulia_types::queues::{DeletionMode, LinkView, QueueConfig, QueueView, TagChange};
 use tertulia_types::scalars::Time;
 
 impl Validate for QueueConfig {
@@ -38,6 +38,17 @@ impl Validate for TagChange {
         violations.check_count::<Self>("remove", self.remove.as_ref().map_or(0, Vec::len));
     }
 }
+
+impl IntoBroker<broker::TagChange> for TagChange {
+    fn into_broker(self) -> broker::TagChange {
+        broker::TagChange {
+            set: self.set.unwrap_or_default(),
+            remove: self.remove.unwrap_or_default(),
+        }
+    }
+}
+
+same_variants!(DeletionMode, broker::MessagePolicy, [Discard, Drain, IfEmpty]);
 
 /// Builds the view of a queue for `caller`, without statistics.
 pub fn queue_view(broker: &Broker, caller: &Caller, entry: Entry<Queue>) -> QueueView {

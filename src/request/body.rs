@@ -107,6 +107,11 @@ impl<T> JsonResponse<T> {
         Self { status: StatusCode::CREATED, ..Self::ok(value) }
     }
 
+    /// Creates the response to a `PUT`: 201 if it created the resource, and otherwise 200.
+    pub fn put(is_created: bool, value: T) -> Self {
+        if is_created { Self::created(value) } else { Self::ok(value) }
+    }
+
     /// Creates a 202 response.
     pub fn accepted(value: T) -> Self {
         Self { status: StatusCode::ACCEPTED, ..Self::ok(value) }
@@ -118,9 +123,9 @@ impl<T> JsonResponse<T> {
         Self { payload_bytes, _memory: memory, ..Self::ok(value) }
     }
 
-    /// Sets the `ETag` header.
-    pub fn etag(mut self, etag: &str) -> Self {
-        self.etag = Some(format!("\"{etag}\""));
+    /// Sets the `ETag` header to the field of the body that `field` selects.
+    pub fn etag(mut self, field: fn(&T) -> &str) -> Self {
+        self.etag = Some(format!("\"{}\"", field(&self.value)));
         self
     }
 }
@@ -293,7 +298,7 @@ mod tests {
             vec![message(broker::Body::Text("é".into()), Some("r")), message(bytes, None)];
         let messages = messages.into_iter().map(ReceivedMessage::from_broker).collect();
         let mut response = JsonResponse::ok(ReceiveResponse { messages, settlements: None })
-            .etag("abc")
+            .etag(|_| "abc")
             .into_response();
         assert_eq!((response.status(), response.content_type()), (StatusCode::OK, Some(JSON)));
         assert_eq!(response.header("etag"), Some("\"abc\""));

@@ -34,6 +34,7 @@ impl From<String> for BatchItem<String> {
 
 impl BatchItem<String> {
     /// Returns the item if it is a string.
+    #[inline]
     pub fn into_string(self) -> Option<String> {
         match self.0 {
             Shallow::Value(Value::String(text)) => Some(text),

@@ -1,11 +1,10 @@
 //! Creating, listing, getting, updating and deleting queues.
 
 use poem_openapi::OpenApi;
-use tertulia_broker::{DeletionOutcome, Entry, MessagePolicy};
+use tertulia_broker::DeletionOutcome;
 use tertulia_dto::convert::{FromBroker, IntoBroker, to_page};
 use tertulia_dto::problem::Problem;
 use tertulia_dto::queues::queue_view;
-use tertulia_protocol::record::Queue;
 use tertulia_request::auth::Auth;
 use tertulia_request::body::{EmptyResponse, JsonBody, JsonResponse};
 use tertulia_request::params::{Cursor, IfMatch, Limit, Owner, Path, Prefix, Query, QueueSegment};
@@ -31,11 +30,8 @@ impl QueueRoutes {
         let broker = &auth.app.broker;
         let (created, entry) =
             broker.objects.put_queue(&auth.caller, &queue.0.0, body.0.into_broker()).await?;
-        Ok(queue_response(
-            if created { JsonResponse::created } else { JsonResponse::ok },
-            &auth,
-            entry,
-        ))
+        let view = queue_view(broker, &auth.caller, entry);
+        Ok(JsonResponse::put(created, view).etag(|view| &view.etag))
     }
 
     /// List queues
@@ -92,8 +88,7 @@ impl QueueRoutes {
         let blocked = broker.messages.blocked_links(entry.record.generation).await.pop();
         let status_detail = blocked.map(|it| it.reason);
         let view = QueueView { stats, status_detail, ..queue_view(broker, &auth.caller, entry) };
-        let etag = view.etag.clone();
-        Ok(JsonResponse::ok(view).etag(&etag))
+        Ok(JsonResponse::ok(view).etag(|view| &view.etag))
     }
 
     /// Update a queue
@@ -113,7 +108,8 @@ impl QueueRoutes {
         let change = body.0.into_broker();
         let entry =
             broker.objects.update_queue(&auth.caller, name, change, if_match.etag()).await?;
-        Ok(queue_response(JsonResponse::ok, &auth, entry))
+        let view = queue_view(broker, &auth.caller, entry);
+        Ok(JsonResponse::ok(view).etag(|view| &view.etag))
     }
 
     /// Set and remove a queue's tags
@@ -128,14 +124,13 @@ impl QueueRoutes {
         if_match: IfMatch,
         body: JsonBody<TagChange>,
     ) -> Result<JsonResponse<QueueView>, Problem> {
-        let objects = &auth.app.broker.objects;
+        let broker = &auth.app.broker;
         let name = &queue.0.0;
-        let change = tertulia_broker::TagChange {
-            set: body.0.set.unwrap_or_default(),
-            remove: body.0.remove.unwrap_or_default(),
-        };
-        let entry = objects.update_queue_tags(&auth.caller, name, change, if_match.etag()).await?;
-        Ok(queue_response(JsonResponse::ok, &auth, entry))
+        let change = body.0.into_broker();
+        let entry =
+            broker.objects.update_queue_tags(&auth.caller, name, change, if_match.etag()).await?;
+        let view = queue_view(broker, &auth.caller, entry);
+        Ok(JsonResponse::ok(view).etag(|view| &view.etag))
     }
 
     /// Delete a queue
@@ -151,11 +146,7 @@ impl QueueRoutes {
         #[oai(name = "If-Match")]
         if_match: IfMatch,
     ) -> Result<EmptyResponse, Problem> {
-        let policy = match messages.0.unwrap_or(DeletionMode::Discard) {
-            DeletionMode::Discard => MessagePolicy::Discard,
-            DeletionMode::Drain => MessagePolicy::Drain,
-            DeletionMode::IfEmpty => MessagePolicy::IfEmpty,
-        };
+        let policy = messages.0.unwrap_or(DeletionMode::Discard).into_broker();
         let broker = &auth.app.broker;
         let name = &queue.0.0;
         match broker.objects.delete_queue(&auth.caller, name, policy, if_match.etag()).await? {
@@ -163,15 +154,4 @@ impl QueueRoutes {
             DeletionOutcome::Draining => Ok(EmptyResponse::accepted()),
         }
     }
-}
-
-/// Builds the response for a queue, with its `ETag` header.
-fn queue_response(
-    respond: fn(QueueView) -> JsonResponse<QueueView>,
-    auth: &Auth,
-    entry: Entry<Queue>,
-) -> JsonResponse<QueueView> {
-    let view = queue_view(&auth.app.broker, &auth.caller, entry);
-    let etag = view.etag.clone();
-    respond(view).etag(&etag)
 }

@@ -1,7 +1,7 @@
 //! Recurring schedules on queues and topics.
 
 use poem_openapi::OpenApi;
-use tertulia_broker::messages::schedules::{ParentName, ScheduleInfo};
+use tertulia_broker::messages::schedules::ParentName;
 use tertulia_dto::convert::{FromBroker, IntoBroker};
 use tertulia_dto::problem::Problem;
 use tertulia_request::auth::Auth;
@@ -203,7 +203,7 @@ async fn put(auth: &Auth, names: Names<'_>, body: ScheduleConfig) -> Result<View
     let messages = &auth.app.broker.messages;
     let change = body.into_broker();
     let (is_created, info) = messages.put_schedule(&auth.caller, names, &change).await?;
-    Ok(with_etag(if is_created { JsonResponse::created } else { JsonResponse::ok }, info))
+    Ok(JsonResponse::put(is_created, ScheduleView::from_broker(info)).etag(|view| &view.etag))
 }
 
 async fn list(auth: &Auth, parent: ParentName<'_>) -> Result<JsonResponse<ScheduleList>, Problem> {
@@ -215,7 +215,7 @@ async fn list(auth: &Auth, parent: ParentName<'_>) -> Result<JsonResponse<Schedu
 
 async fn get(auth: &Auth, names: Names<'_>) -> Result<ViewResponse, Problem> {
     let info = auth.app.broker.messages.get_schedule(&auth.caller, names).await?;
-    Ok(with_etag(JsonResponse::ok, info))
+    Ok(JsonResponse::ok(ScheduleView::from_broker(info)).etag(|view| &view.etag))
 }
 
 async fn update(
@@ -227,7 +227,7 @@ async fn update(
     let messages = &auth.app.broker.messages;
     let change = body.into_broker();
     let info = messages.update_schedule(&auth.caller, names, &change, if_match).await?;
-    Ok(with_etag(JsonResponse::ok, info))
+    Ok(JsonResponse::ok(ScheduleView::from_broker(info)).etag(|view| &view.etag))
 }
 
 async fn delete(
@@ -237,10 +237,4 @@ async fn delete(
 ) -> Result<EmptyResponse, Problem> {
     auth.app.broker.messages.delete_schedule(&auth.caller, names, if_match).await?;
     Ok(EmptyResponse::no_content())
-}
-
-fn with_etag(respond: fn(ScheduleView) -> ViewResponse, info: ScheduleInfo) -> ViewResponse {
-    let view = ScheduleView::from_broker(info);
-    let etag = view.etag.clone();
-    respond(view).etag(&etag)
 }

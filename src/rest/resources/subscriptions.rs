@@ -65,13 +65,8 @@ impl SubscriptionRoutes {
             }
             _ => Problem::from(error),
         })?;
-        Ok(subscription_response(
-            if created { JsonResponse::created } else { JsonResponse::ok },
-            &auth,
-            topic,
-            entry,
-        )
-        .await)
+        let view = view_with_status(&auth, topic, entry).await;
+        Ok(JsonResponse::put(created, view).etag(|view| &view.etag))
     }
 
     /// List a topic's subscriptions
@@ -123,11 +118,8 @@ impl SubscriptionRoutes {
         let entry = broker.objects.get_subscription(&auth.caller, topic, name).await?;
         let stats =
             Some(QueueStats::from_broker(broker.messages.subscription_stats(&entry).await?));
-        let blocked = broker.messages.blocked_links(entry.value.topic).await;
-        let view = subscription_view(broker, &auth.caller, topic, entry, &blocked);
-        let view = SubscriptionView { stats, ..view };
-        let etag = view.etag.clone();
-        Ok(JsonResponse::ok(view).etag(&etag))
+        let view = SubscriptionView { stats, ..view_with_status(&auth, topic, entry).await };
+        Ok(JsonResponse::ok(view).etag(|view| &view.etag))
     }
 
     /// Update a subscription
@@ -157,7 +149,8 @@ impl SubscriptionRoutes {
             .objects
             .update_subscription(caller, topic, name, &change, if_match.etag())
             .await?;
-        Ok(subscription_response(JsonResponse::ok, &auth, topic, entry).await)
+        let view = view_with_status(&auth, topic, entry).await;
+        Ok(JsonResponse::ok(view).etag(|view| &view.etag))
     }
 
     /// Delete a subscription
@@ -185,15 +178,12 @@ impl SubscriptionRoutes {
     }
 }
 
-/// Builds the response for a subscription, with its `ETag` header.
-async fn subscription_response(
-    respond: fn(SubscriptionView) -> JsonResponse<SubscriptionView>,
+/// Describes a subscription, including whether it is blocked.
+async fn view_with_status(
     auth: &Auth,
     topic: &str,
     entry: Entry<Subscription>,
-) -> JsonResponse<SubscriptionView> {
+) -> SubscriptionView {
     let blocked = auth.app.broker.messages.blocked_links(entry.value.topic).await;
-    let view = subscription_view(&auth.app.broker, &auth.caller, topic, entry, &blocked);
-    let etag = view.etag.clone();
-    respond(view).etag(&etag)
+    subscription_view(&auth.app.broker, &auth.caller, topic, entry, &blocked)
 }

@@ -1,11 +1,9 @@
 //! Creating, listing, getting, updating and deleting topics, and managing their grants.
 
 use poem_openapi::OpenApi;
-use tertulia_broker::Entry;
 use tertulia_dto::convert::{FromBroker, IntoBroker, to_page};
 use tertulia_dto::problem::Problem;
 use tertulia_dto::topics::topic_view;
-use tertulia_protocol::record::Topic;
 use tertulia_request::auth::Auth;
 use tertulia_request::body::{EmptyResponse, JsonBody, JsonResponse};
 use tertulia_request::params::{
@@ -33,11 +31,8 @@ impl TopicRoutes {
         let broker = &auth.app.broker;
         let (created, entry) =
             broker.objects.put_topic(&auth.caller, &topic.0.0, body.0.into_broker()).await?;
-        Ok(topic_response(
-            if created { JsonResponse::created } else { JsonResponse::ok },
-            &auth,
-            entry,
-        ))
+        let view = topic_view(broker, &auth.caller, entry);
+        Ok(JsonResponse::put(created, view).etag(|view| &view.etag))
     }
 
     /// List topics
@@ -92,8 +87,7 @@ impl TopicRoutes {
         let entry = broker.objects.get_topic(&auth.caller, &topic.0.0).await?;
         let stats = Some(TopicStats::from_broker(broker.messages.topic_stats(&entry).await?));
         let view = TopicView { stats, ..topic_view(broker, &auth.caller, entry) };
-        let etag = view.etag.clone();
-        Ok(JsonResponse::ok(view).etag(&etag))
+        Ok(JsonResponse::ok(view).etag(|view| &view.etag))
     }
 
     /// Update a topic
@@ -113,7 +107,8 @@ impl TopicRoutes {
         let change = body.0.into_broker();
         let entry =
             broker.objects.update_topic(&auth.caller, name, change, if_match.etag()).await?;
-        Ok(topic_response(JsonResponse::ok, &auth, entry))
+        let view = topic_view(broker, &auth.caller, entry);
+        Ok(JsonResponse::ok(view).etag(|view| &view.etag))
     }
 
     /// Delete a topic
@@ -207,15 +202,4 @@ impl TopicGrantRoutes {
         broker.objects.delete_topic_grant(caller, &topic.0.0, &username.0.0).await?;
         Ok(EmptyResponse::no_content())
     }
-}
-
-/// Builds the response for a topic, with its `ETag` header.
-fn topic_response(
-    respond: fn(TopicView) -> JsonResponse<TopicView>,
-    auth: &Auth,
-    entry: Entry<Topic>,
-) -> JsonResponse<TopicView> {
-    let view = topic_view(&auth.app.broker, &auth.caller, entry);
-    let etag = view.etag.clone();
-    respond(view).etag(&etag)
 }

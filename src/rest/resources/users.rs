@@ -39,7 +39,7 @@ impl UserRoutes {
             .register_with_token(token, caller, origin, &username, password.as_str())
             .await
             .map_err(|error| Problem::from(error).with_name("user", &username))?;
-        Ok(user_response(JsonResponse::created, UserView::from_broker(user)))
+        Ok(JsonResponse::created(UserView::from_broker(user)).etag(|view| &view.etag))
     }
 
     /// List users
@@ -73,7 +73,7 @@ impl UserRoutes {
         } else {
             UserView::from_broker(user)
         };
-        Ok(user_response(JsonResponse::ok, with_credential(view, &auth.caller)))
+        Ok(JsonResponse::ok(with_credential(view, &auth.caller)).etag(|view| &view.etag))
     }
 
     /// Get a user
@@ -85,7 +85,7 @@ impl UserRoutes {
         username: Path<UserSegment>,
     ) -> Result<JsonResponse<UserView>, Problem> {
         let user = auth.app.broker.access.get_user(&auth.caller, &username.0.0).await?;
-        Ok(user_response(JsonResponse::ok, view_with_usage(&auth, user).await))
+        Ok(JsonResponse::ok(view_with_usage(&auth, user).await).etag(|view| &view.etag))
     }
 
     /// Update a user
@@ -105,7 +105,7 @@ impl UserRoutes {
         let patch = body.0.into_broker();
         let etag = if_match.etag();
         let user = broker.access.update_user(&auth.caller, name, patch, etag).await?;
-        Ok(user_response(JsonResponse::ok, UserView::from_broker(user)))
+        Ok(JsonResponse::ok(UserView::from_broker(user)).etag(|view| &view.etag))
     }
 
     /// Delete a user
@@ -131,15 +131,6 @@ impl UserRoutes {
         broker.objects.delete_user(&auth.caller, name, owned, if_match.etag()).await?;
         Ok(EmptyResponse::no_content())
     }
-}
-
-/// Builds the response for a user, with its `ETag` header.
-fn user_response(
-    respond: fn(UserView) -> JsonResponse<UserView>,
-    view: UserView,
-) -> JsonResponse<UserView> {
-    let etag = view.etag.clone();
-    respond(view).etag(&etag)
 }
 
 /// Describes a user, including the usage of their queues and topics.

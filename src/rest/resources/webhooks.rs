@@ -108,8 +108,7 @@ async fn put(auth: &Auth, source: Source<'_>, body: WebhookConfig) -> ViewResult
     let messages = &auth.app.broker.messages;
     let request = body.into_broker();
     let info = messages.put_webhook(&auth.caller, source, &request).await?;
-    let respond = if info.secret.is_some() { JsonResponse::created } else { JsonResponse::ok };
-    Ok(respond(WebhookView::from_broker(info)))
+    Ok(JsonResponse::put(info.secret.is_some(), WebhookView::from_broker(info)))
 }
 
 async fn get(auth: &Auth, source: Source<'_>) -> ViewResult {
