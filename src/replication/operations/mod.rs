@@ -5,8 +5,8 @@
 //! - [`receive`] leases messages to consumers.
 //! - [`admin`] has all other operations, such as browse, purge, redrive and move.
 //!
-//! Each of these uses only those before it. They share `forward`, which runs an operation on another
-//! node, `coalescer`, which merges concurrent requests, and `disk_reader`.
+//! Each of these uses only those before it. They share `forward`, which runs an operation on
+//! another node, `coalescer`, which merges concurrent requests, and `disk_reader`.
 
 pub mod admin;
 mod coalescer;

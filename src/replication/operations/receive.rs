@@ -314,7 +314,7 @@ impl Receives {
         }
     }
 
-    /// Takes the first available messages from the local replica, so that no other receive gets them.
+    /// Takes the first available messages from the local replica, hiding them from other receives.
     async fn pick(
         &self,
         cell: &Arc<StreamCell>,

@@ -23,7 +23,7 @@ pub(crate) struct Call<T> {
     pub(super) parse: fn(ForwardResult) -> Option<T>,
 }
 
-/// Builds a [`Call`] from a request and the [`ForwardResult`] variant that answers it.
+/// Builds a [`Call`] from a request and the [`ForwardResult`] variant of its response.
 macro_rules! call {
     ($request:expr, $variant:ident) => {
         call!($request, ForwardResult::$variant(response) => response)

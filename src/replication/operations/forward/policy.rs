@@ -104,8 +104,8 @@ impl Policy {
         }
     }
 
-    /// Returns how long a node must be unhealthy before an attempt on it is abandoned. That fails an
-    /// operation which cannot be repeated, so such a one first makes sure that the node is down.
+    /// Returns how long a node must be unhealthy before an attempt on it is abandoned. An operation
+    /// that cannot be repeated then fails, so it first makes sure that the node is down.
     pub(super) fn patience(self) -> Duration {
         if self.is_repeatable { Duration::ZERO } else { PEER_UNRESPONSIVE_AFTER }
     }
@@ -147,7 +147,7 @@ impl Policy {
         }
     }
 
-    /// Returns whether this node's replica runs the operation, if its last attempt ended in `failure`.
+    /// Returns whether this node's replica runs an operation that ended in `failure`.
     pub(super) fn may_take_over(self, failure: Failure, deadline: Deadline) -> bool {
         let is_unavailable = self.may_try_next(failure);
         match self.takeover {
@@ -166,8 +166,8 @@ impl Policy {
     }
 }
 
-/// Returns whether all messages have ids or keys that stay valid for the whole send, so that a second
-/// attempt cannot store them twice [F39].
+/// Returns whether all messages have ids or keys that stay valid for the whole send, so that a
+/// second attempt cannot store them twice [F39].
 fn are_deduplicated(messages: &[NewMessage], stream: Generation, replica: &Replica) -> bool {
     let window_ms = replica.bounds(stream).map_or(0, |(_, it)| it.dedup_window_ms);
     messages.iter().all(|message| match message.dedup {
