@@ -74,7 +74,8 @@ impl Replica {
     pub(super) async fn apply_repair<T>(
         &self,
         cell: &Arc<StreamCell>,
-        (class, bytes): (WriteClass, usize),
+        class: WriteClass,
+        bytes: usize,
         merge: impl FnOnce(&mut Stream, u64) -> (T, Vec<Change>),
     ) -> Result<T, ReplicaError> {
         let _request_guard = self.deps.layouts.start_request();
@@ -138,9 +139,9 @@ impl Repairer {
         let set = self.call_peer(peer, request).await?;
         let replica = &self.replica;
         let rules = |id| settings::reader_rules(replica.catalog(), cell.generation, id);
-        let size = (WriteClass::Reserve, (4 + set.filters.len()) * ROW_BYTES);
+        let bytes = (4 + set.filters.len()) * ROW_BYTES;
         replica
-            .apply_repair(cell, size, |state, now_ms| {
+            .apply_repair(cell, WriteClass::Reserve, bytes, |state, now_ms| {
                 ((), state.merge_subscriptions(&set, &rules, now_ms))
             })
             .await?;
@@ -154,7 +155,8 @@ impl Repairer {
         &self,
         stream: &StreamRef,
         cell: &Arc<StreamCell>,
-        (peer, bucket): (NodeId, u8),
+        peer: NodeId,
+        bucket: u8,
         missing_ids: &mut Vec<KeyedId>,
         order_keys: &mut Vec<OrderKey>,
     ) -> Result<(), RepairError> {
@@ -170,10 +172,10 @@ impl Repairer {
             let earlier = cell.decide(|state| state.earlier_attempts(&summaries));
             let pulled = self.pull_keyed_messages(stream, cell, peer, &earlier).await;
             defer_rejection(pulled, &mut deferred_error)?;
-            let size = (WriteClass::Reserve, summaries.len() * ROW_BYTES);
+            let bytes = summaries.len() * ROW_BYTES;
             let missing = self
                 .replica
-                .apply_repair(cell, size, |state, now_ms| {
+                .apply_repair(cell, WriteClass::Reserve, bytes, |state, now_ms| {
                     let changes = state.merge_keyed_summaries(fingerprint, &summaries, now_ms);
                     order_keys.extend(state.earlier_order_keys(&summaries));
                     (state.missing_keyed_ids(&summaries), changes)
@@ -193,7 +195,8 @@ impl Repairer {
         }
     }
 
-    /// Adopts a peer's order of grouped messages, in one commit for all buckets [F41].
+    /// Adopts a peer's order of grouped messages, in one commit for all buckets. A partial update
+    /// could reorder the messages of a batch [F41].
     pub(super) async fn merge_order_keys(
         &self,
         cell: &Arc<StreamCell>,
@@ -201,9 +204,9 @@ impl Repairer {
     ) -> Result<(), RepairError> {
         cell.decide(|state| keys.retain(|key| state.is_earlier_order_key(*key)));
         if !keys.is_empty() {
-            let size = (WriteClass::Reserve, keys.len() * ROW_BYTES);
+            let bytes = keys.len() * ROW_BYTES;
             self.replica
-                .apply_repair(cell, size, |state, now_ms| {
+                .apply_repair(cell, WriteClass::Reserve, bytes, |state, now_ms| {
                     ((), state.merge_order_keys(&keys, now_ms))
                 })
                 .await?;
@@ -276,10 +279,12 @@ impl Repairer {
             return Ok(());
         }
         let message_bytes = |message: &RepairMessage| message.envelope.ciphertext.len() + ROW_BYTES;
-        let size = (WriteClass::Growth, messages.iter().map(message_bytes).sum());
+        let bytes = messages.iter().map(message_bytes).sum();
         metrics::counter!("tertulia_messages_repaired_total").increment(messages.len() as u64);
         self.replica
-            .apply_repair(cell, size, |state, now_ms| ((), state.merge_messages(&messages, now_ms)))
+            .apply_repair(cell, WriteClass::Growth, bytes, |state, now_ms| {
+                ((), state.merge_messages(&messages, now_ms))
+            })
             .await?;
         Ok(())
     }
@@ -299,9 +304,9 @@ impl Repairer {
                 return Ok(());
             }
             dots.subtract(&attempts.iter().map(|attempt| attempt.position.1).collect());
-            let size = (WriteClass::Reserve, attempts.len() * ROW_BYTES);
+            let bytes = attempts.len() * ROW_BYTES;
             self.replica
-                .apply_repair(cell, size, |state, now_ms| {
+                .apply_repair(cell, WriteClass::Reserve, bytes, |state, now_ms| {
                     ((), state.merge_dead_letter_states(reader, &attempts, now_ms))
                 })
                 .await?;

@@ -103,9 +103,7 @@ pub struct Replica {
 impl Replica {
     /// Creates a replica on a running store.
     pub fn new(deps: ReplicaDeps) -> Arc<Self> {
-        let (budget, maintenance_queue, active) = Default::default();
         let loaded = LoadedStreams::new(deps.streams_max);
-        let slots = Mutex::default();
         for stream in deps.corruption.streams() {
             let name = settings::name(&deps.catalog, stream);
             tracing::warn!(name, %stream, "found a queue or topic marked as corrupt on this disk; resuming its repair");
@@ -113,11 +111,11 @@ impl Replica {
         Arc::new(Self {
             deps,
             loaded,
-            budget,
-            maintenance_queue,
-            active,
+            budget: Arc::default(),
+            maintenance_queue: Arc::default(),
+            active: Arc::default(),
             repair_queue: RepairQueue::default(),
-            slots,
+            slots: Mutex::default(),
         })
     }
 
@@ -304,7 +302,8 @@ impl Replica {
         self.slots().remove(generation);
     }
 
-    /// Reserves space for a write. Must be called before making the decision [R9].
+    /// Reserves space for a write. Call it first, because a decision cannot be undone if the disk
+    /// turns out to be full [R9].
     ///
     /// # Errors
     /// Returns [`ReplicaError::Overloaded`] if too many writes are pending, or

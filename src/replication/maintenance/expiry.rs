@@ -180,10 +180,9 @@ impl Expiry {
         let payloads =
             self.disk_reader.read_payloads(stream, positions.to_vec(), RECEIVE_BYTES_MAX).await;
         let position_if_expired = |(position, payload): (&Position, Payload)| match payload {
-            Payload::Found(message) => self
-                .replica
-                .has_expired(cell, (reader, retention_ms), &message)
-                .then_some(*position),
+            Payload::Found(message) => {
+                self.replica.has_expired(cell, reader, retention_ms, &message).then_some(*position)
+            }
             Payload::Missing => {
                 self.replica.mark_message_corrupt(cell, *position);
                 None

@@ -128,11 +128,13 @@ impl OrphanLeases {
                 if attempts.is_empty() {
                     continue;
                 }
-                let size = (WriteClass::Reserve, attempts.len() * ROW_BYTES);
+                let bytes = attempts.len() * ROW_BYTES;
                 let merge = |state: &mut Stream, now_ms| {
                     ((), state.merge_releases(reader, &attempts, now_ms))
                 };
-                if let Err(error) = replica.apply_repair(cell, size, merge).await {
+                if let Err(error) =
+                    replica.apply_repair(cell, WriteClass::Reserve, bytes, merge).await
+                {
                     tracing::debug!(%error, "failed to merge finished leases from a peer");
                 }
             }

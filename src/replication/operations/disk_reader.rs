@@ -137,7 +137,7 @@ impl DiskReader {
         if store.barrier().await.is_err() {
             return (Vec::new(), None);
         }
-        let source = (generation, self.replica.is_only_replica(generation));
+        let is_only_replica = self.replica.is_only_replica(generation);
         let read = move || {
             let mut bytes = 0;
             let mut payloads = Vec::with_capacity(positions.len());
@@ -145,7 +145,7 @@ impl DiskReader {
                 if bytes >= bytes_max {
                     break;
                 }
-                payloads.push(match scan::payload(&store, source, position) {
+                payloads.push(match scan::payload(&store, generation, position, is_only_replica) {
                     Ok(Some(stored)) => {
                         bytes += stored.envelope.ciphertext.len();
                         Payload::Found(stored)

@@ -367,7 +367,6 @@ impl Receives {
         let bytes_max = options.bytes_max;
         let count = picked.messages.len();
         let now_ms = self.replica.service_clock().now_ms();
-        let retention = (options.reader, options.retention_ms);
         let uncached: Vec<Position> =
             picked.messages.iter().filter(|(_, e)| e.is_none()).map(|(p, _)| *p).collect();
         let (payloads, _permit) =
@@ -386,7 +385,12 @@ impl Receives {
                 Payload::Found(payload) if is_full => rest.push((position, Some(payload))),
                 Payload::Skipped => rest.push((position, None)),
                 Payload::Found(stored)
-                    if self.replica.has_expired(&picked.cell, retention, &stored) =>
+                    if self.replica.has_expired(
+                        &picked.cell,
+                        options.reader,
+                        options.retention_ms,
+                        &stored,
+                    ) =>
                 {
                     picked
                         .cell

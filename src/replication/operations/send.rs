@@ -486,10 +486,12 @@ impl Sends {
             .increment(1);
         let replica = &self.replica;
         let Ok(cell) = replica.cell(stream.generation).await else { return };
-        let size = (WriteClass::Reserve, ROW_BYTES);
+        let bytes = ROW_BYTES;
         // If the write fails, the next send detects the problem again.
         let _ = replica
-            .apply_repair(&cell, size, |state, _| ((), state.skip_sequence(max_sequence)))
+            .apply_repair(&cell, WriteClass::Reserve, bytes, |state, _| {
+                ((), state.skip_sequence(max_sequence))
+            })
             .await;
     }
 }

@@ -162,7 +162,8 @@ impl Batcher {
     pub(crate) fn submit(
         self: &Arc<Self>,
         spawn: &dyn Spawn,
-        (node, peer): (NodeId, Arc<dyn Peer>),
+        node: NodeId,
+        peer: Arc<dyn Peer>,
         call: PeerCall,
     ) {
         let Some((stream, is_store)) = call.queue_key() else { return };
@@ -407,7 +408,7 @@ mod tests {
         for request in requests {
             let (responses, receiver) = response_channel(1);
             let call = PeerCall { request, fallback: None, deadline: Deadline::start(), responses };
-            batcher.submit(&SystemSpawn, (PEER, peer.clone()), call);
+            batcher.submit(&SystemSpawn, PEER, peer.clone(), call);
             receivers.push(receiver);
         }
         let mut responses = Vec::new();
@@ -483,7 +484,7 @@ mod tests {
                 deadline: Deadline::start(),
                 responses: sender,
             };
-            batcher.submit(&SystemSpawn, (PEER, peer.clone()), call);
+            batcher.submit(&SystemSpawn, PEER, peer.clone(), call);
             receivers.push(receiver);
             tokio::task::yield_now().await;
         }

@@ -21,8 +21,10 @@ impl Coordinator {
     pub(super) async fn collect(
         &self,
         mut receiver: ResponseReceiver,
-        (replicas, mut round): (&[NodeId], Option<SpareRound>),
-        (stream, patience): (&StreamRef, Option<Duration>),
+        replicas: &[NodeId],
+        mut round: Option<SpareRound>,
+        stream: &StreamRef,
+        patience: Option<Duration>,
         mut on_response: impl FnMut(NodeId, Result<Response, CallError>) -> bool + Send,
     ) {
         let expires_at = Instant::now() + stream.deadline.remaining();

@@ -127,8 +127,12 @@ pub struct Coordinator {
 impl Coordinator {
     /// Creates a coordinator for this node's replica.
     pub fn new(deps: CoordinatorDeps) -> Arc<Self> {
-        let (streams, batcher, spares) = Default::default();
-        Arc::new(Self { deps, streams, batcher, spares })
+        Arc::new(Self {
+            deps,
+            streams: RwLock::default(),
+            batcher: Arc::default(),
+            spares: Spares::default(),
+        })
     }
 
     /// Returns this node's replica.
@@ -299,7 +303,7 @@ impl Coordinator {
         }
         drop(sender);
         let patience = (!needs_all).then_some(patience);
-        self.collect(receiver, (&replicas, round), (stream, patience), on_response).await;
+        self.collect(receiver, &replicas, round, stream, patience, on_response).await;
     }
 
     /// Sends a request to one replica in the background.
@@ -315,7 +319,7 @@ impl Coordinator {
                 drop(permit);
             }));
         } else if PeerCall::is_batchable(&call.request) {
-            self.batcher.submit(&**spawn, (node, peer), call);
+            self.batcher.submit(&**spawn, node, peer, call);
         } else {
             spawn.task(Box::pin(async move { call.send(&*peer, node).await }));
         }
@@ -382,7 +386,7 @@ impl Coordinator {
         (tally, error)
     }
 
-    /// Seals a stream at a majority of its replicas [F5].
+    /// Seals a stream at a majority of its replicas, so that no later send can succeed [F5].
     #[boxed]
     pub async fn seal(&self, stream: &StreamRef, seal: Seal) -> QuorumOutcome {
         let request = Request::Seal(stream.header(), seal);

@@ -2,7 +2,7 @@
 //! arrived to decide the outcome.
 
 use super::peers::CallError;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 use tertulia_base::ids::NodeId;
@@ -26,10 +26,6 @@ pub(crate) struct ResponseSender(Arc<Mutex<ResponseQueue>>);
 /// The receiving half of the channel, which the coordinator awaits.
 pub(crate) struct ResponseReceiver(Arc<Mutex<ResponseQueue>>);
 
-fn lock(state: &Mutex<ResponseQueue>) -> MutexGuard<'_, ResponseQueue> {
-    state.lock()
-}
-
 /// Creates the channel for one request. The receiver is not woken until `min_responses` replicas
 /// have responded.
 pub(crate) fn response_channel(min_responses: usize) -> (ResponseSender, ResponseReceiver) {
@@ -42,7 +38,7 @@ impl ResponseSender {
     /// Queues a response, and wakes the receiver if enough have arrived.
     pub(crate) fn send(&self, response: NodeResponse) {
         let waker = {
-            let mut state = lock(&self.0);
+            let mut state = self.0.lock();
             state.responses.push(response);
             state.missing = state.missing.saturating_sub(1);
             if state.missing == 0 { state.waker.take() } else { None }
@@ -58,7 +54,7 @@ impl ResponseReceiver {
     /// of arrival.
     pub(crate) async fn next(&mut self) -> Vec<NodeResponse> {
         std::future::poll_fn(|context| {
-            let mut state = lock(&self.0);
+            let mut state = self.0.lock();
             if state.missing == 0 && !state.responses.is_empty() {
                 return Poll::Ready(std::mem::take(&mut state.responses));
             }
@@ -72,7 +68,7 @@ impl ResponseReceiver {
 
     /// Returns the queued responses, even if they were too few to wake the receiver.
     pub(crate) fn into_remaining(self) -> Vec<NodeResponse> {
-        std::mem::take(&mut lock(&self.0).responses)
+        std::mem::take(&mut self.0.lock().responses)
     }
 }
 

@@ -54,8 +54,8 @@ impl Repairer {
                 return;
             }
         }
-        let size = (WriteClass::Reserve, 16 * ROW_BYTES);
-        let discarded = replica.apply_repair(cell, size, |state, now_ms| {
+        let bytes = 16 * ROW_BYTES;
+        let discarded = replica.apply_repair(cell, WriteClass::Reserve, bytes, |state, now_ms| {
             state.discard_corrupt_messages(&lost, now_ms)
         });
         if let Ok(discarded @ 1..) = discarded.await {

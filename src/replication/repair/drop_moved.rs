@@ -88,7 +88,7 @@ impl Repairer {
         if !is_queue || replica.has_corruption_marker(stream) {
             return Ok(false);
         }
-        let mut cursor: Option<ScanCursor> = Some((0, None));
+        let mut cursor = Some(ScanCursor::default());
         while let Some(from) = cursor {
             replica
                 .store()

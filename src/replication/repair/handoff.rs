@@ -146,12 +146,13 @@ impl Repairer {
             return true;
         }
         let Ok(cell) = replica.cell(stream).await else { return false };
-        let size = (WriteClass::Reserve, (2 + idle.max_counters.len()) * ROW_BYTES);
+        let bytes = (2 + idle.max_counters.len()) * ROW_BYTES;
         let merge = |state: &mut Stream, now_ms| match state.merge_idle_snapshot(idle, now_ms) {
             Some(changes) => (true, changes),
             None => (false, Vec::new()),
         };
-        let is_applied = replica.apply_repair(&cell, size, merge).await.unwrap_or(false);
+        let is_applied =
+            replica.apply_repair(&cell, WriteClass::Reserve, bytes, merge).await.unwrap_or(false);
         if is_applied {
             replica.digest(&cell);
         }
@@ -168,9 +169,9 @@ impl Repairer {
         loop {
             let request = requests::Leases { stream: cell.generation, reader, after };
             let leases = self.call_peer(from, request).await?;
-            let size = (WriteClass::Reserve, (1 + leases.attempts.len()) * ROW_BYTES);
+            let bytes = (1 + leases.attempts.len()) * ROW_BYTES;
             self.replica
-                .apply_repair(cell, size, |state, now_ms| {
+                .apply_repair(cell, WriteClass::Reserve, bytes, |state, now_ms| {
                     ((), state.merge_leases(reader, &leases, now_ms))
                 })
                 .await?;

@@ -44,8 +44,8 @@ impl Repairer {
             }
             ((), changes)
         };
-        let size = (WriteClass::Reserve, conflicts.len() * ROWS_PER_MESSAGE * ROW_BYTES);
-        Ok(self.replica.apply_repair(cell, size, resolve).await?)
+        let bytes = conflicts.len() * ROWS_PER_MESSAGE * ROW_BYTES;
+        Ok(self.replica.apply_repair(cell, WriteClass::Reserve, bytes, resolve).await?)
     }
 
     /// Durably drops messages from this replica after a majority has assigned their keys to other
@@ -56,7 +56,7 @@ impl Repairer {
         let discard = |state: &mut Stream, now_ms| {
             ((), ids.iter().flat_map(|id| state.discard(*id, now_ms)).collect())
         };
-        let size = (WriteClass::Reserve, ids.len() * ROWS_PER_MESSAGE * ROW_BYTES);
-        let _ = self.replica.apply_repair(&cell, size, discard).await;
+        let bytes = ids.len() * ROWS_PER_MESSAGE * ROW_BYTES;
+        let _ = self.replica.apply_repair(&cell, WriteClass::Reserve, bytes, discard).await;
     }
 }

@@ -40,7 +40,8 @@ impl Drop for Claim {
     }
 }
 
-/// Prevents the garbage collection of keyed messages while they are being pulled [F40].
+/// Prevents the garbage collection of keyed messages while they are being pulled. Otherwise a late
+/// response could bring back a message that was settled and forgotten [F40].
 pub(super) struct KeyedPull<'a> {
     cell: &'a StreamCell,
     pub(super) ids: Vec<KeyedId>,
@@ -138,9 +139,9 @@ impl Repairer {
         let fetch_summary = || self.call_peer(peer, requests::Summary { stream: generation });
         let WithLayout { value: mut summary, mut layout_version } = fetch_summary().await?;
         self.sync_subscriptions(&cell, peer, summary.subscriptions).await?;
-        let size = (WriteClass::Reserve, 16 * ROW_BYTES);
+        let bytes = 16 * ROW_BYTES;
         let plan = replica
-            .apply_repair(&cell, size, |state, now_ms| {
+            .apply_repair(&cell, WriteClass::Reserve, bytes, |state, now_ms| {
                 let changes = state.merge_settlements(&summary, now_ms);
                 (PullPlan::new(state, &summary, now_ms), changes)
             })
@@ -202,7 +203,8 @@ impl Repairer {
                 .fetch_keyed_summaries(
                     stream,
                     cell,
-                    (peer, *bucket),
+                    peer,
+                    *bucket,
                     &mut missing_ids,
                     &mut order_keys,
                 )

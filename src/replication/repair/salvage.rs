@@ -136,8 +136,9 @@ impl Rewriter<'_> {
         let mut from = Bound::Included(first);
         loop {
             let store = self.replica.store().clone();
-            let range = (from, last.clone());
-            let read = blocking(&**self.replica.spawn(), move || read_rows(&store, table, &range));
+            let last = last.clone();
+            let read =
+                blocking(&**self.replica.spawn(), move || read_rows(&store, table, &from, &last));
             let rows = read
                 .await
                 .map_err(|_| "failed to recover data: cannot read the queue or topic from disk")?;
@@ -230,7 +231,8 @@ type KeyAndRow = (Vec<u8>, Option<Row>);
 fn read_rows(
     store: &Store,
     table: Table,
-    (from, last): &(Bound<Vec<u8>>, Vec<u8>),
+    from: &Bound<Vec<u8>>,
+    last: &[u8],
 ) -> Result<Vec<KeyAndRow>, ReadError> {
     let limit = if table == Table::Messages { MESSAGES_PER_READ } else { ROWS_PER_STEP };
     // Unlike a scan, this continues past a value that the disk fails to read.
@@ -284,21 +286,20 @@ struct Inventory<'a> {
 
 impl<'a> Inventory<'a> {
     fn new(stream: &'a StreamRef, catalog: &'a Catalog) -> Self {
-        let (dedup_entries, unsettled, present, sizes, corrupt) = Default::default();
         Self {
             stream,
             redundancy: Redundancy::Replicated,
             set: None,
-            dedup_entries,
-            unsettled,
+            dedup_entries: DotSet::new(),
+            unsettled: DotSet::new(),
             catalog,
             abandoned: DotSet::new(),
             unverified: BTreeMap::new(),
             reopened_count: 0,
             unneeded: DotSet::new(),
-            present,
-            sizes,
-            corrupt,
+            present: DotSet::new(),
+            sizes: Sizes::default(),
+            corrupt: Vec::new(),
             has_unknown_format: false,
         }
     }

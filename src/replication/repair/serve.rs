@@ -209,7 +209,7 @@ impl Replica {
         let store = self.store().clone();
         let stream = cell.generation;
         store.barrier().await.map_err(|_| ReplicaError::Stopping)?;
-        let source = (stream, self.is_only_replica(stream));
+        let is_only_replica = self.is_only_replica(stream);
         let read = move || {
             let mut stored = Vec::new();
             let mut corrupt = Vec::new();
@@ -219,7 +219,7 @@ impl Replica {
                 let positions;
                 (positions, next) = next_page()?;
                 for position in positions {
-                    match scan::payload(&store, source, position)? {
+                    match scan::payload(&store, stream, position, is_only_replica)? {
                         Some(message) => {
                             bytes += message.envelope.ciphertext.len();
                             stored.push(message);

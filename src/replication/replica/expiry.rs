@@ -13,7 +13,8 @@ impl Replica {
     pub(crate) fn has_expired(
         &self,
         cell: &StreamCell,
-        (reader, retention_ms): (SubscriptionId, u64),
+        reader: SubscriptionId,
+        retention_ms: u64,
         message: &StoredMessage,
     ) -> bool {
         self.with_state(cell, |state, now_ms| {

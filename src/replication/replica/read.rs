@@ -30,17 +30,19 @@ impl Replica {
         positions: Vec<Position>,
     ) -> Result<Vec<MessageRow>, ReplicaError> {
         let store = self.deps.store.clone();
-        let source = (generation, self.is_only_replica(generation));
+        let is_only_replica = self.is_only_replica(generation);
         let to_read = positions.clone();
         let read = move || {
             let is_absent = |position| {
                 matches!(store.get(Table::Messages, &message_key(generation, position)), Ok(None))
             };
             let row = |position| {
-                scan::payload(&store, source, position).map(|message| match message {
-                    Some(message) => MessageRow::Intact(message),
-                    None if is_absent(position) => MessageRow::Absent,
-                    None => MessageRow::Corrupt,
+                scan::payload(&store, generation, position, is_only_replica).map(|message| {
+                    match message {
+                        Some(message) => MessageRow::Intact(message),
+                        None if is_absent(position) => MessageRow::Absent,
+                        None => MessageRow::Corrupt,
+                    }
                 })
             };
             to_read.into_iter().map(row).collect::<Result<Vec<_>, _>>()

@@ -92,7 +92,8 @@ impl KeyParser<'_> {
     }
 }
 
-fn push_position(key: &mut Vec<u8>, (hlc, dot): Position) {
+fn push_position(key: &mut Vec<u8>, position: Position) {
+    let (hlc, dot) = position;
     key.extend(hlc.wall_ms.to_be_bytes());
     key.extend(hlc.logical.to_be_bytes());
     key.extend(hlc.node.0.to_be_bytes());

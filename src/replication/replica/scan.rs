@@ -288,8 +288,9 @@ pub(crate) fn decode_message(row: &Row) -> Result<Option<StoredMessage>, LoadErr
 /// message and not the whole stream. No other replica could serve the remaining messages.
 pub(crate) fn payload(
     store: &Store,
-    (stream, is_only_replica): (Generation, bool),
+    stream: Generation,
     position: Position,
+    is_only_replica: bool,
 ) -> Result<Option<StoredMessage>, LoadError> {
     match message(store, stream, position) {
         // The payload may be intact, so it must not be skipped while the index is being rebuilt.
@@ -366,9 +367,14 @@ pub fn deletions(store: &Store, stream: Generation, limit: usize) -> Result<Vec<
     Ok(ops)
 }
 
-/// The progress of a scan over a stream's rows: an index into [`STREAM_TABLES`], and the last key
-/// read from that table.
-pub type ScanCursor = (usize, Option<Vec<u8>>);
+/// The progress of a scan over a stream's rows. The default is the start.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct ScanCursor {
+    /// An index into [`STREAM_TABLES`].
+    table_index: usize,
+    /// The last key read from that table.
+    after: Option<Vec<u8>>,
+}
 
 /// Returns deletions for about `limit` rows that match `is_short_lived`, and the cursor to continue
 /// from, which is `None` at the end.
@@ -379,10 +385,10 @@ pub type ScanCursor = (usize, Option<Vec<u8>>);
 pub fn short_lived_deletions(
     store: &Store,
     stream: Generation,
-    (mut table_index, mut after): ScanCursor,
+    mut cursor: ScanCursor,
     limit: usize,
 ) -> Result<(Vec<RowOp>, Option<ScanCursor>), LoadError> {
-    if (table_index, &after) == (0, &None) {
+    if cursor == ScanCursor::default() {
         for_each_row(store, Table::Streams, stream, |key, row| {
             let is_reader = parse_reader(key).is_some();
             match is_reader && decode::<ReaderMeta>(Table::Streams, row)?.purged.keyed().count() > 0
@@ -394,21 +400,23 @@ pub fn short_lived_deletions(
     }
     let (first, last) = stream_range(stream);
     let mut ops = Vec::new();
-    while let Some(table) = STREAM_TABLES.get(table_index).copied().filter(|_| ops.len() < limit) {
-        let from = after.as_deref().map_or(Bound::Included(&first[..]), Bound::Excluded);
+    while let Some(table) =
+        STREAM_TABLES.get(cursor.table_index).copied().filter(|_| ops.len() < limit)
+    {
+        let from = cursor.after.as_deref().map_or(Bound::Included(&first[..]), Bound::Excluded);
         let keys = store.keys(table, from, Bound::Included(&last), limit)?;
         if keys.iter().any(|(_, size)| size.is_none()) {
             return Err(LoadError::Corrupt(table));
         }
         let is_end = keys.len() < limit;
-        (table_index, after) = match keys.last() {
-            Some((last, _)) if !is_end => (table_index, Some(last.clone())),
-            _ => (table_index + 1, None),
-        };
+        match keys.last() {
+            Some((last, _)) if !is_end => cursor.after = Some(last.clone()),
+            _ => cursor = ScanCursor { table_index: cursor.table_index + 1, after: None },
+        }
         let stale = keys.into_iter().map(|(key, _)| key).filter(|key| is_short_lived(table, key));
         ops.extend(stale.map(|key| RowOp::Delete { table, key }));
     }
-    Ok((ops, (table_index < STREAM_TABLES.len()).then_some((table_index, after))))
+    Ok((ops, (cursor.table_index < STREAM_TABLES.len()).then_some(cursor)))
 }
 
 /// Returns the next page of streams that have their own row, starting after `after`. An empty

@@ -159,8 +159,14 @@ mod tests {
     const LOAD: Load =
         Load { backlog: 0, send_batch: 60, receive_batch: 20, receives: 999, is_saturated: true };
 
-    /// Runs a load for 10 seconds. Returns the messages sent, the final backlog and the longest wait.
-    async fn run(load: Load) -> (u64, u64, Duration) {
+    struct Outcome {
+        sent: u64,
+        backlog: u64,
+        longest_wait: Duration,
+    }
+
+    /// Runs a load for 10 seconds.
+    async fn run(load: Load) -> Outcome {
         let throttle = SendThrottle::default();
         let ready = Cell::new(load.backlog);
         let mut sent = 0;
@@ -185,19 +191,19 @@ mod tests {
             }
         };
         tokio::join!(producer, consumer);
-        (sent, ready.get(), longest_wait)
+        Outcome { sent, backlog: ready.get(), longest_wait }
     }
 
     #[tokio::test(start_paused = true)]
     async fn backlog_stays_small_and_consumers_stay_busy() {
-        let (sent, backlog, _) = run(LOAD).await;
+        let Outcome { sent, backlog, .. } = run(LOAD).await;
         assert!(backlog < 200, "{backlog}");
         assert_eq!(sent - backlog, 999 * 20);
     }
 
     #[tokio::test(start_paused = true)]
     async fn sends_get_half_the_delivery_rate_while_a_backlog_drains() {
-        let (sent, ..) = run(Load { backlog: 1_000_000, ..LOAD }).await;
+        let Outcome { sent, .. } = run(Load { backlog: 1_000_000, ..LOAD }).await;
         assert!((10_000..12_000).contains(&sent), "{sent}");
     }
 
@@ -210,13 +216,13 @@ mod tests {
             ("bulk load", Load { send_batch: 250, ..LOAD }),
             ("light load", Load { send_batch: 5, ..LOAD }),
         ] {
-            assert_eq!(run(load).await.2, Duration::ZERO, "{case}");
+            assert_eq!(run(load).await.longest_wait, Duration::ZERO, "{case}");
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn sends_resume_when_the_consumer_stops() {
-        let (sent, _, longest_wait) = run(Load { receives: 100, ..LOAD }).await;
+        let Outcome { sent, longest_wait, .. } = run(Load { receives: 100, ..LOAD }).await;
         assert!(sent > 870 * 60 && longest_wait < WAIT_MAX, "{sent}, {longest_wait:?}");
     }
 
