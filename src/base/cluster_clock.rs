@@ -150,7 +150,7 @@ impl ClusterClock {
     /// The estimate of the member's clock moves only as far as needed to agree with the reading,
     /// because a slow response is imprecise.
     pub fn observe(&self, member: NodeId, wall_ms: u64, read_at: &RangeInclusive<u64>) {
-        self.record(member, offset_bounds(wall_ms, read_at), read_at.start().cast_signed());
+        self.record(member, wall_ms, read_at, read_at.start().cast_signed());
     }
 
     /// Records a vote that another member relayed, if it is newer than the known one. Otherwise a
@@ -159,11 +159,20 @@ impl ClusterClock {
         let reported_at_ms = diff_ms(*read_at.start(), report.age_ms);
         let is_outdated = |known: &PeerVote| known.reported_at_ms + RELAY_LEAD_MS <= reported_at_ms;
         if self.state.lock().peers.get(&report.member).is_none_or(is_outdated) {
-            self.record(report.member, offset_bounds(report.wall_ms, read_at), reported_at_ms);
+            self.record(report.member, report.wall_ms, read_at, reported_at_ms);
         }
     }
 
-    fn record(&self, member: NodeId, (earliest, latest): (i64, i64), reported_at_ms: i64) {
+    fn record(
+        &self,
+        member: NodeId,
+        wall_ms: u64,
+        read_at: &RangeInclusive<u64>,
+        reported_at_ms: i64,
+    ) {
+        // The minimum and maximum possible offset of the member's clock from the local boottime.
+        let earliest = diff_ms(wall_ms, *read_at.end());
+        let latest = diff_ms(wall_ms, *read_at.start()).max(earliest);
         self.update(|state| {
             let known = state.peers.get(&member).map(|vote| vote.offset);
             let offset = known.unwrap_or(earliest.midpoint(latest)).clamp(earliest, latest);
@@ -212,12 +221,6 @@ impl ClusterClock {
         state.sorted = state.peers.values().map(|vote| vote.offset).collect();
         state.sorted.sort_unstable();
     }
-}
-
-/// Returns the minimum and maximum possible offset of a wall clock from the local boottime.
-fn offset_bounds(wall_ms: u64, read_at: &RangeInclusive<u64>) -> (i64, i64) {
-    let earliest = diff_ms(wall_ms, *read_at.end());
-    (earliest, diff_ms(wall_ms, *read_at.start()).max(earliest))
 }
 
 /// Returns whether two offsets differ by enough to count as skew.

@@ -42,33 +42,51 @@ pub struct HlcClock {
     state: Mutex<State>,
 }
 
-/// Timestamps as `(wall_ms, logical)`.
+/// A timestamp without its node.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Time {
+    wall_ms: u64,
+    logical: u32,
+}
+
+impl Time {
+    fn at(wall_ms: u64) -> Self {
+        Self { wall_ms, logical: 0 }
+    }
+}
+
+impl From<Hlc> for Time {
+    fn from(hlc: Hlc) -> Self {
+        Self { wall_ms: hlc.wall_ms, logical: hlc.logical }
+    }
+}
+
 struct State {
     /// The highest timestamp generated or merged since the wall clock was last set back.
-    last: (u64, u32),
+    last: Time,
     /// The highest timestamp returned by [`HlcClock::monotonic`]. It starts at the stored
     /// timestamp, which may have come from that method before a restart.
-    floor: (u64, u32),
+    floor: Time,
 }
 
 impl HlcClock {
     /// Resumes from a stored timestamp. If it is more than 500 ms ahead, only [`Self::monotonic`]
     /// takes it into account [F24].
     pub fn new(clock: Arc<dyn Clock>, node: NodeId, stored: Option<Hlc>) -> Self {
-        let floor = stored.map_or((0, 0), |it| (it.wall_ms, it.logical));
+        let floor = stored.map(Time::from).unwrap_or_default();
         let mut last = floor;
-        if floor.0 > clock.wall_ms() + limits::HLC_SKEW_MS_MAX {
+        if floor.wall_ms > clock.wall_ms() + limits::HLC_SKEW_MS_MAX {
             tracing::warn!(
-                stored_ms = floor.0,
+                stored_ms = floor.wall_ms,
                 "the last stored timestamp is in the future; check the system clock"
             );
-            last = (0, 0);
+            last = Time::default();
         }
         Self { clock, node, state: Mutex::new(State { last, floor }) }
     }
 
-    fn stamp(&self, (wall_ms, logical): (u64, u32)) -> Hlc {
-        Hlc { wall_ms, logical, node: self.node }
+    fn stamp(&self, time: Time) -> Hlc {
+        Hlc { wall_ms: time.wall_ms, logical: time.logical, node: self.node }
     }
 
     /// Returns a timestamp greater than all earlier ones, unless the wall clock was set back by
@@ -79,12 +97,16 @@ impl HlcClock {
         let last = &mut self.state.lock().last;
         // Read the clock under the lock, or a stalled thread would see a jump that never happened.
         let wall = self.clock.wall_ms();
-        let ahead_ms = last.0.saturating_sub(wall);
+        let ahead_ms = last.wall_ms.saturating_sub(wall);
         if ahead_ms > limits::HLC_SKEW_MS_MAX {
             tracing::warn!(ahead_ms, "wall clock jumped backwards; messages may be reordered");
-            *last = (wall, 0);
+            *last = Time::at(wall);
         } else {
-            *last = if wall > last.0 { (wall, 0) } else { (last.0, last.1 + 1) };
+            *last = if wall > last.wall_ms {
+                Time::at(wall)
+            } else {
+                Time { logical: last.logical + 1, ..*last }
+            };
         }
         self.stamp(*last)
     }
@@ -95,8 +117,11 @@ impl HlcClock {
         let now = self.now();
         let floor = &mut self.state.lock().floor;
         // The counter keeps increasing until the wall clock catches up, which may take years.
-        let next = floor.1.checked_add(1).map_or((floor.0 + 1, 0), |logical| (floor.0, logical));
-        *floor = next.max((now.wall_ms, now.logical));
+        let next = match floor.logical.checked_add(1) {
+            Some(logical) => Time { logical, ..*floor },
+            None => Time::at(floor.wall_ms + 1),
+        };
+        *floor = next.max(now.into());
         self.stamp(*floor)
     }
 
@@ -121,11 +146,11 @@ impl HlcClock {
             return Err(TooFarAhead { ahead_ms });
         }
         let mut state = self.state.lock();
-        state.last = state.last.max((remote.wall_ms, remote.logical));
+        state.last = state.last.max(remote.into());
         if remote.node != self.node {
             // A node with peers generates no monotonic timestamps. Clear the floor, or a wrong time
             // would be persisted forever.
-            state.floor = (0, 0);
+            state.floor = Time::default();
         }
         Ok(())
     }

@@ -288,7 +288,7 @@ async fn run(mut settings: Settings, until_stdin_closes: bool) -> Result<(), Cli
         deps.replaces = Some(member.node);
     }
     deps.before_serving = Some(publish_files_hook(&deps, &settings));
-    let started = start(deps, &settings, &parent_exited, (&mut terminate, &mut interrupt)).await?;
+    let started = start(deps, &settings, &parent_exited, &mut terminate, &mut interrupt).await?;
     let node = match started {
         Ok(node) => node,
         Err(StartError::Cancelled) => return Ok(()),
@@ -331,7 +331,7 @@ async fn run(mut settings: Settings, until_stdin_closes: bool) -> Result<(), Cli
         node.stop().await;
         Ok(())
     };
-    unless_signaled((&mut terminate, &mut interrupt), shutdown).await?
+    unless_signaled(&mut terminate, &mut interrupt, shutdown).await?
 }
 
 /// Returns a hook that writes the CA certificate and the setup token for clients. Both are derived
@@ -358,7 +358,8 @@ async fn start(
     deps: NodeDeps,
     settings: &Settings,
     parent_exited: &CancellationToken,
-    (terminate, interrupt): (&mut Signal, &mut Signal),
+    terminate: &mut Signal,
+    interrupt: &mut Signal,
 ) -> Result<Result<Node, StartError>, CliError> {
     let cancel = CancellationToken::new();
     let start = Node::start_with_cancel(cancel.clone(), deps, settings.clone());
@@ -369,12 +370,13 @@ async fn start(
         () = parent_exited.cancelled() => {}
     }
     cancel.cancel();
-    unless_signaled((terminate, interrupt), start).await
+    unless_signaled(terminate, interrupt, start).await
 }
 
 /// Waits for `shutdown` to finish, unless another signal arrives first.
 async fn unless_signaled<T>(
-    (terminate, interrupt): (&mut Signal, &mut Signal),
+    terminate: &mut Signal,
+    interrupt: &mut Signal,
     shutdown: impl Future<Output = T>,
 ) -> Result<T, CliError> {
     tokio::select! {

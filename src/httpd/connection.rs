@@ -68,6 +68,13 @@ impl Drop for ConnectionGuard {
     }
 }
 
+/// A connection that is ready for its first request.
+struct Negotiated {
+    protocol: Protocol,
+    stream: ClientStream,
+    is_tls: bool,
+}
+
 impl ListenerState {
     /// Serves a connection until it closes or is evicted in favor of another one.
     pub(super) async fn serve(
@@ -99,10 +106,10 @@ impl ListenerState {
             () = self.stop.cancelled() => return,
         };
         let result = match negotiated {
-            Ok((Protocol::Http1, stream, is_tls)) => {
+            Ok(Negotiated { protocol: Protocol::Http1, stream, is_tls }) => {
                 self.serve_http1(stream, peer, is_tls, guard).await
             }
-            Ok((Protocol::Http2, stream, is_tls)) => {
+            Ok(Negotiated { protocol: Protocol::Http2, stream, is_tls }) => {
                 self.serve_http2(stream, peer, is_tls, guard).await
             }
             Err(error) => {
@@ -116,12 +123,12 @@ impl ListenerState {
         }
     }
 
-    /// Returns the connection's protocol and stream, and whether it uses TLS.
+    /// Runs the TLS handshake, if any, and detects the HTTP version.
     async fn negotiate(
         &self,
         stream: Box<dyn ByteStream>,
         peer: SocketAddr,
-    ) -> io::Result<(Protocol, ClientStream, bool)> {
+    ) -> io::Result<Negotiated> {
         let Transport { stream, is_tls, prefix } = match &self.tls {
             Some(acceptor) => {
                 let allows_plain = self.options.allows_plain(peer);
@@ -136,7 +143,7 @@ impl ListenerState {
         let detection = detect_protocol(stream, prefix, self.options.stall_timeout, account);
         let (protocol, stream) =
             tokio::time::timeout(self.options.header_timeout, detection).await??;
-        Ok((protocol, stream, is_tls))
+        Ok(Negotiated { protocol, stream, is_tls })
     }
 
     async fn serve_http1(
@@ -174,7 +181,7 @@ impl ListenerState {
                 exemptions.add_from(&response);
                 Ok::<_, Infallible>(
                     response
-                        .map(|body| ResponseBody::new(body, (request_guard, Some(response_guard)))),
+                        .map(|body| ResponseBody::new(body, request_guard, Some(response_guard))),
                 )
             })
         });
@@ -196,7 +203,7 @@ impl ListenerState {
             let response = state.clone().handle_request(request, peer, is_tls, None);
             let request_guard = guard.0.start_request();
             response
-                .map(|response| response.map(|body| ResponseBody::new(body, (request_guard, None))))
+                .map(|response| response.map(|body| ResponseBody::new(body, request_guard, None)))
         };
         let handshake = Http2Connection::handshake(self, stream, handler);
         let (connection, ping_timeout) =

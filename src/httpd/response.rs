@@ -17,15 +17,22 @@ pub(super) struct ResponseBody {
     body: BoxBody<Bytes, io::Error>,
     /// The unsent part of the last frame read from `body`.
     remaining: Bytes,
-    _guards: (RequestGuard, Option<Arc<ResponseGuard>>),
+    _request_guard: RequestGuard,
+    _response_guard: Option<Arc<ResponseGuard>>,
 }
 
 impl ResponseBody {
     pub(super) fn new(
         body: BoxBody<Bytes, io::Error>,
-        guards: (RequestGuard, Option<Arc<ResponseGuard>>),
+        request_guard: RequestGuard,
+        response_guard: Option<Arc<ResponseGuard>>,
     ) -> Self {
-        Self { body, remaining: Bytes::new(), _guards: guards }
+        Self {
+            body,
+            remaining: Bytes::new(),
+            _request_guard: request_guard,
+            _response_guard: response_guard,
+        }
     }
 }
 

@@ -107,14 +107,18 @@ fn certificate() -> (Arc<rustls::ServerConfig>, String) {
 }
 
 async fn serve_tls(options: Options) -> (TestServer, reqwest::ClientBuilder) {
-    let (server, _, client) = serve_tls_with(echo_app(), options).await;
+    let TlsFixture { server, client, .. } = serve_tls_with(echo_app(), options).await;
     (server, client)
 }
 
-async fn serve_tls_with(
-    app: App,
-    options: Options,
-) -> (TestServer, Arc<rustls::ClientConfig>, reqwest::ClientBuilder) {
+/// A server, and two kinds of clients that trust its certificate.
+struct TlsFixture {
+    server: TestServer,
+    tls_config: Arc<rustls::ClientConfig>,
+    client: reqwest::ClientBuilder,
+}
+
+async fn serve_tls_with(app: App, options: Options) -> TlsFixture {
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     let (config, pem) = certificate();
     let listener = SystemNet.bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
@@ -131,7 +135,7 @@ async fn serve_tls_with(
         .no_proxy()
         .tls_certs_only([root])
         .resolve("localhost", server.addr);
-    (server, Arc::new(client_config), client)
+    TlsFixture { server, tls_config: Arc::new(client_config), client }
 }
 
 #[tokio::test]

@@ -44,7 +44,8 @@ pub fn boxed(arguments: TokenStream, item: TokenStream) -> TokenStream {
     signature.output = parse_quote! {
         -> ::std::pin::Pin<Box<dyn Future<Output = #output> + Send + #lifetime>>
     };
-    let captures = signature.inputs.iter_mut().enumerate().flat_map(capture);
+    let captures =
+        signature.inputs.iter_mut().enumerate().flat_map(|(index, it)| capture(index, it));
     let body = &function.block.stmts;
     function.block.stmts = parse_quote! {
         Box::pin(async move {
@@ -61,7 +62,7 @@ pub fn boxed(arguments: TokenStream, item: TokenStream) -> TokenStream {
 
 /// Returns the statements that move a whole argument into the future. An `async move` block
 /// captures only what it uses, so it would release a guard too early.
-fn capture((index, argument): (usize, &mut FnArg)) -> Vec<Stmt> {
+fn capture(index: usize, argument: &mut FnArg) -> Vec<Stmt> {
     let FnArg::Typed(argument) = argument else { return parse_quote!(let _receiver = &self;) };
     let name = match &*argument.pat {
         Pat::Ident(pattern) => pattern.ident.clone(),

@@ -106,7 +106,8 @@ impl Layouts {
         node: NodeId,
         initial: &InitialLayout,
         is_member: bool,
-        (store, catalog): (&Store, &Catalog),
+        store: &Store,
+        catalog: &Catalog,
     ) -> Result<Arc<Self>, RegistersOpenError> {
         let version = |key| match store.get(Table::Node, key)? {
             Some(row) => postcard::from_bytes(&row.bytes)

@@ -57,10 +57,13 @@ pub(super) async fn serve_during<T>(
 /// # Errors
 /// Returns [`StartError::UnusableStore`] if the bootstrap state cannot be persisted.
 pub(super) async fn run(
-    (startup, report_tx, server): (&StartupState, ReportSender, PeerServer),
+    startup: &StartupState,
+    report_tx: ReportSender,
+    server: PeerServer,
     endpoint: &PeerEndpoint,
     seeds: &mut Seeds,
-    (ready, rng): (&watch::Sender<Readiness>, &dyn Rng),
+    ready: &watch::Sender<Readiness>,
+    rng: &dyn Rng,
 ) -> Result<(InitialLayout, bool), StartError> {
     let bootstrap =
         Bootstrap::new(report_tx.borrow().clone()).with_replaced_member(startup.replaces);

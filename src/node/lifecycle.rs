@@ -132,19 +132,15 @@ impl Node {
             let listener = HttpListener::open(&deps, &settings, &keys, tasks).await?;
             // Stop all tasks if startup fails or is dropped after this point.
             let guards = listener.drop_guards();
-            let store_and_catalog = open_store(&deps, &settings).await?;
-            let (startup, rows) = StartupState::new(
-                store_and_catalog,
-                (&deps, system_clock, clock),
-                &settings,
-                &keys,
-            )?;
+            let (open, catalog) = open_store(&deps, &settings).await?;
+            let (startup, rows) =
+                StartupState::new(open, catalog, &deps, system_clock, clock, &settings, &keys)?;
             store = Some(startup.store.clone());
             // The incarnation is fsynced before the node does anything else, so that a crash cannot
             // cause a message id to be reused [R10].
             startup.put(rows).await?;
             tracing::info!(node = %startup.identity.node, incarnation = startup.incarnation.0, "opened the store");
-            let node = Self::finish_startup(deps, settings, keys, (startup, listener)).await?;
+            let node = Self::finish_startup(deps, settings, keys, startup, listener).await?;
             guards.into_iter().for_each(|guard| drop(guard.disarm()));
             Ok(node)
         };
@@ -165,7 +161,8 @@ impl Node {
         mut deps: NodeDeps,
         settings: Settings,
         keys: Arc<Keys>,
-        (mut startup, listener): (StartupState, HttpListener),
+        mut startup: StartupState,
+        listener: HttpListener,
     ) -> Result<Self, StartError> {
         let _ = listener.startup_endpoint.node.set(startup.identity.node);
         listener.ready.send_replace(Readiness::default());

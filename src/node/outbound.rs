@@ -18,7 +18,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Builds a TLS client that trusts the certificates in `ca_file`, which is the setting `key`, and
 /// optionally those of the system. This blocks on the disk.
 pub(crate) fn tls_connector(
-    (key, ca_file): (&str, Option<&Path>),
+    key: &str,
+    ca_file: Option<&Path>,
     trusts_system: bool,
 ) -> Result<TlsConnector, String> {
     let mut roots = rustls::RootCertStore::empty();

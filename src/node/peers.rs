@@ -81,8 +81,9 @@ impl PeerNetwork {
             _ => None,
         };
         let is_single_node = stored.as_ref().is_some_and(|(_, layouts)| layouts.is_single_node());
-        let env = (deps.net.clone(), deps.rng.clone());
-        let endpoint = PeerEndpoint::open(env, settings, !is_single_node).await?;
+        let endpoint =
+            PeerEndpoint::open(deps.net.clone(), deps.rng.clone(), settings, !is_single_node)
+                .await?;
         let build_tls = || PeerTls::new(keys, &settings.cluster.name, node, &*deps.rng);
         let tls = deps.uses_tls.then(build_tls).transpose()?;
         let local = LocalIdentity { cluster: NO_CLUSTER, node, incarnation: startup.incarnation };
@@ -107,17 +108,18 @@ impl PeerNetwork {
             clients: None,
             spawn: listener.spawn.clone(),
         };
-        let (initial_layout, layouts) = resolve_layouts(
-            (startup, settings),
-            stored,
-            (server, &endpoint, &mut seeds),
-            (&listener.ready, &*deps.rng),
-        )
-        .await?;
+        let resolver = LayoutResolver {
+            startup,
+            settings,
+            endpoint: &endpoint,
+            ready: &listener.ready,
+            rng: &*deps.rng,
+        };
+        let (initial_layout, layouts) = resolver.resolve(stored, server, &mut seeds).await?;
         log_layout(node, &layouts, settings.cluster.join.is_some() && startup.replaces.is_none());
         let join_handler = JoinHandler::new(initial_layout.hash(), seeds.dialer());
         let mut non_member_handlers =
-            build_non_member_handlers(settings, (&initial_layout, &layouts), startup, local)?;
+            build_non_member_handlers(settings, &initial_layout, &layouts, startup, node)?;
         non_member_handlers.insert(JOIN_CALL, join_handler.clone().rpc_handler());
         let mut peers = Self {
             local: LocalIdentity { cluster: initial_layout.hash(), ..local },
@@ -131,8 +133,8 @@ impl PeerNetwork {
             join_handler,
             joiner: None,
         };
-        peers.joiner = Joiner::new((startup, settings), seeds.dialer(), &peers);
-        peers.start_discovery(deps, settings, keys, (startup, listener), seeds).await?;
+        peers.joiner = Joiner::new(startup, settings, seeds.dialer(), &peers);
+        peers.start_discovery(deps, settings, keys, startup, listener, seeds).await?;
         Ok(peers)
     }
 
@@ -142,14 +144,15 @@ impl PeerNetwork {
         deps: &NodeDeps,
         settings: &Settings,
         keys: &Keys,
-        (startup, listener): (&StartupState, &HttpListener),
+        startup: &StartupState,
+        listener: &HttpListener,
         seeds: Seeds,
     ) -> Result<(), StartError> {
         let node = self.local.node;
         let tasks = &listener.tasks;
         let members = self.endpoint.membership().members();
         seeds.track_gossip(tasks, members, self.layouts.clone(), node, self.initial_layout.id());
-        let gossip = self.gossip_factory(deps, settings, keys, (startup, listener));
+        let gossip = self.gossip_factory(deps, settings, keys, startup, listener);
         self.endpoint.start_gossip(gossip, &*listener.spawn).await?;
         seeds.discover(tasks, self.layouts.clone(), self.joiner.is_some().then_some(node));
         let saver = AddressSaver {
@@ -168,7 +171,8 @@ impl PeerNetwork {
         deps: &NodeDeps,
         settings: &Settings,
         keys: &Keys,
-        (startup, listener): (&StartupState, &HttpListener),
+        startup: &StartupState,
+        listener: &HttpListener,
     ) -> GossipFactory {
         let node = self.local.node;
         let incarnation = startup.incarnation;
@@ -294,57 +298,67 @@ impl PeerNetwork {
     }
 }
 
-/// Returns the initial and the active layout, either from the data directory or by querying the
-/// seeds.
-async fn resolve_layouts(
-    (startup, settings): (&StartupState, &Settings),
-    stored: Option<(InitialLayout, Arc<Layouts>)>,
-    (server, endpoint, seeds): (PeerServer, &PeerEndpoint, &mut Seeds),
-    bootstrap_deps: (&watch::Sender<Readiness>, &dyn Rng),
-) -> Result<(InitialLayout, Arc<Layouts>), StartError> {
-    let (report_tx, report_rx) = watch::channel(BootstrapReport {
-        node: startup.identity.node,
-        seeds: settings.cluster.seeds.clone(),
-        state: startup.bootstrap_state.clone(),
-        version: stored.as_ref().map_or(0, |(_, layouts)| layouts.current().layout.version),
-        has_data: !startup.catalog.is_unused(),
-        format: startup.store.format().report(),
-    });
-    let handler = bootstrap::handler(move || report_rx.borrow().clone());
-    let server = PeerServer {
-        non_member_handlers: Arc::new(BTreeMap::from([(BOOTSTRAP_CALL, handler)])),
-        ..server
-    };
-    let join = JoinStartup::new((startup, settings), seeds.dialer(), bootstrap_deps);
-    if let Some((initial, layouts)) = stored {
-        let must_check_seeds = layouts.is_single_node() && !seeds.is_empty();
-        if must_check_seeds || join.is_some() {
-            let checks = async {
-                if let Some(join) = &join {
-                    join.check_cluster(&initial, layouts.is_single_node()).await?;
-                }
-                if must_check_seeds {
-                    bootstrap::check_seeds(&report_tx, seeds).await
-                } else {
-                    Ok(())
-                }
-            };
-            bootstrap::serve_during(server, endpoint, checks).await?;
+/// Determines which cluster a starting node belongs to.
+struct LayoutResolver<'a> {
+    startup: &'a StartupState,
+    settings: &'a Settings,
+    endpoint: &'a PeerEndpoint,
+    ready: &'a watch::Sender<Readiness>,
+    rng: &'a dyn Rng,
+}
+
+impl LayoutResolver<'_> {
+    /// Returns the initial and the active layout, either from the data directory or by querying the
+    /// seeds. Meanwhile, `server` responds to the same queries from other nodes.
+    async fn resolve(
+        self,
+        stored: Option<(InitialLayout, Arc<Layouts>)>,
+        server: PeerServer,
+        seeds: &mut Seeds,
+    ) -> Result<(InitialLayout, Arc<Layouts>), StartError> {
+        let Self { startup, settings, endpoint, ready, rng } = self;
+        let (report_tx, report_rx) = watch::channel(BootstrapReport {
+            node: startup.identity.node,
+            seeds: settings.cluster.seeds.clone(),
+            state: startup.bootstrap_state.clone(),
+            version: stored.as_ref().map_or(0, |(_, layouts)| layouts.current().layout.version),
+            has_data: !startup.catalog.is_unused(),
+            format: startup.store.format().report(),
+        });
+        let handler = bootstrap::handler(move || report_rx.borrow().clone());
+        let server = PeerServer {
+            non_member_handlers: Arc::new(BTreeMap::from([(BOOTSTRAP_CALL, handler)])),
+            ..server
+        };
+        let join = JoinStartup::new(startup, settings, seeds.dialer(), ready, rng);
+        if let Some((initial, layouts)) = stored {
+            let must_check_seeds = layouts.is_single_node() && !seeds.is_empty();
+            if must_check_seeds || join.is_some() {
+                let checks = async {
+                    if let Some(join) = &join {
+                        join.check_cluster(&initial, layouts.is_single_node()).await?;
+                    }
+                    if must_check_seeds {
+                        bootstrap::check_seeds(&report_tx, seeds).await
+                    } else {
+                        Ok(())
+                    }
+                };
+                bootstrap::serve_during(server, endpoint, checks).await?;
+            }
+            return Ok((initial, layouts));
         }
-        return Ok((initial, layouts));
+        let (initial, is_member) = match join {
+            Some(join) => {
+                // This node never votes, so others must not count on it as an initial member.
+                report_tx.send_modify(|report| report.seeds.clear());
+                (bootstrap::serve_during(server, endpoint, join.adopt_cluster()).await?, false)
+            }
+            None => bootstrap::run(startup, report_tx, server, endpoint, seeds, ready, rng).await?,
+        };
+        let layouts = open_layouts(startup, &initial, is_member)?;
+        Ok((initial, layouts))
     }
-    let (initial, is_member) = match join {
-        Some(join) => {
-            // This node never votes, so others must not count on it as an initial member.
-            report_tx.send_modify(|report| report.seeds.clear());
-            (bootstrap::serve_during(server, endpoint, join.adopt_cluster()).await?, false)
-        }
-        None => {
-            bootstrap::run((startup, report_tx, server), endpoint, seeds, bootstrap_deps).await?
-        }
-    };
-    let layouts = open_layouts(startup, &initial, is_member)?;
-    Ok((initial, layouts))
 }
 
 /// Loads the peer addresses that an earlier run saved.
@@ -374,8 +388,7 @@ fn open_layouts(
     initial: &InitialLayout,
     is_member: bool,
 ) -> Result<Arc<Layouts>, StartError> {
-    let storage = (&startup.store, &*startup.catalog);
-    Layouts::open(startup.identity.node, initial, is_member, storage)
+    Layouts::open(startup.identity.node, initial, is_member, &startup.store, &*startup.catalog)
         .map_err(|error| StartError::Records(error.to_string()))
 }
 
@@ -383,9 +396,10 @@ fn open_layouts(
 /// whether they may vote.
 fn build_non_member_handlers(
     settings: &Settings,
-    (initial, layouts): (&InitialLayout, &Arc<Layouts>),
+    initial: &InitialLayout,
+    layouts: &Arc<Layouts>,
     startup: &StartupState,
-    LocalIdentity { node, .. }: LocalIdentity,
+    node: NodeId,
 ) -> Result<Handlers, StartError> {
     let peer_starts = PeerStarts::open(startup.store.clone(), layouts.clone())?;
     let seeds = settings.cluster.seeds.clone();

@@ -46,7 +46,8 @@ impl PeerEndpoint {
     /// Returns [`StartError::ListenPeers`] or [`StartError::Advertise`] if binding fails and
     /// `is_required` is true.
     pub(super) async fn open(
-        (net, rng): (Arc<dyn Net>, Arc<dyn Rng>),
+        net: Arc<dyn Net>,
+        rng: Arc<dyn Rng>,
         settings: &Settings,
         is_required: bool,
     ) -> Result<Self, StartError> {

@@ -152,10 +152,12 @@ struct StartResponses {
 /// Reports `start`, if any, to the peers selected by `should_query`, and collects their records of
 /// `node`.
 async fn query_peers(
-    (clients, layouts): (&ClientPool, &Layouts),
+    clients: &ClientPool,
+    layouts: &Layouts,
     node: NodeId,
     start: Option<NodeStart>,
-    (timeout, should_query): (Duration, impl Fn(&NodeId) -> bool),
+    timeout: Duration,
+    should_query: impl Fn(&NodeId) -> bool,
 ) -> StartResponses {
     let body = postcard::to_stdvec(&StartRequest { node, start })
         .expect("serializing a start cannot fail");
@@ -263,8 +265,15 @@ impl StartCheck<'_> {
         should_query: impl Fn(&NodeId) -> bool,
     ) -> Result<StartResponses, StartError> {
         let node = self.startup.identity.node;
-        let options = (limits::BOOTSTRAP_CALL_TIMEOUT, should_query);
-        let responses = query_peers((&self.clients, self.layouts), node, start, options).await;
+        let responses = query_peers(
+            &self.clients,
+            self.layouts,
+            node,
+            start,
+            limits::BOOTSTRAP_CALL_TIMEOUT,
+            should_query,
+        )
+        .await;
         if responses.is_removed { Err(StartError::Replaced { node }) } else { Ok(responses) }
     }
 
@@ -320,13 +329,15 @@ impl Task for ReportTask {
 }
 
 impl StartReporter {
-    /// Creates a reporter for the current `start`, given the stored history `starts`.
-    pub(super) fn new(
-        node: NodeId,
-        (start, starts): (NodeStart, StartHistory),
-        (store, superseded): (Store, CancellationToken),
-    ) -> Self {
-        Self { node, start, starts, store, superseded }
+    /// Creates a reporter for the current start.
+    pub(super) fn new(startup: &StartupState, superseded: CancellationToken) -> Self {
+        Self {
+            node: startup.identity.node,
+            start: startup.start,
+            starts: startup.starts.clone(),
+            store: startup.store.clone(),
+            superseded,
+        }
     }
 
     /// Starts reporting, until a later start of this node is detected elsewhere. The task pauses while
@@ -362,13 +373,14 @@ impl StartReporter {
         // undetected if it is newer than the last report.
         let interval = limits::COMMIT_REPORT_INTERVAL;
         let started_at = Instant::now();
-        let cluster = (clients, layouts);
         let should_query = |peer: &NodeId| verified.contains(peer);
         let (responses, unverified_responses) = tokio::join!(
-            query_peers(cluster, self.node, Some(current), (interval, should_query)),
+            query_peers(clients, layouts, self.node, Some(current), interval, should_query),
             // A member that was offline when this node started may know that its data is an
             // older copy.
-            query_peers(cluster, self.node, None, (interval, |peer: &NodeId| !should_query(peer))),
+            query_peers(clients, layouts, self.node, None, interval, |peer: &NodeId| {
+                !should_query(peer)
+            }),
         );
         let is_older =
             |remote: &NodeStart| !remote.is_same_start(&current) && self.starts.is_behind(remote);

@@ -54,8 +54,11 @@ impl StartupState {
     /// Reads the node's own rows, advances the incarnation and starts the store. Also returns the
     /// rows that record the new incarnation.
     pub(super) fn new(
-        (open, catalog): (OpenStore, Arc<Catalog>),
-        (deps, system_clock, clock): (&NodeDeps, Arc<dyn Clock>, Arc<ClusterClock>),
+        open: OpenStore,
+        catalog: Arc<Catalog>,
+        deps: &NodeDeps,
+        system_clock: Arc<dyn Clock>,
+        clock: Arc<ClusterClock>,
         settings: &Settings,
         keys: &Keys,
     ) -> Result<(Self, Vec<RowOp>), StartError> {

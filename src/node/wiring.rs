@@ -90,18 +90,18 @@ pub(super) fn assemble(
     let timers = Timers::new(startup.service_clock.clone());
     let tasks = listener.tasks.clone();
     let replica = build_replica(deps, &startup, &peers, timers.clone(), tasks.clone());
-    let StartupState { identity, incarnation, start, starts, store, clock, .. } = startup;
+    let superseded = CancellationToken::new();
+    let reporter = StartReporter::new(&startup, superseded.clone());
+    let StartupState { identity, incarnation, store, clock, .. } = startup;
     let peer_listen_addr = peers.endpoint.listener().map(Listener::local_addr);
     let gossip = peers.endpoint.membership().clone();
     let addresses = peers.addresses.clone();
     let cluster = cluster_deps(settings, &peers, &listener, startup.secrets);
-    let superseded = CancellationToken::new();
-    let reporter =
-        StartReporter::new(identity.node, (start, starts), (store.clone(), superseded.clone()));
-    let join = (peers.join_handler.clone(), peers.joiner.take());
-    let webhook_client = start_webhook_client((deps, &listener, clock.clone()), settings, &peers)?;
+    let join_handler = peers.join_handler.clone();
+    let joiner = peers.joiner.take();
+    let webhook_client = start_webhook_client(deps, &listener, clock.clone(), settings, &peers)?;
     let (registers, replication) =
-        connect_replication((deps, &listener, clock), peers, replica, keys.clone(), reporter)?;
+        connect_replication(deps, &listener, clock, peers, replica, keys.clone(), reporter)?;
     enable_send_throttle(&replication, deps, settings);
     let token_verifier = start_oidc(deps, settings, &listener)?;
     let broker = Arc::new(Broker::new(&BrokerDeps {
@@ -129,7 +129,7 @@ pub(super) fn assemble(
     tasks.start("disk_monitor", move || disk_monitor.clone());
     start_reclaim(&tasks, store.clone());
     Ok(Node {
-        join_status: start_joins(join, (&broker, &replication), &tasks),
+        join_status: start_joins(join_handler, joiner, &broker, &replication, &tasks),
         id: identity.node,
         incarnation,
         local_addr: listener.local_addr,
@@ -172,7 +172,9 @@ fn start_oidc(
 
 /// Creates the client that calls webhook endpoints, if webhooks are enabled.
 fn start_webhook_client(
-    (deps, listener, clock): (&NodeDeps, &HttpListener, Arc<ClusterClock>),
+    deps: &NodeDeps,
+    listener: &HttpListener,
+    clock: Arc<ClusterClock>,
     settings: &Settings,
     peers: &PeerNetwork,
 ) -> Result<Option<Arc<dyn WebhookClient>>, StartError> {
@@ -209,8 +211,10 @@ fn build_replica(
 
 /// Starts admitting other nodes, and starts this node's own join if it has one.
 fn start_joins(
-    (handler, joiner): (Arc<JoinHandler>, Option<Joiner>),
-    (broker, replication): (&Arc<Broker>, &Replication),
+    handler: Arc<JoinHandler>,
+    joiner: Option<Joiner>,
+    broker: &Arc<Broker>,
+    replication: &Replication,
     tasks: &Arc<TaskRunner>,
 ) -> JoinStatus {
     handler.enable(broker.cluster.clone());
@@ -269,7 +273,9 @@ pub(super) fn client_address(settings: &Settings, listener: &HttpListener) -> St
 
 /// Connects this node's metadata registers and replica to those of the other members.
 fn connect_replication(
-    (deps, listener, clock): (&NodeDeps, &HttpListener, Arc<ClusterClock>),
+    deps: &NodeDeps,
+    listener: &HttpListener,
+    clock: Arc<ClusterClock>,
     peers: PeerNetwork,
     replica: Arc<Replica>,
     keys: Arc<Keys>,

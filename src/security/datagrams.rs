@@ -92,7 +92,7 @@ impl DatagramCipher {
     /// authentic, is a replay or is older than the replay window.
     pub fn decrypt(&mut self, bytes: &[u8]) -> Option<(DatagramSender, Vec<u8>)> {
         let (header, ciphertext) = bytes.split_first_chunk::<HEADER_BYTES>()?;
-        let (key_id, sender, counter) = read_header(header)?;
+        let Header { key_id, sender, counter } = read_header(header)?;
         let key = &self.keys.find(SecretId(key_id))?.gossip;
         if sender == self.local {
             return None;
@@ -195,6 +195,13 @@ fn associated_data(header: &[u8; HEADER_BYTES]) -> [u8; PURPOSE.len() + HEADER_B
     aad
 }
 
+/// The unencrypted fields at the start of a datagram.
+struct Header {
+    key_id: u32,
+    sender: DatagramSender,
+    counter: u64,
+}
+
 fn write_header(key_id: u32, sender: DatagramSender, counter: u64) -> [u8; HEADER_BYTES] {
     let mut header = [FORMAT; HEADER_BYTES];
     header[1..5].copy_from_slice(&key_id.to_be_bytes());
@@ -205,7 +212,7 @@ fn write_header(key_id: u32, sender: DatagramSender, counter: u64) -> [u8; HEADE
     header
 }
 
-fn read_header(header: &[u8; HEADER_BYTES]) -> Option<(u32, DatagramSender, u64)> {
+fn read_header(header: &[u8; HEADER_BYTES]) -> Option<Header> {
     let (&FORMAT, rest) = header.split_first()? else { return None };
     let (key_id, fields) = rest.split_first_chunk::<4>()?;
     let mut fields =
@@ -214,7 +221,7 @@ fn read_header(header: &[u8; HEADER_BYTES]) -> Option<(u32, DatagramSender, u64)
     let incarnation = fields.next()?;
     let salt = fields.next()?;
     let sender = DatagramSender { node: NodeId(node), incarnation: Incarnation(incarnation), salt };
-    Some((u32::from_be_bytes(*key_id), sender, fields.next()?))
+    Some(Header { key_id: u32::from_be_bytes(*key_id), sender, counter: fields.next()? })
 }
 
 #[cfg(test)]

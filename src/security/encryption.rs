@@ -40,8 +40,10 @@ pub(super) struct SubkeyId {
 /// [`Content::to_bytes`], and `original` is set if the message is a keyed copy.
 pub fn encrypt_envelope(
     format: Format,
-    (key, generation): (&DataKey, Generation),
-    (header, original): (Header, Option<Arc<Original>>),
+    key: &DataKey,
+    generation: Generation,
+    header: Header,
+    original: Option<Arc<Original>>,
     plaintext: &[u8],
     rng: &dyn Rng,
 ) -> Envelope {
@@ -55,7 +57,8 @@ pub fn encrypt_envelope(
 /// Reverses [`encrypt_envelope`]. Returns `None` if authentication fails, which callers must treat
 /// as corruption, never as a missing message [R8].
 pub fn decrypt_envelope(
-    (key, generation): (&DataKey, Generation),
+    key: &DataKey,
+    generation: Generation,
     envelope: &Envelope,
 ) -> Option<Content> {
     let dot = &envelope.header.dot;
@@ -430,8 +433,8 @@ mod tests {
         let row: Vec<u8> = (0..GOLDEN_ROW.len()).step_by(2).map(byte).collect();
         let key = fixed_key();
         let stored = StoredMessage::from_bytes(&row).unwrap();
-        let stream = (&key, Generation([9; 16]));
-        assert_eq!(decrypt_envelope(stream, &stored.envelope), Some(golden_content()));
+        let generation = Generation([9; 16]);
+        assert_eq!(decrypt_envelope(&key, generation, &stored.envelope), Some(golden_content()));
         assert_eq!(stored.received_ms, -7);
         assert_eq!(stored.to_bytes(), row);
         let original = Original {
@@ -440,10 +443,17 @@ mod tests {
             dot: dot(2, 3, 4).derive_copy(LinkId([12; 16]), 1),
             dead_letter_link: Some(LinkId([13; 16])),
         };
-        let fields = (golden_header(), Some(Arc::new(original)));
         let plaintext = golden_content().to_bytes();
         assert_eq!(
-            encrypt_envelope(Format::V1, stream, fields, &plaintext, &ConstantRng),
+            encrypt_envelope(
+                Format::V1,
+                &key,
+                generation,
+                golden_header(),
+                Some(Arc::new(original)),
+                &plaintext,
+                &ConstantRng
+            ),
             *stored.envelope
         );
     }

@@ -116,7 +116,7 @@ impl ClientCa {
         let first = hosts.first().ok_or(TlsError::NoHosts)?;
         let (not_before, not_after) =
             validity_period(now_ms).ok_or(TlsError::InvalidTime { now_ms })?;
-        let (secret, public, mut params) = new_leaf(rng);
+        let Leaf { secret, public, mut params } = new_leaf(rng);
         params.distinguished_name = distinguished_name(first);
         params.subject_alt_names = alternative_names(hosts)?;
         params.not_before = not_before;
@@ -134,8 +134,15 @@ impl ClientCa {
     }
 }
 
+/// A leaf certificate that has yet to be named and signed.
+struct Leaf {
+    secret: SecretKey,
+    public: LeafKey,
+    params: CertificateParams,
+}
+
 /// Generates a key and the parameters common to all leaf certificates.
-fn new_leaf(rng: &dyn Rng) -> (SecretKey, LeafKey, CertificateParams) {
+fn new_leaf(rng: &dyn Rng) -> Leaf {
     let mut random = Zeroizing::new([0; 48]);
     rng.fill(&mut *random);
     let secret = secret_key_from(&random);
@@ -145,7 +152,7 @@ fn new_leaf(rng: &dyn Rng) -> (SecretKey, LeafKey, CertificateParams) {
     params.is_ca = IsCa::ExplicitNoCa; // This also makes rcgen write the SKI.
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.use_authority_key_identifier_extension = true;
-    (secret, public, params)
+    Leaf { secret, public, params }
 }
 
 /// Builds the server configuration: TLS 1.2 and 1.3, HTTP/2 preferred over HTTP/1.1, and no client

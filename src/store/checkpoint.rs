@@ -49,13 +49,20 @@ pub(super) struct Checkpointer {
     /// Segments that were evacuated. One that is still live afterwards has a corrupt pointer,
     /// payload or index, so evacuation is not attempted again.
     evacuated: BTreeSet<SegmentNumber>,
-    /// The live bytes and the number of the last segment that had too many messages for the free
-    /// disk space, and that count. It is not read again until it changes or there is space.
-    postponed: Option<((u64, SegmentNumber), u64)>,
+    /// The last segment that had too many messages for the free disk space. It is not read again
+    /// until it changes or there is space.
+    postponed: Option<Postponed>,
     /// The segment that receives copied payloads. It is in `live`.
     target: Option<Target>,
     /// Whether the tables have changed since they were last considered for a compaction.
     pub(super) may_need_compaction: bool,
+}
+
+/// A segment as it was when its evacuation was postponed.
+struct Postponed {
+    segment: SegmentNumber,
+    live_bytes: u64,
+    message_count: u64,
 }
 
 impl Checkpointer {
@@ -172,7 +179,10 @@ impl Checkpointer {
         let count = sparse.len().saturating_sub(SPARSE_SEGMENTS_MAX).min(EVACUATIONS_MAX);
         let room_bytes = room_bytes / EVACUATIONS_MAX as u64;
         let segments = sparse.into_iter().take(count);
-        segments.filter_map(|it| self.start_evacuation(rows, it, room_bytes)).flatten().collect()
+        segments
+            .filter_map(|(bytes, segment)| self.start_evacuation(rows, bytes, segment, room_bytes))
+            .flatten()
+            .collect()
     }
 
     /// Returns the live messages of the emptiest segment, for a [`Checkpoint::Direct`] to copy.
@@ -191,21 +201,23 @@ impl Checkpointer {
             *written_bytes > segment_bytes / 4 && is_wasteful(live_bytes, *written_bytes)
         });
         let emptiest = self.candidates().pop_first();
-        let emptiest = emptiest.filter(|(bytes, _)| is_wasteful(*bytes, segment_bytes))?;
-        self.start_evacuation(rows, emptiest, room_bytes)
+        let (bytes, segment) = emptiest.filter(|(bytes, _)| is_wasteful(*bytes, segment_bytes))?;
+        self.start_evacuation(rows, bytes, segment, room_bytes)
     }
 
     /// Returns a segment's live messages, or `None` if moving them may need more than `room_bytes`.
     fn start_evacuation(
         &mut self,
         rows: &Rows,
-        (live_bytes, segment): (u64, SegmentNumber),
+        live_bytes: u64,
+        segment: SegmentNumber,
         room_bytes: u64,
     ) -> Option<TableChanges> {
         // A payload may be rounded up to twice its size, and each row may rewrite a page.
         let rows_max = room_bytes.checked_sub(2 * live_bytes)? / BLOCK_BYTES;
-        if self.postponed.is_some_and(|(it, count)| it == (live_bytes, segment) && count > rows_max)
-        {
+        if self.postponed.as_ref().is_some_and(|it| {
+            it.segment == segment && it.live_bytes == live_bytes && it.message_count > rows_max
+        }) {
             return None;
         }
         let mut messages = Vec::new();
@@ -216,7 +228,8 @@ impl Checkpointer {
         }
         let messages = rows.filter_referenced(messages);
         if messages.len() as u64 > rows_max {
-            self.postponed = Some(((live_bytes, segment), messages.len() as u64));
+            self.postponed =
+                Some(Postponed { segment, live_bytes, message_count: messages.len() as u64 });
             return None;
         }
         self.evacuated.insert(segment);

@@ -89,7 +89,7 @@ impl Rows {
         self.read(table, recent, |transaction, recent| match recent {
             Some(None) => Ok(None),
             Some(Some(value)) => {
-                Ok(Some(search::load(&self.journal, (table, key), value.as_verified())??))
+                Ok(Some(search::load(&self.journal, table, key, value.as_verified())??))
             }
             None => {
                 let rows = &open_table(transaction, copy, table)?;
@@ -107,7 +107,7 @@ impl Rows {
         range: KeyRange,
         limit: usize,
     ) -> Result<Vec<ScannedRow>, ReadError> {
-        let scan = |copy: RowCopy| self.scan_in((copy, table), range, limit, |row| copy.row(row));
+        let scan = |copy: RowCopy| self.scan_in(copy, table, range, limit, |row| copy.row(row));
         let is_intact = |rows: &Result<Vec<ScannedRow>, ReadError>| {
             rows.as_ref().is_ok_and(|rows| rows.iter().all(|(_, row)| row.is_ok()))
         };
@@ -122,19 +122,20 @@ impl Rows {
     /// written.
     pub(super) fn scan_in<T: RowView>(
         &self,
-        (copy, table): (RowCopy, Table),
-        (from, to): KeyRange,
+        copy: RowCopy,
+        table: Table,
+        range: KeyRange,
         limit: usize,
         restore: impl Fn(T) -> T,
     ) -> Result<Vec<FoundRow<T>>, ReadError> {
-        let (mut found, mut truncated_at) =
-            self.scan_once((copy, table), (from, to), limit, &restore)?;
+        let (_, to) = range;
+        let (mut found, mut truncated_at) = self.scan_once(copy, table, range, limit, &restore)?;
         let mut intact = found.iter().filter(|(_, row)| row.is_ok()).count();
         // Corrupt memtable rows may have left the result short of `limit`. Keep scanning, because a
         // short result would signal the end of the range.
         while let Some(last) = truncated_at.filter(|_| intact < limit) {
             let rest = (Bound::Excluded(&last[..]), to);
-            let (more, next) = self.scan_once((copy, table), rest, limit - intact, &restore)?;
+            let (more, next) = self.scan_once(copy, table, rest, limit - intact, &restore)?;
             intact += more.iter().filter(|(_, row)| row.is_ok()).count();
             found.extend(more);
             truncated_at = next;
@@ -149,12 +150,14 @@ impl Rows {
     /// range short, also returns the last key covered.
     fn scan_once<T: RowView>(
         &self,
-        (copy, table): (RowCopy, Table),
-        (from, to): KeyRange,
+        copy: RowCopy,
+        table: Table,
+        range: KeyRange,
         limit: usize,
         restore: &impl Fn(T) -> T,
     ) -> Result<PartialScan<T>, ReadError> {
-        let recent = |memtable: &Memtable| memtable.range(table, (from, to), limit);
+        let (from, to) = range;
+        let recent = |memtable: &Memtable| memtable.range(table, range, limit);
         self.read(table, recent, |transaction, recent: TableChanges| {
             // The memtable may have further changes after the last of the `limit` rows copied from
             // it.
@@ -166,7 +169,7 @@ impl Rows {
             let search = TableSearch { table, rows, journal, file: &self.file };
             let scanned = search.scan((from, to), limit, &recent)?;
             let scanned = scanned.into_iter().map(|(key, row)| (key, row.map(restore))).collect();
-            Ok((search::merge(journal, table, (scanned, recent), limit)?, last))
+            Ok((search::merge(journal, table, scanned, recent, limit)?, last))
         })
     }
 

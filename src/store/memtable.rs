@@ -71,7 +71,8 @@ impl Memtable {
     }
 
     /// Returns the changes in a range, including deletions, up to the `limit`th written row.
-    pub(super) fn range(&self, table: Table, (from, to): KeyRange, limit: usize) -> TableChanges {
+    pub(super) fn range(&self, table: Table, range: KeyRange, limit: usize) -> TableChanges {
+        let (from, to) = range;
         let [mut newer, mut older] = [&self.active, &self.frozen].map(|changes| {
             let rows = changes.get(&table).into_iter();
             let rows = rows.flat_map(|rows| rows.range::<[u8], _>((from, Bound::Unbounded)));

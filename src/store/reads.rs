@@ -2,33 +2,38 @@
 
 use super::mirror::RowCopy;
 use super::{ReadError, Row, ScannedKey, ScannedRow, Store, Table};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
-/// The number of reads that have started, and the numbers of those that have not finished.
+/// Numbers the reads, so that a stuck one can be detected.
 #[derive(Default)]
-pub(super) struct ActiveReads(Mutex<(u64, BTreeSet<u64>)>);
+pub(super) struct ActiveReads(Mutex<ReadNumbers>);
+
+#[derive(Default)]
+struct ReadNumbers {
+    last: u64,
+    active: BTreeSet<u64>,
+}
 
 /// Marks a read as finished when dropped.
-struct ReadGuard<'a>(&'a ActiveReads, u64);
+struct ReadGuard<'a> {
+    reads: &'a ActiveReads,
+    number: u64,
+}
 
 impl Drop for ReadGuard<'_> {
     fn drop(&mut self) {
-        self.0.lock().1.remove(&self.1);
+        self.reads.0.lock().active.remove(&self.number);
     }
 }
 
 impl ActiveReads {
-    fn lock(&self) -> MutexGuard<'_, (u64, BTreeSet<u64>)> {
-        self.0.lock()
-    }
-
     fn start(&self) -> ReadGuard<'_> {
-        let (count, active) = &mut *self.lock();
-        *count += 1;
-        active.insert(*count);
-        ReadGuard(self, *count)
+        let ReadNumbers { last, active } = &mut *self.0.lock();
+        *last += 1;
+        active.insert(*last);
+        ReadGuard { reads: self, number: *last }
     }
 }
 
@@ -73,13 +78,13 @@ impl Store {
     ) -> Result<Vec<ScannedKey>, ReadError> {
         let _read = self.shared.reads.start();
         let rows =
-            self.shared.rows.scan_in((RowCopy::Table, table), (from, to), limit, |size| size)?;
+            self.shared.rows.scan_in(RowCopy::Table, table, (from, to), limit, |size| size)?;
         Ok(rows.into_iter().map(|(key, size)| (key, size.ok())).collect())
     }
 
     /// Returns a number that identifies the oldest read in progress. If it stays the same for a long
     /// time, that read is stuck.
     pub fn oldest_read(&self) -> Option<u64> {
-        self.shared.reads.lock().1.first().copied()
+        self.shared.reads.0.lock().active.first().copied()
     }
 }

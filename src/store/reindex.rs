@@ -68,7 +68,7 @@ impl SurvivingRows<'_> {
     pub fn get(&self, table: Table, key: &[u8]) -> Lookup {
         match self.tables.get(&table).map(|rows| rows.get(key)) {
             Some(Ok(Some(stored))) => codec::parse(key, stored.value())
-                .and_then(|value| search::load(self.journal, (table, key), value).ok()?.ok())
+                .and_then(|value| search::load(self.journal, table, key, value).ok()?.ok())
                 .map_or(Lookup::Unknown, Lookup::Found),
             Some(Ok(None)) if !self.is_lost(table, key) => Lookup::Absent,
             _ => Lookup::Unknown,

@@ -54,7 +54,8 @@ impl RowView for usize {
 /// Loads a value, reading it from the journal if it is stored there.
 pub(super) fn load<T: RowView>(
     journal: &Journal,
-    (table, key): (Table, &[u8]),
+    table: Table,
+    key: &[u8],
     value: VerifiedValue,
 ) -> Result<Result<T, CorruptRow>, ReadError> {
     Ok(match value {
@@ -84,7 +85,7 @@ impl TableSearch<'_> {
         stored: &[u8],
     ) -> Result<Result<T, CorruptRow>, ReadError> {
         match codec::parse(key, stored) {
-            Some(value) => load(self.journal, (self.table, key), value),
+            Some(value) => load(self.journal, self.table, key, value),
             // The payload is probably intact, and a rebuild finds it again.
             None if self.table == Table::Messages && codec::is_corrupt_pointer(key, stored) => {
                 // If this write fails, the next process will detect the pointer again.
@@ -130,7 +131,8 @@ impl TableSearch<'_> {
 pub(super) fn merge<T: RowView>(
     journal: &Journal,
     table: Table,
-    (scanned, recent): (Vec<FoundRow<T>>, TableChanges),
+    scanned: Vec<FoundRow<T>>,
+    recent: TableChanges,
     limit: usize,
 ) -> Result<Vec<FoundRow<T>>, ReadError> {
     if recent.is_empty() {
@@ -146,7 +148,7 @@ pub(super) fn merge<T: RowView>(
             Some(row) => row,
             None => {
                 let Some((key, value)) = recent.next() else { break };
-                let row = load(journal, (table, &key), value.as_verified())?;
+                let row = load(journal, table, &key, value.as_verified())?;
                 (key, row)
             }
         };

@@ -224,6 +224,13 @@ struct Member {
     clock: Arc<ClusterClock>,
 }
 
+/// The parts of one node that tests call directly.
+pub struct Components<'a> {
+    pub replica: &'a Arc<Replica>,
+    pub maintenance: &'a Arc<Maintenance>,
+    pub stream: StreamRef,
+}
+
 /// A cluster of replicas. A method with the suffix `_at` runs on the given node. Methods that take
 /// no node use node 0 as the coordinator.
 #[derive(Clone)]
@@ -317,7 +324,8 @@ async fn put_topic(registers: &Registers, wrapped_key: &[u8]) {
 }
 
 fn receive_options(
-    (reader, requester): (SubscriptionId, Option<RequesterId>),
+    reader: SubscriptionId,
+    requester: Option<RequesterId>,
     max: usize,
     duration_ms: u64,
 ) -> ReceiveOptions {
@@ -730,9 +738,9 @@ impl ReplicaCluster {
     }
 
     /// Returns a node's components, for tests that call them directly.
-    pub fn components(&self, node: usize) -> (&Arc<Replica>, &Arc<Maintenance>, StreamRef) {
+    pub fn components(&self, node: usize) -> Components<'_> {
         let Member { replica, maintenance, stream, .. } = &self.0.members[node];
-        (replica, maintenance, stream.with_new_deadline())
+        Components { replica, maintenance, stream: stream.with_new_deadline() }
     }
 
     /// Sets whether payload reads fail on a node's disk.
@@ -1066,7 +1074,7 @@ impl ReplicaCluster {
         max: usize,
         lease_ms: u64,
     ) -> Result<Vec<Delivery>, ReceiveError> {
-        self.receive_as(node, (SubscriptionId::QUEUE, None), max, lease_ms).await
+        self.receive_as(node, SubscriptionId::QUEUE, None, max, lease_ms).await
     }
 
     /// Acknowledges messages and receives one, in the same request.
@@ -1078,7 +1086,7 @@ impl ReplicaCluster {
         let Member { operations, stream, .. } = &self.0.members[node];
         let stream = stream.with_new_deadline();
         let mut acks = CarriedAcks::new(acks);
-        let options = receive_options((SubscriptionId::QUEUE, None), 1, 60_000);
+        let options = receive_options(SubscriptionId::QUEUE, None, 1, 60_000);
         let received =
             self.run_and_wait_idle(operations.receives.receive(&stream, &options, &mut acks)).await;
         (acks.into_outcomes(), received.map(LeasedBatch::into_deliveries))
@@ -1087,7 +1095,7 @@ impl ReplicaCluster {
     /// Receives one message, skipping those that are older than `retention_ms`.
     pub async fn receive_retained_at(&self, node: usize, retention_ms: u64) -> Vec<Delivery> {
         let Member { operations, stream, .. } = &self.0.members[node];
-        let options = receive_options((SubscriptionId::QUEUE, None), 1, 30_000);
+        let options = receive_options(SubscriptionId::QUEUE, None, 1, 30_000);
         let stream = stream.with_new_deadline();
         let options = ReceiveOptions { retention_ms, ..options };
         let acks = &mut CarriedAcks::default();
@@ -1112,7 +1120,7 @@ impl ReplicaCluster {
         lease_ms: u64,
     ) -> Result<Vec<Delivery>, ReceiveError> {
         let requester = Some(RequesterId([7; 16]));
-        self.receive_as(node, (SubscriptionId::QUEUE, requester), max, lease_ms).await
+        self.receive_as(node, SubscriptionId::QUEUE, requester, max, lease_ms).await
     }
 
     /// Forwards a receive to a node after the requester has withdrawn it on all replicas.
@@ -1128,7 +1136,7 @@ impl ReplicaCluster {
         }
         let target = postcard::to_stdvec(&(STREAM, 1_u64)).unwrap();
         let target = postcard::from_bytes(&target).unwrap();
-        let options = receive_options((SubscriptionId::QUEUE, None), 1, 60_000);
+        let options = receive_options(SubscriptionId::QUEUE, None, 1, 60_000);
         let operation = ForwardRequest::Receive(target, options, requester, Vec::new());
         let from = (node + 1) % self.0.members.len();
         let link = LinkPeer(self.0.members[from].links[node].clone());
@@ -1146,7 +1154,7 @@ impl ReplicaCluster {
         node: usize,
         reader: SubscriptionId,
     ) -> Vec<Delivery> {
-        self.receive_as(node, (reader, None), 10, 5_000).await.unwrap()
+        self.receive_as(node, reader, None, 10, 5_000).await.unwrap()
     }
 
     /// Activates a subscription set in which no subscription has a filter.
@@ -1188,24 +1196,26 @@ impl ReplicaCluster {
     pub async fn receive_as(
         &self,
         node: usize,
-        (reader, requester): (SubscriptionId, Option<RequesterId>),
+        reader: SubscriptionId,
+        requester: Option<RequesterId>,
         max: usize,
         lease_ms: u64,
     ) -> Result<Vec<Delivery>, ReceiveError> {
-        Ok(self.lease_at(node, (reader, requester), max, lease_ms).await?.into_deliveries())
+        Ok(self.lease_at(node, reader, requester, max, lease_ms).await?.into_deliveries())
     }
 
     async fn lease_at(
         &self,
         node: usize,
-        (reader, requester): (SubscriptionId, Option<RequesterId>),
+        reader: SubscriptionId,
+        requester: Option<RequesterId>,
         max: usize,
         lease_ms: u64,
     ) -> Result<LeasedBatch, ReceiveError> {
         let Member { operations, stream, .. } = &self.0.members[node];
         self.run_and_wait_idle(operations.receives.receive(
             &stream.with_new_deadline(),
-            &receive_options((reader, requester), max, lease_ms),
+            &receive_options(reader, requester, max, lease_ms),
             &mut CarriedAcks::default(),
         ))
         .await
@@ -1214,8 +1224,7 @@ impl ReplicaCluster {
     /// Receives one message with `auto_ack`, and disconnects the node before the ack, so that the
     /// ack's outcome is unknown.
     pub async fn auto_ack_and_disconnect_at(&self, node: usize) -> Vec<Delivery> {
-        let reader = (SubscriptionId::QUEUE, None);
-        let mut batch = self.lease_at(node, reader, 1, 5_000).await.unwrap();
+        let mut batch = self.lease_at(node, SubscriptionId::QUEUE, None, 1, 5_000).await.unwrap();
         assert_eq!(batch.deliveries.len(), 1);
         self.disconnect(node);
         let ack = batch.deliveries[0].lease.to_settle_item(SettleAction::Ack);
@@ -1392,7 +1401,7 @@ impl ReplicaCluster {
 
     /// On `node` only, marks the messages of another node's incarnation as settled, up to sequence
     /// number `up_to`.
-    pub async fn mark_settled(&self, node: usize, (origin, incarnation): (usize, u64), up_to: u64) {
+    pub async fn mark_settled(&self, node: usize, origin: usize, incarnation: u64, up_to: u64) {
         let cell = self.0.members[node].replica.cell(STREAM).await.unwrap();
         cell.decide(|stream| {
             let mut summary = stream.summary(0);

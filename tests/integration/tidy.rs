@@ -96,9 +96,9 @@ impl FileScan {
         let tokens: Vec<TokenTree> = stream.into_iter().collect();
         let mut index = 0;
         while index < tokens.len() {
-            if let Some((inner, is_inner, end)) = parse_attribute(&tokens, index) {
-                self.scan_attribute(&tokens, (index, end), inner, is_inner, module);
-                index = end;
+            if let Some(attribute) = parse_attribute(&tokens, index) {
+                self.scan_attribute(&tokens, index, attribute, module);
+                index = attribute.end;
                 continue;
             }
             match &tokens[index] {
@@ -124,16 +124,16 @@ impl FileScan {
         }
     }
 
-    /// Scans the attribute at `index..end`, including its strings. `cfg(test)` marks the following
+    /// Scans the attribute at `index`, including its strings. `cfg(test)` marks the following
     /// item as test-only.
     fn scan_attribute(
         &mut self,
         tokens: &[TokenTree],
-        (index, end): (usize, usize),
-        inner: &Group,
-        is_inner: bool,
+        index: usize,
+        attribute: Attribute<'_>,
         module: &mut Vec<String>,
     ) {
+        let Attribute { inner, is_inner, end } = attribute;
         let mut inner_tokens = inner.stream().into_iter();
         let first = inner_tokens.next().map(|t| t.to_string()).unwrap_or_default();
         if first == "doc" {
@@ -253,14 +253,24 @@ impl FileScan {
     }
 }
 
-fn parse_attribute(tokens: &[TokenTree], index: usize) -> Option<(&Group, bool, usize)> {
+#[derive(Clone, Copy)]
+struct Attribute<'a> {
+    /// The tokens in brackets.
+    inner: &'a Group,
+    /// Whether the attribute starts with `#!`.
+    is_inner: bool,
+    /// The index of the next token.
+    end: usize,
+}
+
+fn parse_attribute(tokens: &[TokenTree], index: usize) -> Option<Attribute<'_>> {
     if !is_punct(&tokens[index], '#') {
         return None;
     }
     let is_inner = tokens.get(index + 1).is_some_and(|t| is_punct(t, '!'));
     match tokens.get(index + 1 + usize::from(is_inner)) {
         Some(TokenTree::Group(inner)) if inner.delimiter() == Delimiter::Bracket => {
-            Some((inner, is_inner, index + 2 + usize::from(is_inner)))
+            Some(Attribute { inner, is_inner, end: index + 2 + usize::from(is_inner) })
         }
         _ => None,
     }

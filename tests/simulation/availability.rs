@@ -132,7 +132,7 @@ fn user(n: usize) -> Value {
 fn measure_row(nodes: usize) -> Vec<Percentages> {
     let shared = Rc::new(Shared::default());
     let mut sim = crate::build_sim(SEED);
-    let cluster = Cluster::new(SEED, (nodes, nodes), shared.clone());
+    let cluster = Cluster::new(SEED, nodes, nodes, shared.clone());
     cluster.add_hosts(&mut sim);
     let next_victim = Rc::new(Cell::new(None));
     let row = Rc::new(Cell::new(Vec::new()));

@@ -148,11 +148,7 @@ pub struct Cluster {
 
 impl Cluster {
     /// Creates `nodes` machines, of which the first `initial_members` bootstrap the cluster.
-    pub fn new(
-        seed: u64,
-        (nodes, initial_members): (usize, usize),
-        shared: Rc<Shared>,
-    ) -> Rc<Self> {
+    pub fn new(seed: u64, nodes: usize, initial_members: usize, shared: Rc<Shared>) -> Rc<Self> {
         let machine = |index: usize| Machine {
             name: format!("n{index}"),
             disk: RefCell::new(SimDisk::new()),

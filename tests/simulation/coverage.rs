@@ -36,7 +36,7 @@ fn every_message_operation_has_a_client() {
         OPERATIONS.iter().filter(|operation| needs_client(operation)).map(|it| it.id).collect();
     crate::rng::seed_thread(SEED);
     let shared = Rc::new(Shared { runs_all_scenarios: true, ..Shared::default() });
-    let cluster = Cluster::new(SEED, (1, 1), shared.clone());
+    let cluster = Cluster::new(SEED, 1, 1, shared.clone());
     let mut sim = crate::build_sim(SEED);
     cluster.add_hosts(&mut sim);
     let clients = workload::run_clients(shared.clone(), SEED, 1, &[]);

@@ -154,13 +154,14 @@ pub fn run<F: Future<Output = TestResult> + 'static>(
     monitor_interval: Duration,
     scenario: impl FnOnce(Rc<Script>) -> F,
 ) -> TestResult {
-    run_with_joiners((nodes, nodes), monitor_interval, scenario)
+    run_with_joiners(nodes, nodes, monitor_interval, scenario)
 }
 
 /// Like [`run`], but only the first `initial_members` machines bootstrap the cluster. The others
 /// start when the scenario calls [`Script::heal`], and then join through `cluster.join`.
 pub fn run_with_joiners<F: Future<Output = TestResult> + 'static>(
-    (nodes, initial_members): (usize, usize),
+    nodes: usize,
+    initial_members: usize,
     monitor_interval: Duration,
     scenario: impl FnOnce(Rc<Script>) -> F,
 ) -> TestResult {
@@ -173,7 +174,7 @@ pub fn run_with_joiners<F: Future<Output = TestResult> + 'static>(
     });
     let mut sim = crate::build_sim(SEED);
     sim.set_max_message_latency(Duration::from_millis(1));
-    let cluster = Cluster::new(SEED, (nodes, initial_members), shared.clone());
+    let cluster = Cluster::new(SEED, nodes, initial_members, shared.clone());
     cluster.add_hosts(&mut sim);
     for node in initial_members..nodes {
         cluster.inject(&mut sim, &Fault::Kill { node, down_ms: UNTIL_HEALED_MS });

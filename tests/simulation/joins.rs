@@ -12,8 +12,8 @@ const QUEUES: [&str; 4] = ["/queues/a", "/queues/b", "/queues/c", "/queues/d"];
 const BODY: &str = "before the join";
 
 slow_tests! {
-    two_nodes_join_through_one_member: directed::run_with_joiners((3, 1), SECOND, join);
-    two_nodes_join_through_different_members: directed::run_with_joiners((5, 3), SECOND, join);
+    two_nodes_join_through_one_member: directed::run_with_joiners(3, 1, SECOND, join);
+    two_nodes_join_through_different_members: directed::run_with_joiners(5, 3, SECOND, join);
 }
 
 async fn join(script: Rc<Script>) -> TestResult {

@@ -20,7 +20,7 @@ const LEASES: &str = "/queues/q/leases";
 slow_tests! {
     corrupt_lease_key_allows_no_second_lease: directed::run(3, SECOND, corrupt_lease_key);
     drain_repairs_the_remaining_copy: directed::run(3, SECOND, drain_to_corrupt_node);
-    single_node_with_corrupt_vote_grows: directed::run_with_joiners((3, 1), SECOND, grow);
+    single_node_with_corrupt_vote_grows: directed::run_with_joiners(3, 1, SECOND, grow);
 }
 
 /// Restarts node 0 with a corrupt `byte` in the first row of `table`. The number of rows must be a

@@ -231,7 +231,8 @@ fn run(seed: u64, schedule: &Schedule) -> Report {
     let mut sim = build_sim(seed);
     let cluster = Cluster::new(
         seed,
-        (node_count(seed), initial_member_count(seed, node_count(seed))),
+        node_count(seed),
+        initial_member_count(seed, node_count(seed)),
         shared.clone(),
     );
     cluster.add_hosts(&mut sim);

@@ -23,7 +23,7 @@ slow_tests! {
         directed::run(3, SECOND, |it| reuse_key(it, StopKind::Killed, 600));
     key_race_has_a_winner_with_a_node_down: directed::run(3, SECOND, race_without_one_node);
     deadlines_survive_growth:
-        directed::run_with_joiners((3, 1), SECOND, |it| keep_deadlines(it, grow));
+        directed::run_with_joiners(3, 1, SECOND, |it| keep_deadlines(it, grow));
     deadlines_survive_replacement: directed::run(3, SECOND, |it| keep_deadlines(it, replace));
     move_through_lagging_node_keeps_the_winner: directed::run(3, SECOND, move_contested_key);
     redrive_finds_dead_letters_behind_a_backlog: directed::run(1, SECOND, redrive_behind_backlog);

@@ -98,7 +98,7 @@ fn spare_replica_saves_commits_without_delaying_clients() {
     let shared = Rc::new(Shared::default());
     let mut sim = crate::build_sim(SEED);
     sim.set_max_message_latency(Duration::from_millis(1));
-    let cluster = Cluster::new(SEED, (NODES, NODES), shared.clone());
+    let cluster = Cluster::new(SEED, NODES, NODES, shared.clone());
     cluster.add_hosts(&mut sim);
     let slow_node = Rc::new(Cell::new(None));
     let slow_node_handle = slow_node.clone();

@@ -332,14 +332,16 @@ impl Client {
     pub async fn receive(&mut self, queue: &'static str, max: u64, lease_s: u64) -> Vec<Lease> {
         let wait_s = self.rng.below(3);
         let from_dead = self.rng.below(12) == 0 && !dead_letters::has_dead_letter_queue(queue);
-        self.receive_from(queue, from_dead, (max, lease_s, wait_s)).await
+        self.receive_from(queue, from_dead, max, lease_s, wait_s).await
     }
 
     async fn receive_from(
         &mut self,
         queue: &'static str,
         from_dead: bool,
-        (max, lease_s, wait_s): (u64, u64, u64),
+        max: u64,
+        lease_s: u64,
+        wait_s: u64,
     ) -> Vec<Lease> {
         let mut request =
             json!({ "max_messages": max, "lease_seconds": lease_s, "wait_seconds": wait_s });
@@ -470,7 +472,7 @@ impl Client {
             }
             if is_subscription(queue) || queue == dead_letters::DEAD_LETTER_QUEUE {
                 // Receive these dead letters directly. A redrive would refill their source queue.
-                for lease in self.receive_from(queue, true, (100, 5, 0)).await {
+                for lease in self.receive_from(queue, true, 100, 5, 0).await {
                     self.settle(&lease, Op::Ack, 0, "").await;
                 }
             } else if !dead_letters::has_dead_letter_queue(queue) {

@@ -43,7 +43,8 @@ fn request_with_fields(count: usize, value_bytes: usize) -> Vec<u8> {
 
 #[tokio::test]
 async fn endpoint_responds_to_rejected_http1_heads() {
-    let (server, tls_config, _) = serve_tls_with(head_error_app(), Options::default()).await;
+    let TlsFixture { server, tls_config, .. } =
+        serve_tls_with(head_error_app(), Options::default()).await;
     let large = "HTTP/1.1 431 Request Header";
     let malformed = "HTTP/1.1 400 Bad Request\r\n";
     let mut unterminated = b"GET / HTTP/1.1\r\nHost: x\r\nX-Long: ".to_vec();
@@ -85,7 +86,8 @@ async fn endpoint_responds_to_rejected_http1_heads() {
 
 #[tokio::test]
 async fn rejected_head_preserves_earlier_pipelined_responses() {
-    let (server, tls_config, _) = serve_tls_with(head_error_app(), Options::default()).await;
+    let TlsFixture { server, tls_config, .. } =
+        serve_tls_with(head_error_app(), Options::default()).await;
     let valid = "GET / HTTP/1.1\r\nHost: x\r\n\r\n";
     let requests = format!("{valid}{valid}nonsense\r\n\r\n");
     let responses = send_raw_tls(&server, &tls_config, requests.as_bytes()).await;
@@ -98,7 +100,8 @@ async fn rejected_head_preserves_earlier_pipelined_responses() {
 
 #[tokio::test]
 async fn endpoint_responds_to_oversized_http2_heads() {
-    let (server, _, client) = serve_tls_with(head_error_app(), Options::default()).await;
+    let TlsFixture { server, client, .. } =
+        serve_tls_with(head_error_app(), Options::default()).await;
     let client = client.build().unwrap();
     let url = format!("https://localhost:{}/", server.addr.port());
     let long = client.get(&url).header("x-long", "a".repeat(70 << 10));

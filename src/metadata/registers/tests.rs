@@ -19,10 +19,16 @@ mod subscriptions;
 
 const NODE: NodeId = NodeId(1);
 
-fn open() -> (Store, Arc<Registers>, Arc<Catalog>) {
+struct Fixture {
+    store: Store,
+    registers: Arc<Registers>,
+    catalog: Arc<Catalog>,
+}
+
+fn open() -> Fixture {
     let store = tertulia_store::scratch();
     let (registers, catalog) = reopen(store.clone());
-    (store, registers, catalog)
+    Fixture { store, registers, catalog }
 }
 
 fn reopen(store: Store) -> (Arc<Registers>, Arc<Catalog>) {
@@ -153,7 +159,7 @@ async fn free(registers: &Registers, key: &RecordKey) -> Arc<Record> {
 
 #[tokio::test]
 async fn one_concurrent_change_wins_and_losers_see_the_stored_winner() {
-    let (store, registers, catalog) = open();
+    let Fixture { store, registers, catalog } = open();
     let key = key(Kind::Queue, "orders");
     let change = |n: u64| {
         let registers = Arc::clone(&registers);
@@ -181,7 +187,7 @@ async fn one_concurrent_change_wins_and_losers_see_the_stored_winner() {
 
 #[tokio::test]
 async fn change_is_invisible_until_durable() {
-    let (_store, registers, catalog) = open();
+    let Fixture { registers, catalog, .. } = open();
     let key = key(Kind::Queue, "orders");
     let mut changed = catalog.watch_changes();
     changed.mark_unchanged();
@@ -197,7 +203,7 @@ async fn change_is_invisible_until_durable() {
 
 #[tokio::test]
 async fn canceled_change_still_completes() {
-    let (_store, registers, catalog) = open();
+    let Fixture { registers, catalog, .. } = open();
     let key = key(Kind::Queue, "orders");
     {
         let change = registers.change(key.clone(), 0, draft(RecordState::Live, queue(1, 7)));
@@ -212,7 +218,7 @@ async fn canceled_change_still_completes() {
 /// On a single node, a new queue costs one fsync for the promise, the acceptance and the record.
 #[tokio::test]
 async fn single_node_decides_in_one_commit() {
-    let (store, registers, _) = open();
+    let Fixture { store, registers, .. } = open();
     let key = key(Kind::Queue, "orders");
     let before = store.commit_number();
     put(&registers, &key, queue(1, 1)).await;
@@ -224,7 +230,7 @@ async fn single_node_decides_in_one_commit() {
 
 #[tokio::test]
 async fn wrong_expected_version_is_a_conflict() {
-    let (_store, registers, _catalog) = open();
+    let Fixture { registers, .. } = open();
     let key = key(Kind::User, "ana");
     let next = || draft(RecordState::Live, user(1, false));
     let missing = registers.change(key.clone(), 1, next()).await;
@@ -238,7 +244,7 @@ async fn wrong_expected_version_is_a_conflict() {
 
 #[tokio::test]
 async fn f8_versions_continue_across_deletion_and_restart() {
-    let (store, registers, _) = open();
+    let Fixture { store, registers, .. } = open();
     let key = key(Kind::User, "ana");
     put(&registers, &key, user(1, false)).await;
     assert_eq!(free(&registers, &key).await.version, 2);
@@ -250,7 +256,7 @@ async fn f8_versions_continue_across_deletion_and_restart() {
 
 #[tokio::test]
 async fn f28_deleted_session_leaves_no_row_after_gc() {
-    let (store, registers, catalog) = open();
+    let Fixture { store, registers, catalog } = open();
     let session_key = key(Kind::Session, "hash");
     put(&registers, &key(Kind::User, "ana"), user(1, false)).await;
     put(&registers, &session_key, session(1, 1, 5, 10)).await;
@@ -270,7 +276,7 @@ async fn f28_deleted_session_leaves_no_row_after_gc() {
 
 #[tokio::test]
 async fn catalog_is_identical_after_reopen() {
-    let (store, registers, before) = open();
+    let Fixture { store, registers, catalog: before } = open();
     put(&registers, &key(Kind::User, "ana"), user(1, true)).await;
     put(&registers, &key(Kind::User, "eva"), user(2, false)).await;
     put(&registers, &key(Kind::Queue, "orders"), queue(1, 1)).await;
@@ -308,7 +314,7 @@ async fn catalog_is_identical_after_reopen() {
 
 #[tokio::test]
 async fn corrupt_row_is_an_error_not_absent() {
-    let (store, registers, _) = open();
+    let Fixture { store, registers, .. } = open();
     put(&registers, &key(Kind::Queue, "orders"), queue(1, 1)).await;
     let op = RowOp::Put {
         table: Table::Records,
@@ -325,7 +331,7 @@ async fn corrupt_row_is_an_error_not_absent() {
 
 #[tokio::test]
 async fn page_lists_live_records_by_kind_and_prefix_in_order() {
-    let (_store, registers, catalog) = open();
+    let Fixture { registers, catalog, .. } = open();
     for n in 0..600u32 {
         put(&registers, &key(Kind::Queue, &format!("a{n:03}")), queue(1, u64::from(n))).await;
     }
@@ -356,7 +362,7 @@ async fn page_lists_live_records_by_kind_and_prefix_in_order() {
 
 #[tokio::test]
 async fn credentials_of_deleted_user_are_swept() {
-    let (_store, registers, catalog) = open();
+    let Fixture { registers, catalog, .. } = open();
     let ana = key(Kind::User, "ana");
     let session_key = key(Kind::Session, "s");
     let api_record_key = key(Kind::ApiKey, "k");
@@ -381,7 +387,7 @@ async fn credentials_of_deleted_user_are_swept() {
 
 #[tokio::test]
 async fn f8_conflicting_and_older_versions_are_ignored() {
-    let (_store, registers, catalog) = open();
+    let Fixture { registers, catalog, .. } = open();
     let key = key(Kind::User, "ana");
     put(&registers, &key, user(1, false)).await;
     let latest = put(&registers, &key, user(1, true)).await;
@@ -459,7 +465,7 @@ fn names(records: &[(RecordKey, Arc<Record>)]) -> Vec<&str> {
 
 #[tokio::test]
 async fn f8_highest_learned_version_is_persisted() {
-    let (store, registers, catalog) = open();
+    let Fixture { store, registers, catalog } = open();
     let user_record = |version, admin| {
         let generation = generation(1);
         let value = user(1, admin);

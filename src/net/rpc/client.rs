@@ -186,10 +186,10 @@ impl PeerClient {
         body: Bytes,
         deadline: Duration,
     ) -> Result<Bytes, RpcError> {
-        let timeout = (Instant::now(), deadline);
+        let started_at = Instant::now();
         // Many consumers can trigger repairs concurrently, so these calls wait instead of failing.
         let _permit = match self.class {
-            Class::Repair => match self.wait(timeout, self.permits.acquire()).await {
+            Class::Repair => match self.wait(started_at, deadline, self.permits.acquire()).await {
                 Some(Ok(permit)) => Some(permit),
                 _ => return Err(RpcError::NotSent),
             },
@@ -213,18 +213,22 @@ impl PeerClient {
         let heartbeat_ms = self.connection.heartbeat_ms.load(Ordering::Relaxed);
         let frame = Frame::Call { id, kind, deadline_ms, heartbeat_ms, body };
         // A call that got no outbox slot was definitely not sent.
-        match self.wait(timeout, self.outbox.reserve()).await {
+        match self.wait(started_at, deadline, self.outbox.reserve()).await {
             Some(Ok(slot)) => slot.send(frame),
             _ => return Err(RpcError::NotSent),
         }
-        self.wait(timeout, reply_rx).await.and_then(Result::ok).unwrap_or(Err(RpcError::Lost))
+        self.wait(started_at, deadline, reply_rx)
+            .await
+            .and_then(Result::ok)
+            .unwrap_or(Err(RpcError::Lost))
     }
 
     /// Awaits one step of a call, or returns `None` if the call times out. In that case, closes the
     /// connection if the peer has gone silent, for example after a partition or power loss.
     async fn wait<T>(
         &self,
-        (mut since, timeout): (Instant, Duration),
+        mut since: Instant,
+        timeout: Duration,
         step: impl Future<Output = T>,
     ) -> Option<T> {
         let mut step = pin!(step);

@@ -71,9 +71,14 @@ impl AsyncWrite for FreezableStream {
     }
 }
 
-/// Returns a client, the freezer for its connection, and a count of the calls that the server has
-/// started.
-fn connect() -> (PeerClient, Freezer, Arc<AtomicUsize>) {
+struct Connection {
+    client: PeerClient,
+    freezer: Freezer,
+    /// The number of calls that the server has started.
+    calls_started: Arc<AtomicUsize>,
+}
+
+fn connect() -> Connection {
     let (client_stream, server_stream) = tokio::io::duplex(1 << 16);
     let freezer = Freezer::default();
     let calls_started = Arc::new(AtomicUsize::new(0));
@@ -93,11 +98,9 @@ fn connect() -> (PeerClient, Freezer, Arc<AtomicUsize>) {
         HealthTracker::default(),
         Arc::new(SystemSpawn),
     ));
-    (
-        PeerClient::new(Box::new(client_stream), Class::Data, Default::default(), &SystemSpawn),
-        freezer,
-        calls_started,
-    )
+    let client =
+        PeerClient::new(Box::new(client_stream), Class::Data, Default::default(), &SystemSpawn);
+    Connection { client, freezer, calls_started }
 }
 
 async fn call(client: &PeerClient, deadline: Duration) -> Result<Bytes, RpcError> {
@@ -106,7 +109,7 @@ async fn call(client: &PeerClient, deadline: Duration) -> Result<Bytes, RpcError
 
 #[tokio::test(start_paused = true)]
 async fn r54_call_delayed_past_its_deadline_never_starts() {
-    let (client, freezer, calls_started) = connect();
+    let Connection { client, freezer, calls_started } = connect();
     // On an old, idle connection with heartbeats, a fresh call does not count as late.
     sleep(Duration::from_secs(3_600)).await;
     assert!(call(&client, Duration::from_secs(1)).await.is_ok());
@@ -126,7 +129,7 @@ async fn r54_call_delayed_past_its_deadline_never_starts() {
 
 #[tokio::test(start_paused = true)]
 async fn r54_call_delayed_within_its_deadline_starts() {
-    let (client, freezer, calls_started) = connect();
+    let Connection { client, freezer, calls_started } = connect();
     sleep(Duration::from_secs(60)).await;
     freezer.freeze();
     let deadline = Duration::from_secs(2);
@@ -148,7 +151,7 @@ async fn r54_call_delayed_within_its_deadline_starts() {
 
 #[tokio::test(start_paused = true)]
 async fn r54_stalled_connection_closes_and_drops_its_calls() {
-    let (client, freezer, calls_started) = connect();
+    let Connection { client, freezer, calls_started } = connect();
     sleep(Duration::from_secs(60)).await;
     freezer.freeze();
     let started = Instant::now();
@@ -166,7 +169,7 @@ async fn r54_stalled_connection_closes_and_drops_its_calls() {
 
 #[tokio::test(start_paused = true)]
 async fn idle_connection_stays_open() {
-    let (client, _, _) = connect();
+    let Connection { client, .. } = connect();
     sleep(Duration::from_secs(86_400)).await;
     assert!(client.is_open() && !client.is_silent());
 }

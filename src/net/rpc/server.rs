@@ -84,7 +84,7 @@ pub async fn serve(
                     Class::Repair => Some(Duration::from_millis(deadline_ms.into())),
                     _ => remaining_time(heartbeats.elapsed(), heartbeat_ms, deadline_ms),
                 };
-                jobs.start(id, (handlers.get(&kind), body), remaining, &*spawn).await;
+                jobs.start(id, handlers.get(&kind), body, remaining, &*spawn).await;
             }
             Incoming::Frame(Frame::Cancel { id }) => jobs.cancel(id),
             Incoming::Frame(Frame::Heartbeat { at_ms, .. }) => heartbeats.record_echo(at_ms),
@@ -148,7 +148,8 @@ impl Jobs {
     async fn start(
         &self,
         id: u64,
-        (handler, body): (Option<&Handler>, Bytes),
+        handler: Option<&Handler>,
+        body: Bytes,
         remaining: Option<Duration>,
         spawn: &dyn Spawn,
     ) {

@@ -39,9 +39,11 @@ pub(super) struct JoinStartup<'a> {
 impl<'a> JoinStartup<'a> {
     /// Returns `None` if the node is not asked to join.
     pub(super) fn new(
-        (startup, settings): (&'a StartupState, &Settings),
+        startup: &'a StartupState,
+        settings: &Settings,
         dialer: Arc<Dialer>,
-        (ready, rng): (&'a watch::Sender<Readiness>, &'a dyn Rng),
+        ready: &'a watch::Sender<Readiness>,
+        rng: &'a dyn Rng,
     ) -> Option<Self> {
         Some(Self { contact: Contact::new(startup, settings, dialer)?, startup, ready, rng })
     }

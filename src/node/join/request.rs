@@ -68,7 +68,8 @@ impl Task for JoinTask {
 impl Joiner {
     /// Returns `None` if the node is not asked to join or is already a member.
     pub(crate) fn new(
-        (startup, settings): (&StartupState, &Settings),
+        startup: &StartupState,
+        settings: &Settings,
         dialer: Arc<Dialer>,
         peers: &PeerNetwork,
     ) -> Option<Self> {

@@ -32,9 +32,13 @@ impl Fetcher {
         net: Arc<dyn Net>,
         spawn: Arc<dyn Spawn>,
     ) -> Result<Self, String> {
-        let ca_file = ("auth.oidc.ca_file", settings.ca_file.as_deref());
+        let ca_file = settings.ca_file.as_deref();
         let is_remote = !matches!(settings.key_source, KeySource::File(_));
-        Ok(Self { net, spawn, tls: outbound::tls_connector(ca_file, is_remote)? })
+        Ok(Self {
+            net,
+            spawn,
+            tls: outbound::tls_connector("auth.oidc.ca_file", ca_file, is_remote)?,
+        })
     }
 
     /// Returns the key set as JSON, or a description of the failure.

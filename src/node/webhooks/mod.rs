@@ -64,13 +64,16 @@ impl Client {
         clock: Arc<dyn Clock>,
         members: watch::Receiver<Members>,
     ) -> Result<Self, String> {
-        let ca_file = ("webhooks.ca_file", settings.ca_file.as_deref());
+        let ca_file = settings.ca_file.as_deref();
         Ok(Self {
             net: deps.net.clone(),
             spawn: deps.spawn.clone(),
             clock,
             rng: deps.rng.clone(),
-            tls: deps.uses_tls.then(|| outbound::tls_connector(ca_file, true)).transpose()?,
+            tls: deps
+                .uses_tls
+                .then(|| outbound::tls_connector("webhooks.ca_file", ca_file, true))
+                .transpose()?,
             allow: settings.allow.clone(),
             members,
             lookups: FairPool::new(LOOKUPS_MAX),

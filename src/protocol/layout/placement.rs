@@ -113,7 +113,7 @@ impl Placement {
 
     /// Returns the view shared by all streams in a slot that have the given replication factor.
     pub fn view_of_slot(&self, slot: u16, replica_count: usize) -> View {
-        self.build_view((&self.stream_orders, self.rejoining), slot, |_| replica_count)
+        self.build_view(&self.stream_orders, self.rejoining, slot, |_| replica_count)
     }
 
     /// Returns the acceptors of the record whose name hashes to `name`.
@@ -124,7 +124,7 @@ impl Placement {
     fn acceptors_of_slot(&self, slot: u16) -> View {
         let replica_count =
             |members: usize| if members < ACCEPTORS_MAX { ACCEPTORS } else { ACCEPTORS_MAX };
-        self.build_view((&self.record_orders, None), slot, replica_count)
+        self.build_view(&self.record_orders, None, slot, replica_count)
     }
 
     /// Returns the view that decides the next layout: the current members and, during a change, the
@@ -144,7 +144,8 @@ impl Placement {
     /// number of replicas.
     fn build_view(
         &self,
-        (orders, rejoining): (&[SlotOrders], Option<(NodeId, bool)>),
+        orders: &[SlotOrders],
+        rejoining: Option<(NodeId, bool)>,
         slot: u16,
         replica_count: impl Fn(usize) -> usize,
     ) -> View {

@@ -235,7 +235,8 @@ pub struct Header {
 impl Header {
     /// Creates a header at the given position in the dispatch order, without delivery metadata or
     /// subscriptions.
-    pub fn new((hlc, dot): (Hlc, Dot), sender: UserId, content_mac: [u8; 32]) -> Self {
+    pub fn new(position: (Hlc, Dot), sender: UserId, content_mac: [u8; 32]) -> Self {
+        let (hlc, dot) = position;
         Self {
             dot,
             sender,

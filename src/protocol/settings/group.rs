@@ -111,11 +111,13 @@ pub trait Change: Default {
     /// Returns violations for settings that contradict each other.
     fn create(&self) -> Result<Self::Config, Vec<Violation>> {
         let mut config = Self::Config::default();
-        for (_, lower, upper) in limits::<Self>().filter(|(limit, ..)| limit.clamps_default) {
+        for TaggedLimit { lower_tag, upper_tag, .. } in
+            limits::<Self>().filter(|it| it.limit.clamps_default)
+        {
             if let (Some(Value::Integer(default)), Some(Value::Integer(max))) =
-                (config.get(lower), self.get(upper))
+                (config.get(lower_tag), self.get(upper_tag))
             {
-                config.set(lower, Value::Integer(default.min(max)));
+                config.set(lower_tag, Value::Integer(default.min(max)));
             }
         }
         apply(self, config)
@@ -139,9 +141,22 @@ pub trait Change: Default {
     }
 }
 
-/// Returns the limits that apply to `C`, with the tags of the lower and the upper setting.
-fn limits<C: Change>() -> impl Iterator<Item = (&'static Limit, u16, u16)> {
-    LIMITS.iter().filter_map(|limit| Some((limit, tag::<C>(limit.lower)?, tag::<C>(limit.upper)?)))
+/// A limit, with the tags of its two settings.
+struct TaggedLimit {
+    limit: &'static Limit,
+    lower_tag: u16,
+    upper_tag: u16,
+}
+
+/// Returns the limits that apply to `C`.
+fn limits<C: Change>() -> impl Iterator<Item = TaggedLimit> {
+    LIMITS.iter().filter_map(|limit| {
+        Some(TaggedLimit {
+            limit,
+            lower_tag: tag::<C>(limit.lower)?,
+            upper_tag: tag::<C>(limit.upper)?,
+        })
+    })
 }
 
 fn tag<C: Change>(name: &str) -> Option<u16> {
@@ -153,7 +168,8 @@ fn apply<C: Change>(change: &C, mut config: C::Config) -> Result<C::Config, Vec<
         config.set(setting.tag, value);
     }
     check_violations(limits::<C>().filter_map(
-        |(Limit { lower, upper, .. }, lower_tag, upper_tag)| {
+        |TaggedLimit { limit, lower_tag, upper_tag }| {
+            let Limit { lower, upper, .. } = limit;
             match (config.get(lower_tag)?, config.get(upper_tag)?) {
                 (Value::Integer(low), Value::Integer(high)) if low > high => Some(Violation {
                     // The error names a field that the request contains.

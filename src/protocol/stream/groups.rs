@@ -42,7 +42,8 @@ impl Group {
         self.members.first_key_value().map(|((_, dot), hlc)| (*hlc, *dot))
     }
 
-    pub(super) fn insert(&mut self, (hlc, dot): Position, meta: &DeliveryMeta) {
+    pub(super) fn insert(&mut self, position: Position, meta: &DeliveryMeta) {
+        let (hlc, dot) = position;
         self.members.insert((meta.order_hlc, dot), hlc);
     }
 
@@ -133,7 +134,8 @@ impl Stream {
         &self,
         id: SubscriptionId,
         dot: Dot,
-        ballot: (RequesterId, u64),
+        requester: RequesterId,
+        counter: u64,
         is_accepted: impl Fn(Dot) -> bool,
         now_ms: u64,
     ) -> bool {
@@ -142,7 +144,9 @@ impl Stream {
             return false;
         };
         let Some(group) = meta.group else { return false };
-        let is_own = |it: &Attempt| (it.requester, it.counter) == ballot && it.is_leased(now_ms);
+        let is_own = |it: &Attempt| {
+            it.requester == requester && it.counter == counter && it.is_leased(now_ms)
+        };
         let is_in_batch = |(_, previous): OrderKey| {
             let previous = match rule_on(Rule::BatchesSkipNoMessage) {
                 true => Some(previous),
@@ -206,7 +210,8 @@ impl Stream {
     }
 
     /// Returns whether `key` would move a pending message forward in its group.
-    pub fn is_earlier_order_key(&self, (hlc, dot): OrderKey) -> bool {
+    pub fn is_earlier_order_key(&self, key: OrderKey) -> bool {
+        let (hlc, dot) = key;
         self.order_hlc(dot).is_some_and(|local| hlc < local)
     }
 

@@ -17,6 +17,13 @@ pub fn replica_lease_ms(duration_ms: u64) -> u64 {
     if rule_on(Rule::ReplicasAddLeaseMargin) { duration_ms + duration_ms / 40 } else { duration_ms }
 }
 
+/// The fields of an [`Attempt`] that the vote on its lease determines.
+struct DeliveryHistory {
+    receive_count: u32,
+    failure_count: u32,
+    first_received_ms: u64,
+}
+
 impl Stream {
     /// Records that another replica rejects fencing tokens up to and including `max_rejected`, so
     /// that the next token allocated by this replica is higher.
@@ -29,7 +36,8 @@ impl Stream {
     /// Adopts a higher failure count from another replica, unless the redrive counts differ.
     /// Otherwise the message could get stuck: the other replica would reject every delivery, while
     /// this replica's count would be too low for it to request dead-lettering.
-    pub fn raise_failures(&mut self, id: SubscriptionId, dot: Dot, (redrives, count): Failures) {
+    pub fn raise_failures(&mut self, id: SubscriptionId, dot: Dot, failures: Failures) {
+        let (redrives, count) = failures;
         let reader = self.readers.get_mut(&id);
         if let Some(entry) = reader.and_then(|reader| reader.attempts.get_mut(&dot))
             && entry.attempt.redrives == redrives
@@ -76,7 +84,8 @@ impl Stream {
         for (i, item) in op.dots.iter().enumerate() {
             if let Some(envelope) = &item.envelope {
                 self.store_replicated(
-                    (envelope, &item.pending),
+                    envelope,
+                    &item.pending,
                     item.retained_from_ms,
                     now_ms,
                     &mut changes,
@@ -98,7 +107,11 @@ impl Stream {
                 if *first_received_ms == 0 && op.purpose.is_delivery() {
                     *first_received_ms = wall_ms;
                 }
-                let history = (*receive_count, *failure_count, *first_received_ms);
+                let history = DeliveryHistory {
+                    receive_count: *receive_count,
+                    failure_count: *failure_count,
+                    first_received_ms: *first_received_ms,
+                };
                 granted.push(self.new_attempt(position, op, history, now_ms, wall_ms));
             }
             votes.push(vote);
@@ -132,10 +145,11 @@ impl Stream {
         &self,
         position: Position,
         op: &LeaseOp,
-        (receive_count, failure_count, first_received_ms): (u32, u32, u64),
+        history: DeliveryHistory,
         now_ms: u64,
         wall_ms: u64,
     ) -> Attempt {
+        let DeliveryHistory { receive_count, failure_count, first_received_ms } = history;
         let last = self.attempt(op.reader, position.1);
         let dead_letter = |reason| {
             Some(DeadLetterRecord {
@@ -195,7 +209,7 @@ impl Stream {
         });
         let is_granted = |dot: Dot| granted.iter().rev().any(|it| it.position.1 == dot);
         let is_in_batch =
-            || self.continues_batch(op.reader, dot, (op.requester, op.counter), is_granted, now_ms);
+            || self.continues_batch(op.reader, dot, op.requester, op.counter, is_granted, now_ms);
         let state = match self.message_state(op.reader, position, now_ms) {
             _ if is_missing => MessageState::Ready,
             MessageState::Blocked if op.purpose == Purpose::Deliver && is_in_batch() => {

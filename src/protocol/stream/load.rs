@@ -69,7 +69,8 @@ impl Stream {
     /// # Panics
     /// Panics if a stored message is missing from the context [R12].
     pub fn load(
-        (node_id, incarnation): (NodeId, Incarnation),
+        node_id: NodeId,
+        incarnation: Incarnation,
         kind: StreamKind,
         loaded: LoadedStream,
         now_ms: u64,

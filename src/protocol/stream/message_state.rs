@@ -48,7 +48,7 @@ impl Stream {
                 attempt = Some(inherit_change_time(merged, [Some(remote), attempt]));
             }
         }
-        let state = reader.state_with(position, (meta, attempt.as_ref()), now_ms);
+        let state = reader.state_with(position, meta, attempt.as_ref(), now_ms);
         let failures = attempt.map_or(0, |it| it.failures(now_ms));
         let status = match state {
             MessageState::Failed if reader.rules.dead_letter_on_receive => {
@@ -72,13 +72,14 @@ impl Reader {
         now_ms: u64,
     ) -> MessageState {
         let attempt = self.attempts.get(&position.1).map(|entry| &entry.attempt);
-        self.state_with(position, (meta, attempt), now_ms)
+        self.state_with(position, meta, attempt, now_ms)
     }
 
     fn state_with(
         &self,
         position: Position,
-        (meta, attempt): (Option<&DeliveryMeta>, Option<&Attempt>),
+        meta: Option<&DeliveryMeta>,
+        attempt: Option<&Attempt>,
         now_ms: u64,
     ) -> MessageState {
         let dot = position.1;

@@ -66,6 +66,7 @@ pub use limits::TokenBuckets;
 pub use load::{LoadedReader, LoadedStream};
 pub use message_id::MessageId;
 pub use message_state::MergedState;
+pub use orphan_leases::UncheckedGrant;
 pub use pick::PickedMessage;
 pub use reader::{DeliveryMeta, MessageState};
 pub use repair::{RepairMessage, Summary};

@@ -23,14 +23,18 @@ use tertulia_base::rules::{Rule, rule_on};
 /// can be in flight [R54].
 const WITHDRAWN_TTL_MS: u64 = 2 * OPERATION_TIMEOUT.as_secs() * 1_000;
 
+/// A grant that has not been checked against the other replicas.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct UncheckedGrant {
+    pub reader: SubscriptionId,
+    pub requester: RequesterId,
+    /// The request's fencing token.
+    pub counter: u64,
+}
+
 impl Stream {
     /// Returns up to `max` active grants that have been unchecked since `before_ms` or earlier.
-    pub fn unchecked_grants(
-        &self,
-        before_ms: u64,
-        now_ms: u64,
-        max: usize,
-    ) -> Vec<(SubscriptionId, RequesterId, u64)> {
+    pub fn unchecked_grants(&self, before_ms: u64, now_ms: u64, max: usize) -> Vec<UncheckedGrant> {
         let reader_grants = |(id, reader): (&SubscriptionId, &Reader)| {
             let is_old = |grant: &GrantEntry| {
                 grant.unchecked_since_ms.is_some_and(|since| since <= before_ms)
@@ -41,9 +45,12 @@ impl Stream {
                 let holders = reader.lease_holders(now_ms);
                 old.retain(|(requester, _)| holders.contains(requester));
             }
-            let ballot =
-                |(requester, grant): (&RequesterId, &GrantEntry)| (*id, *requester, grant.counter);
-            old.into_iter().map(ballot).collect::<Vec<_>>()
+            let unchecked = |(requester, grant): (&RequesterId, &GrantEntry)| UncheckedGrant {
+                reader: *id,
+                requester: *requester,
+                counter: grant.counter,
+            };
+            old.into_iter().map(unchecked).collect::<Vec<_>>()
         };
         self.readers.iter().flat_map(reader_grants).take(max).collect()
     }
@@ -53,7 +60,8 @@ impl Stream {
     pub fn reject_ballot(
         &mut self,
         id: SubscriptionId,
-        (requester, counter): (RequesterId, u64),
+        requester: RequesterId,
+        counter: u64,
         now_ms: u64,
     ) -> (bool, Vec<Change>) {
         let Some(reader) = self.readers.get_mut(&id) else { return (false, Vec::new()) };
@@ -89,7 +97,8 @@ impl Stream {
     pub fn drop_grant(
         &mut self,
         id: SubscriptionId,
-        (requester, counter): (RequesterId, u64),
+        requester: RequesterId,
+        counter: u64,
         now_ms: u64,
     ) -> Vec<Change> {
         self.undo_grants(id, now_ms, |entry| {
@@ -139,9 +148,8 @@ impl Stream {
             let action = SettleAction::Withdraw;
             let item =
                 SettleItem { position, requester, counter, receive_count, failure_count, action };
-            let counts = (receive_count, failure_count);
             let mut ctx = SettleContext::for_repair(id, now_ms, &mut changes);
-            self.update_attempt(&item, state, counts, remote.dead_letter, &mut ctx);
+            self.update_attempt(&item, state, failure_count, remote.dead_letter, &mut ctx);
         }
         changes
     }

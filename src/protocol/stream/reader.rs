@@ -7,7 +7,7 @@ use super::scheduler::{Class, Scheduler, State};
 use super::token_bucket::TokenBucket;
 use super::tombstones::{MoveTombstones, SettledLeases};
 use super::window::Window;
-use super::{PickedMessage, Position, push_unique};
+use super::{Position, push_unique};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::Dot;
 use crate::lease::{Attempt, DeliveryRules, GrantRow, LeaseState};
@@ -269,7 +269,7 @@ impl Reader {
         if let Some(class) = self.class(meta).filter(|_| state != MessageState::Ready) {
             let attempt = self.attempts.get(&dot).map(|entry| &entry.attempt);
             if attempt.is_some_and(|it| it.is_leased(now_ms) && it.dead_letter.is_none()) {
-                self.scheduler.set((position, None), class, State::Leased, None);
+                self.scheduler.set(position, None, class, State::Leased, None);
             } else {
                 self.scheduler.remove(position);
             }
@@ -301,27 +301,29 @@ impl Reader {
                 self.expired.insert(position);
                 false
             }
-            MessageState::Ready => self.index_ready((position, payload), meta, now_ms),
+            MessageState::Ready => self.index_ready(position, payload, meta, now_ms),
         }
     }
 
     fn index_ready(
         &mut self,
-        (position @ (_, dot), payload): PickedMessage,
+        position: Position,
+        payload: Option<StoredMessage>,
         meta: Option<&DeliveryMeta>,
         now_ms: u64,
     ) -> bool {
+        let dot = position.1;
         if let Some(deferral) = self.deferred.get(&dot).filter(|it| it.until_ms > now_ms) {
             self.delays.set(dot, deferral.until_ms);
             match self.class(meta).filter(|_| deferral.is_in_flight) {
-                Some(class) => self.scheduler.set((position, None), class, State::Reserved, None),
+                Some(class) => self.scheduler.set(position, None, class, State::Reserved, None),
                 None => _ = self.scheduler.remove(position),
             }
             return false;
         }
         match (self.class(meta), self.requeue_of(dot, meta, now_ms)) {
             (Some(class), requeue) => {
-                self.scheduler.set((position, payload), class, State::Ready, requeue);
+                self.scheduler.set(position, payload, class, State::Ready, requeue);
             }
             (None, Some(requeue)) => self.window.requeue(position, requeue),
             (None, None) => self.window.insert(position, payload),

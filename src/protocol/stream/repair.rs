@@ -224,8 +224,7 @@ impl Stream {
         for RepairMessage { envelope, pending, retained_from_ms, is_pinned } in messages {
             let header = &envelope.header;
             let position: Position = (header.hlc, header.dot);
-            if !self.store_replicated((envelope, pending), *retained_from_ms, now_ms, &mut changes)
-            {
+            if !self.store_replicated(envelope, pending, *retained_from_ms, now_ms, &mut changes) {
                 continue;
             }
             if *is_pinned {

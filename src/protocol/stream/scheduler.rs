@@ -118,7 +118,8 @@ impl Scheduler {
     /// Adds a message or changes its state. A requeued message waits only for its own class.
     pub(super) fn set(
         &mut self,
-        (position, payload): PickedMessage,
+        position: Position,
+        payload: Option<StoredMessage>,
         class: Class,
         state: State,
         requeue: Option<Requeue>,
@@ -133,12 +134,12 @@ impl Scheduler {
             (_, Some(requeue)) => scale(requeue.wall_ms).saturating_add(1),
             (_, None) => scale(position.0.wall_ms),
         };
-        self.replace((position, payload), Some(Entry { class, order, state }));
+        self.replace(position, payload, Some(Entry { class, order, state }));
     }
 
     /// Removes a message, and returns its payload if that is cached.
     pub(super) fn remove(&mut self, position: Position) -> Option<StoredMessage> {
-        self.replace((position, None), None)
+        self.replace(position, None, None)
     }
 
     pub(super) fn retain(&mut self, keep: impl Fn(Dot) -> bool) {
@@ -171,7 +172,7 @@ impl Scheduler {
     pub(super) fn take(&mut self, group: Option<GroupHash>) -> Option<PickedMessage> {
         let (_, position) = self.head(group)?;
         let entry = Entry { state: State::Reserved, ..*self.entries.get(&position.1)? };
-        Some((position, self.replace((position, None), Some(entry))))
+        Some((position, self.replace(position, None, Some(entry))))
     }
 
     /// Moves a group behind the others that have as many messages in flight.
@@ -203,7 +204,8 @@ impl Scheduler {
     /// Replaces or removes a message's entry. Returns its payload, unless that stays cached.
     fn replace(
         &mut self,
-        (position, mut payload): PickedMessage,
+        position: Position,
+        mut payload: Option<StoredMessage>,
         new: Option<Entry>,
     ) -> Option<StoredMessage> {
         let old = match new {

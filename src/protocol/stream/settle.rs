@@ -96,10 +96,9 @@ impl Stream {
         now_ms: u64,
     ) -> bool {
         let dot = item.position.1;
-        let ballot = (item.requester, item.counter);
         let is_blocked = |it: &Reader| {
             it.is_blocked(item.position, self.delivery_meta.get(&dot), now_ms)
-                && !self.continues_batch(id, dot, ballot, is_extended, now_ms)
+                && !self.continues_batch(id, dot, item.requester, item.counter, is_extended, now_ms)
         };
         is_extension(item.action)
             && !self.attempt(id, dot).is_some_and(|it| it.is_leased(now_ms))
@@ -174,8 +173,13 @@ impl Stream {
                 {
                     until_ms = until_ms.max(previous_ms);
                 }
-                let counts = (item.receive_count, item.failure_count);
-                self.update_attempt(item, LeaseState::Leased { until_ms }, counts, None, ctx);
+                self.update_attempt(
+                    item,
+                    LeaseState::Leased { until_ms },
+                    item.failure_count,
+                    None,
+                    ctx,
+                );
             }
             SettleAction::Release { outcome, delay_ms } => {
                 self.release(item, outcome, delay_ms, ctx);
@@ -284,7 +288,7 @@ impl Stream {
         } else {
             LeaseState::Released { ready_ms: ctx.now_ms.saturating_add(backoff_ms) }
         };
-        self.update_attempt(item, state, (item.receive_count, failures), dead_letter, ctx);
+        self.update_attempt(item, state, failures, dead_letter, ctx);
         // A dead message that is leased and fails again keeps its original reason.
         if outcome != ReleaseOutcome::Requeue && old_record.is_none() {
             self.store_reason(item, ctx);
@@ -314,8 +318,7 @@ impl Stream {
         if let Some(reader) = self.readers.get_mut(&ctx.id) {
             reader.deferred.remove(&item.position.1);
         }
-        let counts = (item.receive_count, item.failure_count);
-        self.update_attempt(item, state, counts, dead_letter, ctx);
+        self.update_attempt(item, state, item.failure_count, dead_letter, ctx);
     }
 
     /// Rolls back a grant. If the grant has not arrived yet, it is rejected when it does. An
@@ -384,11 +387,11 @@ impl Stream {
         &mut self,
         item: &SettleItem,
         state: LeaseState,
-        (receive_count, failure_count): (u32, u32),
+        failure_count: u32,
         dead_letter: Option<DeadLetterRecord>,
         ctx: &mut SettleContext<'_>,
     ) {
-        let SettleItem { position, requester, counter, .. } = *item;
+        let SettleItem { position, requester, counter, receive_count, .. } = *item;
         let id = ctx.id;
         let dot = position.1;
         let last = self.attempt(id, dot).copied();

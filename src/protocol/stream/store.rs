@@ -244,7 +244,7 @@ impl Stream {
         }
         self.key_conflict_vote(header).unwrap_or_else(|| {
             let enqueued_at = Moment::now(header.entered_ms(), now_ms);
-            self.store_new((envelope, &[]), (enqueued_at, now_ms), should_cache, changes);
+            self.store_new(envelope, &[], enqueued_at, now_ms, should_cache, changes);
             StoreVote::Stored
         })
     }
@@ -253,7 +253,8 @@ impl Stream {
     /// for which it is pending on that replica. Returns whether it was stored as a new message.
     pub(super) fn store_replicated(
         &mut self,
-        (envelope, pending): (&Arc<Envelope>, &[SubscriptionId]),
+        envelope: &Arc<Envelope>,
+        pending: &[SubscriptionId],
         retained_from_ms: u64,
         now_ms: u64,
         changes: &mut Vec<Change>,
@@ -277,15 +278,17 @@ impl Stream {
             }
         }
 
-        self.store_new((envelope, pending), (enqueued_at, now_ms), false, changes);
+        self.store_new(envelope, pending, enqueued_at, now_ms, false, changes);
         true
     }
 
     /// Stores a message that this replica has not seen before.
     fn store_new(
         &mut self,
-        (envelope, pending): (&Arc<Envelope>, &[SubscriptionId]),
-        (enqueued_at, now_ms): (Moment, u64),
+        envelope: &Arc<Envelope>,
+        pending: &[SubscriptionId],
+        enqueued_at: Moment,
+        now_ms: u64,
         should_cache: bool,
         changes: &mut Vec<Change>,
     ) {

@@ -83,12 +83,12 @@ impl OrphanLeases {
         let old_grants =
             cell.decide(|state| state.unchecked_grants(before_ms, now_ms, GRANTS_PER_BATCH));
         let readers: BTreeSet<SubscriptionId> =
-            old_grants.iter().map(|(reader, ..)| *reader).collect();
+            old_grants.iter().map(|grant| grant.reader).collect();
         let mut undecided = 0;
         for reader in readers {
-            let reader_grants = old_grants.iter().filter(|(id, ..)| *id == reader);
+            let reader_grants = old_grants.iter().filter(|grant| grant.reader == reader);
             let ballots: Vec<(RequesterId, u64)> =
-                reader_grants.map(|(_, requester, counter)| (*requester, *counter)).collect();
+                reader_grants.map(|grant| (grant.requester, grant.counter)).collect();
             undecided += self.check_ballots(stream, cell, reader, ballots).await;
         }
         undecided
@@ -203,7 +203,8 @@ impl OrphanLeases {
         tracing::info!(stream = %cell.generation, "released a lease that was never granted by a majority of replicas");
         // No need to await the ticket, because any dependent change is committed after this one.
         let _ticket = replica.decide(cell, reader, |stream, now_ms| {
-            let changes = stream.drop_grant(reader, ballot, now_ms);
+            let (requester, counter) = ballot;
+            let changes = stream.drop_grant(reader, requester, counter, now_ms);
             replica.submit(admission, cell.generation, stream, changes)
         });
     }

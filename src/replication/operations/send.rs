@@ -344,10 +344,17 @@ impl Sends {
         original: Option<Arc<Original>>,
         plaintext: &[u8],
     ) -> Arc<Envelope> {
-        let key = (&stream.key, stream.generation);
         let rng = self.coordinator.rng();
         let format = Format::for_level(self.replica.store().format().current());
-        Arc::new(encrypt_envelope(format, key, (header, original), plaintext, rng))
+        Arc::new(encrypt_envelope(
+            format,
+            &stream.key,
+            stream.generation,
+            header,
+            original,
+            plaintext,
+            rng,
+        ))
     }
 
     /// Replicates the messages that the local replica has accepted.

@@ -69,7 +69,7 @@ impl StreamRef {
 
     /// Decrypts a stored message. Returns `None` if it cannot be decrypted or decoded.
     pub fn decrypt(&self, envelope: &Envelope) -> Option<Content> {
-        let decrypt = || decrypt_envelope((&self.key, self.generation), envelope);
+        let decrypt = || decrypt_envelope(&self.key, self.generation, envelope);
         run_cpu_bound(envelope.ciphertext.len(), decrypt)
     }
 }

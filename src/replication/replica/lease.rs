@@ -184,8 +184,9 @@ impl Replica {
         let (ticket, rejected) = self.decide(&cell, reader, |stream, now_ms| {
             let mut rejected = Vec::with_capacity(ballots.len());
             let mut changes = Vec::new();
-            for ballot in ballots {
-                let (is_rejected, change) = stream.reject_ballot(reader, *ballot, now_ms);
+            for &(requester, counter) in ballots {
+                let (is_rejected, change) =
+                    stream.reject_ballot(reader, requester, counter, now_ms);
                 rejected.push(is_rejected);
                 changes.extend(change);
             }

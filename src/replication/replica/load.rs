@@ -67,11 +67,11 @@ impl Replica {
             Err(error) => return Err(self.handle_read_error(generation, &error)),
         };
         let (now_ms, offset) = self.clocks();
-        let identity = (self.deps.node, self.deps.incarnation);
         let rules = |id| settings::reader_rules(&self.deps.catalog, generation, id);
         let clock_resumed_ms = self.deps.service_clock.resumed_ms();
         let loaded = LoadedStream { offset, clock_resumed_ms, ..loaded };
-        let mut stream = Stream::load(identity, kind, loaded, now_ms, &rules);
+        let mut stream =
+            Stream::load(self.deps.node, self.deps.incarnation, kind, loaded, now_ms, &rules);
 
         stream.reserve_sequence(self.loaded.last_sequence(generation));
         if let Some(buckets) = self.loaded.take_token_buckets(generation) {

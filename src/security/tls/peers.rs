@@ -4,7 +4,7 @@
 //! validity would add no security, since anyone with the secret can issue a new certificate, and a
 //! node with a wrong clock must stay reachable. These handshakes therefore never read the clock.
 
-use super::{CaKey, TlsError, build_ca, distinguished_name, new_leaf};
+use super::{CaKey, Leaf, TlsError, build_ca, distinguished_name, new_leaf};
 use crate::keys::Keys;
 use p256::pkcs8::EncodePrivateKey as _;
 use rcgen::{ExtendedKeyUsagePurpose, Issuer, SanType, date_time_ymd};
@@ -100,7 +100,7 @@ fn issue(
     node: NodeId,
     rng: &dyn Rng,
 ) -> Result<(CertificateDer<'static>, Zeroizing<Vec<u8>>), TlsError> {
-    let (secret, public, mut params) = new_leaf(rng);
+    let Leaf { secret, public, mut params } = new_leaf(rng);
     params.distinguished_name = distinguished_name(&format!("Tertulia node {node}"));
     params.subject_alt_names = vec![
         SanType::URI(format!("{URI_PREFIX}{node}").as_str().try_into()?),

@@ -152,10 +152,10 @@ impl Scenario {
     async fn send_backlog(&self, load: &Load) -> bool {
         let request = json!({ "messages": vec![json!({ "body": "x".repeat(8 << 10) }); 50] });
         let path = format!("{BACKLOG_QUEUE}/messages");
-        let options = (None, DIAGNOSIS_TIMEOUT);
         for _ in 0..12 {
             let body = Some(request.clone());
-            let reply = load.call(self.peer, Method::POST, &path, body, options).await;
+            let reply =
+                load.call(self.peer, Method::POST, &path, body, None, DIAGNOSIS_TIMEOUT).await;
             if !matches!(reply, Reply::Response(201, _)) {
                 return false;
             }
@@ -262,7 +262,7 @@ impl Scenario {
 
 /// Returns the problems in a node's cluster status, or else why the request failed.
 async fn problems(load: &Load, node: usize) -> Vec<String> {
-    match load.call(node, Method::GET, "cluster", None, (None, STATUS_TIMEOUT)).await {
+    match load.call(node, Method::GET, "cluster", None, None, STATUS_TIMEOUT).await {
         Reply::Response(200, status) => serde_json::from_value(status["problems"].clone()).unwrap(),
         reply => vec![format!("no status: {reply:?}")],
     }

@@ -17,8 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns whether no layout change is in progress and exactly these members are excluded.
 async fn excluded_members_match(load: &Load, node: usize, expected_ids: &[&str]) -> bool {
-    let options = (None, REQUEST_TIMEOUT);
-    let reply = load.call(node, Method::GET, "cluster/layout", None, options).await;
+    let reply = load.call(node, Method::GET, "cluster/layout", None, None, REQUEST_TIMEOUT).await;
     let Reply::Response(200, layout) = reply else { return false };
     let members = layout["members"].as_array().unwrap();
     let excluded = members.iter().filter(|it| it["excluded"] == true).map(|it| &it["node"]);
@@ -27,8 +26,7 @@ async fn excluded_members_match(load: &Load, node: usize, expected_ids: &[&str])
 
 /// Returns whether an excluded member has returned and is still copying data.
 async fn is_rejoining(load: &Load, node: usize, node_id: &str) -> bool {
-    let options = (None, REQUEST_TIMEOUT);
-    let reply = load.call(node, Method::GET, "cluster/layout", None, options).await;
+    let reply = load.call(node, Method::GET, "cluster/layout", None, None, REQUEST_TIMEOUT).await;
     let Reply::Response(200, layout) = reply else { return false };
     layout["change"]["kind"] == "join" && layout["change"]["node"] == node_id
 }
@@ -47,8 +45,8 @@ async fn f1_rejoining_member_does_not_resurrect_settled_messages() {
     let messages = format!("{queue}/messages?durability=all");
     let leases = format!("{queue}/leases");
     let request = json!({ "messages": [{ "body": "once" }] });
-    let options = (Some("key"), REQUEST_TIMEOUT);
-    let sent = load.call(0, Method::POST, &messages, Some(request), options).await;
+    let sent =
+        load.call(0, Method::POST, &messages, Some(request), Some("key"), REQUEST_TIMEOUT).await;
     assert!(matches!(sent, Reply::Response(201, _)));
     cluster.node(offline).kill();
     let receive_request = json!({ "max_messages": 10, "auto_ack": true, "wait_seconds": 20 });
@@ -59,7 +57,7 @@ async fn f1_rejoining_member_does_not_resurrect_settled_messages() {
     eventually("the exclusion request is accepted", TIMEOUT, async || {
         let path = "cluster/layout/changes";
         let reply =
-            load.call(0, Method::POST, path, Some(change.clone()), (None, REQUEST_TIMEOUT)).await;
+            load.call(0, Method::POST, path, Some(change.clone()), None, REQUEST_TIMEOUT).await;
         matches!(reply, Reply::Response(200..300, _))
     })
     .await;

@@ -145,7 +145,8 @@ async fn g19_losing_two_of_five_nodes_affects_only_queues_replicated_on_both() {
             Method::POST,
             "cluster/layout/changes",
             Some(request),
-            (None, TIMEOUT),
+            None,
+            TIMEOUT,
         )
         .await
     };
@@ -160,8 +161,7 @@ async fn g19_losing_two_of_five_nodes_affects_only_queues_replicated_on_both() {
     }
     for node in &survivors {
         eventually("three members remain", TIMEOUT, async || {
-            let reply =
-                load.call(*node, Method::GET, "cluster/layout", None, (None, TIMEOUT)).await;
+            let reply = load.call(*node, Method::GET, "cluster/layout", None, None, TIMEOUT).await;
             matches!(reply, Reply::Response(200, layout) if layout["change"].is_null())
         })
         .await;

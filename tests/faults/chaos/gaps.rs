@@ -33,8 +33,9 @@ async fn send(load: &Load, node: usize, queue: &str, key: &str) {
     let path = format!("queues/{queue}/messages");
     let request = json!({ "messages": [{ "body": key }] });
     loop {
-        let options = (Some(key), RESPONSE_TIME_MAX);
-        let reply = load.call(node, Method::POST, &path, Some(request.clone()), options).await;
+        let reply = load
+            .call(node, Method::POST, &path, Some(request.clone()), Some(key), RESPONSE_TIME_MAX)
+            .await;
         match reply {
             Reply::Response(201, _) => return,
             Reply::Response(503, _) | Reply::NotSent | Reply::Lost => {}
@@ -50,14 +51,14 @@ async fn receive(load: Arc<Load>, node: usize, queue: String) -> (Instant, Strin
     loop {
         let request = json!({ "wait_seconds": 20, "lease_seconds": 60 });
         let timeout = Duration::from_secs(20) + RESPONSE_TIME_MAX;
-        let reply = load.call(node, Method::POST, &path, Some(request), (None, timeout)).await;
+        let reply = load.call(node, Method::POST, &path, Some(request), None, timeout).await;
         let received_at = Instant::now();
         if let Reply::Response(200, response) = reply
             && let Some(message) = response["messages"].get(0)
         {
             let lease = format!("{path}/{}", message["receipt"].as_str().unwrap());
             let acked =
-                load.call(node, Method::DELETE, &lease, None, (None, RESPONSE_TIME_MAX)).await;
+                load.call(node, Method::DELETE, &lease, None, None, RESPONSE_TIME_MAX).await;
             assert!(matches!(acked, Reply::Response(204, _)));
             return (received_at, message["body"].as_str().unwrap().to_owned());
         }
@@ -137,7 +138,7 @@ async fn node_without_quorum_fails_fast_and_recovers_when_peers_return() {
         for (path, request) in requests {
             let sent_at = Instant::now();
             let reply =
-                load.call(node, Method::POST, path, Some(request), (None, RESPONSE_TIME_MAX)).await;
+                load.call(node, Method::POST, path, Some(request), None, RESPONSE_TIME_MAX).await;
             let Reply::Response(status, problem) = reply else {
                 panic!("{path}: the request timed out")
             };

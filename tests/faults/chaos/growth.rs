@@ -45,8 +45,7 @@ impl Scenario {
 
 /// Returns the phase of the current layout change, as reported by the first node.
 async fn current_phase(load: &Load) -> String {
-    let options = (None, Duration::from_secs(10));
-    match load.call(0, Method::GET, "cluster/layout", None, options).await {
+    match load.call(0, Method::GET, "cluster/layout", None, None, Duration::from_secs(10)).await {
         Reply::Response(200, layout) => {
             layout["change"]["phase"].as_str().unwrap_or("done").to_owned()
         }
@@ -95,7 +94,7 @@ async fn run_scenario(scenario: Scenario) {
         for queue_index in 0..QUEUES {
             for (prefix, status) in [("kept", 200), ("gone", 404)] {
                 let path = format!("queues/{prefix}-{queue_index}");
-                let reply = load.call(index, Method::GET, &path, None, (None, TIMEOUT)).await;
+                let reply = load.call(index, Method::GET, &path, None, None, TIMEOUT).await;
                 assert!(
                     matches!(reply, Reply::Response(actual, _) if actual == status),
                     "{path} on node {index}: {reply:?}"

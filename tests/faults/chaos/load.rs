@@ -147,8 +147,8 @@ impl Load {
 
     /// Asserts that the previous session is no longer valid on a node, and logs in again.
     pub async fn log_in_again(&self, node: usize) -> Self {
-        let options = (None, Duration::from_secs(40));
-        let reply = self.call(node, Method::GET, "queues", None, options).await;
+        let reply =
+            self.call(node, Method::GET, "queues", None, None, Duration::from_secs(40)).await;
         assert!(matches!(reply, Reply::Response(401, _)), "the previous session is still valid");
         let mut load = Self::without_session(self.client.clone(), self.urls.clone());
         let credentials = json!({ "username": "alice", "password": PASSWORD });
@@ -168,7 +168,8 @@ impl Load {
         method: Method,
         path: &str,
         body: Option<Value>,
-        (key, timeout): (Option<&str>, Duration),
+        key: Option<&str>,
+        timeout: Duration,
     ) -> Reply {
         let url = format!("{}/v1/{path}", self.urls[node]);
         let mut request = self.client.request(method, url).timeout(timeout);
@@ -203,8 +204,7 @@ impl Load {
         path: &str,
         body: Value,
     ) -> (u16, Value) {
-        let options = (None, Duration::from_secs(40));
-        match self.call(node, method, path, Some(body), options).await {
+        match self.call(node, method, path, Some(body), None, Duration::from_secs(40)).await {
             Reply::Response(status @ 200..300, body) => (status, body),
             Reply::Response(_, problem) => panic!("node {node}, {path}: {problem}"),
             _ => panic!("node {node} did not respond to {path}"),
@@ -233,8 +233,10 @@ impl Load {
     pub async fn change_layout(&self, node: usize, change: Value) {
         let is_accepted = async || {
             let path = "cluster/layout/changes";
-            let options = (None, Duration::from_secs(40));
-            match self.call(node, Method::POST, path, Some(change.clone()), options).await {
+            match self
+                .call(node, Method::POST, path, Some(change.clone()), None, Duration::from_secs(40))
+                .await
+            {
                 Reply::Response(202, _) => true,
                 Reply::Response(503, _) => false,
                 Reply::Response(status, problem) => panic!("{status}: {problem}"),
@@ -319,7 +321,7 @@ impl Client {
             target = (target + 1) % nodes;
         }
         let timeout = REQUEST_TIMEOUT + Duration::from_secs(wait_s);
-        let reply = self.load.call(target, method, path, body, (key, timeout)).await;
+        let reply = self.load.call(target, method, path, body, key, timeout).await;
         if matches!(reply, Reply::Lost | Reply::NotSent) {
             self.avoided_node = Some((target, Instant::now() + REQUEST_TIMEOUT));
         }
@@ -407,7 +409,8 @@ impl Client {
         &mut self,
         queue: &'static str,
         max: u64,
-        (lease_s, wait_s): (u64, u64),
+        lease_s: u64,
+        wait_s: u64,
     ) -> Vec<LeasedMessage> {
         let request =
             json!({ "max_messages": max, "lease_seconds": lease_s, "wait_seconds": wait_s });
@@ -457,7 +460,7 @@ impl Client {
         if self.rng.below(10) < mix.auto_acks {
             return self.receive_auto_ack(queue, wait_s).await;
         }
-        for leased in self.receive(queue, max, (lease_s, wait_s)).await {
+        for leased in self.receive(queue, max, lease_s, wait_s).await {
             match self.rng.below(20) {
                 // The consumer crashes, or acks after its lease has expired.
                 n if n < mix.expirations => {
@@ -506,7 +509,7 @@ impl Client {
         let until_ns = healed_ns + u64::try_from(DRAIN_TIMEOUT.as_nanos()).unwrap();
         let mut outcome = Outcome::Unknown;
         while self.load.now_ns() < until_ns {
-            let leases = self.receive(queue, 100, (5, 1)).await;
+            let leases = self.receive(queue, 100, 5, 1).await;
             for leased in &leases {
                 self.settle(leased, Op::Ack, 0).await;
             }

@@ -221,8 +221,7 @@ async fn r4_f14_g17_node_restored_from_stale_backup_waits_for_replacement() {
     let change = json!({ "kind": "remove", "node": node_id });
     load.change_layout(0, change).await;
     eventually("the node is removed from the layout", TIMEOUT, async || {
-        let options = (None, TIMEOUT);
-        let reply = load.call(0, Method::GET, "cluster/layout", None, options).await;
+        let reply = load.call(0, Method::GET, "cluster/layout", None, None, TIMEOUT).await;
         matches!(reply, Reply::Response(200, layout) if layout["change"].is_null())
     })
     .await;

@@ -139,7 +139,6 @@ impl Probe {
     /// receive that does not return it, because the failed node may hold a lease on the last copy.
     async fn deliver(&self, load: &Load, route: [usize; 2], report: &mut Report) -> bool {
         let [sender, consumer] = route;
-        let options = (None, REQUEST_TIMEOUT);
         let messages = format!("{}/messages", self.source);
         let leases = format!("{}/leases", self.target);
         let body = load.now_ns().to_string();
@@ -147,17 +146,22 @@ impl Probe {
         while started_at.elapsed() < DELIVERY_TIMEOUT {
             let request = json!({ "messages": [{ "body": body }] });
             let sent_at = Instant::now();
-            let reply = load.call(sender, Method::POST, &messages, Some(request), options).await;
+            let reply = load
+                .call(sender, Method::POST, &messages, Some(request), None, REQUEST_TIMEOUT)
+                .await;
             report.longest_send_ms = report.longest_send_ms.max(elapsed_ms(sent_at));
             report.check("send", reply);
             let request = json!({ "max_messages": 10, "wait_seconds": 1 });
-            let reply = load.call(consumer, Method::POST, &leases, Some(request), options).await;
+            let reply = load
+                .call(consumer, Method::POST, &leases, Some(request), None, REQUEST_TIMEOUT)
+                .await;
             report.record_pause(self.kind, elapsed_ms(started_at));
             let response = report.check("receive", reply).unwrap_or_default();
             let received = response["messages"].as_array().cloned().unwrap_or_default();
             for message in &received {
                 let lease = format!("{leases}/{}", message["receipt"].as_str().unwrap());
-                let reply = load.call(consumer, Method::DELETE, &lease, None, options).await;
+                let reply =
+                    load.call(consumer, Method::DELETE, &lease, None, None, REQUEST_TIMEOUT).await;
                 report.check("ack", reply);
             }
             if received.iter().any(|message| message["body"] == body) {

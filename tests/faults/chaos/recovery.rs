@@ -99,8 +99,7 @@ async fn g17_last_surviving_member_recovers_as_single_node_cluster() {
         cluster.wait_for_readyz(node, 200).await;
     }
     eventually("all nodes have joined", TIMEOUT, async || {
-        let options = (None, TIMEOUT);
-        let reply = load.call(last, Method::GET, "cluster/layout", None, options).await;
+        let reply = load.call(last, Method::GET, "cluster/layout", None, None, TIMEOUT).await;
         matches!(reply, Reply::Response(200, layout) if layout["change"].is_null()
             && layout["members"].as_array().unwrap().len() == NODES)
     })

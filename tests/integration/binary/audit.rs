@@ -36,21 +36,29 @@ struct Scenario {
 }
 
 impl Scenario {
-    async fn send(&self, id: &str, route: (&str, &str), auth: &Auth, body: Value) -> TestResponse {
+    async fn send(
+        &self,
+        id: &str,
+        method: &str,
+        path: &str,
+        auth: &Auth,
+        body: Value,
+    ) -> TestResponse {
         let body = (!body.is_null()).then_some(&body);
-        self.server.call_with(&self.client, id, route.0, route.1, auth, body).await
+        self.server.call_with(&self.client, id, method, path, auth, body).await
     }
 
     /// Makes a call, asserts its status and returns the response body.
     async fn expect_status(
         &self,
         id: &str,
-        route: (&str, &str),
+        method: &str,
+        path: &str,
         auth: &Auth,
         body: Value,
         status: u16,
     ) -> Value {
-        let response = self.send(id, route, auth, body).await;
+        let response = self.send(id, method, path, auth, body).await;
         assert_eq!(response.status, status, "{id}: {response:?}");
         response.body
     }
@@ -71,14 +79,22 @@ fn other_address() -> Option<IpAddr> {
 
 /// Runs Bob's requests. Returns all secrets that were issued to him.
 async fn run_bob_requests(scenario: &Scenario) -> Vec<String> {
-    let login = ("POST", "/v1/sessions");
+    let login = "/v1/sessions";
     let anonymous = Auth::Anonymous;
     scenario
-        .expect_status("login-wrong", login, &anonymous, credentials("bob", WRONG_PASSWORD), 401)
+        .expect_status(
+            "login-wrong",
+            "POST",
+            login,
+            &anonymous,
+            credentials("bob", WRONG_PASSWORD),
+            401,
+        )
         .await;
     scenario
         .expect_status(
             "login-no-name",
+            "POST",
             login,
             &anonymous,
             credentials(WRONG_PASSWORD, WRONG_PASSWORD),
@@ -86,13 +102,13 @@ async fn run_bob_requests(scenario: &Scenario) -> Vec<String> {
         )
         .await;
     let session = scenario
-        .expect_status("login", login, &anonymous, credentials("bob", BOB_PASSWORD), 201)
+        .expect_status("login", "POST", login, &anonymous, credentials("bob", BOB_PASSWORD), 201)
         .await;
     let bob = bearer(&session, "token");
     let bound = json!({ "username": "bob", "password": BOB_PASSWORD, "bind_ip": true });
-    let bound = scenario.expect_status("login-bound", login, &anonymous, bound, 201).await;
+    let bound = scenario.expect_status("login-bound", "POST", login, &anonymous, bound, 201).await;
     let auth = bearer(&bound, "token");
-    scenario.expect_status("same-address", ("GET", "/v1/queues"), &auth, Value::Null, 200).await;
+    scenario.expect_status("same-address", "GET", "/v1/queues", &auth, Value::Null, 200).await;
     if let Some(address) = other_address() {
         let other_client = scenario.server.client_from(Some(address));
         let response = scenario
@@ -105,35 +121,35 @@ async fn run_bob_requests(scenario: &Scenario) -> Vec<String> {
         );
     }
     let key = json!({ "name": "till", "scopes": ["send", "browse"] });
-    let key = scenario.expect_status("key", ("POST", "/v1/api-keys"), &bob, key, 201).await;
+    let key = scenario.expect_status("key", "POST", "/v1/api-keys", &bob, key, 201).await;
     let queue = "/v1/queues/orders";
-    scenario.expect_status("queue", ("PUT", queue), &bob, json!({}), 201).await;
-    scenario.expect_status("queue-again", ("PUT", queue), &bob, json!({}), 200).await;
+    scenario.expect_status("queue", "PUT", queue, &bob, json!({}), 201).await;
+    scenario.expect_status("queue-again", "PUT", queue, &bob, json!({}), 200).await;
     scenario
-        .expect_status("change", ("PATCH", queue), &bob, json!({ "lease_seconds": 60 }), 200)
+        .expect_status("change", "PATCH", queue, &bob, json!({ "lease_seconds": 60 }), 200)
         .await;
     scenario
-        .expect_status("no-change", ("PATCH", queue), &bob, json!({ "lease_seconds": 60 }), 200)
+        .expect_status("no-change", "PATCH", queue, &bob, json!({ "lease_seconds": 60 }), 200)
         .await;
     let body = json!({ "set": { "team": "billing" }, "remove": ["draft"] });
-    scenario.expect_status("tags", ("PATCH", &format!("{queue}/tags")), &bob, body, 200).await;
+    scenario.expect_status("tags", "PATCH", &format!("{queue}/tags"), &bob, body, 200).await;
     let grants = format!("{queue}/grants/root");
     let body = json!({ "permissions": ["receive", "send"] });
-    scenario.expect_status("grant", ("PUT", &grants), &bob, body, 200).await;
-    scenario.expect_status("revoke", ("DELETE", &grants), &bob, Value::Null, 204).await;
-    scenario.expect_status("revoke-again", ("DELETE", &grants), &bob, Value::Null, 204).await;
+    scenario.expect_status("grant", "PUT", &grants, &bob, body, 200).await;
+    scenario.expect_status("revoke", "DELETE", &grants, &bob, Value::Null, 204).await;
+    scenario.expect_status("revoke-again", "DELETE", &grants, &bob, Value::Null, 204).await;
     run_topic_requests(scenario, &bob).await;
     run_manual_operations(scenario, &bob, queue).await;
     run_webhook_requests(scenario, &bob, &bearer(&key, "secret")).await;
     let id = key["api_key_id"].as_str().unwrap();
     let path = format!("/v1/api-keys/{id}");
-    scenario.expect_status("key-delete", ("DELETE", &path), &bob, Value::Null, 204).await;
-    let me = ("PATCH", "/v1/users/bob");
+    scenario.expect_status("key-delete", "DELETE", &path, &bob, Value::Null, 204).await;
+    let me = "/v1/users/bob";
     let patch = |current| json!({ "password": BOB_NEW_PASSWORD, "current_password": current });
-    scenario.expect_status("password-wrong", me, &bob, patch(WRONG_PASSWORD), 422).await;
-    scenario.expect_status("password", me, &bob, patch(BOB_PASSWORD), 200).await;
+    scenario.expect_status("password-wrong", "PATCH", me, &bob, patch(WRONG_PASSWORD), 422).await;
+    scenario.expect_status("password", "PATCH", me, &bob, patch(BOB_PASSWORD), 200).await;
     scenario
-        .expect_status("logout", ("DELETE", "/v1/sessions/current"), &bob, Value::Null, 204)
+        .expect_status("logout", "DELETE", "/v1/sessions/current", &bob, Value::Null, 204)
         .await;
     let secrets = [&session["token"], &bound["token"], &key["secret"]];
     secrets.iter().map(|secret| secret.as_str().unwrap().to_owned()).collect()
@@ -142,67 +158,65 @@ async fn run_bob_requests(scenario: &Scenario) -> Vec<String> {
 async fn run_topic_requests(scenario: &Scenario, bob: &Auth) {
     let topic = "/v1/topics/news";
     let sub = "/v1/topics/news/subscriptions/sports";
-    scenario.expect_status("topic", ("PUT", topic), bob, json!({}), 201).await;
-    scenario.expect_status("topic-again", ("PUT", topic), bob, json!({}), 200).await;
+    scenario.expect_status("topic", "PUT", topic, bob, json!({}), 201).await;
+    scenario.expect_status("topic-again", "PUT", topic, bob, json!({}), 200).await;
     scenario
-        .expect_status("topic-change", ("PATCH", topic), bob, json!({ "max_bytes": 1 }), 200)
+        .expect_status("topic-change", "PATCH", topic, bob, json!({ "max_bytes": 1 }), 200)
         .await;
     let body = json!({ "permissions": ["publish", "subscribe"] });
+    scenario.expect_status("topic-grant", "PUT", "/v1/topics/news/grants/*", bob, body, 200).await;
+    scenario.expect_status("sub", "PUT", sub, bob, json!({}), 201).await;
+    scenario.expect_status("sub-again", "PUT", sub, bob, json!({}), 200).await;
+    scenario.expect_status("sub-change", "PATCH", sub, bob, json!({ "paused": true }), 200).await;
     scenario
-        .expect_status("topic-grant", ("PUT", "/v1/topics/news/grants/*"), bob, body, 200)
+        .expect_status("sub-no-change", "PATCH", sub, bob, json!({ "paused": true }), 200)
         .await;
-    scenario.expect_status("sub", ("PUT", sub), bob, json!({}), 201).await;
-    scenario.expect_status("sub-again", ("PUT", sub), bob, json!({}), 200).await;
-    scenario.expect_status("sub-change", ("PATCH", sub), bob, json!({ "paused": true }), 200).await;
-    scenario
-        .expect_status("sub-no-change", ("PATCH", sub), bob, json!({ "paused": true }), 200)
-        .await;
-    scenario.expect_status("sub-delete", ("DELETE", sub), bob, Value::Null, 204).await;
+    scenario.expect_status("sub-delete", "DELETE", sub, bob, Value::Null, 204).await;
     let path = "/v1/topics/news?messages=if_empty";
-    scenario.expect_status("topic-delete", ("DELETE", path), bob, Value::Null, 204).await;
+    scenario.expect_status("topic-delete", "DELETE", path, bob, Value::Null, 204).await;
 }
 
 /// Runs the manual operations on individual messages and queues.
 async fn run_manual_operations(scenario: &Scenario, bob: &Auth, queue: &str) {
     let messages = format!("{queue}/messages");
     let body = json!({ "messages": [{ "body": "a" }, { "body": "b", "delay_seconds": 600 }] });
-    let sent = scenario.expect_status("send", ("POST", &messages), bob, body, 201).await;
+    let sent = scenario.expect_status("send", "POST", &messages, bob, body, 201).await;
     let first = format!("{messages}/{}", sent["results"][0]["id"].as_str().unwrap());
-    scenario.expect_status("get-message", ("GET", &first), bob, Value::Null, 200).await;
-    scenario
-        .expect_status("lease", ("POST", &format!("{queue}/leases")), bob, json!({}), 200)
-        .await;
+    scenario.expect_status("get-message", "GET", &first, bob, Value::Null, 200).await;
+    scenario.expect_status("lease", "POST", &format!("{queue}/leases"), bob, json!({}), 200).await;
     scenario
         .expect_status(
             "force-release",
-            ("POST", &format!("{first}/releases")),
+            "POST",
+            &format!("{first}/releases"),
             bob,
             json!({ "outcome": "failed" }),
             204,
         )
         .await;
-    scenario.expect_status("delete", ("DELETE", &first), bob, Value::Null, 204).await;
+    scenario.expect_status("delete", "DELETE", &first, bob, Value::Null, 204).await;
     let second = format!("{messages}/{}", sent["results"][1]["id"].as_str().unwrap());
     scenario
-        .expect_status("reschedule", ("PATCH", &second), bob, json!({ "delay_seconds": 60 }), 200)
+        .expect_status("reschedule", "PATCH", &second, bob, json!({ "delay_seconds": 60 }), 200)
         .await;
-    scenario.expect_status("purge", ("DELETE", &messages), bob, Value::Null, 200).await;
+    scenario.expect_status("purge", "DELETE", &messages, bob, Value::Null, 200).await;
     let redrives = format!("{queue}/redrives");
-    scenario.expect_status("redrive", ("POST", &redrives), bob, json!({}), 200).await;
+    scenario.expect_status("redrive", "POST", &redrives, bob, json!({}), 200).await;
     let retries = format!("{queue}/retries");
-    scenario.expect_status("retry", ("POST", &retries), bob, json!({}), 200).await;
-    scenario.expect_status("parked", ("PUT", "/v1/queues/parked"), bob, json!({}), 201).await;
+    scenario.expect_status("retry", "POST", &retries, bob, json!({}), 200).await;
+    scenario.expect_status("parked", "PUT", "/v1/queues/parked", bob, json!({}), 201).await;
     scenario
         .expect_status(
             "move",
-            ("POST", &format!("{queue}/moves")),
+            "POST",
+            &format!("{queue}/moves"),
             bob,
             json!({ "to": "parked" }),
             200,
         )
         .await;
     scenario
-        .expect_status("parked-delete", ("DELETE", "/v1/queues/parked"), bob, Value::Null, 204)
+        .expect_status("parked-delete", "DELETE", "/v1/queues/parked", bob, Value::Null, 204)
         .await;
 }
 
@@ -219,18 +233,21 @@ async fn run_webhook_requests(scenario: &Scenario, bob: &Auth, send_key: &Auth) 
         ("webhook-get", "GET", bob, Value::Null, 200),
         ("webhook-delete", "DELETE", bob, Value::Null, 204),
     ] {
-        scenario.expect_status(id, (method, path), auth, body, status).await;
+        scenario.expect_status(id, method, path, auth, body, status).await;
     }
 }
 
 async fn run_root_requests(scenario: &Scenario) {
     let root = Auth::Basic("root".to_owned(), ROOT_PASSWORD.to_owned());
-    let patch_bob = ("PATCH", "/v1/users/bob");
-    scenario.expect_status("disable", patch_bob, &root, json!({ "disabled": true }), 200).await;
+    let bob_path = "/v1/users/bob";
+    scenario
+        .expect_status("disable", "PATCH", bob_path, &root, json!({ "disabled": true }), 200)
+        .await;
     scenario
         .expect_status(
             "enable",
-            patch_bob,
+            "PATCH",
+            bob_path,
             &root,
             json!({ "disabled": false, "roles": ["admin"] }),
             200,
@@ -238,16 +255,14 @@ async fn run_root_requests(scenario: &Scenario) {
         .await;
     let login = credentials("bob", BOB_NEW_PASSWORD);
     let session = scenario
-        .expect_status("login-new", ("POST", "/v1/sessions"), &Auth::Anonymous, login, 201)
+        .expect_status("login-new", "POST", "/v1/sessions", &Auth::Anonymous, login, 201)
         .await;
     let session = format!("/v1/users/bob/sessions/{}", session["session_id"].as_str().unwrap());
-    scenario.expect_status("revoke-session", ("DELETE", &session), &root, Value::Null, 204).await;
+    scenario.expect_status("revoke-session", "DELETE", &session, &root, Value::Null, 204).await;
     scenario
-        .expect_status("queue-delete", ("DELETE", "/v1/queues/orders"), &root, Value::Null, 204)
+        .expect_status("queue-delete", "DELETE", "/v1/queues/orders", &root, Value::Null, 204)
         .await;
-    scenario
-        .expect_status("user-delete", ("DELETE", "/v1/users/bob"), &root, Value::Null, 204)
-        .await;
+    scenario.expect_status("user-delete", "DELETE", "/v1/users/bob", &root, Value::Null, 204).await;
 }
 
 /// Sends requests until they are rate-limited.
@@ -255,14 +270,14 @@ async fn hit_rate_limits(scenario: &Scenario) {
     let auth = Auth::Basic("unknown".to_owned(), WRONG_PASSWORD.to_owned());
     let mut status = 401;
     while status == 401 {
-        let response = scenario.send("guess", ("GET", "/v1/queues"), &auth, Value::Null).await;
+        let response = scenario.send("guess", "GET", "/v1/queues", &auth, Value::Null).await;
         status = response.status;
     }
     assert_eq!(status, 429);
     let mut status = 409;
     while status == 409 {
         let body = credentials("root", "long enough");
-        status = scenario.send("taken", ("POST", "/v1/users"), &Auth::Anonymous, body).await.status;
+        status = scenario.send("taken", "POST", "/v1/users", &Auth::Anonymous, body).await.status;
     }
     assert_eq!(status, 429);
 }
@@ -307,7 +322,8 @@ async fn audit_log_matches_expected_lines() {
         scenario
             .expect_status(
                 &id,
-                ("POST", "/v1/users"),
+                "POST",
+                "/v1/users",
                 &Auth::Anonymous,
                 credentials(name, password),
                 201,

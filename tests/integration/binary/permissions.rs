@@ -102,6 +102,20 @@ fn parse_table() -> (Vec<String>, BTreeMap<String, Vec<String>>) {
     (callers, rows)
 }
 
+/// A request for one operation.
+struct Call {
+    path: String,
+    body: Value,
+    auth: Auth,
+}
+
+/// The status and the problem code of a rejected request.
+#[derive(Clone, Copy)]
+struct Rejection {
+    status: u16,
+    code: &'static str,
+}
+
 struct Fixture {
     server: TestServer,
     callers: BTreeMap<String, Auth>,
@@ -314,8 +328,8 @@ impl Fixture {
     }
 
     /// Creates fresh resources so that one call of the operation would succeed for an authorized
-    /// caller. Returns the path, body and credentials.
-    async fn prepare_call(&mut self, operation: &Operation, caller: &str) -> (String, Value, Auth) {
+    /// caller.
+    async fn prepare_call(&mut self, operation: &Operation, caller: &str) -> Call {
         let mut path = operation.path.clone();
         let mut body = json!(operation.example);
         let mut auth = self.callers[caller].clone();
@@ -420,7 +434,7 @@ impl Fixture {
                 self.call_ok("PUT", &path, &self.callers["owner"], body.clone()).await;
             }
         }
-        (path.replace("{username}", "owner"), body, auth)
+        Call { path: path.replace("{username}", "owner"), body, auth }
     }
 
     /// Creates the schedule that an operation needs. An update changes more than `paused`.
@@ -481,8 +495,8 @@ async fn check_rows(
         let is_reusable = operation.path.contains("{queue}") || operation.path.contains("{topic}");
         let mut denied_call = None;
         for (caller, expected) in callers.iter().zip(expected) {
-            let (path, body, auth) = match denied_call.take() {
-                Some((path, body)) => (path, body, fixture.callers[caller].clone()),
+            let Call { path, body, auth } = match denied_call.take() {
+                Some((path, body)) => Call { path, body, auth: fixture.callers[caller].clone() },
                 None => fixture.prepare_call(operation, caller).await,
             };
             assert!(!path.contains('{'), "unresolved parameter in {path}");
@@ -571,7 +585,7 @@ impl Fixture {
     }
 
     /// Asserts that all four endpoints reject a receipt.
-    async fn assert_rejected(&self, source: &str, receipt: &str, expected: (u16, &str)) {
+    async fn assert_rejected(&self, source: &str, receipt: &str, expected: Rejection) {
         for variant in 0..4 {
             self.assert_rejected_by_endpoint(variant, source, receipt, expected).await;
         }
@@ -582,22 +596,26 @@ impl Fixture {
         variant: usize,
         source: &str,
         receipt: &str,
-        expected: (u16, &str),
+        expected: Rejection,
     ) {
         let response = self.settle(variant, source, receipt).await;
         // A batch settlement has one result per receipt.
         let (status, result) = match response.body["results"].get(0) {
-            Some(result) => (expected.0, result),
+            Some(result) => (expected.status, result),
             None => (response.status, &response.body),
         };
         let actual = (status, result["code"].as_str().unwrap_or_default());
-        assert_eq!(actual, expected, "variant {variant} at {source}: {receipt}: {response:?}");
+        assert_eq!(
+            actual,
+            (expected.status, expected.code),
+            "variant {variant} at {source}: {receipt}: {response:?}"
+        );
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn forged_receipts_are_rejected() {
-    const INVALID: (u16, &str) = (422, "invalid-receipt");
+    const INVALID: Rejection = Rejection { status: 422, code: "invalid-receipt" };
     let (mut fixture, mut other_cluster) = tokio::join!(Fixture::new(), Fixture::new());
     let queue = fixture.create_queue().await;
     let source = format!("/v1/queues/{queue}");
@@ -634,6 +652,6 @@ async fn forged_receipts_are_rejected() {
     let owner = &fixture.callers["owner"];
     fixture.call_ok("DELETE", &source, owner, Value::Null).await;
     fixture.call_ok("PUT", &source, owner, json!({})).await;
-    fixture.assert_rejected(&source, &genuine, (409, "lease-lost")).await;
+    fixture.assert_rejected(&source, &genuine, Rejection { status: 409, code: "lease-lost" }).await;
     println!("forged: {} receipts, all rejected", forged.len() + foreign.len() + 1);
 }

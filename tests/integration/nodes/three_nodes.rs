@@ -261,7 +261,8 @@ fn counter_total(metrics: &PrometheusHandle, name: &str) -> f64 {
 /// Runs an operation `times` times and returns its average calls, bytes and fsyncs. Calls that
 /// flush a spare replica are excluded, because their number depends on machine load.
 async fn measure_cost(
-    (cluster, metrics): (&Cluster, &PrometheusHandle),
+    cluster: &Cluster,
+    metrics: &PrometheusHandle,
     label: &str,
     times: u32,
     mut operation: impl AsyncFnMut(),
@@ -294,20 +295,21 @@ async fn send_lease_and_ack_cost_one_call_and_fsync_per_replica() {
     let _guard = metrics::set_default_local_recorder(&recorder);
     let cluster = Cluster::start().await;
     cluster.send(0, "warm", true).await;
-    let context = (&cluster, &metrics);
     let text = "x".repeat(1_024);
-    let [calls, bytes, syncs] = measure_cost(context, "send of 1 KiB", TIMES, async || {
-        assert!(matches!(cluster.send(0, &text, true).await, StoreOutcome::Done { .. }));
-    })
-    .await;
+    let [calls, bytes, syncs] =
+        measure_cost(&cluster, &metrics, "send of 1 KiB", TIMES, async || {
+            assert!(matches!(cluster.send(0, &text, true).await, StoreOutcome::Done { .. }));
+        })
+        .await;
     assert!((1.9..=2.1).contains(&calls) && (1.0..=3.3).contains(&syncs));
     assert!((2_048.0..=2_800.0).contains(&bytes));
     let mut leases = Vec::new();
-    let [calls, _, syncs] = measure_cost(context, "lease of 1 message", TIMES, async || {
-        let deliveries = cluster.receive_up_to(cluster.node(0), 1).await.unwrap();
-        leases.extend(deliveries.into_iter().map(|delivery| delivery.lease));
-    })
-    .await;
+    let [calls, _, syncs] =
+        measure_cost(&cluster, &metrics, "lease of 1 message", TIMES, async || {
+            let deliveries = cluster.receive_up_to(cluster.node(0), 1).await.unwrap();
+            leases.extend(deliveries.into_iter().map(|delivery| delivery.lease));
+        })
+        .await;
     // There is one more call if another node is the dispatcher.
     assert!((1.0..=3.2).contains(&calls) && (1.0..=3.3).contains(&syncs));
     assert_eq!(leases.len(), TIMES as usize);
@@ -318,11 +320,12 @@ async fn send_lease_and_ack_cost_one_call_and_fsync_per_replica() {
         cluster.send(node, "synced by all", true).await;
     }
     let mut leases = leases.into_iter();
-    let [calls, _, syncs] = measure_cost(context, "ack of 1 message", TIMES, async || {
-        let lease = leases.next().unwrap();
-        assert_eq!(cluster.ack(cluster.node(0), &lease).await, [SettleOutcome::Done]);
-    })
-    .await;
+    let [calls, _, syncs] =
+        measure_cost(&cluster, &metrics, "ack of 1 message", TIMES, async || {
+            let lease = leases.next().unwrap();
+            assert_eq!(cluster.ack(cluster.node(0), &lease).await, [SettleOutcome::Done]);
+        })
+        .await;
     assert!((1.0..=2.1).contains(&calls) && (1.0..=3.3).contains(&syncs));
 }
 
@@ -343,7 +346,7 @@ async fn deleting_empty_queue_costs_three_calls_per_replica() {
         broker.access.authenticate_bearer(session.token.as_str(), LOCALHOST).await.unwrap();
     broker.objects.put_queue(&caller, "empty", QueueChange::default()).await.unwrap();
     let [calls, ..] =
-        measure_cost((&cluster, &metrics), "deletion of an empty queue", 1, async || {
+        measure_cost(&cluster, &metrics, "deletion of an empty queue", 1, async || {
             let deleted =
                 broker.objects.delete_queue(&caller, "empty", MessagePolicy::IfEmpty, None).await;
             assert_eq!(deleted, Ok(DeletionOutcome::Deleted));

@@ -89,7 +89,7 @@ fn run(seed: u64, nodes: usize) -> Report {
     let tick = Duration::from_millis(if nodes == 1 { 100 } else { 20 });
     let mut sim =
         crate::sim_builder(seed).tick_duration(tick).simulation_duration(TIME_LIMIT).build();
-    let cluster = Cluster::new(seed, (nodes, nodes), shared.clone());
+    let cluster = Cluster::new(seed, nodes, nodes, shared.clone());
     cluster.add_hosts(&mut sim);
     let script = Script::new(shared.clone(), nodes);
     let driver = Driver::new(script.clone(), cluster.clone(), expiries.clone(), seed);

@@ -27,7 +27,7 @@ slow_tests! {
     h99_lease_that_a_replica_missed_blocks_expiry:
         check_rule(3, hold_lease, Rule::LeasesBlockIdleExpiry, NOT_FOUND);
     g29_long_poll_survives_a_layout_change:
-        directed::run_with_joiners((3, 1), MONITOR_INTERVAL, poll_during_join);
+        directed::run_with_joiners(3, 1, MONITOR_INTERVAL, poll_during_join);
     frequent_changes_do_not_starve_the_sync: directed::run(3, MONITOR_INTERVAL, write_records);
 }
 

@@ -193,7 +193,8 @@ impl Manager {
         let Some(message) = self.messages.get_mut(id) else { return };
         match reply {
             Reply::Response(204, _) => {
-                (message.state, message.may_have_been_removed) = (State::Removed, true)
+                message.state = State::Removed;
+                message.may_have_been_removed = true;
             }
             Reply::Response(400..500, _) | Reply::NotSent => {}
             _ => message.may_have_been_removed = true,

@@ -61,7 +61,7 @@ struct Delivery {
 struct Session(Client);
 
 impl Session {
-    fn new(shared: &Rc<Shared>, (seed, nodes): (u64, usize), process: u64) -> Self {
+    fn new(shared: &Rc<Shared>, seed: u64, nodes: usize, process: u64) -> Self {
         Self(Client::new(shared, seed, 400 + process, nodes))
     }
 
@@ -210,7 +210,7 @@ fn send_result(reply: &Reply) -> Option<&Value> {
 
 /// Starts the scenarios for a seed. Each seed runs only half of them, to keep runs short.
 pub fn start(shared: &Rc<Shared>, seed: u64, nodes: usize) -> Vec<JoinHandle<()>> {
-    let session = |process| Session::new(shared, (seed, nodes), process);
+    let session = |process| Session::new(shared, seed, nodes, process);
     let is_first_half = (seed / 32 + seed / 16 + seed / 8 + seed).is_multiple_of(2);
     let mut tasks = Vec::new();
     if is_first_half || shared.runs_all_scenarios {

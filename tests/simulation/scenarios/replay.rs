@@ -31,7 +31,10 @@ struct Published {
 }
 
 /// A subscription that replays, or the queue that it delivers into, with its `start_at`.
-type Replay = (&'static str, u64);
+struct Replay {
+    source: &'static str,
+    start_ms: u64,
+}
 
 pub(super) async fn run([mut publisher, mut consumer, mut replayer]: [Session; 3]) {
     let ordered = json!({ "ordering": "group", "max_failures": 0, "backoff_max_seconds": 0 });
@@ -50,7 +53,7 @@ pub(super) async fn run([mut publisher, mut consumer, mut replayer]: [Session; 3
         consume(&mut consumer),
         subscribe(&mut replayer, ordered)
     );
-    let sources: Vec<_> = replays.iter().map(|(source, _)| *source).collect();
+    let sources: Vec<_> = replays.iter().map(|replay| replay.source).collect();
     let links = if sources.contains(&QUEUE) { &[LINK][..] } else { &[] };
     let deliveries = replayer.drain(links, &sources).await;
     for replay in replays {
@@ -130,7 +133,8 @@ async fn subscribe(session: &mut Session, ordered: Value) -> Vec<Replay> {
         loop {
             match session.call(Method::PUT, path, Some(config.clone())).await {
                 Reply::Response(200 | 201, _) => {
-                    break replays.push((if path == LINK { QUEUE } else { path }, start_ms));
+                    let source = if path == LINK { QUEUE } else { path };
+                    break replays.push(Replay { source, start_ms });
                 }
                 Reply::Response(422, _) if !session.has_accurate_clocks() => break,
                 _ => session.0.pause(1_000).await,
@@ -140,7 +144,8 @@ async fn subscribe(session: &mut Session, ordered: Value) -> Vec<Replay> {
     replays
 }
 
-fn check(session: &Session, (source, start_ms): Replay, published: &[Published], all: &[Delivery]) {
+fn check(session: &Session, replay: Replay, published: &[Published], all: &[Delivery]) {
+    let Replay { source, start_ms } = replay;
     let deliveries: Vec<_> = all.iter().filter(|it| it.source == source).collect();
     let is_timed = session.has_accurate_clocks();
     let mut last_positions = [0; GROUP_COUNT as usize];

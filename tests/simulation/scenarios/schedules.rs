@@ -109,8 +109,9 @@ async fn manage(session: &mut Session, paths: &mut Vec<String>) -> BTreeMap<&'st
 async fn consume(session: &mut Session, expected: &[(String, u64)]) -> Vec<Delivery> {
     let mut deliveries: Vec<Delivery> = Vec::new();
     loop {
-        let is_awaited =
-            |it: &(String, u64)| wall_ms() < it.1 + MINUTE_MS && !has_tick(&deliveries, it);
+        let is_awaited = |(body, tick_ms): &(String, u64)| {
+            wall_ms() < tick_ms + MINUTE_MS && !has_tick(&deliveries, body, *tick_ms)
+        };
         let is_waiting = session.has_accurate_clocks() && expected.iter().any(is_awaited);
         if !session.is_running() && !is_waiting {
             return deliveries;
@@ -131,8 +132,8 @@ async fn consume(session: &mut Session, expected: &[(String, u64)]) -> Vec<Deliv
     }
 }
 
-fn has_tick(deliveries: &[Delivery], (body, tick_ms): &(String, u64)) -> bool {
-    deliveries.iter().any(|it| it.body == *body && it.scheduled_ms == Some(*tick_ms))
+fn has_tick(deliveries: &[Delivery], body: &str, tick_ms: u64) -> bool {
+    deliveries.iter().any(|it| it.body == body && it.scheduled_ms == Some(tick_ms))
 }
 
 fn check(
@@ -156,7 +157,7 @@ fn check(
     for (tick, uuids) in messages.iter().filter(|(_, uuids)| uuids.len() > 1) {
         session.record_violation(format!("tick_repeated: {tick:?} as {uuids:?}"));
     }
-    for tick in expected.iter().filter(|tick| !has_tick(deliveries, tick)) {
+    for tick in expected.iter().filter(|(body, tick_ms)| !has_tick(deliveries, body, *tick_ms)) {
         session.record_violation(format!("tick_missed: {tick:?}"));
     }
     session.0.shared.hit(sometimes::TICK_DURING_FAULTS, expected.len() as u64);

@@ -3,7 +3,7 @@ use super::*;
 
 #[tokio::test]
 async fn subscriptions_are_indexed_by_topic_queue_and_owner() {
-    let (store, registers, before) = open();
+    let Fixture { store, registers, catalog: before } = open();
     let live = RecordState::Live;
     let subscription_key = |name| RecordKey::subscription("news", name);
     write_version(&registers, &key(Kind::User, "ana"), 1, live, user(1, false)).await;
@@ -80,7 +80,7 @@ async fn subscriptions_are_indexed_by_topic_queue_and_owner() {
 
 #[tokio::test]
 async fn subscription_is_orphaned_when_a_dependency_is_missing() {
-    let (_store, registers, catalog) = open();
+    let Fixture { registers, catalog, .. } = open();
     let live = RecordState::Live;
     let user_key = key(Kind::User, "ana");
     let topic_key = key(Kind::Topic, "news");

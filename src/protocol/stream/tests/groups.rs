@@ -53,6 +53,13 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
+/// What determines when a message is delivered.
+struct Message {
+    position: Position,
+    group: Option<GroupHash>,
+    priority: u8,
+}
+
 struct Scenario {
     replica: TestReplica,
     now: u64,
@@ -94,12 +101,14 @@ impl Scenario {
         }
     }
 
-    /// Returns the messages in one state, each with its group and priority.
-    fn messages_in(&self, state: MessageState) -> Vec<(Position, Option<GroupHash>, u8)> {
+    /// Returns the messages in one state.
+    fn messages_in(&self, state: MessageState) -> Vec<Message> {
         let TestReplica { stream, messages, .. } = &self.replica;
         let describe = |position: &Position| match stream.delivery_meta(position.1) {
-            Some(meta) => (*position, meta.group, meta.priority),
-            None => (*position, None, 0),
+            Some(meta) => {
+                Message { position: *position, group: meta.group, priority: meta.priority }
+            }
+            None => Message { position: *position, group: None, priority: 0 },
         };
         messages
             .keys()
@@ -109,13 +118,13 @@ impl Scenario {
     }
 
     fn lease_count(&self, group: Option<GroupHash>) -> usize {
-        self.messages_in(MessageState::Leased).iter().filter(|it| it.1 == group).count()
+        self.messages_in(MessageState::Leased).iter().filter(|it| it.group == group).count()
     }
 
     /// Receives messages, and compares the first one with the result of an exhaustive search.
     fn receive(&mut self, max: usize, duration_ms: u64) -> Vec<SettleItem> {
         let DeliveryRules { ordering, group_limit, .. } = self.replica.rules;
-        let rank = |(position, group, priority): (Position, Option<GroupHash>, u8)| {
+        let rank = |Message { position, group, priority }| {
             let leases = if ordering == Ordering::Fair { self.lease_count(group) } else { 0 };
             (group.is_none() || leases < group_limit)
                 .then_some((position, (Reverse(priority), leases)))

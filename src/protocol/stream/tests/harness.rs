@@ -107,7 +107,7 @@ impl TestReplica {
     pub(super) fn on_node(node: NodeId, kind: StreamKind, rules: DeliveryRules) -> Self {
         Self {
             node,
-            stream: Stream::load((node, INCARNATION), kind, LoadedStream::default(), 0, &|_| rules),
+            stream: Stream::load(node, INCARNATION, kind, LoadedStream::default(), 0, &|_| rules),
             kind,
             rules,
             meta: StreamMeta::default(),
@@ -165,7 +165,7 @@ impl TestReplica {
     pub(super) fn restart(&mut self, incarnation: Incarnation, now_ms: u64) {
         let loaded = self.read_rows();
         self.stream =
-            Stream::load((self.node, incarnation), self.kind, loaded, now_ms, &|_| self.rules);
+            Stream::load(self.node, incarnation, self.kind, loaded, now_ms, &|_| self.rules);
     }
 
     pub(super) fn read_rows(&self) -> LoadedStream {

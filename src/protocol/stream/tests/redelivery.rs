@@ -87,8 +87,8 @@ fn reboot_costs_no_turn() {
     for mut replica in queues_after(&[REQUEUE]) {
         let offset = ClockOffset::between(NOW_MS, 3_600_000);
         let loaded = LoadedStream { offset, clock_resumed_ms: 1_500, ..replica.read_rows() };
-        let identity = (NODE_ID, Incarnation(2));
-        replica.stream = Stream::load(identity, replica.kind, loaded, NOW_MS, &|_| replica.rules);
+        replica.stream =
+            Stream::load(NODE_ID, Incarnation(2), replica.kind, loaded, NOW_MS, &|_| replica.rules);
         assert_eq!(order(&mut replica).last(), Some(&1_000));
     }
 }

@@ -15,21 +15,20 @@ pub(super) fn replica_pair(kind: StreamKind, rules: DeliveryRules) -> (TestRepli
     (TestReplica::on_node(NodeId(1), kind, rules), TestReplica::on_node(NodeId(2), kind, rules))
 }
 
-/// Returns two replicas and the dot of a message that both stored. Only the first replica has
-/// settled it.
-fn pair_with_message_settled_on_first() -> (TestReplica, TestReplica, Dot) {
-    let (mut a, mut b) = replica_pair(StreamKind::Queue, rules());
+/// Stores a message on both replicas, and settles it only on the first. Returns its dot.
+fn settle_on_first_only(a: &mut TestReplica, b: &mut TestReplica) -> Dot {
     let dot = a.send(1);
     let (_, changes) = b.stream.store(&store_op(vec![envelope(dot, 1)]), LIMITS, 0, true).unwrap();
     b.commit(changes);
     let items = a.receive(1, 1_000, 1);
     assert_eq!(a.settle(items[0], SettleAction::Ack, 2), SettleVote::Accepted);
-    (a, b, dot)
+    dot
 }
 
 #[test]
 fn r13_g18_corrupt_replica_settles_nothing_and_refetches_messages() {
-    let (mut a, mut b, settled) = pair_with_message_settled_on_first();
+    let (mut a, mut b) = replica_pair(StreamKind::Queue, rules());
+    let settled = settle_on_first_only(&mut a, &mut b);
     let lost = a.send(2);
     let (_, changes) = b.stream.store(&store_op(vec![envelope(lost, 2)]), LIMITS, 0, true).unwrap();
     b.commit(changes);
@@ -67,7 +66,8 @@ fn f4_message_settled_by_repair_accepts_only_active_holders_ack() {
 
 #[test]
 fn r36_summary_for_other_subscription_set_settles_nothing() {
-    let (a, mut b, dot) = pair_with_message_settled_on_first();
+    let (mut a, mut b) = replica_pair(StreamKind::Queue, rules());
+    let dot = settle_on_first_only(&mut a, &mut b);
     let mut summary = a.stream.summary(3);
     summary.subscriptions.0 = 9;
     assert!(b.stream.merge_settlements(&summary, 3).is_empty());

@@ -19,7 +19,10 @@ const INITIAL_BALLOT: u8 = 1;
 const PROPOSERS: u8 = 2;
 
 /// A ballot, and the author of the record that was accepted in it.
-type LastVote = Option<(u8, u8)>;
+type LastVote = Option<RawVote>;
+type RawVote = (u8, u8);
+/// An acceptor's promised ballot and its last vote.
+type RawAcceptor = (u8, LastVote);
 
 /// The progress of one proposer's ballot. The first proposer uses the first layout, and the other
 /// uses the second. [`super::names`] covers two proposers in the same layout.
@@ -37,7 +40,7 @@ struct Attempt {
 struct World {
     /// The layout in which each acceptor votes: 1 during the joint phase, 2 afterwards.
     layouts: [u8; NODES as usize],
-    acceptors: [(u8, LastVote); NODES as usize],
+    acceptors: [RawAcceptor; NODES as usize],
     attempts: [Attempt; PROPOSERS as usize],
     /// For each acceptor, the acceptors that it has copied from.
     copied_from: [u8; NODES as usize],
@@ -86,13 +89,14 @@ fn ballot(counter: u8) -> Ballot {
     Ballot { counter: counter.into(), proposer: 0 }
 }
 
-fn acceptor((promised, last_vote): (u8, LastVote)) -> Acceptor {
+fn acceptor(state: RawAcceptor) -> Acceptor {
+    let (promised, last_vote) = state;
     let accepted = last_vote
         .map(|(number, author)| Accepted { ballot: ballot(number), record: record(author) });
     Acceptor { promised: ballot(promised), accepted }
 }
 
-fn to_raw_state(acceptor: &Acceptor) -> (u8, LastVote) {
+fn to_raw_state(acceptor: &Acceptor) -> RawAcceptor {
     let counter = |ballot: Ballot| u8::try_from(ballot.counter).unwrap();
     let to_vote = |it: &Accepted| (counter(it.ballot), it.record.generation.0[0]);
     (counter(acceptor.promised), acceptor.accepted.as_ref().map(to_vote))
@@ -228,7 +232,8 @@ impl AcceptorChange {
     }
 }
 
-fn to_accepted((counter, author): (u8, u8)) -> Accepted {
+fn to_accepted(vote: RawVote) -> Accepted {
+    let (counter, author) = vote;
     Accepted { ballot: ballot(counter), record: record(author) }
 }
 

@@ -121,13 +121,14 @@ impl GroupBatches {
         let started_at = world.now;
         world.receives[receive as usize] =
             Receive::Requesting { ballot, started_at, picked, granted: Default::default() };
-        self.request(world, (receive, receive), false, true)
+        self.request(world, receive, receive, false, true)
     }
 
     fn request(
         &self,
         world: &mut World,
-        (receive, node): (u8, u8),
+        receive: u8,
+        node: u8,
         has_payloads: bool,
         has_response: bool,
     ) -> Option<()> {
@@ -172,7 +173,8 @@ impl GroupBatches {
     fn settle(
         &self,
         world: &mut World,
-        (receive, message): (u8, u8),
+        receive: u8,
+        message: u8,
         settlement: Settlement,
         reach: u8,
     ) -> Option<()> {
@@ -267,11 +269,11 @@ impl Model for GroupBatches {
             Action::Tick => world.now += 1,
             Action::Start(receive) => self.start(&mut world, receive)?,
             Action::Request { receive, node, has_payloads, has_response } => {
-                self.request(&mut world, (receive, node), has_payloads, has_response)?;
+                self.request(&mut world, receive, node, has_payloads, has_response)?;
             }
             Action::Finish(receive, reach) => self.finish(&mut world, receive, reach)?,
             Action::Settle { receive, message, settlement, reach } => {
-                self.settle(&mut world, (receive, message), settlement, reach)?;
+                self.settle(&mut world, receive, message, settlement, reach)?;
             }
         }
         (world != *last).then_some(world)

@@ -101,7 +101,8 @@ pub(crate) fn sends_in(mask: u8) -> impl Iterator<Item = SendId> {
     (0..8).filter(move |send| mask >> send & 1 == 1)
 }
 
-fn grant(stream: &mut Stream, (receive, counter, send): Lease, now_ms: u64) -> Response {
+fn grant(stream: &mut Stream, lease: Lease, now_ms: u64) -> Response {
+    let (receive, counter, send) = lease;
     let mut request = |envelope| {
         let dot = LeaseDot { envelope, ..LeaseDot::without_payload(position(send)) };
         lease(stream, (receive, counter), vec![dot], now_ms)[0]

@@ -98,7 +98,8 @@ impl KeyedSends {
     fn store(
         &self,
         world: &mut World,
-        (coordinator, node): (u8, u8),
+        coordinator: u8,
+        node: u8,
         has_response: bool,
     ) -> Option<()> {
         let SendVotes { accepted, conflicted, .. } = world.votes[coordinator as usize];
@@ -209,7 +210,7 @@ impl Model for KeyedSends {
         match action {
             Action::Tick => world.now = LATE_TICK,
             Action::Store(coordinator, node, has_response) => {
-                self.store(&mut world, (coordinator, node), has_response)?
+                self.store(&mut world, coordinator, node, has_response)?
             }
             Action::Receive(node, others) => self.receive(&mut world, node, others)?,
             Action::Ack(node) => {

@@ -116,17 +116,16 @@ impl Operation for LeaseAction {
             }
             Self::HasUncheckedGrant(request) => {
                 let unchecked = stream.unchecked_grants(u64::MAX, now_ms, usize::MAX);
-                let found = unchecked
-                    .into_iter()
-                    .find(|(_, candidate, _)| *candidate == requester(request));
-                found.map_or((0, 0), |(.., counter)| (1, counter.try_into().unwrap()))
+                let found = unchecked.into_iter().find(|it| it.requester == requester(request));
+                found.map_or((0, 0), |it| (1, it.counter.try_into().unwrap()))
             }
             Self::Reject((request, counter)) => {
-                let ballot = (requester(request), counter.into());
-                (stream.reject_ballot(READER, ballot, now_ms).0.into(), counter)
+                let (is_rejected, _) =
+                    stream.reject_ballot(READER, requester(request), counter.into(), now_ms);
+                (is_rejected.into(), counter)
             }
             Self::Drop((request, counter)) => {
-                stream.drop_grant(READER, (requester(request), counter.into()), now_ms);
+                stream.drop_grant(READER, requester(request), counter.into(), now_ms);
                 (0, 0)
             }
         };

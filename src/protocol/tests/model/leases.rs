@@ -128,7 +128,8 @@ fn requester(client: u8) -> RequesterId {
     RequesterId([client + 1; 16])
 }
 
-fn attempt((client, counter, expires_at): LastLease) -> Attempt {
+fn attempt(lease: LastLease) -> Attempt {
+    let (client, counter, expires_at) = lease;
     let state = match expires_at {
         Some(expires_at) => LeaseState::Leased { until_ms: expires_at.into() },
         None => LeaseState::Released { ready_ms: 0 },
@@ -169,7 +170,8 @@ impl Leases {
         &self,
         world: &World,
         node: u8,
-        (client, counter): (u8, u8),
+        client: u8,
+        counter: u8,
         action: SettleAction,
     ) -> SettleVote {
         let (last_lease, is_settled) = world.replicas[node as usize];
@@ -222,7 +224,7 @@ impl Leases {
         let vote = match delivery {
             Delivery::RequestLost => SettleVote::Abstained,
             Delivery::Delivered | Delivery::ResponseLost => {
-                self.vote(world, node, (client, counter), ACK)
+                self.vote(world, node, client, counter, ACK)
             }
         };
         world.replicas[node as usize].1 |= vote == SettleVote::Accepted;
@@ -334,7 +336,7 @@ impl Model for Leases {
                 let Client::Released { counter } = world.clients[client as usize] else {
                     return None;
                 };
-                if self.vote(&world, node, (client, counter), RELEASE) != SettleVote::Accepted {
+                if self.vote(&world, node, client, counter, RELEASE) != SettleVote::Accepted {
                     return None;
                 }
                 world.replicas[node as usize].0 = Some((client, counter, None));

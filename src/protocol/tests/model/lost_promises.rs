@@ -20,7 +20,10 @@ const INITIAL_BALLOT: u8 = 1;
 const BALLOTS: [u8; PROPOSERS as usize] = [3, 5];
 
 /// A ballot, and the author of the record that was accepted in it.
-type LastVote = Option<(u8, u8)>;
+type LastVote = Option<RawVote>;
+type RawVote = (u8, u8);
+/// An acceptor's promised ballot and its last vote.
+type RawAcceptor = (u8, LastVote);
 
 /// The progress of one ballot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -36,7 +39,7 @@ struct Attempt {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct World {
-    acceptors: [(u8, LastVote); ACCEPTORS as usize],
+    acceptors: [RawAcceptor; ACCEPTORS as usize],
     attempts: [Attempt; PROPOSERS as usize],
     recovery: Attempt,
     has_lost_state: bool,
@@ -72,7 +75,8 @@ struct LostPromises {
     waits_for_proposers: bool,
 }
 
-fn accepted((counter, proposer): (u8, u8)) -> Accepted {
+fn accepted(vote: RawVote) -> Accepted {
+    let (counter, proposer) = vote;
     let record = Record {
         generation: Generation([proposer; 16]),
         version: 1,
@@ -86,13 +90,13 @@ fn ballot(counter: u8) -> Ballot {
     Ballot { counter: counter.into(), proposer: 0 }
 }
 
-fn to_raw(accepted: &Accepted) -> (u8, u8) {
+fn to_raw(accepted: &Accepted) -> RawVote {
     (u8::try_from(accepted.ballot.counter).unwrap(), accepted.record.generation.0[0])
 }
 
 /// Runs `operation` on a production acceptor built from `state`, and writes the new state back.
 fn with_acceptor<T>(
-    state: &mut (u8, LastVote),
+    state: &mut RawAcceptor,
     operation: impl FnOnce(&mut Acceptor) -> Option<T>,
 ) -> Option<T> {
     let mut acceptor = Acceptor { promised: ballot(state.0), accepted: state.1.map(accepted) };
@@ -103,7 +107,7 @@ fn with_acceptor<T>(
 }
 
 impl Attempt {
-    fn prepare(&mut self, state: &mut (u8, LastVote), index: u8, counter: u8) -> Option<()> {
+    fn prepare(&mut self, state: &mut RawAcceptor, index: u8, counter: u8) -> Option<()> {
         let previous = with_acceptor(state, |acceptor| acceptor.prepare(ballot(counter)).ok())?;
         let found = latest(previous.into_iter().chain(self.found.map(accepted)));
         self.found = found.as_ref().map(to_raw);

@@ -18,13 +18,15 @@ const ACCEPTORS: u8 = 3;
 type RawBallot = (u8, u8);
 /// A record as (version, author).
 type RawRecord = (u8, u8);
+/// An accepted record, with its ballot.
+type RawVote = (RawBallot, RawRecord);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum Message {
     Prepare(RawBallot),
     /// A promise: (ballot, acceptor, previously accepted record).
-    Promised(RawBallot, u8, Option<(RawBallot, RawRecord)>),
-    Accept(RawBallot, RawRecord),
+    Promised(RawBallot, u8, Option<RawVote>),
+    AcceptRawVote,
     /// A vote: (ballot, acceptor).
     Accepted(RawBallot, u8),
 }
@@ -32,7 +34,7 @@ enum Message {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct World {
     /// The promised ballot and the accepted record of each acceptor.
-    acceptors: [(RawBallot, Option<(RawBallot, RawRecord)>); ACCEPTORS as usize],
+    acceptors: [(RawBallot, Option<RawVote>); ACCEPTORS as usize],
     network: BTreeSet<Message>,
     /// Number of ballots that each proposer has started.
     ballots_used: [u8; 2],
@@ -63,7 +65,8 @@ struct Names {
     disabled_rule: Option<Rule>,
 }
 
-fn ballot((counter, proposer): RawBallot) -> Ballot {
+fn ballot(raw: RawBallot) -> Ballot {
+    let (counter, proposer) = raw;
     Ballot { counter: counter.into(), proposer: proposer.into() }
 }
 
@@ -71,7 +74,8 @@ fn raw_ballot(ballot: Ballot) -> RawBallot {
     (ballot.counter.try_into().unwrap(), ballot.proposer.try_into().unwrap())
 }
 
-fn record((version, author): RawRecord) -> Arc<Record> {
+fn record(raw: RawRecord) -> Arc<Record> {
+    let (version, author) = raw;
     let generation = Generation([author; 16]);
     let version = version.into();
     Arc::new(Record { generation, version, state: RecordState::Live, value: Value::Empty })
@@ -81,7 +85,8 @@ fn raw_record(record: &Record) -> RawRecord {
     (record.version.try_into().unwrap(), record.generation.0[0])
 }
 
-fn accepted((raw, value): (RawBallot, RawRecord)) -> Accepted {
+fn accepted(vote: RawVote) -> Accepted {
+    let (raw, value) = vote;
     Accepted { ballot: ballot(raw), record: record(value) }
 }
 

@@ -70,8 +70,8 @@ impl<Op: Operation> StreamStates<Op> {
         let key = (*replica, now, op);
         let cached = cache.transitions.get(&key).copied();
         let (next, output) = cached.unwrap_or_else(|| match self.disabled_rule {
-            Some(rule) => without(rule, || cache.compute(key)),
-            None => cache.compute(key),
+            Some(rule) => without(rule, || cache.compute(*replica, now, op)),
+            None => cache.compute(*replica, now, op),
         });
         *replica = next;
         output
@@ -79,7 +79,7 @@ impl<Op: Operation> StreamStates<Op> {
 }
 
 impl<Op: Operation> StateCache<Op> {
-    fn compute(&mut self, (replica, now, op): (StateId, u8, Op)) -> (StateId, Op::Output) {
+    fn compute(&mut self, replica: StateId, now: u8, op: Op) -> (StateId, Op::Output) {
         let mut stream = empty_stream(Op::IS_GROUPED);
         let history = &self.histories[usize::from(replica)];
         history.iter().for_each(|(now, op)| _ = run_on(&mut stream, *now, *op));
@@ -126,8 +126,9 @@ fn empty_stream(is_grouped: bool) -> Stream {
         ordering: if is_grouped { Ordering::Group } else { Ordering::BestEffort },
         ..DeliveryRules::UNLIMITED
     };
-    let local = (NodeId(0), Incarnation(1));
-    Stream::load(local, StreamKind::Queue, LoadedStream::default(), 0, &|_| rules)
+    Stream::load(NodeId(0), Incarnation(1), StreamKind::Queue, LoadedStream::default(), 0, &|_| {
+        rules
+    })
 }
 
 /// Returns a message whose content is a single byte.
@@ -178,10 +179,11 @@ pub(crate) fn requester(request: u8) -> RequesterId {
 
 pub(crate) fn lease(
     stream: &mut Stream,
-    (request, counter): Ballot,
+    ballot: Ballot,
     dots: Vec<LeaseDot>,
     now_ms: u64,
 ) -> Vec<LeaseVote> {
+    let (request, counter) = ballot;
     let op = LeaseOp {
         header: HEADER,
         reader: READER,
@@ -198,11 +200,12 @@ pub(crate) fn lease(
 
 pub(crate) fn settle(
     stream: &mut Stream,
-    (request, counter): Ballot,
+    ballot: Ballot,
     positions: impl Iterator<Item = Position>,
     action: SettleAction,
     now_ms: u64,
 ) -> Vec<SettleVote> {
+    let (request, counter) = ballot;
     let requester = requester(request);
     let counter = counter.into();
     let item = |position| SettleItem {

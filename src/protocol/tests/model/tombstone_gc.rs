@@ -20,14 +20,16 @@ const TOMBSTONE_AUTHOR: u8 = 9;
 type RawBallot = (u8, u8);
 /// A record as (version, author).
 type RawRecord = (u8, u8);
+/// An accepted record, with its ballot.
+type RawVote = (RawBallot, RawRecord);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum Message {
     Prepare(RawBallot),
     /// A promise. The fields are the ballot, the acceptor, its accepted record, and the highest
     /// version that it has garbage-collected.
-    Promised(RawBallot, u8, Option<(RawBallot, RawRecord)>, u8),
-    Accept(RawBallot, RawRecord),
+    Promised(RawBallot, u8, Option<RawVote>, u8),
+    AcceptRawVote,
     /// A vote: (ballot, acceptor).
     Accepted(RawBallot, u8),
 }
@@ -35,7 +37,7 @@ enum Message {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct AcceptorState {
     promised: RawBallot,
-    accepted: Option<(RawBallot, RawRecord)>,
+    accepted: Option<RawVote>,
     /// The highest version that the acceptor has garbage-collected.
     floor: u8,
     /// Whether the acceptor has reported that the name is free.
@@ -69,7 +71,8 @@ struct TombstoneGc {
     retains_ballot: bool,
 }
 
-fn ballot((counter, proposer): RawBallot) -> Ballot {
+fn ballot(raw: RawBallot) -> Ballot {
+    let (counter, proposer) = raw;
     Ballot { counter: counter.into(), proposer: proposer.into() }
 }
 
@@ -77,7 +80,8 @@ fn raw_ballot(ballot: Ballot) -> RawBallot {
     (ballot.counter.try_into().unwrap(), ballot.proposer.try_into().unwrap())
 }
 
-fn record((version, author): RawRecord) -> Arc<Record> {
+fn record(raw: RawRecord) -> Arc<Record> {
+    let (version, author) = raw;
     let state = if author == TOMBSTONE_AUTHOR { RecordState::Free } else { RecordState::Live };
     let generation = Generation([author; 16]);
     let version = version.into();
@@ -88,7 +92,8 @@ fn raw_record(record: &Record) -> RawRecord {
     (record.version.try_into().unwrap(), record.generation.0[0])
 }
 
-fn accepted((raw, value): (RawBallot, RawRecord)) -> Accepted {
+fn accepted(vote: RawVote) -> Accepted {
+    let (raw, value) = vote;
     Accepted { ballot: ballot(raw), record: record(value) }
 }
 
@@ -98,7 +103,7 @@ impl World {
             Message::Accept(ballot, value) => Some((*ballot, *value)),
             _ => None,
         });
-        let is_decided = |(ballot, _): &(RawBallot, RawRecord)| {
+        let is_decided = |(ballot, _): &RawVote| {
             let voted =
                 |acceptor: &u8| self.network.contains(&Message::Accepted(*ballot, *acceptor));
             is_majority((0..ACCEPTORS).filter(voted).fold(0, |mask, acceptor| mask | 1 << acceptor))

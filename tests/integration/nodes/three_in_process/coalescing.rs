@@ -146,8 +146,13 @@ async fn r25_abandoned_keyed_receive_does_not_start() {
         cluster.send("one", true).await;
     }
     let receive = |key| {
-        let reader = (SubscriptionId::QUEUE, Some(RequesterId([key; 16])));
-        Box::pin(cluster.receive_as(1, reader, 1, LEASE_MS))
+        Box::pin(cluster.receive_as(
+            1,
+            SubscriptionId::QUEUE,
+            Some(RequesterId([key; 16])),
+            1,
+            LEASE_MS,
+        ))
     };
     let mut receives = Vec::from([1, 2, 3, 4].map(receive));
     assert!(receives.iter_mut().all(|it| it.now_or_never().is_none()));

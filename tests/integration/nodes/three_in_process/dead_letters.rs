@@ -1,6 +1,7 @@
 //! Tests messages that exceed their failure limit.
 
 use super::{LEASE_MS, ReplicaCluster, id_of};
+use common::replica_cluster::Components;
 use std::time::Duration;
 use tertulia_base::ids::SubscriptionId;
 use tertulia_protocol::op::{ReleaseOutcome, SettleAction};
@@ -74,7 +75,7 @@ async fn g21_repaired_dead_letter_keeps_retention_start() {
     cluster.step_wall_clocks(30 * DAY);
     cluster.reconnect(2).await;
     cluster.catch_up(2, 0).await;
-    let (replica, _, stream) = cluster.components(2);
+    let Components { replica, stream, .. } = cluster.components(2);
     let cell = replica.cell(stream.generation).await.unwrap();
     let until_ms = cell.decide(|it| it.retained_until_ms(SubscriptionId::QUEUE, dot, 3 * DAY_MS));
     let remaining_ms = until_ms.unwrap().saturating_sub(replica.service_clock().now_ms());

@@ -11,10 +11,19 @@ use tertulia_replication::operations::receive::Delivery;
 /// tries in sequence.
 const MISSED_COUNT: usize = 40;
 
+struct Scenario {
+    cluster: ReplicaCluster,
+    /// The replica that was offline.
+    returning: usize,
+    /// A replica that stayed online.
+    other: usize,
+    /// The deliveries that `returning` missed.
+    deliveries: Vec<Delivery>,
+}
+
 /// Takes the first replica offline, leases `MISSED_COUNT` messages through another node, brings the
-/// replica back and sends one more message. Returns the cluster, the returning node, the other node
-/// and the deliveries.
-async fn setup_returning_replica() -> (ReplicaCluster, usize, usize, Vec<Delivery>) {
+/// replica back and sends one more message.
+async fn setup_returning_replica() -> Scenario {
     let cluster = ReplicaCluster::start().await;
     let (replicas, _) = cluster.replicas_and_others();
     let returning = replicas[0];
@@ -27,19 +36,19 @@ async fn setup_returning_replica() -> (ReplicaCluster, usize, usize, Vec<Deliver
     assert_eq!(deliveries.len(), MISSED_COUNT);
     cluster.reconnect(returning).await;
     cluster.send_at(other, NewMessage::new(content("last")), true).await;
-    (cluster, returning, other, deliveries)
+    Scenario { cluster, returning, other, deliveries }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r26_messages_leased_elsewhere_do_not_hide_later_ones() {
-    let (cluster, returning, _, _) = setup_returning_replica().await;
+    let Scenario { cluster, returning, .. } = setup_returning_replica().await;
     let deliveries = cluster.receive_at(returning, 1, LEASE_MS).await.unwrap();
     assert_eq!(deliveries[0].content, content("last"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r26_messages_settled_elsewhere_do_not_hide_later_ones() {
-    let (cluster, returning, other, deliveries) = setup_returning_replica().await;
+    let Scenario { cluster, returning, other, deliveries } = setup_returning_replica().await;
     cluster.disconnect(returning);
     for delivery in deliveries {
         let ack = delivery.lease.to_settle_item(SettleAction::Ack);
@@ -52,7 +61,7 @@ async fn r26_messages_settled_elsewhere_do_not_hide_later_ones() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn long_poll_rechecks_message_leased_through_another_node() {
-    let (cluster, returning, _, _) = setup_returning_replica().await;
+    let Scenario { cluster, returning, .. } = setup_returning_replica().await;
     let listener = cluster.listen_at(returning).await;
     // The lease holder may release the message without this node being notified.
     let notified = listener.signal().notified();
@@ -64,7 +73,7 @@ async fn long_poll_rechecks_message_leased_through_another_node() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r26_messages_delayed_elsewhere_do_not_hide_later_ones() {
-    let (cluster, returning, other, deliveries) = setup_returning_replica().await;
+    let Scenario { cluster, returning, other, deliveries } = setup_returning_replica().await;
     cluster.disconnect(returning);
     for delivery in deliveries {
         let delay_ms = Some(3_600_000);

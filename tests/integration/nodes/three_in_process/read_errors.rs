@@ -1,6 +1,7 @@
 //! Tests that reads other than deliveries also report corruption [G18].
 
 use super::{LEASE_MS, ReplicaCluster, id_of};
+use common::replica_cluster::Components;
 use std::ops::Bound;
 use tertulia_base::ids::{RequesterId, SubscriptionId};
 use tertulia_protocol::crdt::context::DotSet;
@@ -27,7 +28,7 @@ async fn read_after_fault(
 ) -> (bool, usize) {
     let cluster = ReplicaCluster::start().await;
     let node = cluster.replicas_and_others().0[0];
-    let (replica, maintenance, stream) = cluster.components(node);
+    let Components { replica, maintenance, stream } = cluster.components(node);
     let MessageId::At(position) = id_of(&cluster.send("one", true).await) else {
         panic!("expected a sequenced message id")
     };
@@ -86,7 +87,7 @@ async fn g18_unreadable_message_is_marked_corrupt() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f23_repeated_store_replaces_corrupt_message() {
     let cluster = ReplicaCluster::start().await;
-    let (replica, _, stream) = cluster.components(0);
+    let Components { replica, stream, .. } = cluster.components(0);
     let MessageId::At(position) = id_of(&cluster.send("one", true).await) else {
         panic!("expected a sequenced message id")
     };
@@ -109,7 +110,7 @@ async fn g22_browse_is_not_empty_when_first_read_fails() {
 
 /// Sets the format byte of every message on a node.
 async fn set_format(cluster: &ReplicaCluster, node: usize, format: u8) {
-    let (replica, _, _) = cluster.components(node);
+    let Components { replica, .. } = cluster.components(node);
     let store = replica.store();
     let rows = store.scan(Table::Messages, Bound::Unbounded, Bound::Unbounded, 10).unwrap();
     for (key, row) in rows {
@@ -125,7 +126,7 @@ async fn set_format(cluster: &ReplicaCluster, node: usize, format: u8) {
 async fn message_in_unknown_format_is_not_treated_as_corrupt() {
     let cluster = ReplicaCluster::start().await;
     let node = cluster.replicas_and_others().0[0];
-    let (replica, maintenance, stream) = cluster.components(node);
+    let Components { replica, maintenance, stream } = cluster.components(node);
     let MessageId::At(position) = id_of(&cluster.send("one", true).await) else {
         panic!("expected a sequenced message id")
     };

@@ -14,7 +14,7 @@ async fn r14_replica_claiming_unallocated_sequences_has_no_vote() {
     let cluster = ReplicaCluster::start().await;
     cluster.send("before", true).await;
     for node in [1, 2] {
-        cluster.mark_settled(node, (0, 1), 1_000).await;
+        cluster.mark_settled(node, 0, 1, 1_000).await;
     }
     assert_eq!(cluster.send("ignored by peers", false).await, StoreOutcome::Unknown);
     // From now on, node 0 skips these sequence numbers.
@@ -30,7 +30,7 @@ async fn f16_fully_settled_incarnations_are_pruned() {
     let add_incarnations = async |incarnations: std::ops::RangeInclusive<u64>| {
         for incarnation in incarnations {
             for node in 0..3 {
-                cluster.mark_settled(node, (1, incarnation), 5).await;
+                cluster.mark_settled(node, 1, incarnation, 5).await;
             }
         }
     };
@@ -74,7 +74,7 @@ async fn discard_only_copy(cluster: &ReplicaCluster, confirmed: u64) {
     let timeout = Duration::from_secs(60);
     let is_stored = async || cluster.count(0).await > confirmed;
     eventually("the message is stored", timeout, is_stored).await;
-    cluster.components(0).0.store().barrier().await.unwrap();
+    cluster.components(0).replica.store().barrier().await.unwrap();
     cluster.corrupt_messages(0).await;
     cluster.reconnect(0).await;
     cluster.start_repair();

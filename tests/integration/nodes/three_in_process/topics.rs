@@ -69,7 +69,7 @@ async fn h123_f91_replay_waits_for_corrupt_message() {
     assert!(cluster.replay_at(0, NEW).await);
     let mut count = 0;
     for _ in 0..3 {
-        count += cluster.receive_as(1, (NEW, None), 100, 60_000).await.unwrap().len();
+        count += cluster.receive_as(1, NEW, None, 100, 60_000).await.unwrap().len();
     }
     assert_eq!(count, COUNT);
 }

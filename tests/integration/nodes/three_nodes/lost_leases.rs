@@ -30,7 +30,9 @@ impl Client {
     async fn call(
         &self,
         node: &Node,
-        (method, path, body): (Method, &str, Value),
+        method: Method,
+        path: &str,
+        body: Value,
         expected_status: u16,
     ) -> Value {
         let url = format!("http://{}/v1/queues/jobs{path}", node.local_addr());
@@ -48,7 +50,7 @@ impl Client {
     /// Leases the only message, and returns the path of the lease.
     async fn lease(&self, node: &Node, lease_seconds: u64) -> String {
         let request = json!({ "lease_seconds": lease_seconds, "wait_seconds": 20 });
-        let response = self.call(node, (Method::POST, "/leases", request), 200).await;
+        let response = self.call(node, Method::POST, "/leases", request, 200).await;
         format!("/leases/{}", response["messages"][0]["receipt"].as_str().unwrap())
     }
 }
@@ -59,7 +61,7 @@ impl Client {
 async fn r30_settling_lost_lease_returns_409_while_one_node_is_down() {
     let mut cluster = Cluster::start().await;
     let client = Client::register(cluster.node(0)).await;
-    client.call(cluster.node(0), (Method::PUT, "", json!({})), 201).await;
+    client.call(cluster.node(0), Method::PUT, "", json!({}), 201).await;
     cluster.stop_node(2).await;
     let nodes = [cluster.node(0), cluster.node(1)];
     let is_down = |node: &&Node| !node.replication().coordinator.peers().is_up(cluster.ids[2]);
@@ -67,11 +69,11 @@ async fn r30_settling_lost_lease_returns_409_while_one_node_is_down() {
     eventually("both nodes consider node 2 down", Duration::from_secs(30), is_noticed).await;
 
     let send = json!({ "messages": [{ "body": "one" }] });
-    client.call(nodes[0], (Method::POST, "/messages", send), 201).await;
+    client.call(nodes[0], Method::POST, "/messages", send, 201).await;
     let lost = client.lease(nodes[0], 60).await;
     let releases = format!("{lost}/releases");
     let requeue = json!({ "outcome": "requeue" });
-    client.call(nodes[0], (Method::POST, &releases, requeue.clone()), 204).await;
+    client.call(nodes[0], Method::POST, &releases, requeue.clone(), 204).await;
     let current = client.lease(nodes[1], 600).await;
     let settlements = [
         (Method::DELETE, lost.as_str(), Value::Null),
@@ -83,10 +85,10 @@ async fn r30_settling_lost_lease_returns_409_while_one_node_is_down() {
     for elapsed_ms in [0, 120_000] {
         cluster.clocks.iter().for_each(|clock| clock.advance_ms(elapsed_ms));
         for node in nodes {
-            for settlement in settlements.clone() {
-                assert_eq!(client.call(node, settlement, 409).await["code"], "lease-lost");
+            for (method, path, body) in settlements.clone() {
+                assert_eq!(client.call(node, method, path, body, 409).await["code"], "lease-lost");
             }
         }
     }
-    client.call(nodes[0], (Method::DELETE, &current, Value::Null), 204).await;
+    client.call(nodes[0], Method::DELETE, &current, Value::Null, 204).await;
 }

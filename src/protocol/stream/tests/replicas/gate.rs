@@ -285,12 +285,12 @@ fn h27_abandoned_grant_completes() {
     cluster.send_request(&mut x, 0);
     let now_ms = cluster.now_ms;
     for n in [1, 2] {
-        let ballot = (x.item.requester, x.item.counter);
-        let (_, changes) = cluster.replicas[n].stream.reject_ballot(Q, ballot, now_ms);
+        let (_, changes) =
+            cluster.replicas[n].stream.reject_ballot(Q, x.item.requester, x.item.counter, now_ms);
         cluster.replicas[n].commit(changes);
     }
     let changes =
-        cluster.replicas[0].stream.drop_grant(Q, (x.item.requester, x.item.counter), now_ms);
+        cluster.replicas[0].stream.drop_grant(Q, x.item.requester, x.item.counter, now_ms);
     cluster.replicas[0].commit(changes);
     cluster.send_request(&mut y, 0);
     cluster.send_request(&mut y, 2);
