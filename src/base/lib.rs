@@ -11,6 +11,7 @@
 
 pub use tertulia_macros::boxed;
 
+pub mod backoff;
 #[cfg(test)]
 mod boxed_tests;
 pub mod build_info;

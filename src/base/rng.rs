@@ -2,6 +2,7 @@
 //! simulation can give every node a seeded source instead.
 
 use std::cell::RefCell;
+use std::time::Duration;
 use zeroize::Zeroize as _;
 
 /// A source of random bytes that is suitable for keys and ids.
@@ -27,6 +28,14 @@ impl dyn Rng + '_ {
     /// is negligible for small bounds.
     pub fn below(&self, bound: u64) -> u64 {
         self.u64() % bound.max(1)
+    }
+
+    /// Returns a whole number of milliseconds below `bound`, or zero if `bound` is less than 1 ms.
+    pub fn duration_below(&self, bound: Duration) -> Duration {
+        match u64::try_from(bound.as_millis()).unwrap_or(u64::MAX) {
+            0 => Duration::ZERO,
+            bound_ms => Duration::from_millis(self.below(bound_ms)),
+        }
     }
 }
 

@@ -148,9 +148,9 @@ impl TaskRunner {
 
     async fn run_steps(&self, mut task: Box<dyn AnyTask>, first: Wake, status: &Status) {
         let mut next = Some(first);
-        let mut retries = 0;
+        let mut backoff = None;
         while let Some(wake) = next {
-            let (earliest, latest) = wake.resolve(&mut retries, &*self.rng);
+            let (earliest, latest) = wake.resolve(&mut backoff, &*self.rng);
             let now = Instant::now();
             if !earliest.is_zero() {
                 sleep_until(now + earliest).await;

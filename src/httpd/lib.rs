@@ -36,6 +36,7 @@ use poem::http::HeaderValue;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::backoff::Backoff;
 use tertulia_base::boxed;
 use tertulia_base::connections::Connections;
 use tertulia_base::env::{ByteStream, Listener, Spawn};
@@ -176,22 +177,21 @@ async fn accept_loop(listener: Box<dyn Listener>, state: &Arc<ListenerState>) {
     }
 }
 
-const ACCEPT_BACKOFF_MIN: Duration = Duration::from_millis(10);
-const ACCEPT_BACKOFF_MAX: Duration = Duration::from_secs(1);
+const ACCEPT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(1));
 
 /// Accepts the next connection. Failures, such as running out of file descriptors, are retried with
 /// exponential backoff to avoid a busy loop.
 async fn accept_with_retry(listener: &dyn Listener) -> (Box<dyn ByteStream>, SocketAddr) {
-    let mut backoff = ACCEPT_BACKOFF_MIN;
+    let mut backoff = ACCEPT_BACKOFF;
     loop {
         match listener.accept().await {
             Ok(accepted) => return accepted,
             Err(error) => {
                 metrics::counter!("tertulia_http_rejected_total", "reason" => "accept")
                     .increment(1);
-                tracing::warn!(%error, backoff_ms = backoff.as_millis(), "failed to accept a connection");
-                tokio::time::sleep(backoff).await;
-                backoff = (backoff * 2).min(ACCEPT_BACKOFF_MAX);
+                let delay = backoff.next_without_jitter();
+                tracing::warn!(%error, backoff_ms = delay.as_millis(), "failed to accept a connection");
+                tokio::time::sleep(delay).await;
             }
         }
     }

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use tertulia_base::backoff::Backoff;
 use tertulia_base::ids::NodeId;
 use tertulia_base::limits::PROPOSAL_TIMEOUT;
 use tertulia_base::rules::{Rule, rule_on};
@@ -22,8 +23,8 @@ use tertulia_protocol::register::{
 use tertulia_store::WriteClass;
 use tokio::time::Instant;
 
-/// Initial and maximum backoff between rounds, in ms. Each delay is shortened by random jitter.
-const BACKOFF_MS: (u64, u64) = (8, 400);
+/// The backoff between rounds.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(8), Duration::from_millis(400));
 
 pub(super) enum RoundResult<T> {
     Done(T),
@@ -200,7 +201,7 @@ impl AcceptorClient {
         proposal: Option<Proposal<'_>>,
         was_proposed: &mut bool,
     ) -> Outcome {
-        let mut backoff_ms = BACKOFF_MS.0;
+        let mut backoff = BACKOFF;
         loop {
             // The layout may have changed since the last round.
             let view = self.view_of(key);
@@ -228,15 +229,8 @@ impl AcceptorClient {
                     };
                 }
             }
-            self.back_off(&mut backoff_ms).await;
+            tokio::time::sleep(backoff.next_delay(&*self.deps.rng)).await;
         }
-    }
-
-    /// Sleeps for up to `backoff_ms`, then doubles it.
-    async fn back_off(&self, backoff_ms: &mut u64) {
-        let jitter_ms = (*self.deps.rng).u64() % (*backoff_ms / 2 + 1);
-        tokio::time::sleep(Duration::from_millis(*backoff_ms - jitter_ms)).await;
-        *backoff_ms = (*backoff_ms * 2).min(BACKOFF_MS.1);
     }
 
     /// Collects promises until `has_quorum` is true. Returns the latest record that these acceptors
@@ -316,7 +310,7 @@ impl AcceptorClient {
     pub(super) async fn confirm(self: &Arc<Self>, key: &RecordKey) -> Result<(), ChangeError> {
         metrics::counter!("tertulia_metadata_quorum_reads_total").increment(1);
         let deadline = Instant::now() + PROPOSAL_TIMEOUT;
-        let mut backoff_ms = BACKOFF_MS.0;
+        let mut backoff = BACKOFF;
         loop {
             let version = self.layout_version();
             let view = self.view_of(key);
@@ -335,7 +329,7 @@ impl AcceptorClient {
             if !is_layout_changing || Instant::now() >= deadline {
                 return result;
             }
-            self.back_off(&mut backoff_ms).await;
+            tokio::time::sleep(backoff.next_delay(&*self.deps.rng)).await;
         }
     }
 

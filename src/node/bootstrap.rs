@@ -8,8 +8,8 @@ use super::start_error::StartError;
 use super::startup::StartupState;
 use bytes::Bytes;
 use std::sync::Arc;
-use std::time::Duration;
 use tertulia_api::Readiness;
+use tertulia_base::backoff::Backoff;
 use tertulia_base::env::Rng;
 use tertulia_base::limits;
 use tertulia_net::rpc::{Handler, PeerServer};
@@ -126,7 +126,8 @@ impl Bootstrapper<'_> {
         seeds: &mut Seeds,
         rng: &dyn Rng,
     ) -> Result<(InitialLayout, bool), StartError> {
-        let mut backoff = limits::BOOTSTRAP_BACKOFF_MIN;
+        let mut backoff =
+            Backoff::new(limits::BOOTSTRAP_BACKOFF_MIN, limits::BOOTSTRAP_BACKOFF_MAX);
         loop {
             if let BootstrapState::Active { layout, is_member } = self.bootstrap.state() {
                 return Ok((layout.clone(), *is_member));
@@ -139,7 +140,7 @@ impl Bootstrapper<'_> {
                         "voted to bootstrap the cluster"
                     );
                     self.persist_state(BootstrapState::Voted(layout)).await?;
-                    backoff = limits::BOOTSTRAP_BACKOFF_MIN;
+                    backoff.reset();
                 }
                 BootstrapStep::Activate { layout, is_member } => {
                     self.store.format().raise(self.bootstrap.format_level(&layout, &round))?;
@@ -147,10 +148,9 @@ impl Bootstrapper<'_> {
                 }
                 BootstrapStep::Wait(blockers) => {
                     if self.report_blockers(&blockers) {
-                        backoff = limits::BOOTSTRAP_BACKOFF_MIN;
+                        backoff.reset();
                     }
-                    tokio::time::sleep(jittered(backoff, rng)).await;
-                    backoff = (backoff * 2).min(limits::BOOTSTRAP_BACKOFF_MAX);
+                    tokio::time::sleep(backoff.next_delay(rng)).await;
                 }
             }
         }
@@ -191,10 +191,4 @@ impl Bootstrapper<'_> {
         }
         has_changed
     }
-}
-
-/// Shortens `backoff` by a random amount, up to half, so that nodes do not retry in lockstep.
-pub(super) fn jittered(backoff: Duration, rng: &dyn Rng) -> Duration {
-    let half = backoff / 2;
-    half + Duration::from_millis(rng.below(u64::try_from(half.as_millis()).unwrap_or(1)))
 }

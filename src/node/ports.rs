@@ -1,12 +1,12 @@
 //! The ports that peers connect to. If a port is in use, a node that does not depend on peers
 //! starts without it and binds it once it becomes free.
 
-use super::bootstrap::jittered;
 use super::start_error::StartError;
 use crate::config::Settings;
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use tertulia_base::backoff::jittered;
 use tertulia_base::env::{DatagramSocket, Listener, Net, Rng, Spawn};
 use tertulia_base::limits;
 use tertulia_net::membership::{Membership, MembershipDeps};

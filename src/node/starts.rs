@@ -4,7 +4,7 @@
 //! compares its own start history with those records. If a member knows of a start or commit that
 //! the node does not, the node's data is outdated. The rules are in `layout::starts` [R4, F14].
 
-use super::bootstrap::{jittered, serve_during};
+use super::bootstrap::serve_during;
 use super::deps::NodeDeps;
 use super::http_listener::HttpListener;
 use super::identity;
@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_api::Readiness;
+use tertulia_base::backoff::Backoff;
 use tertulia_base::env::Rng;
 use tertulia_base::ids::NodeId;
 use tertulia_base::limits;
@@ -222,7 +223,8 @@ impl StartCheck<'_> {
     async fn run(self) -> Result<(), StartError> {
         let node = self.startup.identity.node;
         let mut verified = BTreeSet::new();
-        let mut backoff = limits::BOOTSTRAP_BACKOFF_MIN;
+        let mut backoff =
+            Backoff::new(limits::BOOTSTRAP_BACKOFF_MIN, limits::BOOTSTRAP_BACKOFF_MAX);
         loop {
             // Reporting this start overwrites a peer's record of the previous one, so query that
             // record first.
@@ -254,8 +256,7 @@ impl StartCheck<'_> {
                 }
             }
             self.report_waiting(members);
-            tokio::time::sleep(jittered(backoff, self.rng)).await;
-            backoff = (backoff * 2).min(limits::BOOTSTRAP_BACKOFF_MAX);
+            tokio::time::sleep(backoff.next_delay(self.rng)).await;
         }
     }
 

@@ -1,7 +1,7 @@
 //! Reports panics, and confines them to the queue that caused them.
 
-use super::step::backoff;
 use super::{OTHER, TaskRunner, metric_label};
+use crate::backoff::Backoff;
 use crate::ids::Generation;
 use futures_util::FutureExt as _;
 use std::any::Any;
@@ -13,8 +13,7 @@ use tokio::time::Instant;
 
 /// How long a panic is reported as a health problem, and lengthens the backoff after the next one.
 pub const PANIC_REPORT_TIME: Duration = Duration::from_secs(300);
-const BACKOFF_MIN: Duration = Duration::from_secs(1);
-const BACKOFF_MAX: Duration = Duration::from_secs(60);
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 /// The work has panicked, or was skipped because it did so recently. The panic has been reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -39,7 +38,7 @@ pub fn fail_if_poisoned<T>(error: PoisonError<T>) -> T {
 
 /// The recent panics of a task, or of its work on one object.
 struct Streak {
-    count: u32,
+    backoff: Backoff,
     last_at: Instant,
     retry_at: Instant,
     has_recovered: bool,
@@ -163,10 +162,10 @@ impl TaskRunner {
             !streaks.is_empty()
         });
         let streaks = panics.streaks.entry(task.to_owned()).or_default();
-        let mut count = streaks.get(&object).map_or(0, |it| it.count);
-        let delay = backoff(BACKOFF_MIN, BACKOFF_MAX, &mut count, &*self.rng);
+        let mut backoff = streaks.get(&object).map_or(BACKOFF, |it| it.backoff.clone());
+        let delay = backoff.next_delay(&*self.rng);
         let retry_at = now + delay;
-        streaks.insert(object, Streak { count, last_at: now, retry_at, has_recovered: false });
+        streaks.insert(object, Streak { backoff, last_at: now, retry_at, has_recovered: false });
         delay
     }
 

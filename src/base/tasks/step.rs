@@ -1,5 +1,6 @@
 //! What a task supplies to the runner.
 
+use crate::backoff::Backoff;
 use crate::env::Rng;
 use futures_util::future::BoxFuture;
 use std::fmt::Display;
@@ -77,29 +78,20 @@ impl Wake {
         Self { jitter, ..self }
     }
 
-    /// Returns the pause and the timeout. `retries` counts the consecutive backoffs.
-    pub(super) fn resolve(self, retries: &mut u32, rng: &dyn Rng) -> (Duration, Option<Duration>) {
+    /// Returns the pause and the timeout. `backoff` carries over between consecutive retries.
+    pub(super) fn resolve(
+        self,
+        backoff: &mut Option<Backoff>,
+        rng: &dyn Rng,
+    ) -> (Duration, Option<Duration>) {
         if let Some((min, max)) = self.latest.zip(self.backoff_max) {
-            return (self.earliest, Some(backoff(min, max, retries, rng)));
+            let delay = backoff.get_or_insert(Backoff::new(min, max)).next_delay(rng);
+            return (self.earliest, Some(delay));
         }
-        *retries = 0;
-        let jitter = random_below(self.jitter, rng);
+        *backoff = None;
+        let jitter = rng.duration_below(self.jitter);
         let earliest = if self.earliest.is_zero() { self.earliest } else { self.earliest + jitter };
         (earliest, self.latest.map(|latest| latest + jitter))
-    }
-}
-
-/// Returns the delay before the next retry, and counts that retry.
-pub(super) fn backoff(min: Duration, max: Duration, retries: &mut u32, rng: &dyn Rng) -> Duration {
-    let half = min.saturating_mul(2_u32.saturating_pow(*retries)).min(max) / 2;
-    *retries = retries.saturating_add(1);
-    half + random_below(half, rng)
-}
-
-fn random_below(bound: Duration, rng: &dyn Rng) -> Duration {
-    match u64::try_from(bound.as_millis()).unwrap_or(u64::MAX) {
-        0 => Duration::ZERO,
-        bound_ms => Duration::from_millis(rng.below(bound_ms)),
     }
 }
 

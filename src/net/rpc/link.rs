@@ -15,6 +15,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use tertulia_base::backoff::Backoff;
 use tertulia_base::env::{Rng, Spawn};
 use tertulia_base::ids::NodeId;
 use tertulia_base::limits;
@@ -288,7 +289,7 @@ impl ClassConnection {
     /// the peer's address is removed. If the peer comes back, the next call restarts the loop.
     async fn reconnect_loop(&self) {
         let node = self.deps.node;
-        let mut backoff = limits::PEER_BACKOFF_MIN;
+        let mut backoff = Backoff::new(limits::PEER_BACKOFF_MIN, limits::PEER_BACKOFF_MAX);
         let mut failures = DialFailures::new();
         let mut last_address = None;
         loop {
@@ -312,7 +313,7 @@ impl ClassConnection {
                     metrics::counter!("tertulia_peer_disconnects_total").increment(1);
                     tracing::info!(%node, class = ?self.class, "peer connection closed");
                     if connected_at.elapsed() >= limits::PEER_BACKOFF_MAX {
-                        backoff = limits::PEER_BACKOFF_MIN;
+                        backoff.reset();
                         self.state.send_replace(LinkState::Dialing { is_retry: was_stalled });
                         continue;
                     }
@@ -326,7 +327,7 @@ impl ClassConnection {
                     }
                 }
             }
-            backoff = self.back_off(backoff, last_address).await;
+            self.back_off(&mut backoff, last_address).await;
             // If connections break right after the handshake, two nodes keep ending each other's
             // backoff, so limit the rate of attempts.
             tokio::time::sleep_until(attempted_at + limits::PEER_BACKOFF_MIN / 2).await;
@@ -339,16 +340,14 @@ impl ClassConnection {
     }
 
     /// Waits until the backoff has elapsed, or the peer changes its address, restarts or connects to
-    /// this node. Returns the next backoff.
-    async fn back_off(&self, backoff: Duration, last_address: Option<PeerAddress>) -> Duration {
+    /// this node.
+    async fn back_off(&self, backoff: &mut Backoff, last_address: Option<PeerAddress>) {
         if self.reconnect.notified().now_or_never().is_some() {
             self.state.send_replace(LinkState::Dialing { is_retry: true });
-            return limits::PEER_BACKOFF_MIN;
+            backoff.reset();
+            return;
         }
-        let half = backoff / 2;
-        let jitter_ms =
-            (*self.deps.rng).u64() % u64::try_from(half.as_millis()).unwrap_or(1).max(1);
-        let retry_at = Instant::now() + half + Duration::from_millis(jitter_ms);
+        let retry_at = Instant::now() + backoff.next_delay(&*self.deps.rng);
         let node = self.deps.node;
         let mut addresses = self.deps.dial.addresses();
         self.state.send_replace(LinkState::Down(retry_at, last_address));
@@ -360,14 +359,13 @@ impl ClassConnection {
             }
         };
         // A peer that just restarted may not be listening yet, so its backoff starts over.
-        let next = tokio::select! {
+        tokio::select! {
             biased;
-            () = changed => limits::PEER_BACKOFF_MIN,
-            () = self.reconnect.notified() => limits::PEER_BACKOFF_MIN,
-            () = tokio::time::sleep_until(retry_at) => (backoff * 2).min(limits::PEER_BACKOFF_MAX),
-        };
+            () = changed => backoff.reset(),
+            () = self.reconnect.notified() => backoff.reset(),
+            () = tokio::time::sleep_until(retry_at) => {}
+        }
         self.state.send_replace(LinkState::Dialing { is_retry: true });
-        next
     }
 }
 

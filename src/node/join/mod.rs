@@ -12,7 +12,7 @@ pub use contact::JoinError;
 pub(super) use handler::{JOIN_CALL, JoinHandler};
 pub(super) use request::{JoinStatus, Joiner};
 
-use super::bootstrap::{BOOTSTRAP_CALL, jittered};
+use super::bootstrap::BOOTSTRAP_CALL;
 use super::identity;
 use super::start_error::StartError;
 use super::startup::StartupState;
@@ -20,6 +20,7 @@ use crate::config::Settings;
 use contact::Contact;
 use std::sync::Arc;
 use tertulia_api::Readiness;
+use tertulia_base::backoff::Backoff;
 use tertulia_base::env::Rng;
 use tertulia_base::format::FormatLevel;
 use tertulia_base::limits;
@@ -97,7 +98,8 @@ impl<'a> JoinStartup<'a> {
 
     /// Repeats [`Self::query_cluster`] while it fails with a transient error.
     async fn wait_for_cluster(&self) -> Result<(InitialLayout, FormatLevel), JoinError> {
-        let mut backoff = limits::BOOTSTRAP_BACKOFF_MIN;
+        let mut backoff =
+            Backoff::new(limits::BOOTSTRAP_BACKOFF_MIN, limits::BOOTSTRAP_BACKOFF_MAX);
         loop {
             let reason = match self.query_cluster().await {
                 Err(error) if error.is_transient() => error.to_string(),
@@ -108,8 +110,7 @@ impl<'a> JoinStartup<'a> {
                 tracing::warn!(reason, "waiting to join the cluster");
                 self.ready.send_replace(next);
             }
-            tokio::time::sleep(jittered(backoff, self.rng)).await;
-            backoff = (backoff * 2).min(limits::BOOTSTRAP_BACKOFF_MAX);
+            tokio::time::sleep(backoff.next_delay(self.rng)).await;
         }
     }
 

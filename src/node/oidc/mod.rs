@@ -135,7 +135,8 @@ impl Provider {
             tracing::warn!(%error, keys = keys.count(), "failed to refresh the OIDC keys; will retry");
         }
         metrics::gauge!("tertulia_oidc_keys").set(keys.count() as f64);
-        let interval = interval.mul_f64(0.75 + (*self.rng).below(250) as f64 / 1_000.0);
+        let jitter = interval / 4;
+        let interval = interval - jitter + self.rng.duration_below(jitter);
         let pause = interval.min(OIDC_FETCH_INTERVAL_MIN);
         Step::next(Wake::event_or(interval).not_before(pause)).error(error)
     }
