@@ -16,9 +16,9 @@ use tertulia_base::env::{ByteStream, Listener, Spawn};
 use tertulia_base::format::FormatTracker;
 use tertulia_base::ids::{Incarnation, NodeId};
 use tertulia_base::limits;
+use tertulia_base::repeats::RepeatTable;
 use tertulia_security::{PeerTls, node_id_of};
 use tokio::sync::watch;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// The server for connections from other nodes.
@@ -84,26 +84,20 @@ struct ServerState {
 }
 
 /// Rate-limits log lines about rejected connections. Peers can retry indefinitely, for example when
-/// a new node has taken over the address of a member that lost its disk.
+/// a new node has taken over the address of a member that lost its disk. The log does not
+/// fold these lines by itself, because each has a different source port.
 #[derive(Default)]
-struct LogLimiter(Mutex<BTreeMap<(IpAddr, String), Instant>>);
+struct LogLimiter(Mutex<RepeatTable<(IpAddr, String)>>);
 
 impl LogLimiter {
     fn should_log(&self, from: IpAddr, error: &AcceptError) -> bool {
         let mut logged = self.0.lock();
-        logged.retain(|_, logged_at| logged_at.elapsed() < LOG_WINDOW);
-        let key = (from, error.to_string());
-        let should_log = logged.len() < LOGS_PER_WINDOW_MAX && !logged.contains_key(&key);
-        if should_log {
-            logged.insert(key, Instant::now());
-        }
-        should_log
+        logged.expire(limits::LOG_DEDUP_WINDOW);
+        logged.try_insert(&(from, error.to_string()), LOGS_PER_WINDOW_MAX)
     }
 }
 
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// The period during which the same rejection is not logged again.
-const LOG_WINDOW: Duration = Duration::from_secs(60);
 /// Maximum number of rejections logged per window.
 const LOGS_PER_WINDOW_MAX: usize = 64;
 
@@ -288,6 +282,7 @@ mod tests {
     use futures_util::future::BoxFuture;
     use tertulia_base::env::SystemSpawn;
     use tokio::sync::mpsc;
+    use tokio::time::Instant;
 
     /// A listener that accepts the streams that the test supplies.
     struct TestListener(tokio::sync::Mutex<mpsc::Receiver<(Box<dyn ByteStream>, SocketAddr)>>);

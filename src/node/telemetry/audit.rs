@@ -8,8 +8,8 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::time::Duration;
+use tertulia_base::repeats::RepeatTable;
 use tertulia_broker::audit::{AuditClass, AuditRecord};
-use tokio::time::Instant;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
@@ -27,28 +27,14 @@ const VARIOUS: &str = "(various)";
 pub(super) struct AuditRepeats(Mutex<Tables>);
 
 struct Tables {
-    /// The records without their request ids.
-    records: BTreeMap<AuditRecord, Repeat>,
+    /// The records without their request ids, each with the request id of its last repeat.
+    records: RepeatTable<AuditRecord, String>,
     /// The number of entries in `records` for each user and address.
     shares: BTreeMap<(String, String), usize>,
     /// The counts of the records that did not fit.
-    overflow: BTreeMap<AuditRecord, Repeat>,
-    /// When each read by an administrator was logged, by operation, object, user and outcome.
-    admin_reads: BTreeMap<[String; 4], Instant>,
-}
-
-struct Repeat {
-    /// When the record or its count was last logged.
-    logged_at: Instant,
-    /// The number of repeats since then.
-    count: u64,
-    last_request_id: String,
-}
-
-impl Repeat {
-    fn new() -> Self {
-        Self { logged_at: Instant::now(), count: 0, last_request_id: String::new() }
-    }
+    overflow: RepeatTable<AuditRecord, String>,
+    /// The reads by administrators, by operation, object, user and outcome.
+    admin_reads: RepeatTable<[String; 4]>,
 }
 
 fn source_of(record: &AuditRecord) -> (String, String) {
@@ -59,75 +45,57 @@ impl Tables {
     /// Returns whether to log a repeatable record. If not, the record is counted.
     fn admit(&mut self, mut record: AuditRecord) -> bool {
         let request_id = std::mem::take(&mut record.request_id);
-        let repeat = if let Some(repeat) = self.records.get_mut(&record) {
-            repeat
-        } else {
-            let source = source_of(&record);
-            let share = self.shares.get(&source).copied().unwrap_or(0);
-            if self.records.len() < RECORDS_MAX && share < RECORDS_PER_SOURCE_MAX {
-                self.shares.insert(source, share + 1);
-                self.records.insert(record, Repeat::new());
-                return true;
-            }
-            for field in [&mut record.operation, &mut record.object, &mut record.credential] {
-                VARIOUS.clone_into(field);
-            }
-            record.detail = String::new();
-            if self.overflow.len() >= SOURCE_COUNTS_MAX && !self.overflow.contains_key(&record) {
-                // Outcomes and reasons are fixed sets, so these keys are bounded too.
-                record.user = VARIOUS.to_owned();
-                record.address = VARIOUS.to_owned();
-            }
-            self.overflow.entry(record).or_insert_with(Repeat::new)
-        };
-        repeat.count += 1;
-        repeat.last_request_id = request_id;
+        if self.records.contains(&record) {
+            self.records.count(record, request_id);
+            return false;
+        }
+        let source = source_of(&record);
+        let share = self.shares.get(&source).copied().unwrap_or(0);
+        if share < RECORDS_PER_SOURCE_MAX && self.records.try_insert(&record, RECORDS_MAX) {
+            self.shares.insert(source, share + 1);
+            return true;
+        }
+        for field in [&mut record.operation, &mut record.object, &mut record.credential] {
+            VARIOUS.clone_into(field);
+        }
+        record.detail = String::new();
+        if self.overflow.len() >= SOURCE_COUNTS_MAX && !self.overflow.contains(&record) {
+            // Outcomes and reasons are fixed sets, so these keys are bounded too.
+            record.user = VARIOUS.to_owned();
+            record.address = VARIOUS.to_owned();
+        }
+        self.overflow.count(record, request_id);
         false
     }
 
     /// Returns whether to log a read by an administrator. If the table is full, all are logged.
     fn admit_admin_read(&mut self, record: AuditRecord) -> bool {
         let key = [record.operation, record.object, record.user, record.outcome];
-        let is_new = !self.admin_reads.contains_key(&key);
-        if is_new && self.admin_reads.len() < RECORDS_MAX {
-            self.admin_reads.insert(key, Instant::now());
-        }
+        let is_new = !self.admin_reads.contains(&key);
+        self.admin_reads.try_insert(&key, RECORDS_MAX);
         is_new
     }
 
     /// Returns the counts of the records last logged at least `age` ago, and evicts those that have
     /// not recurred.
     fn take_counts(&mut self, age: Duration) -> Vec<AuditRecord> {
-        let mut due = Vec::new();
-        for table in [&mut self.records, &mut self.overflow] {
-            table.retain(|record, repeat| {
-                if repeat.logged_at.elapsed() < age {
-                    return true;
-                }
-                let Repeat { count, last_request_id: request_id, .. } =
-                    std::mem::replace(repeat, Repeat::new());
-                if count > 0 {
-                    due.push(AuditRecord { count, request_id, ..record.clone() });
-                }
-                count > 0
-            });
-        }
+        let due = self.records.expire(age).into_iter().chain(self.overflow.expire(age));
         self.shares.clear();
         for record in self.records.keys() {
             *self.shares.entry(source_of(record)).or_default() += 1;
         }
-        self.admin_reads.retain(|_, logged_at| logged_at.elapsed() < age);
-        due
+        self.admin_reads.expire(age);
+        due.map(|it| AuditRecord { count: it.count, request_id: it.last, ..it.key }).collect()
     }
 }
 
 impl AuditRepeats {
     pub(super) const fn new() -> Self {
         Self(Mutex::new(Tables {
-            records: BTreeMap::new(),
+            records: RepeatTable::new(),
             shares: BTreeMap::new(),
-            overflow: BTreeMap::new(),
-            admin_reads: BTreeMap::new(),
+            overflow: RepeatTable::new(),
+            admin_reads: RepeatTable::new(),
         }))
     }
 

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::fmt::{Debug, Write as _};
 use std::time::Duration;
 use tertulia_base::limits::LOG_VARIANTS_MAX;
+use tertulia_base::repeats::{RepeatCount, RepeatTable};
 use tertulia_broker::audit::AUDIT_TARGET;
-use tokio::time::Instant;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
@@ -18,18 +18,10 @@ use tracing_subscriber::layer::{Context, Layer};
 const TEXT_BYTES_MAX: usize = 512;
 
 /// The lines logged within the last minute, indexed by kind and then by text.
-pub(super) struct Repeats(Mutex<BTreeMap<LineKind, BTreeMap<String, Repeat>>>);
+pub(super) struct Repeats(Mutex<BTreeMap<LineKind, RepeatTable<String, Level>>>);
 
 /// A line's call site and its status. Neither contains client-supplied text.
 type LineKind = (&'static str, String);
-
-struct Repeat {
-    metadata: &'static Metadata<'static>,
-    /// When the line or its count was last logged.
-    logged_at: Instant,
-    /// The number of repeats since then.
-    count: u64,
-}
 
 impl Repeats {
     pub(super) const fn new() -> Self {
@@ -43,42 +35,29 @@ impl Repeats {
         text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));
         let mut by_kind = self.0.lock();
         let variants = by_kind.entry((metadata.name(), failure.clone())).or_default();
-        let is_known = variants.contains_key(&text);
-        let should_log = !is_known && variants.len() < LOG_VARIANTS_MAX;
-        if !is_known && !should_log {
+        if variants.try_insert(&text, LOG_VARIANTS_MAX) {
+            return true;
+        }
+        if !variants.contains(&text) {
             // Too many distinct lines: count them together, but per address. Otherwise a client
             // could hide its address by using a different name on each attempt.
             text =
                 format!("(multiple distinct lines from {}) {failure} {address}", metadata.target());
-            if !variants.contains_key(&text) && variants.len() >= 2 * LOG_VARIANTS_MAX {
+            if !variants.contains(&text) && variants.len() >= 2 * LOG_VARIANTS_MAX {
                 text = format!("(multiple distinct lines from {}) {failure}", metadata.target());
             }
         }
-        let new_repeat = || Repeat { metadata, logged_at: Instant::now(), count: 0 };
-        variants.entry(text).or_insert_with(new_repeat).count += u64::from(!should_log);
-        should_log
+        variants.count(text, *metadata.level());
+        false
     }
 
     /// Logs the repeat counts of lines last logged at least `age` ago, and evicts those that have
     /// not recurred.
     pub(super) fn log_counts(&self, age: Duration) {
-        let mut due = Vec::new();
-        let mut by_kind = self.0.lock();
-        for variants in by_kind.values_mut() {
-            variants.retain(|text, repeat| {
-                let elapsed = repeat.logged_at.elapsed();
-                let count = repeat.count;
-                if elapsed >= age && count > 0 {
-                    due.push((repeat.metadata, text.clone(), count, elapsed.as_secs()));
-                    repeat.logged_at = Instant::now();
-                    repeat.count = 0;
-                }
-                elapsed < age || count > 0
-            });
-        }
-        drop(by_kind);
-        for (metadata, line, repeats, seconds) in due {
-            match *metadata.level() {
+        let due: Vec<_> = self.0.lock().values_mut().flat_map(|it| it.expire(age)).collect();
+        for RepeatCount { key: line, count: repeats, period, last: level } in due {
+            let seconds = period.as_secs();
+            match level {
                 Level::ERROR => {
                     tracing::error!(repeats, seconds, line, "suppressed repeated log lines")
                 }
