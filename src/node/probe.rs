@@ -1,11 +1,10 @@
 //! A readiness probe for the node on this machine.
 
-use crate::outbound;
+use crate::outbound::{BoxError, Connection};
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Empty, Limited};
+use http_body_util::Full;
 use hyper::header::HOST;
 use hyper::{Request, StatusCode, Uri};
-use hyper_util::rt::TokioIo;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::{DigitallySignedStruct, SignatureScheme};
@@ -21,8 +20,6 @@ use tokio_rustls::TlsConnector;
 /// Shorter than the timeout of the image's health check, so that its log shows the reason.
 const TIMEOUT: Duration = Duration::from_secs(4);
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
-
-type ProbeResult<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 /// Requests `/readyz` from the node that listens on `listen`.
 ///
@@ -47,7 +44,7 @@ pub async fn check_ready(listen: SocketAddr) -> Result<(), String> {
     Err(format!("not ready: {}", problem["detail"].as_str().unwrap_or(status.as_str())))
 }
 
-async fn get_readiness(addr: SocketAddr) -> ProbeResult<(StatusCode, Bytes)> {
+async fn get_readiness(addr: SocketAddr) -> Result<(StatusCode, Bytes), BoxError> {
     let config = rustls::ClientConfig::builder_with_provider(Arc::new(default_provider()))
         .with_safe_default_protocol_versions()?
         .dangerous()
@@ -55,16 +52,10 @@ async fn get_readiness(addr: SocketAddr) -> ProbeResult<(StatusCode, Bytes)> {
         .with_no_client_auth();
     let tls = TlsConnector::from(Arc::new(config));
     let url = Uri::from_static("https://localhost");
-    let stream = TokioIo::new(outbound::connect(&SystemNet, &[addr], &url, Some(&tls)).await?);
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
-    let request = Request::get("/readyz").header(HOST, "localhost").body(Empty::<Bytes>::new())?;
-    // The sender is dropped with this future, which lets the connection end.
-    let exchange = async move {
-        let (head, body) = sender.send_request(request).await?.into_parts();
-        let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await?;
-        ProbeResult::Ok((head.status, body.to_bytes()))
-    };
-    tokio::join!(exchange, connection).0
+    let mut connection = Connection::open(&SystemNet, &[addr], &url, Some(&tls), None).await?;
+    let request = Request::get("/readyz").header(HOST, "localhost").body(Full::default())?;
+    let (head, body) = connection.send(request).await?.into_parts();
+    Ok((head.status, connection.read_body(body, RESPONSE_BYTES_MAX).await?))
 }
 
 /// Skips verification, as Kubernetes probes do. An operator's certificate can have any name and

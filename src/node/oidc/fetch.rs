@@ -1,12 +1,10 @@
 //! Fetches the provider's key set.
 
 use crate::config::{KeySource, OidcSettings, parse_provider_url};
-use crate::outbound::{self, is_https};
-use bytes::Bytes;
-use http_body_util::{BodyExt as _, Empty, Limited};
+use crate::outbound::{self, BoxError, Connection, is_https};
+use http_body_util::Full;
 use hyper::header::{ACCEPT, HOST, USER_AGENT};
 use hyper::{Request, StatusCode, Uri};
-use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use std::io::Read as _;
 use std::path::Path;
@@ -15,8 +13,6 @@ use tertulia_base::env::{Net, Spawn, blocking};
 use tertulia_base::limits::{OIDC_DOCUMENT_BYTES_MAX, OIDC_FETCH_TIMEOUT};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
-
-type FetchResult<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 /// Fetches the key set from the configured source. Redirects are not followed.
 pub(super) struct Fetcher {
@@ -69,33 +65,26 @@ impl Fetcher {
         self.get(&url).await.map_err(|error| format!("{url}: {error}"))
     }
 
-    async fn get(&self, url: &Uri) -> FetchResult<Value> {
+    async fn get(&self, url: &Uri) -> Result<Value, BoxError> {
         let addresses = self.net.resolve(&outbound::host_port(url)).await?;
         let tls = is_https(url).then_some(&self.tls);
-        let stream = TokioIo::new(outbound::connect(&*self.net, &addresses, url, tls).await?);
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
+        let mut connection = Connection::open(&*self.net, &addresses, url, tls, None).await?;
         let request = Request::get(url.path_and_query().map_or("/", |it| it.as_str()))
             .header(HOST, url.authority().map_or("", |it| it.as_str()))
             .header(ACCEPT, "application/json")
             .header(USER_AGENT, "tertulia")
-            .body(Empty::<Bytes>::new())?;
-        // The sender is dropped with this future, which lets the connection end.
-        let exchange = async move {
-            let response = sender.send_request(request).await.map_err(|it| it.to_string())?;
-            if response.status() != StatusCode::OK {
-                return Err(format!("unexpected status {}", response.status()));
-            }
-            let body = Limited::new(response.into_body(), OIDC_DOCUMENT_BYTES_MAX).collect().await;
-            body.map(|it| it.to_bytes()).map_err(|it| it.to_string())
-        };
-        let (body, _) = tokio::join!(exchange, connection);
-        Ok(serde_json::from_slice(&body?)?)
+            .body(Full::default())?;
+        let (head, body) = connection.send(request).await?.into_parts();
+        if head.status != StatusCode::OK {
+            return Err(format!("unexpected status {}", head.status).into());
+        }
+        Ok(serde_json::from_slice(&connection.read_body(body, OIDC_DOCUMENT_BYTES_MAX).await?)?)
     }
 }
 
 /// Reads a JSON file of limited size.
 pub(super) fn read_json(path: &Path) -> Result<Value, String> {
-    let read = || -> FetchResult<Value> {
+    let read = || -> Result<Value, BoxError> {
         let file = std::fs::File::open(path)?.take(2 * OIDC_DOCUMENT_BYTES_MAX as u64);
         Ok(serde_json::from_reader(std::io::BufReader::new(file))?)
     };

@@ -5,18 +5,19 @@
 //! redirect, uses no proxy, and reveals nothing of a response but its status.
 
 mod addresses;
-mod connection;
+mod pool;
 
+use crate::NodeDeps;
 use crate::config::{HostPort, WebhookSettings};
-use crate::{NodeDeps, outbound};
+use crate::outbound::{self, Connection};
 use bytes::Bytes;
-use connection::{Connection, Pool};
 use futures_util::future::BoxFuture;
 use http_body_util::Full;
 use hyper::header::{CONTENT_TYPE, HOST, RETRY_AFTER, USER_AGENT};
 use hyper::http::response::Parts;
 use hyper::{Request, StatusCode, Uri};
 use ipnet::IpNet;
+use pool::Pool;
 use rustls::CertificateError;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -32,12 +33,16 @@ use tertulia_dto::convert::FromBroker;
 use tertulia_net::membership::Members;
 use tertulia_types::messages::ReceivedMessage as MessageBody;
 use tokio::sync::{oneshot, watch};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_rustls::TlsConnector;
 
 /// The maximum number of concurrent DNS lookups. Each blocks a thread that the store also needs.
 const LOOKUPS_MAX: usize = 32;
 const LOOKUP_RETRY_DELAY: Duration = Duration::from_millis(10);
+/// The limit on a response's head, and on its body.
+const RESPONSE_BYTES_MAX: usize = 32 << 10;
+/// How long to wait for the body of a response. Without it, the connection is not reused.
+const BODY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An unknown name gets the same error as an internal one, so that users cannot probe for names.
 const NO_ALLOWED_ADDRESS: &str = "the host does not resolve, or has an address that is not public; \
@@ -114,7 +119,9 @@ impl Client {
             |_| format!("the endpoint did not respond within {} s", call.timeout.as_secs());
         let (mut connection, response) =
             timeout_at(deadline, exchange).await.map_err(too_slow)??;
-        let (head, body) = connection.read(response).await;
+        let (head, body) = response.into_parts();
+        let body = timeout(BODY_TIMEOUT, connection.read_body(body, RESPONSE_BYTES_MAX)).await;
+        let body = body.ok().and_then(Result::ok);
         if body.is_some() {
             self.pool.put(host_port, connection);
         }
@@ -147,9 +154,9 @@ impl Client {
         if addresses.is_empty() || !addresses.iter().all(|it| self.is_allowed(*it)) {
             return Err(NO_ALLOWED_ADDRESS.to_owned());
         }
-        let stream = outbound::connect(&*self.net, &addresses, url, self.tls.as_ref()).await;
-        let stream = stream.map_err(|error| describe_connect_error(&error))?;
-        Connection::new(stream).await.map_err(|error| error.to_string())
+        Connection::open(&*self.net, &addresses, url, self.tls.as_ref(), Some(RESPONSE_BYTES_MAX))
+            .await
+            .map_err(|error| describe_connect_error(&error))
     }
 
     /// Returns the addresses of a host, or none if the lookup fails. The caller sets the deadline.
