@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 use h2::{FlowControl, RecvStream};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use poem::Body;
 use std::io;
 use std::sync::{Arc, Weak};
@@ -33,10 +33,6 @@ struct State {
     reader: Option<Waker>,
 }
 
-fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    state.lock()
-}
-
 impl Inbox {
     /// Returns the inbox for `stream` and the body that reads from it. `body_read_tx` is notified
     /// when the body is first polled.
@@ -59,7 +55,7 @@ impl Inbox {
                 // The response may already have been sent.
                 let _ = body_read_tx.send(());
             }
-            lock(&state).poll_chunk(cx)
+            state.lock().poll_chunk(cx)
         });
         (inbox, Body::from_bytes_stream(chunks))
     }
@@ -68,7 +64,7 @@ impl Inbox {
     /// reading the body fails with [`tertulia_base::memory::MemoryFull`].
     pub fn charge_to(&self, account: &Account) {
         if let Some(state) = self.0.upgrade() {
-            let mut state = lock(&state);
+            let mut state = state.lock();
             state.reservation = Some(account.empty_reservation());
             state.charge();
         }
@@ -78,7 +74,7 @@ impl Inbox {
     /// Returns whether more can arrive.
     pub(super) fn fill(&self, on_data: impl Fn()) -> bool {
         let Some(state) = self.0.upgrade() else { return false };
-        let mut state = lock(&state);
+        let mut state = state.lock();
         // Frames arrive only while the connection is polled, and it calls this function afterwards.
         let mut cx = Context::from_waker(Waker::noop());
         while let Some(Poll::Ready(next)) = state.stream.as_mut().map(|it| it.poll_data(&mut cx)) {

@@ -115,7 +115,7 @@ impl Task for PeerSync {
             | self.mismatch.update_and_check(client.mismatched_digests(self.node));
         let mode = if is_due { CompareMode::Always } else { CompareMode::IfNeeded };
         let result = client.sync_from(self.node, &mut self.cursor, mode).await;
-        client.uncontacted.send_if_modified(|nodes| nodes.remove(&self.node));
+        client.uncontacted.lock().remove(&self.node);
         match result {
             Some(true) => self.compared_at = Some(Instant::now()),
             Some(false) => {}

@@ -71,7 +71,7 @@ pub(super) struct AcceptorClient {
     /// When this node last fully synced with each other member.
     sync_times: Mutex<SyncTimes>,
     /// The members at startup with which no sync has succeeded or failed yet.
-    pub(super) uncontacted: watch::Sender<BTreeSet<NodeId>>,
+    pub(super) uncontacted: Mutex<BTreeSet<NodeId>>,
     /// Notified when `sync_times` changes.
     synced_notify: Notify,
     /// The latest layout version that has propagated. Every node, including those that the layout
@@ -116,7 +116,7 @@ impl AcceptorClient {
             locks: super::key_lock::KeyLocks::default(),
             gc_retries: Mutex::default(),
             sync_times: Mutex::default(),
-            uncontacted: watch::Sender::new(deps.layouts.peers()),
+            uncontacted: Mutex::new(deps.layouts.peers()),
             synced_notify: Notify::new(),
             propagated_layout: AtomicU64::new(1),
             notice_listener: OnceLock::new(),

@@ -170,7 +170,8 @@ impl Registers {
     /// Returns whether this node has tried to contact every other member since it started. From
     /// then on, the reachable members no longer back off from this node [F37].
     pub fn has_contacted_peers(&self) -> bool {
-        self.client.uncontacted.borrow().is_disjoint(&self.client.deps.layouts.peers())
+        let peers = self.client.deps.layouts.peers();
+        self.client.uncontacted.lock().is_disjoint(&peers)
     }
 
     /// Returns whether this node is behind, but enough other members appear to be up for it to

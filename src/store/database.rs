@@ -16,7 +16,7 @@ use redb::{
     Database, Durability, ReadTransaction, ReadableDatabase, TableDefinition, WriteTransaction,
 };
 
-use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -42,14 +42,6 @@ pub(super) struct Rows {
 
 pub(super) fn definition(table: Table) -> TableDefinition<'static, &'static [u8], &'static [u8]> {
     TableDefinition::new(table.name())
-}
-
-fn read_lock<T>(lock: &RwLock<T>) -> RwLockReadGuard<'_, T> {
-    lock.read()
-}
-
-fn write_lock<T>(lock: &RwLock<T>) -> RwLockWriteGuard<'_, T> {
-    lock.write()
 }
 
 impl Rows {
@@ -229,12 +221,12 @@ impl Rows {
     /// Makes a commit visible once it is durable in the journal. Returns the number of rows changed
     /// in its segment so far.
     pub(super) fn insert(&self, changes: Changes) -> usize {
-        write_lock(&self.memtable).insert(changes)
+        self.memtable.write().insert(changes)
     }
 
     /// Freezes the active segment's changes and returns them for a checkpoint.
     pub(super) fn freeze(&self) -> Arc<Changes> {
-        write_lock(&self.memtable).freeze()
+        self.memtable.write().freeze()
     }
 
     /// Runs `work` in a transaction and commits it atomically and durably. After an error, it is
@@ -245,18 +237,18 @@ impl Rows {
         work: impl FnOnce(&WriteTransaction) -> Result<(), redb::Error>,
     ) -> Result<(), redb::Error> {
         let transaction =
-            begin_durable(read_lock(&self.database).as_ref().ok_or(redb::Error::DatabaseClosed)?)?;
+            begin_durable(self.database.read().as_ref().ok_or(redb::Error::DatabaseClosed)?)?;
         work(&transaction)?;
         transaction.commit()?;
-        let _reader_barrier = write_lock(&self.database);
-        write_lock(&self.memtable).release();
+        let _reader_barrier = self.database.write();
+        self.memtable.write().release();
         Ok(())
     }
 
     /// Returns a snapshot of the tables without the memtable. Its pointers into the journal must
     /// not be followed.
     pub(super) fn snapshot(&self) -> Result<ReadTransaction, redb::Error> {
-        Ok(read_lock(&self.database).as_ref().ok_or(redb::Error::DatabaseClosed)?.begin_read()?)
+        Ok(self.database.read().as_ref().ok_or(redb::Error::DatabaseClosed)?.begin_read()?)
     }
 
     /// See [`mirror::synchronize`].
@@ -265,7 +257,7 @@ impl Rows {
         own_rows: &TableChanges,
         position: &JournalPosition,
     ) -> Result<(), redb::Error> {
-        let database = read_lock(&self.database);
+        let database = self.database.read();
         let database = database.as_ref().ok_or(redb::Error::DatabaseClosed)?;
         mirror::synchronize(database, own_rows, position)
     }
@@ -273,7 +265,7 @@ impl Rows {
     /// Moves all data to the front of the tables file and truncates the rest. This is slow, and
     /// blocks all reads and writes.
     pub(super) fn compact(&self) -> Result<(), String> {
-        let mut database = write_lock(&self.database);
+        let mut database = self.database.write();
         let Some(database) = database.as_mut() else { return Ok(()) };
         // A compaction that aborts at a corrupt page would leave a file that redb cannot open.
         if !catch_panic(|| rebuild::are_all_readable(database))? {
@@ -289,14 +281,14 @@ impl Rows {
     /// meanwhile, but commits to the journal do not. The caller must have verified all rows.
     pub(super) fn compact_if_below(&self, bytes_max: u64) -> Result<(), redb::Error> {
         let transaction =
-            begin_durable(read_lock(&self.database).as_ref().ok_or(redb::Error::DatabaseClosed)?)?;
+            begin_durable(self.database.read().as_ref().ok_or(redb::Error::DatabaseClosed)?)?;
         let stats = transaction.stats()?;
         transaction.abort()?;
         if stats.allocated_pages() * stats.page_size() as u64 >= bytes_max {
             return Ok(());
         }
         let result = {
-            let mut database = write_lock(&self.database);
+            let mut database = self.database.write();
             let database = database.as_mut().ok_or(redb::Error::DatabaseClosed)?;
             self.file.with_deferred_headers(|| database.compact())
         };
@@ -312,7 +304,7 @@ impl Rows {
     /// Shuts redb down cleanly, so that the next open is fast, and releases the file. Later reads
     /// fail. After a failed write, redb leaves the file untouched [R7].
     pub(super) fn close(&self) -> Result<(), String> {
-        let database = write_lock(&self.database).take();
+        let database = self.database.write().take();
         database.map_or(Ok(()), |database| catch_panic(|| database.close()))
     }
 
@@ -325,8 +317,8 @@ impl Rows {
         work: impl FnOnce(&ReadTransaction, R) -> Result<T, ReadError>,
     ) -> Result<T, ReadError> {
         let guarded = || {
-            let database = read_lock(&self.database);
-            let memtable = read_lock(&self.memtable);
+            let database = self.database.read();
+            let memtable = self.memtable.read();
             let transaction = database.as_ref().ok_or(ReadError::Closed)?.begin_read();
             let recent = recent(&memtable);
             drop(memtable);
