@@ -97,7 +97,7 @@ pub struct SimDisk {
     /// Whether a node has run on this disk. Until then, there is nothing to back up.
     has_data: bool,
     backups: VecDeque<Backup>,
-    /// Whether this disk or one of its backups may have a corrupt table directory.
+    /// Whether the current contents may have a corrupt table directory.
     pub has_corrupt_root: bool,
 }
 
@@ -106,6 +106,7 @@ pub struct SimDisk {
 struct Backup {
     at_ms: u64,
     image: Vec<u8>,
+    has_corrupt_root: bool,
 }
 
 /// The maximum number of rows that a corruption fault looks for in the files. If none of them is
@@ -170,7 +171,11 @@ impl SimDisk {
         if self.backups.len() >= BACKUPS_MAX {
             self.backups.pop_front();
         }
-        self.backups.push_back(Backup { at_ms: now_ms, image: self.current.durable_image() });
+        self.backups.push_back(Backup {
+            at_ms: now_ms,
+            image: self.current.durable_image(),
+            has_corrupt_root: self.has_corrupt_root,
+        });
     }
 
     /// Corrupts every occurrence of a row in the files, because the store leaves old versions of
@@ -244,11 +249,13 @@ impl SimDisk {
                 self.current.cut_power();
                 let backup = &self.backups[choice as usize % self.restorable_backup_count(now_ms)];
                 self.has_data = true;
+                self.has_corrupt_root = backup.has_corrupt_root;
                 FaultDisk::with_image(backup.image.clone())
             }
             StopKind::Wiped => {
                 self.current.cut_power();
                 self.has_data = false;
+                self.has_corrupt_root = false;
                 FaultDisk::new()
             }
         };
