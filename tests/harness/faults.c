@@ -1,4 +1,4 @@
-/* Injects disk and network faults into a node through LD_PRELOAD. faults.py compiles and controls it.
+/* Injects disk and network faults into a node through LD_PRELOAD. faults.py and tests/faults/chaos use it.
  *
  * A fault is active while a file with its name exists in FAULT_DIR:
  *

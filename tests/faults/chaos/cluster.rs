@@ -120,6 +120,8 @@ impl Cluster {
             ("TERTULIA_CLUSTER__SEEDS", seeds),
             ("TERTULIA_CLUSTER__BOOTSTRAP_EXPECT", seed_nodes.len().to_string()),
             ("FAKETIME_TIMESTAMP_FILE", clock),
+            // For `tests/harness/faults.c`, if it is loaded.
+            ("FAULT_DIR", self.node_dir(index).display().to_string()),
         ];
         let settings = settings.map(|(name, value)| (name.to_owned(), value)).into_iter();
         settings.chain(self.settings.iter().cloned()).collect()

@@ -30,7 +30,7 @@ pub enum Degradation {
     Frozen,
     /// The node's syncs never complete.
     HungDisk,
-    /// Each of the node's syncs takes [`SLOW_SYNC_MS`].
+    /// Each of the node's syncs takes 1.5 seconds.
     SlowDisk,
     /// The node's link is limited to [`THIN_LINK`], and a backlog has to cross it.
     ThinLink,
@@ -57,9 +57,10 @@ const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(20);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The file from which `slow_sync.c` reads a node's sync delay in milliseconds.
-const SYNC_DELAY_FILE: &str = "sync-delay";
-const SLOW_SYNC_MS: u32 = 1_500;
+/// `tests/harness/faults.c` blocks a node's syncs while this file exists in the node's directory.
+const HUNG_SYNC_FILE: &str = "hung_sync";
+/// Like [`HUNG_SYNC_FILE`], but the syncs are only delayed.
+const SLOW_SYNC_FILE: &str = "slow_sync";
 /// The queueing discipline on both ends of a thin link.
 const THIN_LINK: [&str; 7] = ["tbf", "rate", "1mbit", "burst", "16kb", "latency", "200ms"];
 const BACKLOG_QUEUE: &str = "queues/backlog";
@@ -98,7 +99,7 @@ impl Scenario {
     fn inject(&self, cluster: &mut Cluster) {
         let address = host(self.node);
         let port = PEER_PORT.to_string();
-        let delay_file = cluster.node_dir(self.node).join(SYNC_DELAY_FILE);
+        let dir = cluster.node_dir(self.node);
         match self.fault {
             Degradation::OutgoingBlocked => {
                 drop_packets(&["saddr", &address, "tcp", "dport", &port]);
@@ -113,8 +114,8 @@ impl Scenario {
                 cut_one_way(self.peer, self.node);
             }
             Degradation::Frozen => cluster.node(self.node).freeze(),
-            Degradation::HungDisk => std::fs::write(delay_file, u32::MAX.to_string()).unwrap(),
-            Degradation::SlowDisk => std::fs::write(delay_file, SLOW_SYNC_MS.to_string()).unwrap(),
+            Degradation::HungDisk => std::fs::write(dir.join(HUNG_SYNC_FILE), "").unwrap(),
+            Degradation::SlowDisk => std::fs::write(dir.join(SLOW_SYNC_FILE), "").unwrap(),
             Degradation::ThinLink => self.change_qdiscs("add", &THIN_LINK),
             Degradation::UdpBlocked => {
                 drop_packets(&["saddr", &address, "ip", "protocol", "udp"]);
@@ -130,8 +131,11 @@ impl Scenario {
             | Degradation::CutLink
             | Degradation::UdpBlocked => heal_network(),
             Degradation::Frozen => cluster.node(self.node).thaw(),
-            Degradation::HungDisk | Degradation::SlowDisk => {
-                std::fs::remove_file(cluster.node_dir(self.node).join(SYNC_DELAY_FILE)).unwrap();
+            Degradation::HungDisk => {
+                std::fs::remove_file(cluster.node_dir(self.node).join(HUNG_SYNC_FILE)).unwrap();
+            }
+            Degradation::SlowDisk => {
+                std::fs::remove_file(cluster.node_dir(self.node).join(SLOW_SYNC_FILE)).unwrap();
             }
             Degradation::ThinLink => self.change_qdiscs("del", &[]),
         }
@@ -291,7 +295,7 @@ async fn wait_for_recovery(load: &Load, nodes: usize) -> Vec<String> {
 
 /// Runs one cell and returns its result line, in which `failures` lists the checks that failed.
 pub async fn run_cell(fault: Degradation, nodes: usize) -> Value {
-    let library = std::env::var("CHAOS_SLOW_SYNC").unwrap();
+    let library = std::env::var("CHAOS_FAULT_LIBRARY").unwrap();
     let mut cluster = prepare_hosts(nodes, false, &[("LD_PRELOAD", library.as_str())]);
     cluster.start_all().await;
     for node in 0..nodes {

@@ -61,8 +61,8 @@ create_network() {
   done
 }
 
-export CHAOS_SLOW_SYNC=$TMPDIR/slow_sync.so
-cc -shared -fPIC -o "$CHAOS_SLOW_SYNC" tests/faults/chaos/slow_sync.c
+export CHAOS_FAULT_LIBRARY=$TMPDIR/faults.so
+cc -shared -fPIC -o "$CHAOS_FAULT_LIBRARY" tests/harness/faults.c -ldl
 echo 0 >$writeback
 export CHAOS_RESULTS=$results CHAOS_SECONDS=${2:-20} CHAOS_LANES=${3:-1}
 pids=()
