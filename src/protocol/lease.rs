@@ -510,22 +510,9 @@ mod tests {
 
     fn attempt(requester: RequesterId, counter: u64, state: LeaseState) -> Attempt {
         Attempt {
-            position: position(),
-            counter,
-            requester,
             receive_count: 3,
             failure_count: 1,
-            state,
-            dead_letter: None,
-            redrives: 0,
-            redriven_ms: 0,
-            schedule: None,
-            changed_ms: 0,
-            is_move: false,
-            failure: None,
-            is_detached: false,
-            is_suspect: false,
-            first_received_ms: 0,
+            ..Attempt::new(position(), requester, counter, state)
         }
     }
 

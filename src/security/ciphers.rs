@@ -10,6 +10,18 @@ pub(super) const TAG_BYTES: usize = 16;
 
 pub(super) const NONCE_BYTES: usize = 12;
 
+/// Returns the epoch that selects the subkey, so that each is used at most 2^32 times [F7].
+pub(super) fn epoch_of(counter: u64) -> u32 {
+    (counter >> 32) as u32
+}
+
+/// Returns the nonce for a counter value, which must not be used twice with one key.
+pub(super) fn nonce_of(counter: u64) -> [u8; NONCE_BYTES] {
+    let mut nonce = [0; NONCE_BYTES];
+    nonce[4..].copy_from_slice(&counter.to_be_bytes());
+    nonce
+}
+
 /// Creates a cipher from a key.
 pub(super) fn cipher(key: &[u8; 32]) -> Aes256Gcm {
     Aes256Gcm::new(key.into())

@@ -1,7 +1,7 @@
 //! Authenticated encryption with replay protection for datagrams between nodes. Only nodes of the
 //! cluster can read or create a datagram, and each one is accepted once.
 
-use super::ciphers::{self, NONCE_BYTES, TAG_BYTES};
+use super::ciphers::{self, TAG_BYTES, epoch_of, nonce_of};
 use super::keys::{self, Keys};
 use super::secret::SecretId;
 use aes_gcm::Aes256Gcm;
@@ -175,17 +175,6 @@ fn derive_cipher(key: &[u8; 32], sender: DatagramSender, epoch: u32) -> Aes256Gc
         &epoch.to_be_bytes(),
     ];
     ciphers::cipher(&keys::subkey(key, &info))
-}
-
-/// Returns the epoch that selects the subkey. Each subkey encrypts 2^32 datagrams [F7].
-fn epoch_of(counter: u64) -> u32 {
-    (counter >> 32) as u32
-}
-
-fn nonce_of(counter: u64) -> [u8; NONCE_BYTES] {
-    let mut nonce = [0; NONCE_BYTES];
-    nonce[4..].copy_from_slice(&counter.to_be_bytes());
-    nonce
 }
 
 fn associated_data(header: &[u8; HEADER_BYTES]) -> [u8; PURPOSE.len() + HEADER_BYTES] {

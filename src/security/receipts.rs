@@ -2,7 +2,7 @@
 //! neither read nor forge them. Any node can decrypt a receipt issued by another node of the
 //! cluster.
 
-use super::ciphers::{self, CipherCache, NONCE_BYTES, TAG_BYTES};
+use super::ciphers::{self, CipherCache, TAG_BYTES, epoch_of, nonce_of};
 use super::keys::{self, KeySet, Keys};
 use super::secret::SecretId;
 use aes_gcm::Aes256Gcm;
@@ -134,16 +134,6 @@ impl ReceiptCipher {
         ];
         Arc::new(ciphers::cipher(&keys::subkey(&set.receipt, &info)))
     }
-}
-
-fn epoch_of(counter: u64) -> u32 {
-    (counter >> 32) as u32
-}
-
-fn nonce_of(counter: u64) -> [u8; NONCE_BYTES] {
-    let mut nonce = [0; NONCE_BYTES];
-    nonce[4..].copy_from_slice(&counter.to_be_bytes());
-    nonce
 }
 
 fn associated_data(header: &[u8; HEADER_BYTES]) -> [u8; PURPOSE.len() + HEADER_BYTES] {

@@ -365,22 +365,13 @@ mod tests {
     fn attempt(requester: u8, counter: u64, state: LeaseState) -> Attempt {
         let dot = Dot::Sequenced { node: NodeId(1), incarnation: Incarnation(1), seq: 1 };
         Attempt {
-            position: (Hlc { wall_ms: 1, logical: 0, node: NodeId(1) }, dot),
-            counter,
-            requester: RequesterId([requester; 16]),
             receive_count: 1,
-            failure_count: 0,
-            state,
-            dead_letter: None,
-            redrives: 0,
-            redriven_ms: 0,
-            schedule: None,
-            changed_ms: 0,
-            is_move: false,
-            failure: None,
-            is_detached: false,
-            is_suspect: false,
-            first_received_ms: 0,
+            ..Attempt::new(
+                (Hlc { wall_ms: 1, logical: 0, node: NodeId(1) }, dot),
+                RequesterId([requester; 16]),
+                counter,
+                state,
+            )
         }
     }
 

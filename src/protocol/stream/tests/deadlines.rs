@@ -158,22 +158,13 @@ fn remotely_leased_message_is_deferred_then_picked() {
     let second = replica.send(2);
     let position = *replica.messages.keys().next().unwrap();
     let attempt = Attempt {
-        position,
-        counter: 7,
-        requester: tertulia_base::ids::RequesterId([9; 16]),
         receive_count: 1,
-        failure_count: 0,
-        state: LeaseState::Leased { until_ms: 60_000 },
-        dead_letter: None,
-        redrives: 0,
-        redriven_ms: 0,
-        schedule: None,
-        changed_ms: 0,
-        is_move: false,
-        failure: None,
-        is_detached: false,
-        is_suspect: false,
-        first_received_ms: 0,
+        ..Attempt::new(
+            position,
+            tertulia_base::ids::RequesterId([9; 16]),
+            7,
+            LeaseState::Leased { until_ms: 60_000 },
+        )
     };
     let remote_leases =
         LeaseSnapshot { max_counter: 7, max_move_counter: 0, now_ms: 500, attempts: vec![attempt] };

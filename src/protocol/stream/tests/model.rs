@@ -54,24 +54,12 @@ struct Message {
 /// Returns the backoff after a failure. Uses the production function, which the backoff test below
 /// verifies.
 fn backoff_ms(failure_count: u32, lease: &SettleItem) -> u64 {
-    let attempt = Attempt {
-        position: lease.position,
-        counter: lease.counter,
-        requester: lease.requester,
-        receive_count: 0,
-        failure_count: 0,
-        state: crate::lease::LeaseState::Dead,
-        dead_letter: None,
-        redrives: 0,
-        redriven_ms: 0,
-        schedule: None,
-        changed_ms: 0,
-        is_move: false,
-        failure: None,
-        is_detached: false,
-        is_suspect: false,
-        first_received_ms: 0,
-    };
+    let attempt = Attempt::new(
+        lease.position,
+        lease.requester,
+        lease.counter,
+        crate::lease::LeaseState::Dead,
+    );
     RULES.backoff_ms(failure_count, &attempt)
 }
 

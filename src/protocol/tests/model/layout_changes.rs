@@ -286,24 +286,7 @@ fn attempt(client: u8) -> Attempt {
     let state = LeaseState::Leased { until_ms: NOW + 1 };
     let requester = requester(client);
     let counter = u64::from(client) + 1;
-    Attempt {
-        position,
-        counter,
-        requester,
-        receive_count: 1,
-        failure_count: 0,
-        state,
-        dead_letter: None,
-        redrives: 0,
-        redriven_ms: 0,
-        schedule: None,
-        changed_ms: 0,
-        is_move: false,
-        failure: None,
-        is_detached: false,
-        is_suspect: false,
-        first_received_ms: 0,
-    }
+    Attempt { receive_count: 1, ..Attempt::new(position, requester, counter, state) }
 }
 
 impl Model for LayoutChange {

@@ -134,26 +134,9 @@ fn attempt(lease: LastLease) -> Attempt {
         Some(expires_at) => LeaseState::Leased { until_ms: expires_at.into() },
         None => LeaseState::Released { ready_ms: 0 },
     };
-    let position = position();
-    let counter = counter.into();
-    let requester = requester(client);
     Attempt {
-        position,
-        counter,
-        requester,
         receive_count: 1,
-        failure_count: 0,
-        state,
-        dead_letter: None,
-        redrives: 0,
-        redriven_ms: 0,
-        schedule: None,
-        changed_ms: 0,
-        is_move: false,
-        failure: None,
-        is_detached: false,
-        is_suspect: false,
-        first_received_ms: 0,
+        ..Attempt::new(position(), requester(client), counter.into(), state)
     }
 }
 
