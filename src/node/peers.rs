@@ -23,7 +23,7 @@ use tertulia_base::limits;
 use tertulia_base::tasks::{OnStop, Step, Task, TaskRunner, Wake, changed};
 use tertulia_metadata::{Catalog, Layouts, RECORDS_CALL};
 use tertulia_net::health::HealthTracker;
-use tertulia_net::membership::{Health, Member, MembershipDeps};
+use tertulia_net::membership::{Health, LocalStatus, Member, MembershipDeps};
 use tertulia_net::rpc::{
     ClientPool, Dialer, Handler, LinkDeps, LocalIdentity, NO_CLUSTER, PeerAddress, PeerLink,
     PeerServer,
@@ -209,17 +209,14 @@ impl PeerNetwork {
             socket,
             cipher,
             clock: clock.clone(),
-            status: Box::new(move || {
-                let offset_seconds = clock.offset_seconds();
-                (
-                    catalog.digest(),
-                    Health {
-                        clock_offset_seconds: offset_seconds,
-                        has_recent_panic: tasks.has_recent_panic(),
-                        ..corruption.health(&store)
-                    },
-                    secrets.borrow().clone(),
-                )
+            status: Box::new(move || LocalStatus {
+                records: catalog.digest(),
+                health: Health {
+                    clock_offset_seconds: clock.offset_seconds(),
+                    has_recent_panic: tasks.has_recent_panic(),
+                    ..corruption.health(&store)
+                },
+                secrets: secrets.borrow().clone(),
             }),
         })
     }

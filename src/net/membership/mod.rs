@@ -82,9 +82,16 @@ pub struct Health {
     pub has_recent_panic: bool,
 }
 
+/// The fields of this node's [`Member`] that change while it runs.
+pub struct LocalStatus {
+    pub records: u64,
+    pub health: Health,
+    pub secrets: SecretReport,
+}
+
 /// Returns the changing part of a node's gossip state: the digest of all its metadata records, its
 /// health and its secrets.
-pub type StatusProvider = Box<dyn Fn() -> (u64, Health, SecretReport) + Send + Sync>;
+pub type StatusProvider = Box<dyn Fn() -> LocalStatus + Send + Sync>;
 
 /// The gossiped state of a node's latest known incarnation.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -140,7 +147,7 @@ pub struct MembershipDeps {
     pub cipher: DatagramCipher,
     /// The cluster clock, which is reported in replies to a [`ping()`].
     pub clock: Arc<dyn Clock>,
-    /// Supplies the current `records` and `health` for each gossip round.
+    /// Supplies the current status for each gossip round.
     pub status: StatusProvider,
 }
 
@@ -168,7 +175,7 @@ impl Membership {
         let Some(addr) = deps.local.rpc else {
             return Err(GossipError("this node has no RPC address".to_owned()));
         };
-        let (records, health, secrets) = (deps.status)();
+        let LocalStatus { records, health, secrets } = (deps.status)();
         let local = Member { records: Some(records), health, secrets, ..deps.local };
         let entries = gossip_entries(&local);
         let bytes: usize = entries.iter().map(|(key, value)| key.len() + value.len()).sum();
@@ -261,7 +268,7 @@ impl GossipMonitor {
         let mut ticker = tokio::time::interval(limits::GOSSIP_INTERVAL);
         loop {
             ticker.tick().await;
-            let (records, health, secrets) = (self.status)();
+            let LocalStatus { records, health, secrets } = (self.status)();
             let entries = [
                 (RECORDS_KEY, to_hex(records)),
                 (HEALTH_KEY, format_health(health)),

@@ -97,7 +97,11 @@ async fn start(
                 clock_offset_seconds,
                 ..Health::default()
             };
-            move || (records.load(Ordering::SeqCst), health, SecretReport::default())
+            move || LocalStatus {
+                records: records.load(Ordering::SeqCst),
+                health,
+                secrets: SecretReport::default(),
+            }
         }),
     };
     let tasks = AbortableSpawn::default();

@@ -19,8 +19,8 @@ const INITIAL_BALLOT: u8 = 1;
 const PROPOSERS: u8 = 2;
 
 /// A ballot, and the author of the record that was accepted in it.
-type LastVote = Option<RawVote>;
 type RawVote = (u8, u8);
+type LastVote = Option<RawVote>;
 /// An acceptor's promised ballot and its last vote.
 type RawAcceptor = (u8, LastVote);
 

@@ -20,8 +20,8 @@ const INITIAL_BALLOT: u8 = 1;
 const BALLOTS: [u8; PROPOSERS as usize] = [3, 5];
 
 /// A ballot, and the author of the record that was accepted in it.
-type LastVote = Option<RawVote>;
 type RawVote = (u8, u8);
+type LastVote = Option<RawVote>;
 /// An acceptor's promised ballot and its last vote.
 type RawAcceptor = (u8, LastVote);
 
