@@ -2,20 +2,7 @@
 //! that tracks it, if any. When a limit is "divided fairly", no user or address gets more than half
 //! of it; see [`crate::shares`].
 
-mod attributes;
-mod objects;
-mod pacing;
-mod peers;
-mod tags;
-mod webhooks;
-
-pub use attributes::*;
-pub use objects::*;
-pub use pacing::*;
-pub use peers::*;
 use std::time::Duration;
-pub use tags::*;
-pub use webhooks::*;
 
 /// Maximum number of open client connections, divided fairly among addresses. Metric
 /// `tertulia_http_connections`.
@@ -115,6 +102,14 @@ pub const LARGE_PARSE_CONCURRENCY: usize = 4;
 /// the operation later than this [R54].
 pub const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The interval between requests for the console, the API documents or the metrics from one address,
+/// once it has used up [`PACED_BURST`]. Faster requests wait.
+pub const PACED_INTERVAL: Duration = Duration::from_millis(20);
+/// How many paced requests an address can make without waiting.
+pub const PACED_BURST: u32 = 100;
+/// A paced request that would have to wait longer gets 503 `overloaded`.
+pub const PACED_WAIT_MAX: Duration = Duration::from_secs(5);
+
 /// Maximum number of open event streams and WebSockets, divided fairly among users. Further
 /// requests get 503 `overloaded`. Metric `tertulia_push_connections`.
 pub const PUSH_CONNECTIONS_MAX: usize = 5_000;
@@ -198,6 +193,18 @@ pub const REPLICAS_MAX: i32 = 7;
 pub const KEY_CHARS_MAX: usize = 128;
 /// Maximum delay or TTL, regardless of the queue's retention.
 pub const DELAY_SECONDS_MAX: i32 = 315_360_000;
+
+/// Maximum number of attributes per message.
+pub const ATTRIBUTES_MAX: usize = 32;
+/// Maximum size of an attribute value in a filter. In a message, only the message size limits it.
+pub const FILTER_VALUE_BYTES_MAX: usize = 1_024;
+/// Maximum size of an attribute key.
+pub const ATTRIBUTE_KEY_BYTES_MAX: usize = 256;
+/// Maximum size of an attribute type, including its label.
+pub const ATTRIBUTE_TYPE_BYTES_MAX: usize = 256;
+/// Maximum length of an AWS X-Ray trace header.
+pub const AWS_TRACE_HEADER_CHARS_MAX: usize = 1_024;
+
 /// Maximum length of a content type.
 pub const CONTENT_TYPE_CHARS_MAX: usize = 255;
 /// Maximum length of a routing key or routing pattern.
@@ -215,6 +222,68 @@ pub const RECEIPT_CHARS_MAX: usize = 512;
 pub const PAGE_SIZE_MAX: i32 = 500;
 /// Default page size of a list.
 pub const PAGE_SIZE_DEFAULT: i32 = 100;
+
+/// Maximum number of queues per user. Creating more fails with 429 `quota-exceeded`.
+pub const QUEUES_PER_USER_MAX: usize = 10_000;
+/// Maximum number of topics per user. Creating more fails with 429 `quota-exceeded`.
+pub const TOPICS_PER_USER_MAX: usize = 10_000;
+/// Maximum number of subscriptions per user. Creating more fails with 429 `quota-exceeded`.
+pub const SUBSCRIPTIONS_PER_USER_MAX: usize = 10_000;
+/// Maximum number of subscriptions per topic. Users other than the topic's owner get a fair share.
+/// Creating more fails with 429 `quota-exceeded`.
+pub const SUBSCRIPTIONS_PER_TOPIC_MAX: usize = 1_000;
+/// Minimum `idle_seconds` other than 0. It leaves time for a failover.
+pub const IDLE_SECONDS_MIN: i64 = 10;
+/// Maximum number of schedules per queue or topic. Creating more fails with 429 `quota-exceeded`.
+pub const SCHEDULES_PER_STREAM_MAX: usize = 100;
+/// Maximum number of schedules with the same sender. Creating more fails with 429 `quota-exceeded`.
+pub const SCHEDULES_PER_USER_MAX: usize = 10_000;
+/// Maximum size of a schedule's message, which every node keeps in memory.
+pub const SCHEDULE_MESSAGE_BYTES_MAX: usize = 16 << 10;
+/// Maximum length of a cron expression, in characters.
+pub const CRON_CHARS_MAX: usize = 256;
+/// Maximum length of the name of a time zone, in characters.
+pub const TIME_ZONE_CHARS_MAX: usize = 64;
+/// Minimum `catch_up_seconds`. It leaves time for a failover.
+pub const CATCH_UP_SECONDS_MIN: u32 = 10;
+/// Maximum `catch_up_seconds`.
+pub const CATCH_UP_SECONDS_MAX: u32 = 86_400;
+
+/// Maximum number of tags per queue.
+pub const TAGS_MAX: usize = 50;
+/// Maximum length of a tag's key, in characters.
+pub const TAG_KEY_CHARS_MAX: usize = 128;
+/// Maximum length of a tag's value, in characters.
+pub const TAG_VALUE_CHARS_MAX: usize = 256;
+/// Maximum total size of the keys and values of a queue's tags, which every node keeps in memory.
+/// ASCII tags cannot reach it.
+pub const TAGS_BYTES_MAX: usize = 20 << 10;
+
+/// Maximum number of webhooks that one user has set. Setting more fails with 429 `quota-exceeded`.
+pub const WEBHOOKS_PER_USER_MAX: usize = 1_000;
+/// Maximum `max_in_flight` of a webhook.
+pub const WEBHOOK_IN_FLIGHT_MAX: i64 = 100;
+/// The `max_in_flight` of a webhook that does not set it.
+pub const WEBHOOK_IN_FLIGHT_DEFAULT: u32 = 10;
+/// The `timeout_seconds` of a webhook that does not set it.
+pub const WEBHOOK_TIMEOUT_SECONDS_DEFAULT: u32 = 30;
+/// Maximum `timeout_seconds` of a webhook.
+pub const WEBHOOK_TIMEOUT_SECONDS_MAX: i64 = 300;
+/// Maximum length of a webhook's URL, in characters.
+pub const WEBHOOK_URL_CHARS_MAX: usize = 2_048;
+/// Maximum length of a webhook's secret: its prefix, and 64 bytes in base64.
+pub const WEBHOOK_SECRET_CHARS_MAX: usize = 94;
+/// Maximum number of concurrent deliveries per node, shared fairly between users. Further messages
+/// wait in their queues.
+pub const WEBHOOK_CALLS_MAX: usize = 512;
+/// Maximum number of concurrent challenges per node, shared fairly between users. Further requests
+/// fail with 503 `overloaded`.
+pub const WEBHOOK_CHALLENGES_MAX: usize = 32;
+/// How long a new endpoint has to echo its challenge.
+pub const WEBHOOK_CHALLENGE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The longest delay that an endpoint can request with `Retry-After`.
+pub const WEBHOOK_RETRY_AFTER_SECONDS_MAX: u64 = 3_600;
+
 /// Maximum number of sessions per user. Starting another one revokes the oldest.
 pub const SESSIONS_PER_USER_MAX: usize = 100;
 /// Maximum number of API keys per user. Creating more fails with 429 `quota-exceeded`.
@@ -416,6 +485,68 @@ pub const TOMBSTONE_GC_INTERVAL: Duration = Duration::from_secs(5);
 /// How long the tombstone of a session or API key is kept after the credential's expiry time. A
 /// node that was offline for longer sees on its own clock that the credential has expired [F28].
 pub const TOMBSTONE_TTL_MS: u64 = 3_600_000;
+
+/// Maximum number of concurrent stream reads and writes on one peer connection. The peer rejects
+/// further calls as `overloaded`. Each class of calls has its own connection.
+pub const DATA_CALLS_MAX: usize = 1_024;
+/// Maximum number of concurrent calls about records and the layout on one peer connection.
+pub const CONTROL_CALLS_MAX: usize = 256;
+/// Maximum number of concurrent repair calls per peer connection. Kept low because they are large.
+pub const REPAIR_CALLS_MAX: usize = 16;
+/// Maximum number of open inbound peer connections. Metric `tertulia_peer_connections`.
+pub const PEER_CONNECTIONS_MAX: usize = 1_024;
+/// Maximum number of peer connections that have not authenticated yet, divided fairly among
+/// addresses. The addresses of members have a separate pool of the same size.
+pub const PEER_HANDSHAKES_MAX: usize = 256;
+/// Timeout for connecting to a peer including the TLS handshake, and for the TLS handshake of an
+/// inbound connection.
+pub const PEER_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for the RPC handshake on a peer connection, covering both directions.
+pub const PEER_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum size of an RPC handshake message.
+pub const PEER_HANDSHAKE_BYTES_MAX: usize = 1_024;
+/// How long a peer may stay silent while calls are pending. After that, the next call that times
+/// out closes the connection.
+pub const PEER_UNRESPONSIVE_AFTER: Duration = Duration::from_secs(2);
+/// Interval between heartbeats on a peer connection. The server sends them, with its clock reading.
+pub const PEER_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+/// Either side closes a peer connection, dropping any data in flight, when it has read nothing for
+/// this long [R54].
+pub const PEER_IDLE_TIMEOUT: Duration = OPERATION_TIMEOUT;
+/// Added to a call's deadline when its age is checked. The age is measured from the last heartbeat,
+/// so it is overestimated by up to one heartbeat interval.
+pub const CALL_DEADLINE_SLACK: Duration = Duration::from_millis(500);
+/// Backoff after the first failed attempt to connect to a peer. It doubles up to
+/// [`PEER_BACKOFF_MAX`], and jitter shortens it by up to half.
+pub const PEER_BACKOFF_MIN: Duration = Duration::from_millis(100);
+/// Maximum backoff between attempts to connect to a peer.
+pub const PEER_BACKOFF_MAX: Duration = Duration::from_secs(2);
+/// How long a peer may appear to be starting before failures to connect to it are logged as
+/// warnings.
+pub const PEER_START_GRACE: Duration = Duration::from_secs(10);
+/// How long a call waits for a connection.
+pub const PEER_WAIT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Interval between heartbeats while the server is working on a call.
+pub const BUSY_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a call waits for a response or a heartbeat before requests are routed around the peer.
+/// The measured round trip and recent delays extend it, up to [`PEER_UNRESPONSIVE_AFTER`]. Metric
+/// `tertulia_peer_stalls_total`.
+pub const PEER_STALL_TIMEOUT_MIN: Duration = Duration::from_millis(150);
+/// The round-trip time, including the time spent behind queued data, at which a connection counts
+/// as congested. It recovers at half of this time. Metric `tertulia_peers_congested`.
+pub const PEER_CONGESTED_AFTER: Duration = Duration::from_secs(1);
+/// How long a commit or a read may take before requests are routed around the node. Metric
+/// `tertulia_disk_slow`.
+pub const DISK_SLOW_AFTER: Duration = Duration::from_secs(1);
+/// How long a commit or a read may take before the node is not ready and counts as down. Metric
+/// `tertulia_disk_stalled`.
+pub const DISK_STALLED_AFTER: Duration = Duration::from_secs(5);
+/// Maximum number of messages per second that a node gives an id before it forwards them. Further
+/// sends without a key are not retried if their replica fails.
+pub const SEND_IDS_PER_SECOND_MAX: usize = 500;
+/// A queue or topic that remembers this many deduplication keys accepts no more of those ids, so
+/// that they do not use up [`DEDUP_KEYS_MAX`].
+pub const SEND_IDS_PER_STREAM_MAX: usize = 20_000;
 
 /// Maximum size of a frame between nodes.
 pub const FRAME_BYTES_MAX: usize = 32 << 20;

@@ -1,8 +1,6 @@
 //! This node's full copy of the decided records. Reads are local and never wait.
 
 mod iter;
-mod schedules;
-mod webhooks;
 
 use super::index::{Index, KeysByUser};
 use super::recovery::for_each_row;
@@ -437,6 +435,28 @@ impl Catalog {
     /// up.
     pub fn watch_changes(&self) -> watch::Receiver<u64> {
         self.change_count.subscribe()
+    }
+
+    /// Returns the queues and topics that have schedules. Some may be deleted or not known yet.
+    pub fn scheduled_streams(&self) -> Vec<Generation> {
+        self.read().schedules_by_stream.keys().copied().collect()
+    }
+
+    /// Returns the live schedules of a queue or topic, in name order.
+    pub fn schedules_of(&self, stream: Generation) -> Vec<(RecordKey, Arc<Record>)> {
+        let index = self.read();
+        records_of(&index, index.schedules_by_stream.get(&stream))
+    }
+
+    /// Counts the live schedules whose sender is `user`.
+    pub fn count_schedules_sent_by(&self, user: UserId) -> usize {
+        self.read().schedules_by_sender.get(&user).map_or(0, BTreeSet::len)
+    }
+
+    /// Returns the live queues and subscriptions that have a webhook.
+    pub fn webhook_sources(&self) -> Vec<(RecordKey, Arc<Record>)> {
+        let index = self.read();
+        records_of(&index, Some(&index.webhook_sources))
     }
 }
 

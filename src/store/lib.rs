@@ -27,7 +27,6 @@ mod memtable;
 mod mirror;
 mod online_rebuild;
 mod open;
-mod open_error;
 mod page_checksum;
 mod page_map;
 mod paged_file;
@@ -40,7 +39,6 @@ mod reindex;
 mod relocator;
 mod schema;
 mod search;
-mod settings;
 mod space;
 #[cfg(any(test, feature = "checks"))]
 mod testing;
@@ -50,11 +48,9 @@ pub use ballast::is_out_of_space;
 pub use codec::Row;
 pub use disk::{DiskOpenError, FileDisk};
 pub use online_rebuild::{CacheCheck, LossReport};
-pub use open_error::OpenError;
 pub use queue::{Flush, Ticket};
 pub use rebuild::LostRange;
 pub use reindex::{IndexRules, Lookup, SurvivingRows, UNVERIFIED_PENDING};
-pub use settings::StoreSettings;
 pub use space::{Admission, CHECKPOINT_BYTES_MAX, NoSpace, WriteClass};
 #[cfg(any(test, feature = "checks"))]
 pub use testing::{NoIndexes, scratch, scratch_at, small_settings};
@@ -70,7 +66,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tertulia_base::boxed;
 use tertulia_base::env::{Disk, Spawn};
-use tertulia_base::format::{FormatReport, FormatTracker};
+use tertulia_base::format::{FormatLevel, FormatReport, FormatTracker, UnsupportedLevel};
 use thiserror::Error;
 use tokio::sync::{oneshot, watch};
 use writer::{StoreState, Submission, SweepStep, Writer, WriterCommand};
@@ -175,6 +171,21 @@ pub fn clear_data_loss() -> RowOp {
 /// Builds a commit's stamp row from its commit number. See [`StoreOptions::stamp`].
 pub type Stamper = Arc<dyn Fn(u64) -> RowOp + Send + Sync>;
 
+/// The `store.*` settings.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoreSettings {
+    /// `store.cache_bytes`: the size of the page cache, at least 1 MiB.
+    pub cache_bytes: usize,
+    /// `store.segment_bytes`: the size of a journal segment, 1 to 64 MiB. It is fixed when the
+    /// store is created.
+    pub segment_bytes: u64,
+    /// `store.reserve_bytes`: sends are rejected when free disk space falls below this. At least 32
+    /// MiB.
+    pub reserve_bytes: u64,
+    /// The highest format level that the node supports. Only tests can change it.
+    pub format_level_max: FormatLevel,
+}
+
 /// Options for writing to a store.
 #[derive(Clone)]
 pub struct StoreOptions {
@@ -183,6 +194,39 @@ pub struct StoreOptions {
     /// Builds the stamp row, which is written with every commit so that the caller can recover the
     /// last commit number after a restart. It overrides a submitted row with the same key.
     pub stamp: Stamper,
+}
+
+/// The ways in which opening a store can fail.
+#[derive(Debug, Error)]
+pub enum OpenError {
+    /// A newer release wrote the store.
+    #[error("the data directory {0}")]
+    UnsupportedLevel(UnsupportedLevel),
+    /// A development build wrote the store, in a format that no release reads.
+    #[error(
+        "the store was written by a development build before version 0.2; move or delete the data directory to start over"
+    )]
+    PreRelease,
+    /// The files are not a Tertulia store.
+    #[error("not a Tertulia store ({0}); check that data_dir points to the right directory")]
+    NotAStore(String),
+    /// The tables file and the journal do not belong together.
+    #[error(
+        "the store is incomplete: {0}; restore its entire directory, or move the directory aside"
+    )]
+    Incomplete(&'static str),
+    /// The store's contents are corrupt.
+    #[error(
+        "the store is corrupt ({0}); restore a backup, or move it aside and start with an empty store"
+    )]
+    Corrupt(String),
+    /// The disk keeps returning errors for data without which the store cannot open.
+    #[error(
+        "part of the store is unreadable ({0}); check the disk, then restore a backup or copy the data directory with ddrescue"
+    )]
+    Unreadable(io::Error),
+    #[error("disk I/O failed: {0}; check the kernel log and remount the file system")]
+    Disk(#[from] io::Error),
 }
 
 /// A row whose checksum does not match. Its contents are unknown, so callers must not treat it as
