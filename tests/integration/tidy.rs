@@ -11,6 +11,8 @@ mod citations;
 mod formats;
 #[path = "tidy/manifests.rs"]
 mod manifests;
+#[path = "tidy/packing.rs"]
+mod packing;
 #[path = "tidy/platforms.rs"]
 mod platforms;
 
@@ -57,6 +59,7 @@ struct MetricUse {
 struct FileScan {
     paths: Vec<PathUse>,
     metrics: Vec<MetricUse>,
+    packing: packing::Packing,
     /// The first and last line of each test-only section.
     tests: Vec<(usize, usize)>,
     /// The modules that this file declares and that live in separate files.
@@ -94,6 +97,7 @@ impl FileScan {
         scan_strings: bool,
     ) {
         let tokens: Vec<TokenTree> = stream.into_iter().collect();
+        self.packing.scan(&tokens);
         let mut index = 0;
         while index < tokens.len() {
             if let Some(attribute) = parse_attribute(&tokens, index) {
@@ -340,6 +344,7 @@ impl<'a> Source<'a> {
             }
         }
         self.check_metrics();
+        packing::check(self);
         if !self.test_only {
             self.check_functions_and_size();
             platforms::check(self);
@@ -516,7 +521,8 @@ impl<'ast> Visit<'ast> for Functions {
 fn collect_source_files(dir: &Path, found: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
-        if path.is_dir() {
+        // The separate workspaces in `tests` have build directories with generated code.
+        if path.is_dir() && !path.ends_with("target") {
             collect_source_files(&path, found);
         } else if path.extension().is_some_and(|extension| extension == "rs") {
             found.push(path);
