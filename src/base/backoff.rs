@@ -17,6 +17,11 @@ impl Backoff {
         Self { min, max, next: min }
     }
 
+    /// Advances by `retries` delays, for a caller that keeps its own count.
+    pub fn after(self, retries: u32) -> Self {
+        Self { next: self.next.saturating_mul(2_u32.saturating_pow(retries)), ..self }
+    }
+
     /// Returns the delay before the next retry, [with jitter](jittered).
     pub fn next_delay(&mut self, rng: &dyn Rng) -> Duration {
         jittered(self.next_without_jitter(), rng)
@@ -56,6 +61,8 @@ mod tests {
         }
         backoff.reset();
         assert_eq!(backoff.next_without_jitter(), SECOND);
+        assert_eq!(backoff.clone().after(1).next_without_jitter(), 4 * SECOND);
+        assert_eq!(backoff.after(u32::MAX).next_without_jitter(), 5 * SECOND);
     }
 
     #[test]

@@ -35,6 +35,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join_all};
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::backoff::Backoff;
 use tertulia_base::boxed;
 use tertulia_base::clock::Clock as _;
 use tertulia_base::ids::{Generation, RequesterId};
@@ -53,8 +54,7 @@ const UNSERVED_BATCHES_MAX: usize = 3;
 /// Maximum number of attempts for a receive that keeps losing its candidates to other requests.
 const CONTENDED_ATTEMPTS_MAX: u32 = 12;
 /// Initial and maximum backoff between those attempts. It is jittered and doubles each time.
-const BACKOFF_MS: u64 = 4;
-const BACKOFF_MAX_MS: u64 = 128;
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(4), Duration::from_millis(128));
 
 /// Leases messages to consumers.
 pub struct Receives {
@@ -282,9 +282,8 @@ impl Receives {
                 if lost_attempts == CONTENDED_ATTEMPTS_MAX {
                     return Err(ReceiveError::Contended);
                 }
-                let backoff_ms = (BACKOFF_MS << lost_attempts).min(BACKOFF_MAX_MS);
-                let jitter = self.coordinator.rng().below(backoff_ms);
-                tokio::time::sleep(Duration::from_millis(jitter)).await;
+                let delay_max = BACKOFF.after(lost_attempts).next_without_jitter();
+                tokio::time::sleep(self.coordinator.rng().duration_below(delay_max)).await;
                 // The competitor may be another attempt of this request [R62].
                 if let Some(batch) = resume().await? {
                     return Ok(batch);

@@ -9,7 +9,6 @@ use crate::repair::Repairer;
 use crate::replica::Replica;
 use crate::replica::stream_cell::StreamCell;
 use std::sync::Arc;
-use std::time::Duration;
 use tertulia_base::boxed;
 use tertulia_base::ids::SubscriptionId;
 use tertulia_base::rules::{Rule, rule_on};
@@ -85,8 +84,8 @@ impl Redriver {
                 return Ok(RedriveResult { remaining: 1, ..result });
             }
             // If the other replicas are the ones that lag, they catch up through repair.
-            let jitter_ms = self.coordinator.rng().below(CATCH_UP_DELAY.as_millis() as u64 / 4);
-            tokio::time::sleep(CATCH_UP_DELAY + Duration::from_millis(jitter_ms)).await;
+            let jitter = self.coordinator.rng().duration_below(CATCH_UP_DELAY / 4);
+            tokio::time::sleep(CATCH_UP_DELAY + jitter).await;
             retries += 1;
         }
     }

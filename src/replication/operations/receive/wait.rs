@@ -15,7 +15,7 @@ use tertulia_protocol::stream::Stream;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// Minimum delay before the next attempt, after the watch has failed on every replica.
-const RETRY_DELAY_MS: u64 = 500;
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// A consumer waiting for messages from a stream.
 pub struct MessageListener {
@@ -158,8 +158,8 @@ impl Listeners {
                         }
                     }
                 }
-                let jitter = listeners.coordinator.rng().below(RETRY_DELAY_MS);
-                tokio::time::sleep(Duration::from_millis(RETRY_DELAY_MS + jitter)).await;
+                let jitter = listeners.coordinator.rng().duration_below(RETRY_DELAY);
+                tokio::time::sleep(RETRY_DELAY + jitter).await;
             }
         };
         self.replica.spawn().task(Box::pin(async move {

@@ -5,14 +5,16 @@ use crate::operations::wire::receive::{Lease, ReceiveOptions, SettleOutcome};
 use crate::quorum::coordinator::StreamRef;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::backoff::Backoff;
 use tertulia_base::ids::{RequesterId, SubscriptionId};
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::op::{Request, Response, SettleAction, SettleItem};
 
 /// Maximum number of withdrawal attempts.
 const WITHDRAW_ATTEMPTS: u32 = 8;
-/// Initial backoff, which doubles after each attempt.
-const WITHDRAW_BACKOFF: Duration = Duration::from_millis(50);
+/// The backoff between those attempts.
+const WITHDRAW_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(50), Duration::from_millis(6_400));
 
 /// Guards a receive that was forwarded to another node. If the guard is dropped before a response
 /// arrives, all grants to the request are withdrawn, even if the client has disconnected [R25].
@@ -75,7 +77,7 @@ impl Settlements {
             if tally.has_quorum() {
                 return;
             }
-            tokio::time::sleep(WITHDRAW_BACKOFF * 2_u32.pow(attempt)).await;
+            tokio::time::sleep(WITHDRAW_BACKOFF.after(attempt).next_without_jitter()).await;
         }
     }
 
@@ -97,7 +99,7 @@ impl Settlements {
             if items.is_empty() {
                 return;
             }
-            tokio::time::sleep(WITHDRAW_BACKOFF * 2_u32.pow(attempt)).await;
+            tokio::time::sleep(WITHDRAW_BACKOFF.after(attempt).next_without_jitter()).await;
         }
     }
 
