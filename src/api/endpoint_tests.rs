@@ -276,7 +276,7 @@ where
 async fn create_session(broker: &Broker, name: &str) -> String {
     use tertulia_broker::testing::{CLIENT_IP, PASSWORD, user};
     user(broker, name).await;
-    let session = broker.access.log_in(name, PASSWORD, 60, CLIENT_IP).await.unwrap();
+    let session = broker.credentials.log_in(name, PASSWORD, 60, CLIENT_IP).await.unwrap();
     format!("Bearer {}", session.token.as_str())
 }
 

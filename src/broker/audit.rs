@@ -136,8 +136,8 @@ impl AuditTrail {
 
     /// Sets the kind and name of the request's object, unless it is already set. The default is the
     /// object of the last change.
-    pub fn set_object(&self, object: (&str, &str)) {
-        self.state().object.get_or_insert_with(|| format_object(object));
+    pub fn set_object(&self, kind: &str, name: &str) {
+        self.state().object.get_or_insert_with(|| format_object(kind, name));
     }
 
     /// Adds a name that the request specifies in addition to its object.
@@ -185,7 +185,8 @@ impl AuditTrail {
             let mut record = self.record(&self.state(), AuditOutcome::Denied);
             record.operation = operation.to_owned();
             record.reason = reason.to_owned();
-            record.object = object.map_or_else(|| NONE.to_owned(), format_object);
+            record.object =
+                object.map_or_else(|| NONE.to_owned(), |(kind, name)| format_object(kind, name));
             record.detail = std::mem::take(&mut self.state().failure_detail);
             record.log(AuditClass::Repeatable);
         }
@@ -198,8 +199,9 @@ impl AuditTrail {
 
     /// Notes a change. It replaces an earlier one with the same event and object, so a
     /// compare-and-swap rule can call this on every attempt.
-    pub(crate) fn add_change(&self, event: &'static str, object: (&str, &str), detail: &str) {
-        let entry = ChangeEntry { event, object: format_object(object), detail: detail.to_owned() };
+    pub(crate) fn add_change(&self, event: &'static str, kind: &str, name: &str, detail: &str) {
+        let entry =
+            ChangeEntry { event, object: format_object(kind, name), detail: detail.to_owned() };
         let mut state = self.state();
         if state.guards > 0 {
             state.changes.retain(|it| (it.event, &it.object) != (event, &entry.object));
@@ -320,8 +322,8 @@ impl Caller {
 
     /// Adds a change to the record of this caller's request. Call it before a write where possible,
     /// so that the record has the detail even if the outcome is unknown.
-    pub(crate) fn audit(&self, event: &'static str, object: (&'static str, &str), detail: &str) {
-        self.audit_trail().add_change(event, object, detail);
+    pub(crate) fn audit(&self, event: &'static str, kind: &'static str, name: &str, detail: &str) {
+        self.audit_trail().add_change(event, kind, name, detail);
     }
 
     /// Notes what this caller's request asks for, which is logged unless the request succeeds. Call
@@ -332,15 +334,15 @@ impl Caller {
         }
     }
 
-    /// Notes that only the administrator role lets this caller read the messages of `object`.
-    pub(crate) fn audit_admin_read(&self, object: (&'static str, &str)) {
+    /// Notes that only the administrator role lets this caller read the messages of an object.
+    pub(crate) fn audit_admin_read(&self, kind: &'static str, name: &str) {
         let trail = self.audit_trail();
         let mut state = trail.state();
         state.is_admin_read = true;
         if state.guards == 0 {
             let record = trail.record(&state, AuditOutcome::Ok);
             drop(state);
-            let object = format_object(object);
+            let object = format_object(kind, name);
             let detail = ADMIN_READ.to_owned();
             AuditRecord { object, detail, ..record }.log(AuditClass::AdminRead);
         }
@@ -350,13 +352,14 @@ impl Caller {
 /// Records an action that this node took by itself.
 pub fn log_node_action(
     operation: &'static str,
-    object: (&str, &str),
+    kind: &str,
+    name: &str,
     outcome: AuditOutcome,
     detail: &str,
 ) {
     let record = AuditRecord {
         operation: operation.to_owned(),
-        object: format_object(object),
+        object: format_object(kind, name),
         outcome: outcome.as_str().to_owned(),
         reason: String::new(),
         user: NODE_USER.to_owned(),
@@ -387,7 +390,7 @@ pub(crate) fn format_settings(change: &impl Change) -> String {
     given.collect::<Vec<_>>().join(" ")
 }
 
-fn format_object((kind, name): (&str, &str)) -> String {
+fn format_object(kind: &str, name: &str) -> String {
     format!("{kind}/{}", safe_name(name))
 }
 

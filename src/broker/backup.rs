@@ -14,9 +14,12 @@ pub use tertulia_protocol::backup::{Content, Definitions, Message};
 pub use transfer::{MessagePage, PAGE_MESSAGES_MAX};
 
 use crate::access::Access;
+use crate::access::users::Users;
 use crate::cursors::Paginator;
-use crate::messages::Messaging;
+use crate::messages::replica_errors::ErrorTranslator;
 use crate::objects::Objects;
+use crate::objects::lifecycle::SubscriptionLifecycle;
+use crate::objects::lookup::Lookup;
 use crate::records::Records;
 use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, Outcome};
 use std::sync::Arc;
@@ -27,14 +30,19 @@ use tertulia_base::limits::PROPOSAL_TIMEOUT;
 use tertulia_base::memory::Memory;
 use tertulia_metadata::{Catalog, Registers};
 use tertulia_protocol::record::{DeletionState, Record, RecordState, Value};
+use tertulia_replication::operations::admin::backup::MessageBackup;
 use tertulia_security::{DataKey, Keys};
 
 /// Exports and imports on behalf of administrators.
 pub struct Backups {
     records: Arc<Records>,
     access: Arc<Access>,
+    users: Arc<Users>,
+    lookup: Arc<Lookup>,
+    lifecycle: Arc<SubscriptionLifecycle>,
     objects: Arc<Objects>,
-    messages: Arc<Messaging>,
+    errors: ErrorTranslator,
+    message_backup: Arc<MessageBackup>,
     catalog: Arc<Catalog>,
     registers: Arc<Registers>,
     keys: Arc<Keys>,
@@ -47,13 +55,21 @@ impl Backups {
     pub(super) fn new(
         deps: &BrokerDeps,
         records: &Arc<Records>,
-        (access, objects, messages): (&Arc<Access>, &Arc<Objects>, &Arc<Messaging>),
+        access: &Arc<Access>,
+        users: &Arc<Users>,
+        lookup: &Arc<Lookup>,
+        lifecycle: &Arc<SubscriptionLifecycle>,
+        objects: &Arc<Objects>,
     ) -> Self {
         Self {
             records: records.clone(),
             access: access.clone(),
+            users: users.clone(),
+            lookup: lookup.clone(),
+            lifecycle: lifecycle.clone(),
             objects: objects.clone(),
-            messages: messages.clone(),
+            errors: ErrorTranslator::new(records),
+            message_backup: deps.replication.operations.backup.clone(),
             catalog: deps.registers.catalog().clone(),
             registers: deps.registers.clone(),
             keys: deps.keys.clone(),

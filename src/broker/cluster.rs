@@ -13,8 +13,8 @@ pub(super) mod rollback;
 pub mod rotation;
 pub mod upgrade;
 
-use super::access::Access;
-use super::{BrokerDeps, BrokerResult, Caller, Page};
+use crate::access::Access;
+use crate::{BrokerDeps, BrokerResult, Caller, Page};
 use health_issues::{confirmed_issues, describe_issues, describe_links};
 use rotation::Rotation;
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,8 +30,8 @@ pub use tertulia_net::health::HealthIssue;
 use tertulia_net::membership::{Health, Member, Members, SecretReport};
 use tertulia_protocol::layout::members::InitialLayout;
 use tertulia_protocol::layout::versions::Layout;
-use tertulia_replication::operations::Operations;
-use tertulia_replication::operations::admin::replica_status::NodeLag;
+use tertulia_replication::operations::admin::node_reports::NodeReporter;
+use tertulia_replication::operations::admin::replica_status::{NodeLag, ReplicaStatus};
 use tertulia_replication::quorum::coordinator::Coordinator;
 use tertulia_replication::repair::Repairer;
 use tertulia_security::Keys;
@@ -138,7 +138,8 @@ pub struct ClusterControl {
     catalog: Arc<Catalog>,
     registers: Arc<Registers>,
     coordinator: Arc<Coordinator>,
-    operations: Arc<Operations>,
+    replica_status: Arc<ReplicaStatus>,
+    reporter: Arc<NodeReporter>,
     repairer: Arc<Repairer>,
     keys: Arc<Keys>,
     clock: Arc<dyn Clock>,
@@ -154,7 +155,8 @@ impl ClusterControl {
             catalog: deps.registers.catalog().clone(),
             registers: deps.registers.clone(),
             coordinator: deps.replication.coordinator.clone(),
-            operations: deps.replication.operations.clone(),
+            replica_status: deps.replication.operations.replica_status.clone(),
+            reporter: deps.replication.operations.reporter.clone(),
             repairer: deps.replication.repairer.clone(),
             keys: deps.keys.clone(),
             clock: deps.clock.clone(),
@@ -238,7 +240,7 @@ impl ClusterControl {
     #[boxed]
     pub async fn state(&self) -> ClusterState {
         let deps = &self.cluster;
-        let replica_counts = self.operations.replica_status.streams_by_member().await;
+        let replica_counts = self.replica_status.streams_by_member().await;
         let mut gossip = deps.members.borrow().clone();
         // After a recovery, nodes of both the original and the recovered cluster may run at the
         // same addresses. Clients must not be directed to the other cluster.
@@ -320,7 +322,7 @@ impl ClusterControl {
         };
         let if_local = |text: &str| if is_local { text.to_owned() } else { String::new() };
         let replica_count = replica_counts.get(&node).copied().unwrap_or(0);
-        let lag = self.operations.replica_status.lag_of(node);
+        let lag = self.replica_status.lag_of(node);
         NodeState {
             node,
             address: gossiped.map_or_else(|| if_local(&deps.address), |member| member.http.clone()),

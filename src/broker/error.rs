@@ -305,3 +305,14 @@ impl FieldViolation {
         Self { field: field.to_owned(), message: message.into(), code }
     }
 }
+
+/// Maps the error of a deletion that is recorded but incomplete. The outcome is reported as
+/// unknown, never as "not stored", because any node that reads the record completes the deletion.
+pub(crate) fn to_unknown_outcome(error: BrokerError) -> BrokerError {
+    match error {
+        BrokerError::NotEnoughReplicas { .. } | BrokerError::Overloaded { .. } => {
+            BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown }
+        }
+        other => other,
+    }
+}

@@ -1,7 +1,7 @@
 //! Tests that moving messages to another queue requires permission to read them.
 #![allow(clippy::unwrap_used)]
 
-use crate::messages::redrive::Selection;
+use crate::messages::moves::Selection;
 use crate::messages::send::Due;
 use crate::testing::{broker, queue_record, user};
 use crate::{
@@ -30,12 +30,12 @@ fn messages() -> Vec<OutgoingMessage> {
 
 async fn receive(broker: &Broker, caller: &Caller, source: Source<'_>) -> Vec<ReceivedMessage> {
     let request = ReceiveRequest { max_messages: 1, ..ReceiveRequest::default() };
-    broker.messages.receive(caller, source, request, || ()).await.unwrap()
+    broker.receiver.receive(caller, source, request, || ()).await.unwrap()
 }
 
 async fn dead_letter_one(broker: &Broker, caller: &Caller, source: Source<'_>) {
     let receipt = receive(broker, caller, source).await.remove(0).receipt.unwrap();
-    broker.messages.settle(caller, source, vec![Settlement::new(receipt, POISON)]).await.unwrap();
+    broker.settler.settle(caller, source, vec![Settlement::new(receipt, POISON)]).await.unwrap();
 }
 
 /// Ana owns `payroll`, which holds a message, and `shared`. Eva may manage the first and use the
@@ -46,9 +46,9 @@ async fn setup(payroll: QueueChange) -> (Arc<Broker>, Caller, Caller) {
     let eva = user(&broker, "eva").await;
     broker.objects.put_queue(&ana, "shared", unchanged()).await.unwrap();
     broker.objects.put_queue(&ana, "payroll", payroll).await.unwrap();
-    broker.objects.put_grant(&ana, "shared", "eva", vec![Permission::Send, Receive]).await.unwrap();
-    broker.objects.put_grant(&ana, "payroll", "eva", vec![Manage]).await.unwrap();
-    broker.messages.send(&ana, "payroll", messages(), Durability::Quorum, None).await.unwrap();
+    broker.grants.put_grant(&ana, "shared", "eva", vec![Permission::Send, Receive]).await.unwrap();
+    broker.grants.put_grant(&ana, "payroll", "eva", vec![Manage]).await.unwrap();
+    broker.producer.send(&ana, "payroll", messages(), Durability::Quorum, None).await.unwrap();
     (broker, ana, eva)
 }
 
@@ -88,7 +88,7 @@ async fn forcing_a_message_into_the_dead_letter_queue_requires_receive() {
     let release = async |outcome: ReleaseOutcome| {
         let action = Action::Release { outcome, delay_seconds: None };
         let release = Settlement::new(String::new(), action);
-        broker.messages.force_release(&eva, PAYROLL, &id, release).await.err()
+        broker.message_admin.force_release(&eva, PAYROLL, &id, release).await.err()
     };
     assert_eq!(release(ReleaseOutcome::Poison).await, NEEDS_RECEIVE);
     assert_eq!(release(ReleaseOutcome::Requeue).await, None);
@@ -102,12 +102,12 @@ async fn delaying_a_message_until_it_expires_requires_receive() {
     let action = Action::Release { outcome: ReleaseOutcome::Requeue, delay_seconds: Some(3_600) };
     let release = async |caller: &Caller| {
         let release = Settlement::new(String::new(), action);
-        broker.messages.force_release(caller, PAYROLL, &id, release).await.err()
+        broker.message_admin.force_release(caller, PAYROLL, &id, release).await.err()
     };
     assert_eq!(release(&eva).await, NEEDS_RECEIVE);
     assert_eq!(release(&ana).await, None);
     let reschedule = async |seconds: i32| {
-        broker.messages.reschedule(&eva, "payroll", &id, Due::After(seconds)).await.err()
+        broker.message_admin.reschedule(&eva, "payroll", &id, Due::After(seconds)).await.err()
     };
     assert_eq!(reschedule(7_200).await, NEEDS_RECEIVE);
     assert_eq!(reschedule(0).await, None);
@@ -117,43 +117,42 @@ async fn delaying_a_message_until_it_expires_requires_receive() {
 async fn redrive_out_of_a_dead_letter_queue_requires_receive() {
     let (broker, ana, eva) = setup(dead_letter_to("shared")).await;
     dead_letter_one(&broker, &ana, PAYROLL).await;
-    broker.messages.maintain_stream(queue_record(&broker, "payroll").generation).await.unwrap();
-    broker
-        .objects
-        .put_grant(&ana, "payroll", "eva", vec![Permission::Send, Receive])
-        .await
-        .unwrap();
-    broker.objects.put_grant(&ana, "shared", "eva", vec![Manage]).await.unwrap();
-    let redrive = || broker.messages.redrive(&eva, Source::Queue("shared"), Selection::Oldest(1));
+    broker.maintainer.maintain_stream(queue_record(&broker, "payroll").generation).await.unwrap();
+    broker.grants.put_grant(&ana, "payroll", "eva", vec![Permission::Send, Receive]).await.unwrap();
+    broker.grants.put_grant(&ana, "shared", "eva", vec![Manage]).await.unwrap();
+    let redrive = || broker.moves.redrive(&eva, Source::Queue("shared"), Selection::Oldest(1));
     assert_eq!(redrive().await.err(), NEEDS_RECEIVE);
-    broker.objects.put_grant(&ana, "shared", "eva", vec![Manage, Receive]).await.unwrap();
+    broker.grants.put_grant(&ana, "shared", "eva", vec![Manage, Receive]).await.unwrap();
     assert_eq!(redrive().await.unwrap().moved, 1);
 }
 
 #[tokio::test]
 async fn dead_letters_of_a_suspended_subscription_stay_in_place() {
     let (broker, ana, eva) = setup(unchanged()).await;
-    let objects = &broker.objects;
     let source = Source::Subscription { topic: "news", name: "s" };
-    let (_, topic) = objects.put_topic(&ana, "news", TopicChange::default()).await.unwrap();
-    objects.put_topic_grant(&ana, "news", "eva", vec![Subscribe]).await.unwrap();
-    objects.put_queue(&eva, "own", unchanged()).await.unwrap();
-    objects.put_subscription(&eva, "news", "s", &SubscriptionChange::default()).await.unwrap();
+    let (_, topic) = broker.objects.put_topic(&ana, "news", TopicChange::default()).await.unwrap();
+    broker.grants.put_topic_grant(&ana, "news", "eva", vec![Subscribe]).await.unwrap();
+    broker.objects.put_queue(&eva, "own", unchanged()).await.unwrap();
     broker
-        .messages
+        .subscriptions
+        .put_subscription(&eva, "news", "s", &SubscriptionChange::default())
+        .await
+        .unwrap();
+    broker
+        .producer
         .publish(&ana, "news", messages(), Durability::Quorum, false, None)
         .await
         .unwrap();
     dead_letter_one(&broker, &eva, source).await;
-    objects.delete_topic_grant(&ana, "news", "eva").await.unwrap();
+    broker.grants.delete_topic_grant(&ana, "news", "eva").await.unwrap();
     let delivery = DeliveryChange { dead_letter_queue: Some("own".into()), ..Default::default() };
     let change = SubscriptionChange { delivery, ..SubscriptionChange::default() };
-    objects.update_subscription(&eva, "news", "s", &change, None).await.unwrap();
+    broker.subscriptions.update_subscription(&eva, "news", "s", &change, None).await.unwrap();
     let count_moved = async || {
-        broker.messages.maintain_stream(topic.record.generation).await.unwrap();
+        broker.maintainer.maintain_stream(topic.record.generation).await.unwrap();
         receive(&broker, &eva, Source::Queue("own")).await.len()
     };
     assert_eq!(count_moved().await, 0);
-    objects.put_topic_grant(&ana, "news", "eva", vec![Subscribe]).await.unwrap();
+    broker.grants.put_topic_grant(&ana, "news", "eva", vec![Subscribe]).await.unwrap();
     assert_eq!(count_moved().await, 1);
 }

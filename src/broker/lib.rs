@@ -3,8 +3,8 @@
 //!
 //! This crate must not know about HTTP, JSON, disks or sockets, or how a record becomes durable.
 //!
-//! The API crate authenticates a request as a [`Caller`] and calls a method of the [`Broker`]. The
-//! method checks permissions and settings against the local catalog. It then changes metadata by
+//! The API crate authenticates a request as a [`Caller`] and calls a component of the [`Broker`].
+//! That checks permissions and settings against the local catalog. It then changes metadata by
 //! compare-and-swap, or passes messages to the replication crate. It adds what it changed to the
 //! request's [`audit`] record.
 #![forbid(unsafe_code)]
@@ -20,35 +20,40 @@ pub mod cursors;
 pub mod error;
 #[cfg(test)]
 mod indirect_read_tests;
+pub mod links;
 #[cfg(test)]
 mod loading_tests;
 #[cfg(test)]
 mod lookup_tests;
 pub mod messages;
+pub mod move_tasks;
 pub mod object;
 pub mod objects;
 #[cfg(test)]
 mod publish_tests;
 mod records;
 pub mod resource_names;
+pub mod schedules;
 #[cfg(test)]
 mod settings_tests;
 pub mod stats;
+mod takeover;
 #[cfg(any(test, feature = "checks"))]
 pub mod testing;
+pub mod usage;
+pub mod webhooks;
 
+pub use access::authenticator::signatures::Signature;
+pub use access::credentials::sessions::{NewSession, SessionOptions};
 pub use access::quotas::{Quota, QuotaChange};
-pub use access::sessions::{NewSession, SessionOptions};
-pub use access::signatures::Signature;
 pub use access::users::UserPatch;
 pub use error::{BrokerError, FieldViolation, Outcome};
-pub use messages::consumers::{CloseMode, Consumer, FlowControl, SourceName, StopReason};
-pub use messages::publish::PublishResult;
+pub use messages::consumers::{CloseMode, Consumer, FlowControl, StopReason};
 pub use messages::receive::{ReceiveRequest, ReceivedMessage};
+pub use messages::send::publish::PublishResult;
 pub use messages::send::{Due, Durability, OutgoingMessage, SendResult, SendStatus};
 pub use messages::settle::{Action, ExtendedLease, SettleStatus, Settlement};
-pub use messages::sources::{Address, Source};
-pub use messages::usage::Usage;
+pub use messages::sources::{Address, Source, SourceName};
 pub use objects::deletions::{DeletionOutcome, MessagePolicy};
 pub use objects::grants::ListedGrant;
 pub use objects::ownership::OwnershipPolicy;
@@ -63,17 +68,40 @@ pub use tertulia_protocol::op::ReleaseOutcome;
 pub use tertulia_protocol::settings::{DeliveryChange, Difference, QueueChange, TopicChange};
 pub use tertulia_replication::operations::admin::link_status::BlockedLink;
 pub use tertulia_security::{redact_tokens, sha256};
+pub use usage::Usage;
 
 use access::Access;
+use access::authenticator::Authenticator;
+use access::credentials::Credentials;
 use access::oidc::{TokenClaims, TokenVerifier};
+use access::users::Users;
 use audit::AuditTrail;
 use backup::Backups;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use cluster::{ClusterControl, ClusterDeps};
-use messages::Messaging;
+use links::Links;
+use messages::admin::MessageAdmin;
+use messages::browse::Browsing;
+use messages::consumers::Consumers;
+use messages::expiry::Maintainer;
+use messages::moves::Moves;
+use messages::receive::Receiver;
+use messages::send::Producer;
+use messages::settle::Settler;
+use messages::sources::Sources;
+use messages::stats::MessageStats;
+use move_tasks::MoveTasks;
 use objects::Objects;
+use objects::deletions::Deletions;
+use objects::grants::Grants;
+use objects::idle::IdleExpiry;
+use objects::lifecycle::SubscriptionLifecycle;
+use objects::lookup::Lookup;
+use objects::ownership::Ownership;
+use objects::subscriptions::Subscriptions;
 use records::Records;
+use schedules::Schedules;
 use sha2::{Digest as _, Sha256};
 use stats::StatsCollector;
 use std::collections::BTreeSet;
@@ -89,6 +117,8 @@ use tertulia_protocol::record::{NameLimits, Permission, Record, RecordKey};
 use tertulia_replication::Replication;
 use tertulia_security::{Keys, Passwords, ReceiptCipher};
 use tokio_util::sync::CancellationToken;
+use usage::UsageTracker;
+use webhooks::Webhooks;
 
 /// The result of a broker operation.
 pub type BrokerResult<T> = Result<T, BrokerError>;
@@ -115,6 +145,7 @@ pub struct BrokerSettings {
 }
 
 /// The dependencies of a [`Broker`].
+#[derive(Clone)]
 pub struct BrokerDeps {
     /// The registers, including the catalog of decided records.
     pub registers: Arc<Registers>,
@@ -125,7 +156,7 @@ pub struct BrokerDeps {
     /// Verifies OIDC tokens. `None` if OIDC is not configured.
     pub token_verifier: Option<Arc<dyn TokenVerifier>>,
     /// Calls webhook endpoints. `None` if webhooks are disabled.
-    pub webhook_client: Option<Arc<dyn messages::webhooks::WebhookClient>>,
+    pub webhook_client: Option<Arc<dyn webhooks::WebhookClient>>,
     pub clock: Arc<dyn Clock>,
     pub rng: Arc<dyn Rng>,
     pub replication: Replication,
@@ -146,20 +177,42 @@ pub struct Broker {
     /// Lets tests set up records that no request could produce.
     #[cfg(any(test, feature = "checks"))]
     records: Arc<Records>,
-    /// Users, credentials and permissions.
     pub access: Arc<Access>,
-    /// Queues, topics and subscriptions.
+    pub authenticator: Arc<Authenticator>,
+    pub users: Arc<Users>,
+    pub credentials: Arc<Credentials>,
+    pub lookup: Arc<Lookup>,
+    #[cfg(test)]
+    lifecycle: Arc<SubscriptionLifecycle>,
+    pub deletions: Arc<Deletions>,
+    pub idle: Arc<IdleExpiry>,
     pub objects: Arc<Objects>,
-    /// Sending, receiving and settling.
-    pub messages: Arc<Messaging>,
-    /// Exports and imports of definitions and messages.
+    pub subscriptions: Arc<Subscriptions>,
+    pub grants: Arc<Grants>,
+    pub ownership: Arc<Ownership>,
+    pub usage: Arc<UsageTracker>,
+    pub links: Arc<Links>,
+    pub sources: Arc<Sources>,
+    pub producer: Arc<Producer>,
+    pub receiver: Arc<Receiver>,
+    pub consumers: Arc<Consumers>,
+    pub settler: Arc<Settler>,
+    pub browsing: Arc<Browsing>,
+    pub moves: Arc<Moves>,
+    pub message_admin: Arc<MessageAdmin>,
+    pub message_stats: Arc<MessageStats>,
+    maintainer: Arc<Maintainer>,
+    pub move_tasks: Arc<MoveTasks>,
+    pub schedules: Arc<Schedules>,
+    pub webhooks: Arc<Webhooks>,
     pub backups: Backups,
-    /// Members and the layout.
     pub cluster: Arc<ClusterControl>,
-    /// Queue and topic stats, both current and over the last hour.
     pub stats: Arc<StatsCollector>,
     /// The budget for memory allocated on behalf of clients.
     pub memory: Memory,
+    /// Lets tests inspect the layers below the broker.
+    #[cfg(test)]
+    deps: BrokerDeps,
 }
 
 impl Broker {
@@ -167,23 +220,103 @@ impl Broker {
     pub fn new(deps: &BrokerDeps) -> Self {
         let records = Arc::new(Records::new(deps));
         let access = Arc::new(Access::new(deps, &records));
-        let objects = Arc::new(Objects::new(deps, &records, &access));
-        let memory = deps.memory.clone();
-        let messages = Arc::new(Messaging::new(deps, &records, &access, &objects, &memory));
-        let backups = Backups::new(deps, &records, (&access, &objects, &messages));
+        let authenticator = Arc::new(Authenticator::new(deps, &records, &access));
+        let users = Arc::new(Users::new(deps, &records, &access, &authenticator));
+        let credentials =
+            Arc::new(Credentials::new(deps, &records, &access, &authenticator, &users));
+        let lookup = Arc::new(Lookup::new(deps, &records, &access));
+        let lifecycle = Arc::new(SubscriptionLifecycle::new(deps, &records, &lookup));
+        let deletions = Arc::new(Deletions::new(deps, &records, &access, &lookup, &lifecycle));
+        let idle = Arc::new(IdleExpiry::new(deps, &records, &lookup, &deletions));
+        let objects =
+            Arc::new(Objects::new(deps, &records, &access, &lookup, &lifecycle, &deletions, &idle));
+        let subscriptions = Arc::new(Subscriptions::new(
+            deps, &records, &access, &lookup, &lifecycle, &idle, &objects,
+        ));
+        let grants = Arc::new(Grants::new(deps, &records, &access, &lookup));
+        let ownership =
+            Arc::new(Ownership::new(deps, &records, &access, &users, &lifecycle, &deletions));
+        let usage = Arc::new(UsageTracker::new(deps, &access));
+        let links = Arc::new(Links::new(deps, &access, &lookup, &usage));
+        let sources = Arc::new(Sources::new(deps, &records, &access, &lookup, &lifecycle, &idle));
+        let producer = Arc::new(Producer::new(deps, &records, &access, &lookup, &usage, &links));
+        let receiver =
+            Arc::new(Receiver::new(deps, &records, &access, &deletions, &idle, &sources));
+        let consumers =
+            Arc::new(Consumers::new(deps, &lookup, &deletions, &idle, &sources, &receiver));
+        let settler = Arc::new(Settler::new(
+            deps, &records, &access, &deletions, &sources, &receiver, &consumers,
+        ));
+        let browsing = Arc::new(Browsing::new(deps, &records, &sources));
+        let moves = Arc::new(Moves::new(deps, &records, &deletions, &sources));
+        let message_admin =
+            Arc::new(MessageAdmin::new(deps, &records, &deletions, &objects, &sources, &settler));
+        let message_stats = Arc::new(MessageStats::new(deps, &records, &access, &lookup, &links));
+        let maintainer = Arc::new(Maintainer::new(deps, &lookup, &links));
+        let move_tasks =
+            Arc::new(MoveTasks::new(deps, &records, &access, &lookup, &sources, &moves));
+        let schedules =
+            Arc::new(Schedules::new(deps, &records, &access, &lookup, &usage, &links, &producer));
+        let webhooks = Arc::new(Webhooks::new(
+            deps, &records, &access, &lookup, &sources, &consumers, &settler,
+        ));
+        let backups = Backups::new(deps, &records, &access, &users, &lookup, &lifecycle, &objects);
         let cluster = Arc::new(ClusterControl::new(deps, &access));
-        let stats = Arc::new(StatsCollector::new(deps, &access, &objects, &messages, &cluster));
+        let stats = Arc::new(StatsCollector::new(
+            deps,
+            &access,
+            &lookup,
+            &objects,
+            &subscriptions,
+            &message_stats,
+            &cluster,
+        ));
         Self {
             #[cfg(any(test, feature = "checks"))]
             records,
             access,
+            authenticator,
+            users,
+            credentials,
+            lookup,
+            #[cfg(test)]
+            lifecycle,
+            deletions,
+            idle,
             objects,
-            messages,
+            subscriptions,
+            grants,
+            ownership,
+            usage,
+            links,
+            sources,
+            producer,
+            receiver,
+            consumers,
+            settler,
+            browsing,
+            moves,
+            message_admin,
+            message_stats,
+            maintainer,
+            move_tasks,
+            schedules,
+            webhooks,
             backups,
             cluster,
             stats,
-            memory,
+            memory: deps.memory.clone(),
+            #[cfg(test)]
+            deps: deps.clone(),
         }
+    }
+
+    /// Starts the tasks that expire, move, schedule and deliver messages.
+    pub fn start_message_tasks(&self) {
+        self.maintainer.clone().start_maintenance();
+        self.move_tasks.clone().start_move_tasks();
+        self.schedules.clone().start_schedules();
+        self.webhooks.clone().start_webhooks();
     }
 }
 

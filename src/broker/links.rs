@@ -4,14 +4,20 @@
 //! maintenance task forwards any that remain. The permissions of the subscription's creator are
 //! checked on every forward.
 
-use super::Messaging;
-use super::blocked_links::{BlockCause, Blockage, Blockages, LinkKey};
-use crate::object::Object;
+pub(crate) mod blocked;
+
+use crate::BrokerDeps;
+use crate::access::Access;
+use crate::object::{Object, key_name, record_name};
+use crate::objects::lookup::Lookup;
+use crate::usage::UsageTracker;
+use blocked::{BlockCause, Blockage, Blockages, BlockedLinks, LinkKey};
 use futures_util::future::{FutureExt as _, join_all};
 use sha2::{Digest as _, Sha256};
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::boxed;
+use tertulia_base::env::{Clock, Rng};
 use tertulia_base::ids::{Generation, LinkId, SubscriptionId};
 use tertulia_base::limits::{OVERDRAFT_BYTES_MAX, RECEIVE_BYTES_MAX};
 use tertulia_base::names::QueueName;
@@ -23,11 +29,14 @@ use tertulia_protocol::record::{
 };
 use tertulia_protocol::stream::MessageId;
 use tertulia_replication::maintenance::link_backlog::LinkBacklog;
-use tertulia_replication::maintenance::links::{Link, Provenance};
-use tertulia_replication::operations::admin::link_status::BlockedLink;
+use tertulia_replication::maintenance::links::{Link, LinkMover, Provenance};
+use tertulia_replication::operations::admin::browse::Browser;
+use tertulia_replication::operations::admin::link_status::{BlockedLink, LinkStatus};
+use tertulia_replication::operations::admin::stats::MessageCounter;
 use tertulia_replication::operations::send::StoreOutcome;
-use tertulia_replication::quorum::coordinator::StreamRef;
+use tertulia_replication::quorum::coordinator::{Coordinator, StreamRef};
 use tertulia_replication::replica::settings;
+use tokio_util::sync::CancellationToken;
 
 /// The maximum number of consecutive batches without progress. When it is reached, the remaining
 /// messages wait for a later run.
@@ -84,21 +93,68 @@ struct TargetLimits {
     message_bytes: u64,
 }
 
-impl Messaging {
+/// Forwards messages from subscriptions into queues, and dead letters to dead-letter queues.
+pub struct Links {
+    access: Arc<Access>,
+    lookup: Arc<Lookup>,
+    usage: Arc<UsageTracker>,
+    catalog: Arc<Catalog>,
+    coordinator: Arc<Coordinator>,
+    browser: Arc<Browser>,
+    counter: Arc<MessageCounter>,
+    link_status: Arc<LinkStatus>,
+    link_mover: Arc<LinkMover>,
+    clock: Arc<dyn Clock>,
+    rng: Arc<dyn Rng>,
+    stopping: CancellationToken,
+    blocked_links: Arc<BlockedLinks>,
+}
+
+impl Links {
+    pub(crate) fn new(
+        deps: &BrokerDeps,
+        access: &Arc<Access>,
+        lookup: &Arc<Lookup>,
+        usage: &Arc<UsageTracker>,
+    ) -> Self {
+        let blocked_links = Arc::new(BlockedLinks::default());
+        let probe = blocked_links.clone();
+        deps.replication
+            .operations
+            .link_status
+            .set_link_probe(Box::new(move |stream| probe.report(stream)));
+        Self {
+            access: access.clone(),
+            lookup: lookup.clone(),
+            usage: usage.clone(),
+            catalog: deps.registers.catalog().clone(),
+            coordinator: deps.replication.coordinator.clone(),
+            browser: deps.replication.operations.browser.clone(),
+            counter: deps.replication.operations.counter.clone(),
+            link_status: deps.replication.operations.link_status.clone(),
+            link_mover: deps.replication.maintenance.links.clone(),
+            clock: deps.clock.clone(),
+            rng: deps.rng.clone(),
+            stopping: deps.stopping.clone(),
+            blocked_links,
+        }
+    }
+
     /// Returns the link of a subscription that delivers into a queue, or `None` if it cannot
     /// deliver now.
     fn subscription_link(
         &self,
-        topic: (&Record, &Topic),
+        topic_record: &Record,
+        topic: &Topic,
         key: &RecordKey,
         record: &Record,
     ) -> Option<Link> {
         let subscription = record.subscription()?;
         let target = subscription.deliver_to.as_ref()?;
-        let (topic_name, _) = crate::objects::key_name(key).split_once('/')?;
+        let (topic_name, _) = key_name(key).split_once('/')?;
         let is_inactive = subscription.phase != Phase::Active
             || subscription.config.paused
-            || self.objects.suspension_reason(topic_name, topic.1, subscription).is_some();
+            || self.lookup.suspension_reason(topic_name, topic, subscription).is_some();
         if is_inactive {
             return None;
         }
@@ -107,18 +163,17 @@ impl Messaging {
             .filter(|_| queue_record.state == RecordState::Live)?;
         Some(Link {
             id: LinkId(record.generation.0),
-            source: self.objects.stream_ref(topic.0, topic.1).ok()?,
+            source: self.lookup.stream_ref(topic_record, topic).ok()?,
             reader: SubscriptionId::from_generation(record.generation),
-            target: self.objects.stream_ref(&queue_record, queue).ok()?,
+            target: self.lookup.stream_ref(&queue_record, queue).ok()?,
             provenance: Provenance::Topic(topic_name.to_owned()),
         })
     }
 
     fn topic_links(&self, record: &Record, topic: &Topic) -> Vec<Link> {
         let subscriptions = self.catalog.subscriptions_of(record.generation);
-        let to_link = |(key, sub): &(RecordKey, Arc<Record>)| {
-            self.subscription_link((record, topic), key, sub)
-        };
+        let to_link =
+            |(key, sub): &(RecordKey, Arc<Record>)| self.subscription_link(record, topic, key, sub);
         subscriptions.iter().filter_map(to_link).collect()
     }
 
@@ -145,15 +200,15 @@ impl Messaging {
                 _ => {}
             }
         }
-        let Ok(positions) = self.operations.browser.positions_of(source, &ids).await else {
+        let Ok(positions) = self.browser.positions_of(source, &ids).await else {
             return;
         };
         let forwards = links.iter().map(|link| {
-            let future = self.maintenance.links.forward(link, positions.clone());
-            (link, self.move_within_quotas(link, future))
+            let future = self.link_mover.forward(link, positions.clone());
+            (link, self.usage.move_within_quotas(link, future))
         });
         let results = self.run_moves(forwards.collect()).await;
-        has_remaining |= results.iter().any(|(_, result)| result.is_err());
+        has_remaining |= results.iter().any(|(_, result)| !matches!(result, Ok(Some(_))));
         // On an ordered link, a message may be blocked by an older message in its group, so always
         // schedule a follow-up run.
         has_remaining |= links.iter().any(|link| {
@@ -209,10 +264,20 @@ impl Messaging {
     #[boxed]
     pub async fn blocked_links(&self, stream: Generation) -> Vec<BlockedLink> {
         let record = self.catalog.stream_record(stream).filter(|it| self.has_links(it));
-        match record.and_then(|it| self.objects.live_stream(&it)) {
-            Some(stream) => self.operations.link_status.blocked_links(&stream).await,
+        match record.and_then(|it| self.lookup.live_stream(&it)) {
+            Some(stream) => self.link_status.blocked_links(&stream).await,
             None => Vec::new(),
         }
+    }
+
+    /// Returns the number of links that this node reports as blocked.
+    pub(crate) fn count_blocked(&self) -> usize {
+        self.blocked_links.count()
+    }
+
+    /// Forgets the blocked links of a stream that this node no longer dispatches.
+    pub(crate) fn forget_blocked(&self, stream: Generation) {
+        self.blocked_links.clear(stream);
     }
 
     /// Returns whether a link has a backlog that waits for room in its queue.
@@ -221,7 +286,7 @@ impl Messaging {
             return blockage.cause.is_limit();
         }
         let has_limit = self.target_limits(link).total_bytes < u64::MAX
-            || self.owner_storage_quotas(&link.target).is_some();
+            || self.usage.owner_storage_quotas(&link.target).is_some();
         let oldest_due_ms = || {
             let cell = self.coordinator.replica().loaded_cell(link.source.generation)?;
             let depth = cell.decide(|state| state.depth(link.reader));
@@ -261,7 +326,7 @@ impl Messaging {
         for (link, future) in moves {
             let key = LinkKey::from(link);
             let future = future.map(move |result| (key, result));
-            match self.owner_storage_quotas(&link.target) {
+            match self.usage.owner_storage_quotas(&link.target) {
                 Some(_) => sequential_moves.push(Box::pin(future)),
                 None => concurrent_moves.push(future),
             }
@@ -290,7 +355,7 @@ impl Messaging {
         link: &Link,
         blockage: &mut Option<Blockage>,
     ) -> Result<(), BlockCause> {
-        let mut backlog = LinkBacklog::open(&self.maintenance.links, link).await?;
+        let mut backlog = LinkBacklog::open(&self.link_mover, link).await?;
         let limits = self.target_limits(link);
         let was_blocked = blockage.is_some();
         let mut result = Ok(());
@@ -302,7 +367,8 @@ impl Messaging {
             let load = if was_blocked { self.target_load(link).await } else { None };
             let room_bytes = limits.total_bytes.saturating_sub(load.map_or(0, |it| it.bytes));
             let has_disk_space = self.coordinator.has_space_for(&link.target);
-            let may_overdraw = !has_disk_space || self.owner_storage_quotas(&link.target).is_some();
+            let may_overdraw =
+                !has_disk_space || self.usage.owner_storage_quotas(&link.target).is_some();
             let bytes_max =
                 if may_overdraw { OVERDRAFT_BYTES_MAX } else { RECEIVE_BYTES_MAX as u64 };
             let positions = backlog.next_batch(bytes_max.min(room_bytes)).await?;
@@ -324,8 +390,8 @@ impl Messaging {
             }
             let forward = async || {
                 let link = link.with_new_deadline();
-                let future = self.maintenance.links.forward_leftovers(&link, positions.clone());
-                self.move_within_quotas(&link, future).await
+                let future = self.link_mover.forward_leftovers(&link, positions.clone());
+                self.usage.move_within_quotas(&link, future).await?.ok_or(BlockCause::Quota)
             };
             let mut moved = forward().await?;
             if moved > 0 {
@@ -348,7 +414,7 @@ impl Messaging {
 
     async fn target_load(&self, link: &Link) -> Option<Load> {
         let target = link.target.with_new_deadline();
-        let stats = self.operations.counter.stats(&target, SubscriptionId::QUEUE).await.ok()?.stats;
+        let stats = self.counter.stats(&target, SubscriptionId::QUEUE).await.ok()?.stats;
         Some(Load::from(&stats.depth))
     }
 
@@ -381,7 +447,7 @@ impl Messaging {
             // either.
             DeadLetterRoute::target_name(reader).is_some()
                 && record.topic().zip(reader.subscription()).is_none_or(|(topic, it)| {
-                    let name = crate::objects::key_name(key);
+                    let name = key_name(key);
                     self.access.user_has(it.owner, name, topic, Permission::Subscribe)
                 })
         });
@@ -411,8 +477,8 @@ impl Messaging {
             id: route.link,
             source: source.clone(),
             reader,
-            target: self.objects.live_stream(&route.target)?,
-            provenance: Provenance::DeadLetter(crate::objects::record_name(key)),
+            target: self.lookup.live_stream(&route.target)?,
+            provenance: Provenance::DeadLetter(record_name(key)),
         };
         let blockage = self.run_link(&link).await?;
         metrics::counter!("tertulia_dead_letters_stuck_total").increment(1);

@@ -34,7 +34,7 @@ async fn send(
     let due = if delay > 0 { Due::After(delay) } else { Due::Default };
     let message = OutgoingMessage { due, ..OutgoingMessage::from_body(Body::Text(text)) };
     let results =
-        broker.messages.send(caller, queue, vec![message], Durability::Quorum, None).await.unwrap();
+        broker.producer.send(caller, queue, vec![message], Durability::Quorum, None).await.unwrap();
     match &results[0].status {
         SendStatus::Stored { id, .. } => id.clone(),
         other => panic!("{other:?}"),
@@ -45,7 +45,7 @@ async fn receive(broker: &Broker, caller: &Caller, queue: &str, wait_seconds: i3
     let request =
         ReceiveRequest { max_messages: 100, auto_ack: true, wait_seconds, ..Default::default() };
     let messages =
-        broker.messages.receive(caller, Source::Queue(queue), request, || {}).await.unwrap();
+        broker.receiver.receive(caller, Source::Queue(queue), request, || {}).await.unwrap();
     let text = |body: Body| match body {
         Body::Text(text) => text,
         Body::Binary(_) => panic!("expected a text body"),
@@ -119,7 +119,7 @@ async fn waiting_consumer_pins_its_stream_and_is_notified() {
                 ReceiveRequest { max_messages: 1, wait_seconds: 20, ..Default::default() };
             let on_idle = || idle_tx.send(()).unwrap();
             broker
-                .messages
+                .receiver
                 .receive(&ana, Source::Queue(&queue_name(0)), request, on_idle)
                 .await
                 .unwrap()
@@ -150,7 +150,7 @@ async fn delayed_message_in_evicted_stream_is_delivered_when_due() {
         }
     }
     let record = broker.records.catalog.queue(&QueueName::parse(&queue_name(0)).unwrap()).unwrap();
-    let replica = broker.messages.coordinator.replica().clone();
+    let replica = broker.deps.replication.coordinator.replica().clone();
     assert_eq!(replica.loaded_message_count(record.generation), None, "the stream must be evicted");
     clock.advance_ms(61_000);
     replica.timers().clone().start(replica.tasks());
@@ -180,8 +180,8 @@ async fn r6_evicted_stream_is_persisted_before_reload() {
         panic!("{id}")
     };
     let record = broker.records.catalog.queue(&QueueName::parse(&queue_name(0)).unwrap()).unwrap();
-    let stream = broker.objects.live_stream(&record).unwrap();
-    let replica = broker.messages.coordinator.replica().clone();
+    let stream = broker.lookup.live_stream(&record).unwrap();
+    let replica = broker.deps.replication.coordinator.replica().clone();
     // Keep the disk busy for a while.
     let row = |n: u8| RowOp::Put {
         table: Table::Messages,

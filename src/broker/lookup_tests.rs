@@ -1,12 +1,13 @@
 //! Tests that a node with stale records queries their acceptors before it rejects a request.
 #![allow(clippy::unwrap_used)]
 use super::error::CHANGED_CONCURRENTLY;
-use super::{Address, BrokerError, Outcome};
-use crate::records::Step;
-use crate::testing::{CLIENT_IP, PASSWORD, broker_at, broker_in_cluster, user};
-use crate::{
-    Body, Broker, Durability, MessagePolicy, OutgoingMessage, OwnershipPolicy, QueueChange,
-    ReceiveRequest, Source, SubscriptionChange, TopicChange, UserPatch, etag,
+use super::messages::replica_errors::ErrorTranslator;
+use super::records::Step;
+use super::testing::{CLIENT_IP, PASSWORD, broker_at, broker_in_cluster, user};
+use super::{
+    Address, Body, Broker, BrokerError, Durability, MessagePolicy, Outcome, OutgoingMessage,
+    OwnershipPolicy, QueueChange, ReceiveRequest, Source, SubscriptionChange, TopicChange,
+    UserPatch, etag,
 };
 use futures_util::FutureExt as _;
 use std::sync::Arc;
@@ -28,18 +29,19 @@ async fn r41_queue_created_on_another_node_is_not_reported_missing() {
     let other = nodes.start(MEMBERS[1]);
     user(&broker, "ana").await;
     let name = QueueName::parse("q").unwrap();
+    let errors = ErrorTranslator::new(&broker.records);
     let sealed = op::ReplicaError::Sealed;
     let address = Address::Queue(name.clone());
-    assert_eq!(broker.messages.translate_error(&address, sealed).await, BrokerError::QueueNotFound);
+    assert_eq!(errors.translate_error(&address, sealed).await, BrokerError::QueueNotFound);
     nodes.block_sync(MEMBERS[0]);
     let (key, draft) = queue("q");
     other.change(key, 0, draft).await.unwrap();
     assert!(broker.records.catalog.queue(&name).is_none(), "the node must not have the record yet");
-    assert_eq!(broker.messages.translate_error(&address, sealed).await, CHANGED_CONCURRENTLY);
+    assert_eq!(errors.translate_error(&address, sealed).await, CHANGED_CONCURRENTLY);
     nodes.stop(MEMBERS[1]);
     let unknown = Address::Queue(QueueName::parse("p").unwrap());
     assert_eq!(
-        broker.messages.translate_error(&unknown, sealed).await,
+        errors.translate_error(&unknown, sealed).await,
         CHANGED_CONCURRENTLY,
         "without a quorum, the queue must not be reported missing"
     );
@@ -110,7 +112,7 @@ async fn r40_grant_update_preserves_grants_of_unknown_users() {
         value: Value::Queue(queue_value),
     };
     broker.records.registers.change(key.clone(), latest.version, next).await.unwrap();
-    broker.objects.put_grant(&root, "q", "*", vec![Permission::Send]).await.unwrap();
+    broker.grants.put_grant(&root, "q", "*", vec![Permission::Send]).await.unwrap();
     let grants = broker.records.catalog.get(&key).unwrap().queue().unwrap().grants.clone();
     assert!(grants.len() == 2 && grants.contains_key(&unknown_user), "{grants:?}");
 }
@@ -132,7 +134,7 @@ async fn f21_user_deletion_fails_if_ownership_cannot_be_verified() {
     let Value::Queue(mut queue_value) = draft.value.clone() else { unreachable!() };
     queue_value.owner = eva.user;
     other.change(key, 0, Draft { value: Value::Queue(queue_value), ..draft }).await.unwrap();
-    let result = broker.objects.delete_user(&root, "eva", OwnershipPolicy::Fail, None).await;
+    let result = broker.ownership.delete_user(&root, "eva", OwnershipPolicy::Fail, None).await;
     assert_eq!(result, Err(BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored }));
     other.confirm(&eva_key).await.unwrap();
     assert!(other.catalog().live(&eva_key).is_some());
@@ -150,7 +152,7 @@ async fn r41_acceptors_not_replicas_decide_that_topic_is_deleted() {
     broker.records.confirm(&key).await.unwrap();
     let map_error = async || {
         let sealed: Result<(), _> = Err(op::ReplicaError::Sealed);
-        broker.objects.map_topic_error(created.generation, sealed).await
+        broker.lookup.map_topic_error(created.generation, sealed).await
     };
     assert_eq!(map_error().await, Err(CHANGED_CONCURRENTLY));
     nodes.block_sync(MEMBERS[0]);
@@ -180,11 +182,11 @@ async fn requests_rejected_by_stale_node() -> Vec<&'static str> {
     for name in ["login", "grantee", "seen"] {
         user(&peer, name).await;
     }
-    let token = peer.access.log_in("eva", PASSWORD, 600, CLIENT_IP).await.unwrap().token;
-    peer.objects.put_grant(&root, "old", "eva", vec![Permission::Send]).await.unwrap();
+    let token = peer.credentials.log_in("eva", PASSWORD, 600, CLIENT_IP).await.unwrap().token;
+    peer.grants.put_grant(&root, "old", "eva", vec![Permission::Send]).await.unwrap();
     let version = etag(&peer.objects.get_queue(&eva, "update").await.unwrap().record);
     let promotion = UserPatch { admin: Some(true), ..UserPatch::default() };
-    peer.access.update_user(&root, "eva", promotion, None).await.unwrap();
+    peer.users.update_user(&root, "eva", promotion, None).await.unwrap();
 
     let batch = || vec![OutgoingMessage::from_body(Body::Text("a".into()))];
     let quorum = Durability::Quorum;
@@ -195,14 +197,14 @@ async fn requests_rejected_by_stale_node() -> Vec<&'static str> {
     let node: &Broker = &node;
     let eva = &eva;
     let results: [_; REQUESTS] = [
-        ("token", node.access.authenticate_bearer(token.as_str(), CLIENT_IP).await.is_ok()),
-        ("login", node.access.log_in("login", PASSWORD, 600, CLIENT_IP).await.is_ok()),
+        ("token", node.authenticator.authenticate_bearer(token.as_str(), CLIENT_IP).await.is_ok()),
+        ("login", node.credentials.log_in("login", PASSWORD, 600, CLIENT_IP).await.is_ok()),
         ("get", node.objects.get_queue(eva, "get").await.is_ok()),
         ("permission", node.objects.get_queue(eva, "old").await.is_ok()),
-        ("send", node.messages.send(eva, "send", batch(), quorum, None).boxed().await.is_ok()),
+        ("send", node.producer.send(eva, "send", batch(), quorum, None).boxed().await.is_ok()),
         (
             "receive",
-            node.messages
+            node.receiver
                 .receive(eva, Source::Queue("receive"), request, || {})
                 .boxed()
                 .await
@@ -210,12 +212,12 @@ async fn requests_rejected_by_stale_node() -> Vec<&'static str> {
         ),
         (
             "browse",
-            node.messages.browse(eva, Source::Queue("browse"), None, None, 1).boxed().await.is_ok(),
+            node.browsing.browse(eva, Source::Queue("browse"), None, None, 1).boxed().await.is_ok(),
         ),
         ("update", node.objects.update_queue(eva, "update", pause, Some(&version)).await.is_ok()),
         (
             "delete",
-            node.objects
+            node.deletions
                 .delete_queue(eva, "delete", MessagePolicy::Discard, None)
                 .boxed()
                 .await
@@ -224,7 +226,7 @@ async fn requests_rejected_by_stale_node() -> Vec<&'static str> {
         ("dead letters", node.objects.put_queue(eva, "new", with_dlq).boxed().await.is_ok()),
         (
             "publish",
-            node.messages
+            node.producer
                 .publish(eva, "publish", batch(), quorum, false, None)
                 .boxed()
                 .await
@@ -232,14 +234,14 @@ async fn requests_rejected_by_stale_node() -> Vec<&'static str> {
         ),
         (
             "subscribe",
-            node.objects.put_subscription(eva, "subscribe", "s", &link).boxed().await.is_ok(),
+            node.subscriptions.put_subscription(eva, "subscribe", "s", &link).boxed().await.is_ok(),
         ),
         (
             "grantee",
-            node.objects.put_grant(&root, "old", "grantee", vec![Permission::Send]).await.is_ok(),
+            node.grants.put_grant(&root, "old", "grantee", vec![Permission::Send]).await.is_ok(),
         ),
-        ("user", node.access.get_user(&root, "seen").await.is_ok()),
-        ("role", node.access.list_users(eva, "", None, 1).await.is_ok()),
+        ("user", node.users.get_user(&root, "seen").await.is_ok()),
+        ("role", node.users.list_users(eva, "", None, 1).await.is_ok()),
     ];
     results.into_iter().filter(|(_, is_ok)| !is_ok).map(|(name, _)| name).collect()
 }
@@ -268,10 +270,10 @@ async fn r41_stale_topic_record_does_not_replace_new_subscription() {
     node.objects.put_topic(&root, "news", TopicChange::default()).await.unwrap();
     assert!(peer.records.registers.wait_for_sync(10 * PROPOSAL_TIMEOUT).await);
     nodes.block_sync(MEMBERS[0]);
-    peer.objects.delete_topic(&root, "news", false, None).await.unwrap();
+    peer.deletions.delete_topic(&root, "news", false, None).await.unwrap();
     peer.objects.put_topic(&root, "news", TopicChange::default()).await.unwrap();
-    let created = peer.objects.put_subscription(&root, "news", "s", &change).await.unwrap().1;
-    let result = node.objects.put_subscription(&root, "news", "s", &change).await;
+    let created = peer.subscriptions.put_subscription(&root, "news", "s", &change).await.unwrap().1;
+    let result = node.subscriptions.put_subscription(&root, "news", "s", &change).await;
     assert_eq!(result, Ok((false, created)));
 }
 
@@ -291,7 +293,7 @@ async fn r41_owner_is_confirmed_before_a_pattern_grantee_is_denied() {
     let grant = async |pattern: &str| {
         let pattern = NamePattern::parse(pattern).unwrap();
         let manage = [Permission::Manage];
-        peer.objects
+        peer.grants
             .put_pattern_grant(&root, "me", &pattern, "eva", None, manage.to_vec())
             .await
             .unwrap();

@@ -5,26 +5,81 @@ mod runner;
 #[cfg(test)]
 mod tests;
 
-use super::Messaging;
-use super::links::DeadLetterRoute;
-use super::sources::Source;
+use crate::access::Access;
+use crate::links::DeadLetterRoute;
+use crate::messages::moves::Moves;
+use crate::messages::replica_errors::ErrorTranslator;
+use crate::messages::sources::{Source, Sources};
 use crate::object::Object as _;
-use crate::records::Step;
-use crate::{BrokerError, BrokerResult, Caller};
+use crate::objects::lookup::Lookup;
+use crate::records::{Records, Step};
+use crate::{BrokerDeps, BrokerError, BrokerResult, Caller};
 use std::sync::Arc;
 use tertulia_base::boxed;
+use tertulia_base::env::{Clock, Rng};
 use tertulia_base::ids::MoveTaskId;
-use tertulia_metadata::Draft;
+use tertulia_base::memory::Memory;
+use tertulia_base::tasks::TaskRunner;
+use tertulia_metadata::{Catalog, Draft, Registers};
 use tertulia_protocol::record::{
     Kind, MoveTask, MoveTaskState, Permission, Queue, Record, RecordKey, RecordState, Target, Value,
 };
+use tertulia_replication::operations::admin::browse::Browser;
+use tertulia_replication::operations::admin::stats::MessageCounter;
+use tokio_util::sync::CancellationToken;
 
 /// The number of tasks that a queue retains, including a running one.
 pub const HISTORY_MAX: usize = 10;
 /// The highest rate limit, in messages per second.
 pub const RATE_MAX: u32 = 100_000;
 
-impl Messaging {
+/// Manages move tasks, and runs those of the queues that this node dispatches.
+pub struct MoveTasks {
+    records: Arc<Records>,
+    access: Arc<Access>,
+    lookup: Arc<Lookup>,
+    errors: ErrorTranslator,
+    sources: Arc<Sources>,
+    moves: Arc<Moves>,
+    catalog: Arc<Catalog>,
+    registers: Arc<Registers>,
+    browser: Arc<Browser>,
+    counter: Arc<MessageCounter>,
+    clock: Arc<dyn Clock>,
+    rng: Arc<dyn Rng>,
+    memory: Memory,
+    tasks: Arc<TaskRunner>,
+    stopping: CancellationToken,
+}
+
+impl MoveTasks {
+    pub(crate) fn new(
+        deps: &BrokerDeps,
+        records: &Arc<Records>,
+        access: &Arc<Access>,
+        lookup: &Arc<Lookup>,
+        sources: &Arc<Sources>,
+        moves: &Arc<Moves>,
+    ) -> Self {
+        Self {
+            records: records.clone(),
+            access: access.clone(),
+            lookup: lookup.clone(),
+            errors: ErrorTranslator::new(records),
+            sources: sources.clone(),
+            moves: moves.clone(),
+            catalog: deps.registers.catalog().clone(),
+            registers: deps.registers.clone(),
+            browser: deps.replication.operations.browser.clone(),
+            counter: deps.replication.operations.counter.clone(),
+            clock: deps.clock.clone(),
+            rng: deps.rng.clone(),
+            memory: deps.memory.clone(),
+            tasks: deps.tasks.clone(),
+            stopping: deps.stopping.clone(),
+        }
+    }
+
     /// Starts a task that moves the messages of the queue `from` to the queue `to`, or returns each
     /// dead letter to its source if `to` is `None`. The task needs the permissions of a move or
     /// redrive for as long as it runs.
@@ -36,21 +91,23 @@ impl Messaging {
     pub async fn start_move_task(
         &self,
         caller: &Caller,
-        (from, to): (&str, Option<&str>),
+        from: &str,
+        to: Option<&str>,
         messages_per_second: Option<u32>,
     ) -> BrokerResult<MoveTask> {
         if let Some(to) = to {
             caller.audit_attempt(&format!("to={}", crate::audit::safe_name(to)));
         }
-        let source = self.resolve_move_source(caller, from).await?;
+        let source = self.moves.resolve_move_source(caller, from).await?;
         let mut target = None;
         if let Some(name) = to {
-            let generation = self.resolve_route(caller, from, name).await?.to.stream.generation;
+            let generation =
+                self.moves.resolve_route(caller, from, name).await?.to.stream.generation;
             target = Some(Target { name: name.to_owned(), generation });
         }
         let creator = caller.to_task_creator()?;
-        let query = self.operations.counter.stats(&source.stream, source.reader);
-        let stats = self.translate_result(&source.address, query.await).await?.stats;
+        let query = self.counter.stats(&source.stream, source.reader);
+        let stats = self.errors.translate_result(&source.address, query.await).await?.stats;
         let task = MoveTask {
             id: MoveTaskId::random(&*self.rng),
             to: target,
@@ -80,7 +137,7 @@ impl Messaging {
         let detail = format!("task={}{to}", task.id);
         caller.audit_attempt(&detail);
         self.update_move_tasks(&Queue::key(from)?, add).await?;
-        caller.audit("start_move_task", ("queue", from), &detail);
+        caller.audit("start_move_task", "queue", from, &detail);
         Ok(task)
     }
 
@@ -94,10 +151,10 @@ impl Messaging {
         caller: &Caller,
         queue: &str,
     ) -> BrokerResult<Vec<MoveTask>> {
-        self.resolve_source(caller, Source::Queue(queue), Permission::Manage).await?;
+        self.sources.resolve_source(caller, Source::Queue(queue), Permission::Manage).await?;
         // The task may have been started through another node.
         self.records.confirm(&Queue::key(queue)?).await?;
-        let entry = self.objects.get_queue(caller, queue).await?;
+        let entry = self.lookup.get_object::<Queue>(caller, queue).await?;
         self.access.require(caller, queue, &entry.value, Permission::Manage)?;
         Ok(entry.value.move_tasks.recent.into_iter().map(|task| redact(caller, task)).collect())
     }
@@ -115,7 +172,7 @@ impl Messaging {
         queue: &str,
         id: &str,
     ) -> BrokerResult<MoveTask> {
-        self.resolve_source(caller, Source::Queue(queue), Permission::Manage).await?;
+        self.sources.resolve_source(caller, Source::Queue(queue), Permission::Manage).await?;
         let id = MoveTaskId::parse(id).ok_or(BrokerError::MoveTaskNotFound)?;
         let cancel = |value: &mut Queue| {
             self.access.require(caller, queue, &*value, Permission::Manage)?;
@@ -127,7 +184,7 @@ impl Messaging {
         };
         let key = Queue::key(queue)?;
         let mut value = self.update_move_tasks(&key, cancel).await?;
-        caller.audit("cancel_move_task", ("queue", queue), "");
+        caller.audit("cancel_move_task", "queue", queue, "");
         self.records.wait_until_propagated(&key).await?;
         Ok(redact(caller, find_task(&mut value, id)?.clone()))
     }
@@ -138,7 +195,7 @@ impl Messaging {
     /// `Invalid`, `QueueNotFound`, `Forbidden`, `NotEnoughReplicas`.
     #[boxed]
     pub async fn is_dead_letter_queue(&self, caller: &Caller, queue: &str) -> BrokerResult<bool> {
-        let owner = self.resolve_move_source(caller, queue).await?.owner;
+        let owner = self.moves.resolve_move_source(caller, queue).await?.owner;
         let is_target = || {
             let queues = self.catalog.queues_of(owner).into_iter().map(|it| it.1);
             let subscriptions = self.catalog.subscriptions_owned_by(owner);

@@ -1,14 +1,15 @@
 //! The properties shared by queues and topics: a name, an owner, grants and a data key for
 //! messages.
 
-use super::{BrokerError, BrokerResult};
+use crate::{BrokerError, BrokerResult, Caller, Entry};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tertulia_base::ids::UserId;
 use tertulia_base::names::{QueueName, TopicName};
-use tertulia_metadata::Catalog;
+use tertulia_metadata::{Catalog, Draft};
 use tertulia_protocol::record::{
-    DeletionState, Grant, Grantee, Kind, Permission, Queue, Record, RecordKey, Topic, Value,
+    DeletionState, Grant, Grantee, Kind, Permission, Queue, Record, RecordKey, RecordState, Topic,
+    Value,
 };
 
 /// A queue or a topic.
@@ -139,3 +140,44 @@ object!(
     topics_of,
     [Publish, Subscribe, Manage]
 );
+
+/// Returns the record and its object, or a not-found error if the record is not live.
+pub(crate) fn require_live<T: Object>(
+    latest: Option<&Arc<Record>>,
+) -> BrokerResult<(&Arc<Record>, &T)> {
+    let latest = latest.filter(|record| record.state == RecordState::Live).ok_or(T::NOT_FOUND)?;
+    Ok((latest, T::from_value(&latest.value).ok_or(T::NOT_FOUND)?))
+}
+
+/// Builds the named entry for a live object.
+pub(crate) fn to_entry<T: Object>(key: &RecordKey, record: Arc<Record>) -> BrokerResult<Entry<T>> {
+    let value = require_live::<T>(Some(&record))?.1.clone();
+    Ok(Entry { name: record_name(key), record, value })
+}
+
+/// Returns the name part of a record key.
+pub(crate) fn record_name(key: &RecordKey) -> String {
+    String::from_utf8_lossy(&key.name).into_owned()
+}
+
+/// Borrows the name of a queue, topic or subscription from its record key.
+pub(crate) fn key_name(key: &RecordKey) -> &str {
+    std::str::from_utf8(&key.name).unwrap_or_default()
+}
+
+/// Returns the record key for a name from the request path, if the caller's credential covers it.
+pub(crate) fn covered_key<T: Object>(caller: &Caller, name: &str) -> BrokerResult<RecordKey> {
+    let key = T::key(name)?;
+    caller.require_name(T::KIND, name).map(|()| key)
+}
+
+/// Returns the record key of the queue named in a setting. An empty name means no queue.
+pub(crate) fn optional_queue_key(name: Option<&str>) -> Option<RecordKey> {
+    name.filter(|name| !name.is_empty()).map(|name| RecordKey::new(Kind::Queue, name))
+}
+
+/// Drafts the next version of a live object, modified at `now_ms` (wall clock).
+pub(crate) fn next_version_draft<T: Object>(latest: &Record, next: T, now_ms: u64) -> Draft {
+    let value = next.with_updated_ms(now_ms).into_value();
+    Draft { generation: latest.generation, state: RecordState::Live, value }
+}

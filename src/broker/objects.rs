@@ -1,136 +1,83 @@
-//! Creates, lists, updates and deletes queues, topics and subscriptions, and manages their grants.
+//! Queues, topics and subscriptions. Each type uses only those listed before it:
+//!
+//! - [`lookup::Lookup`] finds them and their streams.
+//! - `lifecycle::SubscriptionLifecycle` attaches subscriptions to their topics, and detaches them.
+//! - [`deletions::Deletions`] deletes queues and topics.
+//! - [`idle::IdleExpiry`] deletes what is no longer used.
+//! - [`Objects`] creates, lists and updates queues and topics.
+//! - [`subscriptions::Subscriptions`] manages subscriptions.
+//! - [`grants::Grants`] shares queues and topics with other users.
+//! - [`ownership::Ownership`] deletes users, and disposes of what they own.
 
 pub mod deletions;
 pub mod grants;
-pub(super) mod idle;
-pub(super) mod ownership;
-mod pattern_grants;
+pub mod idle;
+pub(super) mod lifecycle;
+pub mod lookup;
+pub mod ownership;
 pub mod queues;
 pub mod subscriptions;
 pub mod tags;
 pub mod topics;
 
-use super::access::Access;
-use super::access::users::parse_user_name;
-use super::cursors::{Paginator, page_limit};
-use super::object::Object;
-use super::records::{Records, Step};
-use super::{
+use crate::access::Access;
+use crate::access::user_record::parse_user_name;
+use crate::cursors::{Paginator, page_limit};
+use crate::object::{Object, key_name, record_name, require_live, to_entry};
+use crate::records::{Records, Step};
+use crate::{
     BrokerDeps, BrokerError, BrokerResult, Caller, Difference, Entry, FieldViolation, Page,
 };
-use parking_lot::Mutex;
-use std::collections::BTreeSet;
-use std::slice::from_ref;
+use deletions::Deletions;
+use idle::IdleExpiry;
+use lifecycle::SubscriptionLifecycle;
+use lookup::Lookup;
 use std::sync::Arc;
 use tertulia_base::env::{Clock, Rng};
-use tertulia_base::ids::{Generation, UserId};
-use tertulia_metadata::{Catalog, Draft, Registers};
-use tertulia_protocol::record::{Kind, Permission, Record, RecordKey, RecordState, Value};
-use tertulia_replication::operations::Operations;
-use tertulia_replication::quorum::coordinator::{Coordinator, StreamRef};
-use tertulia_replication::repair::Repairer;
+use tertulia_base::ids::UserId;
+use tertulia_metadata::{Catalog, Draft};
+use tertulia_protocol::record::{Kind, Permission, Record, RecordKey, RecordState};
+use tertulia_replication::quorum::coordinator::Coordinator;
 use tertulia_security::Keys;
-use tokio::sync::Notify;
-use tokio_util::sync::CancellationToken;
 
-/// Returns the record and its object, or a not-found error if the record is not live.
-pub(super) fn require_live<T: Object>(
-    latest: Option<&Arc<Record>>,
-) -> BrokerResult<(&Arc<Record>, &T)> {
-    let latest = latest.filter(|record| record.state == RecordState::Live).ok_or(T::NOT_FOUND)?;
-    Ok((latest, T::from_value(&latest.value).ok_or(T::NOT_FOUND)?))
-}
-
-/// Builds the named entry for a live object.
-pub(super) fn to_entry<T: Object>(key: &RecordKey, record: Arc<Record>) -> BrokerResult<Entry<T>> {
-    let value = require_live::<T>(Some(&record))?.1.clone();
-    Ok(Entry { name: record_name(key), record, value })
-}
-
-/// Returns the name part of a record key.
-pub(super) fn record_name(key: &RecordKey) -> String {
-    String::from_utf8_lossy(&key.name).into_owned()
-}
-
-/// Borrows the name of a queue, topic or subscription from its record key.
-pub(super) fn key_name(key: &RecordKey) -> &str {
-    std::str::from_utf8(&key.name).unwrap_or_default()
-}
-
-/// Returns the record key for a name from the request path, if the caller's credential covers it.
-fn covered_key<T: Object>(caller: &Caller, name: &str) -> BrokerResult<RecordKey> {
-    let key = T::key(name)?;
-    caller.require_name(T::KIND, name).map(|()| key)
-}
-
-/// Returns the record key of the queue named in a setting. An empty name means no queue.
-fn optional_queue_key(name: Option<&str>) -> Option<RecordKey> {
-    name.filter(|name| !name.is_empty()).map(|name| RecordKey::new(Kind::Queue, name))
-}
-
-/// Creates, updates and deletes queues, topics and subscriptions.
+/// Creates, lists and updates queues and topics.
 pub struct Objects {
     records: Arc<Records>,
     access: Arc<Access>,
+    lookup: Arc<Lookup>,
+    lifecycle: Arc<SubscriptionLifecycle>,
+    deletions: Arc<Deletions>,
+    idle: Arc<IdleExpiry>,
     catalog: Arc<Catalog>,
-    registers: Arc<Registers>,
     coordinator: Arc<Coordinator>,
-    operations: Arc<Operations>,
-    repairer: Arc<Repairer>,
     keys: Arc<Keys>,
     clock: Arc<dyn Clock>,
     rng: Arc<dyn Rng>,
-    stopping: CancellationToken,
-    /// Wakes the deletion task when it has work.
-    pub(super) deletion_signal: Notify,
-    /// Deleted streams whose rows have yet to be removed from this node's disk.
-    pending_drops: Mutex<BTreeSet<Generation>>,
-    renewals: idle::Renewals,
 }
 
 impl Objects {
-    pub(super) fn new(deps: &BrokerDeps, records: &Arc<Records>, access: &Arc<Access>) -> Self {
+    pub(crate) fn new(
+        deps: &BrokerDeps,
+        records: &Arc<Records>,
+        access: &Arc<Access>,
+        lookup: &Arc<Lookup>,
+        lifecycle: &Arc<SubscriptionLifecycle>,
+        deletions: &Arc<Deletions>,
+        idle: &Arc<IdleExpiry>,
+    ) -> Self {
         Self {
             records: records.clone(),
             access: access.clone(),
+            lookup: lookup.clone(),
+            lifecycle: lifecycle.clone(),
+            deletions: deletions.clone(),
+            idle: idle.clone(),
             catalog: deps.registers.catalog().clone(),
-            registers: deps.registers.clone(),
             coordinator: deps.replication.coordinator.clone(),
-            operations: deps.replication.operations.clone(),
-            repairer: deps.replication.repairer.clone(),
             keys: deps.keys.clone(),
             clock: deps.clock.clone(),
             rng: deps.rng.clone(),
-            stopping: deps.stopping.clone(),
-            deletion_signal: Notify::new(),
-            pending_drops: Mutex::default(),
-            renewals: idle::Renewals::default(),
         }
-    }
-
-    /// Looks up a live object by its name in the request path, and checks the request with
-    /// `authorize`.
-    pub(super) async fn find_object<T: Object>(
-        &self,
-        caller: &Caller,
-        name: &str,
-        authorize: impl Fn(&Record, &T) -> BrokerResult<()> + Sync,
-    ) -> BrokerResult<(RecordKey, Arc<Record>)> {
-        let key = covered_key::<T>(caller, name)?;
-        let check = || {
-            let record = self.catalog.live(&key).ok_or(T::NOT_FOUND)?;
-            authorize(&record, T::from_value(&record.value).ok_or(T::NOT_FOUND)?).map(|()| record)
-        };
-        let record = self.records.look_up(from_ref(&key), check).await?;
-        Ok((key, record))
-    }
-
-    /// Returns a queue or topic if the caller has any permission on it.
-    async fn get_object<T: Object>(&self, caller: &Caller, name: &str) -> BrokerResult<Entry<T>> {
-        let authorize =
-            |_: &Record, object: &T| self.access.require_any_permission(caller, name, object);
-        let (key, record) = self.find_object(caller, name, authorize).await?;
-        to_entry(&key, record)
     }
 
     /// Creates an object from `draft`, which may read the records in `related`. If the object
@@ -153,7 +100,7 @@ impl Objects {
             if is_created {
                 let draft = draft(latest)?;
                 let event = if T::KIND == Kind::Topic { "create_topic" } else { "create_queue" };
-                caller.audit(event, (T::KIND_NAME, &record_name(key)), settings);
+                caller.audit(event, T::KIND_NAME, &record_name(key), settings);
                 return Ok(Step::Write(draft));
             }
             idle::require_not_expiring(latest)?;
@@ -176,53 +123,18 @@ impl Objects {
         drop(guard);
         if is_created && self.catalog.user_by_id(caller.user).is_none() {
             // The owner was deleted concurrently, and that deletion missed the new object.
-            self.delete_owned_object::<T>(key, &record).await?;
+            self.deletions.delete_owned_object::<T>(key, &record).await?;
             return Err(BrokerError::Unauthenticated);
         }
         if !is_created {
-            self.record_declaration(key, &record).await?;
+            self.idle.record_declaration(key, &record).await?;
         }
         Ok((is_created, to_entry(key, record)?))
     }
 
-    /// Returns the stream reference used for operations on a queue or topic.
-    pub(super) fn stream_ref<T: Object>(
-        &self,
-        record: &Record,
-        object: &T,
-    ) -> BrokerResult<StreamRef> {
-        let replicas = usize::try_from(object.replicas()).unwrap_or(1);
-        let generation = record.generation;
-        let version = record.version;
-        let stream = self.coordinator.stream(generation, version, object.data_key(), replicas);
-        stream.ok_or_else(|| {
-            tracing::error!(stream = %generation, kind = T::KIND_NAME, "failed to decrypt the data key of a queue or topic");
-            BrokerError::Internal
-        })
-    }
-
-    /// Returns the stream of a live queue or topic.
-    pub(super) fn live_stream(&self, record: &Record) -> Option<StreamRef> {
-        if record.state != RecordState::Live {
-            return None;
-        }
-        let stream = match &record.value {
-            Value::Queue(queue) => self.stream_ref(record, queue),
-            Value::Topic(topic) => self.stream_ref(record, topic),
-            _ => return None,
-        };
-        stream.ok()
-    }
-
-    /// Drafts the next version of a live object and sets its modification time.
-    pub(super) fn next_version_draft<T: Object>(&self, latest: &Record, next: T) -> Draft {
-        let value = next.with_updated_ms(self.clock.wall_ms()).into_value();
-        Draft { generation: latest.generation, state: RecordState::Live, value }
-    }
-
     /// Lists the objects on which the caller has any permission, sorted by name. `owner` (a
     /// username or `me`) restricts the list to one owner; an unknown owner yields an empty list.
-    pub(super) fn list_objects<T: Object>(
+    fn list_objects<T: Object>(
         &self,
         caller: &Caller,
         owner: Option<&str>,

@@ -22,14 +22,14 @@ fn message(text: &str, routing_key: &str) -> OutgoingMessage {
 async fn publish(broker: &Arc<Broker>, caller: &Caller, text: &str, routing_key: &str) -> i32 {
     let messages = vec![message(text, routing_key)];
     let results =
-        broker.messages.publish(caller, "news", messages, Durability::Quorum, false, None).await;
+        broker.producer.publish(caller, "news", messages, Durability::Quorum, false, None).await;
     let published = results.unwrap().remove(0);
     assert!(matches!(published.result.status, SendStatus::Stored { .. }));
     published.matched
 }
 
 async fn subscribe(broker: &Broker, caller: &Caller, name: &str, change: SubscriptionChange) {
-    broker.objects.put_subscription(caller, "news", name, &change).await.unwrap();
+    broker.subscriptions.put_subscription(caller, "news", name, &change).await.unwrap();
 }
 
 fn filter(routing_key: &str) -> SubscriptionChange {
@@ -42,7 +42,7 @@ fn filter(routing_key: &str) -> SubscriptionChange {
 
 async fn receive(broker: &Broker, caller: &Caller, source: Source<'_>) -> Vec<ReceivedMessage> {
     let request = ReceiveRequest { max_messages: 10, ..ReceiveRequest::default() };
-    broker.messages.receive(caller, source, request, || {}).await.unwrap()
+    broker.receiver.receive(caller, source, request, || {}).await.unwrap()
 }
 
 fn texts(messages: &[ReceivedMessage]) -> Vec<String> {
@@ -77,15 +77,15 @@ async fn g2_publish_reaches_exactly_the_matching_subscriptions() {
     assert_eq!(texts(&received), ["one"]);
     let receipt = received[0].receipt.clone().unwrap();
     let ack = vec![Settlement::new(receipt.clone(), Action::Ack)];
-    broker.messages.settle(&ana, sub("sports"), ack.clone()).await.unwrap();
-    let statuses = broker.messages.settle(&ana, sub("all"), ack).await.unwrap();
+    broker.settler.settle(&ana, sub("sports"), ack.clone()).await.unwrap();
+    let statuses = broker.settler.settle(&ana, sub("all"), ack).await.unwrap();
     assert!(
         matches!(statuses[0], super::SettleStatus::Invalid),
         "a receipt should be valid for only one subscription"
     );
     let eva = user(&broker, "eva").await;
     let request = ReceiveRequest { max_messages: 1, ..ReceiveRequest::default() };
-    let error = broker.messages.receive(&eva, sub("all"), request, || {}).await.unwrap_err();
+    let error = broker.receiver.receive(&eva, sub("all"), request, || {}).await.unwrap_err();
     assert_eq!(error, BrokerError::NotOwner { kind: "subscription" });
 }
 
@@ -96,7 +96,7 @@ async fn require_route_rejects_unmatched_message() {
     subscribe(&broker, &ana, "sports", filter("sports.#")).await;
     let messages = vec![message("a", "weather"), message("b", "sports")];
     let results =
-        broker.messages.publish(&ana, "news", messages, Durability::Quorum, true, None).await;
+        broker.producer.publish(&ana, "news", messages, Durability::Quorum, true, None).await;
     let results = results.unwrap();
     assert!(matches!(results[0].result.status, SendStatus::Failed(BrokerError::Unroutable)));
     assert_eq!((results[0].matched, results[1].matched), (0, 1));
@@ -136,15 +136,15 @@ async fn g15_repeated_forwarding_stores_exactly_one_copy() {
     );
     let receipt = received[0].receipt.clone().unwrap();
     let ack = vec![Settlement::new(receipt, Action::Ack)];
-    broker.messages.settle(&ana, Source::Queue("inbox"), ack).await.unwrap();
+    broker.settler.settle(&ana, Source::Queue("inbox"), ack).await.unwrap();
     let request = ReceiveRequest { max_messages: 1, ..ReceiveRequest::default() };
-    let error = broker.messages.receive(&ana, sub("link"), request, || {}).await.unwrap_err();
+    let error = broker.receiver.receive(&ana, sub("link"), request, || {}).await.unwrap_err();
     assert_eq!(error, BrokerError::DeliversToQueue);
     // The topic has nothing left to forward, so forwarding again moves nothing.
     let record =
         broker.records.catalog.topic(&tertulia_base::names::TopicName::parse("news").unwrap());
     let record = record.unwrap();
-    broker.messages.maintain_stream(record.generation).await.unwrap();
+    broker.maintainer.maintain_stream(record.generation).await.unwrap();
     assert!(receive(&broker, &ana, Source::Queue("inbox")).await.is_empty());
 }
 
@@ -168,16 +168,16 @@ async fn g14_dead_letters_move_to_the_dead_letter_queue() {
     let receipt = received[0].receipt.clone().unwrap();
     let reason = Some(Reason("bad input".to_owned()));
     let settlement = Settlement { reason: reason.clone(), ..Settlement::new(receipt, action) };
-    broker.messages.settle(&ana, sub("failing"), vec![settlement]).await.unwrap();
+    broker.settler.settle(&ana, sub("failing"), vec![settlement]).await.unwrap();
     let name = tertulia_base::names::TopicName::parse("news").unwrap();
     let record = broker.records.catalog.topic(&name).unwrap();
     let key = tertulia_protocol::record::RecordKey::new(
         tertulia_protocol::record::Kind::Topic,
         name.as_str(),
     );
-    let stream = broker.objects.stream_ref(&record, record.topic().unwrap()).unwrap();
+    let stream = broker.lookup.stream_ref(&record, record.topic().unwrap()).unwrap();
     for _ in 0..2 {
-        broker.messages.run_links(&key, &record, &stream).await;
+        broker.links.run_links(&key, &record, &stream).await;
     }
     let received = receive(&broker, &ana, Source::Queue("dlq")).await;
     assert_eq!(texts(&received), ["bad"]);
@@ -197,11 +197,11 @@ async fn topic_stats_count_each_message_once_across_subscriptions() {
     subscribe(&broker, &ana, "sports", filter("sports.*")).await;
     let topic_stats = async || {
         let entry = broker.objects.get_topic(&ana, "news").await.unwrap();
-        broker.messages.topic_stats(&entry).await.unwrap()
+        broker.message_stats.topic_stats(&entry).await.unwrap()
     };
     let subscription_stats = async |name: &str| {
-        let entry = broker.objects.get_subscription(&ana, "news", name).await.unwrap();
-        let stats = broker.messages.subscription_stats(&entry).await.unwrap();
+        let entry = broker.subscriptions.get_subscription(&ana, "news", name).await.unwrap();
+        let stats = broker.message_stats.subscription_stats(&entry).await.unwrap();
         assert_eq!((stats.replicas.len(), stats.consumers_waiting), (1, 0));
         (stats.ready, stats.leased, stats.dead, stats.bytes)
     };
@@ -217,18 +217,18 @@ async fn topic_stats_count_each_message_once_across_subscriptions() {
     let received = receive(&broker, &ana, sub("sports")).await;
     let action = Action::Release { outcome: ReleaseOutcome::Poison, delay_seconds: None };
     let poison = Settlement::new(received[0].receipt.clone().unwrap(), action);
-    broker.messages.settle(&ana, sub("sports"), vec![poison]).await.unwrap();
+    broker.settler.settle(&ana, sub("sports"), vec![poison]).await.unwrap();
     let (ready, leased, dead, bytes) = subscription_stats("sports").await;
     assert_eq!((ready, leased, dead), (0, 1, 1));
     assert!(0 < bytes && bytes < before.bytes);
-    broker.messages.purge(&ana, sub("all")).await.unwrap();
+    broker.message_admin.purge(&ana, sub("all")).await.unwrap();
     assert_eq!(subscription_stats("all").await, (0, 0, 0, 0));
     assert!(topic_stats().await.approximate, "the purge should still be in progress");
     let name = tertulia_base::names::TopicName::parse("news").unwrap();
     let record = broker.records.catalog.topic(&name).unwrap();
-    let stream = broker.objects.stream_ref(&record, record.topic().unwrap()).unwrap();
+    let stream = broker.lookup.stream_ref(&record, record.topic().unwrap()).unwrap();
     let reader = tertulia_base::ids::SubscriptionId::from_generation(record.generation);
-    broker.messages.maintenance.expiry.maintain(&stream, reader).await.unwrap();
+    broker.deps.replication.maintenance.expiry.maintain(&stream, reader).await.unwrap();
     let after = topic_stats().await;
     assert_eq!(
         (after.messages, after.approximate),
@@ -257,20 +257,20 @@ async fn r33_queue_forwards_dead_letters_and_cycles_are_rejected() {
     assert!(broker.objects.put_queue(&ana, "self", with_dlq("self")).await.is_err());
     assert!(broker.objects.put_queue(&ana, "lost", with_dlq("nowhere")).await.is_err());
     let message = vec![OutgoingMessage::from_body(Body::Text("bad".into()))];
-    broker.messages.send(&ana, "work", message, Durability::Quorum, None).await.unwrap();
+    broker.producer.send(&ana, "work", message, Durability::Quorum, None).await.unwrap();
     let received = receive(&broker, &ana, Source::Queue("work")).await;
     let action = Action::Release { outcome: ReleaseOutcome::Failed, delay_seconds: None };
     let receipt = received[0].receipt.clone().unwrap();
     broker
-        .messages
+        .settler
         .settle(&ana, Source::Queue("work"), vec![Settlement::new(receipt, action)])
         .await
         .unwrap();
     let name = tertulia_base::names::QueueName::parse("work").unwrap();
     let record = broker.records.catalog.queue(&name).unwrap();
     let key = super::objects::queues::queue_key(&name);
-    let stream = broker.objects.stream_ref(&record, record.queue().unwrap()).unwrap();
-    broker.messages.run_links(&key, &record, &stream).await;
+    let stream = broker.lookup.stream_ref(&record, record.queue().unwrap()).unwrap();
+    broker.links.run_links(&key, &record, &stream).await;
     let received = receive(&broker, &ana, Source::Queue("dlq")).await;
     assert_eq!(texts(&received), ["bad"]);
     assert_eq!(received[0].content.dead_letter.clone().unwrap().source, "work");
@@ -290,7 +290,7 @@ async fn link_moves_batch_larger_than_memory_limit_in_order() {
     subscribe(&broker, &ana, "link", link).await;
     let names: Vec<String> = (10..22).map(|n| n.to_string()).collect();
     let messages = names.iter().map(|name| message(&name.repeat(500_000), "x")).collect();
-    broker.messages.publish(&ana, "news", messages, Durability::Quorum, false, None).await.unwrap();
+    broker.producer.publish(&ana, "news", messages, Durability::Quorum, false, None).await.unwrap();
     let mut prefixes = Vec::new();
     while prefixes.len() < names.len() {
         let batch = receive(&broker, &ana, Source::Queue("inbox")).await;
@@ -304,15 +304,15 @@ async fn link_moves_batch_larger_than_memory_limit_in_order() {
 async fn dead_letter_all(broker: &Arc<Broker>, caller: &Caller, queue: &str) {
     let request = ReceiveRequest { max_messages: 100, ..ReceiveRequest::default() };
     let received =
-        broker.messages.receive(caller, Source::Queue(queue), request, || {}).await.unwrap();
+        broker.receiver.receive(caller, Source::Queue(queue), request, || {}).await.unwrap();
     let action = Action::Release { outcome: ReleaseOutcome::Poison, delay_seconds: None };
     let poison = |message: ReceivedMessage| Settlement::new(message.receipt.unwrap(), action);
     let settlements = received.into_iter().map(poison).collect();
-    broker.messages.settle(caller, Source::Queue(queue), settlements).await.unwrap();
+    broker.settler.settle(caller, Source::Queue(queue), settlements).await.unwrap();
     let name = tertulia_base::names::QueueName::parse(queue).unwrap();
     let record = broker.records.catalog.queue(&name).unwrap();
-    let stream = broker.objects.live_stream(&record).unwrap();
-    broker.messages.run_links(&super::objects::queues::queue_key(&name), &record, &stream).await;
+    let stream = broker.lookup.live_stream(&record).unwrap();
+    broker.links.run_links(&super::objects::queues::queue_key(&name), &record, &stream).await;
 }
 
 #[tokio::test]
@@ -332,7 +332,7 @@ async fn f17_messages_at_hop_limit_do_not_block_later_ones() {
     }
     let send = async |queue: &str, text: &str, count| {
         let messages = vec![OutgoingMessage::from_body(Body::Text(text.into())); count];
-        broker.messages.send(&ana, queue, messages, Durability::Quorum, None).await.unwrap();
+        broker.producer.send(&ana, queue, messages, Durability::Quorum, None).await.unwrap();
     };
     // Create 100 messages that have reached the hop limit.
     send(&names[0], "far", 100).await;
@@ -365,11 +365,11 @@ async fn link_moves_partial_batch_into_full_queue_in_order() {
     let record = record.unwrap();
     let mut bodies = Vec::new();
     for _ in 0..10 {
-        broker.messages.forward_pending_messages(&record, record.topic().unwrap()).await;
+        broker.links.forward_pending_messages(&record, record.topic().unwrap()).await;
         for message in receive(&broker, &ana, Source::Queue("inbox")).await {
             bodies.extend(texts(std::slice::from_ref(&message)));
             let ack = vec![Settlement::new(message.receipt.unwrap(), Action::Ack)];
-            broker.messages.settle(&ana, Source::Queue("inbox"), ack).await.unwrap();
+            broker.settler.settle(&ana, Source::Queue("inbox"), ack).await.unwrap();
         }
     }
     assert_eq!(bodies, (0..10).map(body).collect::<Vec<_>>());
@@ -387,7 +387,7 @@ async fn match_counts_stay_aligned_after_rejected_message() {
         let ana = ana.clone();
         async move {
             broker
-                .messages
+                .producer
                 .publish(&ana, "news", messages, Durability::Quorum, false, None)
                 .await
                 .unwrap()
@@ -412,7 +412,7 @@ async fn keyed_publish_reaches_linked_queue_before_returning() {
     for _ in 0..2 {
         let messages = vec![message("once", "x")];
         let result = broker
-            .messages
+            .producer
             .publish(&ana, "news", messages, Durability::Quorum, false, Some("key"))
             .await;
         result.unwrap();
@@ -427,7 +427,7 @@ async fn r45_link_pauses_until_permission_is_restored() {
     let eva = user(&broker, "eva").await;
     broker.objects.put_queue(&ana, "inbox", QueueChange::default()).await.unwrap();
     broker
-        .objects
+        .grants
         .put_topic_grant(
             &ana,
             "news",
@@ -437,25 +437,25 @@ async fn r45_link_pauses_until_permission_is_restored() {
         .await
         .unwrap();
     broker
-        .objects
+        .grants
         .put_grant(&ana, "inbox", "eva", vec![tertulia_protocol::record::Permission::Send])
         .await
         .unwrap();
     let link = SubscriptionChange { deliver_to: Some("inbox".into()), ..Default::default() };
     subscribe(&broker, &eva, "link", link).await;
-    broker.objects.delete_grant(&ana, "inbox", "eva").await.unwrap();
+    broker.grants.delete_grant(&ana, "inbox", "eva").await.unwrap();
     assert_eq!(publish(&broker, &ana, "waits", "x").await, 1);
     assert!(receive(&broker, &ana, Source::Queue("inbox")).await.is_empty());
     broker
-        .objects
+        .grants
         .put_grant(&ana, "inbox", "eva", vec![tertulia_protocol::record::Permission::Send])
         .await
         .unwrap();
     // Scan like the maintenance task: queues first, then topics.
-    let topics = broker.messages.scan_for_expired_messages(None).await;
-    broker.messages.scan_for_expired_messages(topics).await;
-    for stream in broker.messages.coordinator.replica().maintenance_queue().take() {
-        broker.messages.maintain_stream(stream).await.unwrap();
+    let topics = broker.maintainer.scan_for_expired_messages(None).await;
+    broker.maintainer.scan_for_expired_messages(topics).await;
+    for stream in broker.deps.replication.coordinator.replica().maintenance_queue().take() {
+        broker.maintainer.maintain_stream(stream).await.unwrap();
     }
     assert_eq!(texts(&receive(&broker, &ana, Source::Queue("inbox")).await), ["waits"]);
 }
@@ -472,7 +472,7 @@ async fn f1_key_reused_after_window_is_a_new_message_in_linked_queue() {
         for is_retry in [false, true] {
             let messages = vec![report.clone()];
             let results = broker
-                .messages
+                .producer
                 .publish(&ana, "news", messages, Durability::Quorum, false, None)
                 .await;
             match results.unwrap().remove(0).result.status {
@@ -483,7 +483,7 @@ async fn f1_key_reused_after_window_is_a_new_message_in_linked_queue() {
         let received = receive(&broker, &ana, Source::Queue("inbox")).await;
         assert_eq!(texts(&received), [text]);
         let ack = Settlement::new(received[0].receipt.clone().unwrap(), Action::Ack);
-        broker.messages.settle(&ana, Source::Queue("inbox"), vec![ack]).await.unwrap();
+        broker.settler.settle(&ana, Source::Queue("inbox"), vec![ack]).await.unwrap();
         clock.advance_ms(601_000);
     }
 }

@@ -1,7 +1,7 @@
 //! Names the resources that prevent a request, without revealing any that the caller may not see.
 
 use crate::Caller;
-use crate::objects::key_name;
+use crate::object::key_name;
 use std::fmt;
 use tertulia_protocol::record::{Kind, RecordKey};
 

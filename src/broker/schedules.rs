@@ -9,25 +9,30 @@ mod timetable;
 
 pub use change::{ScheduleChange, ScheduledMessage};
 
-use super::Messaging;
-use super::send::{OutgoingMessage, SendTarget, check_delays_and_ttls};
-use crate::object::Object;
-use crate::objects::key_name;
-use crate::records::{Step, free_draft};
-use crate::{BrokerError, BrokerResult, Caller, Entry, FieldViolation, check_if_match};
+use crate::access::Access;
+use crate::links::Links;
+use crate::messages::replica_errors::ErrorTranslator;
+use crate::messages::send::{OutgoingMessage, Producer, SendTarget, check_delays_and_ttls};
+use crate::object::{Object, key_name};
+use crate::objects::lookup::Lookup;
+use crate::records::{Records, Step, free_draft};
+use crate::usage::UsageTracker;
+use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, Entry, FieldViolation, check_if_match};
 use std::slice::from_ref;
 use std::sync::Arc;
 use tertulia_base::boxed;
+use tertulia_base::env::{Clock, Rng};
 use tertulia_base::ids::{Generation, UserId};
 use tertulia_base::limits::{
     SCHEDULE_MESSAGE_BYTES_MAX, SCHEDULES_PER_STREAM_MAX, SCHEDULES_PER_USER_MAX,
 };
 use tertulia_base::names::ScheduleName;
-use tertulia_metadata::Draft;
+use tertulia_base::tasks::TaskRunner;
+use tertulia_metadata::{Catalog, Draft};
 use tertulia_protocol::record::{
     DeletionState, Kind, Permission, Queue, Record, RecordKey, RecordState, Schedule, Topic, Value,
 };
-use tertulia_replication::quorum::coordinator::StreamRef;
+use tertulia_replication::operations::send::Sends;
 use timetable::Timetable;
 
 /// The queue or topic of a schedule, by its name in the request path.
@@ -53,16 +58,14 @@ pub struct ScheduleInfo {
 struct Parent {
     key: RecordKey,
     record: Arc<Record>,
-    stream: StreamRef,
     target: SendTarget,
-    owner: UserId,
 }
 
 impl Parent {
     fn schedule_key(&self, name: &str) -> BrokerResult<RecordKey> {
         ScheduleName::parse(name)
             .map_err(|error| BrokerError::invalid("path.schedule", "name", error.to_string()))?;
-        Ok(RecordKey::schedule(self.stream.generation, name))
+        Ok(RecordKey::schedule(self.target.stream.generation, name))
     }
 
     fn is_draining(&self) -> bool {
@@ -71,7 +74,7 @@ impl Parent {
 
     fn decrypt(&self, record: &Record) -> BrokerResult<ScheduledMessage> {
         let schedule = record.schedule().ok_or(BrokerError::ScheduleNotFound)?;
-        ScheduledMessage::decrypt(&self.stream.key, record.generation, &schedule.message)
+        ScheduledMessage::decrypt(&self.target.stream.key, record.generation, &schedule.message)
     }
 
     /// Checks a message against the current settings.
@@ -100,11 +103,52 @@ impl Parent {
 
     fn audit(&self, caller: &Caller, event: &'static str, detail: &str) {
         let kind = if self.key.kind == Kind::Topic { Topic::KIND_NAME } else { Queue::KIND_NAME };
-        caller.audit(event, (kind, key_name(&self.key)), detail);
+        caller.audit(event, kind, key_name(&self.key), detail);
     }
 }
 
-impl Messaging {
+/// Manages schedules, and sends the ticks of those whose queue or topic this node dispatches.
+pub struct Schedules {
+    records: Arc<Records>,
+    access: Arc<Access>,
+    lookup: Arc<Lookup>,
+    usage: Arc<UsageTracker>,
+    links: Arc<Links>,
+    errors: ErrorTranslator,
+    producer: Arc<Producer>,
+    catalog: Arc<Catalog>,
+    sends: Arc<Sends>,
+    clock: Arc<dyn Clock>,
+    rng: Arc<dyn Rng>,
+    tasks: Arc<TaskRunner>,
+}
+
+impl Schedules {
+    pub(crate) fn new(
+        deps: &BrokerDeps,
+        records: &Arc<Records>,
+        access: &Arc<Access>,
+        lookup: &Arc<Lookup>,
+        usage: &Arc<UsageTracker>,
+        links: &Arc<Links>,
+        producer: &Arc<Producer>,
+    ) -> Self {
+        Self {
+            records: records.clone(),
+            access: access.clone(),
+            lookup: lookup.clone(),
+            usage: usage.clone(),
+            links: links.clone(),
+            errors: ErrorTranslator::new(records),
+            producer: producer.clone(),
+            catalog: deps.registers.catalog().clone(),
+            sends: deps.replication.operations.sends.clone(),
+            clock: deps.clock.clone(),
+            rng: deps.rng.clone(),
+            tasks: deps.tasks.clone(),
+        }
+    }
+
     /// Creates a schedule whose sender is the caller. If it exists, checks that the given settings
     /// match instead. Returns whether the schedule was created.
     ///
@@ -115,7 +159,8 @@ impl Messaging {
     pub async fn put_schedule(
         &self,
         caller: &Caller,
-        (parent, name): (ParentName<'_>, &str),
+        parent: ParentName<'_>,
+        name: &str,
         change: &ScheduleChange,
     ) -> BrokerResult<(bool, ScheduleInfo)> {
         caller.audit_attempt(&change.audit_detail());
@@ -153,7 +198,8 @@ impl Messaging {
     pub async fn get_schedule(
         &self,
         caller: &Caller,
-        (parent, name): (ParentName<'_>, &str),
+        parent: ParentName<'_>,
+        name: &str,
     ) -> BrokerResult<ScheduleInfo> {
         let parent = self.resolve_parent(caller, parent, false).await?;
         let key = parent.schedule_key(name)?;
@@ -176,7 +222,11 @@ impl Messaging {
             let info = self.describe_schedule(caller, &parent, schedule_name(&key), record)?;
             Ok(ScheduleInfo { message: None, ..info })
         };
-        self.catalog.schedules_of(parent.stream.generation).into_iter().map(describe).collect()
+        self.catalog
+            .schedules_of(parent.target.stream.generation)
+            .into_iter()
+            .map(describe)
+            .collect()
     }
 
     /// Changes a schedule. Unless the change only pauses or resumes it, the caller becomes its
@@ -189,7 +239,8 @@ impl Messaging {
     pub async fn update_schedule(
         &self,
         caller: &Caller,
-        (parent, name): (ParentName<'_>, &str),
+        parent: ParentName<'_>,
+        name: &str,
         change: &ScheduleChange,
         if_match: Option<&str>,
     ) -> BrokerResult<ScheduleInfo> {
@@ -215,7 +266,7 @@ impl Messaging {
                 && parent.decrypt(latest).as_ref() != Ok(message)
             {
                 parent.check_message(message)?;
-                next.message = message.encrypt(&parent.stream.key, generation, &*self.rng);
+                next.message = message.encrypt(&parent.target.stream.key, generation, &*self.rng);
             }
             if next == *current {
                 return Ok(Step::Keep(Arc::clone(latest)));
@@ -239,7 +290,8 @@ impl Messaging {
     pub async fn delete_schedule(
         &self,
         caller: &Caller,
-        (parent, name): (ParentName<'_>, &str),
+        parent: ParentName<'_>,
+        name: &str,
         if_match: Option<&str>,
     ) -> BrokerResult<()> {
         let parent = self.resolve_parent(caller, parent, false).await?;
@@ -283,18 +335,16 @@ impl Messaging {
             || if key.kind == Kind::Topic { Topic::NOT_FOUND } else { Queue::NOT_FOUND };
         let record = self.catalog.live(key).ok_or_else(not_found)?;
         let name = key_name(key);
-        let (target, stream, owner) = match &record.value {
+        let target = match &record.value {
             Value::Queue(queue) => {
-                let stream = self.objects.stream_ref(&record, queue)?;
-                (SendTarget::for_queue(name, &stream, queue)?, stream, queue.owner)
+                SendTarget::for_queue(name, self.lookup.stream_ref(&record, queue)?, queue)?
             }
             Value::Topic(topic) => {
-                let stream = self.objects.stream_ref(&record, topic)?;
-                (SendTarget::for_topic(name, &stream, topic)?, stream, topic.owner)
+                SendTarget::for_topic(name, self.lookup.stream_ref(&record, topic)?, topic)?
             }
             _ => return Err(not_found()),
         };
-        Ok(Parent { key: key.clone(), record, stream, target, owner })
+        Ok(Parent { key: key.clone(), record, target })
     }
 
     fn require_on_parent(
@@ -351,7 +401,9 @@ impl Messaging {
         if parent.is_draining() {
             return Err(BrokerError::Draining);
         }
-        if self.catalog.schedules_of(parent.stream.generation).len() >= SCHEDULES_PER_STREAM_MAX {
+        if self.catalog.schedules_of(parent.target.stream.generation).len()
+            >= SCHEDULES_PER_STREAM_MAX
+        {
             let resource = "schedules per queue or topic";
             return Err(BrokerError::QuotaExceeded { resource, limit: SCHEDULES_PER_STREAM_MAX });
         }
@@ -359,12 +411,12 @@ impl Messaging {
         let generation = Generation::random(&*self.rng);
         let schedule = Schedule {
             parent: parent.key.clone(),
-            stream: parent.stream.generation,
+            stream: parent.target.stream.generation,
             sender: caller.user,
             sender_name: caller.name.to_string(),
             timing,
             active_since_ms: now_ms,
-            message: message.encrypt(&parent.stream.key, generation, &*self.rng),
+            message: message.encrypt(&parent.target.stream.key, generation, &*self.rng),
             created_ms: now_ms,
             updated_ms: now_ms,
         };

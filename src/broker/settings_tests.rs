@@ -64,7 +64,7 @@ async fn update(broker: &Broker, caller: &Caller, change: QueueChange) {
 }
 
 async fn send_message(broker: &Broker, caller: &Caller, message: OutgoingMessage) -> SendStatus {
-    let results = broker.messages.send(caller, "q", vec![message], Durability::Quorum, None).await;
+    let results = broker.producer.send(caller, "q", vec![message], Durability::Quorum, None).await;
     results.unwrap().remove(0).status
 }
 
@@ -83,7 +83,7 @@ async fn try_receive(
     caller: &Caller,
     request: ReceiveRequest,
 ) -> BrokerResult<Vec<ReceivedMessage>> {
-    broker.messages.receive(caller, Source::Queue("q"), request, || {}).await
+    broker.receiver.receive(caller, Source::Queue("q"), request, || {}).await
 }
 
 async fn receive(broker: &Broker, caller: &Caller) -> Vec<ReceivedMessage> {
@@ -100,7 +100,7 @@ async fn settle(broker: &Broker, caller: &Caller, message: &ReceivedMessage, act
     let receipt = message.receipt.clone().unwrap();
     let settlement = Settlement::new(receipt, action);
     let statuses =
-        broker.messages.settle(caller, Source::Queue("q"), vec![settlement]).await.unwrap();
+        broker.settler.settle(caller, Source::Queue("q"), vec![settlement]).await.unwrap();
     assert!(matches!(statuses[0], SettleStatus::Done { .. }), "{:?}", statuses[0]);
 }
 
@@ -336,7 +336,7 @@ async fn long_poll_at_max_in_flight_is_woken_when_a_lease_ends() {
         let idle = tokio::sync::Notify::new();
         let request =
             ReceiveRequest { max_messages: 1, wait_seconds: 30, ..ReceiveRequest::default() };
-        let poll = broker.messages.receive(&ana, Source::Queue("q"), request, || idle.notify_one());
+        let poll = broker.receiver.receive(&ana, Source::Queue("q"), request, || idle.notify_one());
         let end_lease = async {
             idle.notified().await;
             settle(&broker, &ana, &leased[0], action).await;
@@ -395,7 +395,7 @@ async fn queue_without_dedup_rejects_keys() {
         setup_queue(QueueChange { dedup_window_seconds: Some(0), ..empty_change() }).await;
     let send = async || {
         let message = OutgoingMessage::from_body(Body::Text("once".to_owned()));
-        broker.messages.send(&ana, "q", vec![message], Durability::Quorum, Some("k")).await
+        broker.producer.send(&ana, "q", vec![message], Durability::Quorum, Some("k")).await
     };
     assert_eq!(invalid_field(&send().await.map(drop).unwrap_err()), "header.Idempotency-Key");
     update(&broker, &ana, QueueChange { dedup_window_seconds: Some(60), ..empty_change() }).await;
@@ -415,7 +415,7 @@ async fn long_poll_gets_messages_when_queue_resumes() {
         .unwrap();
     let message = || OutgoingMessage::from_body(Body::Text("hello".to_owned()));
     let messages = vec![message(), message()];
-    broker.messages.send(&ana, "q", messages, Durability::Quorum, None).await.unwrap();
+    broker.producer.send(&ana, "q", messages, Durability::Quorum, None).await.unwrap();
     let mut tasks = Vec::new();
     for _ in 0..2 {
         let (idle_tx, idle_rx) = tokio::sync::oneshot::channel();
@@ -430,7 +430,7 @@ async fn long_poll_gets_messages_when_queue_resumes() {
                     let _ = idle_tx.send(());
                 }
             };
-            broker.messages.receive(&ana, Source::Queue("q"), request, on_idle).await
+            broker.receiver.receive(&ana, Source::Queue("q"), request, on_idle).await
         }));
         idle_rx.await.unwrap();
     }
@@ -452,7 +452,7 @@ async fn full_queue_rejects_only_messages_that_do_not_fit() {
     };
     let send = async |messages| {
         let results =
-            broker.messages.send(&ana, "q", messages, Durability::Quorum, None).await.unwrap();
+            broker.producer.send(&ana, "q", messages, Durability::Quorum, None).await.unwrap();
         let label = |it: SendResult| match it.status {
             SendStatus::Stored { is_duplicate, .. } => {
                 if is_duplicate {
@@ -482,7 +482,7 @@ async fn message_delayed_for_whole_retention_period_is_delivered() {
         ..OutgoingMessage::from_body(Body::Text("".into()))
     };
     let error = broker
-        .messages
+        .producer
         .send(&ana, "q", vec![short_lived], Durability::Quorum, None)
         .await
         .unwrap_err();
@@ -502,11 +502,14 @@ async fn leased_message_does_not_block_expiry_of_later_ones() {
     send(&broker, &ana, "a").await;
     send(&broker, &ana, "b").await;
     clock.advance_ms(61_000);
-    broker.messages.scan_for_expired_messages(None).await;
+    broker.maintainer.scan_for_expired_messages(None).await;
     let name = tertulia_base::names::QueueName::parse("q").unwrap();
     let record = broker.records.catalog.queue(&name).unwrap();
-    let stream = broker.objects.live_stream(&record).unwrap();
-    assert_eq!(broker.messages.operations.counter.totals(&stream).await.unwrap().messages, 1);
+    let stream = broker.lookup.live_stream(&record).unwrap();
+    assert_eq!(
+        broker.deps.replication.operations.counter.totals(&stream).await.unwrap().messages,
+        1
+    );
 }
 
 #[tokio::test]

@@ -12,15 +12,17 @@ mod listing;
 pub use history::Level;
 pub use listing::{ResourceKind, ResourceStats, StatsPage, StatsQuery, StatsSort};
 
-use super::access::Access;
-use super::cluster::{ClusterControl, ClusterState};
-use super::messages::Messaging;
-use super::messages::depths::age_seconds;
-use super::objects::Objects;
-use super::{BrokerDeps, BrokerError, BrokerResult, Caller, Source};
+use crate::access::Access;
+use crate::cluster::{ClusterControl, ClusterState};
+use crate::messages::stats::{MessageStats, age_seconds};
+use crate::objects::Objects;
+use crate::objects::lookup::Lookup;
+use crate::objects::subscriptions::Subscriptions;
+use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, Source};
 use history::{STEPS, Series, StatsHistory, Sum};
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 use tertulia_base::boxed;
@@ -30,8 +32,8 @@ use tertulia_base::limits::OPERATION_TIMEOUT;
 use tertulia_base::shares::{FairPermit, FairPool};
 use tertulia_base::tasks::{Step, Task, TaskRunner, Wake};
 use tertulia_metadata::Catalog;
-use tertulia_replication::operations::Operations;
-use tertulia_replication::operations::admin::cluster_stats::STATS_TASK;
+use tertulia_replication::operations::admin::cluster_stats::{ClusterStats, STATS_TASK};
+use tertulia_replication::operations::send::Sends;
 use tertulia_replication::quorum::coordinator::Coordinator;
 use tertulia_security::Keys;
 use tokio::sync::{OnceCell, Semaphore, watch};
@@ -140,12 +142,15 @@ impl PeerStats {
 /// Collects stats from all members and serves queries on them.
 pub struct StatsCollector {
     access: Arc<Access>,
+    lookup: Arc<Lookup>,
     objects: Arc<Objects>,
-    messages: Arc<Messaging>,
+    subscriptions: Arc<Subscriptions>,
+    message_stats: Arc<MessageStats>,
     cluster: Arc<ClusterControl>,
     catalog: Arc<Catalog>,
     coordinator: Arc<Coordinator>,
-    operations: Arc<Operations>,
+    sends: Arc<Sends>,
+    cluster_stats: Arc<ClusterStats>,
     keys: Arc<Keys>,
     clock: Arc<dyn Clock>,
     stopping: CancellationToken,
@@ -191,18 +196,23 @@ impl StatsCollector {
     pub(super) fn new(
         deps: &BrokerDeps,
         access: &Arc<Access>,
+        lookup: &Arc<Lookup>,
         objects: &Arc<Objects>,
-        messages: &Arc<Messaging>,
+        subscriptions: &Arc<Subscriptions>,
+        message_stats: &Arc<MessageStats>,
         cluster: &Arc<ClusterControl>,
     ) -> Self {
         Self {
             access: access.clone(),
+            lookup: lookup.clone(),
             objects: objects.clone(),
-            messages: messages.clone(),
+            subscriptions: subscriptions.clone(),
+            message_stats: message_stats.clone(),
             cluster: cluster.clone(),
             catalog: deps.registers.catalog().clone(),
             coordinator: deps.replication.coordinator.clone(),
-            operations: deps.replication.operations.clone(),
+            sends: deps.replication.operations.sends.clone(),
+            cluster_stats: deps.replication.operations.cluster_stats.clone(),
             keys: deps.keys.clone(),
             clock: deps.clock.clone(),
             stopping: deps.stopping.clone(),
@@ -231,7 +241,7 @@ impl StatsCollector {
     async fn poll_members(self: &Arc<Self>, round_ms: u64) -> Option<NodeId> {
         let now_ms = self.uptime_ms();
         let collector = self.clone();
-        let responses = self.operations.cluster_stats.collect().await;
+        let responses = self.cluster_stats.collect().await;
         let active = self.coordinator.layouts().current();
         let silent =
             active.layout.member_ids().find(|id| responses.iter().all(|(node, _)| node != id));
@@ -248,14 +258,14 @@ impl StatsCollector {
             stats.history.retain_nodes(|node| node == local_node || peers.contains(&node));
             stats
                 .history
-                .trim(step, |generation| collector.objects.reader_record(generation).is_some());
-            collector.messages.failure_rates.set(stats.failure_rates());
+                .trim(step, |generation| collector.lookup.reader_record(generation).is_some());
+            collector.message_stats.failure_rates.set(stats.failure_rates());
             let failing = stats.history.series.values().filter(|it| it.is_failing(step)).count();
             metrics::gauge!("tertulia_queues_failing").set(failing as f64);
             let backlogged = backlogs::backlogged(&stats.history);
             drop(stats);
             let sources = backlogs::link_sources(&collector.catalog, backlogged);
-            collector.operations.sends.suspend_send_ids(sources);
+            collector.sends.suspend_send_ids(sources);
         };
         blocking(&**self.coordinator.replica().spawn(), merge).await;
         self.rounds.send_replace(Arc::default());
@@ -279,11 +289,11 @@ impl StatsCollector {
                 Some(vec![self.objects.get_queue(caller, name).await?.record.generation])
             }
             StatsScope::Single(Source::Subscription { topic, name }) => Some(vec![
-                self.objects.get_subscription(caller, topic, name).await?.record.generation,
+                self.subscriptions.get_subscription(caller, topic, name).await?.record.generation,
             ]),
             StatsScope::Topic(name) => {
                 let topic = self.objects.get_topic(caller, name).await?.record;
-                let visible = self.objects.visible_subscriptions(caller, &topic).into_iter();
+                let visible = self.lookup.visible_subscriptions(caller, &topic).into_iter();
                 Some(visible.map(|(_, record)| record.generation).collect())
             }
         };

@@ -85,9 +85,7 @@ pub fn broker_with(settings: BrokerSettings) -> (Arc<Broker>, Arc<TestClock>) {
 }
 
 /// Creates a broker like `broker` does, with webhooks enabled.
-pub fn broker_with_webhooks(
-    client: Arc<dyn crate::messages::webhooks::WebhookClient>,
-) -> Arc<Broker> {
+pub fn broker_with_webhooks(client: Arc<dyn crate::webhooks::WebhookClient>) -> Arc<Broker> {
     let store = scratch();
     let settings = BrokerSettings {
         registration: crate::RegistrationPolicy::Open,
@@ -121,7 +119,7 @@ fn build_broker(
     store: Store,
     registers: Arc<Registers>,
     settings: BrokerSettings,
-    webhook_client: Option<Arc<dyn crate::messages::webhooks::WebhookClient>>,
+    webhook_client: Option<Arc<dyn crate::webhooks::WebhookClient>>,
 ) -> (Arc<Broker>, Arc<TestClock>) {
     let clock = Arc::new(TestClock { boottime_ms: 1_000_000.into(), ..TestClock::default() });
     let rng = Arc::new(SystemRng);
@@ -200,7 +198,7 @@ fn build_replication(
 
 /// Registers a user. A broker's first user becomes its administrator.
 pub async fn user(broker: &Broker, name: &str) -> Caller {
-    let entry = broker.access.register(None, CLIENT_IP, name, PASSWORD).await.unwrap();
+    let entry = broker.users.register(None, CLIENT_IP, name, PASSWORD).await.unwrap();
     let (name, _) = broker.records.catalog.user_by_id(entry.value.id).unwrap();
     let is_admin = entry.value.admin;
     Caller {
@@ -214,8 +212,8 @@ pub async fn user(broker: &Broker, name: &str) -> Caller {
 
 /// Logs a user in.
 pub async fn log_in(broker: &Broker, name: &str) -> Caller {
-    let login = broker.access.log_in(name, PASSWORD, 600, CLIENT_IP).await.unwrap();
-    broker.access.authenticate_bearer(login.token.as_str(), CLIENT_IP).await.unwrap()
+    let login = broker.credentials.log_in(name, PASSWORD, 600, CLIENT_IP).await.unwrap();
+    broker.authenticator.authenticate_bearer(login.token.as_str(), CLIENT_IP).await.unwrap()
 }
 
 /// Returns the record of a live queue.

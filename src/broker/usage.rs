@@ -4,23 +4,23 @@
 //! since. A quota can therefore be exceeded by the messages that other nodes accept between two
 //! counts, by the last batch that a link moved, and by the overdrafts of starved queues.
 
-use super::Messaging;
-use super::blocked_links::BlockCause;
+use crate::access::Access;
 use crate::access::quotas::UserQuotas;
-use crate::{BrokerResult, Quota};
+use crate::{BrokerDeps, BrokerResult, Quota};
 use futures_util::stream::{self, StreamExt as _};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, SubscriptionId, UserId};
 use tertulia_base::limits::USAGE_CACHE_TTL;
-use tertulia_base::tasks;
+use tertulia_base::{boxed, tasks};
+use tertulia_metadata::Catalog;
 use tertulia_protocol::admission::{AtLimit, Load, Overdraft};
 use tertulia_protocol::op::ReplicaError;
 use tertulia_replication::maintenance::links::Link;
+use tertulia_replication::operations::admin::stats::MessageCounter;
 use tertulia_replication::operations::send::NewMessage;
-use tertulia_replication::quorum::coordinator::StreamRef;
+use tertulia_replication::quorum::coordinator::{Coordinator, StreamRef};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -51,7 +51,23 @@ impl Usage {
 }
 
 /// A message count and a size in bytes.
-type Amount = (u64, u64);
+#[derive(Clone, Copy, Default)]
+struct Amount {
+    messages: u64,
+    bytes: u64,
+}
+
+impl Amount {
+    /// Exceeds a quota only if that is exhausted.
+    const SMALLEST: Self = Self { messages: 1, bytes: 1 };
+
+    fn plus(self, other: Self) -> Self {
+        Self {
+            messages: self.messages.saturating_add(other.messages),
+            bytes: self.bytes.saturating_add(other.bytes),
+        }
+    }
+}
 
 /// One user's usage as known to this node.
 #[derive(Default)]
@@ -79,8 +95,8 @@ impl Meter {
     }
 
     fn add(&mut self, amount: Amount) {
-        self.total = sum(self.total, amount);
-        self.added_since_count = sum(self.added_since_count, amount);
+        self.total = self.total.plus(amount);
+        self.added_since_count = self.added_since_count.plus(amount);
     }
 }
 
@@ -92,23 +108,38 @@ fn update_silently(meter: &watch::Sender<Meter>, change: impl FnOnce(&mut Meter)
     });
 }
 
-fn check_quotas(owner: &UserQuotas, (messages, bytes): Amount) -> BrokerResult<()> {
-    owner.check(Quota::Messages, messages).and(owner.check(Quota::Bytes, bytes))
+fn check_quotas(owner: &UserQuotas, amount: Amount) -> BrokerResult<()> {
+    owner.check(Quota::Messages, amount.messages).and(owner.check(Quota::Bytes, amount.bytes))
 }
 
 /// The meters of all users whose usage has been requested.
 #[derive(Default)]
 pub(super) struct Meters(Mutex<BTreeMap<UserId, Arc<watch::Sender<Meter>>>>);
 
-fn sum(a: Amount, b: Amount) -> Amount {
-    (a.0.saturating_add(b.0), a.1.saturating_add(b.1))
+/// Counts each user's messages and bytes, and charges new ones to the user's quotas.
+pub struct UsageTracker {
+    access: Arc<Access>,
+    catalog: Arc<Catalog>,
+    coordinator: Arc<Coordinator>,
+    counter: Arc<MessageCounter>,
+    meters: Meters,
 }
 
-impl Messaging {
+impl UsageTracker {
+    pub(crate) fn new(deps: &BrokerDeps, access: &Arc<Access>) -> Self {
+        Self {
+            access: access.clone(),
+            catalog: deps.registers.catalog().clone(),
+            coordinator: deps.replication.coordinator.clone(),
+            counter: deps.replication.operations.counter.clone(),
+            meters: Meters::default(),
+        }
+    }
+
     /// Returns a user's usage. The count is cached, so it may be slightly stale.
     #[boxed]
     pub async fn user_usage(&self, user: UserId) -> Usage {
-        let (messages, bytes) = self.current_meter(user).await.borrow().total;
+        let Amount { messages, bytes } = self.current_meter(user).await.borrow().total;
         Usage { messages, bytes, queues: self.access.count_objects(user) }
     }
 
@@ -116,20 +147,20 @@ impl Messaging {
     ///
     /// # Errors
     /// `UserQuotaExceeded`, in which case no message is charged.
-    pub(super) async fn charge_owner(
+    pub(crate) async fn charge_owner(
         &self,
         owner: UserId,
         messages: &[NewMessage],
     ) -> BrokerResult<()> {
         let Some(owner) = self.storage_quotas(owner) else { return Ok(()) };
-        let amount = (
-            messages.len() as u64,
-            messages.iter().map(|it| it.content.memory_size() as u64).sum(),
-        );
+        let amount = Amount {
+            messages: messages.len() as u64,
+            bytes: messages.iter().map(|it| it.content.memory_size() as u64).sum(),
+        };
         let mut result = Ok(());
         // Boxed because few sends reach this point, but all would pay for the size of this future.
         update_silently(&*Box::pin(self.meter_for_amount(&owner, amount)).await, |meter| {
-            result = check_quotas(&owner, sum(meter.total, amount)).map(|()| meter.add(amount));
+            result = check_quotas(&owner, meter.total.plus(amount)).map(|()| meter.add(amount));
             if result.is_ok() {
                 meter.reset_overdrafts();
             }
@@ -143,38 +174,35 @@ impl Messaging {
     }
 
     /// Returns the quotas of a queue's owner if they limit messages or bytes.
-    pub(super) fn owner_storage_quotas(&self, queue: &StreamRef) -> Option<UserQuotas> {
+    pub(crate) fn owner_storage_quotas(&self, queue: &StreamRef) -> Option<UserQuotas> {
         let record = self.catalog.stream_record(queue.generation)?;
         self.storage_quotas(record.queue()?.owner)
     }
 
     /// Runs `forward`, which moves one batch over a link, and charges it to the quotas of the
-    /// target's owner.
-    ///
-    /// # Errors
-    /// `Quota`, in which case `forward` is not started. Otherwise the errors of `forward`.
-    pub(super) async fn move_within_quotas(
+    /// target's owner. Returns the number of moved messages, or `None` without starting `forward`
+    /// if a quota is exhausted.
+    pub(crate) async fn move_within_quotas(
         &self,
         link: &Link,
         forward: impl Future<Output = Result<usize, ReplicaError>>,
-    ) -> Result<usize, BlockCause> {
+    ) -> Result<Option<usize>, ReplicaError> {
         let queue = &link.target;
-        let Some(owner) = self.owner_storage_quotas(queue) else { return Ok(forward.await?) };
-        let meter = self.meter_for_amount(&owner, (1, 1)).await;
-        let is_full = check_quotas(&owner, sum(meter.borrow().total, (1, 1))).is_err();
+        let Some(owner) = self.owner_storage_quotas(queue) else { return forward.await.map(Some) };
+        let meter = self.meter_for_amount(&owner, Amount::SMALLEST).await;
+        let is_full = check_quotas(&owner, meter.borrow().total.plus(Amount::SMALLEST)).is_err();
         let overdrafts = meter.borrow().overdrafts.clone();
         let _lock = match link.ingress().policy().quotas {
-            AtLimit::Reject if is_full => return Err(BlockCause::Quota),
+            AtLimit::Reject if is_full => return Ok(None),
             AtLimit::Overdraw if is_full => {
-                let mut overdrafts = overdrafts.try_lock().map_err(|_| BlockCause::Quota)?;
+                let Ok(mut overdrafts) = overdrafts.try_lock() else { return Ok(None) };
                 if !overdrafts.contains_key(&queue.generation) {
                     overdrafts.retain(|it, _| self.catalog.stream_record(*it).is_some());
                 }
-                let stats =
-                    self.operations.counter.stats(queue, SubscriptionId::QUEUE).await?.stats;
+                let stats = self.counter.stats(queue, SubscriptionId::QUEUE).await?.stats;
                 let overdraft = overdrafts.entry(queue.generation).or_default();
                 if !overdraft.allows_batch(Load::from(&stats.depth)) {
-                    return Err(BlockCause::Quota);
+                    return Ok(None);
                 }
                 Some(overdrafts)
             }
@@ -183,13 +211,16 @@ impl Messaging {
                 None
             }
         };
-        let before = self.operations.counter.totals(queue).await?;
+        let before = self.counter.totals(queue).await?;
         let moved_count = forward.await?;
-        let bytes = self.operations.counter.totals(queue).await.map_or(before.bytes, |it| it.bytes);
+        let bytes = self.counter.totals(queue).await.map_or(before.bytes, |it| it.bytes);
         update_silently(&meter, |meter| {
-            meter.add((moved_count as u64, bytes.saturating_sub(before.bytes)))
+            meter.add(Amount {
+                messages: moved_count as u64,
+                bytes: bytes.saturating_sub(before.bytes),
+            })
         });
-        Ok(moved_count)
+        Ok(Some(moved_count))
     }
 
     /// Returns a user's meter. Recounts first if `amount` would exceed a quota, because the meter
@@ -200,7 +231,7 @@ impl Messaging {
         amount: Amount,
     ) -> Arc<watch::Sender<Meter>> {
         update_silently(&self.meter(owner.id), |meter| {
-            if check_quotas(owner, sum(meter.total, amount)).is_err() {
+            if check_quotas(owner, meter.total.plus(amount)).is_err() {
                 meter.valid_until = meter.earliest_recount;
             }
         });
@@ -221,7 +252,7 @@ impl Messaging {
                 !meter.is_counting && meter.valid_until.is_none_or(|at| at <= Instant::now());
             if is_due {
                 meter.is_counting = true;
-                meter.added_since_count = (0, 0);
+                meter.added_since_count = Amount::default();
             }
             is_due
         });
@@ -241,28 +272,27 @@ impl Messaging {
         let topics = self.catalog.topics_of(user).into_iter().map(|(_, it)| it.generation);
         let streams: Vec<_> = queues.chain(topics).collect();
         let coordinator = self.coordinator.clone();
-        let operations = self.operations.clone();
+        let counter = self.counter.clone();
         let count_stream = move |generation| {
             let stream = coordinator.find_stream(generation);
-            let operations = operations.clone();
+            let counter = counter.clone();
             let tasks = coordinator.replica().tasks().clone();
             async move {
-                let totals = tasks
-                    .isolate(tasks::OTHER, generation, operations.counter.totals(&stream?))
-                    .await;
-                totals.ok()?.ok().map(|it| (it.messages, it.bytes))
+                let totals =
+                    tasks.isolate(tasks::OTHER, generation, counter.totals(&stream?)).await;
+                totals.ok()?.ok().map(|it| Amount { messages: it.messages, bytes: it.bytes })
             }
         };
         self.coordinator.replica().spawn().task(Box::pin(async move {
             let started_at = Instant::now();
             let mut counts =
                 stream::iter(streams).map(count_stream).buffer_unordered(COUNT_CONCURRENCY);
-            let mut total = (0, 0);
+            let mut total = Amount::default();
             while let Some(count) = counts.next().await {
-                total = sum(total, count.unwrap_or_default());
+                total = total.plus(count.unwrap_or_default());
             }
             meter.send_modify(|meter| {
-                meter.total = sum(total, meter.added_since_count);
+                meter.total = total.plus(meter.added_since_count);
                 let now = Instant::now();
                 let cooldown = 10 * started_at.elapsed();
                 meter.earliest_recount = Some(now + cooldown);
@@ -291,12 +321,12 @@ mod tests {
     ) -> BrokerResult<()> {
         let quotas = Some(QuotaChange(Quota::ALL.map(|it| (it == quota).then_some(value))));
         let patch = UserPatch { quotas, ..UserPatch::default() };
-        broker.access.update_user(caller, "ana", patch, None).await.map(drop)
+        broker.users.update_user(caller, "ana", patch, None).await.map(drop)
     }
 
     async fn send(broker: &Broker, caller: &Caller, queue: &str, bytes: usize) -> BrokerResult<()> {
         let message = OutgoingMessage::from_body(Body::Text("x".repeat(bytes)));
-        broker.messages.send(caller, queue, vec![message], Durability::Quorum, None).await.map(drop)
+        broker.producer.send(caller, queue, vec![message], Durability::Quorum, None).await.map(drop)
     }
 
     fn quota_exceeded(quota: Quota, limit: u64) -> BrokerResult<()> {
@@ -317,12 +347,12 @@ mod tests {
         send(&broker, &ana, "a", 1).await.unwrap();
         assert_eq!(send(&broker, &root, "b", 1).await, quota_exceeded(Quota::Messages, 3));
         let message = vec![OutgoingMessage::from_body(Body::Text("x".into()))];
-        let result = broker.messages.publish(&ana, "t", message, Durability::Quorum, false, None);
+        let result = broker.producer.publish(&ana, "t", message, Durability::Quorum, false, None);
         assert_eq!(result.await.map(drop), quota_exceeded(Quota::Messages, 3));
-        let Usage { messages, queues, .. } = broker.messages.user_usage(ana.user).await;
+        let Usage { messages, queues, .. } = broker.usage.user_usage(ana.user).await;
         assert_eq!((messages, queues), (3, 3));
-        broker.objects.delete_queue(&ana, "a", MessagePolicy::Discard, None).await.unwrap();
-        let meter = broker.messages.current_meter(ana.user).await;
+        broker.deletions.delete_queue(&ana, "a", MessagePolicy::Discard, None).await.unwrap();
+        let meter = broker.usage.current_meter(ana.user).await;
         let now = Instant::now();
         let far_future = now + 100 * USAGE_CACHE_TTL;
         meter.send_modify(|meter| {
@@ -381,13 +411,20 @@ mod tests {
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
         let link = SubscriptionChange { deliver_to: Some("q".into()), ..Default::default() };
         for n in 0..10 {
-            broker.objects.put_subscription(&ana, "t", &format!("s{n}"), &link).await.unwrap();
+            broker
+                .subscriptions
+                .put_subscription(&ana, "t", &format!("s{n}"), &link)
+                .await
+                .unwrap();
         }
         set_quota(&broker, &root, Quota::Messages, 1).await.unwrap();
         let message = vec![OutgoingMessage::from_body(Body::Text("x".into()))];
-        broker.messages.publish(&ana, "t", message, Durability::Quorum, false, None).await.unwrap();
-        let queue = broker.messages.catalog.queues_of(ana.user).remove(0).1;
-        let queue = broker.messages.coordinator.find_stream(queue.generation).unwrap();
-        assert_eq!(broker.messages.operations.counter.totals(&queue).await.unwrap().messages, 1);
+        broker.producer.publish(&ana, "t", message, Durability::Quorum, false, None).await.unwrap();
+        let queue = broker.records.catalog.queues_of(ana.user).remove(0).1;
+        let queue = broker.deps.replication.coordinator.find_stream(queue.generation).unwrap();
+        assert_eq!(
+            broker.deps.replication.operations.counter.totals(&queue).await.unwrap().messages,
+            1
+        );
     }
 }

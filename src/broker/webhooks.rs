@@ -8,25 +8,30 @@ mod tests;
 
 pub use client::{Call, CallOutcome, Endpoint, WebhookClient};
 
-use super::Messaging;
-use super::sources::Source;
+use crate::access::Access;
 use crate::access::permissions::permission_name;
 use crate::audit::AuditTrail;
-use crate::objects::subscriptions::subscription_keys;
-use crate::objects::{key_name, require_live};
-use crate::records::Step;
-use crate::{BrokerError, BrokerResult, Caller, RequestOrigin};
+use crate::messages::consumers::Consumers;
+use crate::messages::settle::Settler;
+use crate::messages::sources::{Source, Sources};
+use crate::object::{key_name, require_live};
+use crate::objects::lookup::Lookup;
+use crate::objects::lookup::subscriptions::subscription_keys;
+use crate::records::{Records, Step};
+use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, RequestOrigin};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
-use tertulia_base::boxed;
+use tertulia_base::env::{Clock, Rng};
 use tertulia_base::ids::{Generation, UserId};
-use tertulia_base::limits;
 use tertulia_base::shares::FairPool;
-use tertulia_metadata::Draft;
+use tertulia_base::tasks::TaskRunner;
+use tertulia_base::{boxed, limits};
+use tertulia_metadata::{Catalog, Draft};
 use tertulia_protocol::record::{
     Kind, Permission, Queue, Record, RecordKey, RecordState, TaskCreator, Topic, Webhook,
 };
 use tertulia_security::{DataKey, WebhookSecret};
+use tokio_util::sync::CancellationToken;
 use zeroize::Zeroizing;
 
 const TOO_MANY_CHALLENGES: BrokerError = BrokerError::Overloaded {
@@ -57,22 +62,6 @@ pub struct WebhookInfo {
     pub suspension: Option<&'static str>,
 }
 
-/// What a node needs to call webhooks.
-pub(super) struct Webhooks {
-    /// `None` unless the operator has enabled webhooks.
-    client: Option<Arc<dyn WebhookClient>>,
-    calls: FairPool<UserId>,
-    challenges: FairPool<UserId>,
-}
-
-impl Webhooks {
-    pub(super) fn new(client: Option<Arc<dyn WebhookClient>>) -> Self {
-        let calls = limits::WEBHOOK_CALLS_MAX;
-        let challenges = limits::WEBHOOK_CHALLENGES_MAX;
-        Self { client, calls: FairPool::new(calls), challenges: FairPool::new(challenges) }
-    }
-}
-
 /// The live queue or subscription of a webhook.
 struct Parent {
     key: RecordKey,
@@ -93,11 +82,57 @@ impl Parent {
 
     fn audit(&self, caller: &Caller, event: &'static str, detail: &str) {
         let kind = if self.key.kind == Kind::Queue { "queue" } else { "subscription" };
-        caller.audit(event, (kind, key_name(&self.key)), detail);
+        caller.audit(event, kind, key_name(&self.key), detail);
     }
 }
 
-impl Messaging {
+/// Manages webhooks, and calls those whose queue or topic this node dispatches.
+pub struct Webhooks {
+    records: Arc<Records>,
+    access: Arc<Access>,
+    lookup: Arc<Lookup>,
+    sources: Arc<Sources>,
+    consumers: Arc<Consumers>,
+    settler: Arc<Settler>,
+    catalog: Arc<Catalog>,
+    clock: Arc<dyn Clock>,
+    rng: Arc<dyn Rng>,
+    tasks: Arc<TaskRunner>,
+    stopping: CancellationToken,
+    /// `None` unless the operator has enabled webhooks.
+    client: Option<Arc<dyn WebhookClient>>,
+    calls: FairPool<UserId>,
+    challenges: FairPool<UserId>,
+}
+
+impl Webhooks {
+    pub(crate) fn new(
+        deps: &BrokerDeps,
+        records: &Arc<Records>,
+        access: &Arc<Access>,
+        lookup: &Arc<Lookup>,
+        sources: &Arc<Sources>,
+        consumers: &Arc<Consumers>,
+        settler: &Arc<Settler>,
+    ) -> Self {
+        Self {
+            records: records.clone(),
+            access: access.clone(),
+            lookup: lookup.clone(),
+            sources: sources.clone(),
+            consumers: consumers.clone(),
+            settler: settler.clone(),
+            catalog: deps.registers.catalog().clone(),
+            clock: deps.clock.clone(),
+            rng: deps.rng.clone(),
+            tasks: deps.tasks.clone(),
+            stopping: deps.stopping.clone(),
+            client: deps.webhook_client.clone(),
+            calls: FairPool::new(limits::WEBHOOK_CALLS_MAX),
+            challenges: FairPool::new(limits::WEBHOOK_CHALLENGES_MAX),
+        }
+    }
+
     /// Creates or replaces a webhook, which then receives with the caller's permissions. A new URL
     /// must answer a challenge first. Once this returns, the previous settings apply to no further
     /// message [F63].
@@ -119,7 +154,7 @@ impl Messaging {
         let creator = caller.to_webhook_creator();
         let authorize = || self.authorize_new_webhook(caller, source, &creator);
         let parent = self.records.look_up(&keys, authorize).await?;
-        let client = self.webhooks.client.as_deref().ok_or(BrokerError::WebhooksDisabled)?;
+        let client = self.client.as_deref().ok_or(BrokerError::WebhooksDisabled)?;
         let secret = request.parse_secret()?;
         let previous = parent.endpoint()?;
         let new_secret = secret.clone().unwrap_or_else(|| WebhookSecret::generate(&*self.rng));
@@ -208,15 +243,15 @@ impl Messaging {
                 let record = self.catalog.live(&key);
                 let (record, queue) = require_live::<Queue>(record.as_ref())?;
                 self.access.require(caller, name, queue, Permission::Manage)?;
-                (key, record.clone(), self.objects.stream_ref(record, queue)?, queue.config.paused)
+                (key, record.clone(), self.lookup.stream_ref(record, queue)?, queue.config.paused)
             }
             Source::Subscription { topic, name } => {
                 let it =
-                    self.objects.local_subscription(caller, &subscription_keys(topic, name)?)?;
-                self.objects.require_creator(caller, topic, &it.record)?;
+                    self.lookup.local_subscription(caller, &subscription_keys(topic, name)?)?;
+                self.lookup.require_creator(caller, topic, &it.record)?;
                 let (_, value) = require_live::<Topic>(Some(&it.topic))?;
                 let is_paused = it.record.subscription().is_some_and(|it| it.config.paused);
-                (it.key, it.record, self.objects.stream_ref(&it.topic, value)?, is_paused)
+                (it.key, it.record, self.lookup.stream_ref(&it.topic, value)?, is_paused)
             }
         };
         Ok(Parent { key, record, data_key: stream.key, is_paused })
@@ -289,8 +324,7 @@ impl Messaging {
         caller: &Caller,
         endpoint: &Endpoint,
     ) -> BrokerResult<()> {
-        let _permit =
-            self.webhooks.challenges.try_acquire(caller.user).ok_or(TOO_MANY_CHALLENGES)?;
+        let _permit = self.challenges.try_acquire(caller.user).ok_or(TOO_MANY_CHALLENGES)?;
         let id = format!("msg_{}", base16ct::lower::encode_string(&self.rng.bytes::<16>()));
         let call =
             Call { endpoint, user: caller.user, id, timeout: limits::WEBHOOK_CHALLENGE_TIMEOUT };
@@ -328,7 +362,7 @@ impl Messaging {
 
     /// Returns the caller that a webhook acts as, or the reason why the webhook is suspended.
     fn check_webhook(&self, source: Source<'_>, webhook: &Webhook) -> Result<Caller, &'static str> {
-        if self.webhooks.client.is_none() {
+        if self.client.is_none() {
             return Err(
                 "webhooks are disabled; the operator must set `webhooks.enabled` on every node",
             );

@@ -41,7 +41,7 @@ impl BrowseRoutes {
     ) -> Result<JsonResponse<BrowsedMessage>, Problem> {
         let broker = &auth.app.broker;
         let source = Source::Queue(&queue.0.0);
-        let message = broker.messages.get_message(&auth.caller, source, &message_id.0.0).await?;
+        let message = broker.browsing.get_message(&auth.caller, source, &message_id.0.0).await?;
         Ok(message_response(message))
     }
 
@@ -61,7 +61,7 @@ impl BrowseRoutes {
     ) -> Result<EmptyResponse, Problem> {
         let broker = &auth.app.broker;
         let source = Source::Queue(&queue.0.0);
-        broker.messages.delete_message(&auth.caller, source, &message_id.0.0).await?;
+        broker.message_admin.delete_message(&auth.caller, source, &message_id.0.0).await?;
         Ok(EmptyResponse::no_content())
     }
 
@@ -80,9 +80,13 @@ impl BrowseRoutes {
         message_id: Path<MessageSegment>,
         body: JsonBody<RescheduleRequest>,
     ) -> Result<JsonResponse<RescheduleResult>, Problem> {
-        let messages = &auth.app.broker.messages;
-        let future =
-            messages.reschedule(&auth.caller, &queue.0.0, &message_id.0.0, body.0.into_broker());
+        let message_admin = &auth.app.broker.message_admin;
+        let future = message_admin.reschedule(
+            &auth.caller,
+            &queue.0.0,
+            &message_id.0.0,
+            body.0.into_broker(),
+        );
         let rescheduled = Box::pin(future).await?;
         Ok(JsonResponse::ok(RescheduleResult {
             id: rescheduled.id,
@@ -119,7 +123,7 @@ impl BrowseRoutes {
     ) -> Result<JsonResponse<RetryResult>, Problem> {
         let broker = &auth.app.broker;
         let source = Source::Queue(&queue.0.0);
-        let future = broker.messages.retry(&auth.caller, source, body.0.into_broker());
+        let future = broker.message_admin.retry(&auth.caller, source, body.0.into_broker());
         Ok(JsonResponse::ok(RetryResult::from_broker(future.await?)))
     }
 
@@ -134,7 +138,7 @@ impl BrowseRoutes {
     ) -> Result<JsonResponse<RedriveResult>, Problem> {
         let broker = &auth.app.broker;
         let source = Source::Queue(&queue.0.0);
-        let future = broker.messages.redrive(&auth.caller, source, body.0.into_broker());
+        let future = broker.moves.redrive(&auth.caller, source, body.0.into_broker());
         Ok(JsonResponse::ok(RedriveResult::from_broker(future.await?)))
     }
 
@@ -149,8 +153,7 @@ impl BrowseRoutes {
     ) -> Result<JsonResponse<RedriveResult>, Problem> {
         let MoveRequest { to, max_messages, message_ids } = body.0;
         let selection = RedriveRequest { max_messages, message_ids }.into_broker();
-        let future =
-            auth.app.broker.messages.move_messages(&auth.caller, (&queue.0.0, &to), selection);
+        let future = auth.app.broker.moves.move_messages(&auth.caller, &queue.0.0, &to, selection);
         let report =
             Box::pin(future).await.map_err(|error| move_problem(error, Some(to.as_str())))?;
         Ok(JsonResponse::ok(RedriveResult::from_broker(report)))

@@ -53,7 +53,7 @@ impl MessageRoutes {
         let caller = &auth.caller;
         let queue = queue.0.0.as_str();
         let key = key.0.as_deref();
-        let results = broker.messages.send(caller, queue, messages, durability, key).await?;
+        let results = broker.producer.send(caller, queue, messages, durability, key).await?;
         send_response(results, "queue", queue).map(JsonResponse::created)
     }
 
@@ -77,7 +77,7 @@ impl MessageRoutes {
         let source = Source::Queue(&queue.0.0);
         let state = state.0.map(IntoBroker::into_broker);
         let future =
-            broker.messages.browse(&auth.caller, source, state, cursor.text(), limit.get());
+            broker.browsing.browse(&auth.caller, source, state, cursor.text(), limit.get());
         Ok(page_response(future.await?, include.0))
     }
 
@@ -89,7 +89,7 @@ impl MessageRoutes {
         /// The queue name.
         queue: Path<QueueSegment>,
     ) -> Result<JsonResponse<PurgeResult>, Problem> {
-        let future = auth.app.broker.messages.purge(&auth.caller, Source::Queue(&queue.0.0));
+        let future = auth.app.broker.message_admin.purge(&auth.caller, Source::Queue(&queue.0.0));
         let purged_count = future.await?;
         Ok(JsonResponse::ok(PurgeResult { purged_count, approximate: false }))
     }
@@ -125,14 +125,14 @@ pub(super) async fn receive_from(
         return Box::pin(settle_and_receive(auth, source, settlements, request)).await;
     }
     let wait_seconds =
-        body.wait_seconds.unwrap_or_else(|| broker.messages.default_wait_seconds(source));
+        body.wait_seconds.unwrap_or_else(|| broker.sources.default_wait_seconds(source));
     let request = broker::ReceiveRequest { key, wait_seconds, ..body.into_broker() };
     let wait = u64::try_from(request.wait_seconds).unwrap_or(0);
     // The long-poll wait does not count toward the operation timeout.
     auth.deadline.set(limits::OPERATION_TIMEOUT + Duration::from_secs(wait));
     // A waiting request releases its slot, so that other requests can use it.
     let on_idle = || auth.slot.iter().for_each(SlotHandle::release);
-    let messages = broker.messages.receive(&auth.caller, source, request, on_idle).await?;
+    let messages = broker.receiver.receive(&auth.caller, source, request, on_idle).await?;
     Ok(receive_response(messages, None))
 }
 
@@ -145,9 +145,9 @@ async fn settle_and_receive(
     request: broker::ReceiveRequest,
 ) -> Result<JsonResponse<ReceiveResponse>, Problem> {
     let (batch, settlements) = SettlementBatch::parse(settlements, "settlements.")?;
-    let messages = &auth.app.broker.messages;
+    let settler = &auth.app.broker.settler;
     let (statuses, received) =
-        messages.settle_and_receive(&auth.caller, source, settlements, request).await?;
+        settler.settle_and_receive(&auth.caller, source, settlements, request).await?;
     // The error of the receive alone would claim that the request changed nothing.
     let as_unknown = |error| Problem::from(error).with_outcome(Some(broker::Outcome::Unknown));
     let received = received.map_err(as_unknown)?;

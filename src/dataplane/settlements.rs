@@ -98,7 +98,7 @@ pub(super) async fn settle_all(
     body: SettlementRequest,
 ) -> Result<JsonResponse<SettlementResponse>, Problem> {
     let (batch, settlements) = SettlementBatch::parse(body, "")?;
-    let statuses = auth.app.broker.messages.settle(&auth.caller, source, settlements).await?;
+    let statuses = auth.app.broker.settler.settle(&auth.caller, source, settlements).await?;
     let (response, unresolved) = batch.into_response(statuses, source);
     unresolved.map_or_else(|| Ok(JsonResponse::ok(response)), Err)
 }
@@ -187,7 +187,7 @@ pub(crate) async fn settle_one(
     source: Source<'_>,
     settlement: Settlement,
 ) -> Result<Option<ExtendedLease>, Problem> {
-    let statuses = broker.messages.settle(caller, source, vec![settlement]).await?;
+    let statuses = broker.settler.settle(caller, source, vec![settlement]).await?;
     let status = statuses.into_iter().next();
     let status = status.ok_or_else(|| Problem::new(codes::INTERNAL, "internal error"))?;
     to_settle_result(status).map_err(|(_, problem)| problem)
@@ -201,7 +201,7 @@ pub(super) async fn force_release(
     body: ReleaseRequest,
 ) -> Result<EmptyResponse, Problem> {
     let release = release_settlement(String::new(), body.outcome, body.delay_seconds, body.reason);
-    let future = auth.app.broker.messages.force_release(&auth.caller, source, id, release);
+    let future = auth.app.broker.message_admin.force_release(&auth.caller, source, id, release);
     future.await?;
     Ok(EmptyResponse::no_content())
 }

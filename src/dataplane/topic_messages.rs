@@ -72,7 +72,7 @@ impl TopicMessageRoutes {
         let require_route = require_route.get();
         let key = key.0.as_deref();
         let results = broker
-            .messages
+            .producer
             .publish(caller, &topic.0.0, messages, durability, require_route, key)
             .await?;
         publish_response(results, &topic.0.0).map(JsonResponse::created)
@@ -105,7 +105,7 @@ impl TopicMessageRoutes {
         let source = source(&topic, &subscription);
         let state = state.0.map(IntoBroker::into_broker);
         let future =
-            broker.messages.browse(&auth.caller, source, state, cursor.text(), limit.get());
+            broker.browsing.browse(&auth.caller, source, state, cursor.text(), limit.get());
         Ok(page_response(future.await?, include.0))
     }
 
@@ -123,7 +123,8 @@ impl TopicMessageRoutes {
         /// The subscription name.
         subscription: Path<SubscriptionSegment>,
     ) -> Result<JsonResponse<PurgeResult>, Problem> {
-        let future = auth.app.broker.messages.purge(&auth.caller, source(&topic, &subscription));
+        let future =
+            auth.app.broker.message_admin.purge(&auth.caller, source(&topic, &subscription));
         let purged_count = future.await?;
         Ok(JsonResponse::ok(PurgeResult { purged_count, approximate: false }))
     }
@@ -143,9 +144,9 @@ impl TopicMessageRoutes {
         subscription: Path<SubscriptionSegment>,
         body: JsonBody<RetryRequest>,
     ) -> Result<JsonResponse<RetryResult>, Problem> {
-        let messages = &auth.app.broker.messages;
+        let message_admin = &auth.app.broker.message_admin;
         let source = source(&topic, &subscription);
-        let future = messages.retry(&auth.caller, source, body.0.into_broker());
+        let future = message_admin.retry(&auth.caller, source, body.0.into_broker());
         Ok(JsonResponse::ok(RetryResult::from_broker(future.await?)))
     }
 
@@ -164,9 +165,9 @@ impl TopicMessageRoutes {
         subscription: Path<SubscriptionSegment>,
         body: JsonBody<RedriveRequest>,
     ) -> Result<JsonResponse<RedriveResult>, Problem> {
-        let messages = &auth.app.broker.messages;
+        let moves = &auth.app.broker.moves;
         let source = source(&topic, &subscription);
-        let report = messages.redrive(&auth.caller, source, body.0.into_broker()).await?;
+        let report = moves.redrive(&auth.caller, source, body.0.into_broker()).await?;
         Ok(JsonResponse::ok(RedriveResult::from_broker(report)))
     }
 
@@ -188,7 +189,7 @@ impl TopicMessageRoutes {
     ) -> Result<JsonResponse<BrowsedMessage>, Problem> {
         let broker = &auth.app.broker;
         let source = source(&topic, &subscription);
-        let message = broker.messages.get_message(&auth.caller, source, &message_id.0.0).await?;
+        let message = broker.browsing.get_message(&auth.caller, source, &message_id.0.0).await?;
         Ok(message_response(message))
     }
 
@@ -209,7 +210,7 @@ impl TopicMessageRoutes {
         message_id: Path<MessageSegment>,
     ) -> Result<EmptyResponse, Problem> {
         let source = source(&topic, &subscription);
-        auth.app.broker.messages.delete_message(&auth.caller, source, &message_id.0.0).await?;
+        auth.app.broker.message_admin.delete_message(&auth.caller, source, &message_id.0.0).await?;
         Ok(EmptyResponse::no_content())
     }
 

@@ -7,7 +7,7 @@ use poem_openapi::registry::{MetaSchema, MetaSchemaRef};
 use serde::{Deserialize, Deserializer, Serialize};
 use tertulia_base::limits::KEY_CHARS_MAX;
 use tertulia_broker::backup::{Content, Definitions, Message, PAGE_MESSAGES_MAX};
-use tertulia_broker::messages::schedules::ParentName;
+use tertulia_broker::schedules::ParentName;
 use tertulia_protocol::message::trace::is_traceparent;
 use tertulia_types::backup::{DefinitionsExportRequest, MessagesExportRequest, StreamKind};
 use tertulia_types::impl_schema;

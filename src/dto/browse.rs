@@ -6,7 +6,7 @@ use crate::messages::split_body;
 use crate::validate::{Bound, Constraint, Validate, Violations, bound};
 use tertulia_base::limits;
 use tertulia_broker::messages::browse;
-use tertulia_broker::messages::redrive::{RedriveReport, Selection};
+use tertulia_broker::messages::moves::{RedriveReport, Selection};
 use tertulia_broker::messages::send::Due;
 use tertulia_broker::messages::stats::{self, SyncState};
 use tertulia_types::browse::{

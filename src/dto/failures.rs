@@ -3,7 +3,7 @@
 use crate::convert::{FromBroker, IntoBroker};
 use crate::validate::{Bound, Validate, Violations};
 use tertulia_base::limits::REDRIVE_BATCH_MAX;
-use tertulia_broker::messages::redrive::{RedriveReport, Selection};
+use tertulia_broker::messages::moves::{RedriveReport, Selection};
 use tertulia_broker::{self as broker, FailureKind};
 use tertulia_types::browse::RedriveRequest;
 use tertulia_types::failures::{LastError, RetryRequest, RetryResult};

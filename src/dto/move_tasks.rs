@@ -2,7 +2,7 @@
 
 use crate::convert::{FromBroker, to_i64};
 use crate::validate::{Bound, Constraint, Validate, Violations, bound};
-use tertulia_broker::messages::move_tasks::RATE_MAX;
+use tertulia_broker::move_tasks::RATE_MAX;
 use tertulia_protocol::record::{MoveTask, MoveTaskState};
 use tertulia_types::move_tasks::{MoveTaskRequest, MoveTaskView};
 use tertulia_types::scalars::Time;

@@ -53,7 +53,7 @@ same_variants!(DeletionMode, broker::MessagePolicy, [Discard, Drain, IfEmpty]);
 /// Builds the view of a queue for `caller`, without statistics.
 pub fn queue_view(broker: &Broker, caller: &Caller, entry: Entry<Queue>) -> QueueView {
     let queue = &entry.value;
-    let links = broker.objects.links_into(entry.record.generation).into_iter();
+    let links = broker.subscriptions.links_into(entry.record.generation).into_iter();
     let links = links.filter(|(topic, _)| caller.covers(Kind::Topic, topic));
     let links: Vec<_> =
         links.map(|(topic, subscription)| LinkView { topic, subscription }).collect();

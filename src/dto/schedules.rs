@@ -6,7 +6,7 @@ use crate::validate::{Bound, Constraint, Validate, Violations, bound};
 use std::collections::BTreeMap;
 use tertulia_base::limits;
 use tertulia_broker as broker;
-use tertulia_broker::messages::schedules::{ScheduleChange, ScheduleInfo, ScheduledMessage};
+use tertulia_broker::schedules::{ScheduleChange, ScheduleInfo, ScheduledMessage};
 use tertulia_types::messages::OutgoingMessage;
 use tertulia_types::scalars::Time;
 use tertulia_types::schedules::{ScheduleConfig, ScheduleMessage, ScheduleView};

@@ -172,7 +172,7 @@ pub fn subscription_view(
     let own_links = blocked_links.iter().filter(|it| it.reader == reader);
     let blocked = own_links.min_by_key(|it| it.moves_dead_letters);
     let mut subscription = entry.value;
-    let suspension = broker.objects.suspension_reason_by_name(topic, &subscription);
+    let suspension = broker.lookup.suspension_reason_by_name(topic, &subscription);
     let status = match (suspension, subscription.phase) {
         (Some(_), _) => "suspended",
         (None, record::Phase::Starting) => "starting",

@@ -3,7 +3,7 @@
 use crate::convert::{FromBroker, IntoBroker};
 use crate::validate::{Bound, Constraint, Validate, Violations, bound};
 use tertulia_base::limits;
-use tertulia_broker::messages::webhooks::{WebhookInfo, WebhookRequest};
+use tertulia_broker::webhooks::{WebhookInfo, WebhookRequest};
 use tertulia_protocol::record::CredentialId;
 use tertulia_types::scalars::Time;
 use tertulia_types::webhooks::{WebhookConfig, WebhookView};

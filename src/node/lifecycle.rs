@@ -191,7 +191,7 @@ impl Node {
         if let (Some(admin), Some(password)) = (&settings.auth.first_admin, &deps.admin_password) {
             if is_single_node {
                 let result =
-                    node.broker.access.ensure_admin(admin.username.as_str(), password).await;
+                    node.broker.users.ensure_admin(admin.username.as_str(), password).await;
                 result.map_err(StartError::Admin)?;
             } else {
                 let task = wiring::EnsureAdmin {
@@ -242,7 +242,7 @@ impl Node {
 
     /// Returns whether the cluster has no administrator yet, as far as this node knows.
     pub fn needs_first_admin(&self) -> bool {
-        self.broker.access.needs_first_admin()
+        self.broker.users.needs_first_admin()
     }
 
     /// Checks for a new certificate immediately instead of at the next interval. On return, new
@@ -370,7 +370,7 @@ impl Node {
         self.tasks.stopping().cancel();
         self.server.close();
         let deadline = Instant::now() + self.grace.max(GRACE_MIN);
-        let close_consumers = timeout_at(deadline, self.broker.messages.close_consumers());
+        let close_consumers = timeout_at(deadline, self.broker.consumers.close_consumers());
         _ = tokio::join!(close_consumers, self.server.wait());
         self.tasks.drain(deadline).await;
         if !self.replication.coordinator.layouts().is_single_node() {

@@ -22,7 +22,7 @@ use tertulia_base::limits;
 use tertulia_base::tasks::{OnStop, Step, Task, TaskRunner, Wake};
 use tertulia_broker::access::oidc::TokenVerifier;
 use tertulia_broker::cluster::ClusterDeps;
-use tertulia_broker::messages::webhooks::WebhookClient;
+use tertulia_broker::webhooks::WebhookClient;
 use tertulia_broker::{Broker, BrokerDeps, BrokerError, BrokerSettings};
 use tertulia_httpd::App;
 use tertulia_metadata::{Registers, RegistersDeps};
@@ -225,10 +225,10 @@ fn start_joins(
 }
 
 fn start_broker_tasks(tasks: &Arc<TaskRunner>, broker: Arc<Broker>) {
-    broker.objects.clone().start_deletions(tasks);
-    broker.objects.clone().start_idle_expiry(tasks);
+    broker.deletions.clone().start_deletions(tasks);
+    broker.idle.clone().start_idle_expiry(tasks);
     broker.cluster.start_tasks();
-    broker.messages.start_tasks();
+    broker.start_message_tasks();
     broker.stats.clone().start_polling(tasks);
     tasks.start("credential_gc", move || CredentialGc {
         broker: broker.clone(),
@@ -323,7 +323,7 @@ pub(super) struct EnsureAdmin {
 
 impl Task for EnsureAdmin {
     async fn step(&mut self) -> Step {
-        match self.broker.access.ensure_admin(&self.name, &self.password).await {
+        match self.broker.users.ensure_admin(&self.name, &self.password).await {
             Ok(()) => Step::DONE,
             Err(
                 error @ (BrokerError::Overloaded { .. } | BrokerError::NotEnoughReplicas { .. }),
@@ -350,11 +350,11 @@ impl Task for CredentialGc {
 
     async fn step(&mut self) -> Step {
         let result = if self.sweep_at <= Instant::now() {
-            let result = self.broker.access.sweep().await;
+            let result = self.broker.credentials.sweep().await;
             self.sweep_at = Instant::now() + CREDENTIAL_GC_INTERVAL;
             result
         } else {
-            self.broker.access.revoke_excess_sessions().await
+            self.broker.credentials.revoke_excess_sessions().await
         };
         if let Err(error) = &result {
             tracing::warn!(%error, "failed to clean up sessions and API keys; will retry");
@@ -363,7 +363,7 @@ impl Task for CredentialGc {
     }
 
     async fn event(&mut self) {
-        self.broker.access.wait_for_excess_sessions().await;
+        self.broker.credentials.wait_for_excess_sessions().await;
     }
 }
 

@@ -98,8 +98,8 @@ fn describe_path(trail: &AuditTrail, template: &str, path: &str, user: Option<&s
         .peekable();
     let Some((kind, name)) = names.next() else { return };
     match names.next_if(|(key, _)| *key == "subscription") {
-        Some((kind, subscription)) => trail.set_object((kind, &format!("{name}/{subscription}"))),
-        None => trail.set_object((kind, &*name)),
+        Some((kind, subscription)) => trail.set_object(kind, &format!("{name}/{subscription}")),
+        None => trail.set_object(kind, &name),
     }
     for (key, name) in names {
         trail.add_parameter(key, &name);
@@ -120,8 +120,8 @@ pub fn describe_legacy_parameters(
             pairs.iter().find(|(key, _)| key == parameter).map(|(_, name)| (kind, name.as_str()))
         },
     );
-    if let Some(object) = names.next() {
-        trail.set_object(object);
+    if let Some((kind, name)) = names.next() {
+        trail.set_object(kind, name);
     }
     for (key, name) in names {
         trail.add_parameter(key, name);

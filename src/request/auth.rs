@@ -143,7 +143,7 @@ pub async fn authenticate_header(
     let result = match credentials {
         Some(Credentials::Bearer(token)) => authenticate_token(token, ctx).await,
         Some(Credentials::Basic { name, password }) => {
-            ctx.app.broker.access.authenticate_basic(&name, &password, ctx.origin()).await
+            ctx.app.broker.authenticator.authenticate_basic(&name, &password, ctx.origin()).await
         }
         None => {
             ctx.audit.set_claim(None, "malformed".to_owned());
@@ -163,9 +163,9 @@ pub async fn authenticate_header(
 /// Authenticates a bearer token. If it is rejected, the audit record names it.
 #[inline]
 pub async fn authenticate_token(token: &str, ctx: &RequestContext) -> Result<Caller, BrokerError> {
-    let access = &ctx.app.broker.access;
-    let result = access.authenticate_bearer(token, ctx.origin()).await;
-    result.inspect_err(|error| access.audit_rejected_token(token, error, &ctx.origin()))
+    let authenticator = &ctx.app.broker.authenticator;
+    let result = authenticator.authenticate_bearer(token, ctx.origin()).await;
+    result.inspect_err(|error| authenticator.audit_rejected_token(token, error, &ctx.origin()))
 }
 
 #[cfg(test)]

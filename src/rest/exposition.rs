@@ -32,7 +32,7 @@ pub(super) async fn render(request: &Request) -> Result<String, problem::Problem
         caller if is_open => caller.unwrap_or(None),
         caller => Some(caller?.ok_or_else(problem::no_credentials)?),
     };
-    ctx.app.broker.messages.update_total_metrics();
+    ctx.app.broker.message_stats.update_total_metrics();
     let mut text = (ctx.app.metrics)();
     if let Some(caller) = caller {
         text += &queue_series(&ctx.app.broker, &caller);
@@ -53,7 +53,7 @@ fn gauge_header(name: &str, help: &str) -> String {
 /// Renders the series of the queues and subscriptions that the caller may see. Each node that
 /// replicates a queue exports that queue's series.
 fn queue_series(broker: &Broker, caller: &Caller) -> String {
-    let (depths, omitted) = broker.messages.visible_depths(caller);
+    let (depths, omitted) = broker.message_stats.visible_depths(caller);
     let mut messages = gauge_header(
         "tertulia_queue_messages",
         "Number of messages in the queue or subscription, by state.",
@@ -113,7 +113,7 @@ async fn quota_series(broker: &Broker, caller: &Caller) -> String {
     if users.is_empty() {
         return String::new();
     }
-    let usages = join_all(users.iter().map(|user| broker.messages.user_usage(user.id))).await;
+    let usages = join_all(users.iter().map(|user| broker.usage.user_usage(user.id))).await;
     let mut limits = gauge_header("tertulia_user_quota", "Configured limit of a user's quota.");
     let mut used = gauge_header("tertulia_user_usage", "Current usage of a user's quota.");
     for (user, usage) in users.iter().zip(usages) {

@@ -45,7 +45,7 @@ impl Load {
         }
         let sent = self
             .broker
-            .messages
+            .producer
             .send(&self.caller, QUEUE, messages, Durability::Quorum, None)
             .await;
         let results = sent.map(|items| items.into_iter().map(|item| item.status).collect());
@@ -76,7 +76,7 @@ impl Load {
         let message = vec![OutgoingMessage::from_body(Body::Text(body.clone()))];
         let caller = &self.caller;
         let durability = Durability::Quorum;
-        let sent = self.broker.messages.send(caller, QUEUE, message, durability, Some(&key)).await;
+        let sent = self.broker.producer.send(caller, QUEUE, message, durability, Some(&key)).await;
         if let Ok(results) = sent
             && matches!(results[0].status, SendStatus::Stored { .. })
         {
@@ -91,7 +91,7 @@ impl Load {
         let caller = &self.caller;
         let durability = Durability::Quorum;
         let sent =
-            self.broker.messages.publish(caller, TOPIC, message, durability, false, None).await;
+            self.broker.producer.publish(caller, TOPIC, message, durability, false, None).await;
         if let Ok(results) = sent
             && matches!(results[0].result.status, SendStatus::Stored { .. })
         {
@@ -119,7 +119,7 @@ impl Load {
             ..ReceiveRequest::default()
         };
         let messages =
-            self.broker.messages.receive(&self.caller, Source::Queue(QUEUE), request, || {}).await;
+            self.broker.receiver.receive(&self.caller, Source::Queue(QUEUE), request, || {}).await;
         let messages = messages.unwrap_or_default();
         for message in &messages {
             let body = body_text(&message.content.body);
@@ -137,7 +137,7 @@ impl Load {
         let receipt = message.receipt.clone().unwrap();
         let settlements = vec![Settlement::new(receipt, action)];
         let statuses =
-            self.broker.messages.settle(&self.caller, Source::Queue(QUEUE), settlements).await;
+            self.broker.settler.settle(&self.caller, Source::Queue(QUEUE), settlements).await;
         if action != Action::Ack {
             return;
         }
@@ -195,18 +195,19 @@ impl Load {
             }
             let redriven = self
                 .broker
-                .messages
+                .moves
                 .redrive(
                     &self.caller,
                     Source::Queue(QUEUE),
-                    tertulia_broker::messages::redrive::Selection::Oldest(1_000),
+                    tertulia_broker::messages::moves::Selection::Oldest(1_000),
                 )
                 .await
                 .unwrap();
             // A message that has failed too often is dead-lettered after a short delay, and can
             // then be redriven.
             let queue = self.broker.objects.get_queue(&self.caller, QUEUE).await.unwrap();
-            has_dead_letters = self.broker.messages.queue_stats(&queue).await.unwrap().dead > 0;
+            has_dead_letters =
+                self.broker.message_stats.queue_stats(&queue).await.unwrap().dead > 0;
             if redriven.moved == 0 && !should_wait && !has_dead_letters {
                 return;
             }
@@ -216,7 +217,7 @@ impl Load {
 
 async fn authenticate(broker: &Broker, token: &str) -> Caller {
     let caller = broker
-        .access
+        .authenticator
         .authenticate_bearer(token, LOCALHOST)
         .await
         .expect("the session should survive a restart");
@@ -239,8 +240,9 @@ async fn run_seed(seed: u64) -> CheckResult {
         last_incarnation = node.incarnation();
         let broker = node.broker().clone();
         if round == 0 {
-            broker.access.register(None, LOCALHOST, "alice", PASSWORD).await.unwrap();
-            let session = broker.access.log_in("alice", PASSWORD, 3_600, LOCALHOST).await.unwrap();
+            broker.users.register(None, LOCALHOST, "alice", PASSWORD).await.unwrap();
+            let session =
+                broker.credentials.log_in("alice", PASSWORD, 3_600, LOCALHOST).await.unwrap();
             token = session.token.as_str().to_owned();
             let caller = authenticate(&broker, &token).await;
             // Some messages are dead-lettered, and redriven at the end.
@@ -251,7 +253,7 @@ async fn run_seed(seed: u64) -> CheckResult {
                 deliver_to: Some(QUEUE.to_owned()),
                 ..SubscriptionChange::default()
             };
-            broker.objects.put_subscription(&caller, TOPIC, "link", &link).await.unwrap();
+            broker.subscriptions.put_subscription(&caller, TOPIC, "link", &link).await.unwrap();
         }
         let caller = authenticate(&broker, &token).await;
         let mut clients = tokio::task::JoinSet::new();
@@ -327,8 +329,8 @@ async fn r6_no_response_while_fsync_is_blocked() {
     let clock = ManualClock::new();
     let node = start(&disk, &clock).await;
     let broker = node.broker().clone();
-    broker.access.register(None, LOCALHOST, "alice", PASSWORD).await.unwrap();
-    let session = broker.access.log_in("alice", PASSWORD, 3_600, LOCALHOST).await.unwrap();
+    broker.users.register(None, LOCALHOST, "alice", PASSWORD).await.unwrap();
+    let session = broker.credentials.log_in("alice", PASSWORD, 3_600, LOCALHOST).await.unwrap();
     let caller = authenticate(&broker, session.token.as_str()).await;
     broker.objects.put_queue(&caller, QUEUE, QueueChange::default()).await.unwrap();
     let history = Arc::new(History::default());
@@ -353,9 +355,9 @@ async fn r6_no_response_while_fsync_is_blocked() {
     assert_blocked("an ack", tokio::time::timeout(timeout, ack).await.is_ok());
     let create = broker.objects.put_queue(&caller, "other", QueueChange::default());
     assert_blocked("a queue creation", tokio::time::timeout(timeout, create).await.is_ok());
-    let login = broker.access.log_in("alice", PASSWORD, 3_600, LOCALHOST);
+    let login = broker.credentials.log_in("alice", PASSWORD, 3_600, LOCALHOST);
     assert_blocked("a login", tokio::time::timeout(timeout, login).await.is_ok());
-    let logout = broker.access.log_out_current(&caller);
+    let logout = broker.credentials.log_out_current(&caller);
     assert_blocked("a logout", tokio::time::timeout(timeout, logout).await.is_ok());
     disk.release_sync();
     node.stop().await;

@@ -27,7 +27,24 @@ use tertulia_node::telemetry::names::METRICS;
 /// The modules of each crate, lowest layer first. A module may use only those listed before it.
 const MODULE_ORDER: &[(&str, &[&str])] = &[
     ("replication", &["replica", "quorum", "repair", "operations", "maintenance", "server"]),
-    ("broker", &["records", "access", "objects", "messages", "backup", "cluster", "stats"]),
+    (
+        "broker",
+        &[
+            "records",
+            "access",
+            "objects",
+            "usage",
+            "links",
+            "messages",
+            "takeover",
+            "move_tasks",
+            "schedules",
+            "webhooks",
+            "backup",
+            "cluster",
+            "stats",
+        ],
+    ),
 ];
 
 /// Crates whose decisions must not depend on hash table iteration order.

@@ -35,7 +35,7 @@ impl Call<'_> {
         }
         let name = url.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
         QueueName::parse(name).map_err(|_| BrokerError::QueueNotFound)?;
-        self.ctx.audit.set_object(("queue", name));
+        self.ctx.audit.set_object("queue", name);
         Ok(name)
     }
 

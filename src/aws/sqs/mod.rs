@@ -87,11 +87,11 @@ pub async fn admit(
         }
     })?;
     claim.check_time(ctx.app.clock.wall_ms()).inspect_err(|_| {
-        broker.access.audit_access_key_attempt(claim.key, &ctx.origin());
+        broker.authenticator.audit_access_key_attempt(claim.key, &ctx.origin());
         ctx.audit.deny("request-expired");
     })?;
     let reservation = charge_request(request, &broker.memory.anonymous_account(ctx.address))?;
-    let checked = broker.access.check_access_key(claim.key, ctx.origin()).await;
+    let checked = broker.authenticator.check_access_key(claim.key, ctx.origin()).await;
     checked.map_err(|error| authentication_error(error, claim.key, ctx))?;
     Ok((claim, reservation))
 }
@@ -169,13 +169,14 @@ async fn verify(
         string_to_sign: &string_to_sign,
         bytes: &claim.signature,
     };
-    let result = ctx.app.broker.access.authenticate_signature(&signature, ctx.origin()).await;
+    let result =
+        ctx.app.broker.authenticator.authenticate_signature(&signature, ctx.origin()).await;
     result.map_err(|error| authentication_error(error, claim.key, ctx))
 }
 
 /// Adds a key that was not accepted to the audit record, and returns the error for the client.
 fn authentication_error(error: BrokerError, key: ApiKeyId, ctx: &RequestContext) -> SqsError {
-    ctx.app.broker.access.audit_access_key_attempt(key, &ctx.origin());
+    ctx.app.broker.authenticator.audit_access_key_attempt(key, &ctx.origin());
     ctx.audit.deny_for(&error);
     match error {
         BrokerError::Unauthenticated => signature::unknown_key(),

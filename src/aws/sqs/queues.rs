@@ -43,7 +43,7 @@ pub(super) async fn create_queue(
     request: CreateQueueRequest,
 ) -> Result<QueueUrlResponse, SqsError> {
     let name = request.queue_name.as_str();
-    call.caller.audit_trail().set_object(("queue", name));
+    call.caller.audit_trail().set_object("queue", name);
     let attributes = request.attributes.unwrap_or_default();
     let is_fifo = attributes.get("FifoQueue").is_some_and(|it| it.eq_ignore_ascii_case("true"));
     check_name(name, is_fifo)?;
@@ -141,7 +141,7 @@ pub(super) async fn get_queue_url(
     request: GetQueueUrlRequest,
 ) -> Result<QueueUrlResponse, SqsError> {
     let name = QueueName::parse(&request.queue_name).map_err(|_| BrokerError::QueueNotFound)?;
-    call.caller.audit_trail().set_object(("queue", name.as_str()));
+    call.caller.audit_trail().set_object("queue", name.as_str());
     call.broker.objects.get_queue(call.caller, name.as_str()).await?;
     Ok(QueueUrlResponse { queue_url: call.queue_url(name.as_str()) })
 }
@@ -260,8 +260,11 @@ pub(super) async fn get_queue_attributes(
     }
     let is_requested = |name: &str| names.iter().any(|it| it == "All" || it == name);
     let needs_counts = COUNTS.into_iter().any(is_requested);
-    let stats =
-        if needs_counts { Some(call.broker.messages.queue_stats(&entry).await?) } else { None };
+    let stats = if needs_counts {
+        Some(call.broker.message_stats.queue_stats(&entry).await?)
+    } else {
+        None
+    };
     let mut attributes = queue_attributes::describe(call, &entry, stats.as_ref());
     attributes.retain(|name, _| is_requested(name));
     Ok(GetAttributesResponse { attributes })
@@ -289,13 +292,13 @@ pub(super) async fn set_queue_attributes(
 
 pub(super) async fn delete_queue(call: &Call<'_>, request: QueueRequest) -> Result<(), SqsError> {
     let name = call.queue_name(&request.queue_url)?;
-    call.broker.objects.delete_queue(call.caller, name, MessagePolicy::Discard, None).await?;
+    call.broker.deletions.delete_queue(call.caller, name, MessagePolicy::Discard, None).await?;
     Ok(())
 }
 
 pub(super) async fn purge_queue(call: &Call<'_>, request: QueueRequest) -> Result<(), SqsError> {
     let source = Source::Queue(call.queue_name(&request.queue_url)?);
-    call.broker.messages.purge(call.caller, source).await?;
+    call.broker.message_admin.purge(call.caller, source).await?;
     Ok(())
 }
 

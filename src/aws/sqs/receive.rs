@@ -78,7 +78,7 @@ pub(super) async fn receive_message(
     call.ctx.deadline.set(OPERATION_TIMEOUT + wait);
     // A waiting request releases its slot, so that other requests can use it.
     let on_idle = || call.slot.into_iter().for_each(SlotHandle::release);
-    let messages = call.broker.messages.receive(call.caller, source, options, on_idle).await?;
+    let messages = call.broker.receiver.receive(call.caller, source, options, on_idle).await?;
     let payload_bytes = messages.iter().map(|message| message.content.memory_size()).sum();
     let memory = messages.first().and_then(|message| message.memory.clone());
     let convert = |message| request.to_message(call, message, is_fifo);

@@ -113,7 +113,7 @@ async fn store(
         true => Vec::new(),
         false => {
             call.broker
-                .messages
+                .producer
                 .send(call.caller, queue, messages, Durability::Quorum, None)
                 .await?
         }

@@ -122,9 +122,9 @@ async fn settle(
     let queue = call.queue_name(queue_url)?;
     let statuses = if is_delete {
         let receipts = settlements.into_iter().map(|it| it.receipt).collect();
-        call.broker.messages.delete_received(call.caller, queue, receipts).await?
+        call.broker.settler.delete_received(call.caller, queue, receipts).await?
     } else {
-        call.broker.messages.extend_received(call.caller, queue, settlements).await?
+        call.broker.settler.extend_received(call.caller, queue, settlements).await?
     };
     Ok(statuses.into_iter().map(|status| to_result(status, is_delete)).collect())
 }

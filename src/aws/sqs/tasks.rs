@@ -8,8 +8,8 @@ use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 use tertulia_base::ids::MoveTaskId;
 use tertulia_broker::BrokerError;
-use tertulia_broker::messages::move_tasks::HISTORY_MAX;
 use tertulia_broker::messages::moves::TARGET_NOT_FOUND;
+use tertulia_broker::move_tasks::HISTORY_MAX;
 use tertulia_dto::convert::format_uuid;
 use tertulia_protocol::record::{MoveTask, MoveTaskState};
 
@@ -103,7 +103,7 @@ fn missing_queue(parameter: &str) -> SqsError {
 /// audit log.
 fn queue_name<'a>(call: &Call<'_>, parameter: &str, arn: &'a str) -> Result<&'a str, SqsError> {
     let name = call.arn_name(arn);
-    name.inspect(|name| call.caller.audit_trail().set_object(("queue", *name))).ok_or_else(|| {
+    name.inspect(|name| call.caller.audit_trail().set_object("queue", name)).ok_or_else(|| {
         SqsError::invalid_parameter_value(format!(
             "{parameter} is not the ARN of a queue; use the queue's QueueArn attribute"
         ))
@@ -151,9 +151,9 @@ pub(super) async fn start_message_move_task(
     let to = to.map(|arn| queue_name(call, "DestinationArn", arn)).transpose()?;
     let rate = request.max_number_of_messages_per_second;
     let rate = rate.map(|rate| in_range("MaxNumberOfMessagesPerSecond", rate, 1..=RATE_MAX));
-    let messages = &call.broker.messages;
+    let move_tasks = &call.broker.move_tasks;
     let rate = rate.transpose()?.map(i32::unsigned_abs);
-    if !messages.is_dead_letter_queue(call.caller, from).await.map_err(translate)? {
+    if !move_tasks.is_dead_letter_queue(call.caller, from).await.map_err(translate)? {
         return Err(SqsError::invalid_parameter_value(
             "the queue in SourceArn is not a dead-letter queue; name it in the RedrivePolicy of \
              another queue",
@@ -162,7 +162,7 @@ pub(super) async fn start_message_move_task(
     if let Some(to) = to {
         check_same_type(call, from, to).await?;
     }
-    let task = messages.start_move_task(call.caller, (from, to), rate).await.map_err(translate)?;
+    let task = move_tasks.start_move_task(call.caller, from, to, rate).await.map_err(translate)?;
     Ok(StartResponse { task_handle: encode_handle(task.id, &call.queue_arn(from)) })
 }
 
@@ -178,7 +178,7 @@ pub(super) async fn cancel_message_move_task(
     let queue = queue_name(call, "the source in TaskHandle", &arn)?;
     let id = id.to_string();
     call.caller.audit_trail().add_parameter("task", &id);
-    let cancellation = call.broker.messages.cancel_move_task(call.caller, queue, &id);
+    let cancellation = call.broker.move_tasks.cancel_move_task(call.caller, queue, &id);
     let task = cancellation.await.map_err(translate)?;
     // An SDK may repeat a request that succeeded, so a canceled task is not an error.
     if task.state != MoveTaskState::Canceled {
@@ -196,7 +196,7 @@ pub(super) async fn list_message_move_tasks(
     let queue = queue_name(call, "SourceArn", &request.source_arn)?;
     let max = in_range("MaxResults", request.max_results.unwrap_or(1), 1..=HISTORY_MAX as i32)?;
     let tasks =
-        call.broker.messages.list_move_tasks(call.caller, queue).await.map_err(translate)?;
+        call.broker.move_tasks.list_move_tasks(call.caller, queue).await.map_err(translate)?;
     let tasks = tasks.into_iter().take(max.unsigned_abs() as usize);
     Ok(ListResponse { results: tasks.map(|task| to_entry(call, queue, task)).collect() })
 }

@@ -3,18 +3,87 @@
 //! In every operation the username `me` refers to the caller. A caller who is neither the user nor
 //! an administrator gets `Forbidden`, whether or not the user exists.
 
-use super::Access;
-use super::users::{live_user, user_draft, user_key};
-use crate::cursors::Paginator;
-use crate::records::Step;
-use crate::{BrokerError, BrokerResult, Caller, Page};
-use std::sync::Arc;
-use tertulia_base::boxed;
-use tertulia_base::ids::{ApiKeyId, SessionId};
-use tertulia_base::names::UserName;
-use tertulia_protocol::record::{ApiKey, Kind, Record, RecordKey, Session, User};
+pub mod api_keys;
+pub mod sessions;
 
-impl Access {
+use super::Access;
+use super::authenticator::Authenticator;
+use super::user_record::{live_user, user_draft, user_key};
+use super::users::Users;
+use crate::cursors::Paginator;
+use crate::records::{Records, Step};
+use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, Page};
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use tertulia_base::env::{Clock, Rng};
+use tertulia_base::ids::{ApiKeyId, Generation, SessionId, UserId};
+use tertulia_base::names::UserName;
+use tertulia_base::{boxed, limits};
+use tertulia_metadata::{Catalog, Draft, Registers};
+use tertulia_protocol::record::{
+    ApiKey, Kind, Record, RecordKey, RecordState, Session, User, Value,
+};
+use tertulia_security::Keys;
+use tokio::sync::Notify;
+
+/// Users with too many sessions, and the signal that wakes the task that revokes the excess.
+#[derive(Default)]
+pub(crate) struct OverLimitUsers {
+    users: Mutex<BTreeSet<UserId>>,
+    notify: Notify,
+}
+
+impl OverLimitUsers {
+    fn insert(&self, user: UserId) {
+        self.users.lock().insert(user);
+        self.notify.notify_one();
+    }
+
+    fn take(&self) -> BTreeSet<UserId> {
+        std::mem::take(&mut *self.users.lock())
+    }
+}
+
+/// Issues, lists and revokes sessions and API keys.
+pub struct Credentials {
+    records: Arc<Records>,
+    access: Arc<Access>,
+    authenticator: Arc<Authenticator>,
+    users: Arc<Users>,
+    catalog: Arc<Catalog>,
+    registers: Arc<Registers>,
+    keys: Arc<Keys>,
+    clock: Arc<dyn Clock>,
+    /// Cached because the system clock reads it from a file.
+    kernel_boot_id: u64,
+    rng: Arc<dyn Rng>,
+    over_limit_users: OverLimitUsers,
+}
+
+impl Credentials {
+    pub(crate) fn new(
+        deps: &BrokerDeps,
+        records: &Arc<Records>,
+        access: &Arc<Access>,
+        authenticator: &Arc<Authenticator>,
+        users: &Arc<Users>,
+    ) -> Self {
+        Self {
+            records: records.clone(),
+            access: access.clone(),
+            authenticator: authenticator.clone(),
+            users: users.clone(),
+            catalog: deps.registers.catalog().clone(),
+            registers: deps.registers.clone(),
+            keys: deps.keys.clone(),
+            clock: deps.clock.clone(),
+            kernel_boot_id: deps.clock.kernel_boot_id(),
+            rng: deps.rng.clone(),
+            over_limit_users: OverLimitUsers::default(),
+        }
+    }
+
     /// Lists a user's sessions, oldest first. Expired and revoked sessions are omitted.
     ///
     /// # Errors
@@ -32,7 +101,7 @@ impl Access {
         let records = self.catalog.sessions_of(user.id);
         let sessions = records.iter().filter_map(|(_, record)| record.session());
         let active =
-            sessions.filter(|it| !self.has_expired(it, now_ms) && user.is_session_valid(it));
+            sessions.filter(|it| !self.access.has_expired(it, now_ms) && user.is_session_valid(it));
         let sort_key = |session: &Session| sort_key(session.created_ms, &session.id.0);
         let parts: [&[u8]; 2] = [b"sessions", &user.id.0];
         let items = active.cloned().collect();
@@ -86,7 +155,7 @@ impl Access {
             return Err(BrokerError::SessionNotFound);
         }
         self.records.revoke(&key).await?;
-        caller.audit("revoke_session", ("session", &id.to_string()), "");
+        caller.audit("revoke_session", "session", &id.to_string(), "");
         Ok(())
     }
 
@@ -111,7 +180,7 @@ impl Access {
             return Err(BrokerError::ApiKeyNotFound);
         }
         self.records.revoke(&key).await?;
-        caller.audit("delete_api_key", ("api_key", &id.to_string()), "");
+        caller.audit("delete_api_key", "api_key", &id.to_string(), "");
         Ok(())
     }
 
@@ -127,7 +196,7 @@ impl Access {
             user.exempt_session = None;
         };
         let name = self.raise_epoch(caller, username, raise).await?;
-        caller.audit("revoke_all_sessions", ("user", name.as_str()), "");
+        caller.audit("revoke_all_sessions", "user", name.as_str(), "");
         Ok(())
     }
 
@@ -139,7 +208,7 @@ impl Access {
     #[boxed]
     pub async fn delete_all_api_keys(&self, caller: &Caller, username: &str) -> BrokerResult<()> {
         let name = self.raise_epoch(caller, username, |user| user.keys_epoch += 1).await?;
-        caller.audit("delete_all_api_keys", ("user", name.as_str()), "");
+        caller.audit("delete_all_api_keys", "user", name.as_str(), "");
         Ok(())
     }
 
@@ -164,7 +233,7 @@ impl Access {
         };
         let record = self.records.update(&user_key(&name), rule).await?;
         if let Some(user) = record.user() {
-            self.free_revoked_credentials(user).await;
+            self.users.free_revoked_credentials(user).await;
         }
         Ok(name)
     }
@@ -175,12 +244,60 @@ impl Access {
         caller: &Caller,
         username: &str,
     ) -> BrokerResult<(UserName, User)> {
-        let (name, record) = self.resolve_user(caller, username, None).await?;
+        let (name, record) = self.access.resolve_user(caller, username, None).await?;
         let user = record.user().ok_or(BrokerError::UserNotFound)?;
         if user.id != caller.user {
-            self.require_admin(caller)?;
+            self.access.require_admin(caller)?;
         }
         Ok((name, user.clone()))
+    }
+
+    /// Deletes at most 500 expired or orphaned sessions and API keys, and returns the count. Also
+    /// promotes the first administrator if a crash interrupted the promotion.
+    ///
+    /// # Errors
+    /// `Overloaded`, `NotEnoughReplicas`.
+    #[boxed]
+    pub async fn sweep(&self) -> BrokerResult<usize> {
+        self.users.promote_first_admin().await?;
+        let now_ms = self.clock.wall_ms();
+        self.registers.collect_expired_credentials(now_ms).await;
+        // Delay deletion in case this clock is wrong. Expired credentials are rejected anyway.
+        let cutoff_ms = now_ms.saturating_sub(limits::CREDENTIAL_GC_DELAY_MS);
+        let mut keys = self.catalog.expired_credentials(cutoff_ms);
+        keys.retain(|key| self.registers.is_cleanup_owner(key) && self.is_obsolete(key, cutoff_ms));
+        self.records.free_all(keys).await
+    }
+
+    /// Returns whether a session or API key has expired or its user was deleted [R40].
+    fn is_obsolete(&self, key: &RecordKey, now_ms: u64) -> bool {
+        self.catalog.live(key).is_some_and(|record| match &record.value {
+            Value::Session(it) => {
+                self.access.has_expired(it, now_ms) || self.access.is_user_deleted(it.user)
+            }
+            Value::ApiKey(it) => {
+                it.expires_ms.is_some_and(|ms| ms <= now_ms) || self.access.is_user_deleted(it.user)
+            }
+            _ => false,
+        })
+    }
+
+    /// Creates a credential's record. The key is random, so the record cannot exist yet.
+    pub(crate) async fn add_credential(&self, key: &RecordKey, value: Value) -> BrokerResult<()> {
+        let generation = match &value {
+            // A rotation rewraps the signing secret under the record's generation.
+            Value::ApiKey(api_key) => Generation(api_key.id.0),
+            _ => Generation::random(&*self.rng),
+        };
+        let rule = |latest: Option<&Arc<Record>>| match latest {
+            Some(_) => Err(BrokerError::Internal),
+            None => Ok(Step::Write(Draft {
+                generation,
+                state: RecordState::Live,
+                value: value.clone(),
+            })),
+        };
+        self.records.update(key, rule).await.map(|_| ())
     }
 }
 
@@ -198,8 +315,10 @@ mod tests {
 
     /// Creates an API key, and returns its id and a caller that uses it.
     async fn new_key(broker: &Broker, owner: &Caller) -> (String, Caller) {
-        let (token, key) = broker.access.create_api_key(owner, "ci", None, None).await.unwrap();
-        let caller = broker.access.authenticate_bearer(token.as_str(), CLIENT_IP).await.unwrap();
+        let (token, key) =
+            broker.credentials.create_api_key(owner, "ci", None, None).await.unwrap();
+        let caller =
+            broker.authenticator.authenticate_bearer(token.as_str(), CLIENT_IP).await.unwrap();
         (key.id.to_string(), caller)
     }
 
@@ -209,23 +328,25 @@ mod tests {
         user(&broker, "root").await;
         let ana = user(&broker, "ana").await;
         let eva = user(&broker, "eva").await;
-        let access = &broker.access;
         let (id, key) = new_key(&broker, &ana).await;
         for name in ["ana", "missing"] {
             let errors = [
-                access.list_api_keys(&eva, name, None, 10).await.err(),
-                access.list_sessions(&eva, name, None, 10).await.err(),
-                access.delete_api_key(&eva, name, &id).await.err(),
-                access.delete_session(&eva, name, &id).await.err(),
-                access.delete_all_api_keys(&eva, name).await.err(),
-                access.delete_all_sessions(&eva, name).await.err(),
+                broker.credentials.list_api_keys(&eva, name, None, 10).await.err(),
+                broker.credentials.list_sessions(&eva, name, None, 10).await.err(),
+                broker.credentials.delete_api_key(&eva, name, &id).await.err(),
+                broker.credentials.delete_session(&eva, name, &id).await.err(),
+                broker.credentials.delete_all_api_keys(&eva, name).await.err(),
+                broker.credentials.delete_all_sessions(&eva, name).await.err(),
             ];
             for error in errors {
                 assert_eq!(error, Some(BrokerError::Forbidden { required: "admin" }));
             }
         }
-        assert_eq!(access.delete_api_key(&eva, "eva", &id).await, Err(BrokerError::ApiKeyNotFound));
-        assert!(access.is_credential_valid(&key));
+        assert_eq!(
+            broker.credentials.delete_api_key(&eva, "eva", &id).await,
+            Err(BrokerError::ApiKeyNotFound)
+        );
+        assert!(broker.access.is_credential_valid(&key));
     }
 
     #[tokio::test]
@@ -233,15 +354,20 @@ mod tests {
         let broker = broker();
         let root = user(&broker, "root").await;
         let ana = user(&broker, "ana").await;
-        let access = &broker.access;
         let (id, deleted) = new_key(&broker, &ana).await;
         let (_, kept) = new_key(&broker, &ana).await;
         let patch = |is_disabled| UserPatch { disabled: Some(is_disabled), ..UserPatch::default() };
-        access.update_user(&root, "ana", patch(true), None).await.unwrap();
-        assert_eq!(access.list_api_keys(&root, "ana", None, 10).await.unwrap().items.len(), 2);
-        access.delete_api_key(&root, "ana", &id).await.unwrap();
-        access.update_user(&root, "ana", patch(false), None).await.unwrap();
-        assert!(!access.is_credential_valid(&deleted) && access.is_credential_valid(&kept));
+        broker.users.update_user(&root, "ana", patch(true), None).await.unwrap();
+        assert_eq!(
+            broker.credentials.list_api_keys(&root, "ana", None, 10).await.unwrap().items.len(),
+            2
+        );
+        broker.credentials.delete_api_key(&root, "ana", &id).await.unwrap();
+        broker.users.update_user(&root, "ana", patch(false), None).await.unwrap();
+        assert!(
+            !broker.access.is_credential_valid(&deleted)
+                && broker.access.is_credential_valid(&kept)
+        );
     }
 
     #[tokio::test]
@@ -249,15 +375,16 @@ mod tests {
         let broker = broker();
         let root = user(&broker, "root").await;
         let ana = user(&broker, "ana").await;
-        let access = &broker.access;
         let session = log_in(&broker, "ana").await;
         let (_, old) = new_key(&broker, &ana).await;
         let (_, other) = new_key(&broker, &root).await;
-        access.delete_all_api_keys(&root, "ana").await.unwrap();
-        assert!(!access.is_credential_valid(&old));
-        assert!(access.list_api_keys(&ana, "me", None, 10).await.unwrap().items.is_empty());
+        broker.credentials.delete_all_api_keys(&root, "ana").await.unwrap();
+        assert!(!broker.access.is_credential_valid(&old));
+        assert!(
+            broker.credentials.list_api_keys(&ana, "me", None, 10).await.unwrap().items.is_empty()
+        );
         let (_, later) = new_key(&broker, &ana).await;
-        assert!([&session, &other, &later].iter().all(|it| access.is_credential_valid(it)));
+        assert!([&session, &other, &later].iter().all(|it| broker.access.is_credential_valid(it)));
     }
 
     #[tokio::test]
@@ -265,16 +392,17 @@ mod tests {
         let broker = broker();
         let root = user(&broker, "root").await;
         user(&broker, "ana").await;
-        let access = &broker.access;
         let session = log_in(&broker, "ana").await;
         let patch = UserPatch {
             password: Some("another one".into()),
             current_password: Some(PASSWORD.into()),
             ..UserPatch::default()
         };
-        access.update_user(&session, "me", patch, None).await.unwrap();
+        broker.users.update_user(&session, "me", patch, None).await.unwrap();
         let (_, key) = new_key(&broker, &session).await;
-        access.delete_all_sessions(&root, "ana").await.unwrap();
-        assert!(!access.is_credential_valid(&session) && access.is_credential_valid(&key));
+        broker.credentials.delete_all_sessions(&root, "ana").await.unwrap();
+        assert!(
+            !broker.access.is_credential_valid(&session) && broker.access.is_credential_valid(&key)
+        );
     }
 }

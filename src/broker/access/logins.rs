@@ -3,8 +3,7 @@
 
 use super::password_cache::Fingerprint;
 use super::rate_limits::RateLimiter;
-use super::users::HASHERS_BUSY;
-use crate::BrokerResult;
+use crate::{BrokerError, BrokerResult};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,6 +15,10 @@ use tertulia_base::names::UserName;
 use tertulia_base::shares::network_of;
 use tertulia_metadata::Registers;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// The error returned when too many passwords are waiting to be hashed.
+pub(super) const HASHERS_BUSY: BrokerError =
+    BrokerError::Overloaded { reason: "too many password checks are in progress; retry shortly" };
 
 /// A broadcast to the other nodes. Encoded with postcard.
 #[derive(Serialize, Deserialize)]
@@ -211,21 +214,21 @@ impl LoginLimiter {
         let now_ms = clock.boottime_ms();
         failed_by_network.check_pending(&key, from_network, now_ms)?;
         failed_by_name.check_pending(name, total, now_ms).or_else(|error| {
-            let is_known_network =
-                known_networks.check(&key, now_ms).is_err() || self.has_session(&key);
+            let is_known_network = known_networks.check(&key, now_ms).is_err()
+                || self.has_session(name, network_of(address));
             if is_known_network { Ok(()) } else { Err(error) }
         })
     }
 
     /// Returns whether the user has a session that was started from this network. Unlike the
     /// counts, sessions survive a restart.
-    fn has_session(&self, (name, network): &(UserName, IpAddr)) -> bool {
+    fn has_session(&self, name: &UserName, network: IpAddr) -> bool {
         let catalog = self.registers.catalog();
         let Some(id) = catalog.user(name).and_then(|it| Some(it.user()?.id)) else { return false };
         let sessions = catalog.sessions_of(id);
         let mut addresses =
             sessions.iter().filter_map(|(_, it)| it.session()?.address.parse().ok());
-        addresses.any(|address| network_of(address) == *network)
+        addresses.any(|address| network_of(address) == network)
     }
 
     /// Counts a password check locally and reports it to the other nodes.
@@ -280,7 +283,7 @@ mod tests {
     }
 
     async fn is_limited(broker: &Broker, password: &str, address: IpAddr) -> bool {
-        let result = broker.access.log_in("ana", password, 60, address).await;
+        let result = broker.credentials.log_in("ana", password, 60, address).await;
         matches!(result, Err(BrokerError::RateLimited { .. }))
     }
 
@@ -288,7 +291,7 @@ mod tests {
     async fn attackers_cannot_lock_out_known_address() {
         let broker = broker();
         user(&broker, "ana").await;
-        broker.access.authenticate_basic("ana", PASSWORD, CLIENT_IP).await.unwrap();
+        broker.authenticator.authenticate_basic("ana", PASSWORD, CLIENT_IP).await.unwrap();
         for last_octet in 0..10 {
             assert!(!is_limited(&broker, PASSWORD, attacker_ip(100 + last_octet)).await);
             for _ in 0..limits::FAILED_LOGINS_PER_MINUTE {
@@ -300,9 +303,9 @@ mod tests {
             is_limited(&broker, PASSWORD, OTHER_IP).await,
             "the limit is 100 failures across all addresses"
         );
-        broker.access.log_in("ana", PASSWORD, 60, CLIENT_IP).await.unwrap();
+        broker.credentials.log_in("ana", PASSWORD, 60, CLIENT_IP).await.unwrap();
         // A restarted node still knows the addresses of existing sessions.
-        let restarted = LoginLimiter::new(&broker.access.registers, broker.access.clock.clone());
+        let restarted = LoginLimiter::new(&broker.deps.registers, broker.deps.clock.clone());
         let ana = UserName::parse("ana").unwrap();
         (0..100).for_each(|last_octet| restarted.record(&ana, attacker_ip(last_octet), false));
         assert!(
@@ -330,9 +333,11 @@ mod tests {
         user(&broker, "ana").await;
         let names: Vec<String> = (0..100).map(|n| format!("guess{n}")).collect();
         let flood =
-            names.iter().map(|name| broker.access.log_in(name, "a wrong one", 60, OTHER_IP));
-        let (flood, login) =
-            tokio::join!(join_all(flood), broker.access.log_in("ana", PASSWORD, 60, CLIENT_IP));
+            names.iter().map(|name| broker.credentials.log_in(name, "a wrong one", 60, OTHER_IP));
+        let (flood, login) = tokio::join!(
+            join_all(flood),
+            broker.credentials.log_in("ana", PASSWORD, 60, CLIENT_IP)
+        );
         assert!(login.is_ok());
         assert!(flood.iter().all(|result| matches!(result, Err(BrokerError::BadCredentials))));
     }

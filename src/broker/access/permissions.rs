@@ -1,16 +1,18 @@
 //! Authorization. Everything is denied unless a rule in this module allows it.
 
 use super::Access;
-use super::users::user_key;
+use super::oidc::TokenClaims;
+use super::user_record::user_key;
 use crate::object::Object;
 use crate::{BrokerError, BrokerResult, Caller, Credential};
 use std::collections::BTreeSet;
 use std::slice::from_ref;
+use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::ids::UserId;
 use tertulia_base::names::QueueName;
 use tertulia_base::rules::{Rule, rule_on};
-use tertulia_protocol::record::{Grantee, Kind, Permission, RecordKey, Session, User};
+use tertulia_protocol::record::{ApiKey, Grantee, Kind, Permission, RecordKey, Session, User};
 
 /// Returns a permission's name in the API.
 pub fn permission_name(permission: Permission) -> &'static str {
@@ -270,7 +272,7 @@ impl Access {
         object: &T,
     ) -> BrokerResult<()> {
         require_scope(caller, Permission::Manage)?;
-        if self.may_act_for(caller, (T::KIND, name), object.owner()) {
+        if self.may_act_for(caller, T::KIND, name, object.owner()) {
             return Ok(());
         }
         caller.require_name(T::KIND, name)?;
@@ -282,7 +284,8 @@ impl Access {
     pub(crate) fn may_act_for(
         &self,
         caller: &Caller,
-        (kind, name): (Kind, &str),
+        kind: Kind,
+        name: &str,
         owner: UserId,
     ) -> bool {
         caller.covers(kind, name)
@@ -309,6 +312,19 @@ impl Access {
     pub(crate) async fn confirm_admin(&self, caller: &Caller) -> BrokerResult<()> {
         self.records.look_up(&[user_key(&caller.name)], || self.require_admin(caller)).await
     }
+
+    /// Returns whether a token has neither expired nor lost its signing key.
+    fn is_token_valid(&self, claims: &TokenClaims, now_ms: u64) -> bool {
+        claims.expires_ms > now_ms
+            && self.token_verifier.as_ref().is_some_and(|it| it.has_key(&claims.key_fingerprint))
+    }
+
+    /// Returns whether `user` is an enabled OIDC user.
+    pub(crate) fn is_oidc_user(&self, user: UserId) -> bool {
+        let found = self.catalog.user_by_id(user);
+        found
+            .is_some_and(|(_, record)| record.user().is_some_and(|it| it.is_oidc() && !it.disabled))
+    }
 }
 
 /// Fails if the caller uses an API key whose scopes lack the permission.
@@ -324,6 +340,13 @@ pub(crate) fn require_scope(caller: &Caller, permission: Permission) -> BrokerRe
 /// Parses a queue name from the request path.
 pub(crate) fn parse_queue_name(name: &str) -> BrokerResult<QueueName> {
     QueueName::parse(name).map_err(|e| BrokerError::invalid("path.queue", "name", e.to_string()))
+}
+
+/// Returns the credential of a caller who presents this key.
+pub(super) fn api_key_credential(key: &ApiKey) -> Credential {
+    let names = key.names.clone().map(Arc::new);
+    let scopes = key.scopes.clone().or_else(|| names.is_some().then(|| Permission::ALL.into()));
+    Credential::ApiKey { id: key.id, scopes, names }
 }
 
 #[cfg(test)]
@@ -351,8 +374,8 @@ mod tests {
         assert_eq!(broker.access.permissions_on(&owner, "q", &queue()), all_permissions);
         assert_eq!(broker.access.permissions_on(&admin, "q", &queue()), all_permissions);
         assert!(broker.access.permissions_on(&grantee, "q", &queue()).is_empty());
-        broker.objects.put_grant(&owner, "q", "*", vec![Permission::Send]).await.unwrap();
-        broker.objects.put_grant(&owner, "q", "eva", vec![Permission::Receive]).await.unwrap();
+        broker.grants.put_grant(&owner, "q", "*", vec![Permission::Send]).await.unwrap();
+        broker.grants.put_grant(&owner, "q", "eva", vec![Permission::Receive]).await.unwrap();
         assert_eq!(
             broker.access.permissions_on(&grantee, "q", &queue()),
             permission_set(&[Permission::Send, Permission::Receive])
@@ -387,7 +410,7 @@ mod tests {
         let admin = user(&broker, "root").await;
         let second_admin = user(&broker, "ana").await;
         let make_admin = UserPatch { admin: Some(true), ..UserPatch::default() };
-        broker.access.update_user(&admin, "ana", make_admin, None).await.unwrap();
+        broker.users.update_user(&admin, "ana", make_admin, None).await.unwrap();
         let second_admin = Caller { is_admin: true, ..second_admin };
         broker.objects.put_queue(&admin, "q", QueueChange::default()).await.unwrap();
         let queue = queue_record(&broker, "q").queue().unwrap().clone();
@@ -398,14 +421,14 @@ mod tests {
         let session = log_in(&broker, "ana").await;
         assert!(broker.access.is_credential_valid(&session));
         let demote = UserPatch { admin: Some(false), ..UserPatch::default() };
-        broker.access.update_user(&admin, "ana", demote, None).await.unwrap();
+        broker.users.update_user(&admin, "ana", demote, None).await.unwrap();
         assert!(broker.access.permissions_on(&second_admin, "q", &queue).is_empty());
         assert!(broker.access.require_admin(&second_admin).is_err());
-        broker.access.log_out_current(&session).await.unwrap();
+        broker.credentials.log_out_current(&session).await.unwrap();
         assert!(!broker.access.is_credential_valid(&session));
         assert!(broker.access.is_credential_valid(&second_admin));
         broker
-            .objects
+            .ownership
             .delete_user(&admin, "ana", crate::OwnershipPolicy::Fail, None)
             .await
             .unwrap();
@@ -415,11 +438,11 @@ mod tests {
     /// Returns a caller authenticated by a new API key with these scopes.
     async fn scoped_caller(broker: &Broker, caller: &Caller, scopes: &[Permission]) -> Caller {
         let created = broker
-            .access
+            .credentials
             .create_api_key(caller, "scoped", None, Some(permission_set(scopes)))
             .await
             .unwrap();
-        broker.access.authenticate_bearer(created.0.as_str(), CLIENT_IP).await.unwrap()
+        broker.authenticator.authenticate_bearer(created.0.as_str(), CLIENT_IP).await.unwrap()
     }
 
     #[tokio::test]
@@ -473,7 +496,7 @@ mod tests {
         let eva = user(&broker, "eva").await;
         for (name, permission) in [("a", Permission::Send), ("b", Permission::Receive)] {
             broker.objects.put_queue(&owner, name, QueueChange::default()).await.unwrap();
-            broker.objects.put_grant(&owner, name, "eva", vec![permission]).await.unwrap();
+            broker.grants.put_grant(&owner, name, "eva", vec![permission]).await.unwrap();
         }
         let key = scoped_caller(&broker, &eva, &[Permission::Receive]).await;
         let listed = broker.objects.list_queues(&key, None, "", None, 100).await.unwrap();
@@ -491,11 +514,11 @@ mod tests {
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
         let key = scoped_caller(&broker, &ana, &[Permission::Manage, Permission::Send]).await;
         let result = broker
-            .objects
+            .grants
             .put_grant(&key, "q", "eva", vec![Permission::Send, Permission::Receive])
             .await;
         assert_eq!(result.err(), Some(BrokerError::OutOfScope { required: "receive" }));
-        broker.objects.put_grant(&key, "q", "eva", vec![Permission::Send]).await.unwrap();
+        broker.grants.put_grant(&key, "q", "eva", vec![Permission::Send]).await.unwrap();
     }
 
     #[tokio::test]
@@ -506,7 +529,7 @@ mod tests {
         for name in ["inbox", "payments"] {
             broker.objects.put_queue(&ana, name, QueueChange::default()).await.unwrap();
         }
-        broker.objects.put_grant(&ana, "inbox", "gus", vec![Permission::Manage]).await.unwrap();
+        broker.grants.put_grant(&ana, "inbox", "gus", vec![Permission::Manage]).await.unwrap();
         let dead_letter_queue = Some("payments".to_owned());
         let change =
             QueueChange { dead_letter_queue: dead_letter_queue.clone(), ..QueueChange::default() };
@@ -522,7 +545,7 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(
-            broker.objects.put_subscription(&key, "t", "s", &subscription).await.err(),
+            broker.subscriptions.put_subscription(&key, "t", "s", &subscription).await.err(),
             no_scope
         );
         update(&ana).await.unwrap();

@@ -1,7 +1,7 @@
 //! Quotas: limits that an administrator sets for one user.
 
 use super::Access;
-use super::users::user_key;
+use super::user_record::user_key;
 use crate::{BrokerError, BrokerResult, Caller};
 use tertulia_base::ids::UserId;
 use tertulia_metadata::KeyLock;

@@ -1,6 +1,7 @@
 //! Lets a background task act with the credential that started it, for as long as that is valid.
 
 use super::Access;
+use super::permissions::api_key_credential;
 use crate::{BrokerError, BrokerResult, Caller, Credential, RequestOrigin};
 use tertulia_protocol::record::{CredentialId, Kind, RecordKey, TaskCreator};
 
@@ -61,7 +62,7 @@ impl Access {
             }
             CredentialId::ApiKey(id) => {
                 let record = self.catalog.live(&RecordKey::new(Kind::ApiKey, id.0))?;
-                super::api_keys::credential(record.api_key()?)
+                api_key_credential(record.api_key()?)
             }
             CredentialId::Password(version) => Credential::Password { version },
             CredentialId::Delegated => Credential::Delegated,

@@ -1,34 +1,39 @@
 //! User records, passwords and the administrator role.
 
+mod first_admin;
+pub(crate) mod last_admin;
+
 use super::Access;
+use super::authenticator::Authenticator;
 use super::oidc::is_oidc_username;
-use super::quotas::QuotaChange;
-use crate::RegistrationPolicy;
+use super::quotas::{Quota, QuotaChange};
+use super::rate_limits::RateLimiter;
+use super::user_record::{live_user, user_draft, user_key};
 use crate::cursors::{Paginator, page_limit};
-use crate::records::Step;
+use crate::records::{Records, Step};
 use crate::{
-    BrokerError, BrokerResult, Caller, Credential, Entry, FieldViolation, Page, RequestOrigin,
-    check_if_match,
+    BrokerDeps, BrokerError, BrokerResult, BrokerSettings, Caller, Credential, Entry,
+    FieldViolation, Page, RegistrationPolicy, RequestOrigin, check_if_match,
 };
+use parking_lot::Mutex;
 use std::net::IpAddr;
 use std::slice::from_ref;
 use std::sync::Arc;
 use std::time::Duration;
-use tertulia_base::boxed;
+use tertulia_base::env::{Clock, Rng};
 use tertulia_base::ids::{Generation, SessionId, UserId};
 use tertulia_base::names::UserName;
 use tertulia_base::shares::network_of;
-use tertulia_metadata::Draft;
-use tertulia_protocol::record::{Kind, Record, RecordKey, RecordState, User, Value};
+use tertulia_base::{boxed, limits};
+use tertulia_metadata::{Catalog, Registers};
+use tertulia_protocol::record::{Kind, Record, RecordKey, RecordState, User};
+use tertulia_security::{Keys, Passwords};
 use tokio::time::timeout;
 
 /// The minimum and maximum length of a password, in characters.
 const PASSWORD_LENGTH_RANGE: (usize, usize) = (8, 128);
 /// How long a request waits for the records of revoked credentials to be freed.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(1);
-/// The error returned when too many passwords are waiting to be hashed.
-pub(super) const HASHERS_BUSY: BrokerError =
-    BrokerError::Overloaded { reason: "too many password checks are in progress; retry shortly" };
 
 /// A partial update of a user. Fields that are `None` stay unchanged.
 #[derive(Clone, Default)]
@@ -45,6 +50,37 @@ pub struct UserPatch {
     pub quotas: Option<QuotaChange>,
 }
 
+impl UserPatch {
+    /// Formats the requested changes, without the passwords.
+    fn audit_detail(&self) -> String {
+        let mut parts = Vec::new();
+        parts.extend(self.password.as_ref().map(|_| "set_password".to_owned()));
+        parts.extend(self.admin.map(|it| format!("admin={it}")));
+        parts.extend(self.disabled.map(|it| format!("disabled={it}")));
+        for (quota, value) in Quota::ALL.into_iter().zip(self.quotas.unwrap_or_default().0) {
+            parts.extend(value.map(|it| format!("quotas.{}={it}", quota.name())));
+        }
+        parts.join(" ")
+    }
+
+    /// Rejects a change that would turn a token into a lasting credential, or give an OIDC user
+    /// access that does not come from a token.
+    fn check_oidc(&self, caller: &Caller, target: &User) -> BrokerResult<()> {
+        let field = match (&self.password, self.admin) {
+            (Some(_), _) => "password",
+            (None, Some(true)) => "roles",
+            _ => return Ok(()),
+        };
+        caller.reject_token("set passwords or assign the admin role")?;
+        if target.is_oidc() {
+            let message = "an OIDC user has no password, and its role comes from its token; \
+                           make the change at the identity provider";
+            return Err(BrokerError::invalid(field, "conflict", message));
+        }
+        Ok(())
+    }
+}
+
 /// The role that a user is created with.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum InitialRole {
@@ -54,10 +90,50 @@ pub(crate) enum InitialRole {
     Admin,
 }
 
-impl Access {
-    /// Returns the name of a user, or `None` if the user does not exist.
-    pub fn user_name(&self, id: UserId) -> Option<String> {
-        self.catalog.user_by_id(id).map(|(name, _)| name.to_string())
+/// Registers and updates users, and ensures that there is an administrator.
+pub struct Users {
+    records: Arc<Records>,
+    access: Arc<Access>,
+    authenticator: Arc<Authenticator>,
+    catalog: Arc<Catalog>,
+    registers: Arc<Registers>,
+    keys: Arc<Keys>,
+    passwords: Arc<Passwords>,
+    settings: BrokerSettings,
+    clock: Arc<dyn Clock>,
+    rng: Arc<dyn Rng>,
+    /// Counts registrations per address.
+    registration_rate: RateLimiter<IpAddr>,
+    /// Held during changes that may remove the last administrator or promote the first, so that two
+    /// administrators cannot both succeed in removing each other concurrently.
+    pub(crate) admin_lock: tokio::sync::Mutex<()>,
+    /// When this node first noticed that the cluster has no administrator, in ms on the boot-time
+    /// clock.
+    no_admin_since_ms: Mutex<Option<u64>>,
+}
+
+impl Users {
+    pub(crate) fn new(
+        deps: &BrokerDeps,
+        records: &Arc<Records>,
+        access: &Arc<Access>,
+        authenticator: &Arc<Authenticator>,
+    ) -> Self {
+        Self {
+            records: records.clone(),
+            access: access.clone(),
+            authenticator: authenticator.clone(),
+            catalog: deps.registers.catalog().clone(),
+            registers: deps.registers.clone(),
+            keys: deps.keys.clone(),
+            passwords: deps.passwords.clone(),
+            settings: deps.settings.clone(),
+            clock: deps.clock.clone(),
+            rng: deps.rng.clone(),
+            registration_rate: RateLimiter::per_minute(limits::REGISTRATIONS_PER_MINUTE),
+            admin_lock: tokio::sync::Mutex::new(()),
+            no_admin_since_ms: Mutex::default(),
+        }
     }
 
     /// Creates a user. Unless an administrator is configured, the first user to register locally on
@@ -95,7 +171,7 @@ impl Access {
             origin.audit.set_claim(None, "setup_token".to_owned());
         }
         caller.map_or(Ok(()), |caller| caller.reject_token("create users"))?;
-        let is_admin = caller.is_some_and(|caller| self.is_admin(caller));
+        let is_admin = caller.is_some_and(|caller| self.access.is_admin(caller));
         let is_open = match self.settings.registration {
             RegistrationPolicy::Auto => origin.is_local,
             RegistrationPolicy::Open => true,
@@ -108,16 +184,16 @@ impl Access {
         }
         let name = validate_new_user(name, password)?;
         let is_first = self.needs_first_admin() && (setup_token.is_some() || origin.is_local);
-        self.check_reserved_name(&name, is_admin || is_first)?;
+        self.authenticator.check_reserved_name(&name, is_admin || is_first)?;
         if !is_admin {
             self.registration_rate
                 .acquire(&network_of(origin.address), self.clock.boottime_ms())?;
         }
         let is_trusted = setup_token.is_some() || origin.is_local;
         let role = if is_trusted { InitialRole::Trusted } else { InitialRole::Regular };
-        origin.audit.set_object(("user", name.as_str()));
+        origin.audit.set_object("user", name.as_str());
         self.create_user(&name, password, role, origin.address).await?;
-        origin.audit.add_change("register", ("user", name.as_str()), "");
+        origin.audit.add_change("register", "user", name.as_str(), "");
         self.promote_first_admin().await?;
         if !is_open && !is_admin {
             self.remove_unless_first_admin(&name).await?;
@@ -133,7 +209,7 @@ impl Access {
     /// `Forbidden` (whether or not the other user exists), `Invalid`, `UserNotFound`.
     #[boxed]
     pub async fn get_user(&self, caller: &Caller, name: &str) -> BrokerResult<Entry<User>> {
-        let (name, record) = self.resolve_user(caller, name, None).await?;
+        let (name, record) = self.access.resolve_user(caller, name, None).await?;
         user_entry(&name, record)
     }
 
@@ -149,7 +225,7 @@ impl Access {
         cursor: Option<&str>,
         limit: i32,
     ) -> BrokerResult<Page<Entry<User>>> {
-        self.confirm_admin(caller).await?;
+        self.access.confirm_admin(caller).await?;
         let limit = page_limit(limit)?;
         let parts: [&[u8]; 2] = [b"users", prefix.as_bytes()];
         let paginator = Paginator::new(&parts);
@@ -184,15 +260,17 @@ impl Access {
     ) -> BrokerResult<Entry<User>> {
         caller.audit_attempt(&patch.audit_detail());
         if patch.admin.is_some() || patch.disabled.is_some() || patch.quotas.is_some() {
-            self.confirm_admin(caller).await?;
+            self.access.confirm_admin(caller).await?;
         }
-        let (name, record) = self.resolve_user(caller, name, if_match).await?;
+        let (name, record) = self.access.resolve_user(caller, name, if_match).await?;
         let target = record.user().ok_or(BrokerError::UserNotFound)?;
         patch.check_oidc(caller, target)?;
         let id = target.id;
         let known_version = self.check_password_change(caller, &name, &record, &patch).await?;
         let password = match &patch.password {
-            Some(password) => Some(self.hash_password(password, caller.origin.address).await?),
+            Some(password) => {
+                Some(self.authenticator.hash_password(password, caller.origin.address).await?)
+            }
             None => None,
         };
         // Only these fields can remove an administrator, so a password change needs no lock.
@@ -210,7 +288,7 @@ impl Access {
                 return Err(BrokerError::UserNotFound);
             }
             if caller.user != id {
-                self.require_admin(caller)?;
+                self.access.require_admin(caller)?;
             }
             if known_version.is_some_and(|version| version != user.password_version) {
                 return Err(wrong_password());
@@ -275,30 +353,7 @@ impl Access {
         }
     }
 
-    /// Looks up the user named in the request path and checks `if_match`. Only administrators may
-    /// access a user other than themselves.
-    pub(crate) async fn resolve_user(
-        &self,
-        caller: &Caller,
-        name: &str,
-        if_match: Option<&str>,
-    ) -> BrokerResult<(UserName, Arc<Record>)> {
-        let name = if name == "me" { caller.name.clone() } else { parse_user_name(name)? };
-        if name != caller.name {
-            self.confirm_admin(caller).await?;
-        }
-        let check = || {
-            // The caller may have been deleted since authentication, and its name reused by another
-            // user.
-            self.catalog.user_by_id(caller.user).ok_or(BrokerError::Unauthenticated)?;
-            let record = self.catalog.user(&name).ok_or(BrokerError::UserNotFound)?;
-            check_if_match(if_match, &record).map(|()| record)
-        };
-        let record = self.records.look_up(&[user_key(&name)], check).await?;
-        Ok((name, record))
-    }
-
-    pub(crate) async fn create_user(
+    async fn create_user(
         &self,
         name: &UserName,
         password: &str,
@@ -316,7 +371,7 @@ impl Access {
         self.records
             .look_up(from_ref(&key), || require_free(self.catalog.get(&key).as_ref()))
             .await?;
-        let password = self.hash_password(password, address).await?;
+        let password = self.authenticator.hash_password(password, address).await?;
         let rng = &*self.rng;
         let id = UserId::random(rng);
         let now_ms = self.clock.wall_ms();
@@ -355,16 +410,11 @@ impl Access {
                 "changing your own password requires the current one; set `current_password`";
             return Err(BrokerError::invalid("current_password", "required", message));
         };
-        match self.check_password(name.as_str(), current, &caller.origin).await {
+        match self.authenticator.check_password(name.as_str(), current, &caller.origin).await {
             Ok(_) => Ok(Some(user.password_version)),
             Err(BrokerError::BadCredentials) => Err(wrong_password()),
             Err(error) => Err(error),
         }
-    }
-
-    async fn hash_password(&self, password: &str, address: IpAddr) -> BrokerResult<String> {
-        let _permit = self.hash_limiter.acquire(address).await?;
-        self.passwords.hash(password).await.map_err(|_| HASHERS_BUSY)
     }
 
     fn apply_patch(
@@ -398,25 +448,6 @@ impl Access {
     }
 }
 
-/// Returns the key of a user's record.
-pub(crate) fn user_key(name: &UserName) -> RecordKey {
-    RecordKey::new(Kind::User, name.as_str())
-}
-
-/// Parses a username from the request path.
-pub(crate) fn parse_user_name(name: &str) -> BrokerResult<UserName> {
-    UserName::parse(name).map_err(|e| BrokerError::invalid("path.username", "name", e.to_string()))
-}
-
-pub(crate) fn user_draft(generation: Generation, user: User) -> Draft {
-    Draft { generation, state: RecordState::Live, value: Value::User(user) }
-}
-
-pub(crate) fn live_user(latest: Option<&Arc<Record>>) -> BrokerResult<(&Arc<Record>, &User)> {
-    let latest = latest.ok_or(BrokerError::UserNotFound)?;
-    Ok((latest, latest.user().ok_or(BrokerError::UserNotFound)?))
-}
-
 fn user_entry(name: &UserName, record: Arc<Record>) -> BrokerResult<Entry<User>> {
     let value = record.user().ok_or(BrokerError::UserNotFound)?.clone();
     Ok(Entry { name: name.to_string(), record, value })
@@ -424,9 +455,8 @@ fn user_entry(name: &UserName, record: Arc<Record>) -> BrokerResult<Entry<User>>
 
 /// Adds an update of `user` to the audit record.
 fn audit_update(caller: &Caller, name: &UserName, user: &User, patch: &UserPatch) {
-    let object = ("user", name.as_str());
     if patch.password.is_some() {
-        caller.audit("set_password", object, "");
+        caller.audit("set_password", "user", name.as_str(), "");
     }
     let format_flag =
         |key: &str, old: bool, new: Option<bool>| new.map(|new| format!("{key}={old}->{new}"));
@@ -437,7 +467,7 @@ fn audit_update(caller: &Caller, name: &UserName, user: &User, patch: &UserPatch
     ];
     let flags = flags.into_iter().flatten().collect::<Vec<_>>().join(" ");
     if !flags.is_empty() {
-        caller.audit("update_user", object, &flags);
+        caller.audit("update_user", "user", name.as_str(), &flags);
     }
 }
 

@@ -30,8 +30,8 @@ fn anonymous_request_is_repeatable_unless_it_changes_something() {
     let (trail, _guard) = open_trail(true);
     trail.set_outcome(AuditOutcome::Ok, "");
     assert_eq!(summary(&trail).1, AuditClass::Repeatable);
-    trail.add_change("register", ("user", "ana"), "attempt=1");
-    trail.add_change("register", ("user", "ana"), "attempt=2");
+    trail.add_change("register", "user", "ana", "attempt=1");
+    trail.add_change("register", "user", "ana", "attempt=2");
     assert_eq!(summary(&trail), ("ok  register attempt=2".to_owned(), AuditClass::Change));
 }
 
@@ -51,7 +51,7 @@ fn hidden_denial_is_recorded_as_a_denial() {
 #[test]
 fn client_input_cannot_inject_text() {
     for name in ["a\nb", "a b", "a\" user=\"root", "a\u{2028}", ""] {
-        assert_eq!(format_object(("queue", name)), "queue/(invalid)");
+        assert_eq!(format_object("queue", name), "queue/(invalid)");
     }
     assert_eq!(record::sanitize("a\r\n\u{1b}\u{2028}b"), "a????b");
     assert_eq!(record::sanitize(&format!("id=ttk_{}", "A".repeat(43))), "id=ttk_[redacted]");

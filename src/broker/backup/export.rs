@@ -5,9 +5,9 @@ use super::{Backups, require_decided};
 use crate::access::oidc::SUBJECT_HASH_BYTES;
 use crate::access::permissions::permission_name;
 use crate::cursors::Paginator;
-use crate::messages::schedules::ScheduledMessage;
-use crate::messages::webhooks::Endpoint;
-use crate::objects::{key_name, record_name};
+use crate::object::{key_name, record_name};
+use crate::schedules::ScheduledMessage;
+use crate::webhooks::Endpoint;
 use crate::{BrokerResult, Caller, DeliveryChange, QueueChange, TopicChange};
 use base16ct::lower::encode_string as hex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -79,7 +79,7 @@ impl Backups {
             }
         }
         self.catalog.sealed_records().iter().try_for_each(|(_, it)| require_decided(it))?;
-        caller.audit("export_definitions", ("cluster", "definitions"), &detail);
+        caller.audit("export_definitions", "cluster", "definitions", &detail);
         Ok((export.page, next))
     }
 

@@ -2,7 +2,7 @@
 //! written as a record of its own. An import is therefore not atomic, but it is idempotent.
 
 use super::Backups;
-use crate::access::users::user_key;
+use crate::access::user_record::user_key;
 use crate::audit::safe_name;
 use crate::error::CHANGED_CONCURRENTLY;
 use crate::records::Step;
@@ -112,7 +112,7 @@ impl Backups {
             validation.validate(definitions)?;
         }
         if is_dry_run {
-            caller.audit("validate_definitions", ("cluster", "definitions"), "");
+            caller.audit("validate_definitions", "cluster", "definitions", "");
             return Ok(());
         }
         let import = new_import(BTreeSet::new());
@@ -124,7 +124,7 @@ impl Backups {
             // Concurrent writes share commits, but subscriptions would compete for their set.
             for written in join_all(writes).await {
                 let (key, record) = written?;
-                self.objects.ensure_active(&key, record).await?;
+                self.lifecycle.ensure_active(&key, record).await?;
             }
         }
         // The caller comes last, so that its new quotas cannot affect the other updates.
@@ -150,7 +150,7 @@ impl Backups {
         if patch.admin.is_none() && patch.disabled.is_none() && patch.quotas.is_none() {
             return Ok(());
         }
-        match self.access.update_user(caller, &definition.name, patch, None).await {
+        match self.users.update_user(caller, &definition.name, patch, None).await {
             Err(BrokerError::UserNotFound) => Err(CHANGED_CONCURRENTLY),
             result => result.map(drop),
         }
@@ -213,7 +213,7 @@ impl Import<'_> {
 
     /// Writes a record, and completes the change as the request that normally makes it would.
     async fn write(&self, definition: &dyn Definition) -> BrokerResult<(RecordKey, Arc<Record>)> {
-        let Backups { records, objects, .. } = self.backups;
+        let Backups { records, lifecycle, objects, .. } = self.backups;
         let key = definition.key(self).map_err(|it| describe(definition, it))?;
         let mut is_update = false;
         let rule = |latest: Option<&Arc<Record>>| {
@@ -222,12 +222,12 @@ impl Import<'_> {
             if let Step::Write(_) = step {
                 let (kind, name) = definition.label();
                 let event = if is_update { "import_update" } else { "import_create" };
-                self.caller.audit(event, (kind, &name), "");
+                self.caller.audit(event, kind, &name, "");
             }
             Ok(step)
         };
         let record = records.update(&key, rule).await?;
-        objects.apply_keep_setting(&record).await?;
+        lifecycle.apply_keep_setting(&record).await?;
         if is_update && (record.schedule().is_some() || record.webhook().is_some()) {
             records.wait_until_propagated(&key).await?;
         }

@@ -4,11 +4,11 @@ use super::import::{Definition, Import, NO_USER, in_field, invalid};
 use crate::access::permissions::permission_name;
 use crate::audit::safe_name;
 use crate::error::CHANGED_CONCURRENTLY;
-use crate::messages::schedules::{ScheduleChange, ScheduledMessage};
-use crate::messages::webhooks::Endpoint;
 use crate::object::Object;
-use crate::objects::subscriptions::subscription_keys;
+use crate::objects::lookup::subscriptions::subscription_keys;
 use crate::objects::tags;
+use crate::schedules::{ScheduleChange, ScheduledMessage};
+use crate::webhooks::Endpoint;
 use crate::{BrokerResult, DeliveryChange, QueueChange, SubscriptionChange, TopicChange};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -99,7 +99,8 @@ impl Import<'_> {
     pub(super) fn set_grant<K: Ord>(
         &self,
         grants: &mut BTreeMap<K, Grant>,
-        (key, grantee): (K, &str),
+        key: K,
+        grantee: &str,
         permissions: BTreeSet<Permission>,
     ) {
         if grants.get(&key).is_none_or(|it| it.permissions != permissions) {
@@ -117,7 +118,7 @@ impl Import<'_> {
             let in_grant = |error| in_field(&format!("grants.{}", safe_name(name)), error);
             let permissions = parse_permissions(permissions, T::PERMISSIONS).map_err(in_grant)?;
             let grantee = self.grantee(name).map_err(in_grant)?;
-            self.set_grant(object.grants_mut(), (grantee, name), permissions);
+            self.set_grant(object.grants_mut(), grantee, name, permissions);
         }
         let count = object.grants().len();
         check_range("the number of grants", count, 0..=limits::GRANTS_PER_OBJECT_MAX as u64)?;

@@ -3,11 +3,10 @@
 use super::{Backups, require_decided};
 use crate::cursors::Paginator;
 use crate::error::CHANGED_CONCURRENTLY;
-use crate::messages::links::dead_letter_link;
-use crate::messages::schedules::ParentName;
-use crate::object::Object as _;
-use crate::objects::key_name;
-use crate::objects::subscriptions::readers::subscription_set_key;
+use crate::links::dead_letter_link;
+use crate::object::{Object as _, key_name};
+use crate::objects::lifecycle::readers::subscription_set_key;
+use crate::schedules::ParentName;
 use crate::{Address, BrokerError, BrokerResult, Caller, DeadLetterReason, sha256};
 use std::collections::BTreeMap;
 use std::slice::from_ref;
@@ -83,7 +82,7 @@ impl Backups {
     ) -> BrokerResult<MessagePage> {
         let target = self.resolve(caller, name).await?;
         let object = target.address.to_string();
-        caller.audit("export_messages", (target.address.kind(), &object), "");
+        caller.audit("export_messages", target.address.kind(), &object, "");
         let parts: [&[u8]; 3] = [b"backup", target.address.kind().as_bytes(), object.as_bytes()];
         let paginator = Paginator::new(&parts);
         let latest_ms = || self.clock.wall_ms() + 2 * HLC_SKEW_MS_MAX;
@@ -93,8 +92,8 @@ impl Backups {
             .unwrap_or_else(|| (moved_since_ms.map(first_position), latest_ms()));
         let bytes_max = self.memory.page_bytes_max().min(PAGE_BYTES_MAX);
         let options = ExportOptions { after, only_keyed: moved_since_ms.is_some(), bytes_max };
-        let page = self.messages.operations.backup.export(&target.stream, options).await;
-        let page = match self.messages.translate_result(&target.address, page).await {
+        let page = self.message_backup.export(&target.stream, options).await;
+        let page = match self.errors.translate_result(&target.address, page).await {
             // The deletion may be canceled. A retry finds out.
             Err(BrokerError::QueueNotFound | BrokerError::TopicNotFound) => {
                 Err(CHANGED_CONCURRENTLY)
@@ -134,13 +133,14 @@ impl Backups {
         &self,
         caller: &Caller,
         name: ParentName<'_>,
-        (restore_id, first_index): (&str, u64),
+        restore_id: &str,
+        first_index: u64,
         messages: Vec<Message>,
     ) -> BrokerResult<()> {
         let target = self.resolve(caller, name).await?;
         let detail = format!("messages={}", messages.len());
         let object = target.address.to_string();
-        caller.audit("import_messages", (target.address.kind(), &object), &detail);
+        caller.audit("import_messages", target.address.kind(), &object, &detail);
         let (set_version, subscriptions) = self.confirm_readers(&target, &messages).await?;
         // No node has this id, so no link derives the same dots.
         let hash = sha256(restore_id.as_bytes());
@@ -156,9 +156,8 @@ impl Backups {
             let field = || format!("messages[{index}]");
             restored.push(message.map_err(|it| BrokerError::invalid(&field(), "invalid", it))?);
         }
-        let result =
-            self.messages.operations.backup.restore(&target.stream, set_version, &restored).await;
-        self.messages.translate_result(&target.address, result).await
+        let result = self.message_backup.restore(&target.stream, set_version, &restored).await;
+        self.errors.translate_result(&target.address, result).await
     }
 
     async fn resolve(&self, caller: &Caller, name: ParentName<'_>) -> BrokerResult<Target> {
@@ -177,7 +176,7 @@ impl Backups {
             Some(record).filter(|it| it.state == RecordState::Live).ok_or_else(|| not_found.clone())
         };
         let record = self.records.look_up(from_ref(&key), find).await?;
-        let stream = self.objects.live_stream(&record).ok_or(BrokerError::Internal)?;
+        let stream = self.lookup.live_stream(&record).ok_or(BrokerError::Internal)?;
         Ok(Target { address: address.map_err(|_| not_found)?, record, stream })
     }
 

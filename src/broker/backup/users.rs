@@ -4,7 +4,7 @@ use super::import::{Definition, Import, NO_USER, invalid, quota_change};
 use super::objects::{check_range, parse_api_key_id, parse_permissions};
 use crate::BrokerResult;
 use crate::access::oidc::{SUBJECT_HASH_BYTES, is_oidc_username};
-use crate::access::users::{parse_user_name, user_key};
+use crate::access::user_record::{parse_user_name, user_key};
 use crate::error::CHANGED_CONCURRENTLY;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
@@ -130,7 +130,7 @@ impl Definition for exported::PatternGrant {
         let pattern = NamePattern::parse(&self.pattern).map_err(|it| invalid(it.to_string()))?;
         let permissions = parse_permissions(&self.permissions, &Permission::ALL)?;
         let grants = owner.pattern_grants.entry(import.grantee(&self.grantee)?).or_default();
-        import.set_grant(grants, (pattern, &self.grantee), permissions);
+        import.set_grant(grants, pattern, &self.grantee, permissions);
         let count: usize = owner.pattern_grants.values().map(BTreeMap::len).sum();
         let counts = 0..=limits::PATTERN_GRANTS_PER_USER_MAX as u64;
         check_range("the number of the owner's pattern grants", count, counts)?;

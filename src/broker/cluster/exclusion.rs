@@ -120,7 +120,7 @@ impl ClusterControl {
         let result = self.submit_change(request).await;
         if let Some(outcome) = change_outcome(&result) {
             let node = command.node().to_string();
-            log_node_action("change_layout", ("node", &node), outcome, &request.audit_detail());
+            log_node_action("change_layout", "node", &node, outcome, &request.audit_detail());
         }
         result.map(|_| ()).map_err(|error| {
             format!(

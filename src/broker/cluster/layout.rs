@@ -126,8 +126,10 @@ impl ClusterControl {
         self.access.confirm_admin(caller).await?;
         let active = self.coordinator.layouts().current();
         let change = active.layout.change.as_ref();
-        let current = (&active.layout, &*active.placement);
-        let change = change.map(|change| self.change_state(current, change, change.command));
+
+        let change = change.map(|change| {
+            self.change_state(&active.layout, &active.placement, change, change.command)
+        });
         Ok(LayoutState { layout: active.layout.clone(), change })
     }
 
@@ -144,12 +146,12 @@ impl ClusterControl {
         request: ChangeRequest,
     ) -> BrokerResult<ChangeState> {
         let node = request.command.node().to_string();
-        caller.origin.audit.set_object(("node", &node));
+        caller.origin.audit.set_object("node", &node);
         caller.audit_attempt(&request.audit_detail());
         self.access.confirm_admin(caller).await?;
         let result = self.submit_change(request).await;
         if change_outcome(&result).is_some() {
-            caller.audit("change_layout", ("node", &node), &request.audit_detail());
+            caller.audit("change_layout", "node", &node, &request.audit_detail());
         }
         result.map(|(state, _)| state)
     }
@@ -195,7 +197,7 @@ impl ClusterControl {
             .map_err(|error| map_invalid_change(command, error))?;
         let placement = Placement::new(&next);
         let state = match &next.change {
-            Some(change) => self.change_state((&next, &placement), change, command),
+            Some(change) => self.change_state(&next, &placement, change, command),
             None => completed_state(&next, command),
         };
         if next.version == active.layout.version {
@@ -206,7 +208,7 @@ impl ClusterControl {
             // The new node's zone has only just become known.
             return Ok(None);
         }
-        self.check_data_loss(&active, (&next, &placement), command)?;
+        self.check_data_loss(&active, &next, &placement, command)?;
         if is_dry_run {
             return Ok(Some((state, false)));
         }
@@ -241,7 +243,8 @@ impl ClusterControl {
     fn check_data_loss(
         &self,
         active: &ActiveLayout,
-        (next, placement): (&Layout, &Placement),
+        next: &Layout,
+        placement: &Placement,
         command: LayoutCommand,
     ) -> BrokerResult<()> {
         let Some(change) = &next.change else { return Ok(()) };
@@ -369,7 +372,8 @@ impl ClusterControl {
     /// one to report.
     fn change_state(
         &self,
-        (layout, placement): (&Layout, &Placement),
+        layout: &Layout,
+        placement: &Placement,
         change: &LayoutTransition,
         command: LayoutCommand,
     ) -> ChangeState {

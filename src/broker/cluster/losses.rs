@@ -27,7 +27,7 @@ impl ClusterControl {
             return Vec::new();
         }
         let label = node_label(node.node, &node.address);
-        let reports = self.operations.reporter.loss_reports(node.node).await;
+        let reports = self.reporter.loss_reports(node.node).await;
         reports.iter().map(|it| format!("{label}: {}: {}", it.resource, describe(it))).collect()
     }
 
@@ -42,8 +42,8 @@ impl ClusterControl {
         for NodeState { node, health, .. } in self.state().await.members {
             if health.loss_reports > 0 {
                 let detail = format!("lost_messages={}", health.lost_messages);
-                caller.audit("clear_losses", ("node", &node.to_string()), &detail);
-                calls.push(self.operations.reporter.clear_loss_reports(node));
+                caller.audit("clear_losses", "node", &node.to_string(), &detail);
+                calls.push(self.reporter.clear_loss_reports(node));
             }
         }
         if join_all(calls).await.contains(&false) {

@@ -40,7 +40,7 @@ impl ClusterControl {
         if !others.remove(&node) && !self.is_known_non_member(node) {
             return Err(BrokerError::NodeNotFound { node });
         }
-        let reports = self.operations.reporter.node_reports(&others).await;
+        let reports = self.reporter.node_reports(&others).await;
         let active = self.coordinator.layouts().current();
         let remaining = Remaining { stopped: node, layout: active.id, reports };
         let label = |node: NodeId| {

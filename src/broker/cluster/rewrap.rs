@@ -98,7 +98,7 @@ impl ClusterControl {
         let result = join_all(changes).await.into_iter().collect::<Result<(), String>>();
         let outcome = if result.is_ok() { AuditOutcome::Ok } else { AuditOutcome::Unknown };
         let detail = format!("records={}", records.len());
-        log_node_action("rewrap_keys", ("secret", &first.to_string()), outcome, &detail);
+        log_node_action("rewrap_keys", "secret", &first.to_string(), outcome, &detail);
         result.map(|()| true)
     }
 
@@ -187,7 +187,7 @@ mod tests {
         let (broker, clock) = broker_and_clock();
         let ana = user(&broker, "ana").await;
         let expiry_ms = clock.wall_ms() + 600_000;
-        let created = broker.access.create_api_key(&ana, "ci", Some(expiry_ms), None).await;
+        let created = broker.credentials.create_api_key(&ana, "ci", Some(expiry_ms), None).await;
         let before = created.unwrap().1;
         let cluster = &broker.cluster;
         let key = RecordKey::new(Kind::ApiKey, before.id.0);
@@ -195,7 +195,8 @@ mod tests {
         let record = cluster.catalog.live(&key).unwrap();
         let after = record.api_key().unwrap();
         assert_ne!(after.signing_secret, before.signing_secret);
-        let secrets = [&before, after].map(|it| broker.access.secret_access_key(it).unwrap());
+        let secrets =
+            [&before, after].map(|it| broker.authenticator.secret_access_key(it).unwrap());
         assert_eq!(secrets[0].as_str(), secrets[1].as_str());
 
         clock.advance_ms(600_000 + CREDENTIAL_GC_DELAY_MS);

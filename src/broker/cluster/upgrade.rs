@@ -50,7 +50,7 @@ impl ClusterControl {
         let nodes = members.iter().copied().chain([self.cluster.node]).collect();
         let format = self.coordinator.replica().store().format();
         // Gossip may predate a rollback, so query each member.
-        let reports = self.operations.reporter.format_reports(&nodes).await;
+        let reports = self.reporter.format_reports(&nodes).await;
         let previous = format.current();
         let level =
             members.iter().filter_map(|node| Some(reports.get(node)?.max)).fold(previous, Ord::max);
@@ -70,9 +70,9 @@ impl ClusterControl {
             return Err(BrokerError::UpgradeBlocked { level: previous, blockers });
         }
         format.raise(level).expect("this node has reported that it supports the level");
-        caller.audit("upgrade_cluster", ("format_level", &level.to_string()), "");
+        caller.audit("upgrade_cluster", "format_level", &level.to_string(), "");
         // These calls carry the new level, and a node persists its level before it responds.
-        if self.operations.reporter.format_reports(&nodes).await.len() < nodes.len() {
+        if self.reporter.format_reports(&nodes).await.len() < nodes.len() {
             return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown });
         }
         Ok(Upgrade { previous, level })

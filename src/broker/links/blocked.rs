@@ -41,7 +41,7 @@ impl From<ReplicaError> for BlockCause {
 
 impl BlockCause {
     /// Returns whether the target refuses more messages, as opposed to having failed.
-    pub(super) fn is_limit(self) -> bool {
+    pub(crate) fn is_limit(self) -> bool {
         use ReplicaError::{DeliveryMetaLimit, DiskFull, Full, Sealed, TooManyKeys};
         matches!(
             self,

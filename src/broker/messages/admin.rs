@@ -1,24 +1,33 @@
-//! Reschedules delayed messages. Also contains the code shared by the move and redrive operations.
+//! What the `manage` permission allows on messages in place: reschedule, delete, purge, retry and
+//! release by force.
 
-use super::Messaging;
-use super::redrive::RedriveReport;
+use super::moves::{RedriveReport, Selection, UNKNOWN_OUTCOME};
+use super::receipts::{Receipt, fingerprint};
+use super::replica_errors::ErrorTranslator;
+use super::saturating_i64;
 use super::send::Due;
-use super::sources::{Source, SourceInfo};
-use crate::{BrokerError, BrokerResult, Caller, Outcome};
-use std::collections::{BTreeMap, BTreeSet};
+use super::settle::{SettleStatus, Settlement, Settler};
+use super::sources::{Source, SourceInfo, Sources};
+use crate::objects::Objects;
+use crate::objects::deletions::Deletions;
+use crate::records::Records;
+use crate::{Action, BrokerDeps, BrokerError, BrokerResult, Caller, Outcome, ReleaseOutcome};
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::boxed;
-use tertulia_protocol::admission::{AtLimit, Ingress, Load};
-use tertulia_protocol::message::envelope::Original;
-use tertulia_protocol::op::ReplicaError;
+use tertulia_base::env::{Clock, Rng};
+use tertulia_base::limits::REDRIVE_BATCH_MAX;
+use tertulia_protocol::lease::Attempt;
 use tertulia_protocol::record::Permission;
 use tertulia_protocol::stream::MessageState;
-use tertulia_replication::operations::admin::browse::MessageSnapshot;
-use tertulia_replication::operations::admin::moves::{self, Move, MoveOutcome};
-use tertulia_replication::operations::send::{Dedup, NewMessage, Sender};
+use tertulia_replication::operations::admin::active_leases::ActiveLeases;
+use tertulia_replication::operations::admin::browse::{Browser, MessageSnapshot};
+use tertulia_replication::operations::admin::moves::{self, Mover};
+use tertulia_replication::operations::admin::purge::Purger;
+use tertulia_replication::operations::admin::retry::Retrier;
+use tertulia_replication::operations::settle::SettleOutcome;
+use tertulia_security::ReceiptCipher;
 
-const UNKNOWN_OUTCOME: BrokerError = BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown };
 /// The maximum number of attempts to lease a message that another request has leased.
 const RESCHEDULE_ATTEMPTS: u32 = 20;
 const RESCHEDULE_BACKOFF_MS_MAX: u64 = 100;
@@ -32,16 +41,49 @@ pub struct RescheduledMessage {
     pub ready_ms: u64,
 }
 
-/// What the messages that a move has skipped so far mean for the rest of it.
-#[derive(Default)]
-pub(super) struct Skips {
-    /// Groups with a skipped message. Their later messages are skipped too, to preserve the order.
-    pub(super) groups: BTreeSet<String>,
-    /// Whether a message was skipped because of a lease, so that a later attempt may move it.
-    pub(super) has_leased: bool,
+/// Changes or deletes messages for a caller who manages their source and holds no receipt.
+pub struct MessageAdmin {
+    deletions: Arc<Deletions>,
+    objects: Arc<Objects>,
+    errors: ErrorTranslator,
+    sources: Arc<Sources>,
+    settler: Arc<Settler>,
+    leases: Arc<ActiveLeases>,
+    browser: Arc<Browser>,
+    purger: Arc<Purger>,
+    mover: Arc<Mover>,
+    retrier: Arc<Retrier>,
+    receipts: Arc<ReceiptCipher>,
+    clock: Arc<dyn Clock>,
+    rng: Arc<dyn Rng>,
 }
 
-impl Messaging {
+impl MessageAdmin {
+    pub(crate) fn new(
+        deps: &BrokerDeps,
+        records: &Arc<Records>,
+        deletions: &Arc<Deletions>,
+        objects: &Arc<Objects>,
+        sources: &Arc<Sources>,
+        settler: &Arc<Settler>,
+    ) -> Self {
+        Self {
+            deletions: deletions.clone(),
+            objects: objects.clone(),
+            errors: ErrorTranslator::new(records),
+            sources: sources.clone(),
+            settler: settler.clone(),
+            leases: deps.replication.operations.leases.clone(),
+            browser: deps.replication.operations.browser.clone(),
+            purger: deps.replication.operations.purger.clone(),
+            mover: deps.replication.operations.mover.clone(),
+            retrier: deps.replication.operations.retrier.clone(),
+            receipts: deps.receipts.clone(),
+            clock: deps.clock.clone(),
+            rng: deps.rng.clone(),
+        }
+    }
+
     /// Changes the delivery time of a message that is not due yet. The message keeps its id, its
     /// failure count and its position in its group.
     ///
@@ -56,12 +98,14 @@ impl Messaging {
         id: &str,
         due: Due,
     ) -> BrokerResult<RescheduledMessage> {
-        let (info, parsed_id) =
-            self.resolve_message(caller, Source::Queue(queue), Permission::Manage, id).await?;
+        let (info, parsed_id) = self
+            .sources
+            .resolve_message(caller, Source::Queue(queue), Permission::Manage, id)
+            .await?;
         let SourceInfo { stream, reader, address, retention_ms, .. } = &info;
         for _ in 0..RESCHEDULE_ATTEMPTS {
-            let lookup = self.operations.browser.find(stream, *reader, parsed_id, *retention_ms);
-            let snapshot = self.translate_result(address, lookup.await).await?;
+            let lookup = self.browser.find(stream, *reader, parsed_id, *retention_ms);
+            let snapshot = self.errors.translate_result(address, lookup.await).await?;
             let snapshot = snapshot.ok_or(BrokerError::MessageNotFound)?;
             let was_received = snapshot.receive_count > 0;
             // If a never-received message is leased, another request is rescheduling or moving it.
@@ -72,18 +116,13 @@ impl Messaging {
             let now_ms = self.clock.wall_ms();
             let delay_ms = new_delay_ms(&snapshot, due, now_ms, *retention_ms)?;
             if delay_ms > 0 {
-                self.authorize_delay(caller, Source::Queue(queue)).await?;
+                self.sources.authorize_delay(caller, Source::Queue(queue)).await?;
             }
-            let request = self.operations.mover.reschedule(
-                stream,
-                snapshot.position,
-                now_ms,
-                delay_ms,
-                was_received,
-            );
-            match self.translate_result(address, request.await).await? {
+            let request =
+                self.mover.reschedule(stream, snapshot.position, now_ms, delay_ms, was_received);
+            match self.errors.translate_result(address, request.await).await? {
                 moves::RescheduleOutcome::Done => {
-                    caller.audit("reschedule", ("queue", queue), "");
+                    caller.audit("reschedule", "queue", queue, "");
                     return Ok(RescheduledMessage {
                         id: id.to_owned(),
                         ready_ms: now_ms + delay_ms,
@@ -101,103 +140,186 @@ impl Messaging {
         })
     }
 
-    /// Requires `receive` if delaying a message until it expires would move it to a dead-letter
-    /// queue, where the caller may read it.
-    pub(super) async fn authorize_delay(
+    /// Deletes one message, even if it is leased. Deleting a message that no longer exists
+    /// succeeds.
+    ///
+    /// # Errors
+    /// `QueueNotFound`, `Forbidden`, `MessageNotFound` if `id` is not valid for this source,
+    /// `Overloaded`, `NotEnoughReplicas`.
+    #[boxed]
+    pub async fn delete_message(
         &self,
         caller: &Caller,
         source: Source<'_>,
+        id: &str,
     ) -> BrokerResult<()> {
-        let Source::Queue(name) = source else { return Ok(()) };
-        let config = self.objects.get_queue(caller, name).await?.value.config;
-        if config.dead_letter_expired && config.dead_letter_queue.is_some() {
-            self.resolve_source(caller, source, Permission::Receive).await?;
+        let (info, parsed_id) =
+            self.sources.resolve_message(caller, source, Permission::Manage, id).await?;
+        match self.purger.remove(&info.stream, info.reader, parsed_id).await {
+            SettleOutcome::Done | SettleOutcome::Lost => {}
+            SettleOutcome::Rejected(error) => {
+                return Err(self.errors.translate_error(&info.address, error).await);
+            }
+            SettleOutcome::Unknown => {
+                return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown });
+            }
         }
+        caller.audit("delete_message", info.address.kind(), &info.address.to_string(), "");
+        self.deletions.notify_if_drained(info.stream.generation);
         Ok(())
     }
 
-    /// Moves messages from `from` to their targets and counts them in `report`. A message is
-    /// skipped if its `NewMessage` is `None`, if it is leased, or if its group is in `skips`.
-    /// Skipped messages are added to `skips`, so that later messages do not overtake them.
-    pub(super) async fn move_batch(
+    /// Deletes every message whose send was confirmed before this call. Messages sent after the
+    /// call are not affected. Returns the number of deleted messages.
+    ///
+    /// # Errors
+    /// `QueueNotFound`, `Forbidden`, `Overloaded`, `NotEnoughReplicas`.
+    #[boxed]
+    pub async fn purge(&self, caller: &Caller, source: Source<'_>) -> BrokerResult<i64> {
+        // Increment the purge counter first, because that frees the deduplication keys. Otherwise a
+        // message could survive the purge while its key is freed [R34].
+        if let Source::Queue(name) = source {
+            self.objects.record_purge(caller, name).await?;
+        }
+        let info = self.sources.resolve_source(caller, source, Permission::Manage).await?;
+        let result = self.purger.purge(&info.stream, info.reader).await;
+        let count = match result {
+            Ok(Some(count)) => count,
+            Ok(None) => return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown }),
+            Err(error) => return Err(self.errors.translate_error(&info.address, error).await),
+        };
+        caller.audit(
+            "purge",
+            info.address.kind(),
+            &info.address.to_string(),
+            &format!("messages={count}"),
+        );
+        self.deletions.notify_if_drained(info.stream.generation);
+        Ok(saturating_i64(count))
+    }
+
+    /// Ends the backoff of failed messages. They keep their ids, their failure counts and their
+    /// positions. A selected message that is not retrying is skipped.
+    ///
+    /// # Errors
+    /// `QueueNotFound`, `Forbidden`, `MessageNotFound` if an id is not valid for this source,
+    /// `Overloaded`, `NotEnoughReplicas`.
+    #[boxed]
+    pub async fn retry(
         &self,
-        from: &SourceInfo,
-        items: Vec<(&MessageSnapshot, &SourceInfo, Option<NewMessage>)>,
-        ingress: Ingress,
-        skips: &mut Skips,
-        report: &mut RedriveReport,
+        caller: &Caller,
+        source: Source<'_>,
+        selection: Selection,
+    ) -> BrokerResult<RedriveReport> {
+        let mut info = self.sources.resolve_source(caller, source, Permission::Manage).await?;
+        let (dots, max) = match &selection {
+            Selection::Oldest(max) => {
+                (None, usize::try_from(*max).unwrap_or(0).clamp(1, REDRIVE_BATCH_MAX))
+            }
+            Selection::Ids(ids) => {
+                let mut dots = Vec::with_capacity(ids.len());
+                for text in ids {
+                    let (current, id) = self
+                        .sources
+                        .resolve_message(caller, source, Permission::Manage, text)
+                        .await?;
+                    info = current;
+                    dots.push(id.dot());
+                }
+                (Some(dots), ids.len())
+            }
+        };
+        let now_ms = self.clock.wall_ms();
+        let request = self.retrier.retry(&info.stream, info.reader, dots, max, now_ms);
+        let result = self.errors.translate_result(&info.address, request.await).await?;
+        let skipped = match selection {
+            Selection::Oldest(_) => result.skipped,
+            Selection::Ids(_) => (max as u64).saturating_sub(result.retried + result.remaining),
+        };
+        let mut report = RedriveReport {
+            moved: saturating_i64(result.retried),
+            remaining: saturating_i64(result.remaining),
+            skipped: saturating_i64(skipped),
+        };
+        report.finalize(Ok(()))?;
+        let detail = format!("messages={}", report.moved);
+        caller.audit("retry", info.address.kind(), &info.address.to_string(), &detail);
+        Ok(report)
+    }
+
+    /// Releases a message regardless of who holds the lease. `release` supplies the outcome; its
+    /// receipt is ignored.
+    ///
+    /// The consumer's receipt is reconstructed, so the replicas validate and record this like any
+    /// other release [R57].
+    ///
+    /// # Errors
+    /// `QueueNotFound`, `Forbidden`, `MessageNotFound` if `id` is not valid for this source,
+    /// `NotLeased`, `Overloaded`, `NotEnoughReplicas`.
+    #[boxed]
+    pub async fn force_release(
+        &self,
+        caller: &Caller,
+        source: Source<'_>,
+        id: &str,
+        release: Settlement,
     ) -> BrokerResult<()> {
-        let mut moves = Vec::new();
-        let mut targets = Vec::new();
-        for (snapshot, to, copy) in items {
-            let is_blocked =
-                snapshot.content.group.as_ref().is_some_and(|it| skips.groups.contains(it));
-            let Some(copy) = copy.filter(|_| !is_blocked && snapshot.state != MessageState::Leased)
-            else {
-                report.skipped += 1;
-                skips.has_leased |= snapshot.state == MessageState::Leased;
-                skips.groups.extend(snapshot.content.group.clone());
-                continue;
+        let Action::Release { outcome, delay_seconds } = release.action else {
+            return Err(BrokerError::Internal);
+        };
+        let (info, parsed_id) =
+            self.sources.resolve_message(caller, source, Permission::Manage, id).await?;
+        // A failure can move the message to the dead-letter queue, where the caller may read it.
+        if outcome != ReleaseOutcome::Requeue && info.delivery.dead_letter_queue.is_some() {
+            self.sources.resolve_source(caller, source, Permission::Receive).await?;
+        }
+        if delay_seconds.is_some_and(|seconds| seconds > 0) {
+            self.sources.authorize_delay(caller, source).await?;
+        }
+        let stream = &info.stream;
+        let reader = info.reader;
+        let address = &info.address;
+        let leases = match self.leases.active_leases(stream, reader, parsed_id.dot()).await {
+            Ok(leases) => leases,
+            Err(Some(error)) => return Err(self.errors.translate_error(address, error).await),
+            Err(None) => {
+                return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored });
+            }
+        };
+        for Attempt { position, requester, counter, receive_count, failure_count, .. } in leases {
+            let receipt = Receipt {
+                generation: stream.generation,
+                reader,
+                address: fingerprint(address),
+                position,
+                requester,
+                counter,
+                receive_count,
+                failure_count,
+                // Treat the lease as expired, so that a majority is queried before any write [F4].
+                expires_ms: 0,
             };
-            let sender =
-                Sender { id: snapshot.header.sender, name: snapshot.header.sender_name.clone() };
-            moves.push(Move {
-                position: snapshot.position,
-                target: to.stream.clone(),
-                sender,
-                copy,
-                delay_ms_max: (ingress == Ingress::Move).then_some(to.retention_ms),
-            });
-            targets.push((snapshot, to));
-        }
-        let destinations: BTreeMap<_, _> =
-            targets.iter().map(|(_, to)| ((to.stream.generation, to.reader), *to)).collect();
-        for to in destinations.values() {
-            self.translate_result(&to.address, self.check_disk_space(ingress, to).await).await?;
-        }
-        let outcomes = self.operations.mover.move_all(&from.stream, moves).await;
-        let outcomes = self.translate_result(&from.address, outcomes).await?;
-        self.objects.notify_if_drained(from.stream.generation);
-        destinations.values().for_each(|to| self.wake_link(to));
-        let mut result = Ok(());
-        for ((snapshot, to), outcome) in targets.into_iter().zip(outcomes) {
-            match outcome {
-                MoveOutcome::Done => report.moved += 1,
-                MoveOutcome::Skipped if result.is_ok() => {
-                    report.skipped += 1;
-                    skips.has_leased = true;
-                    skips.groups.extend(snapshot.content.group.clone());
+            let settlement =
+                Settlement { receipt: receipt.encrypt(&self.receipts), ..release.clone() };
+            match self
+                .settler
+                .settle_with_permission(Permission::Manage, caller, source, vec![settlement])
+                .await?
+                .pop()
+            {
+                Some(SettleStatus::Done { .. }) => {
+                    let detail = format!("failed={}", outcome != ReleaseOutcome::Requeue);
+                    caller.audit("force_release", address.kind(), &address.to_string(), &detail);
+                    return Ok(());
                 }
-                MoveOutcome::Rejected(error) if result.is_ok() => {
-                    result = Err(self.translate_error(&to.address, error).await)
+                Some(SettleStatus::Lost | SettleStatus::Invalid) => {}
+                Some(SettleStatus::Rejected(error)) => return Err(error),
+                Some(SettleStatus::Unknown) | None => {
+                    return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown });
                 }
-                MoveOutcome::Unknown if result.is_ok() => result = Err(UNKNOWN_OUTCOME),
-                _ => {}
             }
         }
-        result
-    }
-
-    /// Decides whether a batch may enter `to` if its disk is full. The replicas cannot do that,
-    /// because they get the messages one by one.
-    async fn check_disk_space(
-        &self,
-        ingress: Ingress,
-        to: &SourceInfo,
-    ) -> Result<(), ReplicaError> {
-        if ingress.policy().disk != AtLimit::Exchange || self.coordinator.has_space_for(&to.stream)
-        {
-            return Ok(());
-        }
-        let stats = self.operations.counter.stats(&to.stream, to.reader).await?.stats;
-        if Load::from(&stats.depth).is_starved() { Ok(()) } else { Err(ReplicaError::DiskFull) }
-    }
-
-    /// Has the messages that were returned to a subscription forwarded, if it is a link.
-    pub(super) fn wake_link(&self, source: &SourceInfo) {
-        if source.is_link {
-            self.coordinator.replica().maintenance_queue().push_published(source.stream.generation);
-        }
+        Err(BrokerError::NotLeased)
     }
 }
 
@@ -234,23 +356,4 @@ fn new_delay_ms(
         return Err(BrokerError::invalid(field, "range", message));
     }
     Ok(delay_ms)
-}
-
-/// Builds the message that a move stores in `to`, without a delay or time to live. Its id is
-/// derived from the original's, so retrying a failed move stores no duplicate.
-pub(super) fn copy_for_move(
-    from: &SourceInfo,
-    snapshot: &MessageSnapshot,
-    to: &SourceInfo,
-) -> NewMessage {
-    let stream = from.stream.generation;
-    let dot = snapshot.position.1;
-    let original = Arc::new(Original { stream, reader: from.reader, dot, dead_letter_link: None });
-    let dedup = Some(Dedup::Copy(dot.moved_id(stream, to.purges), original));
-    let mut copy = NewMessage { dedup, ..NewMessage::new(snapshot.content.clone()) };
-    copy.content.first_id = Some(snapshot.content.uuid(stream, dot));
-    // Clear the dead-letter details, or a redrive of the target queue would treat the moved message
-    // as a dead letter and move it again.
-    copy.content.dead_letter = None;
-    copy
 }

@@ -1,20 +1,22 @@
-//! Browses messages without changing them, deletes single messages, and purges queues and
-//! subscriptions.
+//! Reads messages without changing them.
 
-use super::Messaging;
-use super::sources::{Source, SourceInfo};
+use super::replica_errors::ErrorTranslator;
+use super::reserve_memory;
+use super::sources::{Source, SourceInfo, Sources};
 use crate::cursors::{Paginator, page_limit};
-use crate::{BrokerError, BrokerResult, Caller, Outcome, Page};
+use crate::records::Records;
+use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, Page};
 use std::sync::Arc;
 use tertulia_base::boxed;
-use tertulia_base::memory::Reservation;
+use tertulia_base::env::Clock;
+use tertulia_base::memory::{Memory, Reservation};
 use tertulia_protocol::failure::LastError;
 use tertulia_protocol::message::envelope::{Content, DeadLetterReason};
 use tertulia_protocol::record::Permission;
 pub use tertulia_protocol::stream::MessageStatus;
 use tertulia_protocol::stream::{MessageId, MessageState, Position};
-use tertulia_replication::operations::admin::browse::{BrowseOptions, MessageSnapshot};
-use tertulia_replication::operations::settle::SettleOutcome;
+use tertulia_replication::operations::admin::browse::{BrowseOptions, Browser, MessageSnapshot};
+use tertulia_security::Keys;
 
 #[derive(Clone, Debug)]
 pub struct BrowsedMessage {
@@ -46,7 +48,28 @@ pub struct BrowsedMessage {
     pub memory: Option<Arc<Reservation>>,
 }
 
-impl Messaging {
+/// Lists and reads messages without leasing them.
+pub struct Browsing {
+    errors: ErrorTranslator,
+    sources: Arc<Sources>,
+    browser: Arc<Browser>,
+    keys: Arc<Keys>,
+    clock: Arc<dyn Clock>,
+    memory: Memory,
+}
+
+impl Browsing {
+    pub(crate) fn new(deps: &BrokerDeps, records: &Arc<Records>, sources: &Arc<Sources>) -> Self {
+        Self {
+            errors: ErrorTranslator::new(records),
+            sources: sources.clone(),
+            browser: deps.replication.operations.browser.clone(),
+            keys: deps.keys.clone(),
+            clock: deps.clock.clone(),
+            memory: deps.memory.clone(),
+        }
+    }
+
     /// Lists messages in dispatch order without changing them, optionally filtered by state.
     ///
     /// # Errors
@@ -60,7 +83,7 @@ impl Messaging {
         cursor: Option<&str>,
         limit: i32,
     ) -> BrokerResult<Page<BrowsedMessage>> {
-        let info = self.resolve_source(caller, source, Permission::Browse).await?;
+        let info = self.sources.resolve_source(caller, source, Permission::Browse).await?;
         let limit = page_limit(limit)?;
         let state_name: &[u8] = state.map_or(b"", |state| state.as_str().as_bytes());
         let parts: [&[u8]; 4] =
@@ -75,11 +98,13 @@ impl Messaging {
             limit,
             bytes_max: self.memory.page_bytes_max(),
         };
-        let query =
-            self.operations.browser.browse(&info.stream, info.reader, options, info.retention_ms);
-        let page = self.translate_result(&info.address, query.await).await?;
-        let memory =
-            self.reserve_memory(caller, page.items.iter().map(|snapshot| &snapshot.content))?;
+        let query = self.browser.browse(&info.stream, info.reader, options, info.retention_ms);
+        let page = self.errors.translate_result(&info.address, query.await).await?;
+        let memory = reserve_memory(
+            &self.memory,
+            caller,
+            page.items.iter().map(|snapshot| &snapshot.content),
+        )?;
         let items = page
             .items
             .into_iter()
@@ -102,91 +127,18 @@ impl Messaging {
         source: Source<'_>,
         id: &str,
     ) -> BrokerResult<BrowsedMessage> {
-        let (info, id) = self.resolve_message(caller, source, Permission::Browse, id).await?;
-        let lookup = self.operations.browser.find(&info.stream, info.reader, id, info.retention_ms);
-        let snapshot = self.translate_result(&info.address, lookup.await).await?;
-        let memory =
-            self.reserve_memory(caller, snapshot.iter().map(|snapshot| &snapshot.content))?;
+        let (info, id) =
+            self.sources.resolve_message(caller, source, Permission::Browse, id).await?;
+        let lookup = self.browser.find(&info.stream, info.reader, id, info.retention_ms);
+        let snapshot = self.errors.translate_result(&info.address, lookup.await).await?;
+        let memory = reserve_memory(
+            &self.memory,
+            caller,
+            snapshot.iter().map(|snapshot| &snapshot.content),
+        )?;
         snapshot
             .and_then(|snapshot| self.to_browsed_message(caller, &info, snapshot, &memory))
             .ok_or(BrokerError::MessageNotFound)
-    }
-
-    /// Resolves a source and parses a message id. If the id belongs to another stream, the source
-    /// may have been recreated without this node knowing. In that case, the current generation is
-    /// confirmed with the acceptors first [R41].
-    pub(super) async fn resolve_message(
-        &self,
-        caller: &Caller,
-        source: Source<'_>,
-        permission: Permission,
-        id: &str,
-    ) -> BrokerResult<(SourceInfo, MessageId)> {
-        let mut info = self.resolve_source(caller, source, permission).await?;
-        let mut parsed_id = MessageId::parse(id, info.stream.generation);
-        if MessageId::is_foreign(id, info.stream.generation) {
-            self.records.confirm_all(&source.keys()?).await?;
-            info = self.resolve_source(caller, source, permission).await?;
-            parsed_id = MessageId::parse(id, info.stream.generation);
-        }
-        parsed_id.map(|id| (info, id)).ok_or(BrokerError::MessageNotFound)
-    }
-
-    /// Deletes one message, even if it is leased. Deleting a message that no longer exists
-    /// succeeds.
-    ///
-    /// # Errors
-    /// `QueueNotFound`, `Forbidden`, `MessageNotFound` if `id` is not valid for this source,
-    /// `Overloaded`, `NotEnoughReplicas`.
-    #[boxed]
-    pub async fn delete_message(
-        &self,
-        caller: &Caller,
-        source: Source<'_>,
-        id: &str,
-    ) -> BrokerResult<()> {
-        let (info, parsed_id) =
-            self.resolve_message(caller, source, Permission::Manage, id).await?;
-        match self.operations.purger.remove(&info.stream, info.reader, parsed_id).await {
-            SettleOutcome::Done | SettleOutcome::Lost => {}
-            SettleOutcome::Rejected(error) => {
-                return Err(self.translate_error(&info.address, error).await);
-            }
-            SettleOutcome::Unknown => {
-                return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown });
-            }
-        }
-        caller.audit("delete_message", (info.address.kind(), &info.address.to_string()), "");
-        self.objects.notify_if_drained(info.stream.generation);
-        Ok(())
-    }
-
-    /// Deletes every message whose send was confirmed before this call. Messages sent after the
-    /// call are not affected. Returns the number of deleted messages.
-    ///
-    /// # Errors
-    /// `QueueNotFound`, `Forbidden`, `Overloaded`, `NotEnoughReplicas`.
-    #[boxed]
-    pub async fn purge(&self, caller: &Caller, source: Source<'_>) -> BrokerResult<i64> {
-        // Increment the purge counter first, because that frees the deduplication keys. Otherwise a
-        // message could survive the purge while its key is freed [R34].
-        if let Source::Queue(name) = source {
-            self.objects.record_purge(caller, name).await?;
-        }
-        let info = self.resolve_source(caller, source, Permission::Manage).await?;
-        let result = self.operations.purger.purge(&info.stream, info.reader).await;
-        let count = match result {
-            Ok(Some(count)) => count,
-            Ok(None) => return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown }),
-            Err(error) => return Err(self.translate_error(&info.address, error).await),
-        };
-        caller.audit(
-            "purge",
-            (info.address.kind(), &info.address.to_string()),
-            &format!("messages={count}"),
-        );
-        self.objects.notify_if_drained(info.stream.generation);
-        Ok(saturating_i64(count))
     }
 
     /// Converts a snapshot to its user-facing form. Returns `None` if the message is settled or
@@ -298,11 +250,6 @@ fn format_duration(ms: u64) -> String {
         7_200..=172_799 => pluralize(seconds.div_ceil(3_600), "hour"),
         _ => pluralize(seconds.div_ceil(86_400), "day"),
     }
-}
-
-/// Converts a count to the integer type of API responses, saturating on overflow.
-pub(crate) fn saturating_i64(count: u64) -> i64 {
-    i64::try_from(count).unwrap_or(i64::MAX)
 }
 
 #[cfg(test)]

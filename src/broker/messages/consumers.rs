@@ -13,24 +13,33 @@
 //! last known expiry time. If it releases an already settled message, the replicas ignore the
 //! release.
 
-use super::Messaging;
 use super::receipts::Receipt;
-use super::receive::{ReceiveMode, ReceiveRequest, ReceivedMessage, saturating_i32};
-use crate::{Action, BrokerError, BrokerResult, Caller};
+use super::receive::{ReceiveMode, ReceiveRequest, ReceivedMessage, Receiver};
+use super::sources::{SourceName, Sources};
+use super::{account, saturating_i32};
+use crate::objects::deletions::Deletions;
+use crate::objects::idle::IdleExpiry;
+use crate::objects::lookup::Lookup;
+use crate::{BrokerDeps, BrokerError, BrokerResult, Caller};
 use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tertulia_base::boxed;
+use tertulia_base::env::{Clock, Rng};
 use tertulia_base::ids::RequesterId;
-use tertulia_base::limits;
-use tertulia_base::memory::Reservation;
+use tertulia_base::memory::{Memory, Reservation};
 use tertulia_base::rules::{Rule, rule_on};
-use tertulia_base::tasks::OnStop;
+use tertulia_base::tasks::{OnStop, TaskRunner};
+use tertulia_base::{boxed, limits};
+use tertulia_metadata::Catalog;
 use tertulia_protocol::crdt::dot::Dot;
 use tertulia_protocol::op::{ReleaseOutcome, SettleAction};
-use tertulia_replication::operations::settle::SettleOutcome;
+use tertulia_replication::operations::admin::active_leases::ActiveLeases;
+use tertulia_replication::operations::admin::consumers::ConsumerRouter;
+use tertulia_replication::operations::settle::{SettleOutcome, Settlements};
+use tertulia_replication::quorum::coordinator::Coordinator;
+use tertulia_security::ReceiptCipher;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -40,7 +49,7 @@ mod options;
 mod registry;
 mod renewal;
 
-pub use options::{CloseMode, ConsumerOptions, FlowControl, SourceName, StopReason};
+pub use options::{CloseMode, ConsumerOptions, FlowControl, StopReason};
 pub(super) use registry::OpenConsumers;
 
 /// The initial backoff after a transient error. It doubles on each retry, up to [`BACKOFF_MAX`].
@@ -76,7 +85,7 @@ pub struct Handle(Arc<ConsumerState>);
 struct ConsumerState {
     /// Identifies the consumer on this node.
     number: u64,
-    messaging: Arc<Messaging>,
+    consumers: Arc<Consumers>,
     caller: Caller,
     source: SourceName,
     lease_seconds: Option<i32>,
@@ -102,7 +111,7 @@ struct DeliveryState {
     stop_reason: Option<StopReason>,
     /// Whether the client has announced its departure, so that a disconnect is not a crash.
     is_leaving: bool,
-    /// Whether [`Messaging::cancel_consumer`] was called.
+    /// Whether [`Consumers::cancel_consumer`] was called.
     is_draining: bool,
 }
 
@@ -155,7 +164,60 @@ impl PrefetchedMessage {
     }
 }
 
-impl Messaging {
+/// Starts, tracks and closes this node's push consumers.
+pub struct Consumers {
+    lookup: Arc<Lookup>,
+    deletions: Arc<Deletions>,
+    idle: Arc<IdleExpiry>,
+    sources: Arc<Sources>,
+    receiver: Arc<Receiver>,
+    catalog: Arc<Catalog>,
+    coordinator: Arc<Coordinator>,
+    settlements: Arc<Settlements>,
+    leases: Arc<ActiveLeases>,
+    consumer_router: Arc<ConsumerRouter>,
+    receipts: Arc<ReceiptCipher>,
+    clock: Arc<dyn Clock>,
+    rng: Arc<dyn Rng>,
+    memory: Memory,
+    tasks: Arc<TaskRunner>,
+    stopping: CancellationToken,
+    /// Maps the lease of each pushed message to its consumer, which is notified of the settlement.
+    lease_holders: LeaseHolders,
+    open_consumers: Arc<OpenConsumers>,
+}
+
+impl Consumers {
+    pub(crate) fn new(
+        deps: &BrokerDeps,
+        lookup: &Arc<Lookup>,
+        deletions: &Arc<Deletions>,
+        idle: &Arc<IdleExpiry>,
+        sources: &Arc<Sources>,
+        receiver: &Arc<Receiver>,
+    ) -> Self {
+        Self {
+            lookup: lookup.clone(),
+            deletions: deletions.clone(),
+            idle: idle.clone(),
+            sources: sources.clone(),
+            receiver: receiver.clone(),
+            catalog: deps.registers.catalog().clone(),
+            coordinator: deps.replication.coordinator.clone(),
+            settlements: deps.replication.operations.settlements.clone(),
+            leases: deps.replication.operations.leases.clone(),
+            consumer_router: deps.replication.operations.consumers.clone(),
+            receipts: deps.receipts.clone(),
+            clock: deps.clock.clone(),
+            rng: deps.rng.clone(),
+            memory: deps.memory.clone(),
+            tasks: deps.tasks.clone(),
+            stopping: deps.stopping.clone(),
+            lease_holders: LeaseHolders::default(),
+            open_consumers: OpenConsumers::new(&deps.replication.operations.consumers),
+        }
+    }
+
     /// Starts a consumer.
     ///
     /// # Errors
@@ -168,15 +230,15 @@ impl Messaging {
         options: ConsumerOptions,
     ) -> BrokerResult<Consumer> {
         let ConsumerOptions { source, lease_seconds, flow_control } = options;
-        self.authorize_consumer(&caller, source.as_source()).await?;
+        self.sources.authorize_consumer(&caller, source.as_source()).await?;
         let credit = match flow_control {
             FlowControl::Credit(credit) => credit,
             FlowControl::Unsettled(_) => 0,
         };
         let consumer = Arc::new(ConsumerState {
-            _memory: self.account(&caller).reserve(limits::REQUEST_OVERHEAD_BYTES)?,
+            _memory: account(&self.memory, &caller).reserve(limits::REQUEST_OVERHEAD_BYTES)?,
             number: self.rng.u64(),
-            messaging: self.clone(),
+            consumers: self.clone(),
             caller,
             source,
             lease_seconds,
@@ -200,21 +262,18 @@ impl Messaging {
     }
 
     /// Reports the outcome of a settlement to the consumer that holds the lease, if it runs on this
-    /// node.
-    pub(crate) fn notify_consumer(
+    /// node. `extension_ms` is the new duration of the lease, if the settlement extends it.
+    pub(super) fn notify_consumer(
         &self,
         receipt: &Receipt,
-        action: Action,
+        extension_ms: Option<u64>,
         outcome: SettleOutcome,
     ) {
         let key = lease_key(receipt);
-        let consumer = self.consumers.lock().get(&key).and_then(Weak::upgrade);
+        let consumer = self.lease_holders.lock().get(&key).and_then(Weak::upgrade);
         let Some(consumer) = consumer else { return };
-        match (outcome, action) {
-            (SettleOutcome::Done, Action::Extend { lease_seconds: lease_seconds @ 1.. }) => {
-                let ms = u64::try_from(lease_seconds).unwrap_or(0) * 1_000;
-                consumer.record_extension(&key, ms);
-            }
+        match (outcome, extension_ms) {
+            (SettleOutcome::Done, Some(ms @ 1..)) => consumer.record_extension(&key, ms),
             (SettleOutcome::Done | SettleOutcome::Lost, _) => consumer.forget([key]),
             (SettleOutcome::Rejected(_) | SettleOutcome::Unknown, _) => {}
         }
@@ -232,7 +291,7 @@ async fn run_maintenance(consumer: Weak<ConsumerState>) {
 
 impl Drop for ConsumerState {
     fn drop(&mut self) {
-        self.messaging.open_consumers.remove(self.number);
+        self.consumers.open_consumers.remove(self.number);
         self.wake_renewal.notify_one();
     }
 }
@@ -241,7 +300,7 @@ impl ConsumerState {
     /// Spawns work that the consumer depends on. If it panics, the consumer stops, so that its client
     /// opens a new one.
     fn spawn(self: &Arc<Self>, work: BoxFuture<'static, ()>) {
-        let tasks = self.messaging.tasks().clone();
+        let tasks = self.consumers.tasks.clone();
         let consumer = Arc::downgrade(self);
         let watched = async move {
             if tasks.catch(work).await.is_err()
@@ -251,7 +310,7 @@ impl ConsumerState {
                 consumer.reject(BrokerError::Overloaded { reason });
             }
         };
-        self.messaging.tasks().spawn(OnStop::Ignore, Box::pin(watched));
+        self.consumers.tasks.spawn(OnStop::Ignore, Box::pin(watched));
     }
 
     fn lock(&self) -> MutexGuard<'_, DeliveryState> {
@@ -259,7 +318,7 @@ impl ConsumerState {
     }
 
     fn now_ms(&self) -> u64 {
-        self.messaging.clock.boottime_ms()
+        self.consumers.clock.boottime_ms()
     }
 
     fn stop(&self, reason: StopReason) {
@@ -310,12 +369,13 @@ impl ConsumerState {
         let caller = &self.caller;
         let source = self.source.as_source();
         let messages = self
-            .messaging
+            .consumers
+            .receiver
             .receive_in_mode(caller, source, request, ReceiveMode::Push, &mut || {})
             .await?;
         let now_ms = self.now_ms();
         let prefetched = messages.into_iter().filter_map(|message| {
-            let receipt = self.messaging.decrypt_receipt(message.receipt.as_deref()?)?;
+            let receipt = Receipt::decrypt(&self.consumers.receipts, message.receipt.as_deref()?)?;
             let remaining_ms = u64::try_from(message.lease_remaining_ms?).unwrap_or(0);
             Some(PrefetchedMessage {
                 message,
@@ -344,7 +404,7 @@ impl ConsumerState {
             message.lease_remaining_ms = Some(saturating_i32(expires_at_ms - now_ms));
             state.credit = state.credit.saturating_sub(1);
             let key = lease_key(&receipt);
-            self.messaging.consumers.lock().insert(key, Arc::downgrade(self));
+            self.consumers.lease_holders.lock().insert(key, Arc::downgrade(self));
             let lease_ms = expires_at_ms - leased_at_ms;
             let is_suspect = message.is_suspect;
             state.unsettled.insert(
@@ -365,7 +425,7 @@ impl Consumer {
     ///
     /// # Errors
     /// Returns the [`StopReason`] once delivery has stopped. After
-    /// [`Messaging::cancel_consumer`], it first waits until all messages are settled.
+    /// [`Consumers::cancel_consumer`], it first waits until all messages are settled.
     #[boxed]
     pub async fn next(&mut self) -> Result<ReceivedMessage, StopReason> {
         let shared = &self.0;
@@ -377,7 +437,7 @@ impl Consumer {
             }
             let caller = &shared.caller;
             let source = shared.source.as_source();
-            let info = match shared.messaging.authorize_consumer(caller, source).await {
+            let info = match shared.consumers.sources.authorize_consumer(caller, source).await {
                 // Delivery pauses until a majority can confirm the caller's permissions.
                 Err(error) if is_transient(&error) => None,
                 result => Some(result.map_err(|error| shared.reject(error))?),
@@ -417,14 +477,14 @@ impl Consumer {
             tokio::select! {
                 result = wait => result.map_err(|error| shared.reject(error))?,
                 () = shared.stop_token.cancelled() => {}
-                () = shared.messaging.stopping.cancelled() => shared.stop(StopReason::Stopping),
+                () = shared.consumers.stopping.cancelled() => shared.stop(StopReason::Stopping),
             }
         }
     }
 
-    /// Returns the id that [`Messaging::cancel_consumer`] accepts on any node.
+    /// Returns the id that [`Consumers::cancel_consumer`] accepts on any node.
     pub fn id(&self) -> String {
-        registry::format_id(self.0.messaging.coordinator.replica().node(), self.0.number)
+        registry::format_id(self.0.consumers.coordinator.replica().node(), self.0.number)
     }
 
     pub fn handle(&self) -> Handle {

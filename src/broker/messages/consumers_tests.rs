@@ -2,7 +2,7 @@
 use super::*;
 use crate::messages::sources::Source;
 use crate::testing::{TestClock, broker_and_clock, log_in, user};
-use crate::{Body, Broker, Caller, OutgoingMessage, QueueChange, Settlement};
+use crate::{Action, Body, Broker, Caller, OutgoingMessage, QueueChange, Settlement};
 use tertulia_base::rules::{Rule, without};
 use tertulia_protocol::record::Permission;
 
@@ -25,7 +25,7 @@ impl Fixture {
         let message = |i: usize| OutgoingMessage::from_body(Body::Text(i.to_string()));
         let messages = (0..count).map(message).collect();
         self.broker
-            .messages
+            .producer
             .send(&self.ana, "q", messages, crate::Durability::Quorum, None)
             .await
             .unwrap();
@@ -34,26 +34,28 @@ impl Fixture {
     async fn consume(&self, caller: &Caller, flow_control: FlowControl) -> Consumer {
         let source = SourceName::Queue("q".into());
         let options = ConsumerOptions { source, lease_seconds: Some(60), flow_control };
-        self.broker.messages.consume(caller.clone(), options).await.unwrap()
+        self.broker.consumers.consume(caller.clone(), options).await.unwrap()
     }
 
     async fn settle(&self, message: &ReceivedMessage, action: Action) {
         let receipt = message.receipt.clone().unwrap();
         let settlement = vec![Settlement::new(receipt, action)];
-        self.broker.messages.settle(&self.ana, Source::Queue("q"), settlement).await.unwrap();
+        self.broker.settler.settle(&self.ana, Source::Queue("q"), settlement).await.unwrap();
     }
 
     /// Settles a message as another node would, without notifying this node's consumers.
     async fn settle_via_other_node(&self, message: &ReceivedMessage, action: SettleAction) {
         let receipt =
-            self.broker.messages.decrypt_receipt(message.receipt.as_deref().unwrap()).unwrap();
+            Receipt::decrypt(&self.broker.deps.receipts, message.receipt.as_deref().unwrap())
+                .unwrap();
         let (_, record) =
             self.broker.records.catalog.stream_by_generation(receipt.generation).unwrap();
-        let stream = self.broker.objects.live_stream(&record).unwrap();
+        let stream = self.broker.lookup.live_stream(&record).unwrap();
         let items = vec![receipt.to_settle_item(action)];
         let outcomes = self
             .broker
-            .messages
+            .deps
+            .replication
             .operations
             .settlements
             .settle(&stream, receipt.reader, items, false)
@@ -64,7 +66,7 @@ impl Fixture {
     async fn receive(&self, max_messages: i32) -> Vec<ReceivedMessage> {
         let request =
             ReceiveRequest { max_messages, wait_seconds: 10, ..ReceiveRequest::default() };
-        self.broker.messages.receive(&self.ana, Source::Queue("q"), request, || {}).await.unwrap()
+        self.broker.receiver.receive(&self.ana, Source::Queue("q"), request, || {}).await.unwrap()
     }
 }
 
@@ -112,7 +114,7 @@ async fn settlement_or_lease_expiry_frees_capacity() {
     fixture.clock.advance_ms(60_000);
     next(&mut consumer).await.unwrap();
     assert_eq!(consumer.handle().unsettled(), 2);
-    assert_eq!(fixture.broker.messages.consumers.lock().len(), 2);
+    assert_eq!(fixture.broker.consumers.lease_holders.lock().len(), 2);
 }
 
 #[tokio::test]
@@ -160,7 +162,7 @@ async fn close_releases_unsettled_messages() {
             let outcome = ReleaseOutcome::Requeue;
             fixture.settle(message, Action::Release { outcome, delay_seconds: None }).await;
         }
-        assert!(fixture.broker.messages.consumers.lock().is_empty());
+        assert!(fixture.broker.consumers.lease_holders.lock().is_empty());
     }
 }
 
@@ -173,7 +175,7 @@ async fn dropping_consumer_counts_as_failure() {
     drop(consumer);
     let message = fixture.receive(1).await.remove(0);
     assert_eq!(message.failure_count, 1);
-    let lookup = fixture.broker.messages.get_message(&fixture.ana, Source::Queue("q"), &message.id);
+    let lookup = fixture.broker.browsing.get_message(&fixture.ana, Source::Queue("q"), &message.id);
     assert_eq!(lookup.await.unwrap().last_error.unwrap().kind, crate::FailureKind::Disconnected);
 }
 
@@ -206,11 +208,11 @@ async fn r45_permissions_are_checked_on_each_delivery() {
     let fixture = setup().await;
     let eva = user(&fixture.broker, "eva").await;
     let grant = vec![Permission::Receive];
-    fixture.broker.objects.put_grant(&fixture.ana, "q", "eva", grant).await.unwrap();
+    fixture.broker.grants.put_grant(&fixture.ana, "q", "eva", grant).await.unwrap();
     fixture.send(3).await;
     let mut consumer = fixture.consume(&eva, FlowControl::Credit(3)).await;
     next(&mut consumer).await.unwrap();
-    fixture.broker.objects.delete_grant(&fixture.ana, "q", "eva").await.unwrap();
+    fixture.broker.grants.delete_grant(&fixture.ana, "q", "eva").await.unwrap();
     let forbidden = StopReason::Rejected(BrokerError::Forbidden { required: "receive" });
     assert_eq!(next(&mut consumer).await.unwrap_err(), forbidden);
     consumer.close(CloseMode::Disconnected).await;
@@ -225,7 +227,7 @@ async fn r45_logout_stops_waiting_consumers() {
     let session = log_in(&fixture.broker, "ana").await;
     let mut consumer = fixture.consume(&session, FlowControl::Credit(3)).await;
     assert!(is_blocked(&mut consumer).await);
-    fixture.broker.access.log_out_current(&session).await.unwrap();
+    fixture.broker.credentials.log_out_current(&session).await.unwrap();
     let unauthenticated = StopReason::Rejected(BrokerError::Unauthenticated);
     assert_eq!(next(&mut consumer).await.unwrap_err(), unauthenticated);
 }
@@ -239,7 +241,7 @@ async fn password_change_invalidates_existing_callers() {
         current_password: Some(crate::testing::PASSWORD.into()),
         ..Default::default()
     };
-    fixture.broker.access.update_user(&fixture.ana, "ana", patch, None).await.unwrap();
+    fixture.broker.users.update_user(&fixture.ana, "ana", patch, None).await.unwrap();
     assert!(!fixture.broker.access.is_credential_valid(&fixture.ana));
 }
 
@@ -248,7 +250,7 @@ async fn shutdown_stops_consumer() {
     let fixture = setup().await;
     let mut consumer = fixture.consume(&fixture.ana, FlowControl::Credit(3)).await;
     assert!(is_blocked(&mut consumer).await);
-    fixture.broker.messages.stopping.cancel();
+    fixture.broker.deps.stopping.cancel();
     assert_eq!(next(&mut consumer).await.unwrap_err(), StopReason::Stopping);
 }
 
@@ -335,10 +337,12 @@ async fn cancelled_consumer_ends_once_its_messages_are_settled() {
     fixture.send(2).await;
     let mut consumer = fixture.consume(&fixture.ana, FlowControl::Unsettled(2)).await;
     let first = next(&mut consumer).await.unwrap();
-    let messages = &fixture.broker.messages;
     let id = consumer.id();
-    assert_eq!(messages.cancel_consumer(&eva, &id).await, Err(BrokerError::ConsumerNotFound));
-    messages.cancel_consumer(&fixture.ana, &id).await.unwrap();
+    assert_eq!(
+        fixture.broker.consumers.cancel_consumer(&eva, &id).await,
+        Err(BrokerError::ConsumerNotFound)
+    );
+    fixture.broker.consumers.cancel_consumer(&fixture.ana, &id).await.unwrap();
     assert!(is_blocked(&mut consumer).await, "one message is unsettled");
     assert_eq!(fixture.receive(10).await[0].receive_count, 1, "the other was never delivered");
     fixture.settle(&first, Action::Ack).await;
@@ -352,8 +356,8 @@ async fn f42_leases_outlive_a_stopping_node_and_expire_without_a_failure() {
     let mut consumer = fixture.consume(&fixture.ana, FlowControl::Unsettled(2)).await;
     let running = next(&mut consumer).await.unwrap();
     let waiting = next(&mut consumer).await.unwrap();
-    fixture.broker.messages.stopping.cancel();
-    fixture.broker.messages.close_consumers().await;
+    fixture.broker.deps.stopping.cancel();
+    fixture.broker.consumers.close_consumers().await;
     assert!(fixture.receive(10).await.is_empty(), "both messages should still be leased");
     fixture.settle_via_other_node(&running, SettleAction::Ack).await;
     fixture.clock.advance_ms(70_000);
@@ -371,30 +375,30 @@ async fn subscription_consumer_supports_pause_and_release() {
         ..Default::default()
     };
     broker.objects.put_topic(&ana, "t", TopicChange::default()).await.unwrap();
-    broker.objects.put_subscription(&ana, "t", "s", &change(false)).await.unwrap();
+    broker.subscriptions.put_subscription(&ana, "t", "s", &change(false)).await.unwrap();
     let messages =
         ["1", "2"].map(|text| OutgoingMessage::from_body(Body::Text(text.into()))).into();
     let durability = crate::Durability::Quorum;
-    broker.messages.publish(&ana, "t", messages, durability, true, None).await.unwrap();
+    broker.producer.publish(&ana, "t", messages, durability, true, None).await.unwrap();
     let source = SourceName::Subscription { topic: "t".into(), name: "s".into() };
     let flow_control = FlowControl::Credit(2);
     let options = ConsumerOptions { source: source.clone(), lease_seconds: Some(60), flow_control };
-    let mut consumer = broker.messages.consume(ana.clone(), options).await.unwrap();
+    let mut consumer = broker.consumers.consume(ana.clone(), options).await.unwrap();
     let first = next(&mut consumer).await.unwrap();
     let receipt = first.receipt.unwrap();
-    assert_eq!(broker.messages.receipt_source(&receipt).await, Ok(source.clone()));
-    broker.objects.update_subscription(&ana, "t", "s", &change(true), None).await.unwrap();
+    assert_eq!(broker.settler.receipt_source(&receipt).await, Ok(source.clone()));
+    broker.subscriptions.update_subscription(&ana, "t", "s", &change(true), None).await.unwrap();
     assert!(is_blocked(&mut consumer).await, "prefetched messages should wait while paused");
-    broker.objects.update_subscription(&ana, "t", "s", &change(false), None).await.unwrap();
+    broker.subscriptions.update_subscription(&ana, "t", "s", &change(false), None).await.unwrap();
     let second = next(&mut consumer).await.unwrap();
     let settlement = Settlement::new(receipt, Action::Ack);
-    broker.messages.settle(&ana, source.as_source(), vec![settlement]).await.unwrap();
+    broker.settler.settle(&ana, source.as_source(), vec![settlement]).await.unwrap();
     assert_eq!(consumer.handle().unsettled(), 1);
     consumer.close(CloseMode::Disconnected).await;
     let request = ReceiveRequest { max_messages: 10, ..ReceiveRequest::default() };
     clock.advance_ms(2_000);
     let redelivered =
-        broker.messages.receive(&ana, source.as_source(), request, || {}).await.unwrap();
+        broker.receiver.receive(&ana, source.as_source(), request, || {}).await.unwrap();
     let redelivered: Vec<_> = redelivered.into_iter().map(|m| (m.id, m.failure_count)).collect();
     assert_eq!(redelivered, [(second.id, 1)]);
 }

@@ -1,21 +1,25 @@
 //! The maintenance task: drops expired messages, dead-letters messages that failed too often, and
 //! deletes purged rows.
 
-use super::Messaging;
-use super::blocked_links::BlockCause;
-use crate::{BrokerError, BrokerResult};
+use crate::links::Links;
+use crate::links::blocked::BlockCause;
+use crate::objects::lookup::Lookup;
+use crate::{BrokerDeps, BrokerError, BrokerResult};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::ids::{Generation, SubscriptionId};
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_base::tasks::{Step, Task, TaskRunner, Wake, changed};
+use tertulia_metadata::Catalog;
 use tertulia_net::health::ClusterHealth;
 use tertulia_protocol::record::{Kind, Record, RecordKey, Value};
-use tertulia_replication::quorum::coordinator::StreamRef;
+use tertulia_replication::maintenance::expiry::Expiry;
+use tertulia_replication::quorum::coordinator::{Coordinator, StreamRef};
 use tertulia_replication::replica::settings;
 use tokio::sync::watch;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 /// The interval at which the task runs when it is not notified.
 const RUN_INTERVAL: Duration = Duration::from_secs(5);
@@ -38,7 +42,7 @@ struct Failure {
 }
 
 struct MaintenanceTask {
-    messaging: Arc<Messaging>,
+    maintainer: Arc<Maintainer>,
     health: watch::Receiver<ClusterHealth>,
     scan_at: Instant,
     cursor: Option<(Kind, Vec<u8>)>,
@@ -49,8 +53,8 @@ struct MaintenanceTask {
 impl MaintenanceTask {
     /// Maintains a stream, and returns whether any message could not be leased or moved.
     async fn maintain(&mut self, generation: Generation) -> bool {
-        let work = Box::pin(self.messaging.maintain_stream(generation));
-        let result = self.messaging.tasks().isolate(TASK, generation, work).await;
+        let work = Box::pin(self.maintainer.maintain_stream(generation));
+        let result = self.maintainer.tasks.isolate(TASK, generation, work).await;
         if let Ok(Ok(has_remaining)) = result {
             self.failures.remove(&generation);
             return has_remaining;
@@ -74,15 +78,15 @@ impl Task for MaintenanceTask {
     const MOVES_MESSAGES: bool = true;
 
     async fn step(&mut self) -> Step {
-        let queue = self.messaging.coordinator.replica().maintenance_queue().clone();
+        let queue = self.maintainer.coordinator.replica().maintenance_queue().clone();
         if self.scan_at <= Instant::now() {
             self.scan_at = Instant::now() + RUN_INTERVAL;
             self.failures.keys().for_each(|generation| queue.push(*generation));
-            self.cursor = self.messaging.scan_for_expired_messages(self.cursor.take()).await;
+            self.cursor = self.maintainer.scan_for_expired_messages(self.cursor.take()).await;
         }
         let mut has_remaining = false;
         for generation in queue.take() {
-            if self.messaging.stopping.is_cancelled() {
+            if self.maintainer.stopping.is_cancelled() {
                 return Step::DONE;
             }
             has_remaining |= self.maintain(generation).await;
@@ -96,21 +100,44 @@ impl Task for MaintenanceTask {
 
     async fn event(&mut self) {
         tokio::select! {
-            () = self.messaging.coordinator.replica().maintenance_queue().signal.notified() => {}
+            () = self.maintainer.coordinator.replica().maintenance_queue().signal.notified() => {}
             // This node may have become the dispatcher of messages that were left unforwarded.
-            () = changed(&mut self.health) => self.messaging.schedule_linked_topics(),
+            () = changed(&mut self.health) => self.maintainer.links.schedule_linked_topics(),
         }
     }
 }
 
-impl Messaging {
+/// Expires and dead-letters the messages of this node's replicas, and runs their links.
+pub(crate) struct Maintainer {
+    lookup: Arc<Lookup>,
+    links: Arc<Links>,
+    catalog: Arc<Catalog>,
+    coordinator: Arc<Coordinator>,
+    expiry: Arc<Expiry>,
+    tasks: Arc<TaskRunner>,
+    stopping: CancellationToken,
+}
+
+impl Maintainer {
+    pub(crate) fn new(deps: &BrokerDeps, lookup: &Arc<Lookup>, links: &Arc<Links>) -> Self {
+        Self {
+            lookup: lookup.clone(),
+            links: links.clone(),
+            catalog: deps.registers.catalog().clone(),
+            coordinator: deps.replication.coordinator.clone(),
+            expiry: deps.replication.maintenance.expiry.clone(),
+            tasks: deps.tasks.clone(),
+            stopping: deps.stopping.clone(),
+        }
+    }
+
     /// Starts the maintenance task.
-    pub(super) fn start_maintenance(self: Arc<Self>, tasks: &Arc<TaskRunner>) {
-        tasks.start(TASK, move || {
+    pub(crate) fn start_maintenance(self: Arc<Self>) {
+        self.tasks.clone().start(TASK, move || {
             // Start with messages whose move between two streams was interrupted by a crash.
-            self.schedule_linked_topics();
+            self.links.schedule_linked_topics();
             MaintenanceTask {
-                messaging: self.clone(),
+                maintainer: self.clone(),
                 health: self.coordinator.peers().health().subscribe(),
                 scan_at: Instant::now(),
                 cursor: None,
@@ -125,10 +152,10 @@ impl Messaging {
         let has_published =
             self.coordinator.replica().maintenance_queue().take_published(generation);
         let found = self.catalog.stream_by_generation(generation);
-        let stream = found.as_ref().and_then(|(_, record)| self.objects.live_stream(record));
+        let stream = found.as_ref().and_then(|(_, record)| self.lookup.live_stream(record));
         let stream = stream.filter(|it| it.view.contains(self.coordinator.replica().node()));
         let Some(((key, record), stream)) = found.zip(stream) else {
-            self.blocked_links.clear(generation);
+            self.links.forget_blocked(generation);
             return Ok(false);
         };
         let mut has_remaining = false;
@@ -142,7 +169,6 @@ impl Messaging {
         let cell = self.coordinator.replica().cell(generation).await.map_err(to_error)?;
         for reader in cell.decide(|state| state.readers()) {
             let report = self
-                .maintenance
                 .expiry
                 .maintain(&stream.with_new_deadline(), reader)
                 .await
@@ -159,16 +185,16 @@ impl Messaging {
         // Messages are normally moved only by the dispatcher. If the other replicas did it too, they
         // would keep competing for messages that the dispatcher is already moving.
         if self.coordinator.is_dispatcher(&stream) {
-            let causes = self.run_links(&key, &record, &stream).await;
+            let causes = self.links.run_links(&key, &record, &stream).await;
             let has_failed = |it: &BlockCause| !it.is_limit() && *it != BlockCause::NoTarget;
             return Ok(has_remaining || causes.iter().any(has_failed));
         }
-        self.blocked_links.clear(generation);
+        self.links.forget_blocked(generation);
         if let Some(topic) = record.topic()
             && has_published
             && rule_on(Rule::CoordinatorsRunLinks)
         {
-            self.forward_pending_messages(&record, topic).await;
+            self.links.forward_pending_messages(&record, topic).await;
         }
         Ok(has_remaining)
     }
@@ -192,9 +218,9 @@ impl Messaging {
             if self.stopping.is_cancelled() {
                 break;
             }
-            _ = self.tasks().isolate(TASK, record.generation, self.scan_stream(&record)).await;
+            _ = self.tasks.isolate(TASK, record.generation, self.scan_stream(&record)).await;
         }
-        self.maintenance.expiry.log_expiries();
+        self.expiry.log_expiries();
         match (is_last_page, kind) {
             (false, _) => last.map(|last| (kind, last)),
             (true, Kind::Queue) => Some((Kind::Topic, Vec::new())),
@@ -203,8 +229,8 @@ impl Messaging {
     }
 
     async fn scan_stream(&self, record: &Record) {
-        let Some(stream) = self.objects.live_stream(record) else { return };
-        if self.has_links(record) {
+        let Some(stream) = self.lookup.live_stream(record) else { return };
+        if self.links.has_links(record) {
             self.coordinator.replica().maintenance_queue().push(record.generation);
         }
         match &record.value {
@@ -235,12 +261,11 @@ impl Messaging {
         reader: SubscriptionId,
         retention_ms: u64,
     ) {
-        let maintenance = &self.maintenance;
-        let is_expired = maintenance.expiry.is_head_expired(stream, reader, retention_ms).await;
+        let is_expired = self.expiry.is_head_expired(stream, reader, retention_ms).await;
         if !matches!(is_expired, Ok(true)) {
             return;
         }
-        if let Err(error) = maintenance.expiry.expire_head(stream, reader, retention_ms).await {
+        if let Err(error) = self.expiry.expire_head(stream, reader, retention_ms).await {
             tracing::debug!(%error, stream = %stream.generation, "failed to drop expired messages");
         }
     }

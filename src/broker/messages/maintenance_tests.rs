@@ -13,7 +13,7 @@ const Q: Source<'static> = Source::Queue("q");
 async fn send(broker: &Broker, caller: &Caller, dedup_id: Option<String>) {
     let message =
         OutgoingMessage { dedup_id, ..OutgoingMessage::from_body(Body::Text("x".into())) };
-    broker.messages.send(caller, "q", vec![message], Durability::Quorum, None).await.unwrap();
+    broker.producer.send(caller, "q", vec![message], Durability::Quorum, None).await.unwrap();
 }
 
 #[tokio::test]
@@ -21,20 +21,20 @@ async fn queue_needs_maintenance_only_with_lease_long_poll_or_dedup_key() {
     let broker = broker();
     let ana = user(&broker, "ana").await;
     broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
-    let replica = broker.messages.coordinator.replica();
+    let replica = broker.deps.replication.coordinator.replica();
     let needs_maintenance = || !replica.cells_needing_maintenance().is_empty();
     send(&broker, &ana, None).await;
     assert_eq!((replica.loaded_cells().len(), needs_maintenance()), (1, false));
     assert!(replica.active_cells().is_empty(), "the next round should skip the queue");
 
     let request = ReceiveRequest { max_messages: 1, ..ReceiveRequest::default() };
-    let mut messages = broker.messages.receive(&ana, Q, request.clone(), || ()).await.unwrap();
+    let mut messages = broker.receiver.receive(&ana, Q, request.clone(), || ()).await.unwrap();
     assert!(
         needs_maintenance() && needs_maintenance(),
         "a lease should need maintenance in every round"
     );
     let ack = Settlement::new(messages.remove(0).receipt.unwrap(), Action::Ack);
-    broker.messages.settle(&ana, Q, vec![ack]).await.unwrap();
+    broker.settler.settle(&ana, Q, vec![ack]).await.unwrap();
     assert!(!needs_maintenance());
 
     let idle = Notify::new();
@@ -44,7 +44,7 @@ async fn queue_needs_maintenance_only_with_lease_long_poll_or_dedup_key() {
         (needs_maintenance(), replica.awaited_streams().len())
     };
     tokio::select! {
-        _ = broker.messages.receive(&ana, Q, long_poll, || idle.notify_one()) => panic!("the receive did not wait"),
+        _ = broker.receiver.receive(&ana, Q, long_poll, || idle.notify_one()) => panic!("the receive did not wait"),
         state = observe => assert_eq!(state, (true, 1)),
     }
     assert!(!needs_maintenance());

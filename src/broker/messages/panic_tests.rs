@@ -11,13 +11,13 @@ use tertulia_base::ids::SubscriptionId;
 
 async fn send(broker: &Broker, caller: &Caller, queue: &str) {
     let message = OutgoingMessage::from_body(Body::Text(queue.into()));
-    broker.messages.send(caller, queue, vec![message], Durability::Quorum, None).await.unwrap();
+    broker.producer.send(caller, queue, vec![message], Durability::Quorum, None).await.unwrap();
 }
 
 async fn receive(broker: &Broker, caller: &Caller, queue: &str) -> Vec<ReceivedMessage> {
     let request =
         ReceiveRequest { max_messages: 10, wait_seconds: 20, ..ReceiveRequest::default() };
-    broker.messages.receive(caller, Source::Queue(queue), request, || ()).await.unwrap()
+    broker.receiver.receive(caller, Source::Queue(queue), request, || ()).await.unwrap()
 }
 
 #[tokio::test]
@@ -26,7 +26,7 @@ async fn stream_is_loaded_again_after_a_panic_in_a_decision() {
     let ana = user(&broker, "ana").await;
     broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
     send(&broker, &ana, "q").await;
-    let replica = broker.messages.coordinator.replica();
+    let replica = broker.deps.replication.coordinator.replica();
     let generation = queue_record(&broker, "q").generation;
     let cell = replica.cell(generation).await.unwrap();
     let half_decide = || {
@@ -67,21 +67,21 @@ async fn queue_that_always_panics_does_not_hold_up_the_others() {
         let receipt = receive(&broker, &ana, queue).await.remove(0).receipt.unwrap();
         let fail = Action::Release { outcome: ReleaseOutcome::Failed, delay_seconds: None };
         let settlements = vec![Settlement::new(receipt, fail)];
-        broker.messages.settle(&ana, Source::Queue(queue), settlements).await.unwrap();
+        broker.settler.settle(&ana, Source::Queue(queue), settlements).await.unwrap();
     }
     // The bad queue has the first turn.
     queues.sort_by_key(|queue| queue_record(&broker, queue).generation);
     let [bad, good] = queues;
-    let tasks = broker.messages.tasks();
+    let tasks = broker.cluster.tasks();
     tasks.inject_panics_for(Some(queue_record(&broker, bad).generation));
-    broker.messages.start_tasks();
+    broker.start_message_tasks();
     let bodies = async |queue| -> Vec<_> {
         receive(&broker, &ana, queue).await.into_iter().map(|it| it.content.body).collect()
     };
     assert_eq!(bodies("dead").await, [Body::Text(good.into())]);
     for queue in queues {
         send(&broker, &ana, queue).await;
-        broker.messages.start_move_task(&ana, (queue, Some("moved")), None).await.unwrap();
+        broker.move_tasks.start_move_task(&ana, queue, Some("moved"), None).await.unwrap();
     }
     assert_eq!(bodies("moved").await, [Body::Text(good.into())]);
     let failing = tasks.states().into_iter().filter(|(_, state)| state.is_failing);

@@ -1,28 +1,39 @@
 //! The receive loop: try to lease messages, wait for a notification, and retry. The caller is
 //! authorized before each attempt, and again before messages are returned [R45].
 
-use super::Messaging;
-use super::sources::{Source, SourceInfo};
-use crate::objects::idle::USE_CHECK_INTERVAL;
-use crate::{BrokerError, BrokerResult, Caller, Outcome};
+use super::receipts::{Receipt, fingerprint};
+use super::replica_errors::ErrorTranslator;
+use super::sources::{Source, SourceInfo, Sources};
+use super::{reserve_memory, saturating_i32};
+use crate::access::Access;
+use crate::objects::deletions::Deletions;
+use crate::objects::idle::{IdleExpiry, USE_CHECK_INTERVAL};
+use crate::records::Records;
+use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, Outcome};
 use sha2::{Digest as _, Sha256};
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::boxed;
-use tertulia_base::ids::{Generation, RequesterId, SubscriptionId};
-use tertulia_base::limits;
-use tertulia_base::memory::Reservation;
+use tertulia_base::env::Clock;
+use tertulia_base::ids::{Generation, RequesterId, SubscriptionId, UserId};
+use tertulia_base::limits::{self, CONSUMERS_WAITING_MAX};
+use tertulia_base::memory::{Memory, Reservation};
+use tertulia_base::shares::FairPool;
 use tertulia_protocol::message::envelope::Content;
 use tertulia_protocol::op::SettleAction;
 use tertulia_protocol::settings::Ordering;
 use tertulia_protocol::stream::MessageId;
 use tertulia_replication::operations::receive::carried_acks::CarriedAcks;
-use tertulia_replication::operations::receive::wait::MessageListener;
+use tertulia_replication::operations::receive::wait::{Listeners, MessageListener};
 use tertulia_replication::operations::receive::{
-    Delivery, LeasedBatch, ReceiveError, ReceiveOptions,
+    Delivery, Lease, LeasedBatch, ReceiveError, ReceiveOptions, Receives,
 };
+use tertulia_replication::operations::settle::Settlements;
 use tertulia_replication::replica::stream_cell::Side;
+use tertulia_security::ReceiptCipher;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 /// Returned when an attempt found messages but other consumers leased all of them.
 const CONTENDED: BrokerError = BrokerError::Overloaded {
@@ -140,7 +151,53 @@ pub struct ReceivedMessage {
     pub memory: Option<Arc<Reservation>>,
 }
 
-impl Messaging {
+/// Leases messages to consumers, and runs their long polls.
+pub struct Receiver {
+    access: Arc<Access>,
+    deletions: Arc<Deletions>,
+    idle: Arc<IdleExpiry>,
+    errors: ErrorTranslator,
+    sources: Arc<Sources>,
+    settlements: Arc<Settlements>,
+    receives: Arc<Receives>,
+    listeners: Arc<Listeners>,
+    receipts: Arc<ReceiptCipher>,
+    clock: Arc<dyn Clock>,
+    memory: Memory,
+    stopping: CancellationToken,
+    /// Limits the number of long polls, with a share for each user.
+    wait_permits: FairPool<UserId>,
+    /// Limits the number of receives that delay their first attempt.
+    delay_permits: Semaphore,
+}
+
+impl Receiver {
+    pub(crate) fn new(
+        deps: &BrokerDeps,
+        records: &Arc<Records>,
+        access: &Arc<Access>,
+        deletions: &Arc<Deletions>,
+        idle: &Arc<IdleExpiry>,
+        sources: &Arc<Sources>,
+    ) -> Self {
+        Self {
+            access: access.clone(),
+            deletions: deletions.clone(),
+            idle: idle.clone(),
+            errors: ErrorTranslator::new(records),
+            sources: sources.clone(),
+            settlements: deps.replication.operations.settlements.clone(),
+            receives: deps.replication.operations.receives.clone(),
+            listeners: deps.replication.operations.listeners.clone(),
+            receipts: deps.receipts.clone(),
+            clock: deps.clock.clone(),
+            memory: deps.memory.clone(),
+            stopping: deps.stopping.clone(),
+            wait_permits: FairPool::new(CONSUMERS_WAITING_MAX),
+            delay_permits: Semaphore::new(DELAYED_RECEIVES_MAX),
+        }
+    }
+
     /// Leases messages, waiting up to `wait_seconds` for one. Returns an empty list if none is
     /// available. Calls `on_idle` before waiting, so that the caller can release resources it does
     /// not need meanwhile.
@@ -171,12 +228,13 @@ impl Messaging {
         metrics::counter!("tertulia_receives_total").increment(1);
         let wait = Duration::from_secs(u64::try_from(request.wait_seconds).unwrap_or(0));
         let until = Instant::now() + wait;
-        let info = self.authorize_consumer(caller, source).await?;
+        let info = self.sources.authorize_consumer(caller, source).await?;
         request.check_auto_ack()?;
         let side = if request.from_dead { Side::Dead } else { Side::Ready };
-        let mut target = (info.stream.generation, info.reader);
-        let listen = self.operations.listeners.listen(&info.stream, info.reader, side).await;
-        let mut listener = self.translate_result(&info.address, listen).await?;
+        let mut stream = info.stream.generation;
+        let mut reader = info.reader;
+        let listen = self.listeners.listen(&info.stream, info.reader, side).await;
+        let mut listener = self.errors.translate_result(&info.address, listen).await?;
         // A paused source may have resumed before the listener existed, so resolve it again.
         let mut cached = (!info.is_paused)
             .then(|| SourceInfo { stream: info.stream.with_new_deadline(), ..info });
@@ -186,25 +244,25 @@ impl Messaging {
         let mut permit = None;
         loop {
             let key = request.key.as_deref();
-            let wakeup = listener.wakeup(
-                key.map(|key| idempotent_requester_id(target, caller, (key, request.from_dead))),
-            );
+            let wakeup = listener.wakeup(key.map(|key| {
+                idempotent_requester_id(stream, reader, caller, key, request.from_dead)
+            }));
             let info = match cached.take() {
                 Some(info) => info,
-                None => self.authorize_consumer(caller, source).await?,
+                None => self.sources.authorize_consumer(caller, source).await?,
             };
-            let is_recreated = (info.stream.generation, info.reader) != target;
+            let is_recreated = (info.stream.generation, info.reader) != (stream, reader);
             if is_recreated || listener.is_stale(&info.stream) {
                 // The source was recreated or its replicas changed, so the listener is obsolete.
-                target = (info.stream.generation, info.reader);
-                let listen =
-                    self.operations.listeners.listen(&info.stream, info.reader, side).await;
+                stream = info.stream.generation;
+                reader = info.reader;
+                let listen = self.listeners.listen(&info.stream, info.reader, side).await;
                 drop(wakeup);
-                listener = self.translate_result(&info.address, listen).await?;
+                listener = self.errors.translate_result(&info.address, listen).await?;
                 continue;
             }
             let no_acks = &mut CarriedAcks::default();
-            let batch = match self.try_lease(caller, &info, (&request, mode), no_acks).await {
+            let batch = match self.try_lease(caller, &info, &request, mode, no_acks).await {
                 // Retry without waiting, because messages that are already stored trigger no
                 // notification. The failed attempt took long enough to serve as a backoff.
                 Err(error) if error == CONTENDED && Instant::now() < until => continue,
@@ -233,7 +291,7 @@ impl Messaging {
     async fn wait_in_use(&self, source: Source<'_>, until: Instant) {
         while Instant::now() < until {
             tokio::time::sleep_until(until.min(Instant::now() + USE_CHECK_INTERVAL)).await;
-            self.objects.record_use_in_background(source.record_key());
+            self.idle.record_use_in_background(source.record_key());
         }
     }
 
@@ -266,7 +324,8 @@ impl Messaging {
         &self,
         caller: &Caller,
         info: &SourceInfo,
-        (request, mode): (&ReceiveRequest, ReceiveMode),
+        request: &ReceiveRequest,
+        mode: ReceiveMode,
         acks: &mut CarriedAcks,
     ) -> BrokerResult<LeasedBatch> {
         let seconds = info.lease_seconds(request.lease_seconds);
@@ -276,19 +335,20 @@ impl Messaging {
         };
         // A caller that lost its permission gets no messages, not even those it has leased. A
         // paused source still serves idempotent retries and dead letters.
-        let is_forbidden = self.require_not_suspended(caller, info).is_err();
+        let is_forbidden = self.sources.require_not_suspended(caller, info).is_err();
         let key = request.key.as_deref().filter(|_| !is_forbidden);
         let is_blocked = is_forbidden || (info.is_paused && !request.from_dead);
         let max = if is_blocked { 0 } else { usize::try_from(request.max_messages).unwrap_or(1) };
         let is_ordered = info.delivery.ordering == Ordering::Group && !request.from_dead;
         let max_per_group =
             if is_ordered { request.max_per_group.min(request.max_messages) } else { 1 };
-        let target = (info.stream.generation, info.reader);
+        let stream = info.stream.generation;
+        let reader = info.reader;
         let options = ReceiveOptions {
-            reader: info.reader,
+            reader,
             holder: caller.name.to_string(),
             requester: key
-                .map(|key| idempotent_requester_id(target, caller, (key, request.from_dead))),
+                .map(|key| idempotent_requester_id(stream, reader, caller, key, request.from_dead)),
             from_dead: request.from_dead,
             max,
             max_per_group: usize::try_from(max_per_group).unwrap_or(1).max(1),
@@ -297,10 +357,12 @@ impl Messaging {
             in_flight_max: usize::try_from(info.delivery.max_in_flight).unwrap_or(1),
             retention_ms: info.retention_ms,
         };
-        let batch = self.operations.receives.receive(&info.stream, &options, acks).await;
+        let batch = self.receives.receive(&info.stream, &options, acks).await;
         Err(match batch {
             Ok(batch) => return Ok(batch),
-            Err(ReceiveError::Rejected(error)) => self.translate_error(&info.address, error).await,
+            Err(ReceiveError::Rejected(error)) => {
+                self.errors.translate_error(&info.address, error).await
+            }
             // Leases that no majority granted are not valid and expire on their own.
             Err(ReceiveError::NoQuorum) => {
                 BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored }
@@ -318,7 +380,10 @@ impl Messaging {
         handover: Handover,
     ) -> BrokerResult<Vec<ReceivedMessage>> {
         // Authorize again, because the replicas may have been slow to respond [R45].
-        self.require_not_suspended(caller, &self.authorize_consumer(caller, source).await?)?;
+        self.sources.require_not_suspended(
+            caller,
+            &self.sources.authorize_consumer(caller, source).await?,
+        )?;
         batch.retain_active();
         if batch.deliveries.is_empty() {
             return Err(BrokerError::Overloaded {
@@ -327,10 +392,11 @@ impl Messaging {
             });
         }
         // Reserve memory before settling, so that an error still releases the leases.
-        let memory = self.reserve_memory(caller, batch.deliveries.iter().map(|it| &it.content))?;
+        let memory =
+            reserve_memory(&self.memory, caller, batch.deliveries.iter().map(|it| &it.content))?;
         let recheck = || {
-            let info = self.recheck_consumer(caller, source);
-            info.and_then(|it| self.require_not_suspended(caller, &it))
+            let info = self.sources.recheck_consumer(caller, source);
+            info.and_then(|it| self.sources.require_not_suspended(caller, &it))
         };
         if handover == Handover::Expire {
             batch.expire().await;
@@ -340,8 +406,7 @@ impl Messaging {
         if auto_ack {
             let ack = |delivery: &Delivery| delivery.lease.to_settle_item(SettleAction::Ack);
             let items = batch.deliveries.iter().map(ack).collect();
-            let request =
-                self.operations.settlements.settle(&info.stream, info.reader, items, false);
+            let request = self.settlements.settle(&info.stream, info.reader, items, false);
             let outcomes = request.await;
             // Omit messages that no majority settled, because another consumer may receive
             // them [F12].
@@ -350,7 +415,7 @@ impl Messaging {
                 return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown });
             }
             let access = recheck();
-            self.objects.notify_if_drained(info.stream.generation);
+            self.deletions.notify_if_drained(info.stream.generation);
             // A caller that lost its permission meanwhile gets no messages. They are already
             // settled, so report an unknown outcome: a rejection would imply that nothing changed.
             if access.is_err() {
@@ -367,21 +432,6 @@ impl Messaging {
             ReceivedMessage { memory: memory.clone(), ..message }
         };
         Ok(deliveries.into_iter().map(to_message).collect())
-    }
-
-    /// Reserves memory for messages on the caller's account. Small batches are covered by the
-    /// request's own reservation.
-    pub(super) fn reserve_memory<'a>(
-        &self,
-        caller: &Caller,
-        contents: impl Iterator<Item = &'a Content>,
-    ) -> BrokerResult<Option<Arc<Reservation>>> {
-        let bytes: usize = contents.map(Content::memory_size).sum();
-        if bytes <= limits::RESPONSE_OVERHEAD_BYTES {
-            return Ok(None);
-        }
-        // Reserve for both the raw content and its JSON encoding.
-        Ok(Some(Arc::new(self.account(caller).reserve(2 * bytes)?)))
     }
 
     fn to_received_message(
@@ -424,13 +474,30 @@ impl Messaging {
             memory: None,
         }
     }
+
+    fn issue_receipt(&self, info: &SourceInfo, lease: &Lease, expires_ms: u64) -> String {
+        let receipt = Receipt {
+            generation: info.stream.generation,
+            reader: info.reader,
+            address: fingerprint(&info.address),
+            position: lease.position,
+            requester: lease.requester,
+            counter: lease.counter,
+            receive_count: lease.receive_count,
+            failure_count: lease.failure_count,
+            expires_ms,
+        };
+        receipt.encrypt(&self.receipts)
+    }
 }
 
 /// Derives the requester id of an idempotent receive. Every coordinator derives the same id [F26].
 fn idempotent_requester_id(
-    (stream, reader): (Generation, SubscriptionId),
+    stream: Generation,
+    reader: SubscriptionId,
     caller: &Caller,
-    (key, from_dead): (&str, bool),
+    key: &str,
+    from_dead: bool,
 ) -> RequesterId {
     let hash = Sha256::new()
         .chain_update(b"tertulia/1 receive")
@@ -444,14 +511,11 @@ fn idempotent_requester_id(
     RequesterId(hash[..16].try_into().expect("the slice has 16 bytes"))
 }
 
-pub(crate) fn saturating_i32(n: u64) -> i32 {
-    i32::try_from(n).unwrap_or(i32::MAX)
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use crate::messages::account;
     use crate::testing::{broker, broker_and_clock, user};
     use crate::{
         Action, Broker, Durability, OutgoingMessage, QueueChange, ReleaseOutcome, SettleStatus,
@@ -467,7 +531,7 @@ mod tests {
     async fn send(broker: &Broker, caller: &Caller, text: &str) {
         let body = Body::Text(text.to_owned());
         let message = OutgoingMessage::from_body(body);
-        broker.messages.send(caller, "q", vec![message], Durability::Quorum, None).await.unwrap();
+        broker.producer.send(caller, "q", vec![message], Durability::Quorum, None).await.unwrap();
     }
 
     fn dead_letter_request(max_messages: i32, wait_seconds: i32) -> ReceiveRequest {
@@ -479,15 +543,12 @@ mod tests {
     async fn poison(broker: &Broker, caller: &Caller) {
         let q = Source::Queue("q");
         let request = ReceiveRequest { max_messages: 1, ..ReceiveRequest::default() };
-        let mut messages = broker.messages.receive(caller, q, request, || {}).await.unwrap();
+        let mut messages = broker.receiver.receive(caller, q, request, || {}).await.unwrap();
         let receipt = messages.remove(0).receipt.unwrap();
         let outcome = ReleaseOutcome::Poison;
         let action = Action::Release { outcome, delay_seconds: None };
-        let statuses = broker
-            .messages
-            .settle(caller, q, vec![Settlement::new(receipt, action)])
-            .await
-            .unwrap();
+        let statuses =
+            broker.settler.settle(caller, q, vec![Settlement::new(receipt, action)]).await.unwrap();
         assert!(matches!(statuses[0], SettleStatus::Done { .. }));
     }
 
@@ -514,7 +575,7 @@ mod tests {
                     let _ = idle_tx.send(());
                 }
             };
-            broker.messages.receive(&caller, Source::Queue("q"), request, on_idle).await
+            broker.receiver.receive(&caller, Source::Queue("q"), request, on_idle).await
         });
         idle_rx.await.unwrap();
         receive
@@ -529,8 +590,8 @@ mod tests {
         send(&broker, &ana, "first").await;
         let q = Source::Queue("q");
         let on_idle = || panic!("unexpected empty attempt");
-        broker.messages.receive(&ana, q, long_poll(), on_idle).await.unwrap();
-        let mut receive = Box::pin(broker.messages.receive(&ana, q, long_poll(), on_idle));
+        broker.receiver.receive(&ana, q, long_poll(), on_idle).await.unwrap();
+        let mut receive = Box::pin(broker.receiver.receive(&ana, q, long_poll(), on_idle));
         assert!((&mut receive).now_or_never().is_none());
         send(&broker, &ana, "second").await;
         assert_eq!(receive.await.unwrap().len(), 1);
@@ -549,10 +610,10 @@ mod tests {
         let ana = user(&broker, "ana").await;
         let eva = user(&broker, "eva").await;
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
-        broker.objects.put_grant(&ana, "q", "eva", vec![Permission::Receive]).await.unwrap();
+        broker.grants.put_grant(&ana, "q", "eva", vec![Permission::Receive]).await.unwrap();
         let first = spawn_receive(&broker, &eva).await;
         let second = spawn_receive(&broker, &ana).await;
-        broker.objects.delete_grant(&ana, "q", "eva").await.unwrap();
+        broker.grants.delete_grant(&ana, "q", "eva").await.unwrap();
         send(&broker, &ana, "hello").await;
         assert_eq!(
             join_with_timeout(first).await.unwrap_err(),
@@ -567,32 +628,33 @@ mod tests {
         let ana = user(&broker, "ana").await;
         let eva = user(&broker, "eva").await;
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
-        broker.objects.put_grant(&ana, "q", "eva", vec![Permission::Receive]).await.unwrap();
+        broker.grants.put_grant(&ana, "q", "eva", vec![Permission::Receive]).await.unwrap();
         let q = Source::Queue("q");
         for handover in [Handover::Lease, Handover::Ack, Handover::Expire] {
             send(&broker, &ana, "secret").await;
-            let info = broker.messages.resolve_source(&eva, q, Permission::Receive).await.unwrap();
+            let info = broker.sources.resolve_source(&eva, q, Permission::Receive).await.unwrap();
             let batch = broker
-                .messages
+                .receiver
                 .try_lease(
                     &eva,
                     &info,
-                    (&long_poll(), ReceiveMode::Pull),
+                    &long_poll(),
+                    ReceiveMode::Pull,
                     &mut CarriedAcks::default(),
                 )
                 .await
                 .unwrap();
             assert_eq!(batch.deliveries.len(), 1);
-            broker.objects.delete_grant(&ana, "q", "eva").await.unwrap();
-            let result = broker.messages.deliver(&eva, q, &info, batch, handover).await;
+            broker.grants.delete_grant(&ana, "q", "eva").await.unwrap();
+            let result = broker.receiver.deliver(&eva, q, &info, batch, handover).await;
             assert_eq!(result.unwrap_err(), BrokerError::Forbidden { required: "receive" });
-            let next = broker.messages.receive(&ana, q, long_poll(), || {}).await.unwrap();
+            let next = broker.receiver.receive(&ana, q, long_poll(), || {}).await.unwrap();
             assert_eq!(
                 (next.len(), next[0].receive_count),
                 (1, 1),
                 "the message should count as a first delivery"
             );
-            broker.objects.put_grant(&ana, "q", "eva", vec![Permission::Receive]).await.unwrap();
+            broker.grants.put_grant(&ana, "q", "eva", vec![Permission::Receive]).await.unwrap();
         }
     }
 
@@ -604,7 +666,7 @@ mod tests {
         broker.objects.put_queue(&eva, "q", QueueChange::default()).await.unwrap();
         let task = spawn_receive(&broker, &eva).await;
         let patch = UserPatch { password: Some("another horse".into()), ..UserPatch::default() };
-        broker.access.update_user(&root, "eva", patch, None).await.unwrap();
+        broker.users.update_user(&root, "eva", patch, None).await.unwrap();
         send(&broker, &root, "secret").await;
         assert_eq!(join_with_timeout(task).await.unwrap_err(), BrokerError::Unauthenticated);
     }
@@ -618,14 +680,14 @@ mod tests {
         let request = ReceiveRequest { wait_seconds: 3, ..long_poll() };
         let is_idle = tokio::sync::Notify::new();
         let poll =
-            broker.messages.receive(&session, Source::Queue("q"), request, || is_idle.notify_one());
+            broker.receiver.receive(&session, Source::Queue("q"), request, || is_idle.notify_one());
         tokio::pin!(poll);
         tokio::select! {
             biased;
             result = &mut poll => panic!("the poll should wait, but returned {result:?}"),
             () = is_idle.notified() => {}
         }
-        broker.access.delete_all_sessions(&ana, "me").await.unwrap();
+        broker.credentials.delete_all_sessions(&ana, "me").await.unwrap();
         assert_eq!(poll.await.unwrap_err(), BrokerError::Unauthenticated);
     }
 
@@ -636,14 +698,14 @@ mod tests {
         let q = Source::Queue("q");
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
         send(&broker, &ana, "late").await;
-        let info = broker.messages.resolve_source(&ana, q, Permission::Receive).await.unwrap();
+        let info = broker.sources.resolve_source(&ana, q, Permission::Receive).await.unwrap();
         let batch = broker
-            .messages
-            .try_lease(&ana, &info, (&long_poll(), ReceiveMode::Pull), &mut CarriedAcks::default())
+            .receiver
+            .try_lease(&ana, &info, &long_poll(), ReceiveMode::Pull, &mut CarriedAcks::default())
             .await
             .unwrap();
         clock.advance_ms(batch.deliveries[0].lease.duration_ms + 1);
-        let result = broker.messages.deliver(&ana, q, &info, batch, Handover::Lease).await;
+        let result = broker.receiver.deliver(&ana, q, &info, batch, Handover::Lease).await;
         assert!(matches!(result, Err(BrokerError::Overloaded { .. })), "{result:?}");
     }
 
@@ -672,7 +734,7 @@ mod tests {
         let first = spawn_receive_with(&broker, &ana, dead_letter_request(1, 30)).await;
         let second = spawn_receive_with(&broker, &ana, dead_letter_request(1, 30)).await;
         let entry = broker.objects.get_queue(&ana, "q").await.unwrap();
-        let stats = broker.messages.queue_stats(&entry).await.unwrap();
+        let stats = broker.message_stats.queue_stats(&entry).await.unwrap();
         assert_eq!(stats.consumers_waiting, 2);
         send(&broker, &ana, "one").await;
         poison(&broker, &ana).await;
@@ -683,7 +745,7 @@ mod tests {
         let outcome = ReleaseOutcome::Requeue;
         let action = Action::Release { outcome, delay_seconds: None };
         let settlements = vec![Settlement::new(receipt, action)];
-        broker.messages.settle(&ana, Source::Queue("q"), settlements).await.unwrap();
+        broker.settler.settle(&ana, Source::Queue("q"), settlements).await.unwrap();
         assert_eq!(join_with_timeout(second).await.unwrap()[0].id, messages[0].id);
     }
 
@@ -702,11 +764,11 @@ mod tests {
                 message.content.group = Some("g".to_owned());
                 message
             }));
-            broker.messages.send(&ana, "q", messages, Durability::Quorum, None).await.unwrap();
-            let mut first = broker.messages.receive(&ana, q, long_poll(), || {}).await.unwrap();
+            broker.producer.send(&ana, "q", messages, Durability::Quorum, None).await.unwrap();
+            let mut first = broker.receiver.receive(&ana, q, long_poll(), || {}).await.unwrap();
             let waiting = spawn_receive(&broker, &ana).await;
             let settlement = Settlement::new(first.remove(0).receipt.unwrap(), action);
-            broker.messages.settle(&ana, q, vec![settlement]).await.unwrap();
+            broker.settler.settle(&ana, q, vec![settlement]).await.unwrap();
             let second = join_with_timeout(waiting).await.unwrap();
             assert_eq!(second[0].content.body, Body::Text("second".to_owned()), "{action:?}");
         }
@@ -722,7 +784,7 @@ mod tests {
             poison(&broker, &ana).await;
         }
         let receive =
-            || broker.messages.receive(&ana, Source::Queue("q"), dead_letter_request(1, 0), || {});
+            || broker.receiver.receive(&ana, Source::Queue("q"), dead_letter_request(1, 0), || {});
         let (a, b) = tokio::join!(receive(), receive());
         let a = a.unwrap();
         let b = b.unwrap();
@@ -737,11 +799,11 @@ mod tests {
         let ana = user(&broker, "ana").await;
         let eva = user(&broker, "eva").await;
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
-        broker.objects.put_grant(&ana, "q", "eva", vec![Permission::Receive]).await.unwrap();
+        broker.grants.put_grant(&ana, "q", "eva", vec![Permission::Receive]).await.unwrap();
         send(&broker, &ana, "one").await;
         let first = spawn_receive_with(&broker, &eva, dead_letter_request(1, 30)).await;
         let second = spawn_receive_with(&broker, &ana, dead_letter_request(1, 30)).await;
-        broker.objects.delete_grant(&ana, "q", "eva").await.unwrap();
+        broker.grants.delete_grant(&ana, "q", "eva").await.unwrap();
         poison(&broker, &ana).await;
         assert_eq!(
             join_with_timeout(first).await.unwrap_err(),
@@ -757,7 +819,7 @@ mod tests {
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
         let task = spawn_receive(&broker, &ana).await;
         let result =
-            broker.objects.delete_queue(&ana, "q", crate::MessagePolicy::Discard, None).await;
+            broker.deletions.delete_queue(&ana, "q", crate::MessagePolicy::Discard, None).await;
         result.unwrap();
         assert_eq!(join_with_timeout(task).await.unwrap_err(), BrokerError::QueueNotFound);
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
@@ -774,9 +836,9 @@ mod tests {
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
         send(&broker, &ana, &"x".repeat(100_000)).await;
         let reservation =
-            broker.messages.account(&ana).reserve(limits::USER_POOL_BYTES_MAX / 2).unwrap();
+            account(&broker.memory, &ana).reserve(limits::USER_POOL_BYTES_MAX / 2).unwrap();
         let receive = || {
-            broker.messages.receive(
+            broker.receiver.receive(
                 &ana,
                 q,
                 ReceiveRequest { auto_ack: true, ..long_poll() },
@@ -800,8 +862,8 @@ mod tests {
         let ana = user(&broker, "ana").await;
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
         let _permits: Vec<_> =
-            std::iter::from_fn(|| broker.messages.wait_permits.try_acquire(ana.user)).collect();
-        let result = broker.messages.receive(&ana, Source::Queue("q"), long_poll(), || {}).await;
+            std::iter::from_fn(|| broker.receiver.wait_permits.try_acquire(ana.user)).collect();
+        let result = broker.receiver.receive(&ana, Source::Queue("q"), long_poll(), || {}).await;
         assert_eq!(result.unwrap_err(), TOO_MANY_WAITERS);
         let task = spawn_receive(&broker, &root).await;
         send(&broker, &ana, "hello").await;
@@ -812,8 +874,9 @@ mod tests {
     async fn idempotent_requester_id_matches_golden_value() {
         let mut caller = user(&broker(), "ana").await;
         caller.user.0 = [3; 16];
-        let source = (Generation([1; 16]), SubscriptionId([2; 16]));
-        let id = idempotent_requester_id(source, &caller, ("k", false));
+        let stream = Generation([1; 16]);
+        let reader = SubscriptionId([2; 16]);
+        let id = idempotent_requester_id(stream, reader, &caller, "k", false);
         assert_eq!(u128::from_be_bytes(id.0), 0x2c90193ed7a3a976882a5747dfbbf09c);
     }
 }

@@ -1,21 +1,33 @@
 //! Translates replica errors into client errors.
 
-use super::Messaging;
 use crate::error::CHANGED_CONCURRENTLY;
+use crate::records::Records;
 use crate::{Address, BrokerError, BrokerResult, Outcome};
+use std::sync::Arc;
 use tertulia_base::limits;
 use tertulia_base::names::{SubscriptionName, TopicName};
+use tertulia_metadata::Catalog;
 use tertulia_protocol::op;
 use tertulia_protocol::record::{DeletionState, Kind, RecordKey};
 
-impl Messaging {
+/// Explains a replica's error in terms of the queue, topic or subscription that the client named.
+pub(crate) struct ErrorTranslator {
+    records: Arc<Records>,
+    catalog: Arc<Catalog>,
+}
+
+impl ErrorTranslator {
+    pub(crate) fn new(records: &Arc<Records>) -> Self {
+        Self { records: records.clone(), catalog: records.catalog.clone() }
+    }
+
     /// Translates one replica error into a client error.
     pub(crate) async fn translate_error(
         &self,
         address: &Address,
         error: op::ReplicaError,
     ) -> BrokerError {
-        self.error_translator(address, error == op::ReplicaError::Sealed).await(error)
+        self.for_request(address, error == op::ReplicaError::Sealed).await(error)
     }
 
     /// Translates the error in the result of a replica request.
@@ -35,7 +47,7 @@ impl Messaging {
 
     /// Returns a function that translates the replica errors of one request. Set `has_sealed` if
     /// any of them is `Sealed`.
-    pub(crate) async fn error_translator<'a>(
+    pub(super) async fn for_request<'a>(
         &'a self,
         address: &'a Address,
         has_sealed: bool,

@@ -1,24 +1,30 @@
 //! Sends messages: checks permissions and limits against the catalog, then stores the batch in one
 //! operation.
 
-use super::Messaging;
+pub mod publish;
+
+use super::replica_errors::ErrorTranslator;
+use crate::access::Access;
 use crate::access::permissions::parse_queue_name;
-use crate::{Address, BrokerError, BrokerResult, Caller, FieldViolation};
+use crate::links::Links;
+use crate::objects::lookup::Lookup;
+use crate::records::Records;
+use crate::usage::UsageTracker;
+use crate::{Address, BrokerDeps, BrokerError, BrokerResult, Caller, FieldViolation};
 use sha2::{Digest as _, Sha256};
-use tertulia_base::boxed;
-use tertulia_base::env::run_cpu_bound;
-use tertulia_base::ids::{Generation, UserId};
-use tertulia_base::limits;
+use std::sync::Arc;
+use tertulia_base::env::{Clock, run_cpu_bound};
+use tertulia_base::ids::UserId;
 use tertulia_base::names::TopicName;
+use tertulia_base::{boxed, limits};
 use tertulia_protocol::admission::Ingress;
 use tertulia_protocol::crdt::dot::{DedupKey, SendKey};
 use tertulia_protocol::message::envelope::{Body, Content};
 use tertulia_protocol::op;
 use tertulia_protocol::record::{DeletionState, Permission, Queue, Record, Topic};
 use tertulia_protocol::settings::{DedupScope, TopicConfig};
-use tertulia_replication::operations::send::{Dedup, NewMessage, Sender, StoreOutcome};
+use tertulia_replication::operations::send::{Dedup, NewMessage, Sender, Sends, StoreOutcome};
 use tertulia_replication::quorum::coordinator::StreamRef;
-use tertulia_security::DataKey;
 use tertulia_security::encryption::conceal_dedup_key;
 
 const UNKNOWN_OUTCOME_MESSAGE: &str = "the broker's storage did not confirm the message in time, \
@@ -104,40 +110,41 @@ pub enum SendStatus {
 /// The queue or topic of a send, with the settings that apply to incoming messages.
 pub(crate) struct SendTarget {
     pub(crate) address: Address,
-    pub(crate) generation: Generation,
+    pub(crate) stream: StreamRef,
+    /// The user whose quotas the messages count against.
+    pub(crate) owner: UserId,
     pub(crate) config: TopicConfig,
     pub(crate) delay_seconds: i32,
     pub(crate) purges: u64,
     pub(crate) content_dedup: bool,
     pub(crate) dedup_scope: DedupScope,
-    pub(crate) key: DataKey,
 }
 
 impl SendTarget {
-    pub(super) fn for_queue(name: &str, stream: &StreamRef, queue: &Queue) -> BrokerResult<Self> {
+    pub(crate) fn for_queue(name: &str, stream: StreamRef, queue: &Queue) -> BrokerResult<Self> {
         Ok(Self {
             address: Address::Queue(parse_queue_name(name)?),
-            generation: stream.generation,
+            stream,
+            owner: queue.owner,
             config: queue.config.retention(),
             delay_seconds: queue.config.delay_seconds,
             purges: queue.purges,
             content_dedup: queue.config.content_dedup && queue.config.dedup_window_seconds > 0,
             dedup_scope: queue.config.dedup_scope,
-            key: stream.key.clone(),
         })
     }
 
-    pub(super) fn for_topic(name: &str, stream: &StreamRef, topic: &Topic) -> BrokerResult<Self> {
+    pub(crate) fn for_topic(name: &str, stream: StreamRef, topic: &Topic) -> BrokerResult<Self> {
         let name = TopicName::parse(name).map_err(|_| BrokerError::TopicNotFound)?;
         Ok(Self {
             address: Address::Topic(name),
-            generation: stream.generation,
+            stream,
+            owner: topic.owner,
             config: topic.config.clone(),
             delay_seconds: 0,
             purges: 0,
             content_dedup: false,
             dedup_scope: DedupScope::Sender,
-            key: stream.key.clone(),
         })
     }
 
@@ -158,7 +165,37 @@ pub(crate) enum Validation {
     Rejected(BrokerError),
 }
 
-impl Messaging {
+/// Sends messages to queues, and publishes them to topics.
+pub struct Producer {
+    access: Arc<Access>,
+    lookup: Arc<Lookup>,
+    usage: Arc<UsageTracker>,
+    links: Arc<Links>,
+    errors: ErrorTranslator,
+    sends: Arc<Sends>,
+    clock: Arc<dyn Clock>,
+}
+
+impl Producer {
+    pub(crate) fn new(
+        deps: &BrokerDeps,
+        records: &Arc<Records>,
+        access: &Arc<Access>,
+        lookup: &Arc<Lookup>,
+        usage: &Arc<UsageTracker>,
+        links: &Arc<Links>,
+    ) -> Self {
+        Self {
+            access: access.clone(),
+            lookup: lookup.clone(),
+            usage: usage.clone(),
+            links: links.clone(),
+            errors: ErrorTranslator::new(records),
+            sends: deps.replication.operations.sends.clone(),
+            clock: deps.clock.clone(),
+        }
+    }
+
     /// Sends messages to a queue and returns one result per message, in order. With an idempotency
     /// `key`, each message is deduplicated by caller, key and batch index for the duration of the
     /// queue's deduplication window.
@@ -174,23 +211,10 @@ impl Messaging {
         durability: Durability,
         key: Option<&str>,
     ) -> BrokerResult<Vec<SendResult>> {
-        let authorize = |_: &Record, it: &Queue| {
-            self.access.require(caller, queue, it, Permission::Send)?;
-            if it.deletion == DeletionState::Drain { Err(BrokerError::Draining) } else { Ok(()) }
-        };
-        let (_, record) = self.objects.find_object(caller, queue, authorize).await?;
-        let value = record.queue().ok_or(BrokerError::QueueNotFound)?;
-        let stream = self.objects.stream_ref(&record, value)?;
-        let target = SendTarget::for_queue(queue, &stream, value)?;
+        let target = self.authorize_send(caller, queue).await?;
         let (accepted, validations) = self.prepare_batch(caller, &target, messages, key)?;
-        self.charge_owner(value.owner, &accepted).await?;
-        let outcomes = if accepted.is_empty() {
-            Vec::new()
-        } else {
-            let sender = Sender { id: caller.user, name: caller.name.to_string() };
-            let wait_for_all = durability == Durability::All;
-            self.operations.sends.send(&stream, &sender, accepted, wait_for_all).await
-        };
+        self.usage.charge_owner(target.owner, &accepted).await?;
+        let outcomes = self.replicate(caller, &target, accepted, durability).await;
         let results = self.build_send_results(&target, outcomes, validations, key).await;
         let count =
             results.iter().filter(|r| matches!(r.status, SendStatus::Stored { .. })).count();
@@ -198,8 +222,19 @@ impl Messaging {
         Ok(results)
     }
 
+    /// Looks up a queue that the caller may send to.
+    async fn authorize_send(&self, caller: &Caller, name: &str) -> BrokerResult<SendTarget> {
+        let authorize = |_: &Record, it: &Queue| {
+            self.access.require(caller, name, it, Permission::Send)?;
+            if it.deletion == DeletionState::Drain { Err(BrokerError::Draining) } else { Ok(()) }
+        };
+        let (_, record) = self.lookup.find_object(caller, name, authorize).await?;
+        let queue = record.queue().ok_or(BrokerError::QueueNotFound)?;
+        SendTarget::for_queue(name, self.lookup.stream_ref(&record, queue)?, queue)
+    }
+
     /// Validates a batch. Returns the accepted messages, and the result for each input message.
-    pub(crate) fn prepare_batch(
+    fn prepare_batch(
         &self,
         caller: &Caller,
         target: &SendTarget,
@@ -231,7 +266,7 @@ impl Messaging {
         Ok((accepted, validations))
     }
 
-    pub(super) fn to_new_message(
+    pub(crate) fn to_new_message(
         &self,
         sender: UserId,
         target: &SendTarget,
@@ -257,9 +292,9 @@ impl Messaging {
             (None, None) => None,
         };
         let dedup_key =
-            send_key.map(|key| DedupKey::new(target.generation, target.purges, sender, key));
+            send_key.map(|key| DedupKey::new(target.stream.generation, target.purges, sender, key));
         NewMessage {
-            dedup: dedup_key.map(|key| Dedup::Key(conceal_dedup_key(&target.key, key))),
+            dedup: dedup_key.map(|key| Dedup::Key(conceal_dedup_key(&target.stream.key, key))),
             ignores_mismatch: message.ignores_mismatch && message.dedup_id.is_some(),
             only_subscription: None,
             requires_route: false,
@@ -270,7 +305,24 @@ impl Messaging {
         }
     }
 
-    pub(crate) async fn build_send_results(
+    /// Writes the accepted messages to the target's replicas. Returns one outcome per message.
+    async fn replicate(
+        &self,
+        caller: &Caller,
+        target: &SendTarget,
+        accepted: Vec<NewMessage>,
+        durability: Durability,
+    ) -> Vec<StoreOutcome> {
+        if accepted.is_empty() {
+            return Vec::new();
+        }
+        let sender = Sender { id: caller.user, name: caller.name.to_string() };
+        let wait_for_all = durability == Durability::All;
+        self.sends.send(&target.stream, &sender, accepted, wait_for_all).await
+    }
+
+    /// Merges the outcomes of the accepted messages with the rejections, in the request's order.
+    async fn build_send_results(
         &self,
         target: &SendTarget,
         outcomes: Vec<StoreOutcome>,
@@ -280,15 +332,15 @@ impl Messaging {
         let is_sealed =
             |it: &StoreOutcome| matches!(it, StoreOutcome::NotStored(op::ReplicaError::Sealed));
         let translate =
-            self.error_translator(&target.address, outcomes.iter().any(is_sealed)).await;
+            self.errors.for_request(&target.address, outcomes.iter().any(is_sealed)).await;
         let mut outcomes = outcomes.into_iter();
         let to_status = |validation: Validation| match validation {
             Validation::Rejected(error) => SendStatus::Failed(error),
             Validation::Accepted { dedup_id } => match outcomes.next() {
                 Some(StoreOutcome::Done { id, hlc, copies, is_duplicate, .. }) => {
                     SendStatus::Stored {
-                        id: id.to_text(target.generation),
-                        uuid: id.dot().uuid(target.generation),
+                        id: id.to_text(target.stream.generation),
+                        uuid: id.dot().uuid(target.stream.generation),
                         sequence_number: hlc.sequence_number(),
                         replicas: i32::try_from(copies).unwrap_or(i32::MAX),
                         is_duplicate,
@@ -350,7 +402,7 @@ fn reject_dedup_keys(messages: &[OutgoingMessage], key: Option<&str>) -> BrokerR
 }
 
 /// Rejects times beyond the stream's retention, and messages that would expire before they are due.
-pub(super) fn check_delays_and_ttls(
+pub(crate) fn check_delays_and_ttls(
     messages: &[OutgoingMessage],
     target: &SendTarget,
     now_ms: u64,

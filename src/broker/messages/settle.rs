@@ -1,23 +1,36 @@
 //! Settlement: decrypts receipts without a lookup and settles them in batches.
 
-use super::Messaging;
+use super::consumers::Consumers;
 use super::receipts::{Receipt, fingerprint};
-use super::receive::{ReceiveMode, ReceiveRequest, ReceivedMessage, saturating_i32};
-use super::sources::{Source, SourceInfo};
-use crate::{BrokerError, BrokerResult, Caller, Outcome};
+use super::receive::{ReceiveMode, ReceiveRequest, ReceivedMessage, Receiver};
+use super::replica_errors::ErrorTranslator;
+use super::saturating_i32;
+use super::sources::{Source, SourceInfo, SourceName, Sources};
+use crate::access::Access;
+use crate::object::record_name;
+use crate::objects::deletions::Deletions;
+use crate::records::Records;
+use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, Outcome};
 use std::mem::take;
+use std::sync::Arc;
 use tertulia_base::boxed;
-use tertulia_base::limits;
+use tertulia_base::env::Clock;
+use tertulia_base::ids::{Generation, SubscriptionId};
+use tertulia_base::limits::{self, PROPOSAL_TIMEOUT};
+use tertulia_metadata::{Catalog, Registers};
 use tertulia_protocol::message::envelope::Reason;
 use tertulia_protocol::op::{self, Reasons, ReleaseOutcome, SettleAction, SettleItem};
 use tertulia_protocol::record::Permission;
 use tertulia_protocol::settings::Ordering;
-use tertulia_protocol::stream::MessageId;
+use tertulia_protocol::stream::{MessageId, MessageState};
+use tertulia_replication::operations::admin::browse::Browser;
+use tertulia_replication::operations::admin::purge::Purger;
 use tertulia_replication::operations::receive::carried_acks::CarriedAcks;
-use tertulia_replication::operations::settle::SettleOutcome;
+use tertulia_replication::operations::settle::{SettleOutcome, Settlements};
+use tertulia_replication::quorum::coordinator::Coordinator;
 use tertulia_replication::replica::settings;
+use tertulia_security::ReceiptCipher;
 
-mod delete;
 #[cfg(test)]
 mod tests;
 
@@ -52,6 +65,14 @@ pub enum Action {
         /// clamped to between 0 and the retention period.
         delay_seconds: Option<i32>,
     },
+}
+
+impl Action {
+    /// Returns the new duration of the lease, if this is an extension.
+    fn extension_ms(self) -> Option<u64> {
+        let Self::Extend { lease_seconds } = self else { return None };
+        Some(u64::try_from(lease_seconds).unwrap_or(0) * 1_000)
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -113,7 +134,54 @@ impl PendingSettlements {
     }
 }
 
-impl Messaging {
+/// Acknowledges, extends and releases leases by their receipts.
+pub struct Settler {
+    records: Arc<Records>,
+    access: Arc<Access>,
+    deletions: Arc<Deletions>,
+    errors: ErrorTranslator,
+    sources: Arc<Sources>,
+    receiver: Arc<Receiver>,
+    consumers: Arc<Consumers>,
+    catalog: Arc<Catalog>,
+    registers: Arc<Registers>,
+    coordinator: Arc<Coordinator>,
+    settlements: Arc<Settlements>,
+    browser: Arc<Browser>,
+    purger: Arc<Purger>,
+    receipts: Arc<ReceiptCipher>,
+    clock: Arc<dyn Clock>,
+}
+
+impl Settler {
+    pub(crate) fn new(
+        deps: &BrokerDeps,
+        records: &Arc<Records>,
+        access: &Arc<Access>,
+        deletions: &Arc<Deletions>,
+        sources: &Arc<Sources>,
+        receiver: &Arc<Receiver>,
+        consumers: &Arc<Consumers>,
+    ) -> Self {
+        Self {
+            records: records.clone(),
+            access: access.clone(),
+            deletions: deletions.clone(),
+            errors: ErrorTranslator::new(records),
+            sources: sources.clone(),
+            receiver: receiver.clone(),
+            consumers: consumers.clone(),
+            catalog: deps.registers.catalog().clone(),
+            registers: deps.registers.clone(),
+            coordinator: deps.replication.coordinator.clone(),
+            settlements: deps.replication.operations.settlements.clone(),
+            browser: deps.replication.operations.browser.clone(),
+            purger: deps.replication.operations.purger.clone(),
+            receipts: deps.receipts.clone(),
+            clock: deps.clock.clone(),
+        }
+    }
+
     /// Settles receipts of one source. Returns one status per receipt, in order.
     ///
     /// # Errors
@@ -162,7 +230,7 @@ impl Messaging {
         for (receipt, result) in receipts.iter().zip(results) {
             let (Ok(receipt), Some(SettleOutcome::Unknown)) = (receipt, *result) else { continue };
             let id = MessageId::from_position(receipt.position);
-            match self.operations.browser.find(&info.stream, info.reader, id, u64::MAX).await {
+            match self.browser.find(&info.stream, info.reader, id, u64::MAX).await {
                 Ok(None) => *result = Some(SettleOutcome::Lost),
                 Ok(Some(_)) => {}
                 Err(_) => break,
@@ -208,20 +276,21 @@ impl Messaging {
                 ));
             }
             let request = ReceiveRequest { wait_seconds: 0, ..request };
-            return Ok((statuses, self.receive(caller, source, request, || ()).await));
+            return Ok((statuses, self.receiver.receive(caller, source, request, || ()).await));
         }
         metrics::counter!("tertulia_receives_total").increment(1);
         let (indexes, items): (Vec<_>, Vec<_>) = pending.on_time.drain(..).unzip();
         let info = pending.info.clone();
         let mut acks = CarriedAcks::new(items);
-        let leased = self.try_lease(caller, &info, (&request, ReceiveMode::Pull), &mut acks).await;
+        let leased =
+            self.receiver.try_lease(caller, &info, &request, ReceiveMode::Pull, &mut acks).await;
         pending.record(indexes, acks.into_outcomes());
         let statuses = self.finish_settlements(pending).await;
         let received = match leased {
             Ok(batch) if batch.deliveries.is_empty() => Ok(Vec::new()),
             Ok(batch) => {
                 let handover = request.handover(&info, ReceiveMode::Pull);
-                self.deliver(caller, source, &info, batch, handover).await
+                self.receiver.deliver(caller, source, &info, batch, handover).await
             }
             Err(error) => Err(error),
         };
@@ -236,14 +305,14 @@ impl Messaging {
         source: Source<'_>,
         settlements: Vec<Settlement>,
     ) -> BrokerResult<PendingSettlements> {
-        let mut info = self.resolve_for_use(caller, source, permission).await?;
+        let mut info = self.sources.resolve_for_use(caller, source, permission).await?;
         check_batch(&settlements)?;
         let mut receipts = self.check_receipts(&info, &settlements);
         let is_stale = |it: &Result<Receipt, SettleStatus>| matches!(it, Err(SettleStatus::Lost));
         if receipts.iter().any(is_stale) {
             match self.records.confirm_all(&source.keys()?).await {
                 Ok(()) => {
-                    info = self.resolve_source(caller, source, permission).await?;
+                    info = self.sources.resolve_source(caller, source, permission).await?;
                     receipts = self.check_receipts(&info, &settlements);
                 }
                 // The acceptors are unreachable, so the outcome for stale receipts is unknown. The
@@ -279,10 +348,8 @@ impl Messaging {
             let (indexes, items): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
             let stream = &pending.info.stream;
             let reader = pending.info.reader;
-            let request = self
-                .operations
-                .settlements
-                .settle_with_reasons(stream, reader, items, is_late, reasons);
+            let request =
+                self.settlements.settle_with_reasons(stream, reader, items, is_late, reasons);
             let outcomes = request.await;
             pending.record(indexes, outcomes);
         }
@@ -291,9 +358,9 @@ impl Messaging {
     /// Passes the outcomes on to consumers and metrics, and returns one status per receipt.
     async fn finish_settlements(&self, pending: PendingSettlements) -> Vec<SettleStatus> {
         let PendingSettlements { info, settlements, receipts, results, started_ms, .. } = pending;
-        self.objects.notify_if_drained(info.stream.generation);
+        self.deletions.notify_if_drained(info.stream.generation);
         let has_sealed = results.contains(&Some(SettleOutcome::Rejected(op::ReplicaError::Sealed)));
-        let translate = self.error_translator(&info.address, has_sealed).await;
+        let translate = self.errors.for_request(&info.address, has_sealed).await;
         let elapsed_ms = self.clock.boottime_ms().saturating_sub(started_ms);
         let to_status = |(i, receipt): (usize, Result<Receipt, SettleStatus>)| match receipt {
             Err(status) => status,
@@ -301,7 +368,7 @@ impl Messaging {
                 let action = settlements[i].action;
                 let outcome = results[i].unwrap_or(SettleOutcome::Unknown);
                 count_settlement(action, outcome);
-                self.notify_consumer(&receipt, action, outcome);
+                self.consumers.notify_consumer(&receipt, action.extension_ms(), outcome);
                 match outcome {
                     SettleOutcome::Done => self.success_status(&receipt, action, elapsed_ms),
                     SettleOutcome::Lost => SettleStatus::Lost,
@@ -324,10 +391,10 @@ impl Messaging {
             let reason = settlements[*i].reason.as_ref().filter(|reason| !reason.0.is_empty())?;
             let SettleAction::Release { outcome, .. } = item.action else { return None };
             let dot = item.position.1;
-            let operations = &self.operations;
+
             (outcome != ReleaseOutcome::Requeue).then(|| {
                 let ciphertext =
-                    operations.settlements.encrypt_reason(&info.stream, info.reader, dot, reason);
+                    self.settlements.encrypt_reason(&info.stream, info.reader, dot, reason);
                 ((dot, item.counter), ciphertext)
             })
         };
@@ -343,7 +410,7 @@ impl Messaging {
     }
 
     fn check_receipt(&self, info: &SourceInfo, text: &str) -> Result<Receipt, SettleStatus> {
-        let receipt = self.decrypt_receipt(text).ok_or(SettleStatus::Invalid)?;
+        let receipt = Receipt::decrypt(&self.receipts, text).ok_or(SettleStatus::Invalid)?;
         if receipt.generation == info.stream.generation && receipt.reader == info.reader {
             return Ok(receipt);
         }
@@ -380,6 +447,106 @@ impl Messaging {
         outcome == ReleaseOutcome::Poison
             || (outcome == ReleaseOutcome::Failed
                 && rules().is_exhausted(receipt.failure_count + 1))
+    }
+
+    /// Deletes messages from a queue, as Amazon SQS does. Returns one status per receipt, in order,
+    /// which says whether the message is gone, not whether the caller still held its lease.
+    ///
+    /// Any receipt of a message deletes it, except with `ordering: group`. There an outdated one is
+    /// `Lost`, because the group must stay blocked while another consumer has the message [G23].
+    ///
+    /// # Errors
+    /// The same as [`Self::settle`].
+    #[boxed]
+    pub async fn delete_received(
+        &self,
+        caller: &Caller,
+        queue: &str,
+        receipts: Vec<String>,
+    ) -> BrokerResult<Vec<SettleStatus>> {
+        let acks = receipts.into_iter().map(|it| Settlement::new(it, Action::Ack)).collect();
+        let source = Source::Queue(queue);
+        let mut pending =
+            self.prepare_settlements(Permission::Receive, caller, source, acks).await?;
+        if pending.info.delivery.ordering != Ordering::Group {
+            // A removal ignores leases, so it cannot be late.
+            pending.on_time.append(&mut pending.late);
+            pending.on_time.iter_mut().for_each(|(_, item)| item.action = SettleAction::Remove);
+        }
+        self.run_settlements(&mut pending).await;
+        let PendingSettlements { info, receipts, results, .. } = &mut pending;
+        for (receipt, result) in receipts.iter_mut().zip(results) {
+            match (receipt, result) {
+                // The message was deleted along with an earlier queue of this name.
+                (Err(status @ SettleStatus::Lost), _) => {
+                    *status = SettleStatus::Done { lease: None }
+                }
+                (Ok(receipt), Some(outcome @ (SettleOutcome::Lost | SettleOutcome::Unknown))) => {
+                    let id = MessageId::from_position(receipt.position);
+                    *outcome = self.resolve_failed_delete(info, id, *outcome).await;
+                }
+                _ => {}
+            }
+        }
+        Ok(self.finish_settlements(pending).await)
+    }
+
+    /// Completes a deletion that failed because its message is dead or has left the queue. Replicas
+    /// reject the receipt of a moved message [R58], and abstain on one whose key they have
+    /// forgotten [F1]. Returns `outcome` if the message can still be delivered.
+    async fn resolve_failed_delete(
+        &self,
+        info: &SourceInfo,
+        id: MessageId,
+        outcome: SettleOutcome,
+    ) -> SettleOutcome {
+        let is_gone = |state| {
+            matches!(state, MessageState::Dead | MessageState::Expired | MessageState::Settled)
+        };
+        match self.browser.find(&info.stream, info.reader, id, u64::MAX).await {
+            // A dead letter is leased while it is moved to its dead-letter queue.
+            Ok(Some(message)) if message.dead_letter.is_none() && !is_gone(message.state) => {
+                outcome
+            }
+            Ok(_) => match self.purger.remove(&info.stream, info.reader, id).await {
+                SettleOutcome::Done => SettleOutcome::Done,
+                _ => SettleOutcome::Unknown,
+            },
+            Err(_) => SettleOutcome::Unknown,
+        }
+    }
+
+    /// Returns the queue or subscription that a receipt belongs to.
+    ///
+    /// # Errors
+    /// `InvalidReceipt` if the string is not a receipt, `QueueNotFound`, `SubscriptionNotFound`,
+    /// `NotEnoughReplicas`.
+    #[boxed]
+    pub async fn receipt_source(&self, receipt: &str) -> BrokerResult<SourceName> {
+        let receipt =
+            Receipt::decrypt(&self.receipts, receipt).ok_or(BrokerError::InvalidReceipt)?;
+        if let Ok(source) = self.find_source_locally(&receipt) {
+            return Ok(source);
+        }
+        // The acceptors are queried by name, and a receipt contains no name. Sync with all members
+        // instead, and then look again [R41].
+        if !self.registers.wait_for_sync(PROPOSAL_TIMEOUT).await {
+            return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored });
+        }
+        self.find_source_locally(&receipt)
+    }
+
+    fn find_source_locally(&self, receipt: &Receipt) -> BrokerResult<SourceName> {
+        if receipt.reader == SubscriptionId::QUEUE {
+            let entry = self.catalog.stream_by_generation(receipt.generation);
+            let (key, _) = entry.ok_or(BrokerError::QueueNotFound)?;
+            return Ok(SourceName::Queue(record_name(&key)));
+        }
+        let entry = self.catalog.subscription_by_generation(Generation(receipt.reader.0));
+        let full_name = entry.map(|(key, _)| record_name(&key));
+        let names = full_name.as_deref().and_then(|name| name.split_once('/'));
+        let (topic, name) = names.ok_or(BrokerError::SubscriptionNotFound)?;
+        Ok(SourceName::Subscription { topic: topic.to_owned(), name: name.to_owned() })
     }
 }
 

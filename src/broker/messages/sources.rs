@@ -1,23 +1,31 @@
 //! Resolves a message source (a queue or a subscription) to its stream and delivery settings.
 
-use super::Messaging;
+use crate::access::Access;
 use crate::access::permissions::{parse_queue_name, permission_name};
-use crate::object::Object as _;
-use crate::objects::subscriptions::subscription_keys;
-use crate::{BrokerError, BrokerResult, Caller};
+use crate::object::{Object as _, record_name};
+use crate::objects::idle::IdleExpiry;
+use crate::objects::lifecycle::SubscriptionLifecycle;
+use crate::objects::lookup::Lookup;
+use crate::objects::lookup::subscriptions::subscription_keys;
+use crate::records::Records;
+use crate::{BrokerDeps, BrokerError, BrokerResult, Caller};
 use futures_util::FutureExt as _;
+use std::sync::Arc;
 use tertulia_base::ids::{SubscriptionId, UserId};
 use tertulia_base::names::{QueueName, TopicName};
 use tertulia_base::rules::{Rule, rule_on};
+use tertulia_metadata::Catalog;
 use tertulia_protocol::failure::LastError;
 use tertulia_protocol::lease::DeadLetterRecord;
 use tertulia_protocol::message::envelope::{Content, DeadLetterInfo};
 use tertulia_protocol::record::{Kind, Permission, Phase, Queue, RecordKey};
 use tertulia_protocol::settings::SubscriptionConfig;
+use tertulia_protocol::stream::MessageId;
 use tertulia_replication::quorum::coordinator::StreamRef;
 use tertulia_replication::replica::settings;
 
-/// The lease that the broker takes in place of one of 0 seconds [F52, H84].
+/// The lease that the broker takes in place of one of 0 seconds, which could expire before a
+/// majority has granted it [F52, H84].
 const PROVISIONAL_LEASE_SECONDS: i32 = 10;
 
 /// The queue or subscription to receive from, as named by the client.
@@ -39,7 +47,7 @@ impl<'a> Source<'a> {
     }
 
     /// Returns the kind and name of the queue, or of the subscription's topic.
-    pub(super) fn object(self) -> (Kind, &'a str) {
+    pub(crate) fn object(self) -> (Kind, &'a str) {
         match self {
             Self::Queue(name) => (Kind::Queue, name),
             Self::Subscription { topic, .. } => (Kind::Topic, topic),
@@ -55,7 +63,7 @@ impl<'a> Source<'a> {
     }
 
     /// Returns the keys of the source's metadata records.
-    pub(super) fn keys(self) -> BrokerResult<Vec<RecordKey>> {
+    pub(crate) fn keys(self) -> BrokerResult<Vec<RecordKey>> {
         match self {
             Self::Queue(name) => Ok(vec![Queue::key(name)?]),
             Self::Subscription { topic, name } => subscription_keys(topic, name).map(Vec::from),
@@ -140,7 +148,51 @@ impl SourceInfo {
     }
 }
 
-impl Messaging {
+/// An owned [`Source`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SourceName {
+    Queue(String),
+    Subscription { topic: String, name: String },
+}
+
+impl SourceName {
+    pub fn as_source(&self) -> Source<'_> {
+        match self {
+            Self::Queue(name) => Source::Queue(name),
+            Self::Subscription { topic, name } => Source::Subscription { topic, name },
+        }
+    }
+}
+
+/// Resolves the queue or subscription of a request, and authorizes the caller on it.
+pub struct Sources {
+    records: Arc<Records>,
+    access: Arc<Access>,
+    lookup: Arc<Lookup>,
+    lifecycle: Arc<SubscriptionLifecycle>,
+    idle: Arc<IdleExpiry>,
+    catalog: Arc<Catalog>,
+}
+
+impl Sources {
+    pub(crate) fn new(
+        deps: &BrokerDeps,
+        records: &Arc<Records>,
+        access: &Arc<Access>,
+        lookup: &Arc<Lookup>,
+        lifecycle: &Arc<SubscriptionLifecycle>,
+        idle: &Arc<IdleExpiry>,
+    ) -> Self {
+        Self {
+            records: records.clone(),
+            access: access.clone(),
+            lookup: lookup.clone(),
+            lifecycle: lifecycle.clone(),
+            idle: idle.clone(),
+            catalog: deps.registers.catalog().clone(),
+        }
+    }
+
     /// Returns how long a receive waits if its request does not say: the queue's `wait_seconds`
     /// according to this node's records, or 0 for a subscription or an unknown queue.
     pub fn default_wait_seconds(&self, source: Source<'_>) -> i32 {
@@ -165,14 +217,14 @@ impl Messaging {
         // A starting subscription is still gaining messages, which a purge or a listing would miss.
         let key = source.record_key();
         match self.catalog.live(&key).filter(|it| it.is_starting()) {
-            Some(record) => self.objects.ensure_active(&key, record).boxed().await.and(resolve()),
+            Some(record) => self.lifecycle.ensure_active(&key, record).boxed().await.and(resolve()),
             None => Ok(info),
         }
     }
 
     /// Resolves a source for a receive, if the caller's credential and permission are still
     /// valid [R45].
-    pub(super) async fn authorize_consumer(
+    pub(crate) async fn authorize_consumer(
         &self,
         caller: &Caller,
         source: Source<'_>,
@@ -203,7 +255,7 @@ impl Messaging {
         if info.delivery.idle_seconds == 0 {
             return Ok(info);
         }
-        self.objects.record_use(&source.record_key()).await?;
+        self.idle.record_use(&source.record_key()).await?;
         // The source may have expired first.
         self.records.look_up(&keys, &resolve).await
     }
@@ -244,7 +296,7 @@ impl Messaging {
         let is_read = matches!(permission, Permission::Browse | Permission::Receive);
         if is_read && info.owner != caller.user && self.needs_admin_role(caller, &info, permission)
         {
-            caller.audit_admin_read((info.address.kind(), &info.address.to_string()));
+            caller.audit_admin_read(info.address.kind(), &info.address.to_string());
         }
         Ok(info)
     }
@@ -285,21 +337,21 @@ impl Messaging {
         topic: &str,
         name: &str,
     ) -> BrokerResult<SourceInfo> {
-        let entry = self.objects.local_subscription(caller, &subscription_keys(topic, name)?)?;
+        let entry = self.lookup.local_subscription(caller, &subscription_keys(topic, name)?)?;
         let subscription = entry.record.subscription().ok_or(BrokerError::SubscriptionNotFound)?;
-        self.objects.require_creator(caller, topic, &entry.record)?;
+        self.lookup.require_creator(caller, topic, &entry.record)?;
         let record = &entry.topic;
         let value = record.topic().ok_or(BrokerError::TopicNotFound)?;
         // A subscription delivers nothing while it is suspended or not yet in the topic's
         // subscription set.
         let is_active = subscription.phase == Phase::Active;
-        let is_suspended = self.objects.suspension_reason(topic, value, subscription).is_some()
+        let is_suspended = self.lookup.suspension_reason(topic, value, subscription).is_some()
             || (caller.token().is_some()
                 && self.access.require(caller, topic, value, Permission::Subscribe).is_err());
         let config = &subscription.config;
         Ok(SourceInfo {
-            stream: self.objects.stream_ref(record, value)?,
-            address: Address::Subscription(crate::objects::record_name(&entry.key)),
+            stream: self.lookup.stream_ref(record, value)?,
+            address: Address::Subscription(record_name(&entry.key)),
             owner: subscription.owner,
             reader: SubscriptionId::from_generation(entry.record.generation),
             delivery: config.clone(),
@@ -322,7 +374,7 @@ impl Messaging {
         let queue = record.queue().ok_or(BrokerError::QueueNotFound)?;
         self.access.require(caller, name.as_str(), queue, permission)?;
         Ok(SourceInfo {
-            stream: self.objects.stream_ref(&record, queue)?,
+            stream: self.lookup.stream_ref(&record, queue)?,
             address: Address::Queue(name),
             owner: queue.owner,
             reader: SubscriptionId::QUEUE,
@@ -333,5 +385,40 @@ impl Messaging {
             is_link: false,
             purges: queue.purges,
         })
+    }
+
+    /// Requires `receive` if delaying a message until it expires would move it to a dead-letter
+    /// queue, where the caller may read it.
+    pub(super) async fn authorize_delay(
+        &self,
+        caller: &Caller,
+        source: Source<'_>,
+    ) -> BrokerResult<()> {
+        let Source::Queue(name) = source else { return Ok(()) };
+        let config = self.lookup.get_object::<Queue>(caller, name).await?.value.config;
+        if config.dead_letter_expired && config.dead_letter_queue.is_some() {
+            self.resolve_source(caller, source, Permission::Receive).await?;
+        }
+        Ok(())
+    }
+
+    /// Resolves a source and parses a message id. If the id belongs to another stream, the source
+    /// may have been recreated without this node knowing. In that case, the current generation is
+    /// confirmed with the acceptors first [R41].
+    pub(super) async fn resolve_message(
+        &self,
+        caller: &Caller,
+        source: Source<'_>,
+        permission: Permission,
+        id: &str,
+    ) -> BrokerResult<(SourceInfo, MessageId)> {
+        let mut info = self.resolve_source(caller, source, permission).await?;
+        let mut parsed_id = MessageId::parse(id, info.stream.generation);
+        if MessageId::is_foreign(id, info.stream.generation) {
+            self.records.confirm_all(&source.keys()?).await?;
+            info = self.resolve_source(caller, source, permission).await?;
+            parsed_id = MessageId::parse(id, info.stream.generation);
+        }
+        parsed_id.map(|id| (info, id)).ok_or(BrokerError::MessageNotFound)
     }
 }

@@ -1,21 +1,30 @@
 //! Message statistics of queues, subscriptions and topics.
 
-use super::Messaging;
-use super::browse::saturating_i64;
-use super::depths::age_seconds;
-use super::links::DeadLetterRoute;
+pub mod depths;
+
+use super::replica_errors::ErrorTranslator;
+use super::saturating_i64;
 use super::sources::Address;
-use crate::{BrokerError, BrokerResult, Entry};
+use crate::access::Access;
+use crate::links::{DeadLetterRoute, Links};
+use crate::objects::lookup::Lookup;
+use crate::records::Records;
+use crate::{BrokerDeps, BrokerError, BrokerResult, Entry};
 use futures_util::future::{FutureExt as _, join_all};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use tertulia_base::boxed;
+use tertulia_base::env::Clock;
 use tertulia_base::ids::{Generation, SubscriptionId};
 use tertulia_base::names::QueueName;
+use tertulia_metadata::Catalog;
 use tertulia_protocol::op::ReplicaError;
 use tertulia_protocol::record::{Queue, Record, Subscription, Topic};
+use tertulia_replication::operations::admin::cluster_stats::ClusterStats;
+use tertulia_replication::operations::admin::replica_status::ReplicaStatus;
 pub use tertulia_replication::operations::admin::replica_status::SyncState;
-use tertulia_replication::operations::admin::stats::QuorumStats;
+use tertulia_replication::operations::admin::stats::{MessageCounter, QuorumStats};
 use tertulia_replication::quorum::coordinator::StreamRef;
 
 /// The maximum number of queues whose stats are queried concurrently.
@@ -85,18 +94,55 @@ pub struct TopicStats {
     pub approximate: bool,
 }
 
-impl Messaging {
+/// Counts the messages of queues, subscriptions and topics.
+pub struct MessageStats {
+    access: Arc<Access>,
+    lookup: Arc<Lookup>,
+    links: Arc<Links>,
+    errors: ErrorTranslator,
+    catalog: Arc<Catalog>,
+    counter: Arc<MessageCounter>,
+    replica_status: Arc<ReplicaStatus>,
+    cluster_stats: Arc<ClusterStats>,
+    clock: Arc<dyn Clock>,
+    pub(crate) failure_rates: FailureRates,
+}
+
+impl MessageStats {
+    pub(crate) fn new(
+        deps: &BrokerDeps,
+        records: &Arc<Records>,
+        access: &Arc<Access>,
+        lookup: &Arc<Lookup>,
+        links: &Arc<Links>,
+    ) -> Self {
+        Self {
+            access: access.clone(),
+            lookup: lookup.clone(),
+            links: links.clone(),
+            errors: ErrorTranslator::new(records),
+            catalog: deps.registers.catalog().clone(),
+            counter: deps.replication.operations.counter.clone(),
+            replica_status: deps.replication.operations.replica_status.clone(),
+            cluster_stats: deps.replication.operations.cluster_stats.clone(),
+            clock: deps.clock.clone(),
+            failure_rates: FailureRates::default(),
+        }
+    }
+
     /// Returns the stats of a queue. The caller must already be authorized.
     ///
     /// # Errors
     /// `QueueNotFound`, `Overloaded`.
     #[boxed]
     pub async fn queue_stats(&self, entry: &Entry<Queue>) -> BrokerResult<QueueStats> {
-        let stream = self.objects.stream_ref(&entry.record, &entry.value)?;
+        let stream = self.lookup.stream_ref(&entry.record, &entry.value)?;
         let query = self.reader_stats(&entry.record, &stream, SubscriptionId::QUEUE);
         match (query.await, QueueName::parse(&entry.name)) {
             (Ok(stats), _) => Ok(stats),
-            (Err(error), Ok(name)) => Err(self.translate_error(&Address::Queue(name), error).await),
+            (Err(error), Ok(name)) => {
+                Err(self.errors.translate_error(&Address::Queue(name), error).await)
+            }
             (Err(_), Err(_)) => Err(BrokerError::QueueNotFound),
         }
     }
@@ -126,10 +172,10 @@ impl Messaging {
         entry: &Entry<Subscription>,
     ) -> BrokerResult<QueueStats> {
         let (_, stream) =
-            self.objects.topic_stream(&entry.record).ok_or(BrokerError::TopicNotFound)?;
+            self.lookup.topic_stream(&entry.record).ok_or(BrokerError::TopicNotFound)?;
         let reader = SubscriptionId::from_generation(entry.record.generation);
         let stats = self.reader_stats(&entry.record, &stream, reader).await;
-        self.objects.map_topic_error(stream.generation, stats).await
+        self.lookup.map_topic_error(stream.generation, stats).await
     }
 
     /// Returns the stats of a topic, counting each message once. The caller must already be
@@ -139,9 +185,9 @@ impl Messaging {
     /// `TopicNotFound`, `Overloaded`.
     #[boxed]
     pub async fn topic_stats(&self, entry: &Entry<Topic>) -> BrokerResult<TopicStats> {
-        let stream = self.objects.stream_ref(&entry.record, &entry.value)?;
-        let totals = self.operations.counter.totals(&stream).await;
-        let totals = self.objects.map_topic_error(stream.generation, totals).await?;
+        let stream = self.lookup.stream_ref(&entry.record, &entry.value)?;
+        let totals = self.counter.totals(&stream).await;
+        let totals = self.lookup.map_topic_error(stream.generation, totals).await?;
         let approximate = totals.is_being_purged;
         Ok(TopicStats {
             messages: saturating_i64(totals.messages),
@@ -156,8 +202,8 @@ impl Messaging {
     /// queue, or `None` if it has none or no replica of that queue responds.
     async fn count_in_dead_letter_queue(&self, record: &Record) -> Option<i64> {
         let route = DeadLetterRoute::of(&self.catalog, record)?;
-        let stream = self.objects.live_stream(&route.target)?;
-        let stats = self.operations.counter.stats(&stream, SubscriptionId::QUEUE).await.ok()?.stats;
+        let stream = self.lookup.live_stream(&route.target)?;
+        let stats = self.counter.stats(&stream, SubscriptionId::QUEUE).await.ok()?.stats;
         Some(saturating_i64(route.count_in(&stats.depth.dead_letters_by_link)))
     }
 
@@ -168,12 +214,12 @@ impl Messaging {
         reader: SubscriptionId,
     ) -> Result<QueueStats, ReplicaError> {
         let (quorum_stats, in_dead_letter_queue) = tokio::join!(
-            self.operations.counter.stats(stream, reader),
+            self.counter.stats(stream, reader),
             self.count_in_dead_letter_queue(record).boxed(),
         );
         let QuorumStats { stats, is_estimate } = quorum_stats?;
         let [ready, leased, delayed, retrying, dead] = stats.depth.messages.map(saturating_i64);
-        let state = |node| self.operations.replica_status.sync_state(node, stream.generation);
+        let state = |node| self.replica_status.sync_state(node, stream.generation);
         let replicas = stream.view.replicas();
         let age = age_seconds(stats.depth.oldest_due_ms, self.clock.wall_ms());
         Ok(QueueStats {
@@ -193,4 +239,10 @@ impl Messaging {
             approximate: is_estimate,
         })
     }
+}
+
+/// Returns the oldest age that all APIs and metrics report: the time since the oldest unsettled
+/// message that is not a dead letter first became due, or 0 if there is none.
+pub fn age_seconds(oldest_due_ms: Option<u64>, wall_ms: u64) -> u64 {
+    oldest_due_ms.map_or(0, |due_ms| wall_ms.saturating_sub(due_ms) / 1_000)
 }

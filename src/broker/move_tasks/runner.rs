@@ -4,12 +4,12 @@
 //! redrive request would. Leases make that safe if two nodes run the task at once [R33]. A node
 //! that takes over starts a new pass, so only counts are stored.
 
-use super::find_task;
+use super::{MoveTasks, find_task};
 use crate::audit::{AuditOutcome, AuditTrail};
-use crate::messages::Messaging;
-use crate::messages::redrive::{PAGE_SIZE, RedriveReport};
-use crate::messages::reschedule::Skips;
-use crate::objects::record_name;
+use crate::messages::moves::{PAGE_SIZE, RedriveReport, Skips};
+use crate::messages::reserve_memory;
+use crate::object::record_name;
+use crate::takeover::{TAKEOVER_INTERVAL, TakeoverScan};
 use crate::{BrokerError, BrokerResult, RequestOrigin};
 use futures_util::FutureExt as _;
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::ids::MoveTaskId;
 use tertulia_base::rules::{Rule, rule_on};
-use tertulia_base::tasks::{OnStop, Step, Task, TaskRunner, Wake, changed};
+use tertulia_base::tasks::{OnStop, Step, Task, Wake};
 use tertulia_protocol::record::{MoveTask, MoveTaskState, Queue, Record, RecordKey, RecordState};
 use tertulia_protocol::stream::Position;
 use tertulia_replication::operations::admin::browse::{BrowseOptions, BrowsePage};
@@ -27,8 +27,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
 const TASK: &str = "move_tasks";
-/// How often a node checks whether it has become the dispatcher of a running task.
-const TAKEOVER_INTERVAL: Duration = Duration::from_secs(1);
+
 /// The maximum number of batches that a node moves concurrently, across all tasks.
 const BATCHES_MAX: usize = 4;
 /// The minimum time between two updates of a task's count.
@@ -124,35 +123,36 @@ fn running_task(record: &Record) -> Option<&MoveTask> {
 }
 
 /// Starts a [`Run`] for each move task that this node is responsible for.
-struct MoveTasks {
-    messaging: Arc<Messaging>,
-    changes: watch::Receiver<u64>,
+struct Supervisor {
+    move_tasks: Arc<MoveTasks>,
+    takeover: TakeoverScan,
     permits: Arc<Semaphore>,
     /// The other end of each [`Run::error`].
     runs: BTreeMap<MoveTaskId, watch::Receiver<Option<String>>>,
 }
 
-impl Task for MoveTasks {
+impl Task for Supervisor {
     const MOVES_MESSAGES: bool = true;
 
     async fn step(&mut self) -> Step {
         self.runs.retain(|_, error| error.has_changed().is_ok());
-        let queues = self.messaging.catalog.moving_queues();
-        let is_idle = queues.is_empty() && self.runs.is_empty();
+        let queues = self.move_tasks.catalog.moving_queues();
+        let queues = self.takeover.select(queues, |(_, record)| record.generation);
+        let is_idle = self.takeover.is_idle() && self.runs.is_empty();
         for (key, record) in queues {
             let Some(task) = running_task(&record) else { continue };
-            if self.runs.contains_key(&task.id) || !self.messaging.dispatches(&record) {
+            if self.runs.contains_key(&task.id) {
                 continue;
             }
             let run = Run::new(key, task.clone());
             self.runs.insert(task.id, run.error.subscribe());
-            let messaging = self.messaging.clone();
+            let move_tasks = self.move_tasks.clone();
             let permits = self.permits.clone();
             let job = async move {
-                let work = messaging.run_move_task(run, &permits).boxed();
-                _ = messaging.tasks().isolate(TASK, record.generation, work).await;
+                let work = move_tasks.run_move_task(run, &permits).boxed();
+                _ = move_tasks.tasks.isolate(TASK, record.generation, work).await;
             };
-            self.messaging.tasks().spawn(OnStop::Finish, job.boxed());
+            self.move_tasks.tasks.spawn(OnStop::Finish, job.boxed());
         }
         let wake = if is_idle { Wake::EVENT } else { Wake::event_or(TAKEOVER_INTERVAL) };
         let error = self.runs.values().find_map(|error| error.borrow().clone());
@@ -160,16 +160,16 @@ impl Task for MoveTasks {
     }
 
     async fn event(&mut self) {
-        changed(&mut self.changes).await;
+        self.takeover.changed().await;
     }
 }
 
-impl Messaging {
+impl MoveTasks {
     /// Starts running move tasks. Without one, this wakes up only when a record changes.
-    pub(in crate::messages) fn start_move_tasks(self: Arc<Self>, tasks: &Arc<TaskRunner>) {
-        tasks.start(TASK, move || MoveTasks {
-            messaging: self.clone(),
-            changes: self.catalog.watch_changes(),
+    pub(crate) fn start_move_tasks(self: Arc<Self>) {
+        self.tasks.clone().start(TASK, move || Supervisor {
+            move_tasks: self.clone(),
+            takeover: TakeoverScan::new(&self.lookup, &self.catalog),
             permits: Arc::new(Semaphore::new(BATCHES_MAX)),
             runs: BTreeMap::new(),
         });
@@ -181,7 +181,8 @@ impl Messaging {
             return false;
         }
         self.catalog.live(&run.key).is_some_and(|record| {
-            running_task(&record).is_some_and(|it| it.id == run.task.id) && self.dispatches(&record)
+            running_task(&record).is_some_and(|it| it.id == run.task.id)
+                && self.lookup.dispatches(record.generation)
         })
     }
 
@@ -231,7 +232,7 @@ impl Messaging {
             metrics::counter!("tertulia_move_tasks_failed_total").increment(1);
             run.origin.audit.set_outcome(AuditOutcome::Failed, "task-failed");
         }
-        run.origin.audit.add_change("move", ("queue", &queue), &format!("messages={count}"));
+        run.origin.audit.add_change("move", "queue", &queue, &format!("messages={count}"));
         run.origin.audit.set_outcome(AuditOutcome::Ok, "");
     }
 
@@ -304,7 +305,7 @@ impl Messaging {
         let caller = self.access.authenticate_task(&run.task.creator, &run.origin).await?;
         caller.audit_trail();
         let queue = record_name(&run.key);
-        let from = self.resolve_move_source(&caller, &queue).await?;
+        let from = self.moves.resolve_move_source(&caller, &queue).await?;
         let options = BrowseOptions {
             state: None,
             only_dead_letters: false,
@@ -312,13 +313,12 @@ impl Messaging {
             limit: run.batch_size(),
             bytes_max: self.memory.page_bytes_max(),
         };
-        let query =
-            self.operations.browser.browse(&from.stream, from.reader, options, from.retention_ms);
-        let mut page = self.translate_result(&from.address, query.await).await?;
+        let query = self.browser.browse(&from.stream, from.reader, options, from.retention_ms);
+        let mut page = self.errors.translate_result(&from.address, query.await).await?;
         run.cut_off(&mut page);
         let mut route = None;
         if let Some(to) = &run.task.to {
-            let resolved = self.resolve_route(&caller, &queue, &to.name).await?;
+            let resolved = self.moves.resolve_route(&caller, &queue, &to.name).await?;
             if resolved.to.stream.generation != to.generation {
                 return Err(BrokerError::QueueNotFound);
             }
@@ -331,10 +331,11 @@ impl Messaging {
         let items = page.items.as_slice();
         let skips = &mut run.pass.skips;
         if let Some(route) = &route {
-            self.move_snapshots(&caller, route, items, skips, report).await?;
+            self.moves.move_snapshots(&caller, route, items, skips, report).await?;
         } else {
-            let _memory = self.reserve_memory(&caller, items.iter().map(|it| &it.content))?;
-            self.move_to_origin(&caller, &from, items, (usize::MAX, skips), report).await?;
+            let _memory =
+                reserve_memory(&self.memory, &caller, items.iter().map(|it| &it.content))?;
+            self.moves.move_to_origin(&caller, &from, items, usize::MAX, skips, report).await?;
         }
         run.pass.after = page.next;
         Ok(page.next.is_none())

@@ -16,22 +16,22 @@ async fn setup() -> (Arc<Broker>, Caller) {
 #[tokio::test]
 async fn one_task_runs_at_a_time_and_the_history_is_bounded() {
     let (broker, ana) = setup().await;
-    let messages = &broker.messages;
     let mut ids = Vec::new();
     for _ in 0..=HISTORY_MAX {
-        let task = messages.start_move_task(&ana, ("from", Some("to")), None).await.unwrap();
-        let second = messages.start_move_task(&ana, ("from", None), None).await;
+        let task = broker.move_tasks.start_move_task(&ana, "from", Some("to"), None).await.unwrap();
+        let second = broker.move_tasks.start_move_task(&ana, "from", None, None).await;
         assert_eq!(second, Err(BrokerError::MoveTaskRunning));
-        assert_eq!(messages.catalog.moving_queues().len(), 1);
-        let canceled = messages.cancel_move_task(&ana, "from", &task.id.to_string()).await.unwrap();
+        assert_eq!(broker.records.catalog.moving_queues().len(), 1);
+        let canceled =
+            broker.move_tasks.cancel_move_task(&ana, "from", &task.id.to_string()).await.unwrap();
         assert_eq!(canceled.state, MoveTaskState::Canceled);
-        assert!(messages.catalog.moving_queues().is_empty());
+        assert!(broker.records.catalog.moving_queues().is_empty());
         ids.insert(0, task.id);
     }
     let oldest = ids.pop().unwrap().to_string();
-    let tasks = messages.list_move_tasks(&ana, "from").await.unwrap();
+    let tasks = broker.move_tasks.list_move_tasks(&ana, "from").await.unwrap();
     assert_eq!(tasks.iter().map(|task| task.id).collect::<Vec<_>>(), ids);
-    let result = messages.cancel_move_task(&ana, "from", &oldest).await;
+    let result = broker.move_tasks.cancel_move_task(&ana, "from", &oldest).await;
     assert_eq!(result, Err(BrokerError::MoveTaskNotFound));
 }
 
@@ -39,7 +39,7 @@ async fn one_task_runs_at_a_time_and_the_history_is_bounded() {
 async fn tasks_do_not_change_the_etag() {
     let (broker, ana) = setup().await;
     let before = etag(&queue_record(&broker, "from"));
-    broker.messages.start_move_task(&ana, ("from", Some("to")), None).await.unwrap();
+    broker.move_tasks.start_move_task(&ana, "from", Some("to"), None).await.unwrap();
     assert_eq!(etag(&queue_record(&broker, "from")), before);
     let change = QueueChange { paused: Some(true), ..QueueChange::default() };
     let updated = broker.objects.update_queue(&ana, "from", change, Some(&before)).await.unwrap();
@@ -52,11 +52,10 @@ async fn orderly_stop_leaves_no_message_in_both_queues() {
     let (broker, ana) = setup().await;
     let mut message = OutgoingMessage::from_body(Body::Text("x".into()));
     message.content.group = Some("g".to_owned());
-    let messages = &broker.messages;
-    messages.send(&ana, "from", vec![message; 50], Durability::Quorum, None).await.unwrap();
-    messages.start_move_task(&ana, ("from", Some("to")), None).await.unwrap();
-    messages.start_tasks();
-    let replica = messages.coordinator.replica();
+    broker.producer.send(&ana, "from", vec![message; 50], Durability::Quorum, None).await.unwrap();
+    broker.move_tasks.start_move_task(&ana, "from", Some("to"), None).await.unwrap();
+    broker.start_message_tasks();
+    let replica = broker.deps.replication.coordinator.replica();
     let count =
         |queue| replica.loaded_message_count(queue_record(&broker, queue).generation).unwrap_or(0);
     while count("to") == 0 {
@@ -64,6 +63,6 @@ async fn orderly_stop_leaves_no_message_in_both_queues() {
     }
     stop_tasks(&broker).await;
     assert_eq!(count("from") + count("to"), 50);
-    let task = messages.list_move_tasks(&ana, "from").await.unwrap().remove(0);
+    let task = broker.move_tasks.list_move_tasks(&ana, "from").await.unwrap().remove(0);
     assert_eq!((task.state, task.moved), (MoveTaskState::Running, count("to")));
 }

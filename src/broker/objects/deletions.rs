@@ -10,17 +10,28 @@
 //! completes deletions interrupted by a crash or a lost quorum, and deletes subscriptions whose
 //! topic or target queue no longer exists.
 
-use super::Objects;
-use super::{Object, record_name};
-use crate::{BrokerError, BrokerResult, Caller, Outcome, check_if_match};
+use super::lifecycle::SubscriptionLifecycle;
+use super::lookup::Lookup;
+use crate::access::Access;
+use crate::error::to_unknown_outcome;
+use crate::object::{Object, record_name};
+use crate::records::Records;
+use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, Outcome, check_if_match};
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use tertulia_base::boxed;
-use tertulia_base::ids::UserId;
-use tertulia_metadata::{ChangeError, Draft};
+use tertulia_base::ids::{Generation, UserId};
+use tertulia_metadata::{Catalog, ChangeError, Draft, Registers};
 use tertulia_protocol::op::{self, Seal, SealScope};
 use tertulia_protocol::record::{
     DeletionState, Kind, Queue, Record, RecordKey, RecordState, Topic, Value,
 };
+use tertulia_replication::operations::admin::subscribe::Subscriptions;
+use tertulia_replication::quorum::coordinator::Coordinator;
+use tertulia_replication::repair::Repairer;
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
 
 mod links;
 #[cfg(test)]
@@ -55,7 +66,48 @@ pub enum DeletionOutcome {
     Draining,
 }
 
-impl Objects {
+/// Deletes queues and topics, along with what depends on them.
+pub struct Deletions {
+    records: Arc<Records>,
+    access: Arc<Access>,
+    lookup: Arc<Lookup>,
+    lifecycle: Arc<SubscriptionLifecycle>,
+    catalog: Arc<Catalog>,
+    registers: Arc<Registers>,
+    coordinator: Arc<Coordinator>,
+    subscription_sets: Arc<Subscriptions>,
+    repairer: Arc<Repairer>,
+    stopping: CancellationToken,
+    /// Wakes the deletion task when it has work.
+    pub(crate) deletion_signal: Notify,
+    /// Deleted streams whose rows have yet to be removed from this node's disk.
+    pending_drops: Mutex<BTreeSet<Generation>>,
+}
+
+impl Deletions {
+    pub(crate) fn new(
+        deps: &BrokerDeps,
+        records: &Arc<Records>,
+        access: &Arc<Access>,
+        lookup: &Arc<Lookup>,
+        lifecycle: &Arc<SubscriptionLifecycle>,
+    ) -> Self {
+        Self {
+            records: records.clone(),
+            access: access.clone(),
+            lookup: lookup.clone(),
+            lifecycle: lifecycle.clone(),
+            catalog: deps.registers.catalog().clone(),
+            registers: deps.registers.clone(),
+            coordinator: deps.replication.coordinator.clone(),
+            subscription_sets: deps.replication.operations.subscriptions.clone(),
+            repairer: deps.replication.repairer.clone(),
+            stopping: deps.stopping.clone(),
+            deletion_signal: Notify::new(),
+            pending_drops: Mutex::default(),
+        }
+    }
+
     /// Deletes a queue.
     ///
     /// # Errors
@@ -72,8 +124,26 @@ impl Objects {
         self.delete_object::<Queue>(caller, name, policy, if_match).await
     }
 
+    /// Deletes a topic with its subscriptions and their unsettled messages. With `if_empty`, fails
+    /// if any message remains, including a kept one.
+    ///
+    /// # Errors
+    /// Returns a [`BrokerError`]. `NotEnoughReplicas` with an unknown outcome means that the
+    /// deletion has started and will be completed.
+    #[boxed]
+    pub async fn delete_topic(
+        &self,
+        caller: &Caller,
+        name: &str,
+        if_empty: bool,
+        if_match: Option<&str>,
+    ) -> BrokerResult<()> {
+        let policy = if if_empty { MessagePolicy::IfEmpty } else { MessagePolicy::Discard };
+        self.delete_object::<Topic>(caller, name, policy, if_match).await.map(|_| ())
+    }
+
     /// Deletes a queue or a topic.
-    pub(crate) async fn delete_object<T: Object>(
+    async fn delete_object<T: Object>(
         &self,
         caller: &Caller,
         name: &str,
@@ -85,7 +155,7 @@ impl Objects {
             check_if_match(if_match, record)
         };
         for _ in 0..ATTEMPTS_MAX {
-            let (key, record) = self.find_object(caller, name, authorize).await?;
+            let (key, record) = self.lookup.find_object(caller, name, authorize).await?;
             let object = T::from_value(&record.value).ok_or(T::NOT_FOUND)?.clone();
             let detail = self.describe_deletion(&record, policy);
             caller.audit_attempt(&detail);
@@ -105,7 +175,7 @@ impl Objects {
                 Ok(outcome) => {
                     let event =
                         if T::KIND == Kind::Topic { "delete_topic" } else { "delete_queue" };
-                    caller.audit(event, (T::KIND_NAME, &record_name(&key)), &detail);
+                    caller.audit(event, T::KIND_NAME, &record_name(&key), &detail);
                     return Ok(outcome);
                 }
             }
@@ -160,7 +230,7 @@ impl Objects {
 
     /// Deletes an object whose owner is being deleted or no longer exists, unless it has been
     /// transferred since `record` was read.
-    pub(crate) async fn delete_owned_object<T: Object>(
+    pub(super) async fn delete_owned_object<T: Object>(
         &self,
         key: &RecordKey,
         record: &Record,
@@ -207,7 +277,7 @@ impl Objects {
         let result = match key.kind {
             Kind::Queue => self.complete_deletion::<Queue>(key, &record).await,
             Kind::Topic => self.complete_deletion::<Topic>(key, &record).await,
-            Kind::Subscription => self.finish_subscription_removal(key, &record).await,
+            Kind::Subscription => self.lifecycle.finish_subscription_removal(key, &record).await,
             _ => Ok(()),
         };
         if result == Err(BrokerError::NotEmpty) { Ok(()) } else { result }
@@ -280,10 +350,10 @@ impl Objects {
             };
         }
         self.seal_data::<T>(key, sealed, SealScope::All).await?;
-        self.delete_dependents(sealed.generation).await?;
+        self.lifecycle.delete_dependents(sealed.generation).await?;
         self.delete_schedules(sealed.generation).await?;
         if T::KIND == Kind::Topic {
-            self.free_subscription_set(sealed.generation).await?;
+            self.lifecycle.free_subscription_set(sealed.generation).await?;
         }
         // Schedule the drop before freeing the name, so that the deletion task removes the data
         // even if another node frees the name or this request is canceled.
@@ -323,7 +393,7 @@ impl Objects {
         object: &T,
         seal: Option<Seal>,
     ) -> BrokerResult<()> {
-        let stream = self.stream_ref(record, object)?;
+        let stream = self.lookup.stream_ref(record, object)?;
         match self.coordinator.message_count(&stream, seal).await {
             Some(0) => Ok(()),
             Some(_) => Err(BrokerError::NotEmpty),
@@ -354,7 +424,7 @@ impl Objects {
         scope: SealScope,
     ) -> BrokerResult<()> {
         let Some(object) = T::from_value(&record.value) else { return Ok(()) };
-        let stream = self.stream_ref(record, object)?;
+        let stream = self.lookup.stream_ref(record, object)?;
         match self.coordinator.seal(&stream, build_seal(key, record, scope)).await {
             op::QuorumOutcome::Done => Ok(()),
             // The record already marks the stream as closed, so the deletion task will finish
@@ -402,17 +472,6 @@ impl Objects {
     ) -> Result<Arc<Record>, ChangeError> {
         let draft = Draft { generation: from.generation, state, value };
         self.registers.change(key.clone(), from.version, draft).await
-    }
-}
-
-/// Maps the error of a deletion that is recorded but incomplete. The outcome is reported as
-/// unknown, never as "not stored", because any node that reads the record completes the deletion.
-pub(super) fn to_unknown_outcome(error: BrokerError) -> BrokerError {
-    match error {
-        BrokerError::NotEnoughReplicas { .. } | BrokerError::Overloaded { .. } => {
-            BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown }
-        }
-        other => other,
     }
 }
 

@@ -2,22 +2,28 @@
 //! stored in the object's record, so concurrent changes conflict. They identify users by id, so
 //! deleting a user invalidates its grants [R43, H55].
 
-use super::Objects;
-use super::{Object, covered_key, record_name, require_live};
+mod pattern_grants;
+
+use super::lookup::Lookup;
+use crate::access::Access;
 use crate::access::permissions::{format_permissions, permission_name, require_scope};
-use crate::access::users::parse_user_name;
+use crate::access::user_record::parse_user_name;
 use crate::cursors::Paginator;
-use crate::records::Step;
-use crate::{BrokerError, BrokerResult, Caller, Page};
+use crate::object::{Object, covered_key, next_version_draft, record_name, require_live};
+use crate::records::{Records, Step};
+use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, Page};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tertulia_base::boxed;
+use tertulia_base::env::Clock;
 use tertulia_base::ids::Generation;
 use tertulia_base::limits::GRANTS_PER_OBJECT_MAX;
 use tertulia_base::names::NamePattern;
+use tertulia_metadata::Catalog;
 use tertulia_protocol::record::{
     Grant, Grantee, Kind, Permission, Queue, Record, RecordKey, Topic,
 };
+use tertulia_security::Keys;
 
 /// The grantee name that matches every user.
 const EVERYONE: &str = "*";
@@ -38,7 +44,33 @@ impl ListedGrant {
     }
 }
 
-impl Objects {
+/// Lists, sets and deletes grants, including pattern grants.
+pub struct Grants {
+    records: Arc<Records>,
+    access: Arc<Access>,
+    lookup: Arc<Lookup>,
+    catalog: Arc<Catalog>,
+    keys: Arc<Keys>,
+    clock: Arc<dyn Clock>,
+}
+
+impl Grants {
+    pub(crate) fn new(
+        deps: &BrokerDeps,
+        records: &Arc<Records>,
+        access: &Arc<Access>,
+        lookup: &Arc<Lookup>,
+    ) -> Self {
+        Self {
+            records: records.clone(),
+            access: access.clone(),
+            lookup: lookup.clone(),
+            catalog: deps.registers.catalog().clone(),
+            keys: deps.keys.clone(),
+            clock: deps.clock.clone(),
+        }
+    }
+
     /// Lists a queue's grants and the pattern grants that match it, sorted by grantee name. The
     /// caller must be the owner or an administrator.
     ///
@@ -140,7 +172,7 @@ impl Objects {
         limit: i32,
     ) -> BrokerResult<Page<ListedGrant>> {
         let authorize = |_: &Record, object: &T| self.access.require_owner(caller, name, object);
-        let (_, record) = self.find_object(caller, name, authorize).await?;
+        let (_, record) = self.lookup.find_object(caller, name, authorize).await?;
         let (_, object) = require_live::<T>(Some(&record))?;
         let active = object.grants().iter().filter(|(grantee, _)| self.grantee_exists(**grantee));
         let mut grants: Vec<_> =
@@ -158,7 +190,7 @@ impl Objects {
     }
 
     /// Returns a page of the grants of the queue, topic or user with this generation.
-    pub(super) fn paginate_grants(
+    fn paginate_grants(
         &self,
         generation: Generation,
         grants: Vec<ListedGrant>,
@@ -213,8 +245,8 @@ impl Objects {
             }
             let old = object.grants().get(&grantee).map(|it| format_permissions(&it.permissions));
             let detail = format!("permissions={}->{requested}", old.unwrap_or_default());
-            caller.audit("grant", (T::KIND_NAME, &record_name(&key)), &detail);
-            Ok(Step::Write(self.next_version_draft(latest, next)))
+            caller.audit("grant", T::KIND_NAME, &record_name(&key), &detail);
+            Ok(Step::Write(next_version_draft(latest, next, self.clock.wall_ms())))
         };
         self.records
             .update_audited(caller, &key, grantee_key(&grant.grantee_name).as_slice(), rule)
@@ -242,7 +274,7 @@ impl Objects {
             let mut next = self.without_stale_grants(object);
             next.grants_mut().remove(&grantee);
             had_grant = true;
-            Ok(Step::Write(self.next_version_draft(latest, next)))
+            Ok(Step::Write(next_version_draft(latest, next, self.clock.wall_ms())))
         };
         self.records.update_with_related(&key, grantee_key(&username).as_slice(), rule).await?;
         if !had_grant {
@@ -250,11 +282,11 @@ impl Objects {
             // it [R42].
             return self.records.wait_until_propagated(&key).await;
         }
-        caller.audit("revoke", (T::KIND_NAME, &record_name(&key)), "");
+        caller.audit("revoke", T::KIND_NAME, &record_name(&key), "");
         Ok(())
     }
 
-    pub(super) fn resolve_grantee(&self, name: &str) -> BrokerResult<Grantee> {
+    fn resolve_grantee(&self, name: &str) -> BrokerResult<Grantee> {
         if name == EVERYONE {
             return Ok(Grantee::Everyone);
         }
@@ -271,11 +303,11 @@ impl Objects {
         next
     }
 
-    pub(super) fn is_grantee_deleted(&self, grantee: Grantee) -> bool {
+    fn is_grantee_deleted(&self, grantee: Grantee) -> bool {
         matches!(grantee, Grantee::User(id) if self.access.is_user_deleted(id))
     }
 
-    pub(super) fn grantee_exists(&self, grantee: Grantee) -> bool {
+    fn grantee_exists(&self, grantee: Grantee) -> bool {
         match grantee {
             Grantee::Everyone => true,
             Grantee::User(id) => self.catalog.user_by_id(id).is_some(),
@@ -344,7 +376,7 @@ mod tests {
     }
 
     async fn grantee_names(broker: &Broker, caller: &Caller) -> Vec<String> {
-        let page = broker.objects.list_grants(caller, "q", None, 100).await.unwrap();
+        let page = broker.grants.list_grants(caller, "q", None, 100).await.unwrap();
         page.items.into_iter().map(|it| it.grant.grantee_name).collect()
     }
 
@@ -353,21 +385,21 @@ mod tests {
         let (broker, root, ana, eva) = setup().await;
         let both = permission_set(&[Permission::Send, Permission::Receive]);
         let grant =
-            broker.objects.put_grant(&ana, "q", "eva", Vec::from_iter(both.clone())).await.unwrap();
+            broker.grants.put_grant(&ana, "q", "eva", Vec::from_iter(both.clone())).await.unwrap();
         assert_eq!((grant.granted_by.as_str(), grant.grantee_name.as_str()), ("ana", "eva"));
         assert_eq!(grant.permissions, both);
-        broker.objects.put_grant(&root, "q", "eva", vec![Permission::Manage]).await.unwrap();
+        broker.grants.put_grant(&root, "q", "eva", vec![Permission::Manage]).await.unwrap();
         let queue = || queue_record(&broker, "q").queue().unwrap().clone();
         assert_eq!(
             broker.access.permissions_on(&eva, "q", &queue()),
             permission_set(&[Permission::Manage])
         );
-        broker.objects.put_grant(&ana, "q", "*", vec![Permission::Send]).await.unwrap();
-        broker.objects.put_grant(&ana, "q", "me", vec![Permission::Send]).await.unwrap();
+        broker.grants.put_grant(&ana, "q", "*", vec![Permission::Send]).await.unwrap();
+        broker.grants.put_grant(&ana, "q", "me", vec![Permission::Send]).await.unwrap();
         assert_eq!(grantee_names(&broker, &ana).await, ["*", "ana", "eva"]);
         for _ in 0..2 {
-            broker.objects.delete_grant(&ana, "q", "eva").await.unwrap();
-            broker.objects.delete_grant(&ana, "q", "*").await.unwrap();
+            broker.grants.delete_grant(&ana, "q", "eva").await.unwrap();
+            broker.grants.delete_grant(&ana, "q", "*").await.unwrap();
         }
         assert!(broker.access.permissions_on(&eva, "q", &queue()).is_empty());
         assert_eq!(grantee_names(&broker, &root).await, ["ana"]);
@@ -376,15 +408,15 @@ mod tests {
     #[tokio::test]
     async fn only_owner_and_admins_can_access_grants() {
         let (broker, _, ana, eva) = setup().await;
-        broker.objects.put_grant(&ana, "q", "eva", vec![Permission::Manage]).await.unwrap();
+        broker.grants.put_grant(&ana, "q", "eva", vec![Permission::Manage]).await.unwrap();
         let not_owner = BrokerError::NotOwner { kind: "queue" };
         let permissions = vec![Permission::Send];
         assert_eq!(
-            broker.objects.put_grant(&eva, "q", "eva", permissions).await,
+            broker.grants.put_grant(&eva, "q", "eva", permissions).await,
             Err(not_owner.clone())
         );
-        assert_eq!(broker.objects.delete_grant(&eva, "q", "eva").await, Err(not_owner.clone()));
-        assert_eq!(broker.objects.list_grants(&eva, "q", None, 100).await, Err(not_owner));
+        assert_eq!(broker.grants.delete_grant(&eva, "q", "eva").await, Err(not_owner.clone()));
+        assert_eq!(broker.grants.list_grants(&eva, "q", None, 100).await, Err(not_owner));
     }
 
     #[tokio::test]
@@ -392,15 +424,15 @@ mod tests {
         let (broker, _, ana, _) = setup().await;
         let permissions = || vec![Permission::Send];
         let put = |queue, username, permissions| {
-            broker.objects.put_grant(&ana, queue, username, permissions)
+            broker.grants.put_grant(&ana, queue, username, permissions)
         };
         assert_eq!(put("x", "eva", permissions()).await, Err(BrokerError::QueueNotFound));
         assert_eq!(put("q", "unknown", permissions()).await, Err(BrokerError::UserNotFound));
         assert_eq!(invalid_field(&put("q", "eva", Vec::new()).await.unwrap_err()), "permissions");
         let mixed = vec![Permission::Browse, Permission::Publish, Permission::Subscribe];
-        let error = broker.objects.put_grant(&ana, "q", "eva", mixed).await.unwrap_err();
+        let error = broker.grants.put_grant(&ana, "q", "eva", mixed).await.unwrap_err();
         assert_eq!(invalid_field(&error), "permissions[1]");
-        broker.objects.put_grant(&ana, "q", "eva", Queue::PERMISSIONS.to_vec()).await.unwrap();
+        broker.grants.put_grant(&ana, "q", "eva", Queue::PERMISSIONS.to_vec()).await.unwrap();
         assert_eq!(
             invalid_field(&put("q", "not a name", permissions()).await.unwrap_err()),
             "path.username"
@@ -409,7 +441,7 @@ mod tests {
             invalid_field(&put("no/queue", "eva", permissions()).await.unwrap_err()),
             "path.queue"
         );
-        let delete = |queue, username| broker.objects.delete_grant(&ana, queue, username);
+        let delete = |queue, username| broker.grants.delete_grant(&ana, queue, username);
         assert_eq!(delete("x", "eva").await, Err(BrokerError::QueueNotFound));
         assert_eq!(delete("q", "unknown").await, Err(BrokerError::UserNotFound));
     }
@@ -417,14 +449,14 @@ mod tests {
     #[tokio::test]
     async fn h55_deleting_user_invalidates_its_grants() {
         let (broker, root, ana, eva) = setup().await;
-        broker.objects.put_grant(&ana, "q", "eva", vec![Permission::Receive]).await.unwrap();
-        broker.objects.delete_user(&root, "eva", OwnershipPolicy::Fail, None).await.unwrap();
+        broker.grants.put_grant(&ana, "q", "eva", vec![Permission::Receive]).await.unwrap();
+        broker.ownership.delete_user(&root, "eva", OwnershipPolicy::Fail, None).await.unwrap();
         broker.access.skip_missing_grace(eva.user);
         assert!(grantee_names(&broker, &ana).await.is_empty());
         let new_eva = user(&broker, "eva").await;
         let queue = || queue_record(&broker, "q").queue().unwrap().clone();
         assert!(broker.access.permissions_on(&new_eva, "q", &queue()).is_empty());
-        broker.objects.put_grant(&ana, "q", "root", vec![Permission::Send]).await.unwrap();
+        broker.grants.put_grant(&ana, "q", "root", vec![Permission::Send]).await.unwrap();
         assert_eq!(queue().grants.len(), 1);
     }
 
@@ -439,13 +471,13 @@ mod tests {
         let permissions = || vec![Permission::Send];
         let puts = users
             .iter()
-            .map(|it| broker.objects.put_grant(&ana, "q", it.name.as_str(), permissions()));
+            .map(|it| broker.grants.put_grant(&ana, "q", it.name.as_str(), permissions()));
         for put in join_all(puts).await {
             put.unwrap();
         }
         assert_eq!(grantee_names(&broker, &ana).await.len(), 10);
-        let first = broker.objects.list_grants(&ana, "q", None, 6).await.unwrap();
-        let next = broker.objects.list_grants(&ana, "q", first.next.as_deref(), 6).await.unwrap();
+        let first = broker.grants.list_grants(&ana, "q", None, 6).await.unwrap();
+        let next = broker.grants.list_grants(&ana, "q", first.next.as_deref(), 6).await.unwrap();
         assert_eq!((next.items[0].grant.grantee_name.as_str(), next.items.len()), ("u6", 4));
         assert_eq!(next.next, None);
     }
@@ -455,27 +487,27 @@ mod tests {
         let (broker, _, ana, _) = setup().await;
         let record = queue_record(&broker, "q");
         let mut queue = record.queue().unwrap().clone();
-        let grant = broker.objects.put_grant(&ana, "q", "*", vec![Permission::Send]).await.unwrap();
+        let grant = broker.grants.put_grant(&ana, "q", "*", vec![Permission::Send]).await.unwrap();
         let record = queue_record(&broker, "q");
         for n in 0..GRANTS_PER_OBJECT_MAX - 1 {
             let id = create_user(&broker, n).await;
             queue.grants.insert(Grantee::User(id), grant.clone());
         }
         queue.grants.insert(Grantee::Everyone, grant);
-        let full = broker.objects.next_version_draft(&record, queue);
+        let full = next_version_draft(&record, queue, broker.deps.clock.wall_ms());
         broker
             .records
             .registers
             .change(RecordKey::new(Kind::Queue, "q"), record.version, full)
             .await
             .unwrap();
-        let result = broker.objects.put_grant(&ana, "q", "eva", vec![Permission::Send]).await;
+        let result = broker.grants.put_grant(&ana, "q", "eva", vec![Permission::Send]).await;
         let limit = GRANTS_PER_OBJECT_MAX;
         assert_eq!(
             result,
             Err(BrokerError::QuotaExceeded { resource: "grants per queue or topic", limit })
         );
-        broker.objects.put_grant(&ana, "q", "*", vec![Permission::Receive]).await.unwrap();
+        broker.grants.put_grant(&ana, "q", "*", vec![Permission::Receive]).await.unwrap();
     }
 
     /// Creates a user and returns its id, bypassing password hashing and the registration rate
@@ -484,7 +516,7 @@ mod tests {
         let root =
             broker.records.catalog.user(&tertulia_base::names::UserName::parse("root").unwrap());
         let mut new_user = root.unwrap().user().unwrap().clone();
-        new_user.id = tertulia_base::ids::UserId::random(&*broker.objects.rng);
+        new_user.id = tertulia_base::ids::UserId::random(&*broker.deps.rng);
         new_user.admin = false;
         let key = tertulia_protocol::record::RecordKey::new(
             tertulia_protocol::record::Kind::User,
@@ -492,7 +524,7 @@ mod tests {
         );
         let id = new_user.id;
         broker
-            .access
+            .credentials
             .add_credential(&key, tertulia_protocol::record::Value::User(new_user))
             .await
             .unwrap();

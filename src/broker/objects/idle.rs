@@ -7,20 +7,25 @@
 //! one register, so only one of them wins a race. No wall clock is involved, and replicas keep no
 //! state for this.
 
-use super::Objects;
+use super::deletions::Deletions;
+use super::lookup::Lookup;
 use crate::error::CHANGED_CONCURRENTLY;
-use crate::records::Step;
-use crate::{BrokerError, BrokerResult, Outcome};
+use crate::records::{Records, Step};
+use crate::{BrokerDeps, BrokerError, BrokerResult, Outcome};
 use futures_util::FutureExt as _;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::env::{Clock, Rng};
 use tertulia_base::ids::Generation;
 use tertulia_base::limits::OPERATION_TIMEOUT;
 use tertulia_base::rules::{Rule, rule_on};
-use tertulia_metadata::{Draft, KeyLocks};
+use tertulia_metadata::{Catalog, Draft, KeyLocks, Registers};
 use tertulia_protocol::record::{Record, RecordKey, RecordState, Value};
+use tertulia_replication::operations::admin::active_leases::ActiveLeases;
+use tertulia_replication::quorum::coordinator::Coordinator;
+use tokio_util::sync::CancellationToken;
 
 mod expiry;
 #[cfg(test)]
@@ -61,7 +66,43 @@ pub(super) fn require_not_expiring(latest: Option<&Arc<Record>>) -> BrokerResult
     }
 }
 
-impl Objects {
+/// Records the uses of temporary queues and subscriptions, and deletes the idle ones.
+pub struct IdleExpiry {
+    records: Arc<Records>,
+    lookup: Arc<Lookup>,
+    deletions: Arc<Deletions>,
+    catalog: Arc<Catalog>,
+    registers: Arc<Registers>,
+    coordinator: Arc<Coordinator>,
+    leases: Arc<ActiveLeases>,
+    clock: Arc<dyn Clock>,
+    rng: Arc<dyn Rng>,
+    stopping: CancellationToken,
+    renewals: Renewals,
+}
+
+impl IdleExpiry {
+    pub(crate) fn new(
+        deps: &BrokerDeps,
+        records: &Arc<Records>,
+        lookup: &Arc<Lookup>,
+        deletions: &Arc<Deletions>,
+    ) -> Self {
+        Self {
+            records: records.clone(),
+            lookup: lookup.clone(),
+            deletions: deletions.clone(),
+            catalog: deps.registers.catalog().clone(),
+            registers: deps.registers.clone(),
+            coordinator: deps.replication.coordinator.clone(),
+            leases: deps.replication.operations.leases.clone(),
+            clock: deps.clock.clone(),
+            rng: deps.rng.clone(),
+            stopping: deps.stopping.clone(),
+            renewals: Renewals::default(),
+        }
+    }
+
     /// Ensures that a queue or subscription does not expire within `idle_seconds` from now. If it
     /// has already expired, the catalog shows that when this returns.
     pub(crate) async fn record_use(&self, key: &RecordKey) -> BrokerResult<()> {
@@ -80,8 +121,8 @@ impl Objects {
     /// Like [`Self::record_use`], for a use that is ongoing. The next call makes up for a failure.
     pub(crate) fn record_use_in_background(self: &Arc<Self>, key: RecordKey) {
         if self.needs_renewal(&key) {
-            let objects = self.clone();
-            let renewal = async move { _ = objects.record_use(&key).await };
+            let idle = self.clone();
+            let renewal = async move { _ = idle.record_use(&key).await };
             self.coordinator.replica().spawn().task(Box::pin(renewal));
         }
     }

@@ -1,13 +1,42 @@
-//! The steps of creating and deleting a subscription, and recovery when they are interrupted.
+//! The steps of creating and deleting a subscription. Each can be repeated after an interruption.
 
-use super::*;
-use crate::objects::deletions::to_unknown_outcome;
+pub(super) mod history;
+pub(crate) mod readers;
+
+use super::lookup::Lookup;
+use crate::error::to_unknown_outcome;
+use crate::records::{Records, Step, free_draft};
+use crate::{BrokerDeps, BrokerError, BrokerResult};
 use futures_util::future::join_all;
+use std::sync::Arc;
+use tertulia_base::ids::{Generation, UserId};
+use tertulia_metadata::{Catalog, Draft};
+use tertulia_protocol::record::{
+    DeletionState, Kind, Phase, Record, RecordKey, RecordState, Subscription, Value,
+};
+use tertulia_replication::operations::admin::subscribe::Subscriptions;
 
 /// The number of subscriptions that are deleted concurrently. Concurrent deletions share commits.
-const DELETE_BATCH_SIZE: usize = 100;
+pub(super) const DELETE_BATCH_SIZE: usize = 100;
 
-impl Objects {
+/// Activates and removes subscriptions, and keeps each topic's subscription set in step.
+pub(crate) struct SubscriptionLifecycle {
+    records: Arc<Records>,
+    lookup: Arc<Lookup>,
+    catalog: Arc<Catalog>,
+    subscription_sets: Arc<Subscriptions>,
+}
+
+impl SubscriptionLifecycle {
+    pub(crate) fn new(deps: &BrokerDeps, records: &Arc<Records>, lookup: &Arc<Lookup>) -> Self {
+        Self {
+            records: records.clone(),
+            lookup: lookup.clone(),
+            catalog: deps.registers.catalog().clone(),
+            subscription_sets: deps.replication.operations.subscriptions.clone(),
+        }
+    }
+
     /// Completes the creation of a subscription that is still `Starting`, for example after a
     /// crash.
     pub(crate) async fn ensure_active(
@@ -25,72 +54,15 @@ impl Objects {
 
     /// Deletes the subscriptions that read a sealed topic or deliver into a sealed queue. Runs
     /// before the name of that topic or queue is freed.
-    pub(crate) async fn delete_dependents(&self, stream: Generation) -> BrokerResult<()> {
+    pub(super) async fn delete_dependents(&self, stream: Generation) -> BrokerResult<()> {
         let mut subscriptions = self.catalog.subscriptions_of(stream);
         subscriptions.extend(self.catalog.links_into(stream));
         self.remove_subscriptions(subscriptions).await
     }
 
     /// Deletes the subscriptions of a user who is being deleted.
-    pub(crate) async fn delete_subscriptions_owned_by(&self, user: UserId) -> BrokerResult<()> {
+    pub(super) async fn delete_subscriptions_owned_by(&self, user: UserId) -> BrokerResult<()> {
         self.remove_subscriptions(self.catalog.subscriptions_owned_by(user)).await
-    }
-
-    /// Activates subscriptions that are still `Starting`, and deletes those whose topic or target
-    /// queue was deleted. A missing owner is no reason to discard messages, and may only mean that
-    /// this node has not learned of a transfer. Returns the last error, if any.
-    pub(crate) async fn reconcile_subscriptions(&self) -> Option<String> {
-        let mut last_error = None;
-        for (key, record) in self.catalog.starting_subscriptions() {
-            let topic = record.subscription().map(|it| self.catalog.stream_by_generation(it.topic));
-            // If the topic is being deleted, the subscription is deleted with it.
-            let is_topic_live =
-                topic.flatten().is_some_and(|(_, it)| it.state == RecordState::Live);
-            if is_topic_live
-                && let Err(error) = self
-                    .isolated(
-                        record.generation,
-                        Box::pin(self.activate_subscription(&key, &record)),
-                    )
-                    .await
-            {
-                tracing::warn!(
-                    subscription = record_name(&key),
-                    ?error,
-                    "failed to activate subscription; will retry"
-                );
-                last_error = Some(error.to_string());
-            }
-        }
-        for batch in self.catalog.orphaned_subscriptions().chunks(DELETE_BATCH_SIZE) {
-            let removals = batch.iter().map(|(key, record)| {
-                self.isolated(record.generation, Box::pin(self.remove_if_orphaned(key, record)))
-            });
-            if let Some(error) = join_all(removals).await.into_iter().find_map(Result::err) {
-                tracing::warn!(
-                    ?error,
-                    "failed to delete subscriptions whose topic or target queue no longer exists; will retry"
-                );
-                return Some(error.to_string());
-            }
-        }
-        last_error
-    }
-
-    /// Deletes a subscription if its topic or target queue was deleted.
-    async fn remove_if_orphaned(&self, key: &RecordKey, record: &Record) -> BrokerResult<()> {
-        let Some(subscription) = record.subscription() else { return Ok(()) };
-        let name = record_name(key);
-        let topic = name.split_once('/').map_or("", |(topic, _)| topic);
-        let topic = (RecordKey::new(Kind::Topic, topic), subscription.topic);
-        let target = subscription.deliver_to.as_ref();
-        let target = target.map(|it| (RecordKey::new(Kind::Queue, &*it.name), it.generation));
-        for (parent, generation) in [Some(topic), target].into_iter().flatten() {
-            if self.is_deletion_confirmed(&parent, generation).await {
-                return self.remove_subscription(key, record).await;
-            }
-        }
-        Ok(())
     }
 
     async fn remove_subscriptions(
@@ -134,7 +106,7 @@ impl Objects {
         }
     }
 
-    async fn activate_subscription(
+    pub(super) async fn activate_subscription(
         &self,
         key: &RecordKey,
         starting: &Arc<Record>,
@@ -163,7 +135,7 @@ impl Objects {
         result
     }
 
-    pub(crate) async fn finish_subscription_removal(
+    pub(super) async fn finish_subscription_removal(
         &self,
         key: &RecordKey,
         sealed: &Arc<Record>,
@@ -213,4 +185,23 @@ impl Objects {
         self.remove_subscription(key, record).await?;
         Err(error)
     }
+}
+
+pub(super) fn subscription_draft(
+    generation: Generation,
+    state: RecordState,
+    subscription: Subscription,
+) -> Draft {
+    Draft { generation, state, value: Value::Subscription(subscription) }
+}
+
+/// Returns the record and its subscription if the record is still live and has the given
+/// generation.
+pub(super) fn live_subscription(
+    latest: Option<&Arc<Record>>,
+    generation: Generation,
+) -> BrokerResult<(&Arc<Record>, &Subscription)> {
+    let latest = latest.filter(|it| it.generation == generation);
+    let latest = latest.ok_or(BrokerError::SubscriptionNotFound)?;
+    Ok((latest, latest.subscription().ok_or(BrokerError::SubscriptionNotFound)?))
 }

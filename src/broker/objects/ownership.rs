@@ -1,18 +1,23 @@
 //! Deletes users, and deletes or transfers the queues, topics and subscriptions that they own.
 
-use super::Object;
-use super::Objects;
-use super::deletions::to_unknown_outcome;
-use super::record_name;
-use crate::access::last_admin::is_enabled_admin;
-use crate::access::users::{user_draft, user_key};
-use crate::records::free_draft;
+use super::deletions::Deletions;
+use super::lifecycle::SubscriptionLifecycle;
+use crate::access::Access;
+use crate::access::user_record::{user_draft, user_key};
+use crate::access::users::Users;
+use crate::access::users::last_admin::is_enabled_admin;
+use crate::error::to_unknown_outcome;
+use crate::object::{Object, record_name};
+use crate::records::{Records, free_draft};
 use crate::resource_names::ResourceNames;
-use crate::{BrokerError, BrokerResult, Caller, Outcome, check_if_match};
+use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, Outcome, check_if_match};
+use std::sync::Arc;
 use tertulia_base::boxed;
+use tertulia_base::env::Clock;
 use tertulia_base::ids::UserId;
 use tertulia_base::limits::PROPOSAL_TIMEOUT;
 use tertulia_base::names::UserName;
+use tertulia_metadata::{Catalog, Registers};
 use tertulia_protocol::record::{Kind, Queue, Record, RecordKey, RecordState, Topic, User};
 
 mod transfer;
@@ -42,7 +47,39 @@ impl OwnershipPolicy {
     }
 }
 
-impl Objects {
+/// Deletes users without leaving an object that has no owner.
+pub struct Ownership {
+    records: Arc<Records>,
+    access: Arc<Access>,
+    users: Arc<Users>,
+    lifecycle: Arc<SubscriptionLifecycle>,
+    deletions: Arc<Deletions>,
+    catalog: Arc<Catalog>,
+    registers: Arc<Registers>,
+    clock: Arc<dyn Clock>,
+}
+
+impl Ownership {
+    pub(crate) fn new(
+        deps: &BrokerDeps,
+        records: &Arc<Records>,
+        access: &Arc<Access>,
+        users: &Arc<Users>,
+        lifecycle: &Arc<SubscriptionLifecycle>,
+        deletions: &Arc<Deletions>,
+    ) -> Self {
+        Self {
+            records: records.clone(),
+            access: access.clone(),
+            users: users.clone(),
+            lifecycle: lifecycle.clone(),
+            deletions: deletions.clone(),
+            catalog: deps.registers.catalog().clone(),
+            registers: deps.registers.clone(),
+            clock: deps.clock.clone(),
+        }
+    }
+
     /// Deletes a user along with its sessions and API keys. Its grants become
     /// invalid because they refer to its id.
     ///
@@ -76,8 +113,8 @@ impl Objects {
             if caller.user == user.id { Ok(()) } else { self.access.require_admin(caller) }
         };
         check_request(&record)?;
-        self.access.require_another_admin(user)?;
-        self.resolve_pending_deletions(user.id).await?;
+        self.users.require_another_admin(user)?;
+        self.deletions.resolve_pending_deletions(user.id).await?;
         if let OwnershipPolicy::Transfer(to) = &policy {
             // Only an administrator may transfer, because the queues will count against the new
             // owner's quotas and can dead-letter into that user's queues.
@@ -87,7 +124,7 @@ impl Objects {
         }
         let has_objects = policy != OwnershipPolicy::Fail && !self.owned_keys(user.id).is_empty();
         if has_objects {
-            self.audit_disposal(caller, (user.id, &name), &policy);
+            self.audit_disposal(caller, user.id, &name, &policy);
         }
         let map_error = |error| if has_objects { to_unknown_outcome(error) } else { error };
         if has_objects && is_enabled_admin(user) {
@@ -102,7 +139,7 @@ impl Objects {
                 ))
             };
             let (previous, demoted) =
-                self.access.demote_or_remove_user(&key, user.id, demote).await?;
+                self.users.demote_or_remove_user(&key, user.id, demote).await?;
             self.dispose_or_restore(caller, &key, &previous, &demoted, &policy).await?;
         } else {
             self.dispose_of_objects(caller, user.id, &policy).await.map_err(map_error)?;
@@ -114,12 +151,12 @@ impl Objects {
             false => check_request(latest).map(|()| free_draft(latest)),
         };
         let (previous, removed) =
-            self.access.demote_or_remove_user(&key, user.id, remove).await.map_err(map_error)?;
+            self.users.demote_or_remove_user(&key, user.id, remove).await.map_err(map_error)?;
         // The user may have acquired objects in the meantime. Now that it is deleted, it cannot
         // acquire more.
         self.dispose_or_restore(caller, &key, &previous, &removed, &policy).await?;
-        caller.audit("delete_user", ("user", name.as_str()), "");
-        self.access.free_credentials(user.id).await;
+        caller.audit("delete_user", "user", name.as_str(), "");
+        self.users.free_credentials(user.id).await;
         Ok(())
     }
 
@@ -127,7 +164,8 @@ impl Objects {
     fn audit_disposal(
         &self,
         caller: &Caller,
-        (id, name): (UserId, &UserName),
+        id: UserId,
+        name: &UserName,
         policy: &OwnershipPolicy,
     ) {
         let describe = |key: &RecordKey| match key.kind {
@@ -141,7 +179,7 @@ impl Objects {
             OwnershipPolicy::Transfer(to) => ("transfer_owned", format!("to={to} {list}")),
             _ => ("delete_owned", list),
         };
-        caller.audit(event, ("user", name.as_str()), &detail);
+        caller.audit(event, "user", name.as_str(), &detail);
     }
 
     /// Applies `policy` to the objects of a user whose record was already demoted or freed
@@ -160,7 +198,7 @@ impl Objects {
         let Err(error) = self.dispose_of_objects(caller, user.id, policy).await else {
             return Ok(());
         };
-        let result = self.access.restore_user(key, user, updated).await;
+        let result = self.users.restore_user(key, user, updated).await;
         // The restore fails if another user has taken the name. The objects then have no owner, and
         // only administrators can manage them.
         match result.is_ok() && self.catalog.user_by_id(user.id).is_some() {
@@ -185,7 +223,7 @@ impl Objects {
             OwnershipPolicy::Delete => {
                 self.delete_owned_objects::<Topic>(user).await?;
                 self.delete_owned_objects::<Queue>(user).await?;
-                self.delete_subscriptions_owned_by(user).await
+                self.lifecycle.delete_subscriptions_owned_by(user).await
             }
             OwnershipPolicy::Transfer(to) => {
                 let new_owner = self.resolve_new_owner(user, to).await?;
@@ -228,7 +266,7 @@ impl Objects {
 
     async fn delete_owned_objects<T: Object>(&self, user: UserId) -> BrokerResult<()> {
         for (key, record) in T::owned_by(&self.catalog, user) {
-            self.delete_owned_object::<T>(&key, &record).await?;
+            self.deletions.delete_owned_object::<T>(&key, &record).await?;
         }
         Ok(())
     }

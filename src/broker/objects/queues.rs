@@ -2,10 +2,10 @@
 
 use super::Objects;
 use super::tags::{self, Tags};
-use super::{covered_key, optional_queue_key, require_live, to_entry};
 use crate::access::permissions::{parse_queue_name, require_scope};
 use crate::audit::{format_settings, format_update};
 use crate::cursors::{Paginator, page_limit};
+use crate::object::{covered_key, next_version_draft, optional_queue_key, require_live, to_entry};
 use crate::records::Step;
 use crate::{BrokerError, BrokerResult, Caller, Difference, Entry, Page, check_if_match};
 use std::collections::BTreeMap;
@@ -119,7 +119,7 @@ impl Objects {
     /// `Invalid`, `QueueNotFound`, `Forbidden`.
     #[boxed]
     pub async fn get_queue(&self, caller: &Caller, name: &str) -> BrokerResult<Entry<Queue>> {
-        self.get_object(caller, name).await
+        self.lookup.get_object(caller, name).await
     }
 
     /// Lists the queues on which the caller has any permission, sorted by name. `owner` (a username
@@ -213,9 +213,9 @@ impl Objects {
                 return Ok(Step::Keep(Arc::clone(latest)));
             }
             let detail = format_update(&change, &queue.config);
-            caller.audit("update_queue", ("queue", name.as_str()), &detail);
+            caller.audit("update_queue", "queue", name.as_str(), &detail);
             let next = Queue { config, ..queue.clone() };
-            Ok(Step::Write(self.next_version_draft(latest, next)))
+            Ok(Step::Write(next_version_draft(latest, next, self.clock.wall_ms())))
         };
         let record = self.records.update_audited(caller, &key, related.as_slice(), rule).await?;
         if is_changed {
@@ -280,7 +280,7 @@ impl Objects {
 
     /// Requires the `send` permission on the dead-letter queue. Otherwise the caller could send to
     /// that queue by dead-lettering messages [G6].
-    pub(super) fn require_send_permission(
+    fn require_send_permission(
         &self,
         caller: &Caller,
         dead_letter_queue: Option<&str>,

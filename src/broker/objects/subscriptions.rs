@@ -6,46 +6,77 @@
 //! subscription set, and the record is freed. Any node that finds an unfinished step completes it.
 
 use super::Objects;
-use super::{Object, idle, optional_queue_key, record_name, require_live};
+use super::idle::{self, IdleExpiry};
+use super::lifecycle::history::check_start;
+use super::lifecycle::{SubscriptionLifecycle, live_subscription, subscription_draft};
+use super::lookup::Lookup;
+use super::lookup::subscriptions::{ResolvedSubscription, belongs_to_topic, subscription_keys};
+use crate::access::Access;
 use crate::access::permissions::{parse_queue_name, require_scope};
 use crate::audit::format_update;
 use crate::cursors::{Paginator, page_limit};
 use crate::error::CHANGED_CONCURRENTLY;
-use crate::records::{Step, free_draft};
-use crate::{
-    BrokerError, BrokerResult, Caller, Difference, Entry, FieldViolation, Page, check_if_match,
-};
+use crate::object::{key_name, optional_queue_key, record_name, require_live};
+use crate::records::{Records, Step};
+use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, Entry, Page, check_if_match};
 use std::sync::Arc;
 use tertulia_base::boxed;
+use tertulia_base::env::{Clock, Rng};
 use tertulia_base::ids::{Generation, SubscriptionId, UserId};
-use tertulia_base::names::{QueueName, SubscriptionName};
-use tertulia_metadata::Draft;
+use tertulia_base::limits::{SUBSCRIPTIONS_PER_TOPIC_MAX, SUBSCRIPTIONS_PER_USER_MAX};
+use tertulia_base::names::QueueName;
+use tertulia_base::shares::is_fair;
+use tertulia_metadata::{Catalog, Draft, KeyLock};
 use tertulia_protocol::record::{
-    DeletionState, Filter, Kind, Permission, Phase, Record, RecordKey, RecordState, Start,
-    Subscription, Target, Topic, Value,
+    DeletionState, Kind, Permission, Phase, Record, RecordKey, RecordState, Start, Subscription,
+    Target, Topic,
 };
 use tertulia_protocol::settings::Change as _;
-use tertulia_replication::quorum::coordinator::StreamRef;
+use tertulia_security::Keys;
 
-mod authorization;
 mod change;
 pub mod filter_test;
-mod history;
-mod lifecycle;
-mod limits;
-pub(crate) mod readers;
-mod suspension;
 
 pub use change::SubscriptionChange;
 
-/// A live subscription with its key and its topic.
-pub(crate) struct ResolvedSubscription {
-    pub(crate) topic: Arc<Record>,
-    pub(crate) key: RecordKey,
-    pub(crate) record: Arc<Record>,
+/// Creates, lists, updates and deletes subscriptions.
+pub struct Subscriptions {
+    records: Arc<Records>,
+    access: Arc<Access>,
+    lookup: Arc<Lookup>,
+    lifecycle: Arc<SubscriptionLifecycle>,
+    idle: Arc<IdleExpiry>,
+    objects: Arc<Objects>,
+    catalog: Arc<Catalog>,
+    keys: Arc<Keys>,
+    clock: Arc<dyn Clock>,
+    rng: Arc<dyn Rng>,
 }
 
-impl Objects {
+impl Subscriptions {
+    pub(crate) fn new(
+        deps: &BrokerDeps,
+        records: &Arc<Records>,
+        access: &Arc<Access>,
+        lookup: &Arc<Lookup>,
+        lifecycle: &Arc<SubscriptionLifecycle>,
+        idle: &Arc<IdleExpiry>,
+        objects: &Arc<Objects>,
+    ) -> Self {
+        Self {
+            records: records.clone(),
+            access: access.clone(),
+            lookup: lookup.clone(),
+            lifecycle: lifecycle.clone(),
+            idle: idle.clone(),
+            objects: objects.clone(),
+            catalog: deps.registers.catalog().clone(),
+            keys: deps.keys.clone(),
+            clock: deps.clock.clone(),
+            rng: deps.rng.clone(),
+        }
+    }
+
     /// Creates a subscription owned by the caller. If the caller already owns it, checks that the
     /// given settings match instead. Returns whether the subscription was created.
     ///
@@ -85,7 +116,7 @@ impl Objects {
                 Some(latest) => {
                     is_created = false;
                     idle::require_not_expiring(Some(latest))?;
-                    self.compare_subscription(caller, (topic, value), latest, change)?;
+                    self.compare_subscription(caller, topic, value, latest, change)?;
                     Ok(Step::Keep(Arc::clone(latest)))
                 }
                 None if latest
@@ -97,10 +128,10 @@ impl Objects {
                 None => {
                     is_created = true;
                     let draft =
-                        self.new_subscription_draft(caller, topic_record, (topic, value), change)?;
+                        self.new_subscription_draft(caller, topic_record, topic, value, change)?;
                     let name = record_name(&key);
                     let detail = change.audit_detail();
-                    caller.audit("create_subscription", ("subscription", &name), &detail);
+                    caller.audit("create_subscription", "subscription", &name, &detail);
                     Ok(Step::Write(draft))
                 }
             }
@@ -109,19 +140,20 @@ impl Objects {
         let record = self.records.update_audited(caller, &key, &related, rule).await?;
         drop(guard);
         if is_created {
-            self.require_dependencies(&key, &record).await?;
+            self.lifecycle.require_dependencies(&key, &record).await?;
         } else {
-            self.record_declaration(&key, &record).await?;
+            self.idle.record_declaration(&key, &record).await?;
         }
-        let record = self.ensure_active(&key, record).await.map_err(|error| match error {
-            // The subscription was deleted before it became active, either along with its topic or
-            // by another request.
-            BrokerError::SubscriptionNotFound if self.catalog.live(&topic_key).is_none() => {
-                BrokerError::TopicNotFound
-            }
-            BrokerError::SubscriptionNotFound => CHANGED_CONCURRENTLY,
-            other => other,
-        })?;
+        let record =
+            self.lifecycle.ensure_active(&key, record).await.map_err(|error| match error {
+                // The subscription was deleted before it became active, either along with its topic
+                // or by another request.
+                BrokerError::SubscriptionNotFound if self.catalog.live(&topic_key).is_none() => {
+                    BrokerError::TopicNotFound
+                }
+                BrokerError::SubscriptionNotFound => CHANGED_CONCURRENTLY,
+                other => other,
+            })?;
         Ok((is_created, subscription_entry(name, record)?))
     }
 
@@ -138,9 +170,13 @@ impl Objects {
         name: &str,
     ) -> BrokerResult<Entry<Subscription>> {
         let resolved = self
-            .find_subscription(caller, topic, name, |it| self.require_visible(caller, it))
+            .lookup
+            .find_subscription(caller, topic, name, |it| self.lookup.require_visible(caller, it))
             .await?;
-        subscription_entry(name, self.ensure_active(&resolved.key, resolved.record).await?)
+        subscription_entry(
+            name,
+            self.lifecycle.ensure_active(&resolved.key, resolved.record).await?,
+        )
     }
 
     /// Lists a topic's subscriptions, sorted by name. The topic's owner sees all of them; other
@@ -157,12 +193,13 @@ impl Objects {
         limit: i32,
     ) -> BrokerResult<Page<Entry<Subscription>>> {
         let limit = page_limit(limit)?;
-        let (_, topic_record) = self.find_object::<Topic>(caller, topic, |_, _| Ok(())).await?;
+        let (_, topic_record) =
+            self.lookup.find_object::<Topic>(caller, topic, |_, _| Ok(())).await?;
         let parts: [&[u8]; 2] = [b"subscriptions", &topic_record.generation.0];
         let paginator = Paginator::new(&parts);
         let after = paginator.decode_cursor(&self.keys, cursor)?;
         let mut entries = Vec::new();
-        for (key, record) in self.visible_subscriptions(caller, &topic_record) {
+        for (key, record) in self.lookup.visible_subscriptions(caller, &topic_record) {
             let name = record_name(&key).split_off(topic.len() + 1);
             if after.as_ref().is_none_or(|after| name.as_bytes() > after.as_slice()) {
                 entries.push(subscription_entry(&name, record)?);
@@ -173,29 +210,6 @@ impl Objects {
         }
         let sort_key = |entry: &Entry<Subscription>| entry.name.clone().into_bytes();
         Ok(paginator.page(&self.keys, entries, limit, sort_key))
-    }
-
-    /// Returns the live or sealed record of the queue or subscription with this generation.
-    pub(crate) fn reader_record(&self, generation: Generation) -> Option<(RecordKey, Arc<Record>)> {
-        self.catalog
-            .stream_by_generation(generation)
-            .or_else(|| self.catalog.subscription_by_generation(generation))
-    }
-
-    /// Returns the topic's live subscriptions that are visible to the caller, sorted by name.
-    pub(crate) fn visible_subscriptions(
-        &self,
-        caller: &Caller,
-        topic: &Arc<Record>,
-    ) -> Vec<(RecordKey, Arc<Record>)> {
-        let subscriptions = self.catalog.subscriptions_of(topic.generation).into_iter();
-        subscriptions
-            .map(|(key, record)| ResolvedSubscription { topic: topic.clone(), key, record })
-            .filter(|it| {
-                it.record.state == RecordState::Live && self.require_visible(caller, it).is_ok()
-            })
-            .map(|it| (it.key, it.record))
-            .collect()
     }
 
     /// Updates a subscription's mutable settings. The caller must be its creator or an
@@ -216,15 +230,16 @@ impl Objects {
         caller.audit_attempt(&change.audit_detail());
         change.validate_for(caller)?;
         let authorize = |resolved: &ResolvedSubscription| {
-            self.require_creator(caller, topic, &resolved.record)?;
+            self.lookup.require_creator(caller, topic, &resolved.record)?;
             check_if_match(if_match, &resolved.record)
         };
-        let resolved = self.find_subscription(caller, topic, name, authorize).await?;
-        let generation = self.ensure_active(&resolved.key, resolved.record).await?.generation;
+        let resolved = self.lookup.find_subscription(caller, topic, name, authorize).await?;
+        let generation =
+            self.lifecycle.ensure_active(&resolved.key, resolved.record).await?.generation;
         let mut is_changed = false;
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, subscription) = live_subscription(latest, generation)?;
-            self.require_creator(caller, topic, latest)?;
+            self.lookup.require_creator(caller, topic, latest)?;
             check_if_match(if_match, latest)?;
             change.check_immutable(subscription)?;
             change.check_idle(subscription.deliver_to.is_some())?;
@@ -243,11 +258,11 @@ impl Objects {
             let updated_ms = self.clock.wall_ms();
             let next = Subscription { config, updated_ms, ..subscription.clone() };
             if next.config.dead_letter_queue != subscription.config.dead_letter_queue {
-                self.require_stored_grants(topic, &next)?;
+                self.lookup.require_stored_grants(topic, &next)?;
             }
             let detail = format_update(&change.delivery, &subscription.config);
             let name = record_name(&resolved.key);
-            caller.audit("update_subscription", ("subscription", &name), &detail);
+            caller.audit("update_subscription", "subscription", &name, &detail);
             Ok(Step::Write(subscription_draft(latest.generation, RecordState::Live, next)))
         };
         let related = optional_queue_key(change.delivery.dead_letter_queue.as_deref());
@@ -255,7 +270,7 @@ impl Objects {
             self.records.update_audited(caller, &resolved.key, related.as_slice(), rule).await?;
         if is_changed {
             let reader = SubscriptionId::from_generation(record.generation);
-            self.wake_consumers(resolved.topic.generation, reader).await;
+            self.objects.wake_consumers(resolved.topic.generation, reader).await;
         }
         subscription_entry(name, record)
     }
@@ -276,10 +291,10 @@ impl Objects {
         if_match: Option<&str>,
     ) -> BrokerResult<()> {
         let authorize = |resolved: &ResolvedSubscription| {
-            self.require_visible(caller, resolved)?;
+            self.lookup.require_visible(caller, resolved)?;
             check_if_match(if_match, &resolved.record)
         };
-        let resolved = self.find_subscription(caller, topic, name, authorize).await?;
+        let resolved = self.lookup.find_subscription(caller, topic, name, authorize).await?;
         let generation = resolved.record.generation;
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, subscription) = live_subscription(latest, generation)?;
@@ -291,8 +306,8 @@ impl Objects {
             )))
         };
         let sealed = self.records.update(&resolved.key, rule).await?;
-        self.finish_subscription_removal(&resolved.key, &sealed).await?;
-        caller.audit("delete_subscription", ("subscription", &record_name(&resolved.key)), "");
+        self.lifecycle.finish_subscription_removal(&resolved.key, &sealed).await?;
+        caller.audit("delete_subscription", "subscription", &record_name(&resolved.key), "");
         Ok(())
     }
 
@@ -301,63 +316,23 @@ impl Objects {
     pub fn links_into(&self, queue: Generation) -> Vec<(String, String)> {
         let to_names = |(key, record): (RecordKey, Arc<Record>)| {
             record.subscription()?;
-            let (topic, name) = record_name(&key).split_once('/').map(to_owned_pair)?;
-            Some((topic, name))
+            let (topic, name) = key_name(&key).split_once('/')?;
+            Some((topic.to_owned(), name.to_owned()))
         };
         self.catalog.links_into(queue).into_iter().filter_map(to_names).collect()
-    }
-
-    /// Looks up a live subscription by the names in the request path, and checks the request with
-    /// `authorize`.
-    async fn find_subscription(
-        &self,
-        caller: &Caller,
-        topic: &str,
-        name: &str,
-        authorize: impl Fn(&ResolvedSubscription) -> BrokerResult<()> + Sync,
-    ) -> BrokerResult<ResolvedSubscription> {
-        let keys = subscription_keys(topic, name)?;
-        caller.require_name(Kind::Topic, topic)?;
-        let check =
-            || self.local_subscription(caller, &keys).and_then(|it| authorize(&it).map(|()| it));
-        self.records.look_up(&keys, check).await
-    }
-
-    /// Looks up a live subscription and its topic in this node's catalog only. A caller without any
-    /// permission on the topic gets the same error for every name, except for its own subscriptions.
-    pub(crate) fn local_subscription(
-        &self,
-        caller: &Caller,
-        [topic, key]: &[RecordKey; 2],
-    ) -> BrokerResult<ResolvedSubscription> {
-        let name = &topic.name;
-        let topic = self.catalog.live(topic).ok_or(BrokerError::TopicNotFound)?;
-        let record = self.catalog.live(key).filter(|it| belongs_to_topic(it, &topic));
-        let owner = record.as_ref().and_then(|it| Some(it.subscription()?.owner));
-        let has_access = |topic: &Topic| {
-            self.access
-                .require_any_permission(caller, &String::from_utf8_lossy(name), topic)
-                .is_ok()
-        };
-        if owner != Some(caller.user) && !topic.topic().is_some_and(has_access) {
-            require_scope(caller, Permission::Subscribe)?;
-            return Err(BrokerError::NotOwner { kind: "subscription" });
-        }
-        let record = record.ok_or(BrokerError::SubscriptionNotFound)?;
-        Ok(ResolvedSubscription { topic, key: key.clone(), record })
     }
 
     /// Checks that an existing subscription has the requested settings.
     fn compare_subscription(
         &self,
         caller: &Caller,
-        (topic_name, topic): (&str, &Topic),
+        topic_name: &str,
+        topic: &Topic,
         latest: &Record,
         change: &SubscriptionChange,
     ) -> BrokerResult<()> {
-        let is_own = |it: &&Subscription| {
-            self.access.may_act_for(caller, (Kind::Topic, topic_name), it.owner)
-        };
+        let is_own =
+            |it: &&Subscription| self.access.may_act_for(caller, Kind::Topic, topic_name, it.owner);
         let Some(subscription) = latest.subscription().filter(is_own) else {
             self.access.require(caller, topic_name, topic, Permission::Subscribe)?;
             return Err(BrokerError::AlreadyExists { kind: "subscription" });
@@ -372,7 +347,8 @@ impl Objects {
         &self,
         caller: &Caller,
         topic_record: &Record,
-        (topic_name, topic): (&str, &Topic),
+        topic_name: &str,
+        topic: &Topic,
         change: &SubscriptionChange,
     ) -> BrokerResult<Draft> {
         self.access.require(caller, topic_name, topic, Permission::Subscribe)?;
@@ -384,7 +360,7 @@ impl Objects {
         self.require_dead_letter_queue(caller, caller.user, config.dead_letter_queue.as_deref())?;
         self.check_subscription_limits(caller, topic_record.generation, topic)?;
         let now_ms = self.clock.wall_ms();
-        history::check_start(change.start, topic, now_ms)?;
+        check_start(change.start, topic, now_ms)?;
         let subscription = Subscription {
             topic: topic_record.generation,
             owner: caller.user,
@@ -398,7 +374,7 @@ impl Objects {
             updated_ms: now_ms,
             webhook: None,
         };
-        self.require_stored_grants(topic_name, &subscription)?;
+        self.lookup.require_stored_grants(topic_name, &subscription)?;
         Ok(subscription_draft(Generation::random(&*self.rng), RecordState::Live, subscription))
     }
 
@@ -435,43 +411,46 @@ impl Objects {
         );
         Err(BrokerError::invalid("dead_letter_queue", "unknown", message))
     }
-}
 
-fn to_owned_pair((topic, name): (&str, &str)) -> (String, String) {
-    (topic.to_owned(), name.to_owned())
-}
+    /// Fails if the caller may not create another subscription to this topic. A topic's
+    /// subscriptions are divided fairly among users, except that its owner may use all that remain.
+    fn check_subscription_limits(
+        &self,
+        caller: &Caller,
+        generation: Generation,
+        topic: &Topic,
+    ) -> BrokerResult<()> {
+        let exceeded = |resource, limit| Err(BrokerError::QuotaExceeded { resource, limit });
+        let total = self.catalog.count_subscriptions_of(generation);
+        if total >= SUBSCRIPTIONS_PER_TOPIC_MAX {
+            return exceeded("subscriptions per topic", SUBSCRIPTIONS_PER_TOPIC_MAX);
+        }
+        if self.catalog.count_subscriptions_owned_by(caller.user) >= SUBSCRIPTIONS_PER_USER_MAX {
+            return exceeded("subscriptions per user", SUBSCRIPTIONS_PER_USER_MAX);
+        }
+        if topic.owner != caller.user {
+            let all = self.catalog.subscriptions_of(generation);
+            let live = all.iter().filter_map(|(_, record)| record.subscription());
+            let own = live.filter(|it| it.owner == caller.user).count();
+            if !is_fair(SUBSCRIPTIONS_PER_TOPIC_MAX, total, own, 1) {
+                return exceeded("subscriptions per user to this topic", own);
+            }
+        }
+        self.access.check_queue_quota(caller.user, 1)
+    }
 
-/// Returns whether a live or sealed record is a subscription of this generation of the topic.
-fn belongs_to_topic(record: &Record, topic: &Record) -> bool {
-    matches!(&record.value, Value::Subscription(it) if it.topic == topic.generation)
-}
-
-fn subscription_draft(
-    generation: Generation,
-    state: RecordState,
-    subscription: Subscription,
-) -> Draft {
-    Draft { generation, state, value: Value::Subscription(subscription) }
-}
-
-/// Returns the record and its subscription if the record is still live and has the given
-/// generation.
-fn live_subscription(
-    latest: Option<&Arc<Record>>,
-    generation: Generation,
-) -> BrokerResult<(&Arc<Record>, &Subscription)> {
-    let latest = latest.filter(|it| it.generation == generation);
-    let latest = latest.ok_or(BrokerError::SubscriptionNotFound)?;
-    Ok((latest, latest.subscription().ok_or(BrokerError::SubscriptionNotFound)?))
-}
-
-/// Returns the record keys of a topic and its subscription, given their names from the request
-/// path.
-pub(crate) fn subscription_keys(topic: &str, name: &str) -> BrokerResult<[RecordKey; 2]> {
-    let topic_key = Topic::key(topic)?;
-    SubscriptionName::parse(name)
-        .map_err(|e| BrokerError::invalid("path.subscription", "name", e.to_string()))?;
-    Ok([topic_key, RecordKey::subscription(topic, name)])
+    /// Serializes the caller's creations if a quota or a fair share applies to them.
+    async fn lock_subscription_limits(
+        &self,
+        caller: &Caller,
+        topic: &RecordKey,
+    ) -> Option<KeyLock<'_>> {
+        let owner = self.catalog.live(topic).and_then(|record| Some(record.topic()?.owner));
+        if owner == Some(caller.user) && !self.access.has_queue_quota(caller.user) {
+            return None;
+        }
+        Some(self.access.lock_creations(caller).await)
+    }
 }
 
 fn subscription_entry(name: &str, record: Arc<Record>) -> BrokerResult<Entry<Subscription>> {

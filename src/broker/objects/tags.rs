@@ -1,7 +1,8 @@
 //! The tags of a queue: key-value metadata that users define.
 
-use super::{Objects, covered_key, require_live, to_entry};
+use super::Objects;
 use crate::audit::safe_name;
+use crate::object::{covered_key, next_version_draft, require_live, to_entry};
 use crate::records::Step;
 use crate::{BrokerError, BrokerResult, Caller, Entry, check_if_match};
 use std::collections::BTreeMap;
@@ -57,8 +58,9 @@ impl Objects {
                 return Ok(Step::Keep(Arc::clone(latest)));
             }
             validate(&tags)?;
-            caller.audit("update_tags", ("queue", name), detail.trim());
-            Ok(Step::Write(self.next_version_draft(latest, Queue { tags, ..queue.clone() })))
+            caller.audit("update_tags", "queue", name, detail.trim());
+            let next = Queue { tags, ..queue.clone() };
+            Ok(Step::Write(next_version_draft(latest, next, self.clock.wall_ms())))
         };
         to_entry(&key, self.records.update_audited(caller, &key, &[], rule).await?)
     }

@@ -1,11 +1,11 @@
-//! Creates, reads, updates and deletes topics.
+//! Creates, reads and updates topics.
 
 use super::Objects;
-use super::{Object, covered_key, require_live, to_entry};
 use crate::access::permissions::{format_permissions, require_scope};
 use crate::audit::{format_settings, format_update};
+use crate::object::{Object, covered_key, next_version_draft, require_live, to_entry};
 use crate::records::Step;
-use crate::{BrokerError, BrokerResult, Caller, Entry, MessagePolicy, Page, check_if_match};
+use crate::{BrokerError, BrokerResult, Caller, Entry, Page, check_if_match};
 use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::ids::Generation;
@@ -63,7 +63,7 @@ impl Objects {
             |_: Option<&Arc<Record>>| self.new_topic_draft(caller, &change, public_permissions);
         let (is_created, entry) =
             self.put_object(caller, &key, &[], settings.trim_end(), compare, draft).await?;
-        self.apply_keep_setting(&entry.record).await?;
+        self.lifecycle.apply_keep_setting(&entry.record).await?;
         Ok((is_created, entry))
     }
 
@@ -73,7 +73,7 @@ impl Objects {
     /// `Invalid`, `TopicNotFound`, `Forbidden`.
     #[boxed]
     pub async fn get_topic(&self, caller: &Caller, name: &str) -> BrokerResult<Entry<Topic>> {
-        self.get_object(caller, name).await
+        self.lookup.get_object(caller, name).await
     }
 
     /// Lists the topics on which the caller has any permission, sorted by name. `owner` (a username
@@ -117,36 +117,18 @@ impl Objects {
             if config == topic.config {
                 return Ok(Step::Keep(Arc::clone(latest)));
             }
-            caller.audit("update_topic", ("topic", name), &format_update(&change, &topic.config));
+            caller.audit("update_topic", "topic", name, &format_update(&change, &topic.config));
             let is_switched = (config.keep_seconds > 0) != (topic.config.keep_seconds > 0);
             let keep_epoch = topic.keep_epoch + u64::from(is_switched);
             let next = Topic { config, keep_epoch, ..topic.clone() };
-            Ok(Step::Write(self.next_version_draft(latest, next)))
+            Ok(Step::Write(next_version_draft(latest, next, self.clock.wall_ms())))
         };
         let record = self.records.update_audited(caller, &key, &[], rule).await?;
         // Also if nothing changed, because this may be the retry of an interrupted request.
         if change.keep_seconds.is_some() {
-            self.apply_keep_setting(&record).await?;
+            self.lifecycle.apply_keep_setting(&record).await?;
         }
         to_entry(&key, record)
-    }
-
-    /// Deletes a topic with its subscriptions and their unsettled messages. With `if_empty`, fails
-    /// if any message remains, including a kept one.
-    ///
-    /// # Errors
-    /// Returns a [`BrokerError`]. `NotEnoughReplicas` with an unknown outcome means that the
-    /// deletion has started and will be completed.
-    #[boxed]
-    pub async fn delete_topic(
-        &self,
-        caller: &Caller,
-        name: &str,
-        if_empty: bool,
-        if_match: Option<&str>,
-    ) -> BrokerResult<()> {
-        let policy = if if_empty { MessagePolicy::IfEmpty } else { MessagePolicy::Discard };
-        self.delete_object::<Topic>(caller, name, policy, if_match).await.map(|_| ())
     }
 
     /// Returns the number of live subscriptions of a topic.

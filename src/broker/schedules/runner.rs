@@ -4,9 +4,9 @@
 //! recognize it by its deduplication key [F60].
 
 use super::timetable::Timetable;
-use super::{Parent, ScheduledMessage, live_schedule, schedule_name};
-use crate::messages::Messaging;
-use crate::objects::key_name;
+use super::{Parent, ScheduledMessage, Schedules, live_schedule, schedule_name};
+use crate::object::key_name;
+use crate::takeover::TakeoverScan;
 use crate::{BrokerError, BrokerResult, Outcome};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
@@ -17,11 +17,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::ids::Generation;
 use tertulia_base::rules::{Rule, rule_on};
-use tertulia_base::tasks::{Step, Task, TaskRunner, Wake, changed};
+use tertulia_base::tasks::{Step, Task, Wake};
 use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow};
 use tertulia_protocol::record::{Kind, Record, RecordKey, Schedule};
 use tertulia_replication::operations::send::{Dedup, NewMessage, Sender, StoreOutcome};
-use tokio::sync::watch;
 use tokio::time::Instant;
 
 const TASK: &str = "schedules";
@@ -134,35 +133,34 @@ fn report_skipped(key: &RecordKey, record: &Record, reason: &str) {
 /// The results of one batch of ticks, with its queue or topic.
 type SentBatch = (Generation, Vec<(DueTick, Attempt)>);
 
-struct Schedules {
-    messaging: Arc<Messaging>,
+struct TickTask {
+    schedules: Arc<Schedules>,
     runner: Runner,
     sends: FuturesUnordered<BoxFuture<'static, SentBatch>>,
-    changes: watch::Receiver<u64>,
+    takeover: TakeoverScan,
     /// `None` while there is no schedule.
     scan_at: Option<Instant>,
 }
 
-impl Task for Schedules {
+impl Task for TickTask {
     const MOVES_MESSAGES: bool = true;
 
     async fn step(&mut self) -> Step {
-        let Self { messaging, runner, sends, scan_at, .. } = self;
+        let Self { schedules, runner, sends, takeover, scan_at } = self;
         if scan_at.is_none_or(|at| at <= Instant::now()) {
-            let streams = messaging.catalog.scheduled_streams();
-            messaging.find_due_ticks(runner, &streams);
-            let pause = Duration::from_millis(1_000 - messaging.clock.wall_ms() % 1_000);
-            *scan_at = (!streams.is_empty()).then(|| Instant::now() + pause);
+            let streams = takeover.select(schedules.catalog.scheduled_streams(), |stream| *stream);
+            schedules.find_due_ticks(runner, &streams);
+            let pause = Duration::from_millis(1_000 - schedules.clock.wall_ms() % 1_000);
+            *scan_at = (!takeover.is_idle()).then(|| Instant::now() + pause);
             runner.error =
                 runner.timers.values().find_map(|it| Some(it.failure.as_ref()?.error.clone()));
         }
         while sends.len() < STREAMS_MAX
             && let Some((stream, ticks)) = runner.waiting.pop_front()
         {
-            let sender = messaging.clone();
-            let results = messaging
-                .tasks()
-                .spawn_to_completion(async move { sender.send_ticks(ticks).await });
+            let sender = schedules.clone();
+            let results =
+                schedules.tasks.spawn_to_completion(async move { sender.send_ticks(ticks).await });
             sends.push(results.map(move |results| (stream, results.unwrap_or_default())).boxed());
         }
         let wake = scan_at.map_or(Wake::EVENT, |at| Wake::event_or(at - Instant::now()));
@@ -171,25 +169,25 @@ impl Task for Schedules {
 
     async fn event(&mut self) {
         tokio::select! {
-            () = changed(&mut self.changes), if self.scan_at.is_none() => {}
+            () = self.takeover.changed(), if self.scan_at.is_none() => {}
             Some((stream, results)) = self.sends.next() => {
                 self.runner.busy.remove(&stream);
-                self.messaging.record_attempts(&mut self.runner, results);
+                self.schedules.record_attempts(&mut self.runner, results);
             }
             else => std::future::pending().await,
         }
     }
 }
 
-impl Messaging {
+impl Schedules {
     /// Starts running schedules. The task checks them once a second, which also detects a takeover.
     /// Without a schedule, it wakes up only when a record changes.
-    pub(in crate::messages) fn start_schedules(self: Arc<Self>, tasks: &Arc<TaskRunner>) {
-        tasks.start(TASK, move || Schedules {
-            messaging: self.clone(),
+    pub(crate) fn start_schedules(self: Arc<Self>) {
+        self.tasks.clone().start(TASK, move || TickTask {
+            schedules: self.clone(),
             runner: Runner::default(),
             sends: FuturesUnordered::new(),
-            changes: self.catalog.watch_changes(),
+            takeover: TakeoverScan::new(&self.lookup, &self.catalog),
             scan_at: None,
         });
     }
@@ -198,10 +196,7 @@ impl Messaging {
     fn find_due_ticks(&self, runner: &mut Runner, streams: &[Generation]) {
         let now_ms = self.clock.wall_ms();
         let mut previous = std::mem::take(&mut runner.timers);
-        let is_dispatched = |stream: &&Generation| {
-            self.catalog.stream_by_generation(**stream).is_some_and(|it| self.dispatches(&it.1))
-        };
-        for stream in streams.iter().filter(is_dispatched) {
+        for stream in streams {
             let mut ticks = Vec::new();
             let is_busy = runner.busy.contains(stream);
             for (key, record) in self.catalog.schedules_of(*stream) {
@@ -213,9 +208,8 @@ impl Messaging {
                 if is_busy {
                     continue;
                 }
-                let due = self
-                    .tasks()
-                    .isolate_sync(TASK, record.generation, || timer.due(&record, now_ms));
+                let due =
+                    self.tasks.isolate_sync(TASK, record.generation, || timer.due(&record, now_ms));
                 let Ok(due) = due else {
                     *timer = Timer::default();
                     continue;
@@ -258,7 +252,7 @@ impl Messaging {
     async fn send_ticks(&self, ticks: Vec<DueTick>) -> Vec<(DueTick, Attempt)> {
         let send = |due: DueTick| async move {
             let work = self.send_tick(&due).boxed();
-            let result = self.tasks().isolate(TASK, due.record.generation, work).await;
+            let result = self.tasks.isolate(TASK, due.record.generation, work).await;
             let result = result.unwrap_or_else(|panic| Ok(Attempt::Failed(panic.to_string())));
             (due, result.unwrap_or_else(|error| Attempt::Failed(error.to_string())))
         };
@@ -275,17 +269,17 @@ impl Messaging {
         self.records.refresh(&[due.key.clone(), schedule.parent.clone(), user]).await?;
         let parent = self.local_parent(&schedule.parent)?;
         let is_current = self.catalog.live(&due.key).is_some_and(|it| it == due.record);
-        if !is_current || parent.stream.generation != schedule.stream {
+        if !is_current || parent.target.stream.generation != schedule.stream {
             return Ok(Attempt::Outdated);
         }
         let message = parent.decrypt(&due.record)?;
         match self.schedule_suspension(&parent, schedule, &message) {
             Some(reason) => Ok(Attempt::Failed(reason)),
-            None => self.store_tick(&parent, schedule, message, due).await,
+            None => self.replicate_tick(&parent, schedule, message, due).await,
         }
     }
 
-    async fn store_tick(
+    async fn replicate_tick(
         &self,
         parent: &Parent,
         schedule: &Schedule,
@@ -301,18 +295,18 @@ impl Messaging {
             dedup: rule_on(Rule::TicksAreDeduplicated).then_some(dedup),
             // The message may have been changed since an earlier attempt.
             ignores_mismatch: true,
-            ..self.to_new_message(schedule.sender, &parent.target, message.into(), None, 0)
+            ..self.producer.to_new_message(schedule.sender, &parent.target, message.into(), None, 0)
         }];
-        self.charge_owner(parent.owner, &messages).await?;
+        self.usage.charge_owner(parent.target.owner, &messages).await?;
         let sender = Sender { id: schedule.sender, name: schedule.sender_name.clone() };
-        let outcomes = self.operations.sends.send(&parent.stream, &sender, messages, false).await;
+        let outcomes = self.sends.send(&parent.target.stream, &sender, messages, false).await;
         if let Some(topic) = parent.record.topic() {
-            self.forward_published_messages(&parent.record, topic, &outcomes).await;
+            self.links.forward_published_messages(&parent.record, topic, &outcomes).await;
         }
         match outcomes.first() {
             Some(&StoreOutcome::Done { is_duplicate, .. }) => Ok(Attempt::Stored { is_duplicate }),
             Some(&StoreOutcome::NotStored(error)) => {
-                Err(self.translate_error(&parent.target.address, error).await)
+                Err(self.errors.translate_error(&parent.target.address, error).await)
             }
             Some(StoreOutcome::Unknown) | None => {
                 Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown })

@@ -4,7 +4,8 @@ use super::*;
 use crate::testing::{broker, queue_record, user};
 use crate::{Body, Broker, Content, MessagePolicy, QueueChange};
 
-const NAMES: (ParentName<'_>, &str) = (ParentName::Queue("q"), "s");
+const PARENT: ParentName<'static> = ParentName::Queue("q");
+const NAME: &str = "s";
 const MINUTE: u64 = 60_000;
 const HOUR: u64 = 60 * MINUTE;
 
@@ -19,7 +20,7 @@ async fn setup(cron: &str) -> (Arc<Broker>, Caller, Entry<Schedule>) {
     let broker = broker();
     let ana = user(&broker, "ana").await;
     broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
-    let (_, info) = broker.messages.put_schedule(&ana, NAMES, &change(cron)).await.unwrap();
+    let (_, info) = broker.schedules.put_schedule(&ana, PARENT, NAME, &change(cron)).await.unwrap();
     (broker, ana, info.entry)
 }
 
@@ -57,7 +58,7 @@ async fn small_clock_step_repeats_no_tick_and_large_one_does_not_stop_the_schedu
 async fn message_is_encrypted_for_one_schedule() {
     let (broker, _, Entry { record, value, .. }) = setup("@daily").await;
     assert!(!value.message.windows(12).any(|it| it == b"confidential"));
-    let parent = broker.messages.local_parent(&value.parent).unwrap();
+    let parent = broker.schedules.local_parent(&value.parent).unwrap();
     assert_eq!(parent.decrypt(&record).ok(), change("").message);
     let other = Record { generation: Generation([7; 16]), ..(*record).clone() };
     assert_eq!(parent.decrypt(&other), Err(BrokerError::Internal));
@@ -67,20 +68,22 @@ async fn message_is_encrypted_for_one_schedule() {
 #[tokio::test]
 async fn schedule_that_outlives_its_queue_is_invisible_and_then_deleted() {
     let (broker, ana, Entry { value, record, .. }) = setup("@daily").await;
-    let messages = &broker.messages;
     let key = RecordKey::schedule(value.stream, "s");
-    broker.objects.delete_queue(&ana, "q", MessagePolicy::Discard, None).await.unwrap();
-    assert_eq!(messages.catalog.count_schedules_sent_by(ana.user), 0);
+    broker.deletions.delete_queue(&ana, "q", MessagePolicy::Discard, None).await.unwrap();
+    assert_eq!(broker.records.catalog.count_schedules_sent_by(ana.user), 0);
     broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
     let generation = record.generation;
     let rule = |_: Option<&Arc<Record>>| {
         Ok(Step::Write(Draft { generation, state: RecordState::Live, value: record.value.clone() }))
     };
-    messages.records.update(&key, rule).await.unwrap();
-    assert_eq!(messages.get_schedule(&ana, NAMES).await.err(), Some(BrokerError::ScheduleNotFound));
-    messages.put_schedule(&ana, NAMES, &change("@hourly")).await.unwrap();
-    assert_eq!(broker.objects.finish_deletions().await, None);
-    assert_eq!(messages.catalog.scheduled_streams(), [queue_record(&broker, "q").generation]);
+    broker.records.update(&key, rule).await.unwrap();
+    assert_eq!(
+        broker.schedules.get_schedule(&ana, PARENT, NAME).await.err(),
+        Some(BrokerError::ScheduleNotFound)
+    );
+    broker.schedules.put_schedule(&ana, PARENT, NAME, &change("@hourly")).await.unwrap();
+    assert_eq!(broker.deletions.finish_deletions().await, None);
+    assert_eq!(broker.records.catalog.scheduled_streams(), [queue_record(&broker, "q").generation]);
 }
 
 #[tokio::test]
@@ -89,7 +92,7 @@ async fn queue_has_a_limited_number_of_schedules() {
     let daily = change("@daily");
     for count in 1..=SCHEDULES_PER_STREAM_MAX {
         let name = count.to_string();
-        let result = broker.messages.put_schedule(&ana, (NAMES.0, &name), &daily).await;
+        let result = broker.schedules.put_schedule(&ana, PARENT, &name, &daily).await;
         let is_rejected = matches!(result, Err(BrokerError::QuotaExceeded { .. }));
         assert_eq!(is_rejected, count == SCHEDULES_PER_STREAM_MAX, "{result:?}");
     }
@@ -101,10 +104,10 @@ async fn schedule_is_transferred_with_its_queue() {
     let root = user(&broker, "root").await;
     let ana = user(&broker, "ana").await;
     broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
-    broker.messages.put_schedule(&ana, NAMES, &change("@hourly")).await.unwrap();
+    broker.schedules.put_schedule(&ana, PARENT, NAME, &change("@hourly")).await.unwrap();
     let policy = crate::OwnershipPolicy::Transfer(root.name.clone());
-    broker.objects.delete_user(&root, "ana", policy, None).await.unwrap();
-    let info = broker.messages.get_schedule(&root, NAMES).await.unwrap();
+    broker.ownership.delete_user(&root, "ana", policy, None).await.unwrap();
+    let info = broker.schedules.get_schedule(&root, PARENT, NAME).await.unwrap();
     assert_eq!(info.entry.value.sender_name, "root");
     assert_eq!(info.suspension, None);
 }

@@ -5,7 +5,7 @@
 //! target that has no consumers.
 
 use super::history::StatsHistory;
-use crate::objects::record_name;
+use crate::object::record_name;
 use std::collections::{BTreeMap, BTreeSet};
 use tertulia_base::ids::{Generation, UserId};
 use tertulia_base::limits::SEND_IDS_PER_STREAM_MAX;

@@ -2,8 +2,8 @@
 
 use super::{PeerStats, Sample, StatsCollector};
 use crate::cursors::{Paginator, page_limit};
-use crate::messages::links::DeadLetterRoute;
-use crate::objects::{key_name, record_name};
+use crate::links::DeadLetterRoute;
+use crate::object::{key_name, record_name};
 use crate::{BrokerResult, Caller, Credential, Page};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -213,7 +213,7 @@ impl StatsCollector {
         let built_ms = self.uptime_ms();
         let mut rows: Vec<ResourceStats> = Vec::new();
         self.for_each_visible_record(caller, kind, &mut |key, record, generations| {
-            rows.extend(build_row(stats, (key, record), generations, &routes, built_ms));
+            rows.extend(build_row(stats, key, record, generations, &routes, built_ms));
         });
         for row in &mut rows {
             row.in_dead_letter_queue.take_if(|(name, _)| !caller.covers(Kind::Queue, name));
@@ -257,7 +257,7 @@ impl StatsCollector {
         let has_permission = self.access.access_filter::<Topic>(caller);
         for (key, topic) in self.catalog.page(Kind::Topic, b"", None, usize::MAX, &|_, _| true) {
             // A subscription is visible to its creator even without a permission on the topic.
-            let visible = self.objects.visible_subscriptions(caller, &topic);
+            let visible = self.lookup.visible_subscriptions(caller, &topic);
             if kind != Some(ResourceKind::Topic) {
                 visible.iter().for_each(|(key, record)| visit(key, record, &[record.generation]));
             } else if topic.topic().is_some_and(|it| has_permission(key_name(&key), it)) {
@@ -288,7 +288,8 @@ impl StatsCollector {
 /// a page is built.
 fn build_row(
     stats: &PeerStats,
-    (key, record): (&RecordKey, &Record),
+    key: &RecordKey,
+    record: &Record,
     generations: &[Generation],
     routes: &DeadLetterRoutes,
     uptime_ms: u64,

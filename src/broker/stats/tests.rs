@@ -18,7 +18,7 @@ async fn create_queue(broker: &Broker, caller: &Caller, name: &str, count: usize
     broker.objects.put_queue(caller, name, QueueChange::default()).await.unwrap();
     if count > 0 {
         broker
-            .messages
+            .producer
             .send(caller, name, messages(count), Durability::Quorum, None)
             .await
             .unwrap();
@@ -27,7 +27,7 @@ async fn create_queue(broker: &Broker, caller: &Caller, name: &str, count: usize
 
 /// Runs a polling round with fresh stats, bypassing the members' short-lived stats cache.
 async fn run_round(broker: &Broker, round_ms: u64) {
-    broker.stats.operations.cluster_stats.clear_stats_cache();
+    broker.deps.replication.operations.cluster_stats.clear_stats_cache();
     broker.stats.poll_members(round_ms).await;
 }
 
@@ -62,7 +62,7 @@ async fn link_sources_include_topics_that_feed_a_queue_indirectly() {
     broker.objects.update_queue(&ana, "mail", change, None).await.unwrap();
     broker.objects.put_topic(&ana, "t", TopicChange::default()).await.unwrap();
     let link = SubscriptionChange { deliver_to: Some("mail".into()), ..Default::default() };
-    broker.objects.put_subscription(&ana, "t", "s", &link).await.unwrap();
+    broker.subscriptions.put_subscription(&ana, "t", "s", &link).await.unwrap();
     let failed = broker.objects.get_queue(&ana, "failed").await.unwrap().record.generation;
     let mail = broker.objects.get_queue(&ana, "mail").await.unwrap().record.generation;
     let topic = broker.objects.get_topic(&ana, "t").await.unwrap().record.generation;
@@ -131,7 +131,7 @@ async fn scoped_api_key_does_not_reuse_cached_user_table() {
     let ana = user(&broker, "ana").await;
     create_queue(&broker, &ana, "own", 0).await;
     let scopes = Some([Permission::Publish].into());
-    let created = broker.access.create_api_key(&ana, "publisher", None, scopes.clone()).await;
+    let created = broker.credentials.create_api_key(&ana, "publisher", None, scopes.clone()).await;
     let credential = Credential::ApiKey { id: created.unwrap().1.id, scopes, names: None };
     let scoped_caller = Caller { credential, is_admin: false, ..ana.clone() };
     assert_eq!(list_rows(&broker, &ana, StatsQuery::default()).await, "own=0");
@@ -150,12 +150,16 @@ async fn stats_exclude_resources_hidden_from_caller() {
     broker.objects.put_topic(&root, "plans", TopicChange::default()).await.unwrap();
     for (caller, topic, name) in [(&ana, "news", "a"), (&root, "news", "r"), (&root, "plans", "r")]
     {
-        broker.objects.put_subscription(caller, topic, name, &Default::default()).await.unwrap();
+        broker
+            .subscriptions
+            .put_subscription(caller, topic, name, &Default::default())
+            .await
+            .unwrap();
     }
     for (topic, count) in [("news", 10), ("plans", 100)] {
         let batch = messages(count);
         broker
-            .messages
+            .producer
             .publish(&root, topic, batch, Durability::Quorum, false, None)
             .await
             .unwrap();
@@ -192,7 +196,7 @@ async fn history_has_rates_per_step_and_resets_for_recreated_queue() {
     create_queue(&broker, &ana, "q", 30).await;
     run_round(&broker, STEP_MS).await;
     let request = ReceiveRequest { max_messages: 20, auto_ack: true, ..ReceiveRequest::default() };
-    broker.messages.receive(&ana, Source::Queue("q"), request, || ()).await.unwrap();
+    broker.receiver.receive(&ana, Source::Queue("q"), request, || ()).await.unwrap();
     run_round(&broker, 2 * STEP_MS).await;
     let history = async |scope| -> Vec<_> {
         let samples = broker.stats.history(&ana, scope).await.unwrap();
@@ -203,7 +207,7 @@ async fn history_has_rates_per_step_and_resets_for_recreated_queue() {
     assert_eq!(history(queue).await, expected);
     let totals = broker.stats.watch(ana.clone()).unwrap().next().await.unwrap().unwrap();
     assert_eq!((totals.in_per_second, totals.out_per_second), (1.5, 1.));
-    broker.objects.delete_queue(&ana, "q", MessagePolicy::Discard, None).await.unwrap();
+    broker.deletions.delete_queue(&ana, "q", MessagePolicy::Discard, None).await.unwrap();
     create_queue(&broker, &ana, "q", 0).await;
     assert_eq!(history(queue).await, [(0, 0., 0.); 3]);
     assert_eq!(history(StatsScope::All).await, expected);
@@ -220,7 +224,7 @@ async fn watchers_are_limited_per_user_and_stop_on_logout() {
     assert_eq!(watchers.len(), WATCHERS_MAX / 2);
     assert!(broker.stats.watch(root).is_ok());
     assert!(watchers[0].next().await.is_ok());
-    broker.access.log_out_current(&ana).await.unwrap();
+    broker.credentials.log_out_current(&ana).await.unwrap();
     run_round(&broker, 0).await;
     assert_eq!(watchers[0].next().await, Err(BrokerError::Unauthenticated));
 }
@@ -233,12 +237,12 @@ async fn filter_test_lists_matching_subscriptions() {
     let filter = |key: &str| Some(Filter { routing_key: Some(key.into()), ..Filter::default() });
     for (name, key) in [("all", "#"), ("eu", "eu.*"), ("us", "us.*")] {
         let change = SubscriptionChange { filter: filter(key), ..Default::default() };
-        broker.objects.put_subscription(&ana, "t", name, &change).await.unwrap();
+        broker.subscriptions.put_subscription(&ana, "t", name, &change).await.unwrap();
     }
     let test_filter = async |filter| {
         let filter_test =
             FilterTest { routing_key: Some("us.ny".into()), filter, ..FilterTest::default() };
-        broker.objects.test_filters(&ana, "t", &filter_test).await
+        broker.subscriptions.test_filters(&ana, "t", &filter_test).await
     };
     let names = vec!["all".to_owned(), "us".to_owned()];
     for (extra_filter, is_match) in

@@ -3,10 +3,10 @@
 //! A webhook is an ordinary push consumer, so ordering, limits, retries and dead letters apply
 //! unchanged. Two nodes may run it during a failover, but only one can lease a message.
 
-use super::{Call, CallOutcome, Endpoint, WebhookClient};
-use crate::messages::Messaging;
+use super::{Call, CallOutcome, Endpoint, WebhookClient, Webhooks};
 use crate::messages::consumers::{ConsumerOptions, Handle};
-use crate::objects::key_name;
+use crate::object::key_name;
+use crate::takeover::{TAKEOVER_INTERVAL, TakeoverScan};
 use crate::{
     Action, BrokerError, BrokerResult, Caller, CloseMode, Consumer, FlowControl, Reason,
     ReceivedMessage, ReleaseOutcome, SettleStatus, Settlement, SourceName, sha256,
@@ -19,15 +19,14 @@ use std::time::Duration;
 use tertulia_base::ids::Generation;
 use tertulia_base::limits::WEBHOOK_RETRY_AFTER_SECONDS_MAX;
 use tertulia_base::rules::{Rule, rule_on};
-use tertulia_base::tasks::{OnStop, Step, Task, TaskRunner, Wake, changed};
+use tertulia_base::tasks::{OnStop, Step, Task, Wake};
 use tertulia_protocol::record::{Record, RecordKey, Webhook};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 const TASK: &str = "webhooks";
-/// How often a node checks whether it has become the dispatcher of a webhook.
-const TAKEOVER_INTERVAL: Duration = Duration::from_secs(1);
+
 /// The minimum time between two checks. Every login changes a record and so triggers one.
 const SCAN_INTERVAL_MIN: Duration = Duration::from_millis(50);
 /// How much longer than its request's timeout a message is leased, which leaves time to settle it.
@@ -44,7 +43,7 @@ type ErrorSlot = watch::Sender<Option<String>>;
 
 /// One revision of a webhook that is running on this node.
 struct Run {
-    messaging: Arc<Messaging>,
+    webhooks: Arc<Webhooks>,
     client: Arc<dyn WebhookClient>,
     key: RecordKey,
     /// The generation of the queue or subscription.
@@ -74,26 +73,28 @@ enum State {
 }
 
 /// Starts a [`Run`] for each webhook that this node is responsible for.
-struct Webhooks {
-    messaging: Arc<Messaging>,
-    changes: watch::Receiver<u64>,
+struct Supervisor {
+    webhooks: Arc<Webhooks>,
+    takeover: TakeoverScan,
     /// By revision.
     states: BTreeMap<Generation, State>,
     error: ErrorSlot,
 }
 
-impl Task for Webhooks {
+impl Task for Supervisor {
     const MOVES_MESSAGES: bool = true;
 
     async fn step(&mut self) -> Step {
-        let Self { messaging, states, error, .. } = self;
-        let sources = messaging.catalog.webhook_sources();
+        let Self { webhooks, takeover, states, error } = self;
+        let sources = takeover.select(webhooks.catalog.webhook_sources(), |(_, record)| {
+            record.subscription().map_or(record.generation, |it| it.topic)
+        });
         let mut previous = std::mem::take(states);
-        for (key, record) in sources.iter().filter(|it| messaging.dispatches_source(&it.1)) {
+        for (key, record) in &sources {
             let Some(webhook) = record.webhook() else { continue };
             let state = previous.remove(&webhook.revision);
-            let reconcile = || messaging.reconcile(key, record, webhook, state, error);
-            if let Ok(state) = messaging.tasks().isolate_sync(TASK, record.generation, reconcile) {
+            let reconcile = || webhooks.reconcile(key, record, webhook, state, error);
+            if let Ok(state) = webhooks.tasks.isolate_sync(TASK, record.generation, reconcile) {
                 states.insert(webhook.revision, state);
             }
         }
@@ -102,35 +103,27 @@ impl Task for Webhooks {
         metrics::gauge!("tertulia_webhooks").set((states.len() - suspended) as f64);
         metrics::gauge!("tertulia_webhooks_suspended").set(suspended as f64);
         let error = error.send_replace(None);
-        if sources.is_empty() {
+        if takeover.is_idle() {
             return Step::next(Wake::EVENT);
         }
         Step::next(Wake::event_or(TAKEOVER_INTERVAL)).error(error)
     }
 
     async fn event(&mut self) {
-        changed(&mut self.changes).await;
+        self.takeover.changed().await;
         sleep(SCAN_INTERVAL_MIN).await;
     }
 }
 
-impl Messaging {
+impl Webhooks {
     /// Starts running webhooks. Without one, the task wakes up only when a record changes.
-    pub(in crate::messages) fn start_webhooks(self: Arc<Self>, tasks: &Arc<TaskRunner>) {
-        tasks.start(TASK, move || Webhooks {
-            messaging: self.clone(),
-            changes: self.catalog.watch_changes(),
+    pub(crate) fn start_webhooks(self: Arc<Self>) {
+        self.tasks.clone().start(TASK, move || Supervisor {
+            webhooks: self.clone(),
+            takeover: TakeoverScan::new(&self.lookup, &self.catalog),
             states: BTreeMap::new(),
             error: watch::Sender::default(),
         });
-    }
-
-    /// Returns whether this node is the dispatcher of a queue or subscription.
-    fn dispatches_source(&self, record: &Record) -> bool {
-        let Some(subscription) = record.subscription() else { return self.dispatches(record) };
-        self.catalog
-            .stream_by_generation(subscription.topic)
-            .is_some_and(|it| self.dispatches(&it.1))
     }
 
     /// Starts, keeps or suspends a webhook.
@@ -156,9 +149,9 @@ impl Messaging {
             }
         };
         let stop = self.stopping.child_token();
-        if let Some(client) = self.webhooks.client.clone() {
+        if let Some(client) = self.client.clone() {
             let run = Run {
-                messaging: self.clone(),
+                webhooks: self.clone(),
                 client,
                 key: key.clone(),
                 generation: record.generation,
@@ -169,7 +162,7 @@ impl Messaging {
                 failures: AtomicU32::new(0),
                 error: error.clone(),
             };
-            self.tasks().spawn(OnStop::Finish, Box::pin(run.run()));
+            self.tasks.spawn(OnStop::Finish, Box::pin(run.run()));
         }
         State::Running(stop.clone(), stop.drop_guard())
     }
@@ -178,8 +171,7 @@ impl Messaging {
 impl Run {
     async fn run(self) {
         let _restart = self.stop.clone().drop_guard();
-        let result =
-            self.messaging.tasks().isolate(TASK, self.generation, Box::pin(self.consume()));
+        let result = self.webhooks.tasks.isolate(TASK, self.generation, Box::pin(self.consume()));
         if let Ok(Err(error)) = result.await {
             tracing::warn!(source = key_name(&self.key), %error, "failed to start a webhook; will retry");
             self.error.send_replace(Some(format!("failed to start a webhook: {error}")));
@@ -187,9 +179,9 @@ impl Run {
     }
 
     async fn consume(&self) -> BrokerResult<()> {
-        let messaging = &self.messaging;
+        let webhooks = &self.webhooks;
         let source = self.source.as_source();
-        let info = messaging.authorize_consumer(&self.caller, source).await?;
+        let info = webhooks.sources.authorize_consumer(&self.caller, source).await?;
         let endpoint = Endpoint::decrypt(&info.stream.key, &self.webhook)?;
         let lease_seconds = (self.webhook.timeout_seconds + LEASE_MARGIN_SECONDS).cast_signed();
         let options = ConsumerOptions {
@@ -197,7 +189,7 @@ impl Run {
             lease_seconds: Some(lease_seconds.max(info.delivery.lease_seconds)),
             flow_control: FlowControl::Credit(self.webhook.max_in_flight as usize),
         };
-        let mut consumer = messaging.consume(self.caller.clone(), options).await?;
+        let mut consumer = webhooks.consumers.consume(self.caller.clone(), options).await?;
         let handle = consumer.handle();
         let next = |consumer| self.next(consumer, info.delivery.lease_seconds);
         let deliver = |message| self.deliver(&handle, &endpoint, message);
@@ -228,21 +220,21 @@ impl Run {
     /// Returns whether the webhook and the lease setting are unchanged, and the webhook's creator
     /// still has the permissions [F63].
     fn is_current(&self, lease_seconds: i32) -> bool {
-        let messaging = &self.messaging;
+        let webhooks = &self.webhooks;
         let is_unchanged = |record: Arc<Record>| {
             let queue = record.queue().map(|it| it.config.lease_seconds);
             let setting = queue.or(record.subscription().map(|it| it.config.lease_seconds));
             record.webhook() == Some(&self.webhook) && setting == Some(lease_seconds)
         };
         !rule_on(Rule::WebhooksUseCurrentRecord)
-            || (messaging.catalog.live(&self.key).is_some_and(is_unchanged)
-                && messaging.receivable_source(&self.caller, self.source.as_source()).is_ok())
+            || (webhooks.catalog.live(&self.key).is_some_and(is_unchanged)
+                && webhooks.receivable_source(&self.caller, self.source.as_source()).is_ok())
     }
 
     /// Delivers a message and records the outcome. It then lets the consumer lease another message.
     async fn deliver(&self, consumer: &Handle, endpoint: &Endpoint, message: ReceivedMessage) {
         let receipt = message.receipt.clone().unwrap_or_default();
-        let pause_exponent = match self.messaging.webhooks.calls.try_acquire(self.caller.user) {
+        let pause_exponent = match self.webhooks.calls.try_acquire(self.caller.user) {
             Some(permit) => {
                 let outcome = self.call(endpoint, message).await;
                 drop(permit);
@@ -316,7 +308,7 @@ impl Run {
         for attempt in 0..SETTLE_ATTEMPTS {
             let source = self.source.as_source();
             let result =
-                self.messaging.settle(&self.caller, source, vec![settlement.clone()]).await;
+                self.webhooks.settler.settle(&self.caller, source, vec![settlement.clone()]).await;
             match result.as_deref() {
                 Ok([SettleStatus::Unknown | SettleStatus::Rejected(_)])
                 | Err(BrokerError::Overloaded { .. } | BrokerError::NotEnoughReplicas { .. }) => {
@@ -331,7 +323,7 @@ impl Run {
 
     async fn pause(&self, exponent: u32) {
         let pause_ms = PAUSE_MS_MAX.min(PAUSE_MS << exponent.min(16));
-        sleep(Duration::from_millis(pause_ms / 2 + self.messaging.rng.below(pause_ms / 2))).await;
+        sleep(Duration::from_millis(pause_ms / 2 + self.webhooks.rng.below(pause_ms / 2))).await;
     }
 }
 

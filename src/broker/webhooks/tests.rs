@@ -49,29 +49,29 @@ impl Fixture {
         let ana = user(&broker, "ana").await;
         let eva = user(&broker, "eva").await;
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
-        broker.messages.clone().start_webhooks(broker.messages.tasks());
+        broker.webhooks.clone().start_webhooks();
         Self { broker, ana, eva, client, requests }
     }
 
     async fn put(&self, caller: &Caller, url: &str) -> BrokerResult<WebhookInfo> {
-        self.broker.messages.put_webhook(caller, QUEUE, &request(url)).await
+        self.broker.webhooks.put_webhook(caller, QUEUE, &request(url)).await
     }
 
     async fn grant(&self, permissions: &[Permission]) {
-        self.broker.objects.put_grant(&self.ana, "q", "eva", permissions.to_vec()).await.unwrap();
+        self.broker.grants.put_grant(&self.ana, "q", "eva", permissions.to_vec()).await.unwrap();
     }
 
     async fn send(&self, body: &str) {
         let messages = vec![OutgoingMessage::from_body(Body::Text(body.into()))];
         self.broker
-            .messages
+            .producer
             .send(&self.ana, "q", messages, Durability::Quorum, None)
             .await
             .unwrap();
     }
 
     async fn suspension(&self) -> Option<&'static str> {
-        self.broker.messages.get_webhook(&self.ana, QUEUE).await.unwrap().suspension
+        self.broker.webhooks.get_webhook(&self.ana, QUEUE).await.unwrap().suspension
     }
 }
 
@@ -84,7 +84,7 @@ async fn webhooks_are_disabled_by_default() {
     let broker = broker();
     let ana = user(&broker, "ana").await;
     broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
-    let result = broker.messages.put_webhook(&ana, QUEUE, &request("good")).await;
+    let result = broker.webhooks.put_webhook(&ana, QUEUE, &request("good")).await;
     assert_eq!(result.err(), Some(BrokerError::WebhooksDisabled));
 }
 
@@ -99,7 +99,7 @@ async fn secret_is_shown_once_and_only_a_new_url_is_challenged() {
     assert!(it.put(&it.ana, "good-2").await.unwrap().secret.is_none());
     assert!(it.put(&it.ana, "bad").await.is_err());
     assert_eq!(*it.client.challenged.lock().unwrap(), ["bad", "good-1", "good-2", "bad"]);
-    let parent = it.broker.messages.managed_source(&it.ana, QUEUE).unwrap();
+    let parent = it.broker.webhooks.managed_source(&it.ana, QUEUE).unwrap();
     let endpoint = parent.endpoint().unwrap().unwrap();
     assert_eq!((endpoint.url.as_str(), endpoint.secret.to_text()), ("good-2", secret));
 }
@@ -137,12 +137,17 @@ async fn losing_either_permission_suspends_the_webhook_before_the_next_message()
 #[tokio::test]
 async fn revoking_the_api_key_suspends_its_webhook() {
     let it = Fixture::new().await;
-    let access = &it.broker.access;
-    let (token, key) = access.create_api_key(&it.ana, "ci", None, None).await.unwrap();
-    let caller = access.authenticate_bearer(token.as_str(), it.ana.origin.address).await.unwrap();
+    let (token, key) =
+        it.broker.credentials.create_api_key(&it.ana, "ci", None, None).await.unwrap();
+    let caller = it
+        .broker
+        .authenticator
+        .authenticate_bearer(token.as_str(), it.ana.origin.address)
+        .await
+        .unwrap();
     it.put(&caller, "good").await.unwrap();
     assert_eq!(it.suspension().await, None);
-    access.delete_api_key(&it.ana, "ana", &key.id.to_string()).await.unwrap();
+    it.broker.credentials.delete_api_key(&it.ana, "ana", &key.id.to_string()).await.unwrap();
     assert!(it.suspension().await.is_some_and(|it| it.contains("API key")));
 }
 
@@ -152,9 +157,9 @@ async fn queue_cannot_expire_while_it_has_a_webhook() {
     let change = QueueChange { idle_seconds: Some(10), ..QueueChange::default() };
     it.broker.objects.update_queue(&it.ana, "q", change, None).await.unwrap();
     it.put(&it.ana, "good").await.unwrap();
-    assert!(it.broker.messages.catalog.temporary_sources().is_empty());
-    it.broker.messages.delete_webhook(&it.ana, QUEUE).await.unwrap();
-    assert_eq!(it.broker.messages.catalog.temporary_sources().len(), 1);
+    assert!(it.broker.records.catalog.temporary_sources().is_empty());
+    it.broker.webhooks.delete_webhook(&it.ana, QUEUE).await.unwrap();
+    assert_eq!(it.broker.records.catalog.temporary_sources().len(), 1);
 }
 
 #[test]
@@ -172,11 +177,11 @@ async fn orderly_stop_waits_for_a_delivery_and_its_acknowledgment() {
     it.send("slow").await;
     let (_, response) = it.requests.recv().await.unwrap();
     let respond = async {
-        it.broker.messages.stopping().await;
-        it.broker.messages.close_consumers().await;
+        it.broker.consumers.stopping().await;
+        it.broker.consumers.close_consumers().await;
         response.send(CallOutcome::Processed).unwrap();
     };
     tokio::join!(stop_tasks(&it.broker), respond);
-    let replica = it.broker.messages.coordinator.replica();
+    let replica = it.broker.deps.replication.coordinator.replica();
     assert_eq!(replica.loaded_message_count(queue_record(&it.broker, "q").generation), Some(0));
 }

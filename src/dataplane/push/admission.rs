@@ -53,7 +53,7 @@ pub(super) async fn authenticate(
     };
     let text = tokio::select! {
         text = timeout(limits::HELLO_TIMEOUT, first_frame) => text.map_err(|_| CloseReason::Unauthenticated)??,
-        () = broker.messages.stopping() => return Err(CloseReason::ShuttingDown),
+        () = broker.consumers.stopping() => return Err(CloseReason::ShuttingDown),
     };
     let (reference, op) = frames::parse(&text);
     let caller = match op {

@@ -75,7 +75,7 @@ impl MessageStreamRoutes {
         /// The `X-Consumer-Id` header of the event stream. Replace the example with your own.
         consumer_id: Path<ConsumerSegment>,
     ) -> Result<EmptyResponse, Problem> {
-        auth.app.broker.messages.cancel_consumer(&auth.caller, &consumer_id.0.0).await?;
+        auth.app.broker.consumers.cancel_consumer(&auth.caller, &consumer_id.0.0).await?;
         Ok(EmptyResponse::no_content())
     }
 }
@@ -94,7 +94,7 @@ async fn open_stream(
         flow_control: FlowControl::Unsettled(usize::try_from(limit).unwrap_or(1)),
     };
     let broker = &auth.app.broker;
-    let consumer = broker.messages.consume(auth.caller.clone(), options).await?;
+    let consumer = broker.consumers.consume(auth.caller.clone(), options).await?;
     let slot = auth.app.push_slots.acquire(auth.caller.user, "event_stream")?;
     let id = HeaderValue::try_from(consumer.id()).expect("hex digits are valid in a header value");
     let handle = consumer.handle();

@@ -43,7 +43,7 @@ pub(super) async fn execute(
 ) -> Result<FrameResult, Problem> {
     broker.access.revalidate(caller).await?;
     let settle = async |settlement: Settlement| {
-        let source = broker.messages.receipt_source(&settlement.receipt).await;
+        let source = broker.settler.receipt_source(&settlement.receipt).await;
         let source =
             source.inspect_err(|it| caller.audit_trail().log_denial("settle", None, it))?;
         let result = settle_one(broker, caller, source.as_source(), settlement).await;
@@ -57,7 +57,7 @@ pub(super) async fn execute(
             let messages = frame.messages.into_iter().map(IntoBroker::into_broker).collect();
             let key = frame.idempotency_key.as_deref();
             let result =
-                broker.messages.send(caller, &frame.queue, messages, Durability::Quorum, key).await;
+                broker.producer.send(caller, &frame.queue, messages, Durability::Quorum, key).await;
             let result = result.inspect_err(|it| log_denial("send", ("queue", &frame.queue), it));
             send_response(result.map_err(to_frame_problem)?, "queue", &frame.queue)
                 .map(FrameResult::Sent)
@@ -68,7 +68,7 @@ pub(super) async fn execute(
             let durability = Durability::Quorum;
             let key = frame.idempotency_key.as_deref();
             let publish =
-                broker.messages.publish(caller, &frame.topic, messages, durability, false, key);
+                broker.producer.publish(caller, &frame.topic, messages, durability, false, key);
             let result =
                 publish.await.inspect_err(|it| log_denial("publish", ("topic", &frame.topic), it));
             publish_response(result.map_err(to_frame_problem)?, &frame.topic)

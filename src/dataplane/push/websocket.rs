@@ -231,7 +231,7 @@ impl WebSocketSession {
         loop {
             let can_read = self.operations.has_capacity();
             tokio::select! {
-                () = broker.messages.stopping() => return Err(CloseReason::ShuttingDown),
+                () = broker.consumers.stopping() => return Err(CloseReason::ShuttingDown),
                 _ = ticks.tick() => {
                     self.run_periodic_checks()?;
                     if last_ping.elapsed() >= limits::PING_INTERVAL && self.outbox.is_empty() {
@@ -434,7 +434,7 @@ impl WebSocketSession {
             lease_seconds: request.lease_seconds,
             flow_control: FlowControl::Credit(usize::try_from(request.credit).unwrap_or(0)),
         };
-        let result = self.context.app.broker.messages.consume(self.caller.clone(), options).await;
+        let result = self.context.app.broker.consumers.consume(self.caller.clone(), options).await;
         let consumer = result
             .inspect_err(|it| source.as_source().log_denial(&self.caller, "subscribe", it))?;
         self.last_consumer_id += 1;

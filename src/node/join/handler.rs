@@ -70,7 +70,7 @@ impl JoinHandler {
         let trail = AuditTrail::new("join", true, request.addr.ip(), "-".to_owned());
         let _guard = trail.guard();
         trail.set_identity(NODE_USER, "cluster_secret".to_owned());
-        trail.set_object(("node", &request.node.to_string()));
+        trail.set_object("node", &request.node.to_string());
         // The call may be canceled at any point.
         trail.set_outcome(AuditOutcome::Unknown, "");
         let response = self.decide(request).await;

@@ -28,7 +28,7 @@ use tertulia_base::ids::UserId;
 use tertulia_base::shares::FairPool;
 use tertulia_base::tasks::{TaskRunner, Wake};
 use tertulia_broker::ReceivedMessage;
-use tertulia_broker::messages::webhooks::{Call, CallOutcome, WebhookClient};
+use tertulia_broker::webhooks::{Call, CallOutcome, WebhookClient};
 use tertulia_dto::convert::FromBroker;
 use tertulia_net::membership::Members;
 use tertulia_types::messages::ReceivedMessage as MessageBody;

@@ -75,13 +75,13 @@ pub(super) async fn associate(
 ) -> Result<(), MomError> {
     let conflict =
         || MomError::new(409, format!("La cola {} ya tiene una asociación.", queue.name));
-    if !broker.objects.links_into(queue.record.generation).is_empty() {
+    if !broker.subscriptions.links_into(queue.record.generation).is_empty() {
         return Err(conflict());
     }
     let deliver_to = Some(queue.name.clone());
     let change = SubscriptionChange { deliver_to, ..SubscriptionChange::default() };
     require_created(
-        broker.objects.put_subscription(caller, topic, &queue.name, &change).await,
+        broker.subscriptions.put_subscription(caller, topic, &queue.name, &change).await,
         conflict,
     )
 }

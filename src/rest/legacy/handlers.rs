@@ -75,7 +75,7 @@ async fn register(request: &Request, params: &Parameters, context: &RequestConte
     let name = params.text("username");
     let password = params.text("password");
     let result =
-        Box::pin(broker.access.register(caller.as_ref(), context.origin(), name, password)).await;
+        Box::pin(broker.users.register(caller.as_ref(), context.origin(), name, password)).await;
     match result {
         Ok(_) => {}
         Err(BrokerError::AlreadyExists { .. }) => {
@@ -95,7 +95,7 @@ async fn log_in(params: &Parameters, context: &RequestContext) -> Result<Login, 
     let name = params.text("username");
     let password = params.text("password");
     let session =
-        Box::pin(context.app.broker.access.log_in(name, password, options, context.origin()))
+        Box::pin(context.app.broker.credentials.log_in(name, password, options, context.origin()))
             .await?;
     let user = session.user_name.clone();
     let _ = context.user.set(user.clone());
@@ -113,7 +113,7 @@ async fn log_out(request: &Request, context: &RequestContext) -> RouteResult {
         caller.filter(|caller| matches!(caller.credential, Credential::Session { .. }));
     let response = match session_caller {
         Some(caller) => {
-            context.app.broker.access.log_out_current(&caller).await?;
+            context.app.broker.credentials.log_out_current(&caller).await?;
             MomResponse::new(format!("Hasta luego, {}.", caller.name))
         }
         None => MomResponse::new("No había una sesión abierta."),
@@ -234,7 +234,7 @@ impl UserCall<'_> {
         let message = OutgoingMessage::from_body(Body::Text(message));
         let caller = self.caller;
         let durability = Durability::Quorum;
-        let publish = self.broker.messages.publish(
+        let publish = self.broker.producer.publish(
             caller,
             topic,
             vec![message],
@@ -270,10 +270,10 @@ impl UserCall<'_> {
                 .objects
                 .list_queues(caller, owner, "", cursor.as_deref(), PAGE_SIZE)
                 .await?;
-            let all_stats = self.broker.messages.queue_stats_batch(&page.items).await;
+            let all_stats = self.broker.message_stats.queue_stats_batch(&page.items).await;
             for (entry, stats) in page.items.iter().zip(all_stats) {
                 let stats = stats?;
-                let topics = self.broker.objects.links_into(entry.record.generation);
+                let topics = self.broker.subscriptions.links_into(entry.record.generation);
                 let topic = topics.first().map(|(topic, _)| topic.as_str());
                 let (associated, kind) = match topic.map(|topic| (topic, exchange_name(topic))) {
                     None => ("", ""),
@@ -329,7 +329,7 @@ impl UserCall<'_> {
         loop {
             let result = self
                 .broker
-                .objects
+                .subscriptions
                 .list_subscriptions(self.caller, topic, cursor.as_deref(), PAGE_SIZE)
                 .await;
             let page = match result {
@@ -357,7 +357,7 @@ impl UserCall<'_> {
             key: None,
         };
         let source = Source::Queue(self.queue());
-        let result = self.broker.messages.receive(self.caller, source, request, || {}).await;
+        let result = self.broker.receiver.receive(self.caller, source, request, || {}).await;
         let messages = result.map_err(|error| map_access_error("la cola", self.queue(), error))?;
         let Some(message) = messages.into_iter().next() else {
             return Ok(MomResponse::new("No hay mensajes en la cola.").with("empty", true));
@@ -376,7 +376,7 @@ impl UserCall<'_> {
         // A caller without any permission gets the same error as for a missing queue.
         self.broker.objects.get_queue(self.caller, name).await.map_err(to_error)?;
         let deletion =
-            self.broker.objects.delete_queue(self.caller, name, MessagePolicy::Discard, None);
+            self.broker.deletions.delete_queue(self.caller, name, MessagePolicy::Discard, None);
         match Box::pin(deletion).await.map_err(to_error)? {
             DeletionOutcome::Deleted | DeletionOutcome::Draining => {
                 Ok(MomResponse::new(format!("La cola {name} se eliminó.")))
@@ -386,7 +386,7 @@ impl UserCall<'_> {
 
     async fn delete_topic(&self) -> RouteResult {
         let name = self.topic();
-        let result = self.broker.objects.delete_topic(self.caller, name, false, None).await;
+        let result = self.broker.deletions.delete_topic(self.caller, name, false, None).await;
         result.map_err(|error| map_access_error("el tópico", name, error))?;
         Ok(MomResponse::new(format!("El tópico {name} se eliminó.")))
     }

@@ -28,10 +28,10 @@ impl ApiKeyRoutes {
         let scopes = scopes.map(|scopes| scopes.into_iter().map(IntoBroker::into_broker).collect());
         let broker = &auth.app.broker;
         let (secret, key) = broker
-            .access
+            .credentials
             .create_limited_api_key(&auth.caller, &name, expires_at_ms, scopes, names)
             .await?;
-        let secret_access_key = Secret::new(broker.access.secret_access_key(&key)?.as_str());
+        let secret_access_key = Secret::new(broker.authenticator.secret_access_key(&key)?.as_str());
         let created = api_key_created(Secret::new(secret.as_str()), secret_access_key, key);
         Ok(JsonResponse::created(created))
     }
@@ -47,8 +47,10 @@ impl ApiKeyRoutes {
         cursor: Query<Cursor>,
     ) -> Result<JsonResponse<ApiKeyPage>, Problem> {
         let broker = &auth.app.broker;
-        let page =
-            broker.access.list_api_keys(&auth.caller, "me", cursor.text(), limit.get()).await?;
+        let page = broker
+            .credentials
+            .list_api_keys(&auth.caller, "me", cursor.text(), limit.get())
+            .await?;
         Ok(JsonResponse::ok(to_page(page, ApiKeyView::from_broker)))
     }
 
@@ -60,7 +62,7 @@ impl ApiKeyRoutes {
         /// The API key id, as returned by `list_api_keys`.
         api_key_id: Path<ApiKeySegment>,
     ) -> Result<EmptyResponse, Problem> {
-        auth.app.broker.access.delete_api_key(&auth.caller, "me", &api_key_id.0.0).await?;
+        auth.app.broker.credentials.delete_api_key(&auth.caller, "me", &api_key_id.0.0).await?;
         Ok(EmptyResponse::no_content())
     }
 }

@@ -72,9 +72,13 @@ impl BackupRoutes {
     ) -> Result<EmptyResponse, Problem> {
         let MessagesImportRequest { kind, name, restore_id, first_index, messages } = body.0;
         let name = stream_name(kind, &name);
-        let start = (&*restore_id, first_index.unsigned_abs());
+        let first_index = first_index.unsigned_abs();
         let messages = messages.into_iter().map(|it| it.0).collect();
-        auth.app.broker.backups.import_messages(&auth.caller, name, start, messages).await?;
+        auth.app
+            .broker
+            .backups
+            .import_messages(&auth.caller, name, &restore_id, first_index, messages)
+            .await?;
         Ok(EmptyResponse::no_content())
     }
 

@@ -32,7 +32,7 @@ impl GrantRoutes {
         let broker = &auth.app.broker;
         let name = &queue.0.0;
         let page =
-            broker.objects.list_grants(&auth.caller, name, cursor.text(), limit.get()).await?;
+            broker.grants.list_grants(&auth.caller, name, cursor.text(), limit.get()).await?;
         Ok(JsonResponse::ok(to_page(page, GrantView::from_broker)))
     }
 
@@ -55,7 +55,7 @@ impl GrantRoutes {
         let broker = &auth.app.broker;
         let caller = &auth.caller;
         let grant = broker
-            .objects
+            .grants
             .put_grant(caller, &queue.0.0, &username.0.0, permissions.collect())
             .await?;
         Ok(JsonResponse::ok(GrantView::from_broker(grant)))
@@ -75,7 +75,7 @@ impl GrantRoutes {
         /// The username, or `*` for all users.
         username: Path<GranteeSegment>,
     ) -> Result<EmptyResponse, Problem> {
-        auth.app.broker.objects.delete_grant(&auth.caller, &queue.0.0, &username.0.0).await?;
+        auth.app.broker.grants.delete_grant(&auth.caller, &queue.0.0, &username.0.0).await?;
         Ok(EmptyResponse::no_content())
     }
 
@@ -91,9 +91,9 @@ impl GrantRoutes {
         /// The `next_cursor` of the previous page.
         cursor: Query<Cursor>,
     ) -> Result<JsonResponse<GrantPage>, Problem> {
-        let objects = &auth.app.broker.objects;
+        let grants = &auth.app.broker.grants;
         let owner = &username.0.0;
-        let page = objects.list_pattern_grants(&auth.caller, owner, cursor.text(), limit.get());
+        let page = grants.list_pattern_grants(&auth.caller, owner, cursor.text(), limit.get());
         Ok(JsonResponse::ok(to_page(page.await?, GrantView::from_broker)))
     }
 
@@ -119,10 +119,10 @@ impl GrantRoutes {
         body: JsonBody<GrantRequest>,
     ) -> Result<JsonResponse<GrantView>, Problem> {
         let permissions = body.0.permissions.into_iter().map(IntoBroker::into_broker);
-        let objects = &auth.app.broker.objects;
+        let grants = &auth.app.broker.grants;
         let owner = &username.0.0;
         let kind = kind.0.map(IntoBroker::into_broker);
-        let grant = objects
+        let grant = grants
             .put_pattern_grant(
                 &auth.caller,
                 owner,
@@ -154,10 +154,10 @@ impl GrantRoutes {
         /// whole grant is deleted.
         kind: Query<GrantKind>,
     ) -> Result<EmptyResponse, Problem> {
-        let objects = &auth.app.broker.objects;
+        let grants = &auth.app.broker.grants;
         let owner = &username.0.0;
         let kind = kind.0.map(IntoBroker::into_broker);
-        objects.delete_pattern_grant(&auth.caller, owner, &pattern.0.0, &grantee.0.0, kind).await?;
+        grants.delete_pattern_grant(&auth.caller, owner, &pattern.0.0, &grantee.0.0, kind).await?;
         Ok(EmptyResponse::no_content())
     }
 }

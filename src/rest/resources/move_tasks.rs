@@ -25,9 +25,9 @@ impl MoveTaskRoutes {
     ) -> Result<JsonResponse<MoveTaskView>, Problem> {
         let to = body.0.to.as_deref();
         let rate = body.0.max_messages_per_second;
-        let messages = &auth.app.broker.messages;
+        let move_tasks = &auth.app.broker.move_tasks;
         let rate = rate.map(i32::unsigned_abs);
-        let future = messages.start_move_task(&auth.caller, (&queue.0.0, to), rate);
+        let future = move_tasks.start_move_task(&auth.caller, &queue.0.0, to, rate);
         let task = future.await.map_err(|error| move_problem(error, to))?;
         Ok(JsonResponse::created(MoveTaskView::from_broker(task)))
     }
@@ -40,7 +40,7 @@ impl MoveTaskRoutes {
         /// The name of the source queue.
         queue: Path<QueueSegment>,
     ) -> Result<JsonResponse<MoveTaskList>, Problem> {
-        let future = auth.app.broker.messages.list_move_tasks(&auth.caller, &queue.0.0);
+        let future = auth.app.broker.move_tasks.list_move_tasks(&auth.caller, &queue.0.0);
         let items = future.await?.into_iter().map(MoveTaskView::from_broker).collect();
         Ok(JsonResponse::ok(MoveTaskList { items }))
     }
@@ -59,8 +59,8 @@ impl MoveTaskRoutes {
         /// The task id. Replace the example with your own.
         task_id: Path<TaskSegment>,
     ) -> Result<JsonResponse<MoveTaskView>, Problem> {
-        let messages = &auth.app.broker.messages;
-        let future = messages.cancel_move_task(&auth.caller, &queue.0.0, &task_id.0.0);
+        let move_tasks = &auth.app.broker.move_tasks;
+        let future = move_tasks.cancel_move_task(&auth.caller, &queue.0.0, &task_id.0.0);
         Ok(JsonResponse::ok(MoveTaskView::from_broker(future.await?)))
     }
 }

@@ -63,7 +63,12 @@ impl QueueRoutes {
         if include.0 == Some(QueueInclude::Stats) {
             // An item whose stats are unavailable is listed without them.
             stats.extend(
-                broker.messages.queue_stats_batch(&page.items).await.into_iter().map(Result::ok),
+                broker
+                    .message_stats
+                    .queue_stats_batch(&page.items)
+                    .await
+                    .into_iter()
+                    .map(Result::ok),
             );
         }
         let mut stats = stats.into_iter();
@@ -84,8 +89,8 @@ impl QueueRoutes {
     ) -> Result<JsonResponse<QueueView>, Problem> {
         let broker = &auth.app.broker;
         let entry = broker.objects.get_queue(&auth.caller, &queue.0.0).await?;
-        let stats = Some(QueueStats::from_broker(broker.messages.queue_stats(&entry).await?));
-        let blocked = broker.messages.blocked_links(entry.record.generation).await.pop();
+        let stats = Some(QueueStats::from_broker(broker.message_stats.queue_stats(&entry).await?));
+        let blocked = broker.links.blocked_links(entry.record.generation).await.pop();
         let status_detail = blocked.map(|it| it.reason);
         let view = QueueView { stats, status_detail, ..queue_view(broker, &auth.caller, entry) };
         Ok(JsonResponse::ok(view).etag(|view| &view.etag))
@@ -149,7 +154,7 @@ impl QueueRoutes {
         let policy = messages.0.unwrap_or(DeletionMode::Discard).into_broker();
         let broker = &auth.app.broker;
         let name = &queue.0.0;
-        match broker.objects.delete_queue(&auth.caller, name, policy, if_match.etag()).await? {
+        match broker.deletions.delete_queue(&auth.caller, name, policy, if_match.etag()).await? {
             DeletionOutcome::Deleted => Ok(EmptyResponse::no_content()),
             DeletionOutcome::Draining => Ok(EmptyResponse::accepted()),
         }

@@ -1,7 +1,7 @@
 //! Recurring schedules on queues and topics.
 
 use poem_openapi::OpenApi;
-use tertulia_broker::messages::schedules::ParentName;
+use tertulia_broker::schedules::ParentName;
 use tertulia_dto::convert::{FromBroker, IntoBroker};
 use tertulia_dto::problem::Problem;
 use tertulia_request::auth::Auth;
@@ -9,8 +9,6 @@ use tertulia_request::body::{EmptyResponse, JsonBody, JsonResponse};
 use tertulia_request::params::{IfMatch, Path, QueueSegment, ScheduleSegment, TopicSegment};
 use tertulia_types::schedules::{ScheduleConfig, ScheduleList, ScheduleView};
 
-/// The queue or topic of a schedule, and the schedule's name.
-type Names<'a> = (ParentName<'a>, &'a str);
 type ViewResponse = JsonResponse<ScheduleView>;
 
 /// Handlers for `/queues/{queue}/schedules`.
@@ -33,7 +31,7 @@ impl QueueScheduleRoutes {
         schedule: Path<ScheduleSegment>,
         body: JsonBody<ScheduleConfig>,
     ) -> Result<JsonResponse<ScheduleView>, Problem> {
-        put(&auth, (ParentName::Queue(&queue.0.0), &schedule.0.0), body.0).await
+        put(&auth, ParentName::Queue(&queue.0.0), &schedule.0.0, body.0).await
     }
 
     /// List a queue's schedules
@@ -61,7 +59,7 @@ impl QueueScheduleRoutes {
         /// The schedule name.
         schedule: Path<ScheduleSegment>,
     ) -> Result<JsonResponse<ScheduleView>, Problem> {
-        get(&auth, (ParentName::Queue(&queue.0.0), &schedule.0.0)).await
+        get(&auth, ParentName::Queue(&queue.0.0), &schedule.0.0).await
     }
 
     /// Update a queue schedule
@@ -82,7 +80,7 @@ impl QueueScheduleRoutes {
         if_match: IfMatch,
         body: JsonBody<ScheduleConfig>,
     ) -> Result<JsonResponse<ScheduleView>, Problem> {
-        update(&auth, (ParentName::Queue(&queue.0.0), &schedule.0.0), if_match.etag(), body.0).await
+        update(&auth, ParentName::Queue(&queue.0.0), &schedule.0.0, if_match.etag(), body.0).await
     }
 
     /// Delete a queue schedule
@@ -102,7 +100,7 @@ impl QueueScheduleRoutes {
         #[oai(name = "If-Match")]
         if_match: IfMatch,
     ) -> Result<EmptyResponse, Problem> {
-        delete(&auth, (ParentName::Queue(&queue.0.0), &schedule.0.0), if_match.etag()).await
+        delete(&auth, ParentName::Queue(&queue.0.0), &schedule.0.0, if_match.etag()).await
     }
 }
 
@@ -126,7 +124,7 @@ impl TopicScheduleRoutes {
         schedule: Path<ScheduleSegment>,
         body: JsonBody<ScheduleConfig>,
     ) -> Result<JsonResponse<ScheduleView>, Problem> {
-        put(&auth, (ParentName::Topic(&topic.0.0), &schedule.0.0), body.0).await
+        put(&auth, ParentName::Topic(&topic.0.0), &schedule.0.0, body.0).await
     }
 
     /// List a topic's schedules
@@ -154,7 +152,7 @@ impl TopicScheduleRoutes {
         /// The schedule name.
         schedule: Path<ScheduleSegment>,
     ) -> Result<JsonResponse<ScheduleView>, Problem> {
-        get(&auth, (ParentName::Topic(&topic.0.0), &schedule.0.0)).await
+        get(&auth, ParentName::Topic(&topic.0.0), &schedule.0.0).await
     }
 
     /// Update a topic schedule
@@ -175,7 +173,7 @@ impl TopicScheduleRoutes {
         if_match: IfMatch,
         body: JsonBody<ScheduleConfig>,
     ) -> Result<JsonResponse<ScheduleView>, Problem> {
-        update(&auth, (ParentName::Topic(&topic.0.0), &schedule.0.0), if_match.etag(), body.0).await
+        update(&auth, ParentName::Topic(&topic.0.0), &schedule.0.0, if_match.etag(), body.0).await
     }
 
     /// Delete a topic schedule
@@ -195,46 +193,53 @@ impl TopicScheduleRoutes {
         #[oai(name = "If-Match")]
         if_match: IfMatch,
     ) -> Result<EmptyResponse, Problem> {
-        delete(&auth, (ParentName::Topic(&topic.0.0), &schedule.0.0), if_match.etag()).await
+        delete(&auth, ParentName::Topic(&topic.0.0), &schedule.0.0, if_match.etag()).await
     }
 }
 
-async fn put(auth: &Auth, names: Names<'_>, body: ScheduleConfig) -> Result<ViewResponse, Problem> {
-    let messages = &auth.app.broker.messages;
+async fn put(
+    auth: &Auth,
+    parent: ParentName<'_>,
+    name: &str,
+    body: ScheduleConfig,
+) -> Result<ViewResponse, Problem> {
+    let schedules = &auth.app.broker.schedules;
     let change = body.into_broker();
-    let (is_created, info) = messages.put_schedule(&auth.caller, names, &change).await?;
+    let (is_created, info) = schedules.put_schedule(&auth.caller, parent, name, &change).await?;
     Ok(JsonResponse::put(is_created, ScheduleView::from_broker(info)).etag(|view| &view.etag))
 }
 
 async fn list(auth: &Auth, parent: ParentName<'_>) -> Result<JsonResponse<ScheduleList>, Problem> {
-    let schedules = auth.app.broker.messages.list_schedules(&auth.caller, parent).await?;
+    let schedules = auth.app.broker.schedules.list_schedules(&auth.caller, parent).await?;
     Ok(JsonResponse::ok(ScheduleList {
         items: schedules.into_iter().map(ScheduleView::from_broker).collect(),
     }))
 }
 
-async fn get(auth: &Auth, names: Names<'_>) -> Result<ViewResponse, Problem> {
-    let info = auth.app.broker.messages.get_schedule(&auth.caller, names).await?;
+async fn get(auth: &Auth, parent: ParentName<'_>, name: &str) -> Result<ViewResponse, Problem> {
+    let info = auth.app.broker.schedules.get_schedule(&auth.caller, parent, name).await?;
     Ok(JsonResponse::ok(ScheduleView::from_broker(info)).etag(|view| &view.etag))
 }
 
 async fn update(
     auth: &Auth,
-    names: Names<'_>,
+    parent: ParentName<'_>,
+    name: &str,
     if_match: Option<&str>,
     body: ScheduleConfig,
 ) -> Result<ViewResponse, Problem> {
-    let messages = &auth.app.broker.messages;
+    let schedules = &auth.app.broker.schedules;
     let change = body.into_broker();
-    let info = messages.update_schedule(&auth.caller, names, &change, if_match).await?;
+    let info = schedules.update_schedule(&auth.caller, parent, name, &change, if_match).await?;
     Ok(JsonResponse::ok(ScheduleView::from_broker(info)).etag(|view| &view.etag))
 }
 
 async fn delete(
     auth: &Auth,
-    names: Names<'_>,
+    parent: ParentName<'_>,
+    name: &str,
     if_match: Option<&str>,
 ) -> Result<EmptyResponse, Problem> {
-    auth.app.broker.messages.delete_schedule(&auth.caller, names, if_match).await?;
+    auth.app.broker.schedules.delete_schedule(&auth.caller, parent, name, if_match).await?;
     Ok(EmptyResponse::no_content())
 }

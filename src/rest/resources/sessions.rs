@@ -28,7 +28,7 @@ impl SessionRoutes {
         let options = session_options(&request);
         let name = &request.username;
         let password = request.password.as_str();
-        let session = broker.access.log_in(name, password, options, ctx.origin()).await?;
+        let session = broker.credentials.log_in(name, password, options, ctx.origin()).await?;
         let _ = ctx.user.set(session.user_name.clone());
         Ok(JsonResponse::created(SessionCreated::from_broker(session)))
     }
@@ -49,7 +49,7 @@ impl SessionRoutes {
     /// Log out
     #[oai(path = "/sessions/current", method = "delete", operation_id = "delete_current_session")]
     async fn delete_current(&self, auth: Auth) -> Result<EmptyResponse, Problem> {
-        auth.app.broker.access.log_out_current(&auth.caller).await?;
+        auth.app.broker.credentials.log_out_current(&auth.caller).await?;
         Ok(EmptyResponse::no_content())
     }
 
@@ -61,7 +61,7 @@ impl SessionRoutes {
         /// The session id, as returned by `list_sessions`.
         session_id: Path<SessionSegment>,
     ) -> Result<EmptyResponse, Problem> {
-        auth.app.broker.access.delete_session(&auth.caller, "me", &session_id.0.0).await?;
+        auth.app.broker.credentials.delete_session(&auth.caller, "me", &session_id.0.0).await?;
         Ok(EmptyResponse::no_content())
     }
 }
@@ -77,6 +77,7 @@ pub(super) async fn list(
         Credential::Session { id, .. } => Some(*id),
         _ => None,
     };
-    let page = auth.app.broker.access.list_sessions(&auth.caller, username, cursor, limit).await?;
+    let page =
+        auth.app.broker.credentials.list_sessions(&auth.caller, username, cursor, limit).await?;
     Ok(JsonResponse::ok(to_page(page, |session| session_view(session, current))))
 }

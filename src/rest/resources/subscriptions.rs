@@ -31,10 +31,9 @@ impl SubscriptionRoutes {
         topic: Path<TopicSegment>,
         body: JsonBody<FilterTestRequest>,
     ) -> Result<JsonResponse<FilterTestResult>, Problem> {
-        let objects = &auth.app.broker.objects;
         let test = body.0.into_broker();
         let (subscriptions, filter_matches) =
-            objects.test_filters(&auth.caller, &topic.0.0, &test).await?;
+            auth.app.broker.subscriptions.test_filters(&auth.caller, &topic.0.0, &test).await?;
         Ok(JsonResponse::ok(FilterTestResult { subscriptions, filter_matches }))
     }
 
@@ -58,7 +57,8 @@ impl SubscriptionRoutes {
         let name = &subscription.0.0;
         let config = body.0.into_broker();
         let broker = &auth.app.broker;
-        let result = broker.objects.put_subscription(&auth.caller, topic, name, &config).await;
+        let result =
+            broker.subscriptions.put_subscription(&auth.caller, topic, name, &config).await;
         let (created, entry) = result.map_err(|error| match (&error, deliver_to) {
             (BrokerError::QueueNotFound | BrokerError::Draining, Some(queue)) => {
                 Problem::from(error).with_name("queue", &queue)
@@ -88,10 +88,12 @@ impl SubscriptionRoutes {
         let broker = &auth.app.broker;
         let topic = &topic.0.0;
         let caller = &auth.caller;
-        let page =
-            broker.objects.list_subscriptions(caller, topic, cursor.text(), limit.get()).await?;
+        let page = broker
+            .subscriptions
+            .list_subscriptions(caller, topic, cursor.text(), limit.get())
+            .await?;
         let blocked = match page.items.first() {
-            Some(entry) => broker.messages.blocked_links(entry.value.topic).await,
+            Some(entry) => broker.links.blocked_links(entry.value.topic).await,
             None => Vec::new(),
         };
         let item = |entry| subscription_view(broker, caller, topic, entry, &blocked);
@@ -115,9 +117,9 @@ impl SubscriptionRoutes {
         let topic = &topic.0.0;
         let name = &subscription.0.0;
         let broker = &auth.app.broker;
-        let entry = broker.objects.get_subscription(&auth.caller, topic, name).await?;
+        let entry = broker.subscriptions.get_subscription(&auth.caller, topic, name).await?;
         let stats =
-            Some(QueueStats::from_broker(broker.messages.subscription_stats(&entry).await?));
+            Some(QueueStats::from_broker(broker.message_stats.subscription_stats(&entry).await?));
         let view = SubscriptionView { stats, ..view_with_status(&auth, topic, entry).await };
         Ok(JsonResponse::ok(view).etag(|view| &view.etag))
     }
@@ -146,7 +148,7 @@ impl SubscriptionRoutes {
         let broker = &auth.app.broker;
         let caller = &auth.caller;
         let entry = broker
-            .objects
+            .subscriptions
             .update_subscription(caller, topic, name, &change, if_match.etag())
             .await?;
         let view = view_with_status(&auth, topic, entry).await;
@@ -173,7 +175,10 @@ impl SubscriptionRoutes {
         let topic = &topic.0.0;
         let name = &subscription.0.0;
         let broker = &auth.app.broker;
-        broker.objects.delete_subscription(&auth.caller, topic, name, if_match.etag()).await?;
+        broker
+            .subscriptions
+            .delete_subscription(&auth.caller, topic, name, if_match.etag())
+            .await?;
         Ok(EmptyResponse::no_content())
     }
 }
@@ -184,6 +189,6 @@ async fn view_with_status(
     topic: &str,
     entry: Entry<Subscription>,
 ) -> SubscriptionView {
-    let blocked = auth.app.broker.messages.blocked_links(entry.value.topic).await;
+    let blocked = auth.app.broker.links.blocked_links(entry.value.topic).await;
     subscription_view(&auth.app.broker, &auth.caller, topic, entry, &blocked)
 }

@@ -64,7 +64,7 @@ impl TopicRoutes {
         if include.0 == Some(TopicInclude::Stats) {
             for entry in &page.items {
                 // An item whose stats are unavailable is listed without them.
-                stats.push(broker.messages.topic_stats(entry).await.ok());
+                stats.push(broker.message_stats.topic_stats(entry).await.ok());
             }
         }
         let mut stats = stats.into_iter();
@@ -85,7 +85,7 @@ impl TopicRoutes {
     ) -> Result<JsonResponse<TopicView>, Problem> {
         let broker = &auth.app.broker;
         let entry = broker.objects.get_topic(&auth.caller, &topic.0.0).await?;
-        let stats = Some(TopicStats::from_broker(broker.messages.topic_stats(&entry).await?));
+        let stats = Some(TopicStats::from_broker(broker.message_stats.topic_stats(&entry).await?));
         let view = TopicView { stats, ..topic_view(broker, &auth.caller, entry) };
         Ok(JsonResponse::ok(view).etag(|view| &view.etag))
     }
@@ -127,7 +127,7 @@ impl TopicRoutes {
         let only_empty = messages.0 == Some(TopicDeletionMode::IfEmpty);
         let broker = &auth.app.broker;
         let name = &topic.0.0;
-        broker.objects.delete_topic(&auth.caller, name, only_empty, if_match.etag()).await?;
+        broker.deletions.delete_topic(&auth.caller, name, only_empty, if_match.etag()).await?;
         Ok(EmptyResponse::no_content())
     }
 }
@@ -151,10 +151,8 @@ impl TopicGrantRoutes {
     ) -> Result<JsonResponse<GrantPage>, Problem> {
         let broker = &auth.app.broker;
         let name = &topic.0.0;
-        let page = broker
-            .objects
-            .list_topic_grants(&auth.caller, name, cursor.text(), limit.get())
-            .await?;
+        let page =
+            broker.grants.list_topic_grants(&auth.caller, name, cursor.text(), limit.get()).await?;
         Ok(JsonResponse::ok(to_page(page, GrantView::from_broker)))
     }
 
@@ -177,7 +175,7 @@ impl TopicGrantRoutes {
         let broker = &auth.app.broker;
         let caller = &auth.caller;
         let grant = broker
-            .objects
+            .grants
             .put_topic_grant(caller, &topic.0.0, &username.0.0, permissions.collect())
             .await?;
         Ok(JsonResponse::ok(GrantView::from_broker(grant)))
@@ -199,7 +197,7 @@ impl TopicGrantRoutes {
     ) -> Result<EmptyResponse, Problem> {
         let broker = &auth.app.broker;
         let caller = &auth.caller;
-        broker.objects.delete_topic_grant(caller, &topic.0.0, &username.0.0).await?;
+        broker.grants.delete_topic_grant(caller, &topic.0.0, &username.0.0).await?;
         Ok(EmptyResponse::no_content())
     }
 }

@@ -43,7 +43,7 @@ impl UserCredentialRoutes {
         /// The username, or `me`.
         username: Path<UserSegment>,
     ) -> Result<EmptyResponse, Problem> {
-        auth.app.broker.access.delete_all_sessions(&auth.caller, &username.0.0).await?;
+        auth.app.broker.credentials.delete_all_sessions(&auth.caller, &username.0.0).await?;
         Ok(EmptyResponse::no_content())
     }
 
@@ -61,7 +61,11 @@ impl UserCredentialRoutes {
         /// The session id, as returned by `list_user_sessions`.
         session_id: Path<SessionSegment>,
     ) -> Result<EmptyResponse, Problem> {
-        auth.app.broker.access.delete_session(&auth.caller, &username.0.0, &session_id.0.0).await?;
+        auth.app
+            .broker
+            .credentials
+            .delete_session(&auth.caller, &username.0.0, &session_id.0.0)
+            .await?;
         Ok(EmptyResponse::no_content())
     }
 
@@ -77,9 +81,10 @@ impl UserCredentialRoutes {
         /// The `next_cursor` of the previous page.
         cursor: Query<Cursor>,
     ) -> Result<JsonResponse<ApiKeyPage>, Problem> {
-        let access = &auth.app.broker.access;
+        let credentials = &auth.app.broker.credentials;
         let name = &username.0.0;
-        let page = access.list_api_keys(&auth.caller, name, cursor.text(), limit.get()).await?;
+        let page =
+            credentials.list_api_keys(&auth.caller, name, cursor.text(), limit.get()).await?;
         Ok(JsonResponse::ok(to_page(page, ApiKeyView::from_broker)))
     }
 
@@ -95,7 +100,7 @@ impl UserCredentialRoutes {
         /// The username, or `me`.
         username: Path<UserSegment>,
     ) -> Result<EmptyResponse, Problem> {
-        auth.app.broker.access.delete_all_api_keys(&auth.caller, &username.0.0).await?;
+        auth.app.broker.credentials.delete_all_api_keys(&auth.caller, &username.0.0).await?;
         Ok(EmptyResponse::no_content())
     }
 
@@ -113,7 +118,11 @@ impl UserCredentialRoutes {
         /// The API key id, as returned by `list_user_api_keys`.
         api_key_id: Path<ApiKeySegment>,
     ) -> Result<EmptyResponse, Problem> {
-        auth.app.broker.access.delete_api_key(&auth.caller, &username.0.0, &api_key_id.0.0).await?;
+        auth.app
+            .broker
+            .credentials
+            .delete_api_key(&auth.caller, &username.0.0, &api_key_id.0.0)
+            .await?;
         Ok(EmptyResponse::no_content())
     }
 }

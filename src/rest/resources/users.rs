@@ -35,7 +35,7 @@ impl UserRoutes {
         let token = setup_token.as_ref().map(Secret::as_str);
         let origin = auth.origin();
         let user = broker
-            .access
+            .users
             .register_with_token(token, caller, origin, &username, password.as_str())
             .await
             .map_err(|error| Problem::from(error).with_name("user", &username))?;
@@ -57,14 +57,14 @@ impl UserRoutes {
         let prefix = prefix.text().unwrap_or_default();
         let broker = &auth.app.broker;
         let page =
-            broker.access.list_users(&auth.caller, prefix, cursor.text(), limit.get()).await?;
+            broker.users.list_users(&auth.caller, prefix, cursor.text(), limit.get()).await?;
         Ok(JsonResponse::ok(to_page(page, UserView::from_broker)))
     }
 
     /// Get the current user
     #[oai(path = "/users/me", method = "get", operation_id = "get_current_user")]
     async fn me(&self, auth: Auth) -> Result<JsonResponse<UserView>, Problem> {
-        let user = auth.app.broker.access.get_user(&auth.caller, auth.caller.name.as_str()).await?;
+        let user = auth.app.broker.users.get_user(&auth.caller, auth.caller.name.as_str()).await?;
         // Clients call this to check their credentials, so skip the expensive usage count unless
         // the user has quotas.
         let has_quotas = user.value.quotas != Quotas::default();
@@ -84,7 +84,7 @@ impl UserRoutes {
         /// The username.
         username: Path<UserSegment>,
     ) -> Result<JsonResponse<UserView>, Problem> {
-        let user = auth.app.broker.access.get_user(&auth.caller, &username.0.0).await?;
+        let user = auth.app.broker.users.get_user(&auth.caller, &username.0.0).await?;
         Ok(JsonResponse::ok(view_with_usage(&auth, user).await).etag(|view| &view.etag))
     }
 
@@ -104,7 +104,7 @@ impl UserRoutes {
         let name = &username.0.0;
         let patch = body.0.into_broker();
         let etag = if_match.etag();
-        let user = broker.access.update_user(&auth.caller, name, patch, etag).await?;
+        let user = broker.users.update_user(&auth.caller, name, patch, etag).await?;
         Ok(JsonResponse::ok(UserView::from_broker(user)).etag(|view| &view.etag))
     }
 
@@ -128,14 +128,14 @@ impl UserRoutes {
             parse_ownership_policy(owned.0.unwrap_or(OwnedResources::Fail), new_owner.text())?;
         let broker = &auth.app.broker;
         let name = &username.0.0;
-        broker.objects.delete_user(&auth.caller, name, owned, if_match.etag()).await?;
+        broker.ownership.delete_user(&auth.caller, name, owned, if_match.etag()).await?;
         Ok(EmptyResponse::no_content())
     }
 }
 
 /// Describes a user, including the usage of their queues and topics.
 async fn view_with_usage(auth: &Auth, user: broker::Entry<User>) -> UserView {
-    let usage = auth.app.broker.messages.user_usage(user.value.id).await;
+    let usage = auth.app.broker.usage.user_usage(user.value.id).await;
     UserView { usage: Some(UserUsage::from_broker(usage)), ..UserView::from_broker(user) }
 }
 

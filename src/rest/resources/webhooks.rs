@@ -105,18 +105,18 @@ impl WebhookRoutes {
 }
 
 async fn put(auth: &Auth, source: Source<'_>, body: WebhookConfig) -> ViewResult {
-    let messages = &auth.app.broker.messages;
+    let webhooks = &auth.app.broker.webhooks;
     let request = body.into_broker();
-    let info = messages.put_webhook(&auth.caller, source, &request).await?;
+    let info = webhooks.put_webhook(&auth.caller, source, &request).await?;
     Ok(JsonResponse::put(info.secret.is_some(), WebhookView::from_broker(info)))
 }
 
 async fn get(auth: &Auth, source: Source<'_>) -> ViewResult {
-    let info = auth.app.broker.messages.get_webhook(&auth.caller, source).await?;
+    let info = auth.app.broker.webhooks.get_webhook(&auth.caller, source).await?;
     Ok(JsonResponse::ok(WebhookView::from_broker(info)))
 }
 
 async fn delete(auth: &Auth, source: Source<'_>) -> Result<EmptyResponse, Problem> {
-    auth.app.broker.messages.delete_webhook(&auth.caller, source).await?;
+    auth.app.broker.webhooks.delete_webhook(&auth.caller, source).await?;
     Ok(EmptyResponse::no_content())
 }

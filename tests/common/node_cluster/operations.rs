@@ -17,20 +17,20 @@ impl Cluster {
     }
 
     pub async fn register(&self, node: usize, name: &str) {
-        self.broker(node).access.register(None, LOCALHOST, name, PASSWORD).await.unwrap();
+        self.broker(node).users.register(None, LOCALHOST, name, PASSWORD).await.unwrap();
     }
 
     /// Logs in through a node and returns the session token.
     pub async fn log_in(&self, node: usize, name: &str) -> String {
         let options = SessionOptions { ttl_seconds: 600, is_address_bound: false };
         let session =
-            self.broker(node).access.log_in(name, PASSWORD, options, LOCALHOST).await.unwrap();
+            self.broker(node).credentials.log_in(name, PASSWORD, options, LOCALHOST).await.unwrap();
         session.token.as_str().to_owned()
     }
 
     /// Authenticates a token on a node, as a request would.
     pub async fn authenticate(&self, node: usize, token: &str) -> Result<Caller, BrokerError> {
-        self.broker(node).access.authenticate_bearer(token, LOCALHOST).await
+        self.broker(node).authenticator.authenticate_bearer(token, LOCALHOST).await
     }
 
     /// Creates enough queues that a node that was offline takes a while to sync them all.
@@ -57,7 +57,7 @@ impl Cluster {
         let broker = self.broker(node);
         let message = vec![OutgoingMessage::from_body(Body::Text("hello".into()))];
         let sent =
-            broker.messages.send(caller, queue, message, Durability::Quorum, None).await?.remove(0);
+            broker.producer.send(caller, queue, message, Durability::Quorum, None).await?.remove(0);
         match sent.status {
             SendStatus::Stored { .. } => Ok(()),
             SendStatus::Failed(error) => Err(error),
@@ -84,7 +84,7 @@ impl Cluster {
         let mut last = None;
         let has_expected_count = async |broker: &Broker| {
             let queue = broker.objects.get_queue(caller, "jobs").await.unwrap();
-            let stats = broker.messages.queue_stats(&queue).await.unwrap();
+            let stats = broker.message_stats.queue_stats(&queue).await.unwrap();
             let unreachable =
                 stats.replicas.iter().filter(|it| it.1 == SyncState::Unreachable).count();
             last = Some(stats);

@@ -283,7 +283,7 @@ async fn f13_single_node_joins_another_cluster_only_if_unused() {
         wait_for_start(start_single(0)).await.unwrap(),
         wait_for_start(start_single(1)).await.unwrap(),
     ];
-    nodes[0].broker().access.register(None, LOCALHOST, "ana", PASSWORD).await.unwrap();
+    nodes[0].broker().users.register(None, LOCALHOST, "ana", PASSWORD).await.unwrap();
     let [used, unused] = nodes;
     unused.stop().await;
     let error = wait_for_start(hosts.start(1)).await.err().unwrap();
@@ -296,8 +296,12 @@ async fn f13_single_node_joins_another_cluster_only_if_unused() {
     assert_eq!(restarted.id(), id);
     hosts.wait_for_readyz(0, "\"ready\":true").await;
     // Joining the other single-node cluster is rejected, because its data would be lost.
-    let caller =
-        restarted.broker().access.authenticate_basic("ana", PASSWORD, LOCALHOST).await.unwrap();
+    let caller = restarted
+        .broker()
+        .authenticator
+        .authenticate_basic("ana", PASSWORD, LOCALHOST)
+        .await
+        .unwrap();
     let command = LayoutCommand::Join { node: other.id(), weight: 1, zone: None };
     let request = ChangeRequest { command, accept_loss: false, is_dry_run: false };
     let error = restarted.broker().cluster.change_layout(&caller, request).await.unwrap_err();

@@ -61,7 +61,7 @@ async fn g10_created_resources_are_visible_through_every_node() {
             let source = Source::Queue(&queue);
             let deliveries = cluster
                 .broker(other)
-                .messages
+                .receiver
                 .receive(&caller, source, request, || {})
                 .await
                 .unwrap();
@@ -95,7 +95,7 @@ async fn f24_large_clock_skew_does_not_affect_sessions_or_sends() {
         for (node, token) in (0..3).flat_map(|node| [(node, &old_token), (node, &new_token)]) {
             cluster.send(node, token, "q").await.unwrap();
         }
-        cluster.broker(1).access.sweep().await.unwrap();
+        cluster.broker(1).credentials.sweep().await.unwrap();
     }
     cluster.authenticate(0, &old_token).await.unwrap();
 }
@@ -150,7 +150,7 @@ async fn g9_concurrent_registrations_create_one_user_and_one_admin() {
     let cluster = Cluster::start().await;
     let registrations = (0..6).map(|n| {
         let broker = cluster.broker(n % 3);
-        broker.access.register(None, LOCALHOST, "ana", PASSWORD)
+        broker.users.register(None, LOCALHOST, "ana", PASSWORD)
     });
     let created = join_all(registrations).await.into_iter().filter(Result::is_ok).count();
     assert_eq!(created, 1);
@@ -175,14 +175,14 @@ async fn g11_revoked_session_or_grant_is_rejected_on_every_node() {
     for node in 0..3 {
         assert!(matches!(cluster.send(node, &eva, "q").await, Err(BrokerError::Forbidden { .. })));
         let grant = vec![Permission::Send];
-        cluster.broker(node).objects.put_grant(&caller, "q", "eva", grant).await.unwrap();
+        cluster.broker(node).grants.put_grant(&caller, "q", "eva", grant).await.unwrap();
         for other in 0..3 {
             cluster.send(other, &eva, "q").await.unwrap();
         }
-        cluster.broker((node + 1) % 3).objects.delete_grant(&caller, "q", "eva").await.unwrap();
+        cluster.broker((node + 1) % 3).grants.delete_grant(&caller, "q", "eva").await.unwrap();
     }
     let eva_caller = cluster.authenticate(0, &eva).await.unwrap();
-    cluster.broker(0).access.log_out_current(&eva_caller).await.unwrap();
+    cluster.broker(0).credentials.log_out_current(&eva_caller).await.unwrap();
     for node in 0..3 {
         assert_eq!(
             cluster.authenticate(node, &eva).await.err(),
@@ -193,7 +193,7 @@ async fn g11_revoked_session_or_grant_is_rejected_on_every_node() {
     let second_token = cluster.log_in(1, "eva").await;
     let admin = cluster.authenticate(0, &ana).await.unwrap();
     let patch = UserPatch { disabled: Some(true), ..UserPatch::default() };
-    cluster.broker(0).access.update_user(&admin, "eva", patch, None).await.unwrap();
+    cluster.broker(0).users.update_user(&admin, "eva", patch, None).await.unwrap();
     for node in 0..3 {
         assert_eq!(
             cluster.authenticate(node, &second_token).await.err(),
@@ -213,7 +213,7 @@ async fn f3_revocation_waits_for_offline_member() {
     let caller = cluster.authenticate(0, &token).await.unwrap();
     cluster.stop_node(2).await;
     let started = std::time::Instant::now();
-    cluster.broker(0).access.log_out_current(&caller).await.unwrap();
+    cluster.broker(0).credentials.log_out_current(&caller).await.unwrap();
     let min_wait = tertulia_base::limits::RECORD_CACHE_TTL;
     assert!(started.elapsed() >= min_wait, "{:?}", started.elapsed());
     assert_eq!(cluster.authenticate(1, &token).await.err(), Some(BrokerError::Unauthenticated));
@@ -234,7 +234,7 @@ async fn f3_repeated_revocation_waits_as_long_as_the_first() {
     let other_token = cluster.log_in(0, "ana").await;
     let owner = cluster.authenticate(0, &other_token).await.unwrap();
     cluster.broker(0).objects.put_queue(&owner, "q", QueueChange::default()).await.unwrap();
-    cluster.broker(0).objects.put_grant(&owner, "q", "eva", vec![Permission::Send]).await.unwrap();
+    cluster.broker(0).grants.put_grant(&owner, "q", "eva", vec![Permission::Send]).await.unwrap();
     let callers = [
         cluster.authenticate(0, &token).await.unwrap(),
         cluster.authenticate(1, &token).await.unwrap(),
@@ -245,12 +245,12 @@ async fn f3_repeated_revocation_waits_as_long_as_the_first() {
         operation.await.unwrap();
         started.elapsed()
     };
-    let mut first = Box::pin(cluster.broker(0).access.log_out_current(&callers[0]));
-    let mut second = Box::pin(cluster.broker(1).access.log_out_current(&callers[1]));
-    let mut revoke = Box::pin(cluster.broker(0).objects.delete_grant(&owner, "q", "eva"));
+    let mut first = Box::pin(cluster.broker(0).credentials.log_out_current(&callers[0]));
+    let mut second = Box::pin(cluster.broker(1).credentials.log_out_current(&callers[1]));
+    let mut revoke = Box::pin(cluster.broker(0).grants.delete_grant(&owner, "q", "eva"));
     let durations = tokio::join!(timed(&mut first), timed(&mut second), timed(&mut revoke));
     let repeat_duration =
-        timed(&mut Box::pin(cluster.broker(1).objects.delete_grant(&owner, "q", "eva"))).await;
+        timed(&mut Box::pin(cluster.broker(1).grants.delete_grant(&owner, "q", "eva"))).await;
     let min_wait = tertulia_base::limits::RECORD_CACHE_TTL;
     assert!(
         [durations.0, durations.1, durations.2, repeat_duration]
@@ -274,7 +274,7 @@ async fn g11_password_change_completes_in_time_with_offline_member() {
     let current_password = Some(PASSWORD.to_owned());
     let patch = UserPatch { password, current_password, ..UserPatch::default() };
     let started = std::time::Instant::now();
-    cluster.broker(0).access.update_user(&caller, "ana", patch, None).await.unwrap();
+    cluster.broker(0).users.update_user(&caller, "ana", patch, None).await.unwrap();
     assert!(started.elapsed() < OPERATION_TIMEOUT, "{:?}", started.elapsed());
     cluster.start_and_connect(2).await;
     // Node 2 has the old password cached, so it must query the acceptors before trusting its cache.
@@ -287,7 +287,7 @@ async fn g11_password_change_completes_in_time_with_offline_member() {
             let options = SessionOptions { ttl_seconds: 600, is_address_bound: false };
             cluster
                 .broker(node)
-                .access
+                .credentials
                 .log_in("ana", password, options, LOCALHOST)
                 .await
                 .map(|_| ())
@@ -341,20 +341,15 @@ async fn r42_returning_node_does_not_honor_a_revoked_pattern_grant() {
     let ana = cluster.authenticate(0, &cluster.log_in(0, "ana").await).await.unwrap();
     let eva = cluster.authenticate(2, &cluster.log_in(0, "eva").await).await.unwrap();
     let pattern = tertulia_base::names::NamePattern::parse("q*").unwrap();
-    let objects = &cluster.broker(0).objects;
-    objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
-    objects
+    cluster.broker(0).objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
+    let grants = &cluster.broker(0).grants;
+    grants
         .put_pattern_grant(&ana, "me", &pattern, "eva", None, vec![Permission::Send])
         .await
         .unwrap();
     cluster.broker(2).objects.get_queue(&eva, "q").await.unwrap();
     cluster.stop_node(2).await;
-    cluster
-        .broker(0)
-        .objects
-        .delete_pattern_grant(&ana, "me", &pattern, "eva", None)
-        .await
-        .unwrap();
+    cluster.broker(0).grants.delete_pattern_grant(&ana, "me", &pattern, "eva", None).await.unwrap();
     cluster.start_and_connect(2).await;
     let error = cluster.broker(2).objects.get_queue(&eva, "q").await.err();
     assert!(matches!(error, Some(BrokerError::Forbidden { .. })), "{error:?}");
@@ -411,17 +406,26 @@ async fn r41_revocation_by_id_queries_other_nodes() {
         let mut keys = Vec::new();
         for _ in 0..20 {
             keys.push(
-                cluster.broker(0).access.create_api_key(&caller, "ci", None, None).await.unwrap(),
+                cluster
+                    .broker(0)
+                    .credentials
+                    .create_api_key(&caller, "ci", None, None)
+                    .await
+                    .unwrap(),
             );
         }
-        let session =
-            cluster.broker(1).access.log_in("ana", PASSWORD, options, LOCALHOST).await.unwrap();
+        let session = cluster
+            .broker(1)
+            .credentials
+            .log_in("ana", PASSWORD, options, LOCALHOST)
+            .await
+            .unwrap();
         cluster.start_and_connect(2).await;
         let (key, api_key) = keys.swap_remove(7);
         let ids = (api_key.id.to_string(), session.session.id.to_string());
         let results = tokio::join!(
-            cluster.broker(2).access.delete_api_key(&caller, "me", &ids.0),
-            cluster.broker(2).access.delete_session(&caller, "me", &ids.1),
+            cluster.broker(2).credentials.delete_api_key(&caller, "me", &ids.0),
+            cluster.broker(2).credentials.delete_session(&caller, "me", &ids.1),
         );
         assert_eq!(results, (Ok(()), Ok(())));
         for token in [&key, &session.token] {
@@ -431,7 +435,7 @@ async fn r41_revocation_by_id_queries_other_nodes() {
     }
     let result = cluster
         .broker(2)
-        .access
+        .credentials
         .delete_session(&caller, "me", &SessionId([7; 16]).to_string())
         .await;
     assert_eq!(result, Err(BrokerError::SessionNotFound));
@@ -445,11 +449,11 @@ async fn r41_revoking_all_credentials_covers_unknown_ones() {
     let caller = cluster.authenticate(0, &cluster.log_in(1, "ana").await).await.unwrap();
     cluster.stop_node(2).await;
     let (key, _) =
-        cluster.broker(0).access.create_api_key(&caller, "ci", None, None).await.unwrap();
+        cluster.broker(0).credentials.create_api_key(&caller, "ci", None, None).await.unwrap();
     let session = cluster.log_in(1, "ana").await;
     cluster.start_and_connect(2).await;
-    cluster.broker(2).access.delete_all_api_keys(&caller, "ana").await.unwrap();
-    cluster.broker(2).access.delete_all_sessions(&caller, "ana").await.unwrap();
+    cluster.broker(2).credentials.delete_all_api_keys(&caller, "ana").await.unwrap();
+    cluster.broker(2).credentials.delete_all_sessions(&caller, "ana").await.unwrap();
     for node in 0..3 {
         for token in [key.as_str(), session.as_str()] {
             let result = cluster.authenticate(node, token).await;
@@ -473,7 +477,7 @@ async fn r41_returning_node_accepts_receipts_issued_elsewhere() {
     cluster.create_many_queues(&caller).await;
     cluster
         .broker(0)
-        .objects
+        .deletions
         .delete_queue(&caller, jobs, MessagePolicy::Discard, None)
         .await
         .unwrap();
@@ -484,13 +488,13 @@ async fn r41_returning_node_accepts_receipts_issued_elsewhere() {
     let request = ReceiveRequest { max_messages: 2, ..ReceiveRequest::default() };
     let source = Source::Queue(jobs);
     let deliveries =
-        cluster.broker(0).messages.receive(&caller, source, request, || {}).await.unwrap();
+        cluster.broker(0).receiver.receive(&caller, source, request, || {}).await.unwrap();
     cluster.start_and_connect(2).await;
     let broker = cluster.broker(2);
     let ack = Settlement::new(deliveries[0].receipt.clone().unwrap(), Action::Ack);
     let (settled, message) = tokio::join!(
-        broker.messages.settle(&caller, source, vec![ack]),
-        broker.messages.get_message(&caller, source, &deliveries[1].id),
+        broker.settler.settle(&caller, source, vec![ack]),
+        broker.browsing.get_message(&caller, source, &deliveries[1].id),
     );
     assert!(matches!(settled.unwrap()[..], [SettleStatus::Done { .. }]));
     assert_eq!(message.unwrap().id, deliveries[1].id);
@@ -515,10 +519,15 @@ async fn r41_returning_node_does_not_reject_based_on_stale_records() {
     cluster.broker(0).objects.put_queue(&leo_caller, old, QueueChange::default()).await.unwrap();
     cluster.stop_node(2).await;
     cluster.create_many_queues(&caller).await;
-    cluster.broker(0).objects.delete_user(&caller, eva, OwnershipPolicy::Fail, None).await.unwrap();
     cluster
         .broker(0)
-        .objects
+        .ownership
+        .delete_user(&caller, eva, OwnershipPolicy::Fail, None)
+        .await
+        .unwrap();
+    cluster
+        .broker(0)
+        .deletions
         .delete_queue(&caller, old, MessagePolicy::Discard, None)
         .await
         .unwrap();
@@ -532,8 +541,8 @@ async fn r41_returning_node_does_not_reject_based_on_stale_records() {
     let update = broker.objects.update_queue(&caller, jobs, lease(8), Some(&tag));
     let results = tokio::join!(
         update,
-        broker.objects.delete_user(&caller, leo, OwnershipPolicy::Fail, None),
-        broker.access.register(None, LOCALHOST, eva, PASSWORD),
+        broker.ownership.delete_user(&caller, leo, OwnershipPolicy::Fail, None),
+        broker.users.register(None, LOCALHOST, eva, PASSWORD),
     );
     assert!(results.0.is_ok(), "{:?}", results.0.err());
     assert_eq!(results.1, Ok(()));
@@ -564,7 +573,7 @@ async fn r40_returning_node_keeps_resources_of_unsynced_users() {
     let eva_caller = cluster.authenticate(0, &cluster.log_in(0, eva).await).await.unwrap();
     broker.objects.put_topic(&eva_caller, topic, TopicChange::default()).await.unwrap();
     broker
-        .objects
+        .subscriptions
         .put_subscription(&eva_caller, topic, "s", &SubscriptionChange::default())
         .await
         .unwrap();
@@ -572,11 +581,13 @@ async fn r40_returning_node_keeps_resources_of_unsynced_users() {
     for n in 0..60 {
         broker.objects.put_queue(&caller, &format!("q{n}"), QueueChange::default()).await.unwrap();
         if n < 12 {
-            keys.push(broker.access.create_api_key(&eva_caller, "ci", None, None).await.unwrap().0);
+            keys.push(
+                broker.credentials.create_api_key(&eva_caller, "ci", None, None).await.unwrap().0,
+            );
         }
     }
     broker
-        .objects
+        .deletions
         .delete_queue(&caller, deleted_queue, MessagePolicy::Discard, None)
         .await
         .unwrap();
@@ -585,14 +596,14 @@ async fn r40_returning_node_keeps_resources_of_unsynced_users() {
     let name = UserName::parse(eva).unwrap();
     let mut changed = catalog.watch_changes();
     while catalog.user(&name).is_none() {
-        let _ = cluster.broker(2).access.sweep().await;
+        let _ = cluster.broker(2).credentials.sweep().await;
         let _ = tokio::time::timeout(Duration::from_millis(1), changed.changed()).await;
     }
-    cluster.broker(2).access.sweep().await.unwrap();
+    cluster.broker(2).credentials.sweep().await.unwrap();
     for key in &keys {
         cluster.authenticate(0, key.as_str()).await.unwrap();
     }
-    cluster.broker(0).objects.get_subscription(&eva_caller, topic, "s").await.unwrap();
+    cluster.broker(0).subscriptions.get_subscription(&eva_caller, topic, "s").await.unwrap();
 }
 
 /// A delete-if-empty was aborted because the queue was not empty [F5]. A node that was offline at
@@ -608,7 +619,7 @@ async fn f5_returning_node_does_not_complete_aborted_deletion() {
         cluster.broker(0).objects.put_queue(&caller, jobs, QueueChange::default()).await.unwrap().1;
     cluster.broker(0).objects.put_topic(&caller, "news", TopicChange::default()).await.unwrap();
     let link = SubscriptionChange { deliver_to: Some(jobs.into()), ..Default::default() };
-    cluster.broker(0).objects.put_subscription(&caller, "news", "s", &link).await.unwrap();
+    cluster.broker(0).subscriptions.put_subscription(&caller, "news", "s", &link).await.unwrap();
     let registers = cluster.node(0).registers().clone();
     let set_state = async |version, state, deletion| {
         let value = Value::Queue(Queue { deletion, ..queue.value.clone() });
@@ -622,7 +633,7 @@ async fn f5_returning_node_does_not_complete_aborted_deletion() {
     cluster.start_node(2).await;
     let is_live = async |broker: &Broker| broker.objects.get_queue(&caller, jobs).await.is_ok();
     cluster.eventually(2, is_live).await;
-    cluster.broker(0).objects.get_subscription(&caller, "news", "s").await.unwrap();
+    cluster.broker(0).subscriptions.get_subscription(&caller, "news", "s").await.unwrap();
 }
 
 /// A node that was offline does not know of any administrator at first [R41]. A user who registers
@@ -643,11 +654,11 @@ async fn r41_registering_at_returning_node_does_not_grant_admin() {
     }
     for node in 0..3 {
         let has_user =
-            async |broker: &Broker| broker.access.get_user(&caller, "mallory3").await.is_ok();
+            async |broker: &Broker| broker.users.get_user(&caller, "mallory3").await.is_ok();
         cluster.eventually(node, has_user).await;
         assert_eq!(cluster.node(node).registers().catalog().count_admins(), 1, "node {node}");
     }
-    assert!(cluster.broker(2).access.get_user(&caller, root).await.unwrap().value.admin);
+    assert!(cluster.broker(2).users.get_user(&caller, root).await.unwrap().value.admin);
 }
 
 /// A re-created queue is immediately empty through every node [G12, H48].
@@ -665,7 +676,7 @@ async fn g12_recreated_queue_is_empty_on_every_node() {
         cluster.send(two, &token, "q").await.unwrap();
         let deleted = cluster
             .broker(three)
-            .objects
+            .deletions
             .delete_queue(&caller, "q", MessagePolicy::Discard, None)
             .await;
         assert_eq!(deleted, Ok(DeletionOutcome::Deleted));
@@ -674,14 +685,14 @@ async fn g12_recreated_queue_is_empty_on_every_node() {
         let request = ReceiveRequest { max_messages: 10, ..ReceiveRequest::default() };
         let deliveries = cluster
             .broker(three)
-            .messages
+            .receiver
             .receive(&caller, Source::Queue("q"), request, || {})
             .await
             .unwrap();
         assert!(deliveries.is_empty(), "round {round}");
         let deleted = cluster
             .broker(one)
-            .objects
+            .deletions
             .delete_queue(&caller, "q", MessagePolicy::IfEmpty, None)
             .await;
         assert_eq!(deleted, Ok(DeletionOutcome::Deleted));
@@ -704,7 +715,7 @@ async fn r36_publish_sees_subscriptions_created_through_any_node() {
     let subscribe_to = async |topic: &str, n: usize, change: SubscriptionChange| {
         let broker = cluster.broker(n % 3);
         let name = format!("s{n}");
-        broker.objects.put_subscription(&caller, topic, &name, &change).await.unwrap();
+        broker.subscriptions.put_subscription(&caller, topic, &name, &change).await.unwrap();
     };
     let subscribe = async |n: usize, change| subscribe_to("news", n, change).await;
     // Nine clients subscribe concurrently through all nodes.
@@ -714,7 +725,7 @@ async fn r36_publish_sees_subscriptions_created_through_any_node() {
         let broker = cluster.node(node).broker();
         let durability = Durability::Quorum;
         let sent = broker
-            .messages
+            .producer
             .publish(&caller, topic, message, durability, true, None)
             .await
             .unwrap()
@@ -744,7 +755,7 @@ async fn r36_publish_sees_subscriptions_created_through_any_node() {
     assert!(queue.0);
     let link = SubscriptionChange { deliver_to: Some("q".into()), ..Default::default() };
     subscribe(11, link).await;
-    cluster.broker(2).objects.delete_subscription(&caller, "news", "s0", None).await.unwrap();
+    cluster.broker(2).subscriptions.delete_subscription(&caller, "news", "s0", None).await.unwrap();
     assert_eq!(publish(1, "last").await, 11);
     for n in 1..11 {
         let name = format!("s{n}");
@@ -761,7 +772,7 @@ async fn r36_publish_sees_subscriptions_created_through_any_node() {
                 ..Default::default()
             };
             let deliveries =
-                broker.messages.receive(&caller, source, request, || {}).await.unwrap();
+                broker.receiver.receive(&caller, source, request, || {}).await.unwrap();
             texts.extend(deliveries.iter().map(|it| text(&it.content.body)));
             batch_len = deliveries.len();
         }
@@ -771,7 +782,7 @@ async fn r36_publish_sees_subscriptions_created_through_any_node() {
     let request = ReceiveRequest { max_messages: 10, wait_seconds: 5, ..Default::default() };
     let batch = cluster
         .broker(0)
-        .messages
+        .receiver
         .receive(&caller, Source::Queue("q"), request, || {})
         .await
         .unwrap();
@@ -829,7 +840,7 @@ async fn g19_every_node_reports_majority_stats_and_offline_members() {
     };
     let source = Source::Queue("jobs");
     let deliveries =
-        cluster.broker(1).messages.receive(&alice, source, request, || {}).await.unwrap();
+        cluster.broker(1).receiver.receive(&alice, source, request, || {}).await.unwrap();
     assert_eq!(deliveries.len(), 1);
 
     // The repair task for the stopped member is reported as failing.
@@ -895,7 +906,7 @@ async fn f28_tombstones_are_collected_and_versions_keep_increasing() {
     for name in names {
         cluster
             .broker(1)
-            .objects
+            .deletions
             .delete_queue(&caller, name, MessagePolicy::Discard, None)
             .await
             .unwrap();

@@ -3,7 +3,7 @@
 use common::node_cluster::Cluster;
 use std::time::Duration;
 use tertulia_base::names::QueueName;
-use tertulia_broker::messages::redrive::Selection;
+use tertulia_broker::messages::moves::Selection;
 use tertulia_broker::{Body, Broker, Caller, Durability, OutgoingMessage, QueueChange};
 use tertulia_node::config::{KeySource, MappedAccess, OidcSettings, Settings, WebhookSettings};
 
@@ -89,8 +89,8 @@ async fn check_restart_during_move(nodes: usize, mover: usize, source: usize, ta
     };
     let messages = (0..MESSAGES).map(message).collect();
     let broker = cluster.node(mover).broker().clone();
-    broker.messages.send(&ana, &from, messages, Durability::Quorum, None).await.unwrap();
-    let moving = broker.messages.move_messages(&ana, (&from, &to), Selection::Oldest(100));
+    broker.producer.send(&ana, &from, messages, Durability::Quorum, None).await.unwrap();
+    let moving = broker.moves.move_messages(&ana, &from, &to, Selection::Oldest(100));
     let stop = async {
         while count(&cluster, target, &to).await == 0 {
             tokio::task::yield_now().await;

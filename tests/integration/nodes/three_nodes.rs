@@ -339,16 +339,16 @@ async fn deleting_empty_queue_costs_three_calls_per_replica() {
     let _guard = metrics::set_default_local_recorder(&recorder);
     let cluster = Cluster::start().await;
     let broker = cluster.node(0).broker();
-    broker.access.register(None, LOCALHOST, "ana", PASSWORD).await.unwrap();
+    broker.users.register(None, LOCALHOST, "ana", PASSWORD).await.unwrap();
     let options = SessionOptions { ttl_seconds: 600, is_address_bound: false };
-    let session = broker.access.log_in("ana", PASSWORD, options, LOCALHOST).await.unwrap();
+    let session = broker.credentials.log_in("ana", PASSWORD, options, LOCALHOST).await.unwrap();
     let caller =
-        broker.access.authenticate_bearer(session.token.as_str(), LOCALHOST).await.unwrap();
+        broker.authenticator.authenticate_bearer(session.token.as_str(), LOCALHOST).await.unwrap();
     broker.objects.put_queue(&caller, "empty", QueueChange::default()).await.unwrap();
     let [calls, ..] =
         measure_cost(&cluster, &metrics, "deletion of an empty queue", 1, async || {
             let deleted =
-                broker.objects.delete_queue(&caller, "empty", MessagePolicy::IfEmpty, None).await;
+                broker.deletions.delete_queue(&caller, "empty", MessagePolicy::IfEmpty, None).await;
             assert_eq!(deleted, Ok(DeletionOutcome::Deleted));
         })
         .await;

@@ -1,15 +1,13 @@
-//! Describes rejected credentials and attempted changes to users, for the audit log.
+//! Describes rejected credentials, for the audit log.
 
-use super::Access;
-use super::quotas::Quota;
-use super::users::UserPatch;
+use super::Authenticator;
 use crate::{BrokerError, Credential, RequestOrigin};
 use tertulia_base::ids::{ApiKeyId, SessionId};
 use tertulia_base::names::UserName;
 use tertulia_protocol::record::{Kind, RecordKey};
 use tertulia_security::TokenKind;
 
-impl Access {
+impl Authenticator {
     /// Notes an attempt to use a password. Call it before the check, so that the attempt is recorded
     /// even if the client disconnects. The name is logged only if such a user exists, because
     /// otherwise it may be a password that was typed into the wrong field.
@@ -59,19 +57,5 @@ impl Access {
             let cause = reason.split(';').next().unwrap_or_default();
             origin.audit.set_failure_detail(format!("the token {cause}"));
         }
-    }
-}
-
-impl UserPatch {
-    /// Formats the requested changes, without the passwords.
-    pub(super) fn audit_detail(&self) -> String {
-        let mut parts = Vec::new();
-        parts.extend(self.password.as_ref().map(|_| "set_password".to_owned()));
-        parts.extend(self.admin.map(|it| format!("admin={it}")));
-        parts.extend(self.disabled.map(|it| format!("disabled={it}")));
-        for (quota, value) in Quota::ALL.into_iter().zip(self.quotas.unwrap_or_default().0) {
-            parts.extend(value.map(|it| format!("quotas.{}={it}", quota.name())));
-        }
-        parts.join(" ")
     }
 }

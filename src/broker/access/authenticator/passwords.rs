@@ -1,11 +1,11 @@
 //! Authentication by password.
 //!
-//! Every check starts in [`Access::begin_guess`], which applies the limits and counts the attempt
-//! before anything looks at the password. See [`Guess`] for how the attempt is settled.
+//! Every check starts in [`Authenticator::begin_guess`], which applies the limits and counts the
+//! attempt before anything looks at the password. See [`Guess`] for how the attempt is settled.
 
-use super::Access;
-use super::logins::Guess;
-use super::users::{HASHERS_BUSY, user_key};
+use super::Authenticator;
+use crate::access::logins::{Guess, HASHERS_BUSY};
+use crate::access::user_record::user_key;
 use crate::{BrokerError, BrokerResult, Caller, Credential, RequestOrigin};
 use std::net::IpAddr;
 use tertulia_base::boxed;
@@ -14,7 +14,7 @@ use tertulia_base::shares::network_of;
 use tertulia_protocol::record::{Record, User};
 use tokio::sync::OwnedSemaphorePermit;
 
-impl Access {
+impl Authenticator {
     /// Authenticates a username and password, which HTTP Basic sends with every request.
     ///
     /// # Errors
@@ -66,7 +66,7 @@ impl Access {
         count_login("ok");
         let caller = password_caller(guess.name.clone(), &user, origin);
         // Log only on a cache miss, because one line per request would flood the log.
-        caller.audit("login", ("user", caller.name.as_str()), "basic");
+        caller.audit("login", "user", caller.name.as_str(), "basic");
         Ok(caller)
     }
 
@@ -202,9 +202,30 @@ impl Access {
             self.passwords.verify(password, user.map(|user| user.password.as_str())).await;
         Ok(verified.map_err(|_| HASHERS_BUSY)? && user.is_some_and(|user| !user.disabled))
     }
+
+    /// Returns whether the user still has the id, password and epoch of `checked`, and is enabled.
+    pub(crate) fn is_user_unchanged(&self, name: &UserName, checked: &User) -> bool {
+        self.catalog.user(name).is_some_and(|record| {
+            record.user().is_some_and(|current| {
+                current.id == checked.id
+                    && current.password_version == checked.password_version
+                    && current.sessions_epoch == checked.sessions_epoch
+                    && !current.disabled
+            })
+        })
+    }
+
+    pub(crate) async fn hash_password(
+        &self,
+        password: &str,
+        address: IpAddr,
+    ) -> BrokerResult<String> {
+        let _permit = self.hash_limiter.acquire(address).await?;
+        self.passwords.hash(password).await.map_err(|_| HASHERS_BUSY)
+    }
 }
 
-pub(super) fn password_caller(name: UserName, user: &User, origin: &RequestOrigin) -> Caller {
+pub(crate) fn password_caller(name: UserName, user: &User, origin: &RequestOrigin) -> Caller {
     let credential = Credential::Password { version: user.password_version };
     Caller { user: user.id, name, is_admin: user.admin, credential, origin: origin.clone() }
 }

@@ -1,7 +1,7 @@
 //! Authentication by AWS Signature Version 4. Every API key is also an access key, with the same
 //! scopes, expiry and revocation.
 
-use super::Access;
+use super::Authenticator;
 use crate::{BrokerError, BrokerResult, Caller, RequestOrigin};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
@@ -50,7 +50,7 @@ impl SigningKeys {
     }
 }
 
-impl Access {
+impl Authenticator {
     /// Returns an API key's secret access key. Show it only to the caller who has just created the
     /// key.
     ///

@@ -1,7 +1,7 @@
 //! API keys: credentials for applications, valid until they expire or are deleted.
 
-use super::Access;
-use super::permissions::format_permissions;
+use super::Credentials;
+use crate::access::permissions::format_permissions;
 use crate::{BrokerError, BrokerResult, Caller, Credential};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use tertulia_security::{DataKey, Token, TokenKind};
 /// The maximum length of an API key's name, in characters.
 const NAME_CHARS_MAX: usize = 128;
 
-impl Access {
+impl Credentials {
     /// Creates an API key for the caller. If given, `expires_ms` is its wall-clock expiry time and
     /// `scopes` restricts its permissions. The returned token is the key's secret and is shown only
     /// once.
@@ -58,12 +58,13 @@ impl Access {
             return Err(BrokerError::invalid("expires_at", "in-the-past", message));
         }
         self.check_expiry_limit(caller, expires_ms)?;
-        let _guard = self.lock_creations(caller).await;
+        let _guard = self.access.lock_creations(caller).await;
         // Read the epoch before revalidating the caller, so that the key cannot survive a
         // concurrent password change.
         let epoch = self
+            .access
             .with_caller(caller, |user| user.keys_epoch)
-            .filter(|_| self.is_credential_valid(caller));
+            .filter(|_| self.access.is_credential_valid(caller));
         let epoch = epoch.ok_or(BrokerError::Unauthenticated)?;
         let is_active = |(_, record): &(RecordKey, Arc<Record>)| match &record.value {
             Value::ApiKey(api_key) => {
@@ -101,7 +102,7 @@ impl Access {
         let key = RecordKey::new(Kind::ApiKey, hash);
         let id = api_key.id.to_string();
         let detail = format_limits(&api_key);
-        caller.audit("create_api_key", ("api_key", &id), &detail);
+        caller.audit("create_api_key", "api_key", &id, &detail);
         self.add_credential(&key, Value::ApiKey(api_key.clone())).await?;
         Ok((token, api_key))
     }
@@ -118,13 +119,6 @@ impl Access {
             _ => Ok(()),
         }
     }
-}
-
-/// Returns the credential of a caller who presents this key.
-pub(super) fn credential(key: &ApiKey) -> Credential {
-    let names = key.names.clone().map(Arc::new);
-    let scopes = key.scopes.clone().or_else(|| names.is_some().then(|| Permission::ALL.into()));
-    Credential::ApiKey { id: key.id, scopes, names }
 }
 
 /// Formats a key's scopes and names for the audit log.
@@ -167,30 +161,38 @@ mod tests {
         let (broker, clock) = broker_and_clock();
         let ana = user(&broker, "ana").await;
         let (permanent_token, permanent_key) =
-            broker.access.create_api_key(&ana, "ci", None, None).await.unwrap();
+            broker.credentials.create_api_key(&ana, "ci", None, None).await.unwrap();
         let expiry_ms = clock.wall_ms() + 1_000;
         let (expiring_token, expiring_key) =
-            broker.access.create_api_key(&ana, "día 2", Some(expiry_ms), None).await.unwrap();
+            broker.credentials.create_api_key(&ana, "día 2", Some(expiry_ms), None).await.unwrap();
         assert!(permanent_token.as_str().starts_with("ttk_"));
-        let caller =
-            broker.access.authenticate_bearer(expiring_token.as_str(), CLIENT_IP).await.unwrap();
+        let caller = broker
+            .authenticator
+            .authenticate_bearer(expiring_token.as_str(), CLIENT_IP)
+            .await
+            .unwrap();
         assert_eq!((caller.user, caller.is_admin), (ana.user, true));
-        let listed = broker.access.list_api_keys(&ana, "me", None, 100).await.unwrap().items;
+        let listed = broker.credentials.list_api_keys(&ana, "me", None, 100).await.unwrap().items;
         assert_eq!(sorted(&listed), sorted(&[permanent_key.clone(), expiring_key]));
         clock.advance_ms(1_000);
         let auth_error = async |token: &Token| {
-            broker.access.authenticate_bearer(token.as_str(), CLIENT_IP).await.unwrap_err()
+            broker.authenticator.authenticate_bearer(token.as_str(), CLIENT_IP).await.unwrap_err()
         };
         assert_eq!(auth_error(&expiring_token).await, BrokerError::Unauthenticated);
-        let listed = broker.access.list_api_keys(&ana, "me", None, 100).await.unwrap().items;
+        let listed = broker.credentials.list_api_keys(&ana, "me", None, 100).await.unwrap().items;
         assert_eq!(listed, std::slice::from_ref(&permanent_key));
-        broker.access.authenticate_bearer(permanent_token.as_str(), CLIENT_IP).await.unwrap();
-        broker.access.delete_api_key(&ana, "me", &permanent_key.id.to_string()).await.unwrap();
+        broker
+            .authenticator
+            .authenticate_bearer(permanent_token.as_str(), CLIENT_IP)
+            .await
+            .unwrap();
+        broker.credentials.delete_api_key(&ana, "me", &permanent_key.id.to_string()).await.unwrap();
         assert_eq!(auth_error(&permanent_token).await, BrokerError::Unauthenticated);
-        let result = broker.access.delete_api_key(&ana, "me", &permanent_key.id.to_string()).await;
+        let result =
+            broker.credentials.delete_api_key(&ana, "me", &permanent_key.id.to_string()).await;
         assert_eq!(result, Err(BrokerError::ApiKeyNotFound));
         clock.advance_ms(CREDENTIAL_GC_DELAY_MS);
-        assert_eq!(broker.access.sweep().await, Ok(1));
+        assert_eq!(broker.credentials.sweep().await, Ok(1));
     }
 
     fn sorted(keys: &[ApiKey]) -> Vec<ApiKey> {
@@ -204,13 +206,19 @@ mod tests {
         let broker = broker();
         let root = user(&broker, "root").await;
         let ana = user(&broker, "ana").await;
-        let (_, key) = broker.access.create_api_key(&ana, "ci", None, None).await.unwrap();
+        let (_, key) = broker.credentials.create_api_key(&ana, "ci", None, None).await.unwrap();
         for id in [key.id.to_string(), "nonsense".into()] {
-            let result = broker.access.delete_api_key(&root, "me", &id).await;
+            let result = broker.credentials.delete_api_key(&root, "me", &id).await;
             assert_eq!(result, Err(BrokerError::ApiKeyNotFound));
         }
         assert!(
-            broker.access.list_api_keys(&root, "me", None, 100).await.unwrap().items.is_empty()
+            broker
+                .credentials
+                .list_api_keys(&root, "me", None, 100)
+                .await
+                .unwrap()
+                .items
+                .is_empty()
         );
     }
 
@@ -226,13 +234,14 @@ mod tests {
             ("ci", Some(clock.wall_ms()), "expires_at"),
         ] {
             let error =
-                broker.access.create_api_key(&ana, name, expiry_ms, None).await.err().unwrap();
+                broker.credentials.create_api_key(&ana, name, expiry_ms, None).await.err().unwrap();
             assert_eq!(invalid_field(&error), field);
         }
-        let result = broker.access.create_api_key(&ana, "ci", None, Some(BTreeSet::new())).await;
+        let result =
+            broker.credentials.create_api_key(&ana, "ci", None, Some(BTreeSet::new())).await;
         assert_eq!(invalid_field(&result.err().unwrap()), "scopes");
         let longest = "é".repeat(128);
-        assert!(broker.access.create_api_key(&ana, &longest, None, None).await.is_ok());
+        assert!(broker.credentials.create_api_key(&ana, &longest, None, None).await.is_ok());
     }
 
     #[tokio::test]
@@ -240,13 +249,13 @@ mod tests {
         let broker = broker();
         let ana = user(&broker, "ana").await;
         for n in 0..API_KEYS_PER_USER_MAX {
-            broker.access.create_api_key(&ana, &n.to_string(), None, None).await.unwrap();
+            broker.credentials.create_api_key(&ana, &n.to_string(), None, None).await.unwrap();
         }
-        let error = broker.access.create_api_key(&ana, "more", None, None).await.err();
+        let error = broker.credentials.create_api_key(&ana, "more", None, None).await.err();
         assert_eq!(error, Some(BrokerError::QuotaExceeded { resource: "API keys", limit: 100 }));
-        let first = broker.access.list_api_keys(&ana, "me", None, 60).await.unwrap();
+        let first = broker.credentials.list_api_keys(&ana, "me", None, 60).await.unwrap();
         let next =
-            broker.access.list_api_keys(&ana, "me", first.next.as_deref(), 60).await.unwrap();
+            broker.credentials.list_api_keys(&ana, "me", first.next.as_deref(), 60).await.unwrap();
         assert_eq!((first.items.len(), next.items.len(), next.next), (60, 40, None));
         assert!(next.items.iter().all(|key| !first.items.contains(key)));
     }
@@ -256,24 +265,26 @@ mod tests {
         let broker = broker();
         let root = user(&broker, "root").await;
         let ana = user(&broker, "ana").await;
-        let (token, _) = broker.access.create_api_key(&ana, "ci", None, None).await.unwrap();
+        let (token, _) = broker.credentials.create_api_key(&ana, "ci", None, None).await.unwrap();
         let patch = UserPatch { password: Some("another one".into()), ..UserPatch::default() };
         let keep_keys = UserPatch { keep_api_keys: true, ..patch.clone() };
-        broker.access.update_user(&root, "ana", keep_keys, None).await.unwrap();
-        broker.access.authenticate_bearer(token.as_str(), CLIENT_IP).await.unwrap();
+        broker.users.update_user(&root, "ana", keep_keys, None).await.unwrap();
+        broker.authenticator.authenticate_bearer(token.as_str(), CLIENT_IP).await.unwrap();
         let disabled =
             |is_disabled| UserPatch { disabled: Some(is_disabled), ..UserPatch::default() };
-        broker.access.update_user(&root, "ana", disabled(true), None).await.unwrap();
-        let error = broker.access.authenticate_bearer(token.as_str(), CLIENT_IP).await.unwrap_err();
+        broker.users.update_user(&root, "ana", disabled(true), None).await.unwrap();
+        let error =
+            broker.authenticator.authenticate_bearer(token.as_str(), CLIENT_IP).await.unwrap_err();
         assert_eq!(error, BrokerError::Unauthenticated);
-        broker.access.update_user(&root, "ana", disabled(false), None).await.unwrap();
+        broker.users.update_user(&root, "ana", disabled(false), None).await.unwrap();
         let key_caller =
-            broker.access.authenticate_bearer(token.as_str(), CLIENT_IP).await.unwrap();
-        broker.access.update_user(&root, "ana", patch, None).await.unwrap();
-        let error = broker.access.authenticate_bearer(token.as_str(), CLIENT_IP).await.unwrap_err();
+            broker.authenticator.authenticate_bearer(token.as_str(), CLIENT_IP).await.unwrap();
+        broker.users.update_user(&root, "ana", patch, None).await.unwrap();
+        let error =
+            broker.authenticator.authenticate_bearer(token.as_str(), CLIENT_IP).await.unwrap_err();
         assert_eq!(error, BrokerError::Unauthenticated);
         for stale_caller in [&ana, &key_caller] {
-            let result = broker.access.create_api_key(stale_caller, "late", None, None).await;
+            let result = broker.credentials.create_api_key(stale_caller, "late", None, None).await;
             assert_eq!(result.err(), Some(BrokerError::Unauthenticated));
         }
     }
@@ -284,13 +295,18 @@ mod tests {
         let ana = user(&broker, "ana").await;
         let expiry_ms = clock.wall_ms() + 1_000;
         let (token, _) =
-            broker.access.create_api_key(&ana, "ci", Some(expiry_ms), None).await.unwrap();
+            broker.credentials.create_api_key(&ana, "ci", Some(expiry_ms), None).await.unwrap();
         let key_caller =
-            broker.access.authenticate_bearer(token.as_str(), CLIENT_IP).await.unwrap();
+            broker.authenticator.authenticate_bearer(token.as_str(), CLIENT_IP).await.unwrap();
         for later_ms in [None, Some(expiry_ms + 1)] {
-            let result = broker.access.create_api_key(&key_caller, "more", later_ms, None).await;
+            let result =
+                broker.credentials.create_api_key(&key_caller, "more", later_ms, None).await;
             assert_eq!(invalid_field(&result.err().unwrap()), "expires_at");
         }
-        broker.access.create_api_key(&key_caller, "more", Some(expiry_ms), None).await.unwrap();
+        broker
+            .credentials
+            .create_api_key(&key_caller, "more", Some(expiry_ms), None)
+            .await
+            .unwrap();
     }
 }

@@ -1,23 +1,15 @@
-//! Sessions, and authentication by session token or API key.
+//! Starts and ends sessions, and limits their number per user.
 
-use super::Access;
-use super::passwords::password_caller;
+use super::Credentials;
+use crate::access::authenticator::format_address;
+use crate::access::authenticator::passwords::password_caller;
 use crate::audit::{AuditOutcome, log_node_action};
-use crate::records::Step;
 use crate::{BrokerError, BrokerResult, Caller, Credential, RequestOrigin};
-use parking_lot::Mutex;
-use std::collections::BTreeSet;
-use std::net::IpAddr;
-use std::sync::Arc;
 use tertulia_base::boxed;
-use tertulia_base::ids::{Generation, SessionId, UserId};
-use tertulia_base::limits;
+use tertulia_base::ids::SessionId;
 use tertulia_base::limits::{SESSION_SECONDS_MAX, SESSIONS_PER_USER_MAX};
-use tertulia_base::names::UserName;
-use tertulia_metadata::Draft;
-use tertulia_protocol::record::{Kind, Record, RecordKey, RecordState, Session, User, Value};
+use tertulia_protocol::record::{Kind, RecordKey, Session, Value};
 use tertulia_security::{Token, TokenKind};
-use tokio::sync::Notify;
 
 /// The minimum lifetime of a session.
 const SESSION_SECONDS_MIN: i32 = 60;
@@ -38,24 +30,6 @@ impl From<i32> for SessionOptions {
     }
 }
 
-/// Users with too many sessions, and the signal that wakes the task that revokes the excess.
-#[derive(Default)]
-pub(crate) struct OverLimitUsers {
-    users: Mutex<BTreeSet<UserId>>,
-    notify: Notify,
-}
-
-impl OverLimitUsers {
-    fn insert(&self, user: UserId) {
-        self.users.lock().insert(user);
-        self.notify.notify_one();
-    }
-
-    fn take(&self) -> BTreeSet<UserId> {
-        std::mem::take(&mut *self.users.lock())
-    }
-}
-
 /// The result of a successful login.
 pub struct NewSession {
     /// The session token, which is shown only once.
@@ -64,78 +38,7 @@ pub struct NewSession {
     pub user_name: String,
 }
 
-impl Access {
-    /// Authenticates a session token, an API key or an OIDC token.
-    ///
-    /// # Errors
-    /// `Unauthenticated` for any invalid token, or `NotEnoughReplicas` if it cannot be verified.
-    #[inline]
-    pub async fn authenticate_bearer(
-        &self,
-        token: &str,
-        origin: impl Into<RequestOrigin>,
-    ) -> BrokerResult<Caller> {
-        self.try_bearer(token, origin.into()).await
-    }
-
-    #[boxed]
-    async fn try_bearer(&self, token: &str, origin: RequestOrigin) -> BrokerResult<Caller> {
-        // A JWT has dots, and the broker's own tokens do not.
-        if let Some(verifier) = self.token_verifier.as_deref().filter(|_| token.contains('.')) {
-            return self.authenticate_token(verifier, token, origin).await;
-        }
-        let key = match tertulia_security::token_hash(token).ok_or(BrokerError::Unauthenticated)? {
-            (TokenKind::Session, hash) => RecordKey::new(Kind::Session, hash),
-            (TokenKind::ApiKey, hash) => RecordKey::new(Kind::ApiKey, hash),
-        };
-        self.authenticate_record(key, origin).await
-    }
-
-    /// Returns the caller that the session or API key under `key` stands for, if it is valid.
-    pub(super) async fn authenticate_record(
-        &self,
-        key: RecordKey,
-        origin: RequestOrigin,
-    ) -> BrokerResult<Caller> {
-        let record = self.records.find(&key, BrokerError::Unauthenticated).await?;
-        let now_ms = self.clock.wall_ms();
-        let (user, user_name, credential) = match &record.value {
-            Value::Session(it) if !self.has_expired(it, now_ms) => {
-                (it.user, &it.user_name, Credential::Session { id: it.id, key })
-            }
-            Value::ApiKey(it) if it.expires_ms.is_none_or(|expiry_ms| expiry_ms > now_ms) => {
-                (it.user, &it.user_name, super::api_keys::credential(it))
-            }
-            _ => return Err(BrokerError::Unauthenticated),
-        };
-        let session = record.session();
-        let check_user = || {
-            let (name, owner) =
-                self.catalog.user_by_id(user).ok_or(BrokerError::Unauthenticated)?;
-            let accepts_credential = |it: &&User| {
-                let is_valid = session.is_some_and(|cred| it.is_session_valid(cred))
-                    || record.api_key().is_some_and(|cred| it.is_api_key_valid(cred));
-                is_valid && !it.disabled
-            };
-            Ok((
-                name,
-                owner.user().filter(accepts_credential).ok_or(BrokerError::Unauthenticated)?.admin,
-            ))
-        };
-        let keys = [RecordKey::new(Kind::User, user_name.as_str())];
-        let (name, is_admin) = self.records.look_up(&keys, check_user).await?;
-        if let Some(session) = session
-            && session.is_address_bound
-            && session.address != format_address(origin.address)
-        {
-            origin.audit.deny("wrong-address");
-            return Err(BrokerError::Unauthenticated);
-        }
-        // A scoped API key never has administrator privileges.
-        let is_scoped = matches!(&credential, Credential::ApiKey { scopes: Some(_), .. });
-        Ok(Caller { user, name, is_admin: is_admin && !is_scoped, credential, origin })
-    }
-
+impl Credentials {
     /// Starts a session. If the user then has more than 100, a background task revokes the oldest.
     ///
     /// # Errors
@@ -161,7 +64,7 @@ impl Access {
         origin: RequestOrigin,
     ) -> BrokerResult<NewSession> {
         let ttl_ms = session_ttl_ms(options.ttl_seconds)?;
-        let (name, user) = self.check_password(name, password, &origin).await?;
+        let (name, user) = self.authenticator.check_password(name, password, &origin).await?;
         let (token, hash) = tertulia_security::generate_token(TokenKind::Session, &*self.rng);
         let now_ms = self.clock.wall_ms();
         let session = Session {
@@ -179,12 +82,12 @@ impl Access {
         let key = RecordKey::new(Kind::Session, hash);
         self.add_credential(&key, Value::Session(session.clone())).await?;
         // A concurrent password change or disabling of the user also revokes this session.
-        if !self.is_user_unchanged(&name, &user) {
+        if !self.authenticator.is_user_unchanged(&name, &user) {
             self.records.free(&key).await?;
             return Err(BrokerError::BadCredentials);
         }
         let caller = password_caller(name.clone(), &user, &origin);
-        caller.audit("login", ("session", &session.id.to_string()), "");
+        caller.audit("login", "session", &session.id.to_string(), "");
         if self.catalog.sessions_of(user.id).len() > SESSIONS_PER_USER_MAX {
             self.over_limit_users.insert(user.id);
         }
@@ -201,48 +104,8 @@ impl Access {
             return Err(BrokerError::SessionNotFound);
         };
         self.records.revoke(key).await?;
-        caller.audit("logout", ("session", &id.to_string()), "");
+        caller.audit("logout", "session", &id.to_string(), "");
         Ok(())
-    }
-
-    /// Deletes at most 500 expired or orphaned sessions and API keys, and returns the count. Also
-    /// promotes the first administrator if a crash interrupted the promotion.
-    ///
-    /// # Errors
-    /// `Overloaded`, `NotEnoughReplicas`.
-    #[boxed]
-    pub async fn sweep(&self) -> BrokerResult<usize> {
-        self.promote_first_admin().await?;
-        let now_ms = self.clock.wall_ms();
-        self.registers.collect_expired_credentials(now_ms).await;
-        // Delay deletion in case this clock is wrong. Expired credentials are rejected anyway.
-        let cutoff_ms = now_ms.saturating_sub(limits::CREDENTIAL_GC_DELAY_MS);
-        let mut keys = self.catalog.expired_credentials(cutoff_ms);
-        keys.retain(|key| self.registers.is_cleanup_owner(key) && self.is_obsolete(key, cutoff_ms));
-        self.records.free_all(keys).await
-    }
-
-    /// Returns whether a session or API key has expired or its user was deleted [R40].
-    fn is_obsolete(&self, key: &RecordKey, now_ms: u64) -> bool {
-        self.catalog.live(key).is_some_and(|record| match &record.value {
-            Value::Session(it) => self.has_expired(it, now_ms) || self.is_user_deleted(it.user),
-            Value::ApiKey(it) => {
-                it.expires_ms.is_some_and(|ms| ms <= now_ms) || self.is_user_deleted(it.user)
-            }
-            _ => false,
-        })
-    }
-
-    /// Returns whether the user still has the id, password and epoch of `checked`, and is enabled.
-    pub(super) fn is_user_unchanged(&self, name: &UserName, checked: &User) -> bool {
-        self.catalog.user(name).is_some_and(|record| {
-            record.user().is_some_and(|current| {
-                current.id == checked.id
-                    && current.password_version == checked.password_version
-                    && current.sessions_epoch == checked.sessions_epoch
-                    && !current.disabled
-            })
-        })
     }
 
     /// Waits until some user has too many sessions.
@@ -273,7 +136,7 @@ impl Access {
             };
             sessions.sort_by_key(|(_, record)| {
                 record.session().is_none_or(|it| {
-                    it.created_ms <= now_ms && !self.has_expired(it, now_ms) && is_valid(it)
+                    it.created_ms <= now_ms && !self.access.has_expired(it, now_ms) && is_valid(it)
                 })
             });
             let count = sessions.len().saturating_sub(SESSIONS_PER_USER_MAX);
@@ -284,27 +147,9 @@ impl Access {
         let result = self.records.free_all(excess).await;
         let outcome = if result.is_ok() { AuditOutcome::Ok } else { AuditOutcome::Unknown };
         for id in ids {
-            log_node_action("revoke_excess_session", ("session", &id.to_string()), outcome, "");
+            log_node_action("revoke_excess_session", "session", &id.to_string(), outcome, "");
         }
         result
-    }
-
-    /// Creates a credential's record. The key is random, so the record cannot exist yet.
-    pub(crate) async fn add_credential(&self, key: &RecordKey, value: Value) -> BrokerResult<()> {
-        let generation = match &value {
-            // A rotation rewraps the signing secret under the record's generation.
-            Value::ApiKey(api_key) => Generation(api_key.id.0),
-            _ => Generation::random(&*self.rng),
-        };
-        let rule = |latest: Option<&Arc<Record>>| match latest {
-            Some(_) => Err(BrokerError::Internal),
-            None => Ok(Step::Write(Draft {
-                generation,
-                state: RecordState::Live,
-                value: value.clone(),
-            })),
-        };
-        self.records.update(key, rule).await.map(|_| ())
     }
 }
 
@@ -320,11 +165,6 @@ fn session_ttl_ms(ttl_seconds: i32) -> BrokerResult<u64> {
             Err(BrokerError::invalid("ttl_seconds", "range", message))
         }
     }
-}
-
-/// Formats an address the way session records store it.
-fn format_address(address: IpAddr) -> String {
-    address.to_canonical().to_string()
 }
 
 #[cfg(test)]

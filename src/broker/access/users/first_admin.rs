@@ -1,9 +1,10 @@
 //! Promotes the first administrator: the configured one, or else the first user to present the
 //! setup token or to register locally on a node.
 
-use super::Access;
-use super::users::{HASHERS_BUSY, InitialRole, live_user, user_draft, user_key, validate_new_user};
+use super::{InitialRole, Users, validate_new_user};
 use crate::access::deleted_users::MISSING_GRACE_MS;
+use crate::access::logins::HASHERS_BUSY;
+use crate::access::user_record::{live_user, user_draft, user_key};
 use crate::audit::{AuditOutcome, log_node_action};
 use crate::records::{Step, free_draft};
 use crate::{BrokerError, BrokerResult, Outcome};
@@ -19,7 +20,7 @@ use tertulia_protocol::record::{Kind, Record, RecordKey, RecordState, User, Valu
 /// The client address recorded for operations that the node itself initiates.
 const INTERNAL_ADDRESS: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
 
-impl Access {
+impl Users {
     /// Returns whether, as far as this node knows, the cluster still needs its first administrator.
     pub fn needs_first_admin(&self) -> bool {
         self.catalog.count_admins() == 0
@@ -191,5 +192,5 @@ impl Access {
 
 /// Writes the audit entry for the first administrator, with the node as the actor.
 fn audit_first_admin(name: &str, reason: &str) {
-    log_node_action("first_admin", ("user", name), AuditOutcome::Ok, reason);
+    log_node_action("first_admin", "user", name, AuditOutcome::Ok, reason);
 }

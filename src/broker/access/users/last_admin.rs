@@ -1,7 +1,7 @@
 //! Ensures that the cluster never loses its last administrator.
 
-use super::Access;
-use super::users::{live_user, user_draft, user_key};
+use super::Users;
+use crate::access::user_record::{live_user, user_draft, user_key};
 use crate::records::Step;
 use crate::{BrokerError, BrokerResult, Outcome};
 use std::sync::Arc;
@@ -14,7 +14,7 @@ pub(crate) fn is_enabled_admin(user: &User) -> bool {
     user.admin && !user.disabled
 }
 
-impl Access {
+impl Users {
     /// Fails if `user` is the only enabled administrator known to this node.
     pub(crate) fn require_another_admin(&self, user: &User) -> BrokerResult<()> {
         if is_enabled_admin(user) && self.catalog.count_admins() <= 1 {
@@ -31,7 +31,7 @@ impl Access {
     /// # Errors
     /// Returns `LastAdmin` if no administrator remained and the change was rolled back, or
     /// `NotEnoughReplicas` if it is unknown whether one remains.
-    pub(crate) async fn ensure_admin_remains(
+    pub(super) async fn ensure_admin_remains(
         &self,
         key: &RecordKey,
         before: &User,

@@ -3,6 +3,7 @@ use super::*;
 use crate::testing::*;
 use crate::{Broker, BrokerSettings, OwnershipPolicy, QueueChange, etag};
 use futures_util::future::join_all;
+use tertulia_protocol::record::Value;
 
 fn set_password(new_password: &str, current: Option<&str>) -> UserPatch {
     UserPatch {
@@ -26,7 +27,7 @@ async fn update(
     name: &str,
     patch: UserPatch,
 ) -> BrokerResult<Entry<User>> {
-    broker.access.update_user(caller, name, patch, None).await
+    broker.users.update_user(caller, name, patch, None).await
 }
 
 const FORBIDDEN: BrokerError = BrokerError::Forbidden { required: "admin" };
@@ -59,11 +60,11 @@ async fn one_of_several_concurrent_first_users_becomes_administrator() {
 async fn first_admin_promotion_completes_after_crash() {
     let broker = broker();
     let name = UserName::parse("ana").unwrap();
-    broker.access.create_user(&name, PASSWORD, InitialRole::Trusted, CLIENT_IP).await.unwrap();
+    broker.users.create_user(&name, PASSWORD, InitialRole::Trusted, CLIENT_IP).await.unwrap();
     let ana = broker.records.catalog.user(&name).unwrap().user().unwrap().id;
     let key = RecordKey::new(Kind::FirstAdmin, Vec::new());
-    broker.access.add_credential(&key, Value::FirstAdmin(ana)).await.unwrap();
-    *broker.access.no_admin_since_ms.lock() = Some(0);
+    broker.credentials.add_credential(&key, Value::FirstAdmin(ana)).await.unwrap();
+    *broker.users.no_admin_since_ms.lock() = Some(0);
     assert!(!user(&broker, "eva").await.is_admin);
     assert!(broker.records.catalog.user(&name).unwrap().user().unwrap().admin);
 }
@@ -76,11 +77,11 @@ async fn sweep_promotes_oldest_user_after_crash() {
     });
     for name in ["zoe", "ana"] {
         let name = UserName::parse(name).unwrap();
-        broker.access.create_user(&name, PASSWORD, InitialRole::Trusted, CLIENT_IP).await.unwrap();
+        broker.users.create_user(&name, PASSWORD, InitialRole::Trusted, CLIENT_IP).await.unwrap();
         clock.advance_ms(1);
     }
     assert_eq!(broker.records.catalog.count_admins(), 0);
-    broker.access.sweep().await.unwrap();
+    broker.credentials.sweep().await.unwrap();
     let zoe = broker.records.catalog.user(&UserName::parse("zoe").unwrap()).unwrap();
     assert!(zoe.user().unwrap().admin);
     assert_eq!(broker.records.catalog.count_admins(), 1);
@@ -96,22 +97,22 @@ async fn first_user_is_not_admin_if_one_is_configured() {
     assert!(!user(&broker, "ana").await.is_admin);
     let entry = |name: &str| broker.records.catalog.user(&UserName::parse(name).unwrap()).unwrap();
     // A user who registered the configured name with another password is not promoted.
-    let result = broker.access.ensure_admin("ana", "not her password").await;
+    let result = broker.users.ensure_admin("ana", "not her password").await;
     assert_eq!(result, Err(BrokerError::AlreadyExists { kind: "user" }));
     assert!(!entry("ana").user().unwrap().admin);
     for _ in 0..2 {
-        broker.access.ensure_admin("root", PASSWORD).await.unwrap();
-        broker.access.ensure_admin("ana", PASSWORD).await.unwrap();
+        broker.users.ensure_admin("root", PASSWORD).await.unwrap();
+        broker.users.ensure_admin("ana", PASSWORD).await.unwrap();
     }
     assert!(entry("root").user().unwrap().admin && entry("ana").user().unwrap().admin);
     assert_eq!((entry("root").version, entry("ana").version), (1, 2));
     log_in(&broker, "ana").await;
     assert_eq!(
-        invalid_field(&broker.access.ensure_admin("me", PASSWORD).await.unwrap_err()),
+        invalid_field(&broker.users.ensure_admin("me", PASSWORD).await.unwrap_err()),
         "username"
     );
     assert_eq!(
-        invalid_field(&broker.access.ensure_admin("new", "short").await.unwrap_err()),
+        invalid_field(&broker.users.ensure_admin("new", "short").await.unwrap_err()),
         "password"
     );
 }
@@ -128,27 +129,27 @@ async fn username_and_password_are_validated() {
         ("ana", long.as_str(), "password"),
         ("anaanaana", "anaanaana", "password"),
     ] {
-        let error = broker.access.register(None, CLIENT_IP, name, password).await.unwrap_err();
+        let error = broker.users.register(None, CLIENT_IP, name, password).await.unwrap_err();
         assert_eq!(invalid_field(&error), field, "{name} {password}");
     }
-    let error = broker.access.register(None, CLIENT_IP, "me", "short").await.unwrap_err();
+    let error = broker.users.register(None, CLIENT_IP, "me", "short").await.unwrap_err();
     assert!(matches!(error, BrokerError::Invalid(violations) if violations.len() == 2));
-    assert_eq!(broker.access.passwords.hash_count(), 0);
-    broker.access.register(None, CLIENT_IP, "ana", &"é".repeat(128)).await.unwrap();
-    broker.access.register(None, CLIENT_IP, "eva", "ñandúñan").await.unwrap();
+    assert_eq!(broker.deps.passwords.hash_count(), 0);
+    broker.users.register(None, CLIENT_IP, "ana", &"é".repeat(128)).await.unwrap();
+    broker.users.register(None, CLIENT_IP, "eva", "ñandúñan").await.unwrap();
 }
 
 #[tokio::test]
 async fn concurrent_registrations_of_one_name_create_one_user() {
     let broker = broker();
-    let attempts = (0..6).map(|_| broker.access.register(None, CLIENT_IP, "ana", PASSWORD));
+    let attempts = (0..6).map(|_| broker.users.register(None, CLIENT_IP, "ana", PASSWORD));
     let results = join_all(attempts).await;
     assert_eq!(results.iter().filter(|result| result.is_ok()).count(), 1);
     let conflict = BrokerError::AlreadyExists { kind: "user" };
     assert!(results.iter().all(|it| it.as_ref().err().is_none_or(|e| *e == conflict)));
-    let hashes = broker.access.passwords.hash_count();
-    assert_eq!(broker.access.register(None, CLIENT_IP, "ana", PASSWORD).await, Err(conflict));
-    assert_eq!(broker.access.passwords.hash_count(), hashes);
+    let hashes = broker.deps.passwords.hash_count();
+    assert_eq!(broker.users.register(None, CLIENT_IP, "ana", PASSWORD).await, Err(conflict));
+    assert_eq!(broker.deps.passwords.hash_count(), hashes);
 }
 
 #[tokio::test]
@@ -158,14 +159,14 @@ async fn closed_registration_requires_admin() {
         has_configured_admin: true,
     };
     let (broker, _) = broker_with(settings);
-    broker.access.ensure_admin("root", PASSWORD).await.unwrap();
+    broker.users.ensure_admin("root", PASSWORD).await.unwrap();
     let closed = Err(BrokerError::RegistrationClosed);
-    assert_eq!(broker.access.register(None, CLIENT_IP, "ana", PASSWORD).await, closed);
-    assert_eq!(broker.access.register(None, CLIENT_IP, "me", "x").await, closed);
+    assert_eq!(broker.users.register(None, CLIENT_IP, "ana", PASSWORD).await, closed);
+    assert_eq!(broker.users.register(None, CLIENT_IP, "me", "x").await, closed);
     let root = log_in(&broker, "root").await;
-    broker.access.register(Some(&root), CLIENT_IP, "ana", PASSWORD).await.unwrap();
+    broker.users.register(Some(&root), CLIENT_IP, "ana", PASSWORD).await.unwrap();
     let ana = log_in(&broker, "ana").await;
-    assert_eq!(broker.access.register(Some(&ana), CLIENT_IP, "eva", PASSWORD).await, closed);
+    assert_eq!(broker.users.register(Some(&ana), CLIENT_IP, "eva", PASSWORD).await, closed);
 }
 
 #[tokio::test]
@@ -174,11 +175,11 @@ async fn address_is_limited_to_100_registrations_per_minute() {
     for n in 0..100 {
         user(&broker, &format!("u{n}")).await;
     }
-    let result = broker.access.register(None, CLIENT_IP, "more", PASSWORD).await;
+    let result = broker.users.register(None, CLIENT_IP, "more", PASSWORD).await;
     assert_eq!(result, Err(BrokerError::RateLimited { retry_after_seconds: 60 }));
-    broker.access.register(None, OTHER_IP, "there", PASSWORD).await.unwrap();
-    let root = broker.access.authenticate_basic("u0", PASSWORD, CLIENT_IP).await.unwrap();
-    broker.access.register(Some(&root), CLIENT_IP, "by-admin", PASSWORD).await.unwrap();
+    broker.users.register(None, OTHER_IP, "there", PASSWORD).await.unwrap();
+    let root = broker.authenticator.authenticate_basic("u0", PASSWORD, CLIENT_IP).await.unwrap();
+    broker.users.register(Some(&root), CLIENT_IP, "by-admin", PASSWORD).await.unwrap();
     clock.advance_ms(60_000);
     user(&broker, "more").await;
 }
@@ -189,23 +190,23 @@ async fn other_users_are_forbidden_whether_or_not_they_exist() {
     let root = user(&broker, "root").await;
     let ana = user(&broker, "ana").await;
     for name in ["root", "unknown"] {
-        assert_eq!(broker.access.get_user(&ana, name).await, Err(FORBIDDEN));
+        assert_eq!(broker.users.get_user(&ana, name).await, Err(FORBIDDEN));
         let result = update(&broker, &ana, name, set_password("x", None)).await;
         assert_eq!(result, Err(FORBIDDEN));
         assert_eq!(
-            broker.objects.delete_user(&ana, name, OwnershipPolicy::Fail, None).await,
+            broker.ownership.delete_user(&ana, name, OwnershipPolicy::Fail, None).await,
             Err(FORBIDDEN)
         );
     }
-    assert_eq!(broker.access.get_user(&ana, "me").await.unwrap().name, "ana");
-    assert_eq!(broker.access.get_user(&ana, "ana").await.unwrap().name, "ana");
-    assert_eq!(broker.access.get_user(&root, "ana").await.unwrap().name, "ana");
-    assert_eq!(broker.access.get_user(&root, "unknown").await, Err(BrokerError::UserNotFound));
+    assert_eq!(broker.users.get_user(&ana, "me").await.unwrap().name, "ana");
+    assert_eq!(broker.users.get_user(&ana, "ana").await.unwrap().name, "ana");
+    assert_eq!(broker.users.get_user(&root, "ana").await.unwrap().name, "ana");
+    assert_eq!(broker.users.get_user(&root, "unknown").await, Err(BrokerError::UserNotFound));
     assert_eq!(
-        invalid_field(&broker.access.get_user(&root, "no name").await.unwrap_err()),
+        invalid_field(&broker.users.get_user(&root, "no name").await.unwrap_err()),
         "path.username"
     );
-    assert_eq!(broker.access.list_users(&ana, "", None, 10).await, Err(FORBIDDEN));
+    assert_eq!(broker.users.list_users(&ana, "", None, 10).await, Err(FORBIDDEN));
     for patch in [set_admin(true), set_disabled(false), set_admin(false)] {
         assert_eq!(update(&broker, &ana, "me", patch).await, Err(FORBIDDEN));
     }
@@ -221,20 +222,20 @@ async fn users_are_listed_by_prefix_and_page() {
     let names = |page: &Page<Entry<User>>| {
         page.items.iter().map(|entry| entry.name.clone()).collect::<Vec<_>>()
     };
-    let users = broker.access.list_users(&root, "", None, 500).await.unwrap();
+    let users = broker.users.list_users(&root, "", None, 500).await.unwrap();
     assert_eq!(
         (names(&users), &users.next),
         (["root", "u1", "u2", "u3"].map(String::from).into(), &None)
     );
-    let first = broker.access.list_users(&root, "u", None, 2).await.unwrap();
+    let first = broker.users.list_users(&root, "u", None, 2).await.unwrap();
     assert_eq!(names(&first), ["u1", "u2"]);
     user(&broker, "u20").await;
-    let next = broker.access.list_users(&root, "u", first.next.as_deref(), 2).await.unwrap();
+    let next = broker.users.list_users(&root, "u", first.next.as_deref(), 2).await.unwrap();
     assert_eq!((names(&next), &next.next), (vec!["u20".to_owned(), "u3".to_owned()], &None));
-    let error = broker.access.list_users(&root, "", first.next.as_deref(), 2).await.unwrap_err();
+    let error = broker.users.list_users(&root, "", first.next.as_deref(), 2).await.unwrap_err();
     assert_eq!(invalid_field(&error), "query.cursor");
     assert_eq!(
-        invalid_field(&broker.access.list_users(&root, "", None, 0).await.unwrap_err()),
+        invalid_field(&broker.users.list_users(&root, "", None, 0).await.unwrap_err()),
         "query.limit"
     );
 }
@@ -255,10 +256,10 @@ async fn changing_own_password_requires_current_password() {
     assert_eq!(invalid_field(&too_short), "password");
     update(&broker, &ana, "me", set_password("another one", Some(PASSWORD))).await.unwrap();
     assert_eq!(
-        broker.access.authenticate_basic("ana", PASSWORD, CLIENT_IP).await.err(),
+        broker.authenticator.authenticate_basic("ana", PASSWORD, CLIENT_IP).await.err(),
         Some(BrokerError::BadCredentials)
     );
-    broker.access.authenticate_basic("ana", "another one", CLIENT_IP).await.unwrap();
+    broker.authenticator.authenticate_basic("ana", "another one", CLIENT_IP).await.unwrap();
 }
 
 #[tokio::test]
@@ -297,7 +298,7 @@ async fn disabling_user_revokes_sessions_permanently() {
     let session = log_in(&broker, "ana").await;
     update(&broker, &root, "ana", set_disabled(true)).await.unwrap();
     assert!(broker.records.catalog.sessions_of(session.user).is_empty());
-    let error = broker.access.log_in("ana", PASSWORD, 600, CLIENT_IP).await.err();
+    let error = broker.credentials.log_in("ana", PASSWORD, 600, CLIENT_IP).await.err();
     assert_eq!(error, Some(BrokerError::BadCredentials));
     update(&broker, &root, "ana", set_disabled(false)).await.unwrap();
     assert!(!broker.access.is_credential_valid(&session));
@@ -313,7 +314,7 @@ async fn last_admin_cannot_be_removed() {
         assert_eq!(update(&broker, &root, "me", patch).await, Err(LAST_ADMIN));
     }
     assert_eq!(
-        broker.objects.delete_user(&root, "root", OwnershipPolicy::Delete, None).await,
+        broker.ownership.delete_user(&root, "root", OwnershipPolicy::Delete, None).await,
         Err(LAST_ADMIN)
     );
     update(&broker, &root, "ana", set_admin(true)).await.unwrap();
@@ -335,9 +336,11 @@ async fn concurrent_mutual_removal_of_administrators_leaves_one() {
         let remove = async |caller: &Caller, name: &str| match removal_kind {
             0 => update(&broker, caller, name, set_admin(false)).await.is_ok(),
             1 => update(&broker, caller, name, set_disabled(true)).await.is_ok(),
-            _ => {
-                broker.objects.delete_user(caller, name, OwnershipPolicy::Fail, None).await.is_ok()
-            }
+            _ => broker
+                .ownership
+                .delete_user(caller, name, OwnershipPolicy::Fail, None)
+                .await
+                .is_ok(),
         };
         let removed = tokio::join!(remove(&root, "ana"), remove(&ana, "root"));
         assert_eq!(removed, (true, false));
@@ -350,20 +353,24 @@ async fn user_changes_honor_if_match() {
     let broker = broker();
     let root = user(&broker, "root").await;
     user(&broker, "ana").await;
-    let old_etag = etag(&broker.access.get_user(&root, "ana").await.unwrap().record);
+    let old_etag = etag(&broker.users.get_user(&root, "ana").await.unwrap().record);
     let updated =
-        broker.access.update_user(&root, "ana", set_admin(true), Some(&old_etag)).await.unwrap();
+        broker.users.update_user(&root, "ana", set_admin(true), Some(&old_etag)).await.unwrap();
     assert_ne!(etag(&updated.record), old_etag);
-    let failed = broker.access.update_user(&root, "ana", set_admin(false), Some(&old_etag)).await;
+    let failed = broker.users.update_user(&root, "ana", set_admin(false), Some(&old_etag)).await;
     assert_eq!(failed, Err(BrokerError::PreconditionFailed));
     let unchanged =
-        broker.access.update_user(&root, "ana", set_admin(true), Some("*")).await.unwrap();
+        broker.users.update_user(&root, "ana", set_admin(true), Some("*")).await.unwrap();
     assert_eq!(unchanged.record.version, updated.record.version);
     let failed =
-        broker.objects.delete_user(&root, "ana", OwnershipPolicy::Fail, Some(&old_etag)).await;
+        broker.ownership.delete_user(&root, "ana", OwnershipPolicy::Fail, Some(&old_etag)).await;
     assert_eq!(failed, Err(BrokerError::PreconditionFailed));
     let new_etag = etag(&updated.record);
-    broker.objects.delete_user(&root, "ana", OwnershipPolicy::Fail, Some(&new_etag)).await.unwrap();
+    broker
+        .ownership
+        .delete_user(&root, "ana", OwnershipPolicy::Fail, Some(&new_etag))
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -375,7 +382,7 @@ async fn concurrent_updates_of_different_fields_all_apply() {
     for result in join_all(patches.map(|patch| update(&broker, &root, "ana", patch))).await {
         result.unwrap();
     }
-    let ana = broker.access.get_user(&root, "ana").await.unwrap().value;
+    let ana = broker.users.get_user(&root, "ana").await.unwrap().value;
     assert!(ana.admin && ana.disabled && ana.password_version == 2);
 }
 
@@ -385,19 +392,19 @@ async fn deleted_users_credentials_stay_revoked_after_name_reuse() {
     let root = user(&broker, "root").await;
     let ana = user(&broker, "ana").await;
     let session = log_in(&broker, "ana").await;
-    let (token, _) = broker.access.create_api_key(&ana, "ci", None, None).await.unwrap();
-    broker.objects.delete_user(&session, "me", OwnershipPolicy::Fail, None).await.unwrap();
+    let (token, _) = broker.credentials.create_api_key(&ana, "ci", None, None).await.unwrap();
+    broker.ownership.delete_user(&session, "me", OwnershipPolicy::Fail, None).await.unwrap();
     assert!(!broker.access.is_credential_valid(&session));
-    assert!(broker.access.authenticate_bearer(token.as_str(), CLIENT_IP).await.is_err());
+    assert!(broker.authenticator.authenticate_bearer(token.as_str(), CLIENT_IP).await.is_err());
     assert!(broker.records.catalog.sessions_of(ana.user).is_empty());
     assert!(broker.records.catalog.api_keys_of(ana.user).is_empty());
-    let result = broker.objects.delete_user(&root, "ana", OwnershipPolicy::Fail, None).await;
+    let result = broker.ownership.delete_user(&root, "ana", OwnershipPolicy::Fail, None).await;
     assert_eq!(result, Err(BrokerError::UserNotFound));
     assert_eq!(broker.access.user_name(ana.user), None);
     let recreated = user(&broker, "ana").await;
     assert_ne!(recreated.user, ana.user);
     assert_eq!(broker.access.user_name(recreated.user).as_deref(), Some("ana"));
-    assert!(broker.access.authenticate_bearer(token.as_str(), CLIENT_IP).await.is_err());
+    assert!(broker.authenticator.authenticate_bearer(token.as_str(), CLIENT_IP).await.is_err());
 }
 
 #[tokio::test]
@@ -408,7 +415,7 @@ async fn deleting_user_applies_ownership_policy_to_its_queues() {
     for queue in ["a", "b"] {
         broker.objects.put_queue(&ana, queue, QueueChange::default()).await.unwrap();
     }
-    let delete = |owned| broker.objects.delete_user(&root, "ana", owned, None);
+    let delete = |owned| broker.ownership.delete_user(&root, "ana", owned, None);
     assert!(matches!(delete(OwnershipPolicy::Fail).await, Err(BrokerError::UserOwnsResources(_))));
     let transfer_to = |name: &str| OwnershipPolicy::Transfer(UserName::parse(name).unwrap());
     assert_eq!(
@@ -422,7 +429,7 @@ async fn deleting_user_applies_ownership_policy_to_its_queues() {
     assert_eq!(names, ["a", "b"].map(|name| tertulia_base::names::QueueName::parse(name).unwrap()));
     let eva = user(&broker, "eva").await;
     broker.objects.put_queue(&eva, "c", QueueChange::default()).await.unwrap();
-    broker.objects.delete_user(&eva, "eva", OwnershipPolicy::Delete, None).await.unwrap();
+    broker.ownership.delete_user(&eva, "eva", OwnershipPolicy::Delete, None).await.unwrap();
     assert_eq!(broker.objects.get_queue(&root, "c").await, Err(BrokerError::QueueNotFound));
 }
 
@@ -433,10 +440,10 @@ async fn deleted_caller_is_unauthenticated_even_after_name_reuse() {
     let broker = broker();
     let root = user(&broker, "root").await;
     let ana = user(&broker, "ana").await;
-    broker.objects.delete_user(&root, "ana", OwnershipPolicy::Fail, None).await.unwrap();
-    assert_eq!(broker.access.get_user(&ana, "me").await.err(), Some(BrokerError::Unauthenticated));
+    broker.ownership.delete_user(&root, "ana", OwnershipPolicy::Fail, None).await.unwrap();
+    assert_eq!(broker.users.get_user(&ana, "me").await.err(), Some(BrokerError::Unauthenticated));
     user(&broker, "ana").await;
-    assert_eq!(broker.access.get_user(&ana, "me").await.err(), Some(BrokerError::Unauthenticated));
+    assert_eq!(broker.users.get_user(&ana, "me").await.err(), Some(BrokerError::Unauthenticated));
 }
 
 #[tokio::test]
@@ -444,18 +451,18 @@ async fn remote_first_admin_requires_single_use_setup_token() {
     use crate::RegistrationPolicy::{Auto, Closed, Open};
     for registration in [Auto, Closed, Open] {
         let (broker, _) = broker_with(BrokerSettings { registration, has_configured_admin: false });
-        let access = &broker.access;
         let register = async |token, name| {
             let remote = RequestOrigin { is_local: false, ..OTHER_IP.into() };
-            let result = access.register_with_token(token, None, remote, name, PASSWORD).await;
+            let result =
+                broker.users.register_with_token(token, None, remote, name, PASSWORD).await;
             result.map(|user| user.value.admin)
         };
         let expected =
             if registration == Open { Ok(false) } else { Err(BrokerError::RegistrationClosed) };
         assert_eq!(register(None, "eva").await, expected);
-        access.sweep().await.unwrap();
-        assert!(access.needs_first_admin());
-        let token = access.keys.setup_token();
+        broker.credentials.sweep().await.unwrap();
+        assert!(broker.users.needs_first_admin());
+        let token = broker.deps.keys.setup_token();
         assert_eq!(register(Some(&token[1..]), "ana").await, Err(BrokerError::SetupTokenRejected));
         assert_eq!(register(Some(&token), "ana").await, Ok(true));
         assert_eq!(register(Some(&token), "leo").await, Err(BrokerError::SetupTokenRejected));
@@ -466,9 +473,9 @@ async fn remote_first_admin_requires_single_use_setup_token() {
 async fn concurrent_setup_token_use_registers_one_user() {
     let registration = crate::RegistrationPolicy::Closed;
     let (broker, _) = broker_with(BrokerSettings { registration, has_configured_admin: false });
-    let token = broker.access.keys.setup_token();
+    let token = broker.deps.keys.setup_token();
     let register = |name| {
-        broker.access.register_with_token(Some(&token), None, OTHER_IP.into(), name, PASSWORD)
+        broker.users.register_with_token(Some(&token), None, OTHER_IP.into(), name, PASSWORD)
     };
     let results = join_all(["a", "b", "c", "d"].map(register)).await;
     assert_eq!(results.iter().filter(|it| it.is_ok()).count(), 1);

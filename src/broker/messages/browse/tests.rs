@@ -1,6 +1,6 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::messages::redrive::{RedriveReport, Selection};
+use crate::messages::moves::{RedriveReport, Selection, copy_for_move};
 use crate::messages::send::{Due, SendStatus};
 use crate::testing::{broker, broker_and_clock, invalid_field, user};
 use crate::{
@@ -14,14 +14,14 @@ async fn send(broker: &Broker, caller: &Caller, text: &str, due: Due) {
     let message =
         OutgoingMessage { due, ..OutgoingMessage::from_body(Body::Text(text.to_owned())) };
     let results =
-        broker.messages.send(caller, "q", vec![message], Durability::Quorum, None).await.unwrap();
+        broker.producer.send(caller, "q", vec![message], Durability::Quorum, None).await.unwrap();
     assert_eq!(results.len(), 1);
 }
 
 async fn receive(broker: &Broker, caller: &Caller, max: i32) -> Vec<ReceivedMessage> {
     let request =
         ReceiveRequest { max_messages: max, lease_seconds: Some(60), ..ReceiveRequest::default() };
-    broker.messages.receive(caller, Q, request, || ()).await.unwrap()
+    broker.receiver.receive(caller, Q, request, || ()).await.unwrap()
 }
 
 async fn release(
@@ -32,7 +32,7 @@ async fn release(
 ) {
     let action = Action::Release { outcome, delay_seconds: None };
     let settlement = Settlement::new(message.receipt.clone().unwrap(), action);
-    broker.messages.settle(caller, Q, vec![settlement]).await.unwrap();
+    broker.settler.settle(caller, Q, vec![settlement]).await.unwrap();
 }
 
 /// Returns the text, state and explanation of every message.
@@ -41,7 +41,7 @@ async fn browse_all(
     caller: &Caller,
     state: Option<MessageStatus>,
 ) -> Vec<(String, MessageStatus, String)> {
-    let page = broker.messages.browse(caller, Q, state, None, 100).await.unwrap();
+    let page = broker.browsing.browse(caller, Q, state, None, 100).await.unwrap();
     assert_eq!(page.next, None);
     let summarize = |m: BrowsedMessage| match m.content.body {
         Body::Text(text) => (text, m.state, m.explanation),
@@ -59,7 +59,7 @@ async fn dead_letter_reports_last_failure_reason_everywhere() {
         let action = Action::Release { outcome, delay_seconds: None };
         let settlement = Settlement::new(message.receipt.clone().unwrap(), action);
         let reason = Some(Reason(reason.to_owned()));
-        broker.messages.settle(&ana, Q, vec![Settlement { reason, ..settlement }]).await.unwrap();
+        broker.settler.settle(&ana, Q, vec![Settlement { reason, ..settlement }]).await.unwrap();
     };
     for text in ["with reason", "without reason"] {
         send(&broker, &ana, text, Due::Default).await;
@@ -74,17 +74,17 @@ async fn dead_letter_reports_last_failure_reason_everywhere() {
         dead_letter.clone().unwrap().last_error.unwrap().reason.map(|reason| reason.0)
     };
     let expected = Some("no such account: ñ".to_owned());
-    let page = broker.messages.browse(&ana, Q, Some(MessageStatus::Dead), None, 100).await.unwrap();
+    let page = broker.browsing.browse(&ana, Q, Some(MessageStatus::Dead), None, 100).await.unwrap();
     let details: Vec<_> = page.items.iter().map(|item| detail(&item.content.dead_letter)).collect();
     assert_eq!(details, [expected.clone(), None]);
-    let message = broker.messages.get_message(&ana, Q, &messages[0].id).await.unwrap();
+    let message = broker.browsing.get_message(&ana, Q, &messages[0].id).await.unwrap();
     assert_eq!(detail(&message.content.dead_letter), expected);
     let key = Some("k".to_owned());
     let request =
         ReceiveRequest { max_messages: 2, from_dead: true, key, ..ReceiveRequest::default() };
     for _ in 0..2 {
         // The second receive is an idempotent retry of the first.
-        let received = broker.messages.receive(&ana, Q, request.clone(), || ()).await.unwrap();
+        let received = broker.receiver.receive(&ana, Q, request.clone(), || ()).await.unwrap();
         let details: Vec<_> =
             received.iter().map(|item| detail(&item.content.dead_letter)).collect();
         assert_eq!(details, [expected.clone(), None]);
@@ -124,12 +124,12 @@ async fn browse_explains_each_message_state() {
     for entry in expected {
         assert_eq!(browse_all(&broker, &ana, Some(entry.1)).await, [entry]);
     }
-    let page = broker.messages.browse(&ana, Q, Some(Delayed), None, 1).await.unwrap();
-    let now_ms = broker.messages.clock.wall_ms();
+    let page = broker.browsing.browse(&ana, Q, Some(Delayed), None, 1).await.unwrap();
+    let now_ms = broker.deps.clock.wall_ms();
     assert_eq!(page.items[0].ready_ms.map(|at| at - now_ms), Some(289_500));
     assert!(page.items[0].lease_expires_ms.is_none() && page.items[0].leased_by.is_none());
     let entry = broker.objects.get_queue(&ana, "q").await.unwrap();
-    let stats = broker.messages.queue_stats(&entry).await.unwrap();
+    let stats = broker.message_stats.queue_stats(&entry).await.unwrap();
     assert_eq!((stats.ready, stats.leased, stats.delayed, stats.dead), (1, 1, 1, 1));
     assert_eq!((stats.oldest_age_seconds, stats.replicas.len()), (10, 1));
     assert!(stats.bytes > 0);
@@ -147,16 +147,16 @@ async fn message_awaiting_dead_lettering_counts_as_dead_and_blocks_deletion() {
     clock.advance_ms(62_000);
     let stats = async || {
         let entry = broker.objects.get_queue(&ana, "q").await.unwrap();
-        let stats = broker.messages.queue_stats(&entry).await.unwrap();
+        let stats = broker.message_stats.queue_stats(&entry).await.unwrap();
         (stats.ready, stats.leased, stats.delayed, stats.dead)
     };
     assert_eq!(stats().await, (0, 0, 0, 1));
-    let page = broker.messages.browse(&ana, Q, Some(MessageStatus::Dead), None, 9).await.unwrap();
+    let page = broker.browsing.browse(&ana, Q, Some(MessageStatus::Dead), None, 9).await.unwrap();
     assert_eq!(page.items.len(), 1, "browse should agree with the stats");
-    let result = broker.objects.delete_queue(&ana, "q", MessagePolicy::IfEmpty, None).await;
+    let result = broker.deletions.delete_queue(&ana, "q", MessagePolicy::IfEmpty, None).await;
     assert!(matches!(result, Err(BrokerError::NotEmpty)), "{result:?}");
-    broker.objects.delete_queue(&ana, "q", MessagePolicy::Drain, None).await.unwrap();
-    broker.objects.finish_deletions().await;
+    broker.deletions.delete_queue(&ana, "q", MessagePolicy::Drain, None).await.unwrap();
+    broker.deletions.finish_deletions().await;
     assert_eq!(stats().await, (0, 0, 0, 1), "a draining queue should exist until it is empty");
 }
 
@@ -171,13 +171,13 @@ async fn pages_are_contiguous_and_cursors_are_bound_to_their_filter() {
     let mut cursor = None;
     let mut ids = Vec::new();
     for size in [2, 2, 1] {
-        let page = broker.messages.browse(&ana, Q, None, cursor.as_deref(), 2).await.unwrap();
+        let page = broker.browsing.browse(&ana, Q, None, cursor.as_deref(), 2).await.unwrap();
         assert_eq!(page.items.len(), size);
         ids.extend(page.items.into_iter().map(|m| m.id));
         let ready = Some(MessageStatus::Ready);
         if let Some(cursor_for_all) = &page.next {
             let error =
-                broker.messages.browse(&ana, Q, ready, Some(cursor_for_all), 2).await.unwrap_err();
+                broker.browsing.browse(&ana, Q, ready, Some(cursor_for_all), 2).await.unwrap_err();
             assert_eq!(invalid_field(&error), "query.cursor");
         }
         cursor = page.next;
@@ -193,8 +193,8 @@ async fn message_is_fetched_and_deleted_by_id() {
     let ana = user(&broker, "ana").await;
     broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
     send(&broker, &ana, "later", Due::After(60)).await;
-    let id = broker.messages.browse(&ana, Q, None, None, 1).await.unwrap().items.remove(0).id;
-    let message = broker.messages.get_message(&ana, Q, &id).await.unwrap();
+    let id = broker.browsing.browse(&ana, Q, None, None, 1).await.unwrap().items.remove(0).id;
+    let message = broker.browsing.get_message(&ana, Q, &id).await.unwrap();
     assert_eq!(
         (message.content.body, message.sender.as_str()),
         (Body::Text("later".into()), "ana")
@@ -202,18 +202,18 @@ async fn message_is_fetched_and_deleted_by_id() {
     for invalid_id in ["", "AAAA", &id[1..], &format!("{id}A")] {
         let not_found = BrokerError::MessageNotFound;
         assert_eq!(
-            broker.messages.get_message(&ana, Q, invalid_id).await.unwrap_err(),
+            broker.browsing.get_message(&ana, Q, invalid_id).await.unwrap_err(),
             not_found,
             "{invalid_id}"
         );
         assert_eq!(
-            broker.messages.delete_message(&ana, Q, invalid_id).await.unwrap_err(),
+            broker.message_admin.delete_message(&ana, Q, invalid_id).await.unwrap_err(),
             not_found
         );
     }
     for _ in 0..2 {
-        broker.messages.delete_message(&ana, Q, &id).await.unwrap();
-        let error = broker.messages.get_message(&ana, Q, &id).await.unwrap_err();
+        broker.message_admin.delete_message(&ana, Q, &id).await.unwrap();
+        let error = broker.browsing.get_message(&ana, Q, &id).await.unwrap_err();
         assert_eq!(error, BrokerError::MessageNotFound);
     }
 }
@@ -227,15 +227,15 @@ async fn message_id_is_not_valid_in_another_queue() {
         broker.objects.put_queue(&ana, queue, QueueChange::default()).await.unwrap();
         let message = vec![OutgoingMessage::from_body(Body::Text(queue.to_owned()))];
         let results =
-            broker.messages.send(&ana, queue, message, Durability::Quorum, None).await.unwrap();
+            broker.producer.send(&ana, queue, message, Durability::Quorum, None).await.unwrap();
         let SendStatus::Stored { id, .. } = &results[0].status else { panic!("{results:?}") };
         ids.push(id.clone());
     }
     let not_found = BrokerError::MessageNotFound;
-    assert_eq!(broker.messages.get_message(&ana, Q, &ids[1]).await.unwrap_err(), not_found);
-    assert_eq!(broker.messages.delete_message(&ana, Q, &ids[1]).await.unwrap_err(), not_found);
+    assert_eq!(broker.browsing.get_message(&ana, Q, &ids[1]).await.unwrap_err(), not_found);
+    assert_eq!(broker.message_admin.delete_message(&ana, Q, &ids[1]).await.unwrap_err(), not_found);
     assert_eq!(
-        broker.messages.get_message(&ana, Q, &ids[0]).await.unwrap().content.body,
+        broker.browsing.get_message(&ana, Q, &ids[0]).await.unwrap().content.body,
         Body::Text("q".into())
     );
 }
@@ -251,7 +251,7 @@ async fn purge_deletes_messages_in_all_states_but_not_later_ones() {
     send(&broker, &ana, "later", Due::After(60)).await;
     let messages = receive(&broker, &ana, 2).await;
     release(&broker, &ana, &messages[0], ReleaseOutcome::Poison).await;
-    assert_eq!(broker.messages.purge(&ana, Q).await, Ok(4));
+    assert_eq!(broker.message_admin.purge(&ana, Q).await, Ok(4));
     assert_eq!(browse_all(&broker, &ana, None).await, []);
     send(&broker, &ana, "after", Due::Default).await;
     assert_eq!(receive(&broker, &ana, 10).await.len(), 1);
@@ -264,19 +264,19 @@ async fn emptying_a_draining_queue_wakes_the_deletion_task() {
     for use_purge in [true, false] {
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
         send(&broker, &ana, "last", Due::Default).await;
-        let id = broker.messages.browse(&ana, Q, None, None, 1).await.unwrap().items.remove(0).id;
-        broker.objects.delete_queue(&ana, "q", MessagePolicy::Drain, None).await.unwrap();
-        let notification = broker.objects.deletion_signal.notified();
+        let id = broker.browsing.browse(&ana, Q, None, None, 1).await.unwrap().items.remove(0).id;
+        broker.deletions.delete_queue(&ana, "q", MessagePolicy::Drain, None).await.unwrap();
+        let notification = broker.deletions.deletion_signal.notified();
         if use_purge {
-            assert_eq!(broker.messages.purge(&ana, Q).await, Ok(1));
+            assert_eq!(broker.message_admin.purge(&ana, Q).await, Ok(1));
         } else {
-            broker.messages.delete_message(&ana, Q, &id).await.unwrap();
+            broker.message_admin.delete_message(&ana, Q, &id).await.unwrap();
         }
         let timeout = std::time::Duration::from_secs(10);
         tokio::time::timeout(timeout, notification)
             .await
             .expect("the deletion task was not notified");
-        broker.objects.delete_queue(&ana, "q", MessagePolicy::Discard, None).await.unwrap();
+        broker.deletions.delete_queue(&ana, "q", MessagePolicy::Discard, None).await.unwrap();
     }
 }
 
@@ -293,7 +293,7 @@ async fn dead_letters_are_redriven_oldest_first() {
     }
     assert!(receive(&broker, &ana, 3).await.is_empty());
     assert_eq!(
-        broker.messages.redrive(&ana, Q, Selection::Oldest(2)).await,
+        broker.moves.redrive(&ana, Q, Selection::Oldest(2)).await,
         Ok(RedriveReport { moved: 2, remaining: 1, skipped: 0 })
     );
     let messages = receive(&broker, &ana, 3).await;
@@ -301,11 +301,11 @@ async fn dead_letters_are_redriven_oldest_first() {
     assert_eq!(bodies, ["a", "b"].map(|text| Body::Text(text.into())));
     assert!(messages.iter().all(|m| m.failure_count == 0 && m.content.dead_letter.is_none()));
     assert_eq!(
-        broker.messages.redrive(&ana, Q, Selection::Oldest(1_000)).await,
+        broker.moves.redrive(&ana, Q, Selection::Oldest(1_000)).await,
         Ok(RedriveReport { moved: 1, remaining: 0, skipped: 0 })
     );
     assert_eq!(
-        broker.messages.redrive(&ana, Q, Selection::Oldest(1_000)).await,
+        broker.moves.redrive(&ana, Q, Selection::Oldest(1_000)).await,
         Ok(RedriveReport { moved: 0, remaining: 0, skipped: 0 })
     );
 }
@@ -332,7 +332,7 @@ async fn r35_retention_restarts_on_dead_lettering_and_redrive() {
     broker.objects.put_queue(&ana, "q", short_retention).await.unwrap();
     let browse_after = async |seconds: u64| {
         clock.advance_ms(seconds * 1_000);
-        broker.messages.scan_for_expired_messages(None).await;
+        broker.maintainer.scan_for_expired_messages(None).await;
         browse_all(&broker, &ana, None)
             .await
             .into_iter()
@@ -346,7 +346,7 @@ async fn r35_retention_restarts_on_dead_lettering_and_redrive() {
     browse_after(80).await;
     release(&broker, &ana, &receive(&broker, &ana, 1).await[0], ReleaseOutcome::Poison).await;
     assert_eq!(browse_after(80).await, bad_in_state(MessageStatus::Dead));
-    broker.messages.redrive(&ana, Q, Selection::Oldest(1)).await.unwrap();
+    broker.moves.redrive(&ana, Q, Selection::Oldest(1)).await.unwrap();
     assert_eq!(browse_after(80).await, bad_in_state(MessageStatus::Ready));
     assert_eq!(browse_after(30).await, []);
 }
@@ -367,9 +367,8 @@ async fn move_skips_leased_and_oversized_messages() {
     send(&broker, &ana, "later", Due::After(600)).await;
     let messages = receive(&broker, &ana, 2).await;
     release(&broker, &ana, &messages[1], ReleaseOutcome::Poison).await;
-    let move_to = async |to, max| {
-        broker.messages.move_messages(&root, ("q", to), Selection::Oldest(max)).await
-    };
+    let move_to =
+        async |to, max| broker.moves.move_messages(&root, "q", to, Selection::Oldest(max)).await;
     for invalid_target in ["q", "foreign", "missing"] {
         assert_eq!(invalid_field(&move_to(invalid_target, 1).await.unwrap_err()), "to");
     }
@@ -377,7 +376,7 @@ async fn move_skips_leased_and_oversized_messages() {
     assert_eq!(move_to("to", 9).await, Ok(RedriveReport { moved: 2, remaining: 0, skipped: 2 }));
     assert_eq!(browse_all(&broker, &ana, None).await.len(), 2);
     let target_messages =
-        broker.messages.browse(&ana, Source::Queue("to"), None, None, 9).await.unwrap().items;
+        broker.browsing.browse(&ana, Source::Queue("to"), None, None, 9).await.unwrap().items;
     let state_and_sender = |text: &str| {
         let message =
             target_messages.iter().find(|it| it.content.body == Body::Text(text.into())).unwrap();
@@ -388,7 +387,7 @@ async fn move_skips_leased_and_oversized_messages() {
     assert_eq!(["dead", "ready", "later"].map(state_and_sender), [ready, ready, delayed]);
     let selection = Selection::Ids(vec![target_messages[0].id.clone()]);
     for (moved, skipped) in [(1, 0), (0, 1)] {
-        let result = broker.messages.move_messages(&ana, ("to", "q"), selection.clone()).await;
+        let result = broker.moves.move_messages(&ana, "to", "q", selection.clone()).await;
         assert_eq!(result, Ok(RedriveReport { moved, remaining: 0, skipped }));
     }
 }
@@ -404,9 +403,9 @@ async fn acks_of_skipped_messages_do_not_end_a_move_early() {
     let ack = |it: &ReceivedMessage| Settlement::new(it.receipt.clone().unwrap(), Action::Ack);
     let acks = leased[..2].iter().map(ack).collect();
     let move_oldest = async |max| {
-        broker.messages.move_messages(&ana, ("q", "to"), Selection::Oldest(max)).await.unwrap()
+        broker.moves.move_messages(&ana, "q", "to", Selection::Oldest(max)).await.unwrap()
     };
-    let (report, settled) = tokio::join!(move_oldest(1), broker.messages.settle(&ana, Q, acks));
+    let (report, settled) = tokio::join!(move_oldest(1), broker.settler.settle(&ana, Q, acks));
     settled.unwrap();
     // In any interleaving, the count covers the two messages that are still in the queue.
     assert!(report.moved == 1 && report.remaining >= 2, "{report:?}");
@@ -423,12 +422,12 @@ async fn create_two_queues(broker: &Broker) -> Caller {
 }
 
 async fn move_all(broker: &Broker, caller: &Caller) -> BrokerResult<(i64, i64)> {
-    let report = broker.messages.move_messages(caller, ("q", "to"), Selection::Oldest(100)).await?;
+    let report = broker.moves.move_messages(caller, "q", "to", Selection::Oldest(100)).await?;
     Ok((report.moved, report.skipped))
 }
 
 async fn count_in_target(broker: &Broker, caller: &Caller) -> usize {
-    broker.messages.browse(caller, Source::Queue("to"), None, None, 9).await.unwrap().items.len()
+    broker.browsing.browse(caller, Source::Queue("to"), None, None, 9).await.unwrap().items.len()
 }
 
 #[tokio::test]
@@ -439,10 +438,10 @@ async fn r35_redriven_message_is_moved_without_its_old_ttl() {
         ttl_seconds: Some(60),
         ..OutgoingMessage::from_body(Body::Text("x".into()))
     };
-    broker.messages.send(&ana, "q", vec![message], Durability::Quorum, None).await.unwrap();
+    broker.producer.send(&ana, "q", vec![message], Durability::Quorum, None).await.unwrap();
     release(&broker, &ana, &receive(&broker, &ana, 1).await[0], ReleaseOutcome::Poison).await;
     clock.advance_ms(3_600_000);
-    broker.messages.redrive(&ana, Q, Selection::Oldest(1)).await.unwrap();
+    broker.moves.redrive(&ana, Q, Selection::Oldest(1)).await.unwrap();
     assert_eq!(move_all(&broker, &ana).await, Ok((1, 0)));
     clock.advance_ms(1_000);
     assert_eq!(count_in_target(&broker, &ana).await, 1);
@@ -450,15 +449,13 @@ async fn r35_redriven_message_is_moved_without_its_old_ttl() {
 
 #[tokio::test]
 async fn r34_move_retried_after_target_purge_stores_message_again() {
-    use crate::messages::reschedule::copy_for_move;
     use tertulia_replication::operations::send::Sender;
     let broker = broker();
     let ana = create_two_queues(&broker).await;
-    let messages = &broker.messages;
     send(&broker, &ana, "x", Due::Default).await;
     // Simulate a move that fails after storing the message in the target queue.
     let resolve = async |name| {
-        messages.resolve_source(&ana, Source::Queue(name), Permission::Manage).await.unwrap()
+        broker.sources.resolve_source(&ana, Source::Queue(name), Permission::Manage).await.unwrap()
     };
     let from = resolve("q").await;
     let to = resolve("to").await;
@@ -469,16 +466,18 @@ async fn r34_move_retried_after_target_purge_stores_message_again() {
         limit: 1,
         bytes_max: 1,
     };
-    let page = messages
+    let page = broker
+        .deps
+        .replication
         .operations
         .browser
         .browse(&from.stream, from.reader, options, from.retention_ms)
         .await;
     let message = copy_for_move(&from, &page.unwrap().items[0], &to);
     let sender = Sender { id: ana.user, name: "ana".into() };
-    messages.operations.sends.send(&to.stream, &sender, vec![message], false).await;
+    broker.deps.replication.operations.sends.send(&to.stream, &sender, vec![message], false).await;
     assert_eq!(count_in_target(&broker, &ana).await, 1);
-    messages.purge(&ana, Source::Queue("to")).await.unwrap();
+    broker.message_admin.purge(&ana, Source::Queue("to")).await.unwrap();
     assert_eq!(
         (move_all(&broker, &ana).await, count_in_target(&broker, &ana).await),
         (Ok((1, 0)), 1)
@@ -496,11 +495,11 @@ async fn move_preserves_group_order_and_needs_receive_permission() {
         message
     };
     let messages = ["a", "a", "b"].map(grouped_message).into();
-    broker.messages.send(&ana, "q", messages, Durability::Quorum, None).await.unwrap();
+    broker.producer.send(&ana, "q", messages, Durability::Quorum, None).await.unwrap();
     receive(&broker, &ana, 1).await;
     assert_eq!(move_all(&broker, &ana).await, Ok((1, 2)));
     for (queue, permission) in [("q", Permission::Manage), ("to", Permission::Send)] {
-        broker.objects.put_grant(&ana, queue, "eva", vec![permission]).await.unwrap();
+        broker.grants.put_grant(&ana, queue, "eva", vec![permission]).await.unwrap();
     }
     assert_eq!(move_all(&broker, &eva).await, Err(BrokerError::Forbidden { required: "receive" }));
 }

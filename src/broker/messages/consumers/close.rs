@@ -11,10 +11,9 @@
 //! one at a time, so that the next crash identifies the culprit.
 
 use super::{
-    BACKOFF_MAX, BACKOFF_MIN, CloseMode, ConsumerState, DeliveryState, PrefetchedMessage,
-    PushedLease, StopReason,
+    BACKOFF_MAX, BACKOFF_MIN, CloseMode, ConsumerState, Consumers, DeliveryState,
+    PrefetchedMessage, PushedLease, StopReason,
 };
-use crate::messages::Messaging;
 use crate::messages::receipts::Receipt;
 use std::collections::BTreeMap;
 use tertulia_base::ids::{Generation, SubscriptionId};
@@ -37,7 +36,7 @@ impl ConsumerState {
 
     /// Returns the settlement that gives up a message that was never delivered.
     fn withdrawal(&self, message: PrefetchedMessage) -> (Receipt, SettleAction) {
-        match message.is_renewed && self.messaging.stopping.is_cancelled() {
+        match message.is_renewed && self.consumers.stopping.is_cancelled() {
             // A renewed lease cannot be withdrawn, and a requeue would cost the message its turn.
             true => (message.receipt, SettleAction::Detach { duration_ms: 0 }),
             false => message.into_release(),
@@ -67,7 +66,7 @@ impl ConsumerState {
         let active: Vec<PushedLease> =
             unsettled.into_values().filter(|lease| lease.expires_at_ms > now_ms).collect();
         let release = |outcome| SettleAction::Release { outcome, delay_ms: None };
-        let is_stopping = self.messaging.stopping.is_cancelled();
+        let is_stopping = self.consumers.stopping.is_cancelled();
         let action = |lease: &PushedLease| match mode {
             CloseMode::Requeue => release(ReleaseOutcome::Requeue),
             _ if is_stopping => SettleAction::Detach { duration_ms: lease.lease_ms },
@@ -95,10 +94,10 @@ impl ConsumerState {
             let _ = sender.send(());
             return receiver;
         }
-        let messaging = self.messaging.clone();
-        self.messaging.spawn_consumer_task(async move {
-            for (reader, items) in readers {
-                messaging.release_with_retry(reader, items).await;
+        let consumers = self.consumers.clone();
+        self.consumers.spawn_consumer_task(async move {
+            for ((generation, reader), items) in readers {
+                consumers.release_with_retry(generation, reader, items).await;
             }
             let _ = sender.send(());
         });
@@ -106,15 +105,15 @@ impl ConsumerState {
     }
 }
 
-impl Messaging {
+impl Consumers {
     /// Releases leases of one reader. Failures are retried for a while, because the messages would
     /// otherwise stay invisible until their leases expire.
     async fn release_with_retry(
         &self,
-        target: (Generation, SubscriptionId),
+        generation: Generation,
+        reader: SubscriptionId,
         mut items: Vec<SettleItem>,
     ) {
-        let (generation, reader) = target;
         let mut backoff = BACKOFF_MIN;
         for _ in 0..RELEASE_ATTEMPTS {
             // Permissions are not checked, so that leases are released even if the caller lost
@@ -123,10 +122,9 @@ impl Messaging {
             if record.state != RecordState::Live {
                 return;
             }
-            if let Some(stream) = self.objects.live_stream(&record) {
-                let outcomes =
-                    self.operations.settlements.settle(&stream, reader, items.clone(), false).await;
-                self.objects.notify_if_drained(generation);
+            if let Some(stream) = self.lookup.live_stream(&record) {
+                let outcomes = self.settlements.settle(&stream, reader, items.clone(), false).await;
+                self.deletions.notify_if_drained(generation);
                 let should_retry = |outcome: &SettleOutcome| match outcome {
                     // A deleted reader has no leases either.
                     SettleOutcome::Rejected(error) => *error != op::ReplicaError::NoReader,

@@ -1,9 +1,10 @@
 //! Updates and checks the leases that a consumer holds.
 
 use super::{
-    CloseMode, ConsumerState, Handle, LeaseKey, PrefetchedMessage, PushedLease, lease_key,
+    CloseMode, ConsumerState, Handle, LeaseKey, PrefetchedMessage, PushedLease, StopReason,
+    lease_key,
 };
-use crate::messages::consumers::StopReason;
+use crate::messages::receipts::Receipt;
 use std::collections::VecDeque;
 use std::time::Duration;
 use tertulia_base::limits::CONSUMER_CHECK_INTERVAL;
@@ -16,13 +17,14 @@ const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
 
 impl Handle {
     /// Stops tracking and renewing the lease of a delivered message, which stays leased.
-    pub(in crate::messages) fn forget(&self, receipt: &str) {
-        self.0.forget(self.0.messaging.decrypt_receipt(receipt).as_ref().map(lease_key));
+    pub(crate) fn forget(&self, receipt: &str) {
+        self.0
+            .forget(Receipt::decrypt(&self.0.consumers.receipts, receipt).as_ref().map(lease_key));
     }
 
     /// Withdraws a delivered message, as if it had never been leased.
-    pub(in crate::messages) fn withdraw(&self, receipt: &str) {
-        if let Some(receipt) = self.0.messaging.decrypt_receipt(receipt) {
+    pub(crate) fn withdraw(&self, receipt: &str) {
+        if let Some(receipt) = Receipt::decrypt(&self.0.consumers.receipts, receipt) {
             self.0.forget([lease_key(&receipt)]);
             drop(self.0.release(vec![(receipt, SettleAction::Withdraw)]));
         }
@@ -54,8 +56,7 @@ impl ConsumerState {
                 .map(|(_, lease)| lease.receipt.to_settle_item(SettleAction::Ack))
                 .collect();
             let (stream, reader) = source(&batch[0]);
-            let remaining =
-                self.messaging.operations.leases.remaining_lease_ms(stream, reader, &items);
+            let remaining = self.consumers.leases.remaining_lease_ms(stream, reader, &items);
             for ((key, lease), remaining_ms) in batch.iter().zip(remaining) {
                 // A lease lasts slightly longer on the replicas than for its holder [R20].
                 let margin_ms = replica_lease_ms(lease.lease_ms) - lease.lease_ms + 1_000;
@@ -80,7 +81,7 @@ impl ConsumerState {
     pub(super) fn forget(&self, keys: impl IntoIterator<Item = LeaseKey>) {
         for key in keys {
             self.lock().unsettled.remove(&key);
-            self.messaging.consumers.lock().remove(&key);
+            self.consumers.lease_holders.lock().remove(&key);
         }
         self.capacity_freed.notify_one();
     }
@@ -127,12 +128,14 @@ impl ConsumerState {
             self.forget(expired);
         }
         self.withdraw_stale(now_ms);
-        if let Err(error) = self.messaging.recheck_consumer(&self.caller, self.source.as_source()) {
+        if let Err(error) =
+            self.consumers.sources.recheck_consumer(&self.caller, self.source.as_source())
+        {
             self.stop(StopReason::Rejected(error));
             // The transport cannot be relied on to close, because the client may not be reading.
             drop(self.close(CloseMode::Requeue));
         } else {
-            self.messaging.objects.record_use_in_background(self.source.as_source().record_key());
+            self.consumers.idle.record_use_in_background(self.source.as_source().record_key());
         }
     }
 }

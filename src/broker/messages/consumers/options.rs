@@ -1,23 +1,7 @@
 //! Consumer options, stop reasons and close modes.
 
 use crate::BrokerError;
-use crate::messages::sources::Source;
-
-/// An owned [`Source`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum SourceName {
-    Queue(String),
-    Subscription { topic: String, name: String },
-}
-
-impl SourceName {
-    pub fn as_source(&self) -> Source<'_> {
-        match self {
-            Self::Queue(name) => Source::Queue(name),
-            Self::Subscription { topic, name } => Source::Subscription { topic, name },
-        }
-    }
-}
+use crate::messages::sources::SourceName;
 
 /// Limits how many messages are pushed to a consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,8 +1,7 @@
 //! The node's open consumers, which must be found to cancel one and to close all at shutdown.
 
-use super::{CloseMode, ConsumerState, Handle, StopReason};
+use super::{CloseMode, ConsumerState, Consumers, Handle, StopReason};
 use crate::access::permissions::require_scope;
-use crate::messages::Messaging;
 use crate::{BrokerError, BrokerResult, Caller};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
@@ -11,7 +10,7 @@ use tertulia_base::boxed;
 use tertulia_base::ids::{NodeId, UserId};
 use tertulia_base::limits::DETACH_TIMEOUT;
 use tertulia_protocol::record::{NameLimits, Permission};
-use tertulia_replication::operations::Operations;
+use tertulia_replication::operations::admin::consumers::ConsumerRouter;
 use tokio_util::task::TaskTracker;
 
 /// This node's consumers, by number.
@@ -23,11 +22,11 @@ pub(crate) struct OpenConsumers {
 }
 
 impl OpenConsumers {
-    /// Creates an empty registry that handles the cancellations that reach `operations`.
-    pub(crate) fn new(operations: &Operations) -> Arc<Self> {
+    /// Creates an empty registry that handles the cancellations that reach `router`.
+    pub(crate) fn new(router: &ConsumerRouter) -> Arc<Self> {
         let registry = Arc::<Self>::default();
         let shared = registry.clone();
-        operations.consumers.set_consumer_canceller(Box::new(move |number, user, names| {
+        router.set_consumer_canceller(Box::new(move |number, user, names| {
             shared.drain(number, user, names)
         }));
         registry
@@ -72,7 +71,7 @@ fn parse_id(id: &str) -> Option<(NodeId, u64)> {
     (format_id(node, number) == id).then_some((node, number))
 }
 
-impl Messaging {
+impl Consumers {
     /// Stops deliveries to one of the caller's consumers, which may run on any node. Its leases are
     /// still renewed, and its unsettled messages are requeued without a failure when it closes.
     ///
@@ -86,8 +85,7 @@ impl Messaging {
         }
         let (node, number) = parse_id(id).ok_or(BrokerError::ConsumerNotFound)?;
         match self
-            .operations
-            .consumers
+            .consumer_router
             .cancel_consumer(node, number, caller.user, caller.name_limits())
             .await
         {

@@ -68,7 +68,8 @@ impl ConsumerState {
         }
         // Nothing is renewed for a caller that lost its permission. If the permission cannot be
         // confirmed, the next check retries.
-        let result = self.messaging.authorize_consumer(&self.caller, self.source.as_source()).await;
+        let result =
+            self.consumers.sources.authorize_consumer(&self.caller, self.source.as_source()).await;
         let Some(info) = result.ok().filter(|info| !info.is_suspended) else { return };
         let started_ms = self.refresh_leases();
         let to_renewal = |(key, lease): (&LeaseKey, &PushedLease)| {
@@ -82,12 +83,8 @@ impl ConsumerState {
         let renewals: Vec<_> = self.lock().unsettled.iter().filter_map(to_renewal).collect();
         for batch in renewals.chunks(SETTLEMENT_BATCH_MAX) {
             let items = batch.iter().map(|(_, _, item)| *item).collect();
-            let request = self.messaging.operations.settlements.settle(
-                &info.stream,
-                info.reader,
-                items,
-                false,
-            );
+            let request =
+                self.consumers.settlements.settle(&info.stream, info.reader, items, false);
             for ((key, expires_at_ms, _), outcome) in batch.iter().zip(request.await) {
                 match outcome {
                     SettleOutcome::Done => self.record_renewal(key, *expires_at_ms),
@@ -110,7 +107,8 @@ impl ConsumerState {
         if !is_due(&self.lock()) {
             return;
         }
-        let result = self.messaging.authorize_consumer(&self.caller, self.source.as_source()).await;
+        let result =
+            self.consumers.sources.authorize_consumer(&self.caller, self.source.as_source()).await;
         let Some(info) = result.ok().filter(|info| !info.is_paused) else { return };
         let (receipt, duration_ms) = {
             let mut state = self.lock();
@@ -123,12 +121,8 @@ impl ConsumerState {
             return;
         }
         let items = vec![receipt.to_settle_item(SettleAction::Renew { duration_ms })];
-        let outcomes = self
-            .messaging
-            .operations
-            .settlements
-            .settle(&info.stream, info.reader, items, false)
-            .await;
+        let outcomes =
+            self.consumers.settlements.settle(&info.stream, info.reader, items, false).await;
         if outcomes == [SettleOutcome::Done]
             && let Some(next) = self.lock().prefetched.front_mut()
             && lease_key(&next.receipt) == lease_key(&receipt)

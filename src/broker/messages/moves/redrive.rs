@@ -1,67 +1,22 @@
 //! Redrive returns dead letters to their original queue or subscription. Dead letters that never
 //! left it become ready again, and those in a dead-letter queue are moved back.
 
-use super::Messaging;
-use super::browse::saturating_i64;
-use super::reschedule::{Skips, copy_for_move};
-use super::sources::{Source, SourceInfo};
-use crate::{BrokerError, BrokerResult, Caller, Outcome};
+use super::{Moves, PAGE_SIZE, RedriveReport, Selection, Skips, copy_for_move};
+use crate::messages::sources::{Source, SourceInfo};
+use crate::messages::{reserve_memory, saturating_i64};
+use crate::{BrokerError, BrokerResult, Caller};
 use std::collections::BTreeMap;
 use tertulia_base::boxed;
 use tertulia_base::limits::{OPERATION_TIMEOUT, REDRIVE_BATCH_MAX};
 use tertulia_protocol::admission::Ingress;
 use tertulia_protocol::record::{DeletionState, Permission};
-use tertulia_protocol::stream::{MessageId, MessageState};
+use tertulia_protocol::stream::MessageState;
 use tertulia_replication::operations::admin::browse::{BrowseOptions, MessageSnapshot};
 use tertulia_replication::operations::send::NewMessage;
 use tertulia_replication::operations::settle::SettleOutcome;
 use tokio::time::Instant;
 
-/// The number of messages read and moved per batch.
-pub(super) const PAGE_SIZE: usize = 100;
-
-/// Selects the messages to redrive, move or retry.
-#[derive(Clone, Debug)]
-pub enum Selection {
-    /// Up to this many of the oldest messages.
-    Oldest(i32),
-    /// The messages with these ids.
-    Ids(Vec<String>),
-}
-
-/// The result of a redrive, move or retry.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct RedriveReport {
-    /// The number of messages that were redriven, moved or retried.
-    pub moved: i64,
-    /// An upper bound on the number of messages that another call may redrive or move. It includes
-    /// skipped messages until a call reaches the end of the queue.
-    pub remaining: i64,
-    /// The number of messages that were examined but left in place. A message is skipped if it is
-    /// leased, if its target does not accept it, or if a redrive selects it by id and it is not a
-    /// dead letter.
-    pub skipped: i64,
-}
-
-impl RedriveReport {
-    /// Decides whether the call succeeded, given its result and the progress made.
-    pub(super) fn finalize(&mut self, result: BrokerResult<()>) -> BrokerResult<()> {
-        match result {
-            Err(error) if self.moved == 0 => return Err(error),
-            // Report partial success. If the error persists, the next call returns it.
-            Err(_) => self.remaining = self.remaining.max(1),
-            // No move was confirmed by a majority. Return an error to stop clients that loop until
-            // `remaining` is 0.
-            Ok(()) if self.moved == 0 && self.remaining > 0 => {
-                return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown });
-            }
-            Ok(()) => {}
-        }
-        Ok(())
-    }
-}
-
-impl Messaging {
+impl Moves {
     /// Returns dead letters to the queue or subscription in which they were dead-lettered.
     ///
     /// # Errors
@@ -74,7 +29,7 @@ impl Messaging {
         source: Source<'_>,
         selection: Selection,
     ) -> BrokerResult<RedriveReport> {
-        let info = self.resolve_source(caller, source, Permission::Manage).await?;
+        let info = self.sources.resolve_source(caller, source, Permission::Manage).await?;
         let mut report = RedriveReport::default();
         let result = match selection {
             Selection::Oldest(max) => {
@@ -86,7 +41,7 @@ impl Messaging {
         report.finalize(result)?;
         self.wake_link(&info);
         let detail = format!("messages={}", report.moved);
-        caller.audit("redrive", (info.address.kind(), &info.address.to_string()), &detail);
+        caller.audit("redrive", info.address.kind(), &info.address.to_string(), &detail);
         Ok(report)
     }
 
@@ -103,14 +58,14 @@ impl Messaging {
         let moves_left = max.saturating_sub(report.moved as usize);
         // Even with no moves left, only a majority can confirm that nothing remains [F85].
         if scan_result.is_ok() {
-            let request = self.operations.redriver.redrive(&from.stream, from.reader, moves_left);
-            let in_place = self.translate_result(&from.address, request.await).await?;
+            let request = self.redriver.redrive(&from.stream, from.reader, moves_left);
+            let in_place = self.errors.translate_result(&from.address, request.await).await?;
             report.moved += saturating_i64(in_place.moved);
             report.remaining = saturating_i64(in_place.remaining);
         }
         if scan_result != Ok(true) {
-            let stats_query = self.operations.counter.stats(&from.stream, from.reader);
-            let stats = self.translate_result(&from.address, stats_query.await).await?;
+            let stats_query = self.counter.stats(&from.stream, from.reader);
+            let stats = self.errors.translate_result(&from.address, stats_query.await).await?;
             // Do not subtract the skipped messages, which may have been acknowledged meanwhile.
             report.remaining = saturating_i64(stats.stats.depth.total().max(1));
         }
@@ -137,19 +92,17 @@ impl Messaging {
         };
         let mut skips = Skips::default();
         while from.is_queue() {
-            let query = self.operations.browser.browse(
-                &from.stream,
-                from.reader,
-                options,
-                from.retention_ms,
-            );
-            let mut page = self.translate_result(&from.address, query.await).await?;
+            let query = self.browser.browse(&from.stream, from.reader, options, from.retention_ms);
+            let mut page = self.errors.translate_result(&from.address, query.await).await?;
 
             page.items.retain(|snapshot| snapshot.content.dead_letter.is_some());
-            let _memory =
-                self.reserve_memory(caller, page.items.iter().map(|snapshot| &snapshot.content))?;
+            let _memory = reserve_memory(
+                &self.memory,
+                caller,
+                page.items.iter().map(|snapshot| &snapshot.content),
+            )?;
             let is_complete =
-                self.move_to_origin(caller, from, &page.items, (max, &mut skips), report).await?;
+                self.move_to_origin(caller, from, &page.items, max, &mut skips, report).await?;
             if !is_complete || (page.next.is_some() && Instant::now() >= deadline) {
                 return Ok(false);
             }
@@ -157,32 +110,6 @@ impl Messaging {
             options.after = Some(next);
         }
         Ok(true)
-    }
-
-    /// Sorts message ids into queue order, so that moving them preserves the order within each
-    /// group.
-    pub(super) async fn sort_oldest_first<'a>(
-        &self,
-        caller: &Caller,
-        source: Source<'_>,
-        ids: &'a [String],
-    ) -> BrokerResult<Vec<&'a String>> {
-        let mut positions = Vec::with_capacity(ids.len());
-        for text in ids {
-            let (from, id) = self.resolve_message(caller, source, Permission::Manage, text).await?;
-            let position = match id {
-                MessageId::At(position) => Some(position),
-                // A keyed id does not contain the position, so look it up.
-                MessageId::Keyed(_) => {
-                    let lookup =
-                        self.operations.browser.locate_anywhere(&from.stream, from.reader, id);
-                    self.translate_result(&from.address, lookup.await).await?
-                }
-            };
-            positions.push((position, text));
-        }
-        positions.sort();
-        Ok(positions.into_iter().map(|(_, text)| text).collect())
     }
 
     async fn redrive_by_ids(
@@ -194,19 +121,13 @@ impl Messaging {
     ) -> BrokerResult<()> {
         let mut skips = Skips::default();
         for id in self.sort_oldest_first(caller, source, ids).await? {
-            let (from, id) = self.resolve_message(caller, source, Permission::Manage, id).await?;
-            let lookup =
-                self.operations.browser.find(&from.stream, from.reader, id, from.retention_ms);
-            match self.translate_result(&from.address, lookup.await).await? {
+            let (from, id) =
+                self.sources.resolve_message(caller, source, Permission::Manage, id).await?;
+            let lookup = self.browser.find(&from.stream, from.reader, id, from.retention_ms);
+            match self.errors.translate_result(&from.address, lookup.await).await? {
                 Some(snapshot) if snapshot.content.dead_letter.is_some() && from.is_queue() => {
-                    self.move_to_origin(
-                        caller,
-                        &from,
-                        &[snapshot],
-                        (usize::MAX, &mut skips),
-                        report,
-                    )
-                    .await?;
+                    self.move_to_origin(caller, &from, &[snapshot], usize::MAX, &mut skips, report)
+                        .await?;
                 }
                 // An earlier attempt may have redriven the message on only one replica [F85].
                 Some(snapshot) if snapshot.was_dead_lettered => {
@@ -215,8 +136,7 @@ impl Messaging {
                     let is_blocked = group.as_ref().is_some_and(|it| skips.groups.contains(it));
                     let outcome = match snapshot.state != MessageState::Leased && !is_blocked {
                         true => {
-                            self.operations
-                                .redriver
+                            self.redriver
                                 .redrive_at(&from.stream, from.reader, snapshot.position, is_dead)
                                 .await
                         }
@@ -241,18 +161,19 @@ impl Messaging {
 
     /// Moves messages from a dead-letter queue back to their origins until `report.moved` reaches
     /// `max`. Returns whether all messages were examined.
-    pub(super) async fn move_to_origin(
+    pub(crate) async fn move_to_origin(
         &self,
         caller: &Caller,
         from: &SourceInfo,
         mut messages: &[MessageSnapshot],
-        (max, skips): (usize, &mut Skips),
+        max: usize,
+        skips: &mut Skips,
         report: &mut RedriveReport,
     ) -> BrokerResult<bool> {
         // As with a move, the caller could read the messages in their destination.
         if !messages.is_empty() {
             let name = from.address.to_string();
-            self.resolve_source(caller, Source::Queue(&name), Permission::Receive).await?;
+            self.sources.resolve_source(caller, Source::Queue(&name), Permission::Receive).await?;
         }
         let mut origins: BTreeMap<&str, Option<SourceInfo>> = BTreeMap::new();
         for dead_letter in
@@ -315,7 +236,7 @@ impl Messaging {
             Some((topic, name)) => (Source::Subscription { topic, name }, Permission::Manage),
             None => (Source::Queue(origin_name), Permission::Send),
         };
-        let origin = match self.resolve_source(caller, source, permission).await {
+        let origin = match self.sources.resolve_source(caller, source, permission).await {
             Ok(origin) => origin,
             Err(
                 error @ (BrokerError::NotEnoughReplicas { .. } | BrokerError::Overloaded { .. }),

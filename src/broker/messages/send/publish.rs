@@ -1,11 +1,12 @@
 //! Publishes messages to topics.
 
-use super::Messaging;
-use super::send::{Durability, OutgoingMessage, SendResult, SendStatus, SendTarget, Validation};
+use super::{
+    Durability, OutgoingMessage, Producer, SendResult, SendStatus, SendTarget, Validation,
+};
 use crate::{BrokerError, BrokerResult, Caller};
 use tertulia_base::boxed;
 use tertulia_protocol::record::{Permission, Record, Topic};
-use tertulia_replication::operations::send::{Sender, StoreOutcome};
+use tertulia_replication::operations::send::StoreOutcome;
 
 /// The result of publishing one message.
 #[derive(Clone, Debug)]
@@ -15,7 +16,7 @@ pub struct PublishResult {
     pub matched: i32,
 }
 
-impl Messaging {
+impl Producer {
     /// Publishes messages to a topic. Each message reaches either all matching subscriptions or
     /// none. Returns one result per message, in order. With `require_route`, a message that matches
     /// no subscription is rejected.
@@ -34,21 +35,15 @@ impl Messaging {
     ) -> BrokerResult<Vec<PublishResult>> {
         let authorize =
             |_: &Record, it: &Topic| self.access.require(caller, topic, it, Permission::Publish);
-        let (_, record) = self.objects.find_object(caller, topic, authorize).await?;
+        let (_, record) = self.lookup.find_object(caller, topic, authorize).await?;
         let value = record.topic().ok_or(BrokerError::TopicNotFound)?;
-        let stream = self.objects.stream_ref(&record, value)?;
-        let target = SendTarget::for_topic(topic, &stream, value)?;
+        let stream = self.lookup.stream_ref(&record, value)?;
+        let target = SendTarget::for_topic(topic, stream, value)?;
         let (mut accepted, validations) = self.prepare_batch(caller, &target, messages, key)?;
         accepted.iter_mut().for_each(|message| message.requires_route = require_route);
-        self.charge_owner(value.owner, &accepted).await?;
-        let outcomes = if accepted.is_empty() {
-            Vec::new()
-        } else {
-            let sender = Sender { id: caller.user, name: caller.name.to_string() };
-            let wait_for_all = durability == Durability::All;
-            self.operations.sends.send(&stream, &sender, accepted, wait_for_all).await
-        };
-        self.forward_published_messages(&record, value, &outcomes).await;
+        self.usage.charge_owner(target.owner, &accepted).await?;
+        let outcomes = self.replicate(caller, &target, accepted, durability).await;
+        self.links.forward_published_messages(&record, value, &outcomes).await;
         // Messages that failed validation have no entry in `outcomes`.
         let mut match_counts = outcomes.iter().map(match_count);
         let matched: Vec<i32> = validations

@@ -15,7 +15,7 @@ async fn send(
     messages: Vec<OutgoingMessage>,
     key: Option<&str>,
 ) -> BrokerResult<Vec<SendStatus>> {
-    let results = broker.messages.send(caller, "q", messages, Durability::Quorum, key).await?;
+    let results = broker.producer.send(caller, "q", messages, Durability::Quorum, key).await?;
     Ok(results.into_iter().map(|result| result.status).collect())
 }
 
@@ -42,7 +42,7 @@ async fn retry_with_same_key_stores_only_missing_messages() {
         "{mismatch:?}"
     );
     let request = ReceiveRequest { max_messages: 10, ..ReceiveRequest::default() };
-    let messages = broker.messages.receive(&ana, Source::Queue("q"), request, || ()).await.unwrap();
+    let messages = broker.receiver.receive(&ana, Source::Queue("q"), request, || ()).await.unwrap();
     assert_eq!(messages.len(), 2);
 }
 
@@ -69,7 +69,7 @@ async fn receive_retry_with_same_key_returns_same_leases() {
     let receive = |key: Option<&str>| {
         let key = key.map(str::to_owned);
         let request = ReceiveRequest { max_messages: 2, key, ..ReceiveRequest::default() };
-        broker.messages.receive(&ana, Source::Queue("q"), request, || ())
+        broker.receiver.receive(&ana, Source::Queue("q"), request, || ())
     };
     let first = receive(Some("k")).await.unwrap();
     let retry = receive(Some("k")).await.unwrap();
@@ -89,7 +89,7 @@ async fn receive_retry_with_same_key_returns_same_leases() {
         ..ReceiveRequest::default()
     };
     let error =
-        broker.messages.receive(&ana, Source::Queue("q"), request, || ()).await.unwrap_err();
+        broker.receiver.receive(&ana, Source::Queue("q"), request, || ()).await.unwrap_err();
     assert_eq!(invalid_field(&error), "header.Idempotency-Key");
 }
 
@@ -98,7 +98,7 @@ async fn delay_or_ttl_beyond_retention_is_rejected() {
     let broker = broker();
     let ana = user(&broker, "ana").await;
     broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
-    let now_ms = broker.messages.clock.wall_ms();
+    let now_ms = broker.deps.clock.wall_ms();
     for (due, ttl_seconds, field) in [
         (Due::After(15 * DAY), None, "delay_seconds"),
         (Due::At(now_ms + 15 * 86_400_000), None, "deliver_at"),
@@ -111,7 +111,7 @@ async fn delay_or_ttl_beyond_retention_is_rejected() {
     let valid = OutgoingMessage { due: Due::At(now_ms + 14 * 86_400_000), ..message("a") };
     send(&broker, &ana, vec![valid, message("b")], None).await.unwrap();
     let request = ReceiveRequest { max_messages: 10, ..ReceiveRequest::default() };
-    let messages = broker.messages.receive(&ana, Source::Queue("q"), request, || ()).await.unwrap();
+    let messages = broker.receiver.receive(&ana, Source::Queue("q"), request, || ()).await.unwrap();
     assert_eq!(messages.len(), 1, "the delayed message should not be due");
     let release = |seconds| {
         let delay_seconds = Some(seconds);
@@ -121,7 +121,7 @@ async fn delay_or_ttl_beyond_retention_is_rejected() {
             Action::Release { outcome: ReleaseOutcome::Requeue, delay_seconds },
         )
     };
-    let settle = |seconds| broker.messages.settle(&ana, Source::Queue("q"), vec![release(seconds)]);
+    let settle = |seconds| broker.settler.settle(&ana, Source::Queue("q"), vec![release(seconds)]);
     let statuses = settle(15 * DAY).await.unwrap();
     assert!(matches!(statuses[0], crate::SettleStatus::Done { .. }), "a release delay is clamped");
 }

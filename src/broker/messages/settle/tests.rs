@@ -29,9 +29,9 @@ impl Fixture {
         };
         broker.objects.put_queue(&ana, "q", change).await.unwrap();
         let messages = vec![OutgoingMessage::from_body(Body::Text("slow".into()))];
-        broker.messages.send(&ana, "q", messages, Durability::Quorum, None).await.unwrap();
+        broker.producer.send(&ana, "q", messages, Durability::Quorum, None).await.unwrap();
         let request = ReceiveRequest { max_messages: 1, ..ReceiveRequest::default() };
-        let received = broker.messages.receive(&ana, Source::Queue("q"), request, || ()).await;
+        let received = broker.receiver.receive(&ana, Source::Queue("q"), request, || ()).await;
         let receipt = received.unwrap().remove(0).receipt.unwrap();
         clock.advance_ms(40_000);
         let fixture = Self { broker, clock, ana, receipt };
@@ -41,11 +41,14 @@ impl Fixture {
 
     /// Runs maintenance. Returns the number of ready messages and of those in the dead-letter queue.
     async fn ready_and_moved(&self) -> (i64, i64) {
-        let messages = &self.broker.messages;
-        messages.scan_for_expired_messages(None).await;
-        messages.maintain_stream(queue_record(&self.broker, "q").generation).await.unwrap();
+        self.broker.maintainer.scan_for_expired_messages(None).await;
+        self.broker
+            .maintainer
+            .maintain_stream(queue_record(&self.broker, "q").generation)
+            .await
+            .unwrap();
         let entry = self.broker.objects.get_queue(&self.ana, "q").await.unwrap();
-        let stats = messages.queue_stats(&entry).await.unwrap();
+        let stats = self.broker.message_stats.queue_stats(&entry).await.unwrap();
         (stats.ready, stats.in_dead_letter_queue.unwrap())
     }
 }
@@ -54,7 +57,7 @@ impl Fixture {
 async fn finished_jobs_stay_finished() {
     let fixture = Fixture::new().await;
     let receipts = vec![fixture.receipt.clone()];
-    let statuses = fixture.broker.messages.delete_received(&fixture.ana, "q", receipts).await;
+    let statuses = fixture.broker.settler.delete_received(&fixture.ana, "q", receipts).await;
     assert!(matches!(statuses.unwrap()[..], [SettleStatus::Done { .. }]));
     assert_eq!(fixture.ready_and_moved().await, (0, 0));
 }
@@ -69,8 +72,12 @@ async fn exhausted_message_is_dead_lettered_when_its_retention_ends() {
 #[tokio::test]
 async fn exhausted_message_does_not_block_a_drain() {
     let fixture = Fixture::new().await;
-    let objects = &fixture.broker.objects;
-    objects.delete_queue(&fixture.ana, "q", MessagePolicy::Drain, None).await.unwrap();
+    fixture
+        .broker
+        .deletions
+        .delete_queue(&fixture.ana, "q", MessagePolicy::Drain, None)
+        .await
+        .unwrap();
     assert_eq!(fixture.ready_and_moved().await, (0, 1));
 }
 
@@ -78,8 +85,8 @@ async fn exhausted_message_does_not_block_a_drain() {
 async fn late_delete_succeeds_while_the_dead_letter_is_leased() {
     let Fixture { broker, ana, receipt, .. } = Fixture::new().await;
     let request = ReceiveRequest { max_messages: 1, from_dead: true, ..ReceiveRequest::default() };
-    let received = broker.messages.receive(&ana, Source::Queue("q"), request, || ()).await;
+    let received = broker.receiver.receive(&ana, Source::Queue("q"), request, || ()).await;
     assert_eq!(received.unwrap().len(), 1);
-    let statuses = broker.messages.delete_received(&ana, "q", vec![receipt]).await;
+    let statuses = broker.settler.delete_received(&ana, "q", vec![receipt]).await;
     assert!(matches!(statuses.unwrap()[..], [SettleStatus::Done { .. }]));
 }

@@ -4,19 +4,13 @@
 //! access, and works while the cluster is unhealthy. The maintenance task (see `expiry`) loads the
 //! streams that have messages into memory.
 
-use super::Messaging;
+use super::{MessageStats, age_seconds};
 use crate::Caller;
-use crate::objects::{key_name, record_name};
+use crate::object::{key_name, record_name};
 use tertulia_base::limits::METRICS_QUEUES_MAX;
 use tertulia_protocol::record::{Queue, Record, Value};
 use tertulia_protocol::stream::MessageStatus;
 use tertulia_replication::operations::admin::cluster_stats::ReaderStats;
-
-/// Returns the oldest age that all APIs and metrics report: the time since the oldest unsettled
-/// message that is not a dead letter first became due, or 0 if there is none.
-pub fn age_seconds(oldest_due_ms: Option<u64>, wall_ms: u64) -> u64 {
-    oldest_due_ms.map_or(0, |due_ms| wall_ms.saturating_sub(due_ms) / 1_000)
-}
 
 /// The depth of a queue or subscription according to the local replica.
 #[derive(Clone, Debug)]
@@ -35,11 +29,11 @@ pub struct Depth {
     pub replicas_behind: u64,
 }
 
-impl Messaging {
+impl MessageStats {
     /// Updates the aggregate gauges, which have no queue label. Messages are counted only by their
     /// dispatcher, so a sum over all nodes counts each message once.
     pub fn update_total_metrics(&self) {
-        let readers = self.operations.cluster_stats.loaded_reader_stats();
+        let readers = self.cluster_stats.loaded_reader_stats();
         let locally_dispatched = || readers.iter().filter(|stats| stats.is_dispatcher);
         for status in MessageStatus::ALL {
             let count: u64 = locally_dispatched().map(|stats| stats.depth.count(status)).sum();
@@ -48,12 +42,12 @@ impl Messaging {
         let due_ms = locally_dispatched().filter_map(|stats| stats.depth.oldest_due_ms).min();
         let oldest = age_seconds(due_ms, self.clock.wall_ms());
         metrics::gauge!("tertulia_oldest_message_age_seconds").set(oldest as f64);
-        let kept = self.operations.cluster_stats.dispatched_kept();
+        let kept = self.cluster_stats.dispatched_kept();
         metrics::gauge!("tertulia_kept_messages").set(kept.messages as f64);
         metrics::gauge!("tertulia_kept_bytes").set(kept.bytes as f64);
-        metrics::gauge!("tertulia_links_blocked").set(self.blocked_links.count() as f64);
+        metrics::gauge!("tertulia_links_blocked").set(self.links.count_blocked() as f64);
         // Not limited to dispatched streams, because the dispatcher may be the one that is behind.
-        let under_replicated = self.operations.replica_status.under_replicated_count();
+        let under_replicated = self.replica_status.under_replicated_count();
         metrics::gauge!("tertulia_queues_under_replicated").set(under_replicated as f64);
     }
 
@@ -64,12 +58,12 @@ impl Messaging {
         let is_visible = |name: &str, record: &Record| match (&record.value, name.split_once('/')) {
             (Value::Queue(queue), _) => has_permission(name, queue),
             (Value::Subscription(_), Some((topic, _))) => {
-                self.objects.require_creator(caller, topic, record).is_ok()
+                self.lookup.require_creator(caller, topic, record).is_ok()
             }
             _ => false,
         };
         let to_depth = |stats: &ReaderStats| {
-            let (key, record) = self.objects.reader_record(stats.generation)?;
+            let (key, record) = self.lookup.reader_record(stats.generation)?;
             is_visible(key_name(&key), &record).then(|| Depth {
                 name: record_name(&key),
                 messages: stats.depth.messages,
@@ -79,7 +73,7 @@ impl Messaging {
                 replicas_behind: stats.replicas_behind,
             })
         };
-        let readers = self.operations.cluster_stats.loaded_reader_stats();
+        let readers = self.cluster_stats.loaded_reader_stats();
         let mut depths = readers.iter().filter_map(to_depth);
         (depths.by_ref().take(METRICS_QUEUES_MAX).collect(), depths.count())
     }

@@ -4,13 +4,13 @@
 //! deletion writes the queue's record and then looks for links, whereas a new link writes its own
 //! record and then reads the queue's. If the two race, at least one of them sees the other.
 
-use crate::objects::Objects;
+use super::Deletions;
 use crate::resource_names::ResourceNames;
 use crate::{BrokerError, BrokerResult, Caller, Outcome};
 use tertulia_base::limits::PROPOSAL_TIMEOUT;
 use tertulia_protocol::record::{Record, RecordKey, RecordState, Value};
 
-impl Objects {
+impl Deletions {
     /// Fails with the names of the links into a queue, if this node knows of any.
     pub(super) async fn reject_known_links(
         &self,

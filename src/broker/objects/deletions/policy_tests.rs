@@ -27,14 +27,14 @@ impl Fixture {
         broker.objects.put_queue(&ana, "jobs", QueueChange::default()).await.unwrap();
         let mut link = SubscriptionChange { deliver_to: Some("jobs".into()), ..Default::default() };
         link.delivery.paused = Some(true);
-        broker.objects.put_subscription(&ana, "events", "link", &link).await.unwrap();
+        broker.subscriptions.put_subscription(&ana, "events", "link", &link).await.unwrap();
         Self { broker, root, ana }
     }
 
     async fn publish(&self) {
         let batch = vec![OutgoingMessage::from_body(Body::Text("kept".into()))];
-        let messages = &self.broker.messages;
-        messages
+        self.broker
+            .producer
             .publish(&self.root, "events", batch, Durability::Quorum, true, None)
             .await
             .unwrap();
@@ -44,19 +44,19 @@ impl Fixture {
         let mut change = SubscriptionChange::default();
         change.delivery.paused = Some(false);
         let update =
-            self.broker.objects.update_subscription(caller, "events", "link", &change, None);
+            self.broker.subscriptions.update_subscription(caller, "events", "link", &change, None);
         let topic = update.await.unwrap().value.topic;
-        self.broker.messages.maintain_stream(topic).await.unwrap();
+        self.broker.maintainer.maintain_stream(topic).await.unwrap();
     }
 
     async fn consume(&self, caller: &Caller, source: Source<'_>) -> usize {
         let request = ReceiveRequest { max_messages: 10, auto_ack: true, ..Default::default() };
-        self.broker.messages.receive(caller, source, request, || ()).await.unwrap().len()
+        self.broker.receiver.receive(caller, source, request, || ()).await.unwrap().len()
     }
 
     async fn transfer_to(&self, new_owner: &Caller) -> BrokerResult<()> {
         let policy = OwnershipPolicy::Transfer(new_owner.name.clone());
-        self.broker.objects.delete_user(&self.root, "ana", policy, None).await
+        self.broker.ownership.delete_user(&self.root, "ana", policy, None).await
     }
 }
 
@@ -71,7 +71,11 @@ async fn transfer_keeps_subscriptions() {
     let fixture = Fixture::new().await;
     let Fixture { broker, ana, .. } = &fixture;
     let eva = user(broker, "eva").await;
-    broker.objects.put_subscription(ana, "events", "billing", &Default::default()).await.unwrap();
+    broker
+        .subscriptions
+        .put_subscription(ana, "events", "billing", &Default::default())
+        .await
+        .unwrap();
     fixture.publish().await;
     fixture.transfer_to(&eva).await.unwrap();
     fixture.publish().await;
@@ -88,23 +92,23 @@ async fn transfer_that_would_suspend_a_subscription_changes_nothing() {
     let eva = user(broker, "eva").await;
     broker.objects.put_topic(root, "news", TopicChange::default()).await.unwrap();
     let grant =
-        |name| broker.objects.put_topic_grant(root, "news", name, vec![Permission::Subscribe]);
+        |name| broker.grants.put_topic_grant(root, "news", name, vec![Permission::Subscribe]);
     grant("ana").await.unwrap();
-    broker.objects.put_subscription(ana, "news", "all", &Default::default()).await.unwrap();
+    broker.subscriptions.put_subscription(ana, "news", "all", &Default::default()).await.unwrap();
     assert_in_use(&fixture.transfer_to(&eva).await.unwrap_err(), "subscription `news/all`");
     assert_eq!(queue_record(broker, "jobs").queue().unwrap().owner, ana.user);
     grant("eva").await.unwrap();
     fixture.transfer_to(&eva).await.unwrap();
-    broker.objects.get_subscription(&eva, "news", "all").await.unwrap();
+    broker.subscriptions.get_subscription(&eva, "news", "all").await.unwrap();
 }
 
 #[tokio::test]
 async fn transfer_is_refused_during_a_move_task() {
     let fixture = Fixture::new().await;
     let Fixture { broker, root, ana } = &fixture;
-    let task = broker.messages.start_move_task(ana, ("jobs", None), None).await.unwrap();
+    let task = broker.move_tasks.start_move_task(ana, "jobs", None, None).await.unwrap();
     assert_in_use(&fixture.transfer_to(root).await.unwrap_err(), "queue `jobs`");
-    broker.messages.cancel_move_task(root, "jobs", &task.id.to_string()).await.unwrap();
+    broker.move_tasks.cancel_move_task(root, "jobs", &task.id.to_string()).await.unwrap();
     fixture.transfer_to(root).await.unwrap();
 }
 
@@ -113,12 +117,12 @@ async fn drain_delivers_link_backlog() {
     let fixture = Fixture::new().await;
     let Fixture { broker, ana, .. } = &fixture;
     fixture.publish().await;
-    let delete = |policy| broker.objects.delete_queue(ana, "jobs", policy, None);
+    let delete = |policy| broker.deletions.delete_queue(ana, "jobs", policy, None);
     for policy in [MessagePolicy::Drain, MessagePolicy::IfEmpty] {
         assert_in_use(&delete(policy).await.unwrap_err(), "subscription `events/link`");
     }
     fixture.resume_link(ana).await;
-    broker.objects.delete_subscription(ana, "events", "link", None).await.unwrap();
+    broker.subscriptions.delete_subscription(ana, "events", "link", None).await.unwrap();
     assert_eq!(delete(MessagePolicy::Drain).await, Ok(DeletionOutcome::Draining));
     assert_eq!(fixture.consume(ana, JOBS).await, 1);
 }
@@ -132,15 +136,15 @@ async fn link_that_the_first_check_missed_cancels_the_deletion() {
     let queue = queue_record(broker, "jobs").queue().unwrap().clone();
     for policy in [MessagePolicy::Drain, MessagePolicy::IfEmpty] {
         let record = queue_record(broker, "jobs");
-        let result = broker.objects.try_delete_object(&key, &record, queue.clone(), policy).await;
+        let result = broker.deletions.try_delete_object(&key, &record, queue.clone(), policy).await;
         assert_eq!(result, Err(BrokerError::NotEmpty));
         assert_eq!(queue_record(broker, "jobs").queue(), Some(&queue));
     }
     // The deletion task finds a drain whose request was interrupted after its first write.
     let draining = queue.with_deletion(DeletionState::Drain).into_value();
     let record = queue_record(broker, "jobs");
-    broker.objects.write_record(&key, &record, RecordState::Live, draining).await.unwrap();
-    broker.objects.finish_deletions().await;
+    broker.deletions.write_record(&key, &record, RecordState::Live, draining).await.unwrap();
+    broker.deletions.finish_deletions().await;
     fixture.resume_link(ana).await;
     assert_eq!(fixture.consume(ana, JOBS).await, 1);
 }

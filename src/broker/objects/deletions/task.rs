@@ -1,9 +1,12 @@
-//! The background task that completes pending deletions and drops the data of deleted streams.
+//! The background task that completes pending deletions and interrupted changes to subscriptions,
+//! and drops the data of deleted streams.
 
-use super::{build_seal, key_from_seal_name};
-use crate::objects::{Objects, record_name};
+use super::{Deletions, build_seal, key_from_seal_name};
+use crate::object::record_name;
+use crate::objects::lifecycle::DELETE_BATCH_SIZE;
+use crate::objects::lifecycle::readers::subscription_set_key;
 use crate::{BrokerError, BrokerResult};
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::env::blocking;
@@ -17,34 +20,35 @@ use tertulia_replication::replica::scan;
 const RUN_INTERVAL: Duration = Duration::from_secs(10);
 const TASK: &str = "deletions";
 
-struct Deletions {
-    objects: Arc<Objects>,
+struct DeletionTask {
+    deletions: Arc<Deletions>,
     has_scanned: bool,
 }
 
-impl Task for Deletions {
+impl Task for DeletionTask {
     async fn step(&mut self) -> Step {
-        let objects = &self.objects;
-        if objects.stopping.is_cancelled() {
+        let deletions = &self.deletions;
+        if deletions.stopping.is_cancelled() {
             return Step::DONE;
         }
         if !std::mem::replace(&mut self.has_scanned, true) {
-            objects.find_pending_drops().await;
+            deletions.find_pending_drops().await;
         }
-        let error = objects.finish_deletions().await;
-        let backlog = objects.catalog.sealed_records().len() + objects.pending_drops.lock().len();
+        let error = deletions.finish_deletions().await;
+        let backlog =
+            deletions.catalog.sealed_records().len() + deletions.pending_drops.lock().len();
         Step::next(Wake::event_or(RUN_INTERVAL)).backlog(backlog).error(error)
     }
 
     async fn event(&mut self) {
         tokio::select! {
-            () = self.objects.deletion_signal.notified() => {}
-            () = self.objects.catalog.wait_for_deleted_stream() => {}
+            () = self.deletions.deletion_signal.notified() => {}
+            () = self.deletions.catalog.wait_for_deleted_stream() => {}
         }
     }
 }
 
-impl Objects {
+impl Deletions {
     /// Wakes the deletion task if a draining queue appears to be empty. Called after messages are
     /// settled.
     pub(crate) fn notify_if_drained(&self, stream: Generation) {
@@ -58,12 +62,12 @@ impl Objects {
 
     /// Starts the task that completes pending deletions.
     pub fn start_deletions(self: Arc<Self>, tasks: &Arc<TaskRunner>) {
-        tasks.start(TASK, move || Deletions { objects: self.clone(), has_scanned: false });
+        tasks.start(TASK, move || DeletionTask { deletions: self.clone(), has_scanned: false });
     }
 
     /// Runs the task's work on one object, so that a panic does not hold up the others. The runner
     /// reports the panic, and a later step finds the work again.
-    pub(in crate::objects) async fn isolated<T>(
+    async fn isolated<T>(
         &self,
         object: Generation,
         work: BoxFuture<'_, BrokerResult<T>>,
@@ -138,7 +142,7 @@ impl Objects {
 
     /// Returns whether a generation of a queue or topic was deleted. This node's records may be
     /// missing or stale, so one that appears deleted is confirmed with its acceptors [R40].
-    pub(crate) async fn is_deletion_confirmed(&self, key: &RecordKey, stream: Generation) -> bool {
+    async fn is_deletion_confirmed(&self, key: &RecordKey, stream: Generation) -> bool {
         let is_gone = || {
             let latest = self.catalog.get(key);
             latest.is_some_and(|it| it.state == RecordState::Free || it.generation != stream)
@@ -244,5 +248,92 @@ impl Objects {
             let is_gone = record.state == RecordState::Free || record.generation != generation;
             is_gone && record.version > seal.record_version
         })
+    }
+
+    /// Activates subscriptions that are still `Starting`, and deletes those whose topic or target
+    /// queue was deleted. A missing owner is no reason to discard messages, and may only mean that
+    /// this node has not learned of a transfer. Returns the last error, if any.
+    async fn reconcile_subscriptions(&self) -> Option<String> {
+        let mut last_error = None;
+        for (key, record) in self.catalog.starting_subscriptions() {
+            let topic = record.subscription().map(|it| self.catalog.stream_by_generation(it.topic));
+            // If the topic is being deleted, the subscription is deleted with it.
+            let is_topic_live =
+                topic.flatten().is_some_and(|(_, it)| it.state == RecordState::Live);
+            if is_topic_live
+                && let Err(error) = self
+                    .isolated(
+                        record.generation,
+                        Box::pin(self.lifecycle.activate_subscription(&key, &record)),
+                    )
+                    .await
+            {
+                tracing::warn!(
+                    subscription = record_name(&key),
+                    ?error,
+                    "failed to activate subscription; will retry"
+                );
+                last_error = Some(error.to_string());
+            }
+        }
+        for batch in self.catalog.orphaned_subscriptions().chunks(DELETE_BATCH_SIZE) {
+            let removals = batch.iter().map(|(key, record)| {
+                self.isolated(record.generation, Box::pin(self.remove_if_orphaned(key, record)))
+            });
+            if let Some(error) = join_all(removals).await.into_iter().find_map(Result::err) {
+                tracing::warn!(
+                    ?error,
+                    "failed to delete subscriptions whose topic or target queue no longer exists; will retry"
+                );
+                return Some(error.to_string());
+            }
+        }
+        last_error
+    }
+
+    /// Deletes a subscription if its topic or target queue was deleted.
+    async fn remove_if_orphaned(&self, key: &RecordKey, record: &Record) -> BrokerResult<()> {
+        let Some(subscription) = record.subscription() else { return Ok(()) };
+        let name = record_name(key);
+        let topic = name.split_once('/').map_or("", |(topic, _)| topic);
+        let topic = (RecordKey::new(Kind::Topic, topic), subscription.topic);
+        let target = subscription.deliver_to.as_ref();
+        let target = target.map(|it| (RecordKey::new(Kind::Queue, &*it.name), it.generation));
+        for (parent, generation) in [Some(topic), target].into_iter().flatten() {
+            if self.is_deletion_confirmed(&parent, generation).await {
+                return self.lifecycle.remove_subscription(key, record).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Completes the changes to `keep_seconds` that were interrupted. Returns the last error, if any.
+    async fn reconcile_histories(&self) -> Option<String> {
+        let mut last_error = None;
+        let epoch = |record: &Record| record.topic().map_or(0, |topic| topic.keep_epoch);
+        let has_kept = |_: &RecordKey, record: &Record| epoch(record) > 0;
+        for (key, record) in self.catalog.page(Kind::Topic, b"", None, usize::MAX, &has_kept) {
+            let set = self.catalog.get(&subscription_set_key(record.generation));
+            let decided = match set.as_ref().map(|it| &it.value) {
+                Some(Value::SubscriptionSet(set)) => set.keep_epoch,
+                _ => 0,
+            };
+            // A set may be decided and yet not active. Any use of the topic loads a replica.
+            let active =
+                self.subscription_sets.loaded_keep_epoch(record.generation).unwrap_or(decided);
+            if active < epoch(&record)
+                && let Err(error) = self
+                    .isolated(
+                        record.generation,
+                        Box::pin(self.lifecycle.apply_keep_setting(&record)),
+                    )
+                    .await
+            {
+                let topic = record_name(&key);
+                tracing::warn!(topic, ?error, "failed to apply `keep_seconds`; will retry");
+                last_error = Some(error.to_string());
+            }
+        }
+        last_error
     }
 }

@@ -5,10 +5,9 @@
 //! user has claimed, they are deleted with the owner, and a transferred object is covered by its
 //! new owner's grants only. Like other grants, they identify the grantee by id [R43, H55].
 
-use super::Objects;
-use super::grants::{ListedGrant, grantee_key, parse_grantee_name, validate_permissions};
+use super::{Grants, ListedGrant, grantee_key, parse_grantee_name, validate_permissions};
 use crate::access::permissions::format_permissions;
-use crate::access::users::{live_user, user_draft, user_key};
+use crate::access::user_record::{live_user, user_draft, user_key};
 use crate::object::Object as _;
 use crate::records::Step;
 use crate::{BrokerError, BrokerResult, Caller, Page};
@@ -19,7 +18,7 @@ use tertulia_base::limits::PATTERN_GRANTS_PER_USER_MAX;
 use tertulia_base::names::{NamePattern, UserName};
 use tertulia_protocol::record::{Grant, Kind, Permission, Queue, Record, Topic, User};
 
-impl Objects {
+impl Grants {
     /// Lists the pattern grants on a user's queues and topics, sorted by grantee and pattern. The
     /// caller must be that user or an administrator.
     ///
@@ -71,7 +70,7 @@ impl Objects {
         };
         let owner = self.set_pattern_grant(caller, owner, pattern, &name, change).await?;
         let detail = format!("permissions={}", format_permissions(&grant.permissions));
-        caller.audit("grant", ("user", owner.as_str()), &detail);
+        caller.audit("grant", "user", owner.as_str(), &detail);
         Ok(ListedGrant { pattern: Some(pattern.clone()), grant })
     }
 
@@ -98,7 +97,7 @@ impl Objects {
         };
         let owner = self.set_pattern_grant(caller, owner, pattern, &grantee, change).await?;
         let detail = (!kept.is_empty()).then(|| format!("kept={}", format_permissions(&kept)));
-        caller.audit("revoke", ("user", owner.as_str()), &detail.unwrap_or_default());
+        caller.audit("revoke", "user", owner.as_str(), &detail.unwrap_or_default());
         Ok(())
     }
 
@@ -207,10 +206,7 @@ mod tests {
         let ana = user(&broker, "ana").await;
         let put = async |n: usize, permission: Permission| {
             let pattern = pattern(&format!("q{n}*"));
-            broker
-                .objects
-                .put_pattern_grant(&ana, "me", &pattern, "*", None, vec![permission])
-                .await
+            broker.grants.put_pattern_grant(&ana, "me", &pattern, "*", None, vec![permission]).await
         };
         let limit = PATTERN_GRANTS_PER_USER_MAX;
         for n in 0..limit {
@@ -219,7 +215,7 @@ mod tests {
         let exceeded = BrokerError::QuotaExceeded { resource: "pattern grants per owner", limit };
         assert_eq!(put(limit, Permission::Send).await, Err(exceeded));
         put(0, Permission::Receive).await.unwrap();
-        broker.objects.delete_pattern_grant(&ana, "me", &pattern("q0*"), "*", None).await.unwrap();
+        broker.grants.delete_pattern_grant(&ana, "me", &pattern("q0*"), "*", None).await.unwrap();
         put(limit, Permission::Send).await.unwrap();
     }
 
@@ -229,18 +225,18 @@ mod tests {
         let broker = broker();
         let ana = user(&broker, "ana").await;
         let all = pattern("*");
-        let objects = &broker.objects;
         let put = async |kind: Kind, permissions: Vec<Permission>| {
-            objects
+            broker
+                .grants
                 .put_pattern_grant(&ana, "me", &all, "*", Some(kind), permissions.to_vec())
                 .await
                 .unwrap()
         };
         let delete = async |kind: Kind| {
-            objects.delete_pattern_grant(&ana, "me", &all, "*", Some(kind)).await.unwrap();
+            broker.grants.delete_pattern_grant(&ana, "me", &all, "*", Some(kind)).await.unwrap();
         };
         let granted = async || {
-            let page = objects.list_pattern_grants(&ana, "me", None, 10).await.unwrap();
+            let page = broker.grants.list_pattern_grants(&ana, "me", None, 10).await.unwrap();
             page.items.into_iter().map(|it| it.grant.permissions).collect::<Vec<_>>()
         };
         tokio::join!(put(Kind::Queue, vec![Send, Manage]), put(Kind::Topic, vec![Publish]));
@@ -256,12 +252,14 @@ mod tests {
         let broker = broker();
         let root = user(&broker, "root").await;
         let names = Some(NameLimits { queues: [pattern("a*")].into(), ..NameLimits::default() });
-        let created = broker.access.create_limited_api_key(&root, "k", None, None, names).await;
+        let created =
+            broker.credentials.create_limited_api_key(&root, "k", None, None, names).await;
         let (token, _) = created.unwrap();
-        let key = broker.access.authenticate_bearer(token.as_str(), CLIENT_IP).await.unwrap();
+        let key =
+            broker.authenticator.authenticate_bearer(token.as_str(), CLIENT_IP).await.unwrap();
         assert!(!key.is_admin && !broker.access.is_admin(&key));
         let everything = pattern("*");
-        let put = broker.objects.put_pattern_grant(
+        let put = broker.grants.put_pattern_grant(
             &key,
             "me",
             &everything,

@@ -3,9 +3,9 @@
 //! Every node times every temporary record, so a failover does not restart the count. The timers
 //! are not stored, so a node that restarts counts from zero.
 
-use super::{USE_CHECK_INTERVAL, renewal_interval_ms};
+use super::{IdleExpiry, USE_CHECK_INTERVAL, renewal_interval_ms};
 use crate::audit::{AuditOutcome, log_node_action};
-use crate::objects::{Objects, key_name, optional_queue_key};
+use crate::object::{key_name, optional_queue_key};
 use crate::{BrokerError, BrokerResult, Outcome, map_change_error};
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
@@ -56,20 +56,20 @@ pub(super) struct Timers {
     scanned_ms: u64,
 }
 
-struct IdleExpiry {
-    objects: Arc<Objects>,
+struct ExpiryTask {
+    idle: Arc<IdleExpiry>,
     timers: Timers,
     changes: watch::Receiver<u64>,
 }
 
-impl Task for IdleExpiry {
+impl Task for ExpiryTask {
     async fn step(&mut self) -> Step {
         // The consumers of a stopping node cannot use their queues.
-        if self.objects.stopping.is_cancelled() {
+        if self.idle.stopping.is_cancelled() {
             return Step::DONE;
         }
-        let due = self.objects.advance_timers(&mut self.timers);
-        let error = self.objects.expire_due(&mut self.timers, &due).await;
+        let due = self.idle.advance_timers(&mut self.timers);
+        let error = self.idle.expire_due(&mut self.timers, &due).await;
         let is_timing = !self.timers.by_generation.is_empty();
         let wake = if is_timing { Wake::after(SCAN_INTERVAL) } else { Wake::EVENT };
         Step::next(wake).backlog(due.len()).error(error)
@@ -80,12 +80,12 @@ impl Task for IdleExpiry {
     }
 }
 
-impl Objects {
+impl IdleExpiry {
     /// Starts the task that deletes idle queues and subscriptions. Without a temporary one, it wakes
     /// up only when a record changes.
     pub fn start_idle_expiry(self: Arc<Self>, tasks: &Arc<TaskRunner>) {
-        tasks.start(TASK, move || IdleExpiry {
-            objects: self.clone(),
+        tasks.start(TASK, move || ExpiryTask {
+            idle: self.clone(),
             timers: Timers::default(),
             changes: self.catalog.watch_changes(),
         });
@@ -178,14 +178,13 @@ impl Objects {
         let mut value = record.value.clone();
         let (stream, reader) = if let Value::Queue(queue) = &mut value {
             queue.deletion = DeletionState::Discard;
-            (self.live_stream(record), SubscriptionId::QUEUE)
+            (self.lookup.live_stream(record), SubscriptionId::QUEUE)
         } else {
-            let stream = self.topic_stream(record).map(|(_, stream)| stream);
+            let stream = self.lookup.topic_stream(record).map(|(_, stream)| stream);
             (stream, SubscriptionId::from_generation(record.generation))
         };
         let Some(stream) = stream else { return Ok(()) };
-        let has_leases =
-            self.operations.leases.has_leases(&stream, reader).await.ok_or(NO_MAJORITY)?;
+        let has_leases = self.leases.has_leases(&stream, reader).await.ok_or(NO_MAJORITY)?;
         if has_leases && rule_on(Rule::LeasesBlockIdleExpiry) {
             return Ok(());
         }
@@ -204,7 +203,7 @@ impl Objects {
                 return Err(map_change_error(&error));
             }
         }
-        self.finish_deletion(key).await
+        self.deletions.finish_deletion(key).await
     }
 }
 
@@ -231,7 +230,7 @@ fn report(key: &RecordKey, record: &Record, outcome: AuditOutcome) {
     };
     let name = key_name(key);
     let idle_seconds = record.idle_seconds().unwrap_or(0);
-    log_node_action(operation, (kind, name), outcome, &format!("idle_seconds={idle_seconds}"));
+    log_node_action(operation, kind, name, outcome, &format!("idle_seconds={idle_seconds}"));
     if outcome == AuditOutcome::Ok {
         tracing::info!(kind, name, idle_seconds, "deleting an idle queue or subscription");
         metrics::counter!("tertulia_idle_expirations_total", "kind" => kind).increment(1);

@@ -1,6 +1,7 @@
 #![allow(clippy::unwrap_used)]
 use super::expiry::Timers;
 use super::*;
+use crate::object::record_name;
 use crate::testing::{TestClock, broker_and_clock, invalid_field, queue_record, user};
 use crate::{
     Action, Body, Broker, Caller, Credential, DeliveryChange, Durability, OutgoingMessage,
@@ -47,38 +48,43 @@ impl Fixture {
 
     /// Returns whether each source was created.
     async fn declare(&self) -> [BrokerResult<bool>; 2] {
-        let objects = &self.broker.objects;
         let ana = &self.ana;
         [
-            objects.put_queue(ana, "q", idle(60)).await.map(|it| it.0),
-            objects.put_subscription(ana, "t", "s", &idle_subscription(60)).await.map(|it| it.0),
+            self.broker.objects.put_queue(ana, "q", idle(60)).await.map(|it| it.0),
+            self.broker
+                .subscriptions
+                .put_subscription(ana, "t", "s", &idle_subscription(60))
+                .await
+                .map(|it| it.0),
         ]
     }
 
     /// Runs the expiry task for `seconds`. Returns the names of the remaining temporary sources.
     async fn run(&mut self, seconds: u64) -> Vec<String> {
-        let objects = &self.broker.objects;
         for _ in 0..seconds {
             self.clock.advance_ms(1_000);
-            let due = objects.advance_timers(&mut self.timers);
-            assert_eq!(objects.expire_due(&mut self.timers, &due).await, None);
+            let due = self.broker.idle.advance_timers(&mut self.timers);
+            assert_eq!(self.broker.idle.expire_due(&mut self.timers, &due).await, None);
         }
-        let sources = objects.catalog.temporary_sources();
-        sources.iter().map(|(key, _)| crate::objects::record_name(key)).collect()
+        let sources = self.broker.records.catalog.temporary_sources();
+        sources.iter().map(|(key, _)| record_name(key)).collect()
     }
 
     async fn send(&self) {
         let message = || vec![OutgoingMessage::from_body(Body::Text("x".to_owned()))];
-        let messages = &self.broker.messages;
         let ana = &self.ana;
-        messages.send(ana, "q", message(), Durability::Quorum, None).await.unwrap();
-        messages.publish(ana, "t", message(), Durability::Quorum, false, None).await.unwrap();
+        self.broker.producer.send(ana, "q", message(), Durability::Quorum, None).await.unwrap();
+        self.broker
+            .producer
+            .publish(ana, "t", message(), Durability::Quorum, false, None)
+            .await
+            .unwrap();
     }
 
     async fn receive(&self, source: Source<'_>) -> BrokerResult<Vec<ReceivedMessage>> {
         let request =
             ReceiveRequest { max_messages: 1, lease_seconds: Some(600), ..Default::default() };
-        self.broker.messages.receive(&self.ana, source, request, || {}).await
+        self.broker.receiver.receive(&self.ana, source, request, || {}).await
     }
 
     async fn update(&self, caller: &Caller, change: QueueChange) -> BrokerResult<()> {
@@ -90,12 +96,12 @@ impl Fixture {
 async fn g29_sends_and_wall_clock_steps_do_not_affect_expiry() {
     let mut fixture = Fixture::new().await;
     let link = SubscriptionChange { deliver_to: Some("q".into()), ..Default::default() };
-    fixture.broker.objects.put_subscription(&fixture.ana, "t", "link", &link).await.unwrap();
+    fixture.broker.subscriptions.put_subscription(&fixture.ana, "t", "link", &link).await.unwrap();
     fixture.clock.set_offset_ms(86_400_000);
     assert_eq!(fixture.run(IDLE_SECONDS).await, ["q", "t/s"]);
     fixture.send().await;
     assert!(fixture.run(EXPIRED_SECONDS - IDLE_SECONDS).await.is_empty());
-    let link = fixture.broker.objects.get_subscription(&fixture.ana, "t", "link").await;
+    let link = fixture.broker.subscriptions.get_subscription(&fixture.ana, "t", "link").await;
     assert_eq!(link, Err(BrokerError::SubscriptionNotFound));
     assert_eq!(fixture.declare().await, [Ok(true), Ok(true)]);
     assert!(fixture.receive(QUEUE).await.unwrap().is_empty());
@@ -105,7 +111,7 @@ async fn g29_sends_and_wall_clock_steps_do_not_affect_expiry() {
 #[tokio::test]
 async fn f66_one_renewal_covers_later_uses_and_keeps_the_etag() {
     let mut fixture = Fixture::new().await;
-    let catalog = fixture.broker.objects.catalog.clone();
+    let catalog = fixture.broker.records.catalog.clone();
     let sources = [QUEUE, SUBSCRIPTION];
     let before = catalog.temporary_sources();
     for pause_seconds in [IDLE_SECONDS, 14] {
@@ -125,14 +131,13 @@ async fn f66_one_renewal_covers_later_uses_and_keeps_the_etag() {
 #[tokio::test]
 async fn f66_use_wins_against_a_deletion_that_is_already_due() {
     let mut fixture = Fixture::new().await;
-    let objects = fixture.broker.objects.clone();
     let mut due = Vec::new();
     while due.is_empty() {
         fixture.clock.advance_ms(1_000);
-        due = objects.advance_timers(&mut fixture.timers);
+        due = fixture.broker.idle.advance_timers(&mut fixture.timers);
     }
     fixture.receive(QUEUE).await.unwrap();
-    assert_eq!(objects.expire_due(&mut fixture.timers, &due).await, None);
+    assert_eq!(fixture.broker.idle.expire_due(&mut fixture.timers, &due).await, None);
     assert_eq!(fixture.run(IDLE_SECONDS).await, ["q"]);
     assert_eq!(fixture.receive(SUBSCRIPTION).await.unwrap_err(), BrokerError::SubscriptionNotFound);
 }
@@ -153,7 +158,7 @@ async fn f68_lease_blocks_expiry_and_its_settlement_is_a_use() {
     fixture.receive(SUBSCRIPTION).await.unwrap();
     assert_eq!(fixture.run(3 * EXPIRED_SECONDS + IDLE_SECONDS).await, ["q", "t/s"]);
     let ack = vec![Settlement::new(receipt, Action::Ack)];
-    fixture.broker.messages.settle(&fixture.ana, QUEUE, ack).await.unwrap();
+    fixture.broker.settler.settle(&fixture.ana, QUEUE, ack).await.unwrap();
     assert_eq!(fixture.run(IDLE_SECONDS).await, ["q", "t/s"]);
     assert_eq!(fixture.run(EXPIRED_SECONDS).await, ["t/s"]);
     assert!(fixture.run(600).await.is_empty());
@@ -172,10 +177,10 @@ async fn dead_letter_queue_and_queues_of_a_move_task_do_not_expire() {
     let mut change = idle_subscription(60);
     change.delivery.dead_letter_queue = Some("dead-s".into());
     change.delivery.paused = Some(true);
-    broker.objects.update_subscription(&ana, "t", "s", &change, None).await.unwrap();
-    let task = broker.messages.start_move_task(&ana, ("q", Some("to")), None).await.unwrap();
+    broker.subscriptions.update_subscription(&ana, "t", "s", &change, None).await.unwrap();
+    let task = broker.move_tasks.start_move_task(&ana, "q", Some("to"), None).await.unwrap();
     assert_eq!(fixture.run(EXPIRED_SECONDS).await, ["dead-q", "dead-s", "q", "to", "t/s"]);
-    broker.messages.cancel_move_task(&ana, "q", &task.id.to_string()).await.unwrap();
+    broker.move_tasks.cancel_move_task(&ana, "q", &task.id.to_string()).await.unwrap();
     assert_eq!(fixture.run(2 * EXPIRED_SECONDS).await, ["dead-s", "t/s"]);
 }
 
@@ -183,7 +188,6 @@ async fn dead_letter_queue_and_queues_of_a_move_task_do_not_expire() {
 async fn resuming_and_a_new_owner_start_a_full_period() {
     let mut fixture = Fixture::new().await;
     let root = fixture.root.clone();
-    let objects = fixture.broker.objects.clone();
     for paused in [true, false] {
         let change = QueueChange { paused: Some(paused), ..QueueChange::default() };
         fixture.update(&root, change).await.unwrap();
@@ -191,7 +195,7 @@ async fn resuming_and_a_new_owner_start_a_full_period() {
         assert_eq!(fixture.run(seconds).await, ["q"]);
     }
     let transfer = OwnershipPolicy::Transfer(root.name.clone());
-    objects.delete_user(&root, "ana", transfer, None).await.unwrap();
+    fixture.broker.ownership.delete_user(&root, "ana", transfer, None).await.unwrap();
     assert_eq!(fixture.run(IDLE_SECONDS).await, ["q"]);
     assert!(fixture.run(EXPIRED_SECONDS).await.is_empty());
 }
@@ -199,20 +203,22 @@ async fn resuming_and_a_new_owner_start_a_full_period() {
 #[tokio::test]
 async fn only_a_caller_who_may_delete_can_change_the_setting() {
     let fixture = Fixture::new().await;
-    let objects = &fixture.broker.objects;
     let ana = &fixture.ana;
     let eva = user(&fixture.broker, "eva").await;
-    objects
+    fixture
+        .broker
+        .grants
         .put_grant(ana, "q", "eva", vec![Permission::Manage, Permission::Receive])
         .await
         .unwrap();
-    objects.put_topic_grant(ana, "t", "eva", vec![Permission::Manage]).await.unwrap();
+    fixture.broker.grants.put_topic_grant(ana, "t", "eva", vec![Permission::Manage]).await.unwrap();
     for seconds in [0, 10, 600] {
         let result = fixture.update(&eva, idle(seconds)).await;
         assert_eq!(result, Err(BrokerError::NotOwner { kind: "queue" }));
-        objects.put_queue(&eva, "q", idle(seconds)).await.unwrap_err();
+        fixture.broker.objects.put_queue(&eva, "q", idle(seconds)).await.unwrap_err();
         let change = idle_subscription(seconds);
-        let result = objects.update_subscription(&eva, "t", "s", &change, None).await;
+        let result =
+            fixture.broker.subscriptions.update_subscription(&eva, "t", "s", &change, None).await;
         assert_eq!(result, Err(BrokerError::NotOwner { kind: "subscription" }));
     }
     fixture.update(&eva, QueueChange { lease_seconds: Some(5), ..idle(60) }).await.unwrap();
@@ -228,17 +234,28 @@ async fn only_a_caller_who_may_delete_can_change_the_setting() {
 #[tokio::test]
 async fn short_period_and_link_are_rejected() {
     let fixture = Fixture::new().await;
-    let objects = &fixture.broker.objects;
     let ana = &fixture.ana;
     let link =
         |seconds| SubscriptionChange { deliver_to: Some("q".into()), ..idle_subscription(seconds) };
-    objects.put_subscription(ana, "t", "link", &link(0)).await.unwrap();
+    fixture.broker.subscriptions.put_subscription(ana, "t", "link", &link(0)).await.unwrap();
     let errors = [
         fixture.update(ana, idle(9)).await.unwrap_err(),
-        objects.put_queue(ana, "new", idle(1)).await.unwrap_err(),
-        objects.put_subscription(ana, "t", "new", &idle_subscription(9)).await.unwrap_err(),
-        objects.put_subscription(ana, "t", "new", &link(60)).await.unwrap_err(),
-        objects
+        fixture.broker.objects.put_queue(ana, "new", idle(1)).await.unwrap_err(),
+        fixture
+            .broker
+            .subscriptions
+            .put_subscription(ana, "t", "new", &idle_subscription(9))
+            .await
+            .unwrap_err(),
+        fixture
+            .broker
+            .subscriptions
+            .put_subscription(ana, "t", "new", &link(60))
+            .await
+            .unwrap_err(),
+        fixture
+            .broker
+            .subscriptions
             .update_subscription(ana, "t", "link", &idle_subscription(60), None)
             .await
             .unwrap_err(),
@@ -249,12 +266,11 @@ async fn short_period_and_link_are_rejected() {
 #[tokio::test]
 async fn declaration_during_the_deletion_can_be_retried() {
     let fixture = Fixture::new().await;
-    let objects = &fixture.broker.objects;
-    for (key, record) in objects.catalog.temporary_sources() {
+    for (key, record) in fixture.broker.records.catalog.temporary_sources() {
         let sealed = Draft { state: RecordState::Sealed, ..renewed(&record) };
-        objects.registers.change(key, record.version, sealed).await.unwrap();
+        fixture.broker.deps.registers.change(key, record.version, sealed).await.unwrap();
     }
     assert_eq!(fixture.declare().await, [Err(CHANGED_CONCURRENTLY), Err(CHANGED_CONCURRENTLY)]);
-    assert_eq!(objects.finish_deletions().await, None);
+    assert_eq!(fixture.broker.deletions.finish_deletions().await, None);
     assert_eq!(fixture.declare().await, [Ok(true), Ok(true)]);
 }

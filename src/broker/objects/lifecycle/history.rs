@@ -5,10 +5,11 @@
 //! the topic's record is written, and then the set follows it. Any node that finds the set behind
 //! the record completes the change [F69].
 
-use super::readers::subscription_set_key;
-use super::*;
-use crate::Outcome;
+use super::SubscriptionLifecycle;
+use crate::{BrokerError, BrokerResult, Outcome};
+use tertulia_base::ids::SubscriptionId;
 use tertulia_base::rules::{Rule, rule_on};
+use tertulia_protocol::record::{Filter, Record, Start, Topic};
 use tertulia_protocol::stream::SubscriptionSet;
 
 /// How far a `start_at` may be ahead of this node's clock, in ms. It may be the current time on
@@ -16,7 +17,7 @@ use tertulia_protocol::stream::SubscriptionSet;
 const START_AHEAD_MS_MAX: u64 = 1_000;
 
 /// Rejects a `start_at` from which a new subscription cannot replay.
-pub(super) fn check_start(start: Option<Start>, topic: &Topic, now_ms: u64) -> BrokerResult<()> {
+pub(crate) fn check_start(start: Option<Start>, topic: &Topic, now_ms: u64) -> BrokerResult<()> {
     let Some(Start::At(at_ms)) = start else { return Ok(()) };
     if topic.config.keep_seconds == 0 {
         let message = "the topic keeps no messages for replay; set its `keep_seconds`, or use \
@@ -31,7 +32,7 @@ pub(super) fn check_start(start: Option<Start>, topic: &Topic, now_ms: u64) -> B
     Ok(())
 }
 
-impl Objects {
+impl SubscriptionLifecycle {
     /// Makes a topic's replicas keep every message from now on, or discard the kept ones, as its
     /// record specifies. Safe to repeat, even with an outdated record.
     ///
@@ -51,44 +52,10 @@ impl Objects {
             true
         };
         let unknown = || BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown };
-        let stream = self.stream_ref(record, topic)?;
+        let stream = self.lookup.stream_ref(record, topic)?;
         let set = self.update_subscription_set(record.generation, change).await;
         let set = set.map_err(|_| unknown())?;
-        self.operations
-            .subscriptions
-            .activate_subscriptions(&stream, &set)
-            .await
-            .map_err(|_| unknown())
-    }
-
-    /// Completes the changes to `keep_seconds` that were interrupted. Returns the last error, if any.
-    pub(crate) async fn reconcile_histories(&self) -> Option<String> {
-        let mut last_error = None;
-        let epoch = |record: &Record| record.topic().map_or(0, |topic| topic.keep_epoch);
-        let has_kept = |_: &RecordKey, record: &Record| epoch(record) > 0;
-        for (key, record) in self.catalog.page(Kind::Topic, b"", None, usize::MAX, &has_kept) {
-            let set = self.catalog.get(&subscription_set_key(record.generation));
-            let decided = match set.as_ref().map(|it| &it.value) {
-                Some(Value::SubscriptionSet(set)) => set.keep_epoch,
-                _ => 0,
-            };
-            // A set may be decided and yet not active. Any use of the topic loads a replica.
-            let active = self
-                .operations
-                .subscriptions
-                .loaded_keep_epoch(record.generation)
-                .unwrap_or(decided);
-            if active < epoch(&record)
-                && let Err(error) = self
-                    .isolated(record.generation, Box::pin(self.apply_keep_setting(&record)))
-                    .await
-            {
-                let topic = record_name(&key);
-                tracing::warn!(topic, ?error, "failed to apply `keep_seconds`; will retry");
-                last_error = Some(error.to_string());
-            }
-        }
-        last_error
+        self.subscription_sets.activate_subscriptions(&stream, &set).await.map_err(|_| unknown())
     }
 }
 

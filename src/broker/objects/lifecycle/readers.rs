@@ -3,12 +3,21 @@
 //! committed and then activated on the topic's replicas. Both steps are repeated if the creation or
 //! deletion of a subscription was interrupted.
 
-use super::*;
-use crate::Outcome;
+use super::SubscriptionLifecycle;
+use crate::object::{Object as _, record_name};
+use crate::records::Step;
+use crate::{BrokerError, BrokerResult, Outcome};
+use std::sync::Arc;
+use tertulia_base::ids::{Generation, SubscriptionId};
 use tertulia_base::limits::SUBSCRIPTIONS_PER_TOPIC_MAX;
+use tertulia_metadata::Draft;
 use tertulia_protocol::op;
+use tertulia_protocol::record::{
+    DeletionState, Kind, Record, RecordKey, RecordState, Start, Subscription, Topic, Value,
+};
 use tertulia_protocol::stream::SubscriptionSet;
 use tertulia_replication::operations::admin::subscribe::Backfill;
+use tertulia_replication::quorum::coordinator::StreamRef;
 
 const STILL_BACKFILLING: BrokerError = BrokerError::Overloaded {
     reason: "the subscription is still starting: adding earlier messages to it takes time and needs \
@@ -20,23 +29,12 @@ pub(crate) fn subscription_set_key(topic: Generation) -> RecordKey {
     RecordKey::new(Kind::SubscriptionSet, topic.0)
 }
 
-impl Objects {
-    /// Returns the record and stream of a subscription's topic, or `None` if the topic is deleted
-    /// or being deleted.
-    pub(crate) fn topic_stream(&self, subscription: &Record) -> Option<(Arc<Record>, StreamRef)> {
-        let Value::Subscription(value) = &subscription.value else { return None };
-        let record = self.catalog.stream_record(value.topic)?;
-        let topic =
-            Topic::from_value(&record.value).filter(|_| record.state == RecordState::Live)?;
-        let stream = self.stream_ref(&record, topic).ok()?;
-        Some((record, stream))
-    }
-
+impl SubscriptionLifecycle {
     /// Makes a new subscription a reader of its topic. It receives messages published from now on
     /// and the stored ones that its start selects. Safe to repeat until the subscription is active.
     pub(super) async fn attach_reader(&self, starting: &Record) -> BrokerResult<()> {
         let Value::Subscription(value) = &starting.value else { return Ok(()) };
-        let (_, stream) = self.topic_stream(starting).ok_or(BrokerError::TopicNotFound)?;
+        let (_, stream) = self.lookup.topic_stream(starting).ok_or(BrokerError::TopicNotFound)?;
         let id = SubscriptionId::from_generation(starting.generation);
         let needs_backfill = self.add_to_subscription_set(&stream, id, value).await?;
         if value.start != Start::New {
@@ -48,11 +46,11 @@ impl Objects {
                 let replay_from_ms = if let Start::At(ms) = value.start { Some(ms) } else { None };
                 let backfill =
                     Backfill { reader: id, filter: value.filter.clone(), replay_from_ms };
-                has_backlog =
-                    match self.operations.subscriptions.backfill_reader(&stream, &backfill).await {
-                        Err(op::ReplicaError::Overloaded) => return Err(STILL_BACKFILLING),
-                        result => self.map_topic_error(value.topic, result).await?,
-                    };
+                has_backlog = match self.subscription_sets.backfill_reader(&stream, &backfill).await
+                {
+                    Err(op::ReplicaError::Overloaded) => return Err(STILL_BACKFILLING),
+                    result => self.lookup.map_topic_error(value.topic, result).await?,
+                };
             }
             self.finish_backfill(value.topic, &stream, id, has_backlog).await?;
         }
@@ -68,7 +66,7 @@ impl Objects {
         if self.catalog.stream_record(value.topic).is_none() {
             self.records.confirm(&topic_key).await?;
         }
-        if let Some((_, stream)) = self.topic_stream(sealed) {
+        if let Some((_, stream)) = self.lookup.topic_stream(sealed) {
             let id = SubscriptionId::from_generation(sealed.generation);
             match self.remove_from_subscription_set(value.topic, &stream, id).await {
                 Err(BrokerError::TopicNotFound) => self.records.confirm(&topic_key).await?,
@@ -103,8 +101,8 @@ impl Objects {
             is_new
         };
         let set = self.update_subscription_set(*topic, add).await?;
-        let result = self.operations.subscriptions.activate_subscriptions(stream, &set).await;
-        self.map_topic_error(*topic, result).await?;
+        let result = self.subscription_sets.activate_subscriptions(stream, &set).await;
+        self.lookup.map_topic_error(*topic, result).await?;
         Ok(set.backfilling.contains(&id))
     }
 
@@ -120,10 +118,10 @@ impl Objects {
     ) -> BrokerResult<()> {
         let set = self.update_subscription_set(topic, |set| set.backfilling.remove(&id)).await?;
         let result = match has_backlog {
-            true => self.operations.subscriptions.activate_subscriptions_on_all(stream, &set).await,
-            false => self.operations.subscriptions.activate_subscriptions(stream, &set).await,
+            true => self.subscription_sets.activate_subscriptions_on_all(stream, &set).await,
+            false => self.subscription_sets.activate_subscriptions(stream, &set).await,
         };
-        self.map_topic_error(topic, result).await
+        self.lookup.map_topic_error(topic, result).await
     }
 
     /// Removes a subscription from its topic's subscription set, which drops its unsettled
@@ -139,8 +137,8 @@ impl Objects {
             set.filters.remove(&id).is_some()
         };
         let set = self.update_subscription_set(topic, remove).await?;
-        let result = self.operations.subscriptions.activate_subscriptions(stream, &set).await;
-        self.map_topic_error(topic, result).await
+        let result = self.subscription_sets.activate_subscriptions(stream, &set).await;
+        self.lookup.map_topic_error(topic, result).await
     }
 
     /// Commits the next version of the subscription set, unless `change` leaves it unchanged.
@@ -187,39 +185,5 @@ impl Objects {
     /// Frees the register that holds a deleted topic's subscription set.
     pub(crate) async fn free_subscription_set(&self, topic: Generation) -> BrokerResult<()> {
         self.records.free(&subscription_set_key(topic)).await.map(|_| ())
-    }
-
-    /// Converts the replica error of a topic-wide operation into an error for the client.
-    pub(crate) async fn map_topic_error<T>(
-        &self,
-        topic: Generation,
-        result: Result<T, op::ReplicaError>,
-    ) -> BrokerResult<T> {
-        match result {
-            Ok(result) => Ok(result),
-            Err(op::ReplicaError::Sealed) => Err(self.sealed_topic_error(topic).await),
-            Err(
-                op::ReplicaError::DiskFull
-                | op::ReplicaError::Overloaded
-                | op::ReplicaError::Stopping
-                | op::ReplicaError::Corrupt,
-            ) => Err(BrokerError::Overloaded {
-                reason: "a replica of the topic is overloaded, out of disk space, corrupt or shutting down; retry later",
-            }),
-            Err(_) => Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown }),
-        }
-    }
-
-    /// Queries the acceptors to classify a `Sealed` error, which replicas return both for a topic
-    /// that is being deleted and for one that they do not know yet.
-    async fn sealed_topic_error(&self, topic: Generation) -> BrokerError {
-        let Some((key, _)) = self.catalog.stream_by_generation(topic) else {
-            return BrokerError::TopicNotFound;
-        };
-        let is_unconfirmed = self.records.confirm(&key).await.is_err();
-        match is_unconfirmed || self.catalog.live(&key).is_some_and(|it| it.generation == topic) {
-            true => CHANGED_CONCURRENTLY,
-            false => BrokerError::TopicNotFound,
-        }
     }
 }

@@ -1,24 +1,33 @@
-//! Who may access a subscription. Subscriptions have no grants of their own, and an API key covers
-//! them if it covers their topic.
+//! Finds subscriptions, and decides who may access them. Subscriptions have no grants of their own,
+//! and an API key covers them if it covers their topic.
 
-use super::ResolvedSubscription;
+use super::Lookup;
 use crate::access::permissions::require_scope;
-use crate::objects::{Objects, key_name};
+use crate::object::{Object as _, key_name};
 use crate::{BrokerError, BrokerResult, Caller};
-use tertulia_protocol::record::{Kind, Permission, Record};
+use std::sync::Arc;
+use tertulia_base::names::SubscriptionName;
+use tertulia_protocol::record::{Kind, Permission, Record, RecordKey, RecordState, Topic, Value};
 
-impl Objects {
+/// A live subscription with its key and its topic.
+pub(crate) struct ResolvedSubscription {
+    pub(crate) topic: Arc<Record>,
+    pub(crate) key: RecordKey,
+    pub(crate) record: Arc<Record>,
+}
+
+impl Lookup {
     /// Checks that the caller may read and delete the subscription, as its creator or as the
     /// topic's owner. An API key needs the `subscribe` scope for the former and `manage` for the
     /// latter.
-    pub(super) fn require_visible(
+    pub(crate) fn require_visible(
         &self,
         caller: &Caller,
         resolved: &ResolvedSubscription,
     ) -> BrokerResult<()> {
         let topic = resolved.topic.topic().ok_or(BrokerError::TopicNotFound)?;
         let topic_name = key_name(&resolved.key).split('/').next().unwrap_or_default();
-        if self.access.may_act_for(caller, (Kind::Topic, topic_name), topic.owner)
+        if self.access.may_act_for(caller, Kind::Topic, topic_name, topic.owner)
             && require_scope(caller, Permission::Manage).is_ok()
         {
             return Ok(());
@@ -35,9 +44,79 @@ impl Objects {
     ) -> BrokerResult<()> {
         let subscription = record.subscription().ok_or(BrokerError::SubscriptionNotFound)?;
         require_scope(caller, Permission::Subscribe)?;
-        if self.access.may_act_for(caller, (Kind::Topic, topic), subscription.owner) {
+        if self.access.may_act_for(caller, Kind::Topic, topic, subscription.owner) {
             return Ok(());
         }
         Err(BrokerError::NotOwner { kind: "subscription" })
     }
+
+    /// Looks up a live subscription by the names in the request path, and checks the request with
+    /// `authorize`.
+    pub(crate) async fn find_subscription(
+        &self,
+        caller: &Caller,
+        topic: &str,
+        name: &str,
+        authorize: impl Fn(&ResolvedSubscription) -> BrokerResult<()> + Sync,
+    ) -> BrokerResult<ResolvedSubscription> {
+        let keys = subscription_keys(topic, name)?;
+        caller.require_name(Kind::Topic, topic)?;
+        let check =
+            || self.local_subscription(caller, &keys).and_then(|it| authorize(&it).map(|()| it));
+        self.records.look_up(&keys, check).await
+    }
+
+    /// Looks up a live subscription and its topic in this node's catalog only. A caller without any
+    /// permission on the topic gets the same error for every name, except for its own subscriptions.
+    pub(crate) fn local_subscription(
+        &self,
+        caller: &Caller,
+        [topic, key]: &[RecordKey; 2],
+    ) -> BrokerResult<ResolvedSubscription> {
+        let name = &topic.name;
+        let topic = self.catalog.live(topic).ok_or(BrokerError::TopicNotFound)?;
+        let record = self.catalog.live(key).filter(|it| belongs_to_topic(it, &topic));
+        let owner = record.as_ref().and_then(|it| Some(it.subscription()?.owner));
+        let has_access = |topic: &Topic| {
+            self.access
+                .require_any_permission(caller, &String::from_utf8_lossy(name), topic)
+                .is_ok()
+        };
+        if owner != Some(caller.user) && !topic.topic().is_some_and(has_access) {
+            require_scope(caller, Permission::Subscribe)?;
+            return Err(BrokerError::NotOwner { kind: "subscription" });
+        }
+        let record = record.ok_or(BrokerError::SubscriptionNotFound)?;
+        Ok(ResolvedSubscription { topic, key: key.clone(), record })
+    }
+
+    /// Returns the topic's live subscriptions that are visible to the caller, sorted by name.
+    pub(crate) fn visible_subscriptions(
+        &self,
+        caller: &Caller,
+        topic: &Arc<Record>,
+    ) -> Vec<(RecordKey, Arc<Record>)> {
+        let subscriptions = self.catalog.subscriptions_of(topic.generation).into_iter();
+        subscriptions
+            .map(|(key, record)| ResolvedSubscription { topic: topic.clone(), key, record })
+            .filter(|it| {
+                it.record.state == RecordState::Live && self.require_visible(caller, it).is_ok()
+            })
+            .map(|it| (it.key, it.record))
+            .collect()
+    }
+}
+
+/// Returns whether a live or sealed record is a subscription of this generation of the topic.
+pub(crate) fn belongs_to_topic(record: &Record, topic: &Record) -> bool {
+    matches!(&record.value, Value::Subscription(it) if it.topic == topic.generation)
+}
+
+/// Returns the record keys of a topic and its subscription, given their names from the request
+/// path.
+pub(crate) fn subscription_keys(topic: &str, name: &str) -> BrokerResult<[RecordKey; 2]> {
+    let topic_key = Topic::key(topic)?;
+    SubscriptionName::parse(name)
+        .map_err(|e| BrokerError::invalid("path.subscription", "name", e.to_string()))?;
+    Ok([topic_key, RecordKey::subscription(topic, name)])
 }

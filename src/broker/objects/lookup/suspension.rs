@@ -1,11 +1,11 @@
 //! Determines whether a subscription's delivery is suspended, and why.
 
+use super::Lookup;
 use crate::object::Object as _;
-use crate::objects::Objects;
 use crate::{BrokerError, BrokerResult};
 use tertulia_protocol::record::{Permission, Subscription, Topic};
 
-impl Objects {
+impl Lookup {
     /// Returns the human-readable reason why delivery is suspended, or `None` if the subscription
     /// is active. The result depends on the creator's current permissions, not on those at creation
     /// time.
@@ -50,7 +50,7 @@ impl Objects {
 
     /// Rejects settings that would suspend an OIDC user's subscription at once. The broker has no
     /// token when it moves messages on the user's behalf, so only stored grants count.
-    pub(super) fn require_stored_grants(
+    pub(crate) fn require_stored_grants(
         &self,
         topic: &str,
         subscription: &Subscription,

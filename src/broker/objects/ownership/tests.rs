@@ -43,11 +43,11 @@ async fn concurrent_transfer_to_user_aborts_its_deletion() {
     let (broker, root, eva) = setup().await;
     broker.objects.put_queue(&root, "q", QueueChange::default()).await.unwrap();
     // The deletion finds no queues, then blocks on this lock before freeing the username.
-    let lock = broker.access.admin_lock.lock().await;
+    let lock = broker.users.admin_lock.lock().await;
     let mut deletion =
-        Box::pin(broker.objects.delete_user(&root, "eva", OwnershipPolicy::Fail, None));
+        Box::pin(broker.ownership.delete_user(&root, "eva", OwnershipPolicy::Fail, None));
     assert!(poll!(&mut deletion).is_pending());
-    broker.objects.transfer(&Queue::key("q").unwrap(), root.user, eva.user).await.unwrap();
+    broker.ownership.transfer(&Queue::key("q").unwrap(), root.user, eva.user).await.unwrap();
     drop(lock);
     assert!(matches!(deletion.await, Err(BrokerError::UserOwnsResources(_))));
     assert_eq!(broker.objects.get_queue(&eva, "q").await.unwrap().value.owner, eva.user);
@@ -57,8 +57,8 @@ async fn concurrent_transfer_to_user_aborts_its_deletion() {
 async fn transfer_to_deleted_user_is_rolled_back() {
     let (broker, root, eva) = setup().await;
     broker.objects.put_queue(&root, "q", QueueChange::default()).await.unwrap();
-    broker.objects.delete_user(&root, "eva", OwnershipPolicy::Fail, None).await.unwrap();
-    let result = broker.objects.transfer_all(root.user, eva.user, &eva.name).await;
+    broker.ownership.delete_user(&root, "eva", OwnershipPolicy::Fail, None).await.unwrap();
+    let result = broker.ownership.transfer_all(root.user, eva.user, &eva.name).await;
     assert_eq!(result, Err(BrokerError::NewOwnerNotFound { name: "eva".into() }));
     assert_eq!(queue_record(&broker, "q").queue().unwrap().owner, root.user);
 }
@@ -67,11 +67,11 @@ async fn transfer_to_deleted_user_is_rolled_back() {
 async fn user_who_becomes_last_admin_keeps_its_queues() {
     let (broker, root, eva) = setup().await;
     let promotion = UserPatch { admin: Some(true), ..UserPatch::default() };
-    broker.access.update_user(&root, "eva", promotion, None).await.unwrap();
+    broker.users.update_user(&root, "eva", promotion, None).await.unwrap();
     broker.objects.put_queue(&eva, "q", QueueChange::default()).await.unwrap();
-    let lock = broker.access.admin_lock.lock().await;
+    let lock = broker.users.admin_lock.lock().await;
     let mut deletion =
-        Box::pin(broker.objects.delete_user(&eva, "me", OwnershipPolicy::Delete, None));
+        Box::pin(broker.ownership.delete_user(&eva, "me", OwnershipPolicy::Delete, None));
     assert!(poll!(&mut deletion).is_pending());
     // Simulate another node deleting the other administrator.
     broker.records.free(&user_key(&root.name)).await.unwrap();
@@ -84,9 +84,9 @@ async fn user_who_becomes_last_admin_keeps_its_queues() {
 async fn f5_queue_with_cancelable_deletion_keeps_its_owner() {
     let (broker, root, eva) = setup().await;
     broker.objects.put_queue(&eva, "q", QueueChange::default()).await.unwrap();
-    broker.messages.send(&eva, "q", one_message(), Durability::Quorum, None).await.unwrap();
+    broker.producer.send(&eva, "q", one_message(), Durability::Quorum, None).await.unwrap();
     seal::<Queue>(&broker, "q").await;
-    let result = broker.objects.delete_user(&root, "eva", OwnershipPolicy::Fail, None).await;
+    let result = broker.ownership.delete_user(&root, "eva", OwnershipPolicy::Fail, None).await;
     assert!(matches!(result, Err(BrokerError::UserOwnsResources(_))));
 }
 
@@ -97,22 +97,22 @@ async fn f5_subscription_deleted_while_topic_is_sealed_leaves_reader_set() {
         broker.objects.put_topic(&eva, "news", TopicChange::default()).await.unwrap().1.record;
     for (caller, name) in [(&eva, "stays"), (&root, "ends")] {
         broker
-            .objects
+            .subscriptions
             .put_subscription(caller, "news", name, &SubscriptionChange::default())
             .await
             .unwrap();
     }
     broker
-        .messages
+        .producer
         .publish(&eva, "news", one_message(), Durability::Quorum, true, None)
         .await
         .unwrap();
     seal::<Topic>(&broker, "news").await;
-    let result = broker.objects.delete_subscriptions_owned_by(root.user).await;
+    let result = broker.lifecycle.delete_subscriptions_owned_by(root.user).await;
     // The first run of the deletion task cancels the topic's deletion. The subscription is deleted
     // by the second run at the latest.
-    broker.objects.finish_deletions().await;
-    assert_eq!(broker.objects.finish_deletions().await, None);
+    broker.deletions.finish_deletions().await;
+    assert_eq!(broker.deletions.finish_deletions().await, None);
     assert_eq!(crate::testing::subscription_set(&broker, topic.generation).filters.len(), 1);
     assert_eq!(result, Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown }));
 }

@@ -3,10 +3,10 @@
 //! Webhooks keep their creator and are therefore suspended, because the deleted user may control
 //! their endpoints [G28].
 
-use crate::access::users::user_key;
+use super::Ownership;
+use crate::access::user_record::user_key;
 use crate::error::CHANGED_CONCURRENTLY;
-use crate::object::Object;
-use crate::objects::{Objects, key_name};
+use crate::object::{Object, key_name};
 use crate::records::Step;
 use crate::resource_names::ResourceNames;
 use crate::{BrokerError, BrokerResult, Caller};
@@ -20,7 +20,7 @@ use tertulia_protocol::record::{
     Kind, Permission, Queue, Record, RecordKey, RecordState, Topic, Value,
 };
 
-impl Objects {
+impl Ownership {
     /// Returns the id of the user who takes over the objects of `from`, checking that the user
     /// exists and stays within the limits.
     pub(super) async fn resolve_new_owner(
@@ -169,7 +169,7 @@ impl Objects {
     }
 
     /// Transfers one record. Does nothing if it was deleted or `from` no longer owns it.
-    pub(crate) async fn transfer(
+    pub(super) async fn transfer(
         &self,
         key: &RecordKey,
         from: UserId,

@@ -33,7 +33,7 @@ async fn grant(
     grantee: &str,
     permission: Permission,
 ) {
-    broker.objects.put_grant(caller, queue, grantee, vec![permission]).await.unwrap();
+    broker.grants.put_grant(caller, queue, grantee, vec![permission]).await.unwrap();
 }
 
 /// Sets the state of the queue's record directly, as a deletion step would.
@@ -56,7 +56,7 @@ async fn put_applies_defaults_and_is_idempotent() {
     assert_eq!(original.value.config, Default::default());
     assert_eq!((original.value.owner, original.name.as_str()), (ana.user, "q"));
     assert!(
-        broker.objects.keys.unwrap(original.record.generation, &original.value.data_key).is_some()
+        broker.deps.keys.unwrap(original.record.generation, &original.value.data_key).is_some()
     );
     for change in [QueueChange::default(), with_lease(30), with_replicas(3), with_max_size(1 << 20)]
     {
@@ -281,7 +281,7 @@ async fn user_has_at_most_10000_queues() {
     let change = QueueChange::default();
     let (_, original) = broker.objects.put_queue(&ana, "q", change.clone()).await.unwrap();
     let proposals = (1..QUEUES_PER_USER_MAX).map(|n| {
-        let generation = Generation::random(&*broker.objects.rng);
+        let generation = Generation::random(&*broker.deps.rng);
         let value = Value::Queue(original.value.clone());
         let next = Draft { generation, state: RecordState::Live, value };
         broker.records.registers.change(RecordKey::new(Kind::Queue, format!("x{n}")), 0, next)
@@ -295,14 +295,14 @@ async fn user_has_at_most_10000_queues() {
     assert!(broker.objects.put_queue(&ana, "q", change.clone()).await.is_ok());
     broker.objects.put_queue(&eva, "more", change).await.unwrap();
     let policy = crate::OwnershipPolicy::Transfer(ana.name.clone());
-    let result = broker.objects.delete_user(&root, "eva", policy, None).await;
+    let result = broker.ownership.delete_user(&root, "eva", policy, None).await;
     assert_eq!(result, Err(BrokerError::QuotaExceeded { resource: "queues", limit }));
 }
 
 #[tokio::test]
 async fn deleted_user_cannot_create_queue() {
     let (broker, _, ana, _) = setup().await;
-    broker.objects.delete_user(&ana, "me", crate::OwnershipPolicy::Fail, None).await.unwrap();
+    broker.ownership.delete_user(&ana, "me", crate::OwnershipPolicy::Fail, None).await.unwrap();
     let result = broker.objects.put_queue(&ana, "q", QueueChange::default()).await;
     assert_eq!(result, Err(BrokerError::Unauthenticated));
     let key = queue_key(&QueueName::parse("q").unwrap());
@@ -318,12 +318,12 @@ async fn dropping_large_queue_bypasses_journal() {
     let stream = queue_record(&broker, "q").generation;
     for _ in 0..300 {
         let batch = (0..100).map(|_| OutgoingMessage::from_body(Body::Text("x".into()))).collect();
-        broker.messages.send(&ana, "q", batch, Durability::Quorum, None).await.unwrap();
+        broker.producer.send(&ana, "q", batch, Durability::Quorum, None).await.unwrap();
     }
-    broker.objects.delete_queue(&ana, "q", MessagePolicy::Discard, None).await.unwrap();
-    let store = broker.objects.coordinator.replica().store();
+    broker.deletions.delete_queue(&ana, "q", MessagePolicy::Discard, None).await.unwrap();
+    let store = broker.deps.replication.coordinator.replica().store();
     let before = store.commit_number();
-    assert_eq!(broker.objects.finish_deletions().await, None);
+    assert_eq!(broker.deletions.finish_deletions().await, None);
     assert_eq!(deletions(store, stream, 1).unwrap(), []);
     let commits = store.commit_number() - before;
     assert!(commits < 10, "{commits} commits; deleting row by row would take 30");

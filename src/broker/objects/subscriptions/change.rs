@@ -1,8 +1,10 @@
 //! Validates requested subscription settings and compares them with existing ones.
 
-use super::*;
 use crate::audit::{format_settings, safe_name};
-use tertulia_protocol::settings::DeliveryChange;
+use crate::{BrokerError, BrokerResult, Caller, Difference, FieldViolation};
+use tertulia_base::names::QueueName;
+use tertulia_protocol::record::{Filter, Start, Subscription};
+use tertulia_protocol::settings::{Change as _, DeliveryChange};
 
 /// The subscription settings in a request. `None` means that a setting was not specified.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -1,11 +1,12 @@
 //! Tests a message against a topic's filters without publishing it.
 
-use crate::objects::{Objects, record_name};
+use super::Subscriptions;
+use crate::object::record_name;
 use crate::{BrokerError, BrokerResult, Caller};
 use std::collections::BTreeMap;
 use tertulia_base::boxed;
 use tertulia_protocol::filter::{KeyCache, Matcher};
-use tertulia_protocol::record::Filter;
+use tertulia_protocol::record::{Filter, Topic};
 
 /// The message fields that filters match on, and an optional extra filter to test.
 #[derive(Clone, Debug, Default)]
@@ -18,7 +19,7 @@ pub struct FilterTest {
     pub filter: Option<Filter>,
 }
 
-impl Objects {
+impl Subscriptions {
     /// Returns the names of the subscriptions that match the message and are visible to the caller,
     /// and whether the extra filter matches, if there is one.
     ///
@@ -43,9 +44,10 @@ impl Objects {
         let mut names = Vec::new();
         // Compile one filter at a time, because a thousand large filters together would use tens of
         // megabytes.
-        for (key, record) in
-            self.visible_subscriptions(caller, &self.get_topic(caller, topic).await?.record)
-        {
+        for (key, record) in self.lookup.visible_subscriptions(
+            caller,
+            &self.lookup.get_object::<Topic>(caller, topic).await?.record,
+        ) {
             if record.subscription().is_some_and(|it| is_match(&it.filter)) {
                 names.push(record_name(&key).split_off(topic.len() + 1));
             }

@@ -1,11 +1,14 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::DeliveryChange;
+use crate::object::Object as _;
 use crate::testing::*;
-use crate::{Broker, MessagePolicy, OwnershipPolicy, QueueChange, TopicChange, etag};
+use crate::{
+    Broker, DeliveryChange, MessagePolicy, OwnershipPolicy, QueueChange, TopicChange, etag,
+};
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
 use tertulia_base::limits::SUBSCRIPTIONS_PER_TOPIC_MAX;
+use tertulia_protocol::record::{Filter, Value};
 
 fn defaults() -> SubscriptionChange {
     SubscriptionChange::default()
@@ -41,7 +44,7 @@ async fn setup() -> (Arc<Broker>, Caller, Caller, Caller) {
     let ana = user(&broker, "ana").await;
     let eva = user(&broker, "eva").await;
     broker.objects.put_topic(&ana, "news", TopicChange::default()).await.unwrap();
-    broker.objects.put_topic_grant(&ana, "news", "*", vec![Permission::Subscribe]).await.unwrap();
+    broker.grants.put_topic_grant(&ana, "news", "*", vec![Permission::Subscribe]).await.unwrap();
     broker.objects.put_queue(&eva, "evas", QueueChange::default()).await.unwrap();
     (broker, root, ana, eva)
 }
@@ -53,13 +56,13 @@ async fn put(
     change: &SubscriptionChange,
 ) -> Arc<Record> {
     let (created, entry) =
-        broker.objects.put_subscription(caller, "news", name, change).await.unwrap();
+        broker.subscriptions.put_subscription(caller, "news", name, change).await.unwrap();
     assert!(created);
     entry.record
 }
 
 async fn list_names(broker: &Broker, caller: &Caller) -> String {
-    let page = broker.objects.list_subscriptions(caller, "news", None, 100).await.unwrap();
+    let page = broker.subscriptions.list_subscriptions(caller, "news", None, 100).await.unwrap();
     page.items.into_iter().map(|it| it.name).collect::<Vec<_>>().join(" ")
 }
 
@@ -111,7 +114,7 @@ async fn put_activates_subscription_and_is_idempotent() {
     };
     for change in [defaults(), matching] {
         let (created, entry) =
-            broker.objects.put_subscription(&eva, "news", "a", &change).await.unwrap();
+            broker.subscriptions.put_subscription(&eva, "news", "a", &change).await.unwrap();
         assert_eq!((created, entry.record), (false, record.clone()));
     }
     let other = SubscriptionChange {
@@ -125,7 +128,7 @@ async fn put_activates_subscription_and_is_idempotent() {
         deliver_to: Some("evas".into()),
         ..with_pattern("a.#")
     };
-    let result = broker.objects.put_subscription(&eva, "news", "a", &other).await;
+    let result = broker.subscriptions.put_subscription(&eva, "news", "a", &other).await;
     let Err(BrokerError::ConfigConflict(differences)) = result else { panic!() };
     let fields: Vec<_> = differences.iter().map(|it| it.field).collect();
     let expected = ["filter", "start", "deliver_to", "max_failures", "dead_letter_queue", "paused"];
@@ -174,11 +177,12 @@ async fn settings_and_names_are_validated() {
         (with_dead_letter_queue("nowhere"), "dead_letter_queue"),
         (with_dead_letter_queue("anas"), "dead_letter_queue"),
     ] {
-        let error = broker.objects.put_subscription(&eva, "news", "a", &change).await.unwrap_err();
+        let error =
+            broker.subscriptions.put_subscription(&eva, "news", "a", &change).await.unwrap_err();
         assert_eq!(invalid_field(&error), field);
     }
     let put = async |topic: &str, name: &str| {
-        broker.objects.put_subscription(&eva, topic, name, &defaults()).await
+        broker.subscriptions.put_subscription(&eva, topic, name, &defaults()).await
     };
     assert_eq!(invalid_field(&put("news", "no/name").await.unwrap_err()), "path.subscription");
     assert_eq!(invalid_field(&put("no/name", "a").await.unwrap_err()), "path.topic");
@@ -191,22 +195,25 @@ async fn link_requires_subscribe_on_topic_and_send_on_queue() {
     let (broker, root, ana, eva) = setup().await;
     broker.objects.put_queue(&ana, "anas", QueueChange::default()).await.unwrap();
     let put = async |caller: &Caller, change| {
-        broker.objects.put_subscription(caller, "news", "a", &change).await
+        broker.subscriptions.put_subscription(caller, "news", "a", &change).await
     };
     let requires = |required| Err(BrokerError::Forbidden { required });
     assert_eq!(put(&eva, with_target("anas")).await, requires("send"));
     assert_eq!(put(&eva, with_target("x")).await, Err(BrokerError::QueueNotFound));
-    broker.objects.delete_topic_grant(&ana, "news", "*").await.unwrap();
+    broker.grants.delete_topic_grant(&ana, "news", "*").await.unwrap();
     assert_eq!(put(&eva, with_target("evas")).await, requires("subscribe"));
-    broker.objects.put_topic_grant(&ana, "news", "eva", vec![Permission::Subscribe]).await.unwrap();
-    broker.objects.delete_queue(&eva, "evas", MessagePolicy::IfEmpty, None).await.unwrap();
+    broker.grants.put_topic_grant(&ana, "news", "eva", vec![Permission::Subscribe]).await.unwrap();
+    broker.deletions.delete_queue(&eva, "evas", MessagePolicy::IfEmpty, None).await.unwrap();
     assert_eq!(put(&eva, with_target("evas")).await, Err(BrokerError::QueueNotFound));
-    broker.objects.put_grant(&ana, "anas", "eva", vec![Permission::Send]).await.unwrap();
+    broker.grants.put_grant(&ana, "anas", "eva", vec![Permission::Send]).await.unwrap();
     let (created, entry) = put(&eva, with_target("anas")).await.unwrap();
     assert!(created);
     let queue = broker.objects.get_queue(&ana, "anas").await.unwrap().record;
     assert_eq!(entry.value.deliver_to.unwrap().generation, queue.generation);
-    assert_eq!(broker.objects.links_into(queue.generation), [("news".to_owned(), "a".to_owned())]);
+    assert_eq!(
+        broker.subscriptions.links_into(queue.generation),
+        [("news".to_owned(), "a".to_owned())]
+    );
     // The name now belongs to eva, regardless of other users' permissions on the topic.
     assert_eq!(
         put(&ana, defaults()).await,
@@ -227,17 +234,17 @@ async fn only_creator_and_topic_owner_can_read_and_delete() {
     assert_eq!(list_names(&broker, &root).await, "evas leos");
     assert_eq!(list_names(&broker, &eva).await, "evas");
     let not_owner = BrokerError::NotOwner { kind: "subscription" };
-    let get = |caller, name| broker.objects.get_subscription(caller, "news", name);
+    let get = |caller, name| broker.subscriptions.get_subscription(caller, "news", name);
     assert_eq!(get(&eva, "leos").await, Err(not_owner.clone()));
     assert_eq!(get(&eva, "nothing").await, Err(BrokerError::SubscriptionNotFound));
     assert_eq!(get(&ana, "leos").await.unwrap().value.owner, leo.user);
     let update = async |caller: &Caller| {
-        broker.objects.update_subscription(caller, "news", "leos", &defaults(), None).await
+        broker.subscriptions.update_subscription(caller, "news", "leos", &defaults(), None).await
     };
     assert_eq!(update(&ana).await, Err(not_owner.clone()));
     assert!(update(&leo).await.is_ok());
     let delete =
-        |caller, name, etag| broker.objects.delete_subscription(caller, "news", name, etag);
+        |caller, name, etag| broker.subscriptions.delete_subscription(caller, "news", name, etag);
     assert_eq!(delete(&eva, "leos", None).await, Err(not_owner));
     assert_eq!(delete(&ana, "leos", Some("stale")).await, Err(BrokerError::PreconditionFailed));
     delete(&ana, "leos", None).await.unwrap();
@@ -249,25 +256,29 @@ async fn only_creator_and_topic_owner_can_read_and_delete() {
 #[tokio::test]
 async fn user_without_access_to_the_topic_cannot_probe_subscription_names() {
     let (broker, _, ana, eva) = setup().await;
-    let objects = &broker.objects;
     let leo = user(&broker, "leo").await;
     put(&broker, &eva, "evas", &defaults()).await;
-    objects.delete_topic_grant(&ana, "news", "*").await.unwrap();
+    broker.grants.delete_topic_grant(&ana, "news", "*").await.unwrap();
     for name in ["evas", "nothing"] {
         let source = crate::Source::Subscription { topic: "news", name };
         let errors = [
-            objects.get_subscription(&leo, "news", name).await.err(),
-            objects.update_subscription(&leo, "news", name, &defaults(), None).await.err(),
-            objects.delete_subscription(&leo, "news", name, None).await.err(),
-            broker.messages.browse(&leo, source, None, None, 1).await.err(),
+            broker.subscriptions.get_subscription(&leo, "news", name).await.err(),
+            broker
+                .subscriptions
+                .update_subscription(&leo, "news", name, &defaults(), None)
+                .await
+                .err(),
+            broker.subscriptions.delete_subscription(&leo, "news", name, None).await.err(),
+            broker.browsing.browse(&leo, source, None, None, 1).await.err(),
         ];
         for error in errors {
             assert_eq!(error, Some(BrokerError::NotOwner { kind: "subscription" }), "{name}");
         }
-        let error = objects.put_subscription(&leo, "news", name, &defaults()).await.err();
+        let error =
+            broker.subscriptions.put_subscription(&leo, "news", name, &defaults()).await.err();
         assert_eq!(error, Some(BrokerError::Forbidden { required: "subscribe" }), "{name}");
     }
-    objects.delete_subscription(&eva, "news", "evas", None).await.unwrap();
+    broker.subscriptions.delete_subscription(&eva, "news", "evas", None).await.unwrap();
 }
 
 #[tokio::test]
@@ -276,13 +287,14 @@ async fn listing_resumes_at_cursor() {
     for n in 0..5 {
         put(&broker, &eva, &format!("s{n}"), &defaults()).await;
     }
-    let first = broker.objects.list_subscriptions(&ana, "news", None, 3).await.unwrap();
+    let first = broker.subscriptions.list_subscriptions(&ana, "news", None, 3).await.unwrap();
     let cursor = first.next.as_deref();
-    let next = broker.objects.list_subscriptions(&ana, "news", cursor, 3).await.unwrap();
+    let next = broker.subscriptions.list_subscriptions(&ana, "news", cursor, 3).await.unwrap();
     assert_eq!((next.items[0].name.as_str(), next.items.len()), ("s3", 2));
     assert_eq!(next.next, None);
     broker.objects.put_topic(&ana, "other", TopicChange::default()).await.unwrap();
-    let error = broker.objects.list_subscriptions(&ana, "other", cursor, 3).await.unwrap_err();
+    let error =
+        broker.subscriptions.list_subscriptions(&ana, "other", cursor, 3).await.unwrap_err();
     assert_eq!(invalid_field(&error), "query.cursor");
 }
 
@@ -291,7 +303,7 @@ async fn only_mutable_settings_can_be_updated() {
     let (broker, _, _, eva) = setup().await;
     let record = put(&broker, &eva, "a", &with_pattern("a.*")).await;
     let update = async |change, etag: Option<&str>| {
-        broker.objects.update_subscription(&eva, "news", "a", &change, etag).await
+        broker.subscriptions.update_subscription(&eva, "news", "a", &change, etag).await
     };
     let mut change = with_dead_letter_queue("evas");
     change.delivery.lease_seconds = Some(60);
@@ -328,20 +340,19 @@ async fn only_mutable_settings_can_be_updated() {
 async fn link_is_suspended_when_creator_loses_permission() {
     let (broker, root, ana, eva) = setup().await;
     broker.objects.put_queue(&ana, "anas", QueueChange::default()).await.unwrap();
-    broker.objects.put_grant(&ana, "anas", "eva", vec![Permission::Send]).await.unwrap();
+    broker.grants.put_grant(&ana, "anas", "eva", vec![Permission::Send]).await.unwrap();
     let record = put(&broker, &eva, "a", &with_target("anas")).await;
-    let reason =
-        || broker.objects.suspension_reason_by_name("news", record.subscription().unwrap());
+    let reason = || broker.lookup.suspension_reason_by_name("news", record.subscription().unwrap());
     assert_eq!(reason(), None);
-    broker.objects.delete_grant(&ana, "anas", "eva").await.unwrap();
+    broker.grants.delete_grant(&ana, "anas", "eva").await.unwrap();
     assert!(reason().unwrap().contains("`send`"));
-    broker.objects.put_grant(&ana, "anas", "eva", vec![Permission::Send]).await.unwrap();
-    broker.objects.delete_topic_grant(&ana, "news", "*").await.unwrap();
+    broker.grants.put_grant(&ana, "anas", "eva", vec![Permission::Send]).await.unwrap();
+    broker.grants.delete_topic_grant(&ana, "news", "*").await.unwrap();
     assert!(reason().unwrap().contains("`subscribe`"));
-    broker.objects.put_topic_grant(&ana, "news", "*", vec![Permission::Subscribe]).await.unwrap();
+    broker.grants.put_topic_grant(&ana, "news", "*", vec![Permission::Subscribe]).await.unwrap();
     assert_eq!(reason(), None);
     let disable = crate::UserPatch { disabled: Some(true), ..Default::default() };
-    broker.access.update_user(&root, "eva", disable, None).await.unwrap();
+    broker.users.update_user(&root, "eva", disable, None).await.unwrap();
     assert!(reason().unwrap().contains("`subscribe`"));
 }
 
@@ -352,20 +363,20 @@ async fn topic_has_at_most_1000_subscriptions() {
     for n in 1..SUBSCRIPTIONS_PER_TOPIC_MAX {
         let subscription = record.subscription().unwrap().clone();
         let next = subscription_draft(
-            Generation::random(&*broker.objects.rng),
+            Generation::random(&*broker.deps.rng),
             RecordState::Live,
             subscription,
         );
         broker.records.registers.change(key(&format!("x{n}")), 0, next).await.unwrap();
     }
     let limit = SUBSCRIPTIONS_PER_TOPIC_MAX;
-    let result = broker.objects.put_subscription(&ana, "news", "more", &defaults()).await;
+    let result = broker.subscriptions.put_subscription(&ana, "news", "more", &defaults()).await;
     assert_eq!(
         result,
         Err(BrokerError::QuotaExceeded { resource: "subscriptions per topic", limit })
     );
-    broker.objects.put_subscription(&ana, "news", "s", &defaults()).await.unwrap();
-    broker.objects.delete_subscription(&ana, "news", "s", None).await.unwrap();
+    broker.subscriptions.put_subscription(&ana, "news", "s", &defaults()).await.unwrap();
+    broker.subscriptions.delete_subscription(&ana, "news", "s", None).await.unwrap();
     put(&broker, &ana, "more", &defaults()).await;
 }
 
@@ -376,12 +387,12 @@ async fn concurrent_requests_of_one_user_get_at_most_half_of_a_topics_subscripti
     let half = SUBSCRIPTIONS_PER_TOPIC_MAX / 2;
     for n in 3..half {
         let subscription = record.subscription().unwrap().clone();
-        let generation = Generation::random(&*broker.objects.rng);
+        let generation = Generation::random(&*broker.deps.rng);
         let next = subscription_draft(generation, RecordState::Live, subscription);
         broker.records.registers.change(key(&format!("x{n}")), 0, next).await.unwrap();
     }
     let change = defaults();
-    let create = |name| broker.objects.put_subscription(&eva, "news", name, &change);
+    let create = |name| broker.subscriptions.put_subscription(&eva, "news", name, &change);
     let results = join_all(["a", "b", "c", "d", "e"].map(create)).await;
     let errors: Vec<_> = results.into_iter().filter_map(Result::err).collect();
     let resource = "subscriptions per user to this topic";
@@ -395,18 +406,18 @@ async fn subscriptions_and_transfers_count_against_the_queue_quota() {
     let (broker, root, _, eva) = setup().await;
     let quotas = Some(crate::QuotaChange([None, None, Some(3), None]));
     let patch = crate::UserPatch { quotas, ..crate::UserPatch::default() };
-    broker.access.update_user(&root, "eva", patch, None).await.unwrap();
+    broker.users.update_user(&root, "eva", patch, None).await.unwrap();
     let change = defaults();
-    let create = |name| broker.objects.put_subscription(&eva, "news", name, &change);
+    let create = |name| broker.subscriptions.put_subscription(&eva, "news", name, &change);
     let results = join_all(["a", "b", "c", "d", "e"].map(create)).await;
     assert_eq!(results.iter().filter(|it| it.is_ok()).count(), 2);
-    assert_eq!(broker.messages.user_usage(eva.user).await.queues, 3);
+    assert_eq!(broker.usage.user_usage(eva.user).await.queues, 3);
     let user = "eva".to_owned();
     let exceeded =
         Some(BrokerError::UserQuotaExceeded { user, quota: crate::Quota::Queues, limit: 3 });
     assert_eq!(broker.objects.put_queue(&eva, "q", QueueChange::default()).await.err(), exceeded);
     let transfer = OwnershipPolicy::Transfer(eva.name.clone());
-    assert_eq!(broker.objects.delete_user(&root, "ana", transfer, None).await.err(), exceeded);
+    assert_eq!(broker.ownership.delete_user(&root, "ana", transfer, None).await.err(), exceeded);
 }
 
 #[tokio::test]
@@ -418,14 +429,18 @@ async fn any_request_activates_starting_subscription() {
         force_state(&broker, "a", RecordState::Live, Phase::Starting).await;
         assert_eq!(broker.records.catalog.starting_subscriptions().len(), 1);
         match case {
-            0 => drop(broker.objects.get_subscription(&ana, "news", "a").await.unwrap()),
-            1 => {
-                drop(broker.objects.put_subscription(&eva, "news", "a", &defaults()).await.unwrap())
-            }
+            0 => drop(broker.subscriptions.get_subscription(&ana, "news", "a").await.unwrap()),
+            1 => drop(
+                broker
+                    .subscriptions
+                    .put_subscription(&eva, "news", "a", &defaults())
+                    .await
+                    .unwrap(),
+            ),
             2 => {
                 drop(
                     broker
-                        .objects
+                        .subscriptions
                         .update_subscription(&eva, "news", "a", &defaults(), None)
                         .await
                         .unwrap(),
@@ -433,9 +448,9 @@ async fn any_request_activates_starting_subscription() {
             }
             3 => {
                 let source = crate::Source::Subscription { topic: "news", name: "a" };
-                broker.messages.purge(&eva, source).await.unwrap();
+                broker.message_admin.purge(&eva, source).await.unwrap();
             }
-            _ => drop(broker.objects.finish_deletions().await),
+            _ => drop(broker.deletions.finish_deletions().await),
         }
         assert_eq!(phase(), Phase::Active, "case {case}");
         assert!(broker.records.catalog.starting_subscriptions().is_empty());
@@ -448,11 +463,11 @@ async fn deletion_task_frees_sealed_subscription() {
     for phase in [Phase::Starting, Phase::Active] {
         put(&broker, &eva, "a", &defaults()).await;
         force_state(&broker, "a", RecordState::Sealed, phase).await;
-        let result = broker.objects.get_subscription(&eva, "news", "a").await;
+        let result = broker.subscriptions.get_subscription(&eva, "news", "a").await;
         assert_eq!(result, Err(BrokerError::SubscriptionNotFound));
-        let result = broker.objects.put_subscription(&eva, "news", "a", &defaults()).await;
+        let result = broker.subscriptions.put_subscription(&eva, "news", "a", &defaults()).await;
         assert_eq!(result, Err(BrokerError::AlreadyExists { kind: "subscription" }));
-        broker.objects.finish_deletions().await;
+        broker.deletions.finish_deletions().await;
         assert_eq!(state(&broker, "a"), RecordState::Free);
     }
 }
@@ -469,7 +484,7 @@ async fn deleting_queue_deletes_its_source_subscriptions() {
         match step {
             0 => {
                 broker
-                    .objects
+                    .deletions
                     .delete_queue(&eva, "evas", MessagePolicy::Discard, None)
                     .await
                     .unwrap();
@@ -481,11 +496,11 @@ async fn deleting_queue_deletes_its_source_subscriptions() {
             // deleted.
             _ => force_deletion_state(&broker, &queue_key, RecordState::Free).await,
         }
-        broker.objects.finish_deletions().await;
+        broker.deletions.finish_deletions().await;
         assert_eq!(broker.records.catalog.get(&queue_key).unwrap().state, RecordState::Free);
         assert_eq!(state(&broker, "link"), RecordState::Free, "step {step}");
         assert_eq!(state(&broker, "other"), RecordState::Live);
-        broker.objects.delete_subscription(&eva, "news", "other", None).await.unwrap();
+        broker.subscriptions.delete_subscription(&eva, "news", "other", None).await.unwrap();
         broker.objects.put_queue(&eva, "evas", QueueChange::default()).await.unwrap();
     }
 }
@@ -500,16 +515,16 @@ async fn f17_recreated_topic_has_no_subscriptions() {
     force_deletion_state(&broker, &topic_key, RecordState::Free).await;
     let (_, new_topic) =
         broker.objects.put_topic(&ana, "news", TopicChange::default()).await.unwrap();
-    broker.objects.put_topic_grant(&ana, "news", "*", vec![Permission::Subscribe]).await.unwrap();
+    broker.grants.put_topic_grant(&ana, "news", "*", vec![Permission::Subscribe]).await.unwrap();
     assert_eq!(list_names(&broker, &ana).await, "");
     assert_eq!(broker.objects.count_subscriptions(&new_topic.record), 0);
-    let result = broker.objects.get_subscription(&eva, "news", "a").await;
+    let result = broker.subscriptions.get_subscription(&eva, "news", "a").await;
     assert_eq!(result, Err(BrokerError::SubscriptionNotFound));
     // A new subscription can reuse the name, and cleaning up the old one does not affect it.
     let new = put(&broker, &eva, "a", &defaults()).await;
     assert_ne!(new.generation, old.generation);
-    broker.objects.remove_subscription(&key("a"), &old).await.unwrap();
-    broker.objects.finish_deletions().await;
+    broker.lifecycle.remove_subscription(&key("a"), &old).await.unwrap();
+    broker.deletions.finish_deletions().await;
     assert_eq!((state(&broker, "a"), state(&broker, "b")), (RecordState::Live, RecordState::Free));
     assert_eq!(list_names(&broker, &ana).await, "a");
 }
@@ -521,7 +536,7 @@ async fn orphan_that_always_panics_does_not_hold_up_the_others() {
     put(&broker, &eva, "b", &defaults()).await;
     force_deletion_state(&broker, &RecordKey::new(Kind::Topic, "news"), RecordState::Free).await;
     broker.cluster.tasks().inject_panics_for(Some(bad.generation));
-    broker.objects.finish_deletions().await;
+    broker.deletions.finish_deletions().await;
     assert_eq!((state(&broker, "a"), state(&broker, "b")), (RecordState::Live, RecordState::Free));
 }
 
@@ -530,8 +545,8 @@ async fn deletion_of_the_former_owner_spares_a_transferred_subscription() {
     let (broker, root, ana, eva) = setup().await;
     let before_transfer = put(&broker, &eva, "a", &defaults()).await;
     let policy = OwnershipPolicy::Transfer(ana.name.clone());
-    broker.objects.delete_user(&root, "eva", policy, None).await.unwrap();
-    broker.objects.remove_subscription(&key("a"), &before_transfer).await.unwrap();
+    broker.ownership.delete_user(&root, "eva", policy, None).await.unwrap();
+    broker.lifecycle.remove_subscription(&key("a"), &before_transfer).await.unwrap();
     assert_eq!(state(&broker, "a"), RecordState::Live);
 }
 
@@ -539,7 +554,7 @@ async fn deletion_of_the_former_owner_spares_a_transferred_subscription() {
 async fn subscriptions_of_a_deleted_user_are_deleted_only_on_request() {
     let (broker, root, ana, eva) = setup().await;
     put(&broker, &eva, "a", &defaults()).await;
-    broker.objects.delete_user(&eva, "me", OwnershipPolicy::Delete, None).await.unwrap();
+    broker.ownership.delete_user(&eva, "me", OwnershipPolicy::Delete, None).await.unwrap();
     assert_eq!(state(&broker, "a"), RecordState::Free);
     // A missing user record does not show that anyone asked to discard the messages.
     let leo = user(&broker, "leo").await;
@@ -547,13 +562,13 @@ async fn subscriptions_of_a_deleted_user_are_deleted_only_on_request() {
     broker.records.free(&RecordKey::new(Kind::User, "leo")).await.unwrap();
     assert_eq!(list_names(&broker, &ana).await, "b");
     broker.access.skip_missing_grace(leo.user);
-    broker.objects.finish_deletions().await;
+    broker.deletions.finish_deletions().await;
     assert_eq!(
         (state(&broker, "b"), list_names(&broker, &root).await.as_str()),
         (RecordState::Live, "b")
     );
-    broker.objects.delete_subscription(&ana, "news", "b", None).await.unwrap();
-    let result = broker.objects.put_subscription(&leo, "news", "c", &defaults()).await;
+    broker.subscriptions.delete_subscription(&ana, "news", "b", None).await.unwrap();
+    let result = broker.subscriptions.put_subscription(&leo, "news", "c", &defaults()).await;
     assert!(result.is_err());
 }
 
@@ -564,7 +579,7 @@ async fn deleting_user_deletes_many_subscriptions_of_one_topic() {
     for n in 0..100 {
         put(&broker, &eva, &format!("s{n}"), &defaults()).await;
     }
-    broker.objects.delete_user(&eva, "me", OwnershipPolicy::Delete, None).await.unwrap();
+    broker.ownership.delete_user(&eva, "me", OwnershipPolicy::Delete, None).await.unwrap();
     assert_eq!(list_names(&broker, &root).await, "");
 }
 
@@ -574,9 +589,9 @@ async fn topic_and_subscriptions_can_be_deleted_concurrently() {
     put(&broker, &eva, "a", &defaults()).await;
     let link = with_target("evas");
     let (deleted, created, unsubscribed) = tokio::join!(
-        broker.objects.delete_topic(&ana, "news", false, None),
-        broker.objects.put_subscription(&eva, "news", "b", &link),
-        broker.objects.delete_subscription(&eva, "news", "a", None),
+        broker.deletions.delete_topic(&ana, "news", false, None),
+        broker.subscriptions.put_subscription(&eva, "news", "b", &link),
+        broker.subscriptions.delete_subscription(&eva, "news", "a", None),
     );
     deleted.unwrap();
     assert!(unsubscribed.is_ok() || unsubscribed == Err(BrokerError::TopicNotFound));
@@ -585,7 +600,7 @@ async fn topic_and_subscriptions_can_be_deleted_concurrently() {
         matches!(created, Ok(_) | Err(BrokerError::TopicNotFound | BrokerError::Overloaded { .. })),
         "{created:?}"
     );
-    broker.objects.finish_deletions().await;
+    broker.deletions.finish_deletions().await;
     assert!(broker.records.catalog.subscriptions_owned_by(eva.user).is_empty());
 }
 
@@ -593,17 +608,17 @@ async fn topic_and_subscriptions_can_be_deleted_concurrently() {
 async fn r45_user_without_subscribe_permission_sees_no_messages() {
     let (broker, root, ana, eva) = setup().await;
     put(&broker, &eva, "a", &defaults()).await;
-    broker.objects.delete_topic_grant(&ana, "news", "*").await.unwrap();
+    broker.grants.delete_topic_grant(&ana, "news", "*").await.unwrap();
     let source = crate::Source::Subscription { topic: "news", name: "a" };
-    let result = broker.messages.browse(&eva, source, None, None, 10).await.err();
+    let result = broker.browsing.browse(&eva, source, None, None, 10).await.err();
     assert_eq!(result, Some(BrokerError::Forbidden { required: "subscribe" }));
-    assert!(broker.messages.browse(&root, source, None, None, 10).await.is_ok());
+    assert!(broker.browsing.browse(&root, source, None, None, 10).await.is_ok());
     let request = crate::ReceiveRequest {
         from_dead: true,
         max_messages: 1,
         ..crate::ReceiveRequest::default()
     };
-    assert_eq!(broker.messages.receive(&eva, source, request, || {}).await.unwrap().len(), 0);
+    assert_eq!(broker.receiver.receive(&eva, source, request, || {}).await.unwrap().len(), 0);
 }
 
 /// The subscription is deleted before its creation completes.
@@ -613,10 +628,10 @@ async fn r36_subscription_deleted_while_starting_is_not_a_reader() {
     put(&broker, &eva, "a", &defaults()).await;
     force_state(&broker, "a", RecordState::Live, Phase::Starting).await;
     let starting = broker.records.catalog.get(&key("a")).unwrap();
-    broker.objects.delete_subscription(&eva, "news", "a", None).await.unwrap();
-    let result = broker.objects.ensure_active(&key("a"), starting.clone()).await;
+    broker.subscriptions.delete_subscription(&eva, "news", "a", None).await.unwrap();
+    let result = broker.lifecycle.ensure_active(&key("a"), starting.clone()).await;
     assert_eq!(result, Err(BrokerError::SubscriptionNotFound));
-    let (topic, _) = broker.objects.topic_stream(&starting).unwrap();
+    let (topic, _) = broker.lookup.topic_stream(&starting).unwrap();
     let readers = crate::testing::subscription_set(&broker, topic.generation);
     assert!(readers.filters.is_empty(), "{readers:?}");
 }

@@ -41,7 +41,7 @@ async fn put_applies_defaults_and_is_idempotent() {
     assert!(created);
     assert_eq!(original.value.config, Default::default());
     assert!(
-        broker.objects.keys.unwrap(original.record.generation, &original.value.data_key).is_some()
+        broker.deps.keys.unwrap(original.record.generation, &original.value.data_key).is_some()
     );
     for caller in [&ana, &root] {
         let entry = broker.objects.put_topic(caller, "news", with_max_size(1 << 20)).await.unwrap();
@@ -121,26 +121,26 @@ async fn permissions_are_denied_unless_granted() {
         Err(BrokerError::Forbidden { .. })
     ));
     let permissions = [Permission::Publish, Permission::Subscribe];
-    broker.objects.put_topic_grant(&ana, "news", "*", permissions.to_vec()).await.unwrap();
+    broker.grants.put_topic_grant(&ana, "news", "*", permissions.to_vec()).await.unwrap();
     assert_eq!(
         broker.access.permissions_on(&eva, "news", &topic().await.unwrap().value),
         permissions.into()
     );
     let error = broker
-        .objects
+        .grants
         .put_topic_grant(&ana, "news", "eva", vec![Permission::Send])
         .await
         .unwrap_err();
     assert_eq!(invalid_field(&error), "permissions[0]");
     let not_owner = BrokerError::NotOwner { kind: "topic" };
     assert_eq!(
-        broker.objects.list_topic_grants(&eva, "news", None, 10).await,
+        broker.grants.list_topic_grants(&eva, "news", None, 10).await,
         Err(not_owner.clone())
     );
-    assert_eq!(broker.objects.delete_topic(&eva, "news", false, None).await, Err(not_owner));
-    broker.objects.delete_topic_grant(&ana, "news", "*").await.unwrap();
+    assert_eq!(broker.deletions.delete_topic(&eva, "news", false, None).await, Err(not_owner));
+    broker.grants.delete_topic_grant(&ana, "news", "*").await.unwrap();
     assert!(broker.access.permissions_on(&eva, "news", &topic().await.unwrap().value).is_empty());
-    let missing = broker.objects.put_topic_grant(&ana, "x", "eva", vec![Permission::Publish]).await;
+    let missing = broker.grants.put_topic_grant(&ana, "x", "eva", vec![Permission::Publish]).await;
     assert_eq!(missing, Err(BrokerError::TopicNotFound));
 }
 
@@ -173,7 +173,7 @@ async fn list_returns_only_visible_topics() {
         broker.objects.put_topic(caller, topic, TopicChange::default()).await.unwrap();
     }
     broker.objects.put_queue(&ana, "a0", QueueChange::default()).await.unwrap();
-    broker.objects.put_topic_grant(&ana, "a2", "eva", vec![Permission::Subscribe]).await.unwrap();
+    broker.grants.put_topic_grant(&ana, "a2", "eva", vec![Permission::Subscribe]).await.unwrap();
     let list = async |caller: &Caller, owner: Option<&str>, prefix: &str| {
         let page = broker.objects.list_topics(caller, owner, prefix, None, 100).await.unwrap();
         page.items.into_iter().map(|entry| entry.name).collect::<Vec<_>>().join(" ")
@@ -197,7 +197,7 @@ async fn f5_interrupted_deletion_is_completed() {
     for deletion in [DeletionState::Discard, DeletionState::IfEmpty] {
         broker.objects.put_topic(&ana, "news", TopicChange::default()).await.unwrap();
         for name in ["a", "b"] {
-            broker.objects.put_subscription(&ana, "news", name, &change).await.unwrap();
+            broker.subscriptions.put_subscription(&ana, "news", name, &change).await.unwrap();
         }
         seal(&broker, "news", deletion).await;
         // A sealed topic is not found, but its name stays taken.
@@ -206,11 +206,11 @@ async fn f5_interrupted_deletion_is_completed() {
             broker.objects.put_topic(&ana, "news", TopicChange::default()).await,
             name_taken
         );
-        let result = broker.objects.put_subscription(&ana, "news", "c", &change).await;
+        let result = broker.subscriptions.put_subscription(&ana, "news", "c", &change).await;
         assert_eq!(result, Err(BrokerError::TopicNotFound));
         // Simulate a second crash after some of the subscriptions were freed.
         broker.records.free(&RecordKey::subscription("news", "a")).await.unwrap();
-        broker.objects.finish_deletions().await;
+        broker.deletions.finish_deletions().await;
         assert_eq!(broker.records.catalog.get(&key("news")).unwrap().state, RecordState::Free);
         for name in ["a", "b"] {
             let record =
@@ -223,8 +223,8 @@ async fn f5_interrupted_deletion_is_completed() {
         );
     }
     broker.objects.put_topic(&ana, "news", TopicChange::default()).await.unwrap();
-    broker.objects.put_subscription(&ana, "news", "a", &change).await.unwrap();
-    broker.objects.delete_topic(&ana, "news", true, None).await.unwrap();
+    broker.subscriptions.put_subscription(&ana, "news", "a", &change).await.unwrap();
+    broker.deletions.delete_topic(&ana, "news", true, None).await.unwrap();
     // The request itself freed the subscription, without the deletion task.
     let freed = broker.records.catalog.get(&RecordKey::subscription("news", "a")).unwrap();
     assert_eq!(freed.state, RecordState::Free);
@@ -239,28 +239,28 @@ async fn deleting_user_handles_its_topics_and_subscriptions() {
     let (broker, root, ana, eva) = setup().await;
     let change = SubscriptionChange::default();
     broker.objects.put_topic(&ana, "news", TopicChange::default()).await.unwrap();
-    broker.objects.put_topic_grant(&ana, "news", "*", vec![Permission::Subscribe]).await.unwrap();
+    broker.grants.put_topic_grant(&ana, "news", "*", vec![Permission::Subscribe]).await.unwrap();
     for (caller, name) in [(&ana, "anas"), (&eva, "evas")] {
-        broker.objects.put_subscription(caller, "news", name, &change).await.unwrap();
+        broker.subscriptions.put_subscription(caller, "news", name, &change).await.unwrap();
     }
-    let result = broker.objects.delete_user(&ana, "me", OwnershipPolicy::Fail, None).await;
+    let result = broker.ownership.delete_user(&ana, "me", OwnershipPolicy::Fail, None).await;
     assert!(matches!(result, Err(BrokerError::UserOwnsResources(_))));
     let to_root = OwnershipPolicy::Transfer(root.name.clone());
-    let result = broker.objects.delete_user(&ana, "me", to_root.clone(), None).await;
+    let result = broker.ownership.delete_user(&ana, "me", to_root.clone(), None).await;
     assert_eq!(result, Err(BrokerError::Forbidden { required: "admin" }));
-    broker.objects.delete_user(&root, "ana", to_root, None).await.unwrap();
+    broker.ownership.delete_user(&root, "ana", to_root, None).await.unwrap();
     assert_eq!(broker.objects.get_topic(&root, "news").await.unwrap().value.owner, root.user);
     assert_eq!(broker.records.catalog.count_subscriptions_owned_by(root.user), 1);
-    let result = broker.objects.delete_user(&eva, "me", OwnershipPolicy::Fail, None).await;
+    let result = broker.ownership.delete_user(&eva, "me", OwnershipPolicy::Fail, None).await;
     assert!(result.unwrap_err().to_string().contains("owns subscription `news/evas`;"));
-    broker.objects.delete_user(&eva, "me", OwnershipPolicy::Delete, None).await.unwrap();
-    let page = broker.objects.list_subscriptions(&root, "news", None, 10).await.unwrap();
+    broker.ownership.delete_user(&eva, "me", OwnershipPolicy::Delete, None).await.unwrap();
+    let page = broker.subscriptions.list_subscriptions(&root, "news", None, 10).await.unwrap();
     assert_eq!(page.items.iter().map(|it| it.name.as_str()).collect::<Vec<_>>(), ["anas"]);
-    broker.objects.delete_subscription(&root, "news", "anas", None).await.unwrap();
+    broker.subscriptions.delete_subscription(&root, "news", "anas", None).await.unwrap();
     let leo = user(&broker, "leo").await;
     broker.objects.put_topic(&leo, "leos", TopicChange::default()).await.unwrap();
-    broker.objects.put_subscription(&root, "leos", "roots", &change).await.unwrap();
-    broker.objects.delete_user(&leo, "me", OwnershipPolicy::Delete, None).await.unwrap();
+    broker.subscriptions.put_subscription(&root, "leos", "roots", &change).await.unwrap();
+    broker.ownership.delete_user(&leo, "me", OwnershipPolicy::Delete, None).await.unwrap();
     assert_eq!(broker.objects.get_topic(&root, "leos").await, Err(BrokerError::TopicNotFound));
     assert!(broker.records.catalog.subscriptions_owned_by(root.user).is_empty());
 }

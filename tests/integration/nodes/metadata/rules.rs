@@ -48,7 +48,7 @@ async fn f8_recreated_queue_has_higher_version() {
         }
         let deleted = cluster
             .broker(node)
-            .objects
+            .deletions
             .delete_queue(&caller, "q", MessagePolicy::Discard, None)
             .await;
         assert_eq!(deleted, Ok(DeletionOutcome::Deleted));
@@ -94,14 +94,14 @@ async fn f21_password_change_invalidates_cached_password() {
     let cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
     let basic_auth = async |password| {
-        cluster.broker(0).access.authenticate_basic("ana", password, LOCALHOST).await
+        cluster.broker(0).authenticator.authenticate_basic("ana", password, LOCALHOST).await
     };
     basic_auth(PASSWORD).await.unwrap();
     let caller = cluster.authenticate(1, &cluster.log_in(1, "ana").await).await.unwrap();
     let password = Some("another horse battery".to_owned());
     let current_password = Some(PASSWORD.to_owned());
     let patch = UserPatch { password, current_password, ..UserPatch::default() };
-    cluster.broker(1).access.update_user(&caller, "ana", patch, None).await.unwrap();
+    cluster.broker(1).users.update_user(&caller, "ana", patch, None).await.unwrap();
     assert_eq!(basic_auth(PASSWORD).await.err(), Some(BrokerError::BadCredentials));
     basic_auth("another horse battery").await.unwrap();
 }
@@ -119,7 +119,7 @@ async fn r39_h48_recreated_queue_does_not_inherit_old_messages() {
     cluster.send(2, &token, "q").await.unwrap();
     cluster.stop_node(2).await;
     let deleted =
-        cluster.broker(0).objects.delete_queue(&caller, "q", MessagePolicy::Discard, None).await;
+        cluster.broker(0).deletions.delete_queue(&caller, "q", MessagePolicy::Discard, None).await;
     assert_eq!(deleted, Ok(DeletionOutcome::Deleted));
     let new =
         cluster.broker(1).objects.put_queue(&caller, "q", QueueChange::default()).await.unwrap().1;
@@ -131,7 +131,7 @@ async fn r39_h48_recreated_queue_does_not_inherit_old_messages() {
     let request = ReceiveRequest { max_messages: 10, wait_seconds: 2, ..Default::default() };
     let deliveries = cluster
         .broker(2)
-        .messages
+        .receiver
         .receive(&caller, Source::Queue("q"), request, || {})
         .await
         .unwrap();
@@ -153,7 +153,7 @@ async fn r43_h52_concurrent_grant_changes_all_apply() {
     for name in revoked {
         cluster
             .broker(0)
-            .objects
+            .grants
             .put_grant(&caller, "q", name, vec![Permission::Send])
             .await
             .unwrap();
@@ -164,9 +164,9 @@ async fn r43_h52_concurrent_grant_changes_all_apply() {
         let is_revoked = n < revoked.len();
         async move {
             match is_revoked {
-                true => broker.objects.delete_grant(caller, "q", name).await,
+                true => broker.grants.delete_grant(caller, "q", name).await,
                 false => broker
-                    .objects
+                    .grants
                     .put_grant(caller, "q", name, vec![Permission::Send])
                     .await
                     .map(drop),
@@ -179,7 +179,7 @@ async fn r43_h52_concurrent_grant_changes_all_apply() {
         // A request that grants a permission returns without waiting long for a slow node.
         cluster.node(node).registers().confirm(&queue_key("q")).await.unwrap();
         let grants =
-            cluster.broker(node).objects.list_grants(&caller, "q", None, 100).await.unwrap().items;
+            cluster.broker(node).grants.list_grants(&caller, "q", None, 100).await.unwrap().items;
         let grantees: BTreeSet<&str> =
             grants.iter().map(|it| it.grant.grantee_name.as_str()).collect();
         assert_eq!(grantees, granted.iter().map(String::as_str).collect(), "node {node}");
@@ -199,11 +199,11 @@ async fn r45_h54_long_poll_fails_after_logout_on_another_node() {
     let request = ReceiveRequest { max_messages: 1, wait_seconds: 20, ..Default::default() };
     let source = Source::Queue("q");
     let receive =
-        cluster.broker(2).messages.receive(&caller, source, request, || waiting.notify_one());
+        cluster.broker(2).receiver.receive(&caller, source, request, || waiting.notify_one());
     let log_out = async {
         waiting.notified().await;
         let logout_caller = cluster.authenticate(0, &token).await.unwrap();
-        cluster.broker(0).access.log_out_current(&logout_caller).await.unwrap();
+        cluster.broker(0).credentials.log_out_current(&logout_caller).await.unwrap();
         cluster.send(1, &other_token, "q").await.unwrap();
     };
     let (received, ()) = tokio::join!(receive, log_out);
@@ -227,16 +227,12 @@ async fn two_admins_removing_each_other_leaves_one() {
         let callers = [ana.await.unwrap(), eva.await.unwrap()];
         // The remaining administrator promotes the other user again.
         let is_admin = async |broker: &Broker| {
-            broker
-                .access
-                .get_user(&callers[survivor], "me")
-                .await
-                .is_ok_and(|user| user.value.admin)
+            broker.users.get_user(&callers[survivor], "me").await.is_ok_and(|user| user.value.admin)
         };
         cluster.eventually(survivor, is_admin).await;
         cluster
             .broker(survivor)
-            .access
+            .users
             .update_user(&callers[survivor], names[1 - survivor], admin(true), None)
             .await
             .unwrap();
@@ -245,7 +241,7 @@ async fn two_admins_removing_each_other_leaves_one() {
         }
         let (first, second) = if round < 9 {
             let demote = |node: usize| {
-                cluster.broker(node).access.update_user(
+                cluster.broker(node).users.update_user(
                     &callers[node],
                     names[1 - node],
                     admin(false),
@@ -256,7 +252,7 @@ async fn two_admins_removing_each_other_leaves_one() {
             (first.map(drop), second.map(drop))
         } else {
             let delete = |node: usize| {
-                cluster.broker(node).objects.delete_user(
+                cluster.broker(node).ownership.delete_user(
                     &callers[node],
                     names[1 - node],
                     OwnershipPolicy::Fail,
@@ -293,6 +289,6 @@ async fn returning_node_syncs_ownership_before_deleting_user() {
     cluster.broker(0).objects.put_queue(&eva, jobs, QueueChange::default()).await.unwrap();
     cluster.start_and_connect(2).await;
     let deleted =
-        cluster.broker(2).objects.delete_user(&eva, "me", OwnershipPolicy::Fail, None).await;
+        cluster.broker(2).ownership.delete_user(&eva, "me", OwnershipPolicy::Fail, None).await;
     assert!(matches!(deleted, Err(BrokerError::UserOwnsResources(_))));
 }

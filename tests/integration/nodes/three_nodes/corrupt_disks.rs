@@ -155,11 +155,11 @@ async fn r2_g1_drain_repairs_latent_corruption_before_intact_replica_leaves() {
     cluster.node(0).wait_until_ready(WAIT_TIMEOUT).await;
     cluster.wait_for_peers(cluster.node(0)).await;
     let broker = cluster.node(0).broker().clone();
-    broker.access.register(None, LOCALHOST, "ana", PASSWORD).await.unwrap();
+    broker.users.register(None, LOCALHOST, "ana", PASSWORD).await.unwrap();
     let options = SessionOptions { ttl_seconds: 600, is_address_bound: false };
-    let session = broker.access.log_in("ana", PASSWORD, options, LOCALHOST).await.unwrap();
+    let session = broker.credentials.log_in("ana", PASSWORD, options, LOCALHOST).await.unwrap();
     let caller =
-        broker.access.authenticate_bearer(session.token.as_str(), LOCALHOST).await.unwrap();
+        broker.authenticator.authenticate_bearer(session.token.as_str(), LOCALHOST).await.unwrap();
     let command = LayoutCommand::Drain(cluster.ids[1]);
     let request = ChangeRequest { command, accept_loss: false, is_dry_run: false };
     broker.cluster.change_layout(&caller, request).await.unwrap();

@@ -18,10 +18,10 @@ struct Client {
 impl Client {
     async fn register(node: &Node) -> Self {
         let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
-        let access = &node.broker().access;
-        access.register(None, LOCALHOST, "ana", PASSWORD).await.unwrap();
+        node.broker().users.register(None, LOCALHOST, "ana", PASSWORD).await.unwrap();
         let options = SessionOptions { ttl_seconds: 600, is_address_bound: false };
-        let session = access.log_in("ana", PASSWORD, options, LOCALHOST).await.unwrap();
+        let session =
+            node.broker().credentials.log_in("ana", PASSWORD, options, LOCALHOST).await.unwrap();
         Self { http: reqwest::Client::new(), token: session.token.as_str().to_owned() }
     }
 

@@ -10,7 +10,7 @@ use tertulia_base::limits::{
 use tertulia_metadata::testing::{MEMBERS, TestCluster};
 
 async fn basic(broker: &Broker, password: &str) -> BrokerResult<()> {
-    broker.access.authenticate_basic("ana", password, CLIENT_IP).await.map(drop)
+    broker.authenticator.authenticate_basic("ana", password, CLIENT_IP).await.map(drop)
 }
 
 fn is_limited(result: &BrokerResult<()>) -> bool {
@@ -19,7 +19,7 @@ fn is_limited(result: &BrokerResult<()>) -> bool {
 
 /// Takes all hashing permits of `CLIENT_IP`, so that its password checks have to wait.
 async fn block_hashing(broker: &Broker) -> Vec<OwnedSemaphorePermit> {
-    let acquire = |_| broker.access.hash_limiter.acquire(CLIENT_IP);
+    let acquire = |_| broker.authenticator.hash_limiter.acquire(CLIENT_IP);
     let permits = join_all((0..PASSWORD_HASHES_PER_ADDRESS).map(acquire)).await;
     permits.into_iter().map(Result::unwrap).collect()
 }
@@ -51,7 +51,9 @@ async fn abandoned_guesses_are_counted() {
             let mut guess = Box::pin(async {
                 match is_basic {
                     true => basic(&broker, &password).await,
-                    false => broker.access.log_in("ana", &password, 60, CLIENT_IP).await.map(drop),
+                    false => {
+                        broker.credentials.log_in("ana", &password, 60, CLIENT_IP).await.map(drop)
+                    }
                 }
             });
             assert!(poll!(&mut guess).is_pending());
@@ -67,7 +69,8 @@ async fn abandoned_guesses_count_against_the_address() {
     let _permits = block_hashing(&broker).await;
     for n in 0..LOGINS_PER_MINUTE {
         let name = format!("user{n}");
-        let mut guess = Box::pin(broker.access.authenticate_basic(&name, "a guess", CLIENT_IP));
+        let mut guess =
+            Box::pin(broker.authenticator.authenticate_basic(&name, "a guess", CLIENT_IP));
         assert!(poll!(&mut guess).is_pending());
         // Without a yield, Tokio's task budget would make every poll return early.
         tokio::task::yield_now().await;
@@ -104,10 +107,10 @@ async fn client_can_start_with_many_concurrent_requests() {
         assert!(poll!(request).is_pending());
     }
     drop((abandoned, permits));
-    let before = broker.access.passwords.hash_count();
+    let before = broker.deps.passwords.hash_count();
     let results = join_all((0..2 * LOGINS_PER_MINUTE).map(|_| basic(&broker, PASSWORD))).await;
     assert!(results.iter().all(Result::is_ok), "{results:?}");
-    assert!(broker.access.passwords.hash_count() - before <= PASSWORD_HASHES_PER_ADDRESS as u64);
+    assert!(broker.deps.passwords.hash_count() - before <= PASSWORD_HASHES_PER_ADDRESS as u64);
 }
 
 #[tokio::test]
@@ -132,7 +135,8 @@ async fn cache_misses_reach_other_nodes_before_they_are_hashed() {
 async fn withdrawn_guess_counts_only_if_another_password_is_pending() {
     let broker = broker();
     user(&broker, "ana").await;
-    let begin = async |password: &str| broker.access.begin_guess("ana", password, CLIENT_IP).await;
+    let begin =
+        async |password: &str| broker.authenticator.begin_guess("ana", password, CLIENT_IP).await;
     for _ in 0..FAILED_LOGINS_PER_MINUTE {
         begin("a guess").await.unwrap().withdraw();
     }

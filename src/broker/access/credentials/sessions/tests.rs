@@ -1,13 +1,16 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::Broker;
-use crate::UserPatch;
 use crate::testing::*;
+use crate::{Broker, UserPatch};
 use futures_util::{pin_mut, poll};
+use std::net::IpAddr;
 use tertulia_base::clock::Clock as _;
+use tertulia_base::limits;
+use tertulia_base::names::UserName;
+use tertulia_protocol::record::User;
 
 async fn fail_login(broker: &Broker, name: &str, address: IpAddr) -> BrokerError {
-    broker.access.log_in(name, "a wrong guess", 600, address).await.err().unwrap()
+    broker.credentials.log_in(name, "a wrong guess", 600, address).await.err().unwrap()
 }
 
 fn new_password(password: &str) -> UserPatch {
@@ -18,24 +21,27 @@ fn new_password(password: &str) -> UserPatch {
 async fn session_authenticates_until_it_expires() {
     let (broker, clock) = broker_and_clock();
     let ana = user(&broker, "ana").await;
-    let login = broker.access.log_in("ana", PASSWORD, 600, CLIENT_IP).await.unwrap();
+    let login = broker.credentials.log_in("ana", PASSWORD, 600, CLIENT_IP).await.unwrap();
     assert!(login.token.as_str().starts_with("tts_"));
     assert_eq!((login.user_name.as_str(), login.session.address.as_str()), ("ana", "192.0.2.1"));
     assert_eq!(login.session.expires_ms, clock.wall_ms() + 600_000);
-    let caller = broker.access.authenticate_bearer(login.token.as_str(), CLIENT_IP).await.unwrap();
+    let caller =
+        broker.authenticator.authenticate_bearer(login.token.as_str(), CLIENT_IP).await.unwrap();
     assert_eq!((caller.user, caller.is_admin), (ana.user, true));
     assert!(
         matches!(&caller.credential, Credential::Session { id, .. } if *id == login.session.id)
     );
     clock.advance_ms(599_999);
-    assert!(broker.access.authenticate_bearer(login.token.as_str(), CLIENT_IP).await.is_ok());
+    assert!(
+        broker.authenticator.authenticate_bearer(login.token.as_str(), CLIENT_IP).await.is_ok()
+    );
     assert!(broker.access.is_credential_valid(&caller));
     clock.advance_ms(1);
     assert!(!broker.access.is_credential_valid(&caller));
     let auth_error =
-        async |token: &str| broker.access.authenticate_bearer(token, CLIENT_IP).await.err();
+        async |token: &str| broker.authenticator.authenticate_bearer(token, CLIENT_IP).await.err();
     assert_eq!(auth_error(login.token.as_str()).await, Some(BrokerError::Unauthenticated));
-    let (unknown, _) = tertulia_security::generate_token(TokenKind::Session, &*broker.access.rng);
+    let (unknown, _) = tertulia_security::generate_token(TokenKind::Session, &*broker.deps.rng);
     for token in ["", "tts_", "nonsense", unknown.as_str()] {
         assert_eq!(auth_error(token).await, Some(BrokerError::Unauthenticated));
     }
@@ -47,11 +53,11 @@ async fn session_ttl_is_1_minute_to_30_days() {
     user(&broker, "ana").await;
     for ttl_seconds in [59, 0, -1, 2_592_001, i32::MAX] {
         let error =
-            broker.access.log_in("ana", PASSWORD, ttl_seconds, CLIENT_IP).await.err().unwrap();
+            broker.credentials.log_in("ana", PASSWORD, ttl_seconds, CLIENT_IP).await.err().unwrap();
         assert_eq!(invalid_field(&error), "ttl_seconds");
     }
     for ttl_seconds in [60, 2_592_000] {
-        broker.access.log_in("ana", PASSWORD, ttl_seconds, CLIENT_IP).await.unwrap();
+        broker.credentials.log_in("ana", PASSWORD, ttl_seconds, CLIENT_IP).await.unwrap();
     }
 }
 
@@ -61,17 +67,17 @@ async fn failed_logins_cost_one_hash_and_return_same_error() {
     let root = user(&broker, "root").await;
     user(&broker, "off").await;
     let disable = UserPatch { disabled: Some(true), ..UserPatch::default() };
-    broker.access.update_user(&root, "off", disable, None).await.unwrap();
+    broker.users.update_user(&root, "off", disable, None).await.unwrap();
     for (name, password) in
         [("root", "a wrong guess"), ("unknown", PASSWORD), ("off", PASSWORD), ("no name", PASSWORD)]
     {
-        let before = broker.access.passwords.hash_count();
-        let error = broker.access.log_in(name, password, 600, CLIENT_IP).await.err();
+        let before = broker.deps.passwords.hash_count();
+        let error = broker.credentials.log_in(name, password, 600, CLIENT_IP).await.err();
         assert_eq!(error, Some(BrokerError::BadCredentials), "{name}");
-        assert_eq!(broker.access.passwords.hash_count(), before + 1, "{name}");
-        let error = broker.access.authenticate_basic(name, password, CLIENT_IP).await.err();
+        assert_eq!(broker.deps.passwords.hash_count(), before + 1, "{name}");
+        let error = broker.authenticator.authenticate_basic(name, password, CLIENT_IP).await.err();
         assert_eq!(error, Some(BrokerError::BadCredentials), "{name}");
-        assert_eq!(broker.access.passwords.hash_count(), before + 2, "{name}");
+        assert_eq!(broker.deps.passwords.hash_count(), before + 2, "{name}");
     }
 }
 
@@ -85,19 +91,19 @@ async fn failed_logins_are_limited_for_known_and_unknown_names() {
                 fail_login(&broker, name, CLIENT_IP).await
             } else {
                 broker
-                    .access
+                    .authenticator
                     .authenticate_basic(name, "a wrong guess", CLIENT_IP)
                     .await
                     .unwrap_err()
             };
             assert_eq!(error, BrokerError::BadCredentials);
         }
-        let before = broker.access.passwords.hash_count();
-        let error = broker.access.log_in(name, PASSWORD, 600, CLIENT_IP).await.err();
+        let before = broker.deps.passwords.hash_count();
+        let error = broker.credentials.log_in(name, PASSWORD, 600, CLIENT_IP).await.err();
         assert_eq!(error, Some(BrokerError::RateLimited { retry_after_seconds: 60 }));
-        let error = broker.access.authenticate_basic(name, PASSWORD, CLIENT_IP).await.err();
+        let error = broker.authenticator.authenticate_basic(name, PASSWORD, CLIENT_IP).await.err();
         assert_eq!(error, Some(BrokerError::RateLimited { retry_after_seconds: 60 }));
-        assert_eq!(broker.access.passwords.hash_count(), before);
+        assert_eq!(broker.deps.passwords.hash_count(), before);
     }
     clock.advance_ms(60_000);
     log_in(&broker, "ana").await;
@@ -116,7 +122,7 @@ async fn successful_logins_do_not_count_as_failures() {
 async fn address_is_limited_to_300_logins_per_minute() {
     let broker = broker();
     user(&broker, "ana").await;
-    broker.access.authenticate_basic("ana", PASSWORD, CLIENT_IP).await.unwrap();
+    broker.authenticator.authenticate_basic("ana", PASSWORD, CLIENT_IP).await.unwrap();
     for n in 1..300 {
         assert_eq!(
             fail_login(&broker, &format!("u{n}"), CLIENT_IP).await,
@@ -126,9 +132,9 @@ async fn address_is_limited_to_300_logins_per_minute() {
     assert!(matches!(fail_login(&broker, "ana", CLIENT_IP).await, BrokerError::RateLimited { .. }));
     // The limit also applies to cached passwords. Otherwise the cache would allow unlimited
     // guesses.
-    let result = broker.access.authenticate_basic("ana", PASSWORD, CLIENT_IP).await;
+    let result = broker.authenticator.authenticate_basic("ana", PASSWORD, CLIENT_IP).await;
     assert!(matches!(result, Err(BrokerError::RateLimited { .. })));
-    broker.access.authenticate_basic("ana", PASSWORD, OTHER_IP).await.unwrap();
+    broker.authenticator.authenticate_basic("ana", PASSWORD, OTHER_IP).await.unwrap();
 }
 
 #[tokio::test]
@@ -136,27 +142,28 @@ async fn f21_password_cache_checks_current_user_record() {
     let broker = broker();
     let root = user(&broker, "root").await;
     user(&broker, "ana").await;
-    let before = broker.access.passwords.hash_count();
+    let before = broker.deps.passwords.hash_count();
     for _ in 0..500 {
-        let caller = broker.access.authenticate_basic("ana", PASSWORD, CLIENT_IP).await.unwrap();
+        let caller =
+            broker.authenticator.authenticate_basic("ana", PASSWORD, CLIENT_IP).await.unwrap();
         assert!(matches!(caller.credential, Credential::Password { .. }));
     }
-    assert_eq!(broker.access.passwords.hash_count(), before + 1);
-    let basic = |password| broker.access.authenticate_basic("ana", password, CLIENT_IP);
+    assert_eq!(broker.deps.passwords.hash_count(), before + 1);
+    let basic = |password| broker.authenticator.authenticate_basic("ana", password, CLIENT_IP);
     let bad_credentials = Some(BrokerError::BadCredentials);
     assert_eq!(basic("a wrong guess").await.err(), bad_credentials);
     let disabled = |is_disabled| UserPatch { disabled: Some(is_disabled), ..UserPatch::default() };
-    broker.access.update_user(&root, "ana", disabled(true), None).await.unwrap();
+    broker.users.update_user(&root, "ana", disabled(true), None).await.unwrap();
     assert_eq!(basic(PASSWORD).await.err(), bad_credentials);
-    broker.access.update_user(&root, "ana", disabled(false), None).await.unwrap();
+    broker.users.update_user(&root, "ana", disabled(false), None).await.unwrap();
     let promote = UserPatch { admin: Some(true), ..UserPatch::default() };
-    broker.access.update_user(&root, "ana", promote, None).await.unwrap();
+    broker.users.update_user(&root, "ana", promote, None).await.unwrap();
     assert!(basic(PASSWORD).await.unwrap().is_admin);
-    broker.access.update_user(&root, "ana", new_password("another one"), None).await.unwrap();
+    broker.users.update_user(&root, "ana", new_password("another one"), None).await.unwrap();
     assert_eq!(basic(PASSWORD).await.err(), bad_credentials);
-    broker.objects.delete_user(&root, "ana", crate::OwnershipPolicy::Fail, None).await.unwrap();
+    broker.ownership.delete_user(&root, "ana", crate::OwnershipPolicy::Fail, None).await.unwrap();
     assert_eq!(basic("another one").await.err(), bad_credentials);
-    let recreated = broker.access.register(None, CLIENT_IP, "ana", "a fourth one").await.unwrap();
+    let recreated = broker.users.register(None, CLIENT_IP, "ana", "a fourth one").await.unwrap();
     assert_eq!(recreated.value.password_version, 1);
     assert_eq!(basic(PASSWORD).await.err(), bad_credentials);
 }
@@ -165,14 +172,14 @@ async fn f21_password_cache_checks_current_user_record() {
 async fn f21_password_cache_is_per_address() {
     let broker = broker();
     user(&broker, "ana").await;
-    broker.access.authenticate_basic("ana", PASSWORD, CLIENT_IP).await.unwrap();
+    broker.authenticator.authenticate_basic("ana", PASSWORD, CLIENT_IP).await.unwrap();
     for _ in 0..10 {
         fail_login(&broker, "ana", OTHER_IP).await;
     }
     // The cached client keeps working, while the other address is rejected even with the correct
     // password.
-    broker.access.authenticate_basic("ana", PASSWORD, CLIENT_IP).await.unwrap();
-    let result = broker.access.authenticate_basic("ana", PASSWORD, OTHER_IP).await;
+    broker.authenticator.authenticate_basic("ana", PASSWORD, CLIENT_IP).await.unwrap();
+    let result = broker.authenticator.authenticate_basic("ana", PASSWORD, OTHER_IP).await;
     assert!(matches!(result, Err(BrokerError::RateLimited { .. })));
 }
 
@@ -186,7 +193,7 @@ async fn password_change_revokes_concurrent_login() {
     for round in 0..=200 {
         let old = if round == 0 { PASSWORD.to_owned() } else { format!("password {round}") };
         let new = format!("password {}", round + 1);
-        let login = broker.access.log_in("ana", &old, 600, CLIENT_IP);
+        let login = broker.credentials.log_in("ana", &old, 600, CLIENT_IP);
         pin_mut!(login);
         let mut finished = None;
         for _ in 0..polls {
@@ -197,7 +204,7 @@ async fn password_change_revokes_concurrent_login() {
             tokio::task::yield_now().await;
         }
         let is_finished = finished.is_some();
-        broker.access.update_user(&root, "ana", new_password(&new), None).await.unwrap();
+        broker.users.update_user(&root, "ana", new_password(&new), None).await.unwrap();
         let result = match finished {
             Some(result) => result,
             None => login.await,
@@ -205,7 +212,7 @@ async fn password_change_revokes_concurrent_login() {
         if let Ok(new_session) = result {
             assert!(
                 broker
-                    .access
+                    .authenticator
                     .authenticate_bearer(new_session.token.as_str(), CLIENT_IP)
                     .await
                     .is_err(),
@@ -230,13 +237,14 @@ async fn oldest_sessions_beyond_100_are_revoked() {
     let ana = user(&broker, "ana").await;
     let mut tokens = Vec::new();
     for _ in 0..SESSIONS_PER_USER_MAX + 2 {
-        tokens.push(broker.access.log_in("ana", PASSWORD, 600, CLIENT_IP).await.unwrap().token);
+        tokens
+            .push(broker.credentials.log_in("ana", PASSWORD, 600, CLIENT_IP).await.unwrap().token);
         clock.advance_ms(10);
     }
     // Logging in revokes no sessions. The background task does that.
-    assert_eq!(broker.access.revoke_excess_sessions().await, Ok(2));
+    assert_eq!(broker.credentials.revoke_excess_sessions().await, Ok(2));
     let is_valid = async |token: &Token| {
-        broker.access.authenticate_bearer(token.as_str(), CLIENT_IP).await.is_ok()
+        broker.authenticator.authenticate_bearer(token.as_str(), CLIENT_IP).await.is_ok()
     };
     let validity = futures_util::future::join_all(tokens.iter().map(&is_valid)).await;
     assert_eq!(validity.into_iter().filter(|is_valid| *is_valid).count(), SESSIONS_PER_USER_MAX);
@@ -254,21 +262,25 @@ async fn users_list_only_their_own_sessions() {
     let mut ids = Vec::new();
     for n in 0..5 {
         ids.push(
-            broker.access.log_in("ana", PASSWORD, 60 + n, CLIENT_IP).await.unwrap().session.id,
+            broker.credentials.log_in("ana", PASSWORD, 60 + n, CLIENT_IP).await.unwrap().session.id,
         );
         clock.advance_ms(1);
     }
     let ana = log_in(&broker, "ana").await;
     let list = async |cursor: Option<String>, limit| {
-        let page = broker.access.list_sessions(&ana, "me", cursor.as_deref(), limit).await.unwrap();
+        let page =
+            broker.credentials.list_sessions(&ana, "me", cursor.as_deref(), limit).await.unwrap();
         (page.items.iter().map(|it| it.id).collect::<Vec<_>>(), page.next)
     };
     let (first, next) = list(None, 4).await;
     assert_eq!(first, ids[..4]);
     let (second, cursor_after) = list(next.clone(), 4).await;
     assert_eq!((second[0], second.len(), cursor_after), (ids[4], 2, None));
-    assert!(broker.access.list_sessions(&root, "me", None, 100).await.unwrap().items.is_empty());
-    let error = broker.access.list_sessions(&root, "me", next.as_deref(), 4).await.unwrap_err();
+    assert!(
+        broker.credentials.list_sessions(&root, "me", None, 100).await.unwrap().items.is_empty()
+    );
+    let error =
+        broker.credentials.list_sessions(&root, "me", next.as_deref(), 4).await.unwrap_err();
     assert_eq!(invalid_field(&error), "query.cursor");
     clock.advance_ms(60_000);
     assert_eq!(list(None, 100).await.0.len(), 5);
@@ -288,19 +300,19 @@ async fn revoking_session_requires_owner_or_admin() {
         _ => unreachable!(),
     };
     let not_found = Err(BrokerError::SessionNotFound);
-    assert_eq!(broker.access.delete_session(&eva, "me", &id(&first)).await, not_found);
-    assert_eq!(broker.access.delete_session(&eva, "me", "nonsense").await, not_found);
-    broker.access.delete_session(&second, "me", &id(&first)).await.unwrap();
+    assert_eq!(broker.credentials.delete_session(&eva, "me", &id(&first)).await, not_found);
+    assert_eq!(broker.credentials.delete_session(&eva, "me", "nonsense").await, not_found);
+    broker.credentials.delete_session(&second, "me", &id(&first)).await.unwrap();
     assert!(!broker.access.is_credential_valid(&first));
-    assert_eq!(broker.access.delete_session(&second, "me", &id(&first)).await, not_found);
-    assert_eq!(broker.access.delete_session(&root, "me", &id(&second)).await, not_found);
-    broker.access.delete_session(&root, "ana", &id(&second)).await.unwrap();
+    assert_eq!(broker.credentials.delete_session(&second, "me", &id(&first)).await, not_found);
+    assert_eq!(broker.credentials.delete_session(&root, "me", &id(&second)).await, not_found);
+    broker.credentials.delete_session(&root, "ana", &id(&second)).await.unwrap();
     assert!(!broker.access.is_credential_valid(&second));
-    broker.access.log_out_current(&eva).await.unwrap();
+    broker.credentials.log_out_current(&eva).await.unwrap();
     assert!(!broker.access.is_credential_valid(&eva));
     // A second logout succeeds, because two logout requests may race.
-    broker.access.log_out_current(&eva).await.unwrap();
-    assert_eq!(broker.access.log_out_current(&root).await, not_found);
+    broker.credentials.log_out_current(&eva).await.unwrap();
+    assert_eq!(broker.credentials.log_out_current(&root).await, not_found);
 }
 
 #[tokio::test]
@@ -310,17 +322,19 @@ async fn expired_sessions_are_swept_in_batches() {
     for _ in 0..3 {
         log_in(&broker, "ana").await;
     }
-    let session = broker.access.log_in("ana", PASSWORD, 100_000, CLIENT_IP).await.unwrap();
+    let session = broker.credentials.log_in("ana", PASSWORD, 100_000, CLIENT_IP).await.unwrap();
     clock.advance_ms(600_000);
     assert_eq!(
-        broker.access.sweep().await,
+        broker.credentials.sweep().await,
         Ok(0),
         "deletion is delayed in case this node's clock is wrong"
     );
     clock.advance_ms(limits::CREDENTIAL_GC_DELAY_MS);
-    assert_eq!(broker.access.sweep().await, Ok(3));
-    assert_eq!(broker.access.sweep().await, Ok(0));
-    assert!(broker.access.authenticate_bearer(session.token.as_str(), CLIENT_IP).await.is_ok());
+    assert_eq!(broker.credentials.sweep().await, Ok(3));
+    assert_eq!(broker.credentials.sweep().await, Ok(0));
+    assert!(
+        broker.authenticator.authenticate_bearer(session.token.as_str(), CLIENT_IP).await.is_ok()
+    );
     assert_eq!(broker.records.catalog.sessions_of(ana.user).len(), 1);
     for n in 0..501u32 {
         let value = Value::Session(Session {
@@ -329,10 +343,10 @@ async fn expired_sessions_are_swept_in_batches() {
             ..session.session.clone()
         });
         let key = RecordKey::new(Kind::Session, n.to_be_bytes());
-        broker.access.add_credential(&key, value).await.unwrap();
+        broker.credentials.add_credential(&key, value).await.unwrap();
     }
-    assert_eq!(broker.access.sweep().await, Ok(500));
-    assert_eq!(broker.access.sweep().await, Ok(1));
+    assert_eq!(broker.credentials.sweep().await, Ok(500));
+    assert_eq!(broker.credentials.sweep().await, Ok(1));
 }
 
 #[tokio::test]
@@ -340,15 +354,16 @@ async fn bound_session_is_valid_only_from_its_address() {
     let broker = broker();
     user(&broker, "ana").await;
     let bound = SessionOptions { ttl_seconds: 600, is_address_bound: true };
-    let token = broker.access.log_in("ana", PASSWORD, bound, CLIENT_IP).await.unwrap().token;
-    let auth_error =
-        async |address| broker.access.authenticate_bearer(token.as_str(), address).await.err();
+    let token = broker.credentials.log_in("ana", PASSWORD, bound, CLIENT_IP).await.unwrap().token;
+    let auth_error = async |address| {
+        broker.authenticator.authenticate_bearer(token.as_str(), address).await.err()
+    };
     assert_eq!(auth_error(CLIENT_IP).await, None);
     assert_eq!(auth_error(OTHER_IP).await, Some(BrokerError::Unauthenticated));
     let mapped: std::net::Ipv4Addr = CLIENT_IP.to_string().parse().unwrap();
     assert_eq!(auth_error(mapped.to_ipv6_mapped().into()).await, None);
-    let unbound = broker.access.log_in("ana", PASSWORD, 600, CLIENT_IP).await.unwrap().token;
-    assert!(broker.access.authenticate_bearer(unbound.as_str(), OTHER_IP).await.is_ok());
+    let unbound = broker.credentials.log_in("ana", PASSWORD, 600, CLIENT_IP).await.unwrap().token;
+    assert!(broker.authenticator.authenticate_bearer(unbound.as_str(), OTHER_IP).await.is_ok());
 }
 
 /// Polls an update until the user's record has changed, then drops it to simulate a crash before
@@ -357,7 +372,7 @@ async fn update_and_crash(broker: &Broker, caller: &Caller, name: &str, patch: U
     let user = UserName::parse(name).unwrap();
     let epoch = || broker.records.catalog.user(&user).unwrap().user().unwrap().sessions_epoch;
     let before = epoch();
-    let update = broker.access.update_user(caller, name, patch, None);
+    let update = broker.users.update_user(caller, name, patch, None);
     pin_mut!(update);
     while epoch() == before {
         assert!(
@@ -389,17 +404,23 @@ async fn sessions_are_revoked_despite_crash_before_cleanup() {
     );
     assert!(broker.access.is_credential_valid(&current));
     assert!(!broker.access.is_credential_valid(&other));
-    let listed = broker.access.list_sessions(&ana, "me", None, 100).await.unwrap().items;
+    let listed = broker.credentials.list_sessions(&ana, "me", None, 100).await.unwrap().items;
     assert_eq!(listed.len(), 1);
-    let second = broker.access.log_in("ana", "password two", 600, CLIENT_IP).await.unwrap();
-    assert!(broker.access.authenticate_bearer(second.token.as_str(), CLIENT_IP).await.is_ok());
+    let second = broker.credentials.log_in("ana", "password two", 600, CLIENT_IP).await.unwrap();
+    assert!(
+        broker.authenticator.authenticate_bearer(second.token.as_str(), CLIENT_IP).await.is_ok()
+    );
     update_and_crash(&broker, &root, "ana", new_password("password three")).await;
     assert!(!broker.access.is_credential_valid(&current));
-    assert!(broker.access.authenticate_bearer(second.token.as_str(), CLIENT_IP).await.is_err());
-    let third = broker.access.log_in("ana", "password three", 600, CLIENT_IP).await.unwrap();
+    assert!(
+        broker.authenticator.authenticate_bearer(second.token.as_str(), CLIENT_IP).await.is_err()
+    );
+    let third = broker.credentials.log_in("ana", "password three", 600, CLIENT_IP).await.unwrap();
     update_and_crash(&broker, &root, "ana", disabled(true)).await;
-    broker.access.update_user(&root, "ana", disabled(false), None).await.unwrap();
-    assert!(broker.access.authenticate_bearer(third.token.as_str(), CLIENT_IP).await.is_err());
+    broker.users.update_user(&root, "ana", disabled(false), None).await.unwrap();
+    assert!(
+        broker.authenticator.authenticate_bearer(third.token.as_str(), CLIENT_IP).await.is_err()
+    );
 }
 
 #[tokio::test]
@@ -410,13 +431,13 @@ async fn password_change_does_not_revive_revoked_session() {
     let current = log_in(&broker, "ana").await;
     let disabled = |is_disabled| UserPatch { disabled: Some(is_disabled), ..UserPatch::default() };
     update_and_crash(&broker, &root, "ana", disabled(true)).await;
-    broker.access.update_user(&root, "ana", disabled(false), None).await.unwrap();
+    broker.users.update_user(&root, "ana", disabled(false), None).await.unwrap();
     let own_change = UserPatch {
         password: Some("password two".into()),
         current_password: Some(PASSWORD.into()),
         ..UserPatch::default()
     };
-    broker.access.update_user(&current, "ana", own_change, None).await.unwrap();
+    broker.users.update_user(&current, "ana", own_change, None).await.unwrap();
     assert!(!broker.access.is_credential_valid(&current));
 }
 
@@ -472,20 +493,22 @@ async fn single_node_session_expiry_ignores_wall_clock_steps() {
     const DAY_MS: u64 = 86_400_000;
     let (broker, clock) = broker_and_clock();
     user(&broker, "ana").await;
-    let access = &broker.access;
-    let log_in = async || access.log_in("ana", PASSWORD, 600, CLIENT_IP).await.unwrap();
+    let log_in = async || broker.credentials.log_in("ana", PASSWORD, 600, CLIENT_IP).await.unwrap();
     let authenticate = async |login: &NewSession| {
-        access.authenticate_bearer(login.token.as_str(), CLIENT_IP).await
+        broker.authenticator.authenticate_bearer(login.token.as_str(), CLIENT_IP).await
     };
     let before_step = log_in().await;
     clock.set_offset_ms(3 * DAY_MS);
-    assert_eq!(access.sweep().await, Ok(0));
+    assert_eq!(broker.credentials.sweep().await, Ok(0));
     let ana = authenticate(&before_step).await.unwrap();
     let during_step = log_in().await;
-    assert!(access.is_credential_valid(&ana));
-    assert_eq!(access.list_sessions(&ana, "me", None, 10).await.unwrap().items.len(), 2);
+    assert!(broker.access.is_credential_valid(&ana));
+    assert_eq!(
+        broker.credentials.list_sessions(&ana, "me", None, 10).await.unwrap().items.len(),
+        2
+    );
     let from_previous_boot = Session { kernel_boot_id: 2, ..before_step.session.clone() };
-    assert!(access.has_expired(&from_previous_boot, access.clock.wall_ms()));
+    assert!(broker.access.has_expired(&from_previous_boot, broker.deps.clock.wall_ms()));
     clock.set_offset_ms(0);
     clock.advance_ms(599_999);
     assert!(authenticate(&before_step).await.is_ok() && authenticate(&during_step).await.is_ok());

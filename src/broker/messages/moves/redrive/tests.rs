@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 async fn receive(broker: &Broker, caller: &Caller, queue: &str, max: i32) -> Vec<ReceivedMessage> {
     let request = ReceiveRequest { max_messages: max, ..ReceiveRequest::default() };
-    broker.messages.receive(caller, Source::Queue(queue), request, || ()).await.unwrap()
+    broker.receiver.receive(caller, Source::Queue(queue), request, || ()).await.unwrap()
 }
 
 /// Creates a broker with one dead letter from `q` for each of `groups`. The dead letters are in
@@ -27,18 +27,18 @@ async fn broker_with_dead_letters(queue: &str, groups: &[Option<&str>]) -> (Arc<
         message
     };
     let messages = groups.iter().map(message).collect();
-    broker.messages.send(&ana, "q", messages, Durability::Quorum, None).await.unwrap();
+    broker.producer.send(&ana, "q", messages, Durability::Quorum, None).await.unwrap();
     let action = Action::Release { outcome: ReleaseOutcome::Poison, delay_seconds: None };
     let received = receive(&broker, &ana, "q", 100).await.into_iter();
     let poison = received.map(|it| Settlement::new(it.receipt.unwrap(), action)).collect();
-    broker.messages.settle(&ana, Source::Queue("q"), poison).await.unwrap();
-    broker.messages.maintain_stream(queue_record(&broker, "q").generation).await.unwrap();
+    broker.settler.settle(&ana, Source::Queue("q"), poison).await.unwrap();
+    broker.maintainer.maintain_stream(queue_record(&broker, "q").generation).await.unwrap();
     (broker, ana)
 }
 
 /// Selects all messages of a queue by id, newest first.
 async fn select_all_by_id(broker: &Broker, caller: &Caller, queue: &str) -> Selection {
-    let page = broker.messages.browse(caller, Source::Queue(queue), None, None, 100).await.unwrap();
+    let page = broker.browsing.browse(caller, Source::Queue(queue), None, None, 100).await.unwrap();
     Selection::Ids(page.items.into_iter().rev().map(|it| it.id).collect())
 }
 
@@ -52,7 +52,7 @@ async fn redrive_concurrently(queue: &'static str) {
             let mut moved = 0;
             loop {
                 let request =
-                    broker.messages.redrive(&ana, Source::Queue(queue), Selection::Oldest(1));
+                    broker.moves.redrive(&ana, Source::Queue(queue), Selection::Oldest(1));
                 let report = request.await.unwrap();
                 moved += report.moved;
                 if report.remaining == 0 {
@@ -89,7 +89,7 @@ async fn leased_dead_letter_blocks_only_its_group() {
         } else {
             Selection::Oldest(1)
         };
-        let report = broker.messages.redrive(&ana, Source::Queue("dlq"), selection).await.unwrap();
+        let report = broker.moves.redrive(&ana, Source::Queue("dlq"), selection).await.unwrap();
         assert_eq!((report.moved, report.skipped), (1, 2), "by id: {is_by_id}");
         assert_eq!(receive(&broker, &ana, "q", 9).await[0].content.group.as_deref(), Some("b"));
     }
@@ -101,8 +101,8 @@ async fn redrive_by_id_skips_group_with_leased_dead_letter() {
     let source = Source::Queue("q");
     let selection = select_all_by_id(&broker, &ana, "q").await;
     let request = ReceiveRequest { max_messages: 1, from_dead: true, ..ReceiveRequest::default() };
-    broker.messages.receive(&ana, source, request, || ()).await.unwrap();
-    let report = broker.messages.redrive(&ana, source, selection).await;
+    broker.receiver.receive(&ana, source, request, || ()).await.unwrap();
+    let report = broker.moves.redrive(&ana, source, selection).await;
     assert_eq!(report, Ok(RedriveReport { moved: 1, remaining: 0, skipped: 2 }));
 }
 
@@ -111,6 +111,6 @@ async fn leased_message_blocks_its_group_in_move_by_id() {
     let (broker, ana) = broker_with_dead_letters("dlq", &[Some("a"), Some("a"), Some("b")]).await;
     receive(&broker, &ana, "dlq", 1).await;
     let selection = select_all_by_id(&broker, &ana, "dlq").await;
-    let report = broker.messages.move_messages(&ana, ("dlq", "q"), selection).await;
+    let report = broker.moves.move_messages(&ana, "dlq", "q", selection).await;
     assert_eq!(report, Ok(RedriveReport { moved: 1, remaining: 0, skipped: 2 }));
 }

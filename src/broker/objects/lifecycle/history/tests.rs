@@ -1,14 +1,17 @@
 #![allow(clippy::unwrap_used)]
 
 use super::*;
+use crate::object::{Object as _, next_version_draft};
 use crate::testing::{TestClock, broker_and_clock, invalid_field, subscription_set, user};
 use crate::{
-    Body, Broker, DeliveryChange, Due, Durability, OutgoingMessage, QueueChange, ReceiveRequest,
-    SendStatus, Source, TopicChange,
+    Body, Broker, Caller, DeliveryChange, Due, Durability, Entry, OutgoingMessage, QueueChange,
+    ReceiveRequest, SendStatus, Source, SubscriptionChange, TopicChange,
 };
+use std::sync::Arc;
 use tertulia_base::env::Clock as _;
 use tertulia_base::limits::SUBSCRIPTIONS_PER_TOPIC_MAX;
 use tertulia_base::rules::without;
+use tertulia_protocol::record::Kind;
 use tertulia_protocol::settings::Ordering;
 
 const TOPIC: &str = "news";
@@ -48,10 +51,15 @@ impl Fixture {
 
     /// Returns the status and the number of matching subscriptions. Takes 1 ms.
     async fn send(&self, message: OutgoingMessage, require_route: bool) -> (SendStatus, i32) {
-        let messages = &self.broker.messages;
         let batch = vec![message];
-        let sent =
-            messages.publish(&self.ana, TOPIC, batch, Durability::Quorum, require_route, None);
+        let sent = self.broker.producer.publish(
+            &self.ana,
+            TOPIC,
+            batch,
+            Durability::Quorum,
+            require_route,
+            None,
+        );
         let published = sent.await.unwrap().remove(0);
         self.clock.advance_ms(1);
         (published.result.status, published.matched)
@@ -64,16 +72,20 @@ impl Fixture {
     }
 
     async fn subscribe(&self, name: &str, change: &SubscriptionChange) -> BrokerResult<bool> {
-        Ok(self.broker.objects.put_subscription(&self.ana, TOPIC, name, change).await?.0)
+        Ok(self.broker.subscriptions.put_subscription(&self.ana, TOPIC, name, change).await?.0)
     }
 
     /// Acknowledges all ready messages, and returns their routing keys.
     async fn drain(&self, source: Source<'_>) -> Vec<String> {
         let request = ReceiveRequest { max_messages: 1, auto_ack: true, ..Default::default() };
-        let messages = &self.broker.messages;
         let mut keys = Vec::new();
-        while let Some(it) =
-            messages.receive(&self.ana, source, request.clone(), || ()).await.unwrap().pop()
+        while let Some(it) = self
+            .broker
+            .receiver
+            .receive(&self.ana, source, request.clone(), || ())
+            .await
+            .unwrap()
+            .pop()
         {
             keys.extend(it.content.routing_key.clone());
         }
@@ -83,7 +95,11 @@ impl Fixture {
     async fn replay(&self, change: SubscriptionChange) -> Vec<String> {
         self.subscribe("replay", &change).await.unwrap();
         let keys = self.drain(subscription("replay")).await;
-        self.broker.objects.delete_subscription(&self.ana, TOPIC, "replay", None).await.unwrap();
+        self.broker
+            .subscriptions
+            .delete_subscription(&self.ana, TOPIC, "replay", None)
+            .await
+            .unwrap();
         keys
     }
 
@@ -91,10 +107,9 @@ impl Fixture {
     async fn count_after(&self, seconds: u64) -> (i64, i64) {
         self.clock.advance_ms(seconds * 1_000);
         let topic = self.broker.objects.get_topic(&self.ana, TOPIC).await.unwrap();
-        let messages = &self.broker.messages;
-        messages.scan_for_expired_messages(Some((Kind::Topic, Vec::new()))).await;
-        messages.maintain_stream(topic.record.generation).await.unwrap();
-        let stats = messages.topic_stats(&topic).await.unwrap();
+        self.broker.maintainer.scan_for_expired_messages(Some((Kind::Topic, Vec::new()))).await;
+        self.broker.maintainer.maintain_stream(topic.record.generation).await.unwrap();
+        let stats = self.broker.message_stats.topic_stats(&topic).await.unwrap();
         (stats.messages, stats.kept_messages)
     }
 }
@@ -123,7 +138,7 @@ async fn g30_replay_delivers_the_matching_messages_since_its_start() {
     assert_eq!(it.replay(earliest).await, ["a", "b", "c"]);
     assert_eq!(it.drain(subscription("live")).await, [""; 0]);
     assert_eq!(it.count_after(0).await, (3, 3));
-    let readers = it.broker.objects.operations.cluster_stats.loaded_reader_stats();
+    let readers = it.broker.deps.replication.operations.cluster_stats.loaded_reader_stats();
     assert_eq!(readers.len(), 1, "the history should not look like a subscription");
 }
 
@@ -193,7 +208,7 @@ fn h100_f69_stalled_change_does_not_undo_a_later_one() {
         let stalled = it.update(keep(0)).await.unwrap();
         it.update(keep(600)).await.unwrap();
         it.publish(message("a")).await;
-        it.broker.objects.apply_keep_setting(&stalled).await.unwrap();
+        it.broker.lifecycle.apply_keep_setting(&stalled).await.unwrap();
         it.replay(start_at(0)).await
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -207,27 +222,32 @@ async fn f69_interrupted_change_is_completed() {
     for (is_set_decided, is_retried) in [(false, false), (true, false), (false, true), (true, true)]
     {
         let it = Fixture::new(TopicChange::default()).await;
-        let objects = &it.broker.objects;
-        let Entry { record, mut value, .. } = objects.get_topic(&it.ana, TOPIC).await.unwrap();
+        let Entry { record, mut value, .. } =
+            it.broker.objects.get_topic(&it.ana, TOPIC).await.unwrap();
         value.config.keep_seconds = 600;
         value.keep_epoch = 1;
-        let draft = objects.next_version_draft(&record, value);
-        objects.registers.change(Topic::key(TOPIC).unwrap(), record.version, draft).await.unwrap();
+        let draft = next_version_draft(&record, value, it.broker.deps.clock.wall_ms());
+        it.broker
+            .deps
+            .registers
+            .change(Topic::key(TOPIC).unwrap(), record.version, draft)
+            .await
+            .unwrap();
         if is_set_decided {
             let add = |set: &mut SubscriptionSet| {
                 set.keep_epoch = 1;
                 set.filters.insert(SubscriptionId::HISTORY, Filter::default()).is_none()
             };
-            objects.update_subscription_set(record.generation, add).await.unwrap();
+            it.broker.lifecycle.update_subscription_set(record.generation, add).await.unwrap();
             it.publish(message("too early")).await;
         }
         match is_retried {
             true => drop(it.update(keep(600)).await.unwrap()),
-            false => assert_eq!(objects.finish_deletions().await, None),
+            false => assert_eq!(it.broker.deletions.finish_deletions().await, None),
         }
         it.publish(message("a")).await;
         assert_eq!(it.count_after(0).await, (1, 1), "{is_set_decided} {is_retried}");
-        objects.put_topic(&it.ana, TOPIC, keep(600)).await.unwrap();
+        it.broker.objects.put_topic(&it.ana, TOPIC, keep(600)).await.unwrap();
         assert_eq!(subscription_set(&it.broker, record.generation).version, 1);
     }
 }
@@ -248,10 +268,10 @@ async fn kept_message_records_its_key_unless_it_is_unroutable() {
 async fn kept_messages_count_as_stored() {
     let it = Fixture::new(keep(600)).await;
     it.publish(message("a")).await;
-    assert_eq!(it.broker.messages.user_usage(it.ana.user).await.messages, 1);
+    assert_eq!(it.broker.usage.user_usage(it.ana.user).await.messages, 1);
     it.update(TopicChange { max_bytes: Some(1), ..TopicChange::default() }).await.unwrap();
     assert!(matches!(it.send(message("b"), false).await.0, SendStatus::Failed(_)));
-    let delete = || it.broker.objects.delete_topic(&it.ana, TOPIC, true, None);
+    let delete = || it.broker.deletions.delete_topic(&it.ana, TOPIC, true, None);
     assert_eq!(delete().await, Err(BrokerError::NotEmpty));
     it.update(keep(0)).await.unwrap();
     assert_eq!(it.count_after(0).await, (0, 0));
@@ -268,7 +288,7 @@ async fn history_does_not_count_against_the_subscription_limit() {
         set.filters.extend(ids.map(|id| (id, Filter::default())));
         true
     };
-    it.broker.objects.update_subscription_set(topic, fill).await.unwrap();
+    it.broker.lifecycle.update_subscription_set(topic, fill).await.unwrap();
     assert_eq!(it.subscribe("last", &SubscriptionChange::default()).await, Ok(true));
 }
 
@@ -282,7 +302,7 @@ async fn start_at_is_validated_and_repeatable() {
     assert_eq!(invalid_field(&it.subscribe("s", &future).await.unwrap_err()), "start_at");
     it.publish(message("a")).await;
     let eva = user(&it.broker, "eva").await;
-    let denied = it.broker.objects.put_subscription(&eva, TOPIC, "s", &start_at(0)).await;
+    let denied = it.broker.subscriptions.put_subscription(&eva, TOPIC, "s", &start_at(0)).await;
     assert!(matches!(denied, Err(BrokerError::Forbidden { .. })));
 
     assert_eq!(it.subscribe("s", &start_at(5)).await, Ok(true));

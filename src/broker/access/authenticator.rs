@@ -1,0 +1,152 @@
+//! Turns the credential of a request into a [`Caller`]. Passwords, OIDC tokens and request
+//! signatures have modules of their own.
+
+mod claims;
+pub(super) mod passwords;
+pub(crate) mod signatures;
+mod tokens;
+
+use super::Access;
+use super::logins::{HashLimiter, LoginLimiter};
+use super::oidc::TokenVerifier;
+use super::password_cache::PasswordCache;
+use super::permissions::api_key_credential;
+use super::rate_limits::RateLimiter;
+use crate::records::Records;
+use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, Credential, RequestOrigin};
+use signatures::SigningKeys;
+use std::net::IpAddr;
+use std::sync::Arc;
+use tertulia_base::env::{Clock, Rng};
+use tertulia_base::{boxed, limits};
+use tertulia_metadata::{Catalog, Registers};
+use tertulia_protocol::record::{Kind, RecordKey, User, Value};
+use tertulia_security::{Keys, Passwords, TokenKind};
+
+/// Checks passwords, tokens and signatures, and limits attempts to guess them.
+pub struct Authenticator {
+    records: Arc<Records>,
+    access: Arc<Access>,
+    catalog: Arc<Catalog>,
+    registers: Arc<Registers>,
+    keys: Arc<Keys>,
+    passwords: Arc<Passwords>,
+    token_verifier: Option<Arc<dyn TokenVerifier>>,
+    clock: Arc<dyn Clock>,
+    rng: Arc<dyn Rng>,
+    password_cache: PasswordCache,
+    login_limiter: LoginLimiter,
+    hash_limiter: HashLimiter,
+    /// Counts password checks per address.
+    login_rate: RateLimiter<IpAddr>,
+    /// Counts the OIDC tokens per address that failed verification.
+    invalid_token_rate: RateLimiter<IpAddr>,
+    /// Counts wrong request signatures per address.
+    invalid_signature_rate: RateLimiter<IpAddr>,
+    signing_keys: SigningKeys,
+    /// Counts the requests per OIDC subject whose username belongs to another subject.
+    name_conflict_rate: RateLimiter<Vec<u8>>,
+}
+
+impl Authenticator {
+    pub(crate) fn new(deps: &BrokerDeps, records: &Arc<Records>, access: &Arc<Access>) -> Self {
+        Self {
+            records: records.clone(),
+            access: access.clone(),
+            catalog: deps.registers.catalog().clone(),
+            registers: deps.registers.clone(),
+            keys: deps.keys.clone(),
+            passwords: deps.passwords.clone(),
+            token_verifier: deps.token_verifier.clone(),
+            clock: deps.clock.clone(),
+            rng: deps.rng.clone(),
+            password_cache: PasswordCache::new(&*deps.rng),
+            login_limiter: LoginLimiter::new(&deps.registers, deps.clock.clone()),
+            hash_limiter: HashLimiter::default(),
+            login_rate: RateLimiter::per_minute(limits::LOGINS_PER_MINUTE),
+            invalid_token_rate: RateLimiter::new(10_000, limits::OIDC_FAILURES_PER_10_SECONDS),
+            invalid_signature_rate: RateLimiter::new(10_000, signatures::FAILURES_PER_10_SECONDS),
+            signing_keys: SigningKeys::default(),
+            name_conflict_rate: RateLimiter::new(
+                10_000,
+                limits::OIDC_NAME_CONFLICTS_PER_10_SECONDS,
+            ),
+        }
+    }
+
+    /// Authenticates a session token, an API key or an OIDC token.
+    ///
+    /// # Errors
+    /// `Unauthenticated` for any invalid token, or `NotEnoughReplicas` if it cannot be verified.
+    #[inline]
+    pub async fn authenticate_bearer(
+        &self,
+        token: &str,
+        origin: impl Into<RequestOrigin>,
+    ) -> BrokerResult<Caller> {
+        self.try_bearer(token, origin.into()).await
+    }
+
+    #[boxed]
+    async fn try_bearer(&self, token: &str, origin: RequestOrigin) -> BrokerResult<Caller> {
+        // A JWT has dots, and the broker's own tokens do not.
+        if let Some(verifier) = self.token_verifier.as_deref().filter(|_| token.contains('.')) {
+            return self.authenticate_token(verifier, token, origin).await;
+        }
+        let key = match tertulia_security::token_hash(token).ok_or(BrokerError::Unauthenticated)? {
+            (TokenKind::Session, hash) => RecordKey::new(Kind::Session, hash),
+            (TokenKind::ApiKey, hash) => RecordKey::new(Kind::ApiKey, hash),
+        };
+        self.authenticate_record(key, origin).await
+    }
+
+    /// Returns the caller that the session or API key under `key` stands for, if it is valid.
+    async fn authenticate_record(
+        &self,
+        key: RecordKey,
+        origin: RequestOrigin,
+    ) -> BrokerResult<Caller> {
+        let record = self.records.find(&key, BrokerError::Unauthenticated).await?;
+        let now_ms = self.clock.wall_ms();
+        let (user, user_name, credential) = match &record.value {
+            Value::Session(it) if !self.access.has_expired(it, now_ms) => {
+                (it.user, &it.user_name, Credential::Session { id: it.id, key })
+            }
+            Value::ApiKey(it) if it.expires_ms.is_none_or(|expiry_ms| expiry_ms > now_ms) => {
+                (it.user, &it.user_name, api_key_credential(it))
+            }
+            _ => return Err(BrokerError::Unauthenticated),
+        };
+        let session = record.session();
+        let check_user = || {
+            let (name, owner) =
+                self.catalog.user_by_id(user).ok_or(BrokerError::Unauthenticated)?;
+            let accepts_credential = |it: &&User| {
+                let is_valid = session.is_some_and(|cred| it.is_session_valid(cred))
+                    || record.api_key().is_some_and(|cred| it.is_api_key_valid(cred));
+                is_valid && !it.disabled
+            };
+            Ok((
+                name,
+                owner.user().filter(accepts_credential).ok_or(BrokerError::Unauthenticated)?.admin,
+            ))
+        };
+        let keys = [RecordKey::new(Kind::User, user_name.as_str())];
+        let (name, is_admin) = self.records.look_up(&keys, check_user).await?;
+        if let Some(session) = session
+            && session.is_address_bound
+            && session.address != format_address(origin.address)
+        {
+            origin.audit.deny("wrong-address");
+            return Err(BrokerError::Unauthenticated);
+        }
+        // A scoped API key never has administrator privileges.
+        let is_scoped = matches!(&credential, Credential::ApiKey { scopes: Some(_), .. });
+        Ok(Caller { user, name, is_admin: is_admin && !is_scoped, credential, origin })
+    }
+}
+
+/// Formats an address the way session records store it.
+pub(super) fn format_address(address: IpAddr) -> String {
+    address.to_canonical().to_string()
+}

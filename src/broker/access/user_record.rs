@@ -1,0 +1,27 @@
+//! Reads and drafts user records.
+
+use crate::{BrokerError, BrokerResult};
+use std::sync::Arc;
+use tertulia_base::ids::Generation;
+use tertulia_base::names::UserName;
+use tertulia_metadata::Draft;
+use tertulia_protocol::record::{Kind, Record, RecordKey, RecordState, User, Value};
+
+/// Returns the key of a user's record.
+pub(crate) fn user_key(name: &UserName) -> RecordKey {
+    RecordKey::new(Kind::User, name.as_str())
+}
+
+pub(crate) fn user_draft(generation: Generation, user: User) -> Draft {
+    Draft { generation, state: RecordState::Live, value: Value::User(user) }
+}
+
+pub(crate) fn live_user(latest: Option<&Arc<Record>>) -> BrokerResult<(&Arc<Record>, &User)> {
+    let latest = latest.ok_or(BrokerError::UserNotFound)?;
+    Ok((latest, latest.user().ok_or(BrokerError::UserNotFound)?))
+}
+
+/// Parses a username from the request path.
+pub(crate) fn parse_user_name(name: &str) -> BrokerResult<UserName> {
+    UserName::parse(name).map_err(|e| BrokerError::invalid("path.username", "name", e.to_string()))
+}
