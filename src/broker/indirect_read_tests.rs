@@ -38,9 +38,15 @@ async fn dead_letter_one(broker: &Broker, caller: &Caller, source: Source<'_>) {
     broker.settler.settle(caller, source, vec![Settlement::new(receipt, POISON)]).await.unwrap();
 }
 
+struct Fixture {
+    broker: Arc<Broker>,
+    ana: Caller,
+    eva: Caller,
+}
+
 /// Ana owns `payroll`, which holds a message, and `shared`. Eva may manage the first and use the
 /// second.
-async fn setup(payroll: QueueChange) -> (Arc<Broker>, Caller, Caller) {
+async fn setup(payroll: QueueChange) -> Fixture {
     let broker = broker();
     let ana = user(&broker, "ana").await;
     let eva = user(&broker, "eva").await;
@@ -49,12 +55,12 @@ async fn setup(payroll: QueueChange) -> (Arc<Broker>, Caller, Caller) {
     broker.grants.put_grant(&ana, "shared", "eva", vec![Permission::Send, Receive]).await.unwrap();
     broker.grants.put_grant(&ana, "payroll", "eva", vec![Manage]).await.unwrap();
     broker.producer.send(&ana, "payroll", messages(), Durability::Quorum, None).await.unwrap();
-    (broker, ana, eva)
+    Fixture { broker, ana, eva }
 }
 
 #[tokio::test]
 async fn settings_that_affect_dead_letters_require_receive() {
-    let (broker, ana, eva) = setup(unchanged()).await;
+    let Fixture { broker, ana, eva } = setup(unchanged()).await;
     let update = async |caller: &Caller, change: QueueChange| {
         broker.objects.update_queue(caller, "payroll", change, None).await.err()
     };
@@ -83,7 +89,7 @@ async fn settings_that_affect_dead_letters_require_receive() {
 
 #[tokio::test]
 async fn forcing_a_message_into_the_dead_letter_queue_requires_receive() {
-    let (broker, ana, eva) = setup(dead_letter_to("shared")).await;
+    let Fixture { broker, ana, eva } = setup(dead_letter_to("shared")).await;
     let id = receive(&broker, &ana, PAYROLL).await.remove(0).id;
     let release = async |outcome: ReleaseOutcome| {
         let action = Action::Release { outcome, delay_seconds: None };
@@ -97,7 +103,7 @@ async fn forcing_a_message_into_the_dead_letter_queue_requires_receive() {
 #[tokio::test]
 async fn delaying_a_message_until_it_expires_requires_receive() {
     let expiring = QueueChange { dead_letter_expired: Some(true), ..dead_letter_to("shared") };
-    let (broker, ana, eva) = setup(expiring).await;
+    let Fixture { broker, ana, eva } = setup(expiring).await;
     let id = receive(&broker, &ana, PAYROLL).await.remove(0).id;
     let action = Action::Release { outcome: ReleaseOutcome::Requeue, delay_seconds: Some(3_600) };
     let release = async |caller: &Caller| {
@@ -115,7 +121,7 @@ async fn delaying_a_message_until_it_expires_requires_receive() {
 
 #[tokio::test]
 async fn redrive_out_of_a_dead_letter_queue_requires_receive() {
-    let (broker, ana, eva) = setup(dead_letter_to("shared")).await;
+    let Fixture { broker, ana, eva } = setup(dead_letter_to("shared")).await;
     dead_letter_one(&broker, &ana, PAYROLL).await;
     broker.maintainer.maintain_stream(queue_record(&broker, "payroll").generation).await.unwrap();
     broker.grants.put_grant(&ana, "payroll", "eva", vec![Permission::Send, Receive]).await.unwrap();
@@ -128,7 +134,7 @@ async fn redrive_out_of_a_dead_letter_queue_requires_receive() {
 
 #[tokio::test]
 async fn dead_letters_of_a_suspended_subscription_stay_in_place() {
-    let (broker, ana, eva) = setup(unchanged()).await;
+    let Fixture { broker, ana, eva } = setup(unchanged()).await;
     let source = Source::Subscription { topic: "news", name: "s" };
     let (_, topic) = broker.objects.put_topic(&ana, "news", TopicChange::default()).await.unwrap();
     broker.grants.put_topic_grant(&ana, "news", "eva", vec![Subscribe]).await.unwrap();

@@ -52,11 +52,17 @@ fn extremes() -> [QueueChange; 2] {
     [min, max]
 }
 
-async fn setup_queue(change: QueueChange) -> (Arc<Broker>, Arc<TestClock>, Caller) {
+struct Fixture {
+    broker: Arc<Broker>,
+    clock: Arc<TestClock>,
+    ana: Caller,
+}
+
+async fn setup_queue(change: QueueChange) -> Fixture {
     let (broker, clock) = broker_and_clock();
     let ana = user(&broker, "ana").await;
     broker.objects.put_queue(&ana, "q", change).await.unwrap();
-    (broker, clock, ana)
+    Fixture { broker, clock, ana }
 }
 
 async fn update(broker: &Broker, caller: &Caller, change: QueueChange) {
@@ -117,7 +123,7 @@ fn texts<'a>(messages: &'a [ReceivedMessage]) -> Vec<&'a str> {
 #[tokio::test]
 async fn settings_round_trip() {
     for change in extremes() {
-        let (broker, _, ana) = setup_queue(change.clone()).await;
+        let Fixture { broker, ana, .. } = setup_queue(change.clone()).await;
         let entry = broker.objects.get_queue(&ana, "q").await.unwrap();
         assert_eq!(change.differences(&entry.value.config), []);
         assert_eq!(change.create().unwrap(), entry.value.config);
@@ -194,7 +200,7 @@ fn differences_are_reported_per_field() {
 
 #[tokio::test]
 async fn conflicting_settings_are_rejected_after_merging() {
-    let (broker, _, ana) = setup_queue(QueueChange {
+    let Fixture { broker, ana, .. } = setup_queue(QueueChange {
         delay_seconds: Some(100),
         retention_seconds: Some(1_000),
         backoff_min_seconds: Some(5),
@@ -230,7 +236,7 @@ async fn conflicting_settings_are_rejected_after_merging() {
 
 #[tokio::test]
 async fn only_ordering_and_replicas_are_immutable() {
-    let (broker, _, ana) = setup_queue(empty_change()).await;
+    let Fixture { broker, ana, .. } = setup_queue(empty_change()).await;
     let immutable = QueueChange {
         ordering: Some(Ordering::Group),
         replicas: Some(1),
@@ -256,7 +262,7 @@ async fn only_ordering_and_replicas_are_immutable() {
 
 #[tokio::test]
 async fn queue_delay_postpones_delivery() {
-    let (broker, clock, ana) =
+    let Fixture { broker, clock, ana } =
         setup_queue(QueueChange { delay_seconds: Some(60), ..empty_change() }).await;
     send(&broker, &ana, "later").await;
     clock.advance_ms(59_000);
@@ -267,7 +273,7 @@ async fn queue_delay_postpones_delivery() {
 
 #[tokio::test]
 async fn message_older_than_retention_is_not_delivered() {
-    let (broker, clock, ana) =
+    let Fixture { broker, clock, ana } =
         setup_queue(QueueChange { retention_seconds: Some(60), ..empty_change() }).await;
     send(&broker, &ana, "old").await;
     clock.advance_ms(30_000);
@@ -278,7 +284,8 @@ async fn message_older_than_retention_is_not_delivered() {
 
 #[tokio::test]
 async fn paused_queue_accepts_sends_but_delivers_nothing() {
-    let (broker, _, ana) = setup_queue(QueueChange { paused: Some(true), ..empty_change() }).await;
+    let Fixture { broker, ana, .. } =
+        setup_queue(QueueChange { paused: Some(true), ..empty_change() }).await;
     assert!(matches!(send(&broker, &ana, "in").await, SendStatus::Stored { .. }));
     assert!(receive(&broker, &ana).await.is_empty());
     update(&broker, &ana, QueueChange { paused: Some(false), ..empty_change() }).await;
@@ -291,7 +298,7 @@ async fn paused_queue_accepts_sends_but_delivers_nothing() {
 
 #[tokio::test]
 async fn send_over_max_bytes_is_rejected_until_space_is_freed() {
-    let (broker, _, ana) =
+    let Fixture { broker, ana, .. } =
         setup_queue(QueueChange { max_bytes: Some(2_000), ..empty_change() }).await;
     let text = "a".repeat(1_000);
     assert!(matches!(send(&broker, &ana, &text).await, SendStatus::Stored { .. }));
@@ -309,7 +316,7 @@ async fn send_over_max_bytes_is_rejected_until_space_is_freed() {
 
 #[tokio::test]
 async fn max_in_flight_limits_concurrent_leases() {
-    let (broker, _, ana) =
+    let Fixture { broker, ana, .. } =
         setup_queue(QueueChange { max_in_flight: Some(2), ..empty_change() }).await;
     for text in ["a", "b", "c"] {
         send(&broker, &ana, text).await;
@@ -327,7 +334,7 @@ async fn long_poll_at_max_in_flight_is_woken_when_a_lease_ends() {
     let delayed = Action::Release { outcome: ReleaseOutcome::Requeue, delay_seconds: Some(600) };
     let poison = Action::Release { outcome: ReleaseOutcome::Poison, delay_seconds: None };
     for action in [Action::Ack, delayed, poison] {
-        let (broker, _, ana) =
+        let Fixture { broker, ana, .. } =
             setup_queue(QueueChange { max_in_flight: Some(1), ..empty_change() }).await;
         for text in ["a", "b"] {
             send(&broker, &ana, text).await;
@@ -351,7 +358,7 @@ async fn group_ordering_leases_one_message_per_group() {
     for (ordering, first) in
         [(Ordering::Group, vec!["a1", "b1"]), (Ordering::BestEffort, vec!["a1", "a2", "b1"])]
     {
-        let (broker, _, ana) =
+        let Fixture { broker, ana, .. } =
             setup_queue(QueueChange { ordering: Some(ordering), ..empty_change() }).await;
         for (text, group) in [("a1", "a"), ("a2", "a"), ("b1", "b")] {
             send_grouped(&broker, &ana, text, group).await;
@@ -373,7 +380,7 @@ async fn failures_cause_backoff_then_dead_lettering() {
         backoff_max_seconds: Some(100),
         ..empty_change()
     };
-    let (broker, clock, ana) = setup_queue(change).await;
+    let Fixture { broker, clock, ana } = setup_queue(change).await;
     send(&broker, &ana, "bad").await;
     let received = receive(&broker, &ana).await;
     settle(&broker, &ana, &received[0], FAILED).await;
@@ -391,7 +398,7 @@ async fn failures_cause_backoff_then_dead_lettering() {
 
 #[tokio::test]
 async fn queue_without_dedup_rejects_keys() {
-    let (broker, _, ana) =
+    let Fixture { broker, ana, .. } =
         setup_queue(QueueChange { dedup_window_seconds: Some(0), ..empty_change() }).await;
     let send = async || {
         let message = OutgoingMessage::from_body(Body::Text("once".to_owned()));
@@ -444,7 +451,7 @@ async fn long_poll_gets_messages_when_queue_resumes() {
 
 #[tokio::test]
 async fn full_queue_rejects_only_messages_that_do_not_fit() {
-    let (broker, _, ana) =
+    let Fixture { broker, ana, .. } =
         setup_queue(QueueChange { max_bytes: Some(2_000), ..empty_change() }).await;
     let message = |len, dedup_id: &str| OutgoingMessage {
         dedup_id: Some(dedup_id.to_owned()),
@@ -475,7 +482,7 @@ async fn full_queue_rejects_only_messages_that_do_not_fit() {
 async fn message_delayed_for_whole_retention_period_is_delivered() {
     let change =
         QueueChange { retention_seconds: Some(60), delay_seconds: Some(60), ..empty_change() };
-    let (broker, clock, ana) = setup_queue(change).await;
+    let Fixture { broker, clock, ana } = setup_queue(change).await;
     assert!(matches!(send(&broker, &ana, "late").await, SendStatus::Stored { .. }));
     let short_lived = OutgoingMessage {
         ttl_seconds: Some(60),
@@ -493,7 +500,7 @@ async fn message_delayed_for_whole_retention_period_is_delivered() {
 
 #[tokio::test]
 async fn leased_message_does_not_block_expiry_of_later_ones() {
-    let (broker, clock, ana) =
+    let Fixture { broker, clock, ana } =
         setup_queue(QueueChange { retention_seconds: Some(60), ..empty_change() }).await;
     send(&broker, &ana, "held").await;
     let lease_seconds = Some(43_200);
@@ -514,7 +521,7 @@ async fn leased_message_does_not_block_expiry_of_later_ones() {
 
 #[tokio::test]
 async fn f26_receive_retry_respects_max_messages() {
-    let (broker, _, ana) = setup_queue(empty_change()).await;
+    let Fixture { broker, ana, .. } = setup_queue(empty_change()).await;
     for text in ["a", "b", "c"] {
         send(&broker, &ana, text).await;
     }

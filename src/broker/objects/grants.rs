@@ -366,13 +366,20 @@ mod tests {
         permissions.iter().copied().collect()
     }
 
-    async fn setup() -> (Arc<Broker>, Caller, Caller, Caller) {
+    struct Fixture {
+        broker: Arc<Broker>,
+        root: Caller,
+        ana: Caller,
+        eva: Caller,
+    }
+
+    async fn setup() -> Fixture {
         let broker = broker();
         let root = user(&broker, "root").await;
         let ana = user(&broker, "ana").await;
         let eva = user(&broker, "eva").await;
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
-        (broker, root, ana, eva)
+        Fixture { broker, root, ana, eva }
     }
 
     async fn grantee_names(broker: &Broker, caller: &Caller) -> Vec<String> {
@@ -382,7 +389,7 @@ mod tests {
 
     #[tokio::test]
     async fn put_replaces_grant_and_delete_revokes_it() {
-        let (broker, root, ana, eva) = setup().await;
+        let Fixture { broker, root, ana, eva } = setup().await;
         let both = permission_set(&[Permission::Send, Permission::Receive]);
         let grant =
             broker.grants.put_grant(&ana, "q", "eva", Vec::from_iter(both.clone())).await.unwrap();
@@ -407,7 +414,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_owner_and_admins_can_access_grants() {
-        let (broker, _, ana, eva) = setup().await;
+        let Fixture { broker, ana, eva, .. } = setup().await;
         broker.grants.put_grant(&ana, "q", "eva", vec![Permission::Manage]).await.unwrap();
         let not_owner = BrokerError::NotOwner { kind: "queue" };
         let permissions = vec![Permission::Send];
@@ -421,7 +428,7 @@ mod tests {
 
     #[tokio::test]
     async fn grant_arguments_are_validated() {
-        let (broker, _, ana, _) = setup().await;
+        let Fixture { broker, ana, .. } = setup().await;
         let permissions = || vec![Permission::Send];
         let put = |queue, username, permissions| {
             broker.grants.put_grant(&ana, queue, username, permissions)
@@ -448,7 +455,7 @@ mod tests {
 
     #[tokio::test]
     async fn h55_deleting_user_invalidates_its_grants() {
-        let (broker, root, ana, eva) = setup().await;
+        let Fixture { broker, root, ana, eva } = setup().await;
         broker.grants.put_grant(&ana, "q", "eva", vec![Permission::Receive]).await.unwrap();
         broker.ownership.delete_user(&root, "eva", OwnershipPolicy::Fail, None).await.unwrap();
         broker.access.skip_missing_grace(eva.user);
@@ -462,7 +469,7 @@ mod tests {
 
     #[tokio::test]
     async fn concurrent_grants_are_all_applied() {
-        let (broker, _, ana, _) = setup().await;
+        let Fixture { broker, ana, .. } = setup().await;
         let users = join_all((0..10).map(|n| {
             let broker = &broker;
             async move { user(broker, &format!("u{n}")).await }
@@ -484,7 +491,7 @@ mod tests {
 
     #[tokio::test]
     async fn queue_has_at_most_1000_grants() {
-        let (broker, _, ana, _) = setup().await;
+        let Fixture { broker, ana, .. } = setup().await;
         let record = queue_record(&broker, "q");
         let mut queue = record.queue().unwrap().clone();
         let grant = broker.grants.put_grant(&ana, "q", "*", vec![Permission::Send]).await.unwrap();

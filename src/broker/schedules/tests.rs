@@ -15,18 +15,24 @@ fn change(cron: &str) -> ScheduleChange {
     ScheduleChange { cron: Some(cron.into()), message, ..ScheduleChange::default() }
 }
 
+struct Fixture {
+    broker: Arc<Broker>,
+    ana: Caller,
+    entry: Entry<Schedule>,
+}
+
 /// Creates a queue with a schedule. The broker does not run it.
-async fn setup(cron: &str) -> (Arc<Broker>, Caller, Entry<Schedule>) {
+async fn setup(cron: &str) -> Fixture {
     let broker = broker();
     let ana = user(&broker, "ana").await;
     broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
     let (_, info) = broker.schedules.put_schedule(&ana, PARENT, NAME, &change(cron)).await.unwrap();
-    (broker, ana, info.entry)
+    Fixture { broker, ana, entry: info.entry }
 }
 
 #[tokio::test]
 async fn only_the_latest_tick_is_caught_up() {
-    let (_, _, hourly) = setup("@hourly").await;
+    let Fixture { entry: hourly, .. } = setup("@hourly").await;
     let first = (hourly.value.created_ms / HOUR + 1) * HOUR;
     let due = |now_ms| Timer::default().due(&hourly.record, now_ms);
     assert_eq!(due(hourly.value.created_ms), None);
@@ -35,7 +41,7 @@ async fn only_the_latest_tick_is_caught_up() {
     assert_eq!(due(first + 5 * MINUTE - 1), due(first));
     assert_eq!(due(first + 5 * MINUTE), None);
 
-    let (_, _, frequent) = setup("* * * * *").await;
+    let Fixture { entry: frequent, .. } = setup("* * * * *").await;
     let at_ms = first + 3 * MINUTE;
     let tick = Timer::default().due(&frequent.record, at_ms + 1);
     assert_eq!(tick, Some(Tick { at_ms, deadline_ms: at_ms + MINUTE }));
@@ -43,7 +49,7 @@ async fn only_the_latest_tick_is_caught_up() {
 
 #[tokio::test]
 async fn small_clock_step_repeats_no_tick_and_large_one_does_not_stop_the_schedule() {
-    let (_, _, Entry { record, value, .. }) = setup("* * * * *").await;
+    let Fixture { entry: Entry { record, value, .. }, .. } = setup("* * * * *").await;
     let mut timer = Timer::default();
     let now_ms = (value.created_ms / HOUR + 10) * HOUR;
     let tick = timer.due(&record, now_ms).unwrap();
@@ -56,7 +62,7 @@ async fn small_clock_step_repeats_no_tick_and_large_one_does_not_stop_the_schedu
 
 #[tokio::test]
 async fn message_is_encrypted_for_one_schedule() {
-    let (broker, _, Entry { record, value, .. }) = setup("@daily").await;
+    let Fixture { broker, entry: Entry { record, value, .. }, .. } = setup("@daily").await;
     assert!(!value.message.windows(12).any(|it| it == b"confidential"));
     let parent = broker.schedules.local_parent(&value.parent).unwrap();
     assert_eq!(parent.decrypt(&record).ok(), change("").message);
@@ -67,7 +73,7 @@ async fn message_is_encrypted_for_one_schedule() {
 /// The schedule is written after the deletion of its queue has looked for schedules.
 #[tokio::test]
 async fn schedule_that_outlives_its_queue_is_invisible_and_then_deleted() {
-    let (broker, ana, Entry { value, record, .. }) = setup("@daily").await;
+    let Fixture { broker, ana, entry: Entry { record, value, .. } } = setup("@daily").await;
     let key = RecordKey::schedule(value.stream, "s");
     broker.deletions.delete_queue(&ana, "q", MessagePolicy::Discard, None).await.unwrap();
     assert_eq!(broker.records.catalog.count_schedules_sent_by(ana.user), 0);
@@ -88,7 +94,7 @@ async fn schedule_that_outlives_its_queue_is_invisible_and_then_deleted() {
 
 #[tokio::test]
 async fn queue_has_a_limited_number_of_schedules() {
-    let (broker, ana, _) = setup("@daily").await;
+    let Fixture { broker, ana, .. } = setup("@daily").await;
     let daily = change("@daily");
     for count in 1..=SCHEDULES_PER_STREAM_MAX {
         let name = count.to_string();

@@ -12,12 +12,18 @@ use std::sync::Arc;
 use tertulia_metadata::Draft;
 use tertulia_protocol::record::{DeletionState, RecordState};
 
+struct Fixture {
+    broker: Arc<Broker>,
+    root: Caller,
+    eva: Caller,
+}
+
 /// Creates a broker with an administrator and the user `eva`.
-async fn setup() -> (Arc<Broker>, Caller, Caller) {
+async fn setup() -> Fixture {
     let broker = broker();
     let root = user(&broker, "root").await;
     let eva = user(&broker, "eva").await;
-    (broker, root, eva)
+    Fixture { broker, root, eva }
 }
 
 fn one_message() -> Vec<OutgoingMessage> {
@@ -40,7 +46,7 @@ async fn seal<T: Object>(broker: &Broker, name: &str) {
 
 #[tokio::test]
 async fn concurrent_transfer_to_user_aborts_its_deletion() {
-    let (broker, root, eva) = setup().await;
+    let Fixture { broker, root, eva } = setup().await;
     broker.objects.put_queue(&root, "q", QueueChange::default()).await.unwrap();
     // The deletion finds no queues, then blocks on this lock before freeing the username.
     let lock = broker.users.admin_lock.lock().await;
@@ -55,7 +61,7 @@ async fn concurrent_transfer_to_user_aborts_its_deletion() {
 
 #[tokio::test]
 async fn transfer_to_deleted_user_is_rolled_back() {
-    let (broker, root, eva) = setup().await;
+    let Fixture { broker, root, eva } = setup().await;
     broker.objects.put_queue(&root, "q", QueueChange::default()).await.unwrap();
     broker.ownership.delete_user(&root, "eva", OwnershipPolicy::Fail, None).await.unwrap();
     let result = broker.ownership.transfer_all(root.user, eva.user, &eva.name).await;
@@ -65,7 +71,7 @@ async fn transfer_to_deleted_user_is_rolled_back() {
 
 #[tokio::test]
 async fn user_who_becomes_last_admin_keeps_its_queues() {
-    let (broker, root, eva) = setup().await;
+    let Fixture { broker, root, eva } = setup().await;
     let promotion = UserPatch { admin: Some(true), ..UserPatch::default() };
     broker.users.update_user(&root, "eva", promotion, None).await.unwrap();
     broker.objects.put_queue(&eva, "q", QueueChange::default()).await.unwrap();
@@ -82,7 +88,7 @@ async fn user_who_becomes_last_admin_keeps_its_queues() {
 
 #[tokio::test]
 async fn f5_queue_with_cancelable_deletion_keeps_its_owner() {
-    let (broker, root, eva) = setup().await;
+    let Fixture { broker, root, eva } = setup().await;
     broker.objects.put_queue(&eva, "q", QueueChange::default()).await.unwrap();
     broker.producer.send(&eva, "q", one_message(), Durability::Quorum, None).await.unwrap();
     seal::<Queue>(&broker, "q").await;
@@ -92,7 +98,7 @@ async fn f5_queue_with_cancelable_deletion_keeps_its_owner() {
 
 #[tokio::test]
 async fn f5_subscription_deleted_while_topic_is_sealed_leaves_reader_set() {
-    let (broker, root, eva) = setup().await;
+    let Fixture { broker, root, eva } = setup().await;
     let topic =
         broker.objects.put_topic(&eva, "news", TopicChange::default()).await.unwrap().1.record;
     for (caller, name) in [(&eva, "stays"), (&root, "ends")] {

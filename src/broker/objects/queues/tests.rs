@@ -18,12 +18,19 @@ fn with_replicas(count: i32) -> QueueChange {
     QueueChange { replicas: Some(count), ..QueueChange::default() }
 }
 
-async fn setup() -> (Arc<Broker>, Caller, Caller, Caller) {
+struct Fixture {
+    broker: Arc<Broker>,
+    root: Caller,
+    ana: Caller,
+    eva: Caller,
+}
+
+async fn setup() -> Fixture {
     let broker = broker();
     let root = user(&broker, "root").await;
     let ana = user(&broker, "ana").await;
     let eva = user(&broker, "eva").await;
-    (broker, root, ana, eva)
+    Fixture { broker, root, ana, eva }
 }
 
 async fn grant(
@@ -49,7 +56,7 @@ async fn force_state(broker: &Broker, queue: &str, state: RecordState, is_draini
 
 #[tokio::test]
 async fn put_applies_defaults_and_is_idempotent() {
-    let (broker, root, ana, _) = setup().await;
+    let Fixture { broker, root, ana, .. } = setup().await;
     let (created, original) =
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
     assert!(created);
@@ -80,7 +87,7 @@ async fn put_applies_defaults_and_is_idempotent() {
 
 #[tokio::test]
 async fn settings_have_bounds() {
-    let (broker, _, ana, _) = setup().await;
+    let Fixture { broker, ana, .. } = setup().await;
     broker.objects.put_queue(&ana, "there", QueueChange::default()).await.unwrap();
     for (change, field) in [
         (with_lease(-1), "lease_seconds"),
@@ -104,7 +111,7 @@ async fn settings_have_bounds() {
 
 #[tokio::test]
 async fn concurrent_puts_create_one_queue() {
-    let (broker, _, ana, eva) = setup().await;
+    let Fixture { broker, ana, eva, .. } = setup().await;
     let puts = [&ana, &eva, &ana, &eva, &ana];
     let puts = puts.map(|caller| broker.objects.put_queue(caller, "q", QueueChange::default()));
     let results = join_all(puts).await;
@@ -121,7 +128,7 @@ async fn concurrent_puts_create_one_queue() {
 
 #[tokio::test]
 async fn put_on_existing_queue_requires_manage_permission() {
-    let (broker, _, ana, eva) = setup().await;
+    let Fixture { broker, ana, eva, .. } = setup().await;
     broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
     let put = |change| broker.objects.put_queue(&eva, "q", change);
     let name_taken = BrokerError::AlreadyExists { kind: "queue" };
@@ -136,7 +143,7 @@ async fn put_on_existing_queue_requires_manage_permission() {
 
 #[tokio::test]
 async fn name_stays_taken_until_deletion_completes() {
-    let (broker, root, ana, eva) = setup().await;
+    let Fixture { broker, root, ana, eva } = setup().await;
     let (_, first) = broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
     let put = |caller| broker.objects.put_queue(caller, "q", QueueChange::default());
     let name_taken = BrokerError::AlreadyExists { kind: "queue" };
@@ -159,7 +166,7 @@ async fn name_stays_taken_until_deletion_completes() {
 
 #[tokio::test]
 async fn get_requires_any_permission() {
-    let (broker, root, ana, eva) = setup().await;
+    let Fixture { broker, root, ana, eva } = setup().await;
     broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
     assert!(broker.objects.get_queue(&root, "q").await.is_ok());
     let result = broker.objects.get_queue(&eva, "q").await;
@@ -177,7 +184,7 @@ async fn get_requires_any_permission() {
 
 #[tokio::test]
 async fn update_requires_manage_and_cannot_change_replicas() {
-    let (broker, _, ana, eva) = setup().await;
+    let Fixture { broker, ana, eva, .. } = setup().await;
     let (_, original) = broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
     let update = |caller, change| broker.objects.update_queue(caller, "q", change, None);
     let forbidden = Err(BrokerError::Forbidden { required: "manage" });
@@ -197,7 +204,7 @@ async fn update_requires_manage_and_cannot_change_replicas() {
 
 #[tokio::test]
 async fn last_writer_wins_per_field_without_if_match() {
-    let (broker, _, ana, _) = setup().await;
+    let Fixture { broker, ana, .. } = setup().await;
     let (_, original) = broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
     let changes = [with_lease(60), with_max_size(2_000)]
         .map(|it| broker.objects.update_queue(&ana, "q", it, None));
@@ -219,7 +226,7 @@ async fn last_writer_wins_per_field_without_if_match() {
 
 #[tokio::test]
 async fn list_returns_only_visible_queues() {
-    let (broker, root, ana, eva) = setup().await;
+    let Fixture { broker, root, ana, eva } = setup().await;
     for (caller, queue) in [(&ana, "a1"), (&ana, "a2"), (&eva, "b1"), (&root, "c1"), (&ana, "a3")] {
         broker.objects.put_queue(caller, queue, QueueChange::default()).await.unwrap();
     }
@@ -243,7 +250,7 @@ async fn list_returns_only_visible_queues() {
 
 #[tokio::test]
 async fn cursor_resumes_only_its_own_list() {
-    let (broker, root, ana, _) = setup().await;
+    let Fixture { broker, root, ana, .. } = setup().await;
     for n in 0..7 {
         broker.objects.put_queue(&ana, &format!("q{n}"), QueueChange::default()).await.unwrap();
     }
@@ -277,7 +284,7 @@ async fn cursor_resumes_only_its_own_list() {
 
 #[tokio::test]
 async fn user_has_at_most_10000_queues() {
-    let (broker, root, ana, eva) = setup().await;
+    let Fixture { broker, root, ana, eva } = setup().await;
     let change = QueueChange::default();
     let (_, original) = broker.objects.put_queue(&ana, "q", change.clone()).await.unwrap();
     let proposals = (1..QUEUES_PER_USER_MAX).map(|n| {
@@ -301,7 +308,7 @@ async fn user_has_at_most_10000_queues() {
 
 #[tokio::test]
 async fn deleted_user_cannot_create_queue() {
-    let (broker, _, ana, _) = setup().await;
+    let Fixture { broker, ana, .. } = setup().await;
     broker.ownership.delete_user(&ana, "me", crate::OwnershipPolicy::Fail, None).await.unwrap();
     let result = broker.objects.put_queue(&ana, "q", QueueChange::default()).await;
     assert_eq!(result, Err(BrokerError::Unauthenticated));
@@ -313,7 +320,7 @@ async fn deleted_user_cannot_create_queue() {
 async fn dropping_large_queue_bypasses_journal() {
     use crate::{Body, Durability, MessagePolicy, OutgoingMessage};
     use tertulia_replication::replica::scan::deletions;
-    let (broker, _, ana, _) = setup().await;
+    let Fixture { broker, ana, .. } = setup().await;
     broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
     let stream = queue_record(&broker, "q").generation;
     for _ in 0..300 {

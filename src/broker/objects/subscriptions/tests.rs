@@ -36,9 +36,16 @@ fn with_pattern(pattern: &str) -> SubscriptionChange {
     }
 }
 
+struct Fixture {
+    broker: Arc<Broker>,
+    root: Caller,
+    ana: Caller,
+    eva: Caller,
+}
+
 /// Creates a broker where root is an administrator, ana owns the topic `news` that everyone may
 /// subscribe to, and eva owns the queue `evas`.
-async fn setup() -> (Arc<Broker>, Caller, Caller, Caller) {
+async fn setup() -> Fixture {
     let broker = broker();
     let root = user(&broker, "root").await;
     let ana = user(&broker, "ana").await;
@@ -46,7 +53,7 @@ async fn setup() -> (Arc<Broker>, Caller, Caller, Caller) {
     broker.objects.put_topic(&ana, "news", TopicChange::default()).await.unwrap();
     broker.grants.put_topic_grant(&ana, "news", "*", vec![Permission::Subscribe]).await.unwrap();
     broker.objects.put_queue(&eva, "evas", QueueChange::default()).await.unwrap();
-    (broker, root, ana, eva)
+    Fixture { broker, root, ana, eva }
 }
 
 async fn put(
@@ -97,7 +104,7 @@ async fn force_deletion_state(broker: &Broker, key: &RecordKey, state: RecordSta
 
 #[tokio::test]
 async fn put_activates_subscription_and_is_idempotent() {
-    let (broker, _, _, eva) = setup().await;
+    let Fixture { broker, eva, .. } = setup().await;
     let record = put(&broker, &eva, "a", &defaults()).await;
     let subscription = record.subscription().unwrap();
     assert_eq!((subscription.phase, subscription.start), (Phase::Active, Start::New));
@@ -139,7 +146,7 @@ async fn put_activates_subscription_and_is_idempotent() {
 
 #[tokio::test]
 async fn settings_and_names_are_validated() {
-    let (broker, _, ana, eva) = setup().await;
+    let Fixture { broker, ana, eva, .. } = setup().await;
     let with_lease = |lease_seconds| SubscriptionChange {
         delivery: DeliveryChange { lease_seconds: Some(lease_seconds), ..Default::default() },
         ..defaults()
@@ -192,7 +199,7 @@ async fn settings_and_names_are_validated() {
 
 #[tokio::test]
 async fn link_requires_subscribe_on_topic_and_send_on_queue() {
-    let (broker, root, ana, eva) = setup().await;
+    let Fixture { broker, root, ana, eva } = setup().await;
     broker.objects.put_queue(&ana, "anas", QueueChange::default()).await.unwrap();
     let put = async |caller: &Caller, change| {
         broker.subscriptions.put_subscription(caller, "news", "a", &change).await
@@ -226,7 +233,7 @@ async fn link_requires_subscribe_on_topic_and_send_on_queue() {
 
 #[tokio::test]
 async fn only_creator_and_topic_owner_can_read_and_delete() {
-    let (broker, root, ana, eva) = setup().await;
+    let Fixture { broker, root, ana, eva } = setup().await;
     let leo = user(&broker, "leo").await;
     put(&broker, &eva, "evas", &defaults()).await;
     put(&broker, &leo, "leos", &defaults()).await;
@@ -255,7 +262,7 @@ async fn only_creator_and_topic_owner_can_read_and_delete() {
 
 #[tokio::test]
 async fn user_without_access_to_the_topic_cannot_probe_subscription_names() {
-    let (broker, _, ana, eva) = setup().await;
+    let Fixture { broker, ana, eva, .. } = setup().await;
     let leo = user(&broker, "leo").await;
     put(&broker, &eva, "evas", &defaults()).await;
     broker.grants.delete_topic_grant(&ana, "news", "*").await.unwrap();
@@ -283,7 +290,7 @@ async fn user_without_access_to_the_topic_cannot_probe_subscription_names() {
 
 #[tokio::test]
 async fn listing_resumes_at_cursor() {
-    let (broker, _, ana, eva) = setup().await;
+    let Fixture { broker, ana, eva, .. } = setup().await;
     for n in 0..5 {
         put(&broker, &eva, &format!("s{n}"), &defaults()).await;
     }
@@ -300,7 +307,7 @@ async fn listing_resumes_at_cursor() {
 
 #[tokio::test]
 async fn only_mutable_settings_can_be_updated() {
-    let (broker, _, _, eva) = setup().await;
+    let Fixture { broker, eva, .. } = setup().await;
     let record = put(&broker, &eva, "a", &with_pattern("a.*")).await;
     let update = async |change, etag: Option<&str>| {
         broker.subscriptions.update_subscription(&eva, "news", "a", &change, etag).await
@@ -338,7 +345,7 @@ async fn only_mutable_settings_can_be_updated() {
 
 #[tokio::test]
 async fn link_is_suspended_when_creator_loses_permission() {
-    let (broker, root, ana, eva) = setup().await;
+    let Fixture { broker, root, ana, eva } = setup().await;
     broker.objects.put_queue(&ana, "anas", QueueChange::default()).await.unwrap();
     broker.grants.put_grant(&ana, "anas", "eva", vec![Permission::Send]).await.unwrap();
     let record = put(&broker, &eva, "a", &with_target("anas")).await;
@@ -358,7 +365,7 @@ async fn link_is_suspended_when_creator_loses_permission() {
 
 #[tokio::test]
 async fn topic_has_at_most_1000_subscriptions() {
-    let (broker, _, ana, _) = setup().await;
+    let Fixture { broker, ana, .. } = setup().await;
     let record = put(&broker, &ana, "s", &defaults()).await;
     for n in 1..SUBSCRIPTIONS_PER_TOPIC_MAX {
         let subscription = record.subscription().unwrap().clone();
@@ -382,7 +389,7 @@ async fn topic_has_at_most_1000_subscriptions() {
 
 #[tokio::test]
 async fn concurrent_requests_of_one_user_get_at_most_half_of_a_topics_subscriptions() {
-    let (broker, _, ana, eva) = setup().await;
+    let Fixture { broker, ana, eva, .. } = setup().await;
     let record = put(&broker, &eva, "s", &defaults()).await;
     let half = SUBSCRIPTIONS_PER_TOPIC_MAX / 2;
     for n in 3..half {
@@ -403,7 +410,7 @@ async fn concurrent_requests_of_one_user_get_at_most_half_of_a_topics_subscripti
 
 #[tokio::test]
 async fn subscriptions_and_transfers_count_against_the_queue_quota() {
-    let (broker, root, _, eva) = setup().await;
+    let Fixture { broker, root, eva, .. } = setup().await;
     let quotas = Some(crate::QuotaChange([None, None, Some(3), None]));
     let patch = crate::UserPatch { quotas, ..crate::UserPatch::default() };
     broker.users.update_user(&root, "eva", patch, None).await.unwrap();
@@ -422,7 +429,7 @@ async fn subscriptions_and_transfers_count_against_the_queue_quota() {
 
 #[tokio::test]
 async fn any_request_activates_starting_subscription() {
-    let (broker, _, ana, eva) = setup().await;
+    let Fixture { broker, ana, eva, .. } = setup().await;
     put(&broker, &eva, "a", &defaults()).await;
     let phase = || broker.records.catalog.get(&key("a")).unwrap().subscription().unwrap().phase;
     for case in 0..5 {
@@ -459,7 +466,7 @@ async fn any_request_activates_starting_subscription() {
 
 #[tokio::test]
 async fn deletion_task_frees_sealed_subscription() {
-    let (broker, _, _, eva) = setup().await;
+    let Fixture { broker, eva, .. } = setup().await;
     for phase in [Phase::Starting, Phase::Active] {
         put(&broker, &eva, "a", &defaults()).await;
         force_state(&broker, "a", RecordState::Sealed, phase).await;
@@ -474,7 +481,7 @@ async fn deletion_task_frees_sealed_subscription() {
 
 #[tokio::test]
 async fn deleting_queue_deletes_its_source_subscriptions() {
-    let (broker, _, _, eva) = setup().await;
+    let Fixture { broker, eva, .. } = setup().await;
     let queue_key = RecordKey::new(Kind::Queue, "evas");
     // Step 0 deletes the queue. Steps 1 and 2 simulate a crash and leave the rest to the deletion
     // task.
@@ -507,7 +514,7 @@ async fn deleting_queue_deletes_its_source_subscriptions() {
 
 #[tokio::test]
 async fn f17_recreated_topic_has_no_subscriptions() {
-    let (broker, _, ana, eva) = setup().await;
+    let Fixture { broker, ana, eva, .. } = setup().await;
     let topic_key = RecordKey::new(Kind::Topic, "news");
     let old = put(&broker, &eva, "a", &defaults()).await;
     put(&broker, &eva, "b", &defaults()).await;
@@ -531,7 +538,7 @@ async fn f17_recreated_topic_has_no_subscriptions() {
 
 #[tokio::test]
 async fn orphan_that_always_panics_does_not_hold_up_the_others() {
-    let (broker, _, _, eva) = setup().await;
+    let Fixture { broker, eva, .. } = setup().await;
     let bad = put(&broker, &eva, "a", &defaults()).await;
     put(&broker, &eva, "b", &defaults()).await;
     force_deletion_state(&broker, &RecordKey::new(Kind::Topic, "news"), RecordState::Free).await;
@@ -542,7 +549,7 @@ async fn orphan_that_always_panics_does_not_hold_up_the_others() {
 
 #[tokio::test]
 async fn deletion_of_the_former_owner_spares_a_transferred_subscription() {
-    let (broker, root, ana, eva) = setup().await;
+    let Fixture { broker, root, ana, eva } = setup().await;
     let before_transfer = put(&broker, &eva, "a", &defaults()).await;
     let policy = OwnershipPolicy::Transfer(ana.name.clone());
     broker.ownership.delete_user(&root, "eva", policy, None).await.unwrap();
@@ -552,7 +559,7 @@ async fn deletion_of_the_former_owner_spares_a_transferred_subscription() {
 
 #[tokio::test]
 async fn subscriptions_of_a_deleted_user_are_deleted_only_on_request() {
-    let (broker, root, ana, eva) = setup().await;
+    let Fixture { broker, root, ana, eva } = setup().await;
     put(&broker, &eva, "a", &defaults()).await;
     broker.ownership.delete_user(&eva, "me", OwnershipPolicy::Delete, None).await.unwrap();
     assert_eq!(state(&broker, "a"), RecordState::Free);
@@ -575,7 +582,7 @@ async fn subscriptions_of_a_deleted_user_are_deleted_only_on_request() {
 /// All of the deletions contend for the topic's single subscription set record.
 #[tokio::test]
 async fn deleting_user_deletes_many_subscriptions_of_one_topic() {
-    let (broker, root, _, eva) = setup().await;
+    let Fixture { broker, root, eva, .. } = setup().await;
     for n in 0..100 {
         put(&broker, &eva, &format!("s{n}"), &defaults()).await;
     }
@@ -585,7 +592,7 @@ async fn deleting_user_deletes_many_subscriptions_of_one_topic() {
 
 #[tokio::test]
 async fn topic_and_subscriptions_can_be_deleted_concurrently() {
-    let (broker, _, ana, eva) = setup().await;
+    let Fixture { broker, ana, eva, .. } = setup().await;
     put(&broker, &eva, "a", &defaults()).await;
     let link = with_target("evas");
     let (deleted, created, unsubscribed) = tokio::join!(
@@ -606,7 +613,7 @@ async fn topic_and_subscriptions_can_be_deleted_concurrently() {
 
 #[tokio::test]
 async fn r45_user_without_subscribe_permission_sees_no_messages() {
-    let (broker, root, ana, eva) = setup().await;
+    let Fixture { broker, root, ana, eva } = setup().await;
     put(&broker, &eva, "a", &defaults()).await;
     broker.grants.delete_topic_grant(&ana, "news", "*").await.unwrap();
     let source = crate::Source::Subscription { topic: "news", name: "a" };
@@ -624,7 +631,7 @@ async fn r45_user_without_subscribe_permission_sees_no_messages() {
 /// The subscription is deleted before its creation completes.
 #[tokio::test]
 async fn r36_subscription_deleted_while_starting_is_not_a_reader() {
-    let (broker, _, _, eva) = setup().await;
+    let Fixture { broker, eva, .. } = setup().await;
     put(&broker, &eva, "a", &defaults()).await;
     force_state(&broker, "a", RecordState::Live, Phase::Starting).await;
     let starting = broker.records.catalog.get(&key("a")).unwrap();

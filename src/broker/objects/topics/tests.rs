@@ -9,12 +9,19 @@ fn with_max_size(max_message_bytes: i32) -> TopicChange {
     TopicChange { max_message_bytes: Some(max_message_bytes), ..TopicChange::default() }
 }
 
-async fn setup() -> (Arc<Broker>, Caller, Caller, Caller) {
+struct Fixture {
+    broker: Arc<Broker>,
+    root: Caller,
+    ana: Caller,
+    eva: Caller,
+}
+
+async fn setup() -> Fixture {
     let broker = broker();
     let root = user(&broker, "root").await;
     let ana = user(&broker, "ana").await;
     let eva = user(&broker, "eva").await;
-    (broker, root, ana, eva)
+    Fixture { broker, root, ana, eva }
 }
 
 fn key(name: &str) -> RecordKey {
@@ -35,7 +42,7 @@ async fn seal(broker: &Broker, name: &str, deletion: DeletionState) {
 
 #[tokio::test]
 async fn put_applies_defaults_and_is_idempotent() {
-    let (broker, root, ana, eva) = setup().await;
+    let Fixture { broker, root, ana, eva } = setup().await;
     let (created, original) =
         broker.objects.put_topic(&ana, "news", TopicChange::default()).await.unwrap();
     assert!(created);
@@ -67,7 +74,7 @@ async fn put_applies_defaults_and_is_idempotent() {
 
 #[tokio::test]
 async fn concurrent_puts_create_one_topic() {
-    let (broker, _, ana, eva) = setup().await;
+    let Fixture { broker, ana, eva, .. } = setup().await;
     let puts = [&ana, &eva, &ana, &eva]
         .map(|caller| broker.objects.put_topic(caller, "t", TopicChange::default()));
     let results = join_all(puts).await;
@@ -76,7 +83,7 @@ async fn concurrent_puts_create_one_topic() {
 
 #[tokio::test]
 async fn settings_have_bounds() {
-    let (broker, _, ana, _) = setup().await;
+    let Fixture { broker, ana, .. } = setup().await;
     let defaults = TopicChange::default();
     let retention = |n| TopicChange { retention_seconds: Some(n), ..defaults.clone() };
     let dedup = |n| TopicChange { dedup_window_seconds: Some(n), ..defaults.clone() };
@@ -104,7 +111,7 @@ async fn settings_have_bounds() {
 
 #[tokio::test]
 async fn permissions_are_denied_unless_granted() {
-    let (broker, root, ana, eva) = setup().await;
+    let Fixture { broker, root, ana, eva } = setup().await;
     let (_, original) =
         broker.objects.put_topic(&ana, "news", TopicChange::default()).await.unwrap();
     let topic = || broker.objects.get_topic(&root, "news");
@@ -146,7 +153,7 @@ async fn permissions_are_denied_unless_granted() {
 
 #[tokio::test]
 async fn update_requires_manage_and_current_etag() {
-    let (broker, _, ana, eva) = setup().await;
+    let Fixture { broker, ana, eva, .. } = setup().await;
     let (_, original) =
         broker.objects.put_topic(&ana, "news", TopicChange::default()).await.unwrap();
     let etag = etag(&original.record);
@@ -168,7 +175,7 @@ async fn update_requires_manage_and_current_etag() {
 
 #[tokio::test]
 async fn list_returns_only_visible_topics() {
-    let (broker, root, ana, eva) = setup().await;
+    let Fixture { broker, root, ana, eva } = setup().await;
     for (caller, topic) in [(&ana, "a1"), (&ana, "a2"), (&eva, "b1")] {
         broker.objects.put_topic(caller, topic, TopicChange::default()).await.unwrap();
     }
@@ -192,7 +199,7 @@ async fn list_returns_only_visible_topics() {
 
 #[tokio::test]
 async fn f5_interrupted_deletion_is_completed() {
-    let (broker, _, ana, _) = setup().await;
+    let Fixture { broker, ana, .. } = setup().await;
     let change = SubscriptionChange::default();
     for deletion in [DeletionState::Discard, DeletionState::IfEmpty] {
         broker.objects.put_topic(&ana, "news", TopicChange::default()).await.unwrap();
@@ -236,7 +243,7 @@ async fn f5_interrupted_deletion_is_completed() {
 
 #[tokio::test]
 async fn deleting_user_handles_its_topics_and_subscriptions() {
-    let (broker, root, ana, eva) = setup().await;
+    let Fixture { broker, root, ana, eva } = setup().await;
     let change = SubscriptionChange::default();
     broker.objects.put_topic(&ana, "news", TopicChange::default()).await.unwrap();
     broker.grants.put_topic_grant(&ana, "news", "*", vec![Permission::Subscribe]).await.unwrap();
