@@ -26,6 +26,7 @@ use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
+use tertulia_base::backoff::Backoff;
 use tertulia_base::env::{Clock, Rng};
 use tertulia_base::ids::RequesterId;
 use tertulia_base::memory::{Memory, Reservation};
@@ -52,9 +53,8 @@ mod renewal;
 pub use options::{CloseMode, ConsumerOptions, FlowControl, StopReason};
 pub(super) use registry::OpenConsumers;
 
-/// The initial backoff after a transient error. It doubles on each retry, up to [`BACKOFF_MAX`].
-const BACKOFF_MIN: Duration = Duration::from_millis(100);
-const BACKOFF_MAX: Duration = Duration::from_secs(5);
+/// The pauses after transient errors.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 
 /// Identifies a lease. Both parts are needed: the leases in one batch have the same requester, and
 /// successive leases on one message have the same dot.
@@ -429,7 +429,7 @@ impl Consumer {
     #[boxed]
     pub async fn next(&mut self) -> Result<ReceivedMessage, StopReason> {
         let shared = &self.0;
-        let mut backoff = BACKOFF_MIN;
+        let mut backoff = BACKOFF;
         loop {
             if let Some(reason) = shared.stop_reason() {
                 shared.wait_until_drained().await;
@@ -453,8 +453,7 @@ impl Consumer {
             let capacity = if is_waiting { 0 } else { shared.capacity() };
             let wait = async {
                 let Some(info) = &info else {
-                    tokio::time::sleep(backoff).await;
-                    backoff = (backoff * 2).min(BACKOFF_MAX);
+                    tokio::time::sleep(backoff.next_without_jitter()).await;
                     return Ok(());
                 };
                 let lease_seconds = info.lease_seconds(shared.lease_seconds);
@@ -464,12 +463,11 @@ impl Consumer {
                 }
                 match shared.prefetch(capacity, lease_seconds).await {
                     Err(error) if is_transient(&error) => {
-                        tokio::time::sleep(backoff).await;
-                        backoff = (backoff * 2).min(BACKOFF_MAX);
+                        tokio::time::sleep(backoff.next_without_jitter()).await;
                         Ok(())
                     }
                     result => {
-                        backoff = BACKOFF_MIN;
+                        backoff.reset();
                         result
                     }
                 }

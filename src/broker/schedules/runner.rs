@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::backoff::Backoff;
 use tertulia_base::ids::Generation;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_base::tasks::{Step, Task, Wake};
@@ -31,9 +32,8 @@ const SENDS_PER_STREAM_MAX: usize = 16;
 /// How long a tick's key stays taken after the last attempt to send it may start. This covers that
 /// attempt and the differences between the nodes' clocks.
 const KEY_GRACE_MS: u64 = 60_000;
-/// The pause after a tick's first failure. It doubles up to the maximum, with random jitter.
-const RETRY_DELAY_MS: u64 = 500;
-const RETRY_DELAY_MAX_MS: u64 = 8_000;
+/// The pauses between attempts to send a tick.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(8));
 /// A clock that is set back by more than this is taken to have been wrong. After a smaller step,
 /// the schedule waits for the clock to catch up instead of repeating ticks.
 const CLOCK_CORRECTION_MS: u64 = 3_600_000;
@@ -240,9 +240,7 @@ impl Schedules {
                 Attempt::Outdated => {}
                 Attempt::Failed(error) => {
                     let count = timer.failure.as_ref().map_or(0, |it| it.count);
-                    let delay_ms = RETRY_DELAY_MAX_MS.min(RETRY_DELAY_MS << count.min(16));
-                    let delay = Duration::from_millis(delay_ms / 2 + self.rng.below(delay_ms / 2));
-                    let retry_at = Instant::now() + delay;
+                    let retry_at = Instant::now() + BACKOFF.after(count).next_delay(&*self.rng);
                     timer.failure = Some(Failure { tick, count: count + 1, retry_at, error });
                 }
             }

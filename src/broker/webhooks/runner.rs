@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
+use tertulia_base::backoff::Backoff;
 use tertulia_base::ids::Generation;
 use tertulia_base::limits::WEBHOOK_RETRY_AFTER_SECONDS_MAX;
 use tertulia_base::rules::{Rule, rule_on};
@@ -31,9 +32,8 @@ const TASK: &str = "webhooks";
 const SCAN_INTERVAL_MIN: Duration = Duration::from_millis(50);
 /// How much longer than its request's timeout a message is leased, which leaves time to settle it.
 const LEASE_MARGIN_SECONDS: u32 = 5;
-/// The first pause after a failure. It doubles up to the maximum, with random jitter.
-const PAUSE_MS: u64 = 100;
-const PAUSE_MS_MAX: u64 = 5_000;
+/// The pauses after consecutive failures.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 /// The number of attempts to record an outcome. After that, the lease expires.
 const SETTLE_ATTEMPTS: u32 = 5;
 
@@ -322,8 +322,7 @@ impl Run {
     }
 
     async fn pause(&self, exponent: u32) {
-        let pause_ms = PAUSE_MS_MAX.min(PAUSE_MS << exponent.min(16));
-        sleep(Duration::from_millis(pause_ms / 2 + self.webhooks.rng.below(pause_ms / 2))).await;
+        sleep(BACKOFF.after(exponent).next_delay(&*self.webhooks.rng)).await;
     }
 }
 

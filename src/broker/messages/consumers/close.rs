@@ -11,8 +11,8 @@
 //! one at a time, so that the next crash identifies the culprit.
 
 use super::{
-    BACKOFF_MAX, BACKOFF_MIN, CloseMode, ConsumerState, Consumers, DeliveryState,
-    PrefetchedMessage, PushedLease, StopReason,
+    BACKOFF, CloseMode, ConsumerState, Consumers, DeliveryState, PrefetchedMessage, PushedLease,
+    StopReason,
 };
 use crate::messages::receipts::Receipt;
 use std::collections::BTreeMap;
@@ -22,8 +22,7 @@ use tertulia_protocol::record::RecordState;
 use tertulia_replication::operations::settle::SettleOutcome;
 use tokio::sync::oneshot;
 
-/// The maximum number of attempts to release leases, with backoff from [`BACKOFF_MIN`] to
-/// [`BACKOFF_MAX`].
+/// The maximum number of attempts to release leases.
 const RELEASE_ATTEMPTS: u32 = 8;
 
 impl ConsumerState {
@@ -114,7 +113,7 @@ impl Consumers {
         reader: SubscriptionId,
         mut items: Vec<SettleItem>,
     ) {
-        let mut backoff = BACKOFF_MIN;
+        let mut backoff = BACKOFF;
         for _ in 0..RELEASE_ATTEMPTS {
             // Permissions are not checked, so that leases are released even if the caller lost
             // access. If the stream was deleted, there is nothing to release.
@@ -137,8 +136,7 @@ impl Consumers {
             if items.is_empty() {
                 return;
             }
-            tokio::time::sleep(backoff).await;
-            backoff = (backoff * 2).min(BACKOFF_MAX);
+            tokio::time::sleep(backoff.next_without_jitter()).await;
         }
     }
 }
