@@ -24,8 +24,8 @@ use tertulia_protocol::stream::MessageId;
 use tertulia_replication::quorum::coordinator::StreamRef;
 use tertulia_replication::replica::settings;
 
-/// The lease that the broker takes in place of one of 0 seconds, which could expire before a
-/// majority has granted it [F52, H84].
+/// The lease that the broker takes in place of one of 0 seconds, which would expire before a
+/// failed grant could be withdrawn [F52, H84].
 const PROVISIONAL_LEASE_SECONDS: i32 = 10;
 
 /// The queue or subscription to receive from, as named by the client.
