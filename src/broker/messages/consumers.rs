@@ -100,6 +100,15 @@ struct ConsumerState {
     _memory: Reservation,
 }
 
+/// How a client announced that it is leaving.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Departure {
+    /// It unsubscribed on its own connection.
+    Unsubscribed,
+    /// It called [`Consumers::cancel_consumer`], so the stream ends once its messages are settled.
+    Draining,
+}
+
 #[derive(Default)]
 struct DeliveryState {
     /// The number of messages that may still be delivered under [`FlowControl::Credit`].
@@ -109,10 +118,8 @@ struct DeliveryState {
     /// The leases of delivered messages.
     unsettled: BTreeMap<LeaseKey, PushedLease>,
     stop_reason: Option<StopReason>,
-    /// Whether the client has announced its departure, so that a disconnect is not a crash.
-    is_leaving: bool,
-    /// Whether [`Consumers::cancel_consumer`] was called.
-    is_draining: bool,
+    /// Set if the client has announced its departure, so that a disconnect is not a crash.
+    departure: Option<Departure>,
 }
 
 impl DeliveryState {
@@ -539,7 +546,7 @@ impl Handle {
     /// Like [`Self::cancel`], but at the client's request. Its unsettled messages are then requeued
     /// without a failure, however the connection ends.
     pub fn unsubscribe(&self) {
-        self.0.lock().is_leaving = true;
+        self.0.lock().departure.get_or_insert(Departure::Unsubscribed);
         self.0.cancel();
     }
 

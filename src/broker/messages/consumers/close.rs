@@ -11,8 +11,8 @@
 //! one at a time, so that the next crash identifies the culprit.
 
 use super::{
-    BACKOFF, CloseMode, ConsumerState, Consumers, DeliveryState, PrefetchedMessage, PushedLease,
-    StopReason,
+    BACKOFF, CloseMode, ConsumerState, Consumers, DeliveryState, Departure, PrefetchedMessage,
+    PushedLease, StopReason,
 };
 use crate::messages::receipts::Receipt;
 use std::collections::BTreeMap;
@@ -44,7 +44,9 @@ impl ConsumerState {
 
     /// If the consumer is draining, waits until it has no unsettled messages.
     pub(super) async fn wait_until_drained(&self) {
-        let is_busy = |state: &DeliveryState| state.is_draining && !state.unsettled.is_empty();
+        let is_busy = |state: &DeliveryState| {
+            state.departure == Some(Departure::Draining) && !state.unsettled.is_empty()
+        };
         while is_busy(&self.lock()) {
             self.capacity_freed.notified().await;
         }
@@ -56,8 +58,8 @@ impl ConsumerState {
         let now_ms = self.refresh_leases();
         let (prefetched, unsettled, is_excused) = {
             let mut state = self.lock();
-            let is_excused =
-                state.is_leaving || matches!(state.stop_reason, Some(StopReason::Rejected(_)));
+            let is_excused = state.departure.is_some()
+                || matches!(state.stop_reason, Some(StopReason::Rejected(_)));
             let prefetched = std::mem::take(&mut state.prefetched);
             (prefetched, std::mem::take(&mut state.unsettled), is_excused)
         };

@@ -1,6 +1,6 @@
 //! The node's open consumers, which must be found to cancel one and to close all at shutdown.
 
-use super::{CloseMode, ConsumerState, Consumers, Handle, StopReason};
+use super::{CloseMode, ConsumerState, Consumers, Departure, Handle, StopReason};
 use crate::access::permissions::require_scope;
 use crate::{BrokerError, BrokerResult, Caller};
 use parking_lot::{Mutex, MutexGuard};
@@ -53,7 +53,7 @@ impl OpenConsumers {
         if names.is_some_and(|names| !names.covers(kind, name)) {
             return false;
         }
-        consumer.lock().is_draining = true;
+        consumer.lock().departure = Some(Departure::Draining);
         Handle(consumer).unsubscribe();
         true
     }
