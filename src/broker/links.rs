@@ -15,7 +15,6 @@ use blocked::{BlockCause, Blockage, Blockages, BlockedLinks, LinkKey};
 use futures_util::future::{FutureExt as _, join_all};
 use sha2::{Digest as _, Sha256};
 use std::sync::Arc;
-use std::time::Duration;
 use tertulia_base::boxed;
 use tertulia_base::env::{Clock, Rng};
 use tertulia_base::ids::{Generation, LinkId, SubscriptionId};
@@ -249,7 +248,7 @@ impl Links {
         }
         let causes = blocked.values().map(|it| it.cause).collect();
         if let Some(delay) = self.blocked_links.replace(generation, blocked) {
-            let jitter = Duration::from_millis(self.rng.below(delay.as_millis() as u64 / 4));
+            let jitter = self.rng.duration_below(delay / 4);
             let queue = self.coordinator.replica().maintenance_queue().clone();
             self.coordinator.replica().spawn().task(Box::pin(async move {
                 tokio::time::sleep(delay + jitter).await;

@@ -30,7 +30,7 @@ use tertulia_security::ReceiptCipher;
 
 /// The maximum number of attempts to lease a message that another request has leased.
 const RESCHEDULE_ATTEMPTS: u32 = 20;
-const RESCHEDULE_BACKOFF_MS_MAX: u64 = 100;
+const RESCHEDULE_BACKOFF_MAX: Duration = Duration::from_millis(100);
 
 /// A delayed message with its new delivery time.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -132,8 +132,7 @@ impl MessageAdmin {
                 moves::RescheduleOutcome::Unknown => return Err(UNKNOWN_OUTCOME),
                 moves::RescheduleOutcome::Busy => {}
             }
-            tokio::time::sleep(Duration::from_millis(self.rng.below(RESCHEDULE_BACKOFF_MS_MAX)))
-                .await;
+            tokio::time::sleep(self.rng.duration_below(RESCHEDULE_BACKOFF_MAX)).await;
         }
         Err(BrokerError::Overloaded {
             reason: "another request is moving or rescheduling the message; retry later",

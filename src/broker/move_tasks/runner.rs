@@ -35,7 +35,7 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of attempts to store a task's result. After that, the task runs again.
 const SAVE_ATTEMPTS: usize = 5;
 /// The pause before a pass is repeated. Random jitter of up to the same length is added.
-const RETRY_DELAY_MS: u64 = 1_000;
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long a task waits for leased messages. This must exceed the lease of a move [F55].
 const LEASE_WAIT: Duration = Duration::from_secs(60);
 /// How long a task retries after errors without moving a message, before it fails.
@@ -187,7 +187,7 @@ impl MoveTasks {
     }
 
     fn retry_delay(&self) -> Duration {
-        Duration::from_millis(RETRY_DELAY_MS + self.rng.below(RETRY_DELAY_MS))
+        RETRY_DELAY + self.rng.duration_below(RETRY_DELAY)
     }
 
     /// Runs a task until it ends, another node takes over, or this node stops.

@@ -7,6 +7,7 @@ use super::{
 use crate::messages::receipts::Receipt;
 use std::collections::VecDeque;
 use std::time::Duration;
+use tertulia_base::backoff::Backoff;
 use tertulia_base::limits::CONSUMER_CHECK_INTERVAL;
 use tertulia_protocol::op::{SettleAction, SettleItem};
 use tertulia_protocol::stream::replica_lease_ms;
@@ -92,11 +93,13 @@ impl ConsumerState {
         // A prefetched message must be withdrawn before its lease expires, however short that is.
         let lease = Duration::from_secs(u64::try_from(lease_seconds).unwrap_or(1));
         let interval_max = (lease / 8).clamp(POLL_INTERVAL_MIN, CONSUMER_CHECK_INTERVAL);
-        let mut interval = POLL_INTERVAL_MIN;
+        let mut backoff = Backoff::new(POLL_INTERVAL_MIN, interval_max);
         let mut capacity_freed = std::pin::pin!(self.capacity_freed.notified());
-        while tokio::time::timeout(interval, &mut capacity_freed).await.is_err() {
+        while tokio::time::timeout(backoff.next_without_jitter(), &mut capacity_freed)
+            .await
+            .is_err()
+        {
             self.withdraw_stale(self.refresh_leases());
-            interval = (interval * 2).min(interval_max);
         }
     }
 
