@@ -1,13 +1,10 @@
 //! Warns about unoptimized builds, which make a benchmark meaningless.
 
-use crate::{Call, Client, Connection};
-use bytes::Bytes;
 use futures_util::future::join_all;
-use hyper::Method;
-use serde_json::Value;
-use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::build_info::{IS_UNOPTIMIZED, unoptimized_notice};
+use tertulia_client::{Client, Request};
+use tertulia_types::operations::Liveness;
 
 /// Limits how long an unresponsive node delays the run.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -15,8 +12,8 @@ const BOTH_UNOPTIMIZED: &str = "the broker and the load generator are unoptimize
     for full speed, start both with `cargo run --release`";
 
 /// Returns a warning if any endpoint or this process is unoptimized.
-pub(super) async fn build_warning(client: &Arc<Client>, endpoint_count: usize) -> Option<String> {
-    let probes = (0..endpoint_count).map(|index| is_unoptimized(client.connection(index)));
+pub(super) async fn build_warning(client: &Client, endpoint_count: usize) -> Option<String> {
+    let probes = (0..endpoint_count).map(|index| is_unoptimized(client.pinned(index)));
     match (join_all(probes).await.contains(&true), IS_UNOPTIMIZED) {
         (true, true) => Some(BOTH_UNOPTIMIZED.to_owned()),
         (true, false) => Some(unoptimized_notice("the broker")),
@@ -26,8 +23,8 @@ pub(super) async fn build_warning(client: &Arc<Client>, endpoint_count: usize) -
 }
 
 /// Asks `/livez`, which needs no permissions. A failure is left for the run itself to report.
-async fn is_unoptimized(mut connection: Connection) -> bool {
-    let call = Call::new(Method::GET, "/livez", Bytes::new());
-    let Ok(response) = connection.call(&call, PROBE_TIMEOUT).await else { return false };
-    serde_json::from_slice::<Value>(&response.body).is_ok_and(|body| body["unoptimized"] == true)
+async fn is_unoptimized(client: Client) -> bool {
+    let request = Request::get("/livez").attempt_timeout(PROBE_TIMEOUT);
+    let Ok(response) = client.call_with(&request, &|_| None).await else { return false };
+    response.json::<Liveness>().is_ok_and(|liveness| liveness.unoptimized == Some(true))
 }

@@ -3,14 +3,13 @@
 use super::body::{message_label, parse};
 use super::history::{HistoryOp, Span};
 use super::ledger::{DeliveryKind, MessageNumber};
-use super::shared::{ERROR_BACKOFF, RequestKind, Run, call_with_retries, error_label};
-use crate::{Authorization, Call, Connection, REQUEST_TIMEOUT, Response, TransportError};
+use super::shared::{ERROR_BACKOFF, RequestKind, Run, call, error_label};
 use bytes::Bytes;
-use hyper::Method;
 use serde::Deserialize;
 use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_client::{Client, Request, RequestError, Response};
 use tokio::sync::watch;
 
 /// How long a receive request waits for messages (long polling).
@@ -19,6 +18,7 @@ const WAIT_SECONDS: u64 = 5;
 /// the start of the message's body.
 const LABEL_CHARS_MAX: usize = 64;
 
+/// Unlike the shared type, this borrows its strings and skips the fields that a run does not use.
 #[derive(Deserialize)]
 struct ReceiveResponse<'a> {
     #[serde(borrow)]
@@ -52,17 +52,11 @@ type PendingAck = (MessageNumber, String);
 
 /// Receives and acknowledges messages until `stop` is true. The messages that have been received
 /// are acknowledged first.
-pub(super) async fn consume(
-    run: Arc<Run>,
-    process: usize,
-    authorization: Authorization,
-    mut stop: watch::Receiver<bool>,
-) {
-    let mut connection = run.client.connection(process);
-    connection.authorize(&authorization);
+pub(super) async fn consume(run: Arc<Run>, process: usize, mut stop: watch::Receiver<bool>) {
+    let client = run.client.pinned(process);
     let path = format!("{}/leases", run.queue_path);
     let max = run.plan.receive_batch;
-    let timeout = REQUEST_TIMEOUT + Duration::from_secs(WAIT_SECONDS);
+    let wait = Duration::from_secs(WAIT_SECONDS);
     let mut to_ack: Vec<PendingAck> = Vec::new();
     while !*stop.borrow() {
         let body = match &to_ack[..] {
@@ -70,12 +64,12 @@ pub(super) async fn consume(
             acks => format!("{{\"max_messages\":{max},\"settlements\":{}}}", ack_body(acks)),
         };
         let kind = if to_ack.is_empty() { RequestKind::Receive } else { RequestKind::Ack };
-        let request = Call::new(Method::POST, &path, Bytes::from(body));
+        let request = Request::post(&path).body(Bytes::from(body)).long_poll(wait);
         let invoked_ns = run.clock.now_ns();
         let result = tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop), if to_ack.is_empty() => return,
-            result = call_with_retries(&run, &mut connection, kind, request, timeout) => result,
+            result = call(&run, &client, kind, request) => result,
         };
         let span = Span { process, invoked_ns, returned_ns: run.clock.now_ns() };
         let received = match &result {
@@ -96,7 +90,7 @@ pub(super) async fn consume(
         to_ack = record_deliveries(&run, span, &received.messages);
     }
     if !to_ack.is_empty() {
-        acknowledge(&run, &mut connection, process, &to_ack).await;
+        acknowledge(&run, &client, process, &to_ack).await;
     }
 }
 
@@ -143,17 +137,11 @@ fn ack_body(to_ack: &[PendingAck]) -> String {
 }
 
 /// Acknowledges messages without receiving more.
-async fn acknowledge(
-    run: &Run,
-    connection: &mut Connection,
-    process: usize,
-    to_ack: &[PendingAck],
-) {
+async fn acknowledge(run: &Run, client: &Client, process: usize, to_ack: &[PendingAck]) {
     let invoked_ns = run.clock.now_ns();
     let path = format!("{}/settlements", run.queue_path);
-    let request = Call::new(Method::POST, &path, Bytes::from(ack_body(to_ack)));
-    let result =
-        call_with_retries(run, connection, RequestKind::Ack, request, REQUEST_TIMEOUT).await;
+    let request = Request::post(&path).body(Bytes::from(ack_body(to_ack)));
+    let result = call(run, client, RequestKind::Ack, request).await;
     let span = Span { process, invoked_ns, returned_ns: run.clock.now_ns() };
     let settled = result.as_ref().ok().and_then(|it| serde_json::from_slice(&it.body).ok());
     record_acks(run, span, to_ack, settled.as_ref(), &result);
@@ -165,7 +153,7 @@ fn record_acks(
     span: Span,
     acks: &[PendingAck],
     settled: Option<&AckResponse<'_>>,
-    result: &Result<Response, TransportError>,
+    result: &Result<Response, RequestError>,
 ) {
     let outcomes = ack_outcomes(settled, acks.len());
     let mut stats = run.stats();

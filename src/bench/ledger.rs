@@ -263,8 +263,9 @@ mod tests {
             let mut next = [0; PRODUCERS];
             let mut attempted = BTreeSet::new();
             let mut responded = BTreeSet::new();
-            let (mut stored, mut rejected, mut received) =
-                (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+            let mut stored = BTreeSet::new();
+            let mut rejected = BTreeSet::new();
+            let mut received = BTreeSet::new();
             for step in steps {
                 match step {
                     MessageEvent::Attempt { producer, count } => {

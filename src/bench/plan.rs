@@ -1,8 +1,8 @@
 //! The parameters of a benchmark run.
 
-use crate::Endpoint;
 use std::time::Duration;
 use tertulia_base::names::QueueName;
+use tertulia_client::Endpoint;
 use zeroize::Zeroizing;
 
 /// How the benchmark authenticates.

@@ -4,14 +4,11 @@ use super::body::{BodyTemplate, message_label};
 use super::history::{HistoryOp, Span};
 use super::ledger::{MessageNumber, SendOutcome};
 use super::pace::Pacer;
-use super::shared::{
-    ERROR_BACKOFF, Measurements, RequestKind, Run, call_with_retries, error_label,
-};
-use crate::{Authorization, Call, Problem, REQUEST_TIMEOUT, Response, TransportError};
+use super::shared::{ERROR_BACKOFF, Measurements, RequestKind, Run, call, error_label};
 use bytes::Bytes;
-use hyper::Method;
 use serde::Deserialize;
 use std::sync::Arc;
+use tertulia_client::{Request, RequestError, Response};
 
 #[derive(Deserialize)]
 struct SendResponse<'a> {
@@ -27,18 +24,12 @@ struct SendResult<'a> {
 }
 
 /// Sends messages until the send phase is over. `process` identifies the connection.
-pub(super) async fn produce(
-    run: Arc<Run>,
-    process: usize,
-    authorization: Authorization,
-    pacer: Option<Arc<Pacer>>,
-) {
+pub(super) async fn produce(run: Arc<Run>, process: usize, pacer: Option<Arc<Pacer>>) {
     let producer = process % run.plan.producers;
     let batch = run.plan.batch;
     let mut template = BodyTemplate::new(&run.name, producer, batch, run.plan.size_bytes);
     let path = format!("{}/messages", run.queue_path);
-    let mut connection = run.client.connection(process);
-    connection.authorize(&authorization);
+    let client = run.client.pinned(process);
     let mut outcomes = Vec::with_capacity(batch);
     loop {
         let due_ns = match &pacer {
@@ -54,10 +45,8 @@ pub(super) async fn produce(
         }
         let first_seq = run.ledger.allocate(producer, batch as u64);
         let body = Bytes::copy_from_slice(template.fill(first_seq, due_ns));
-        let request = Call::new(Method::POST, &path, body);
-        let result =
-            call_with_retries(&run, &mut connection, RequestKind::Send, request, REQUEST_TIMEOUT)
-                .await;
+        let request = Request::post(&path).body(body);
+        let result = call(&run, &client, RequestKind::Send, request).await;
         let span = Span { process, invoked_ns, returned_ns: run.clock.now_ns() };
         outcomes.clear();
         classify(&result, batch, &mut outcomes, &mut run.stats());
@@ -96,7 +85,7 @@ fn record_send(
 
 /// Appends the outcome of each message of a send to `outcomes`, and counts the errors.
 fn classify(
-    result: &Result<Response, TransportError>,
+    result: &Result<Response, RequestError>,
     batch: usize,
     outcomes: &mut Vec<SendOutcome>,
     stats: &mut Measurements,
@@ -123,13 +112,7 @@ fn classify(
     }
     stats.record_error(error_label(RequestKind::Send, result), 1);
     let outcome = match result {
-        Ok(response) if Problem::parse(response).is_outcome_unknown() => SendOutcome::Unknown,
-        // These statuses mean that nothing was stored. Other server errors leave the outcome
-        // unknown.
-        Ok(response) if (400..500).contains(&response.status) || response.status == 503 => {
-            SendOutcome::NotStored
-        }
-        Err(TransportError::Connect(_)) => SendOutcome::NotStored,
+        Err(error) if !error.is_outcome_unknown => SendOutcome::NotStored,
         _ => SendOutcome::Unknown,
     };
     outcomes.resize(batch, outcome);
@@ -138,10 +121,10 @@ fn classify(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ConnectError;
+    use tertulia_client::Cause;
 
     fn run_classify(
-        result: &Result<Response, TransportError>,
+        result: &Result<Response, RequestError>,
         batch: usize,
     ) -> (Vec<SendOutcome>, Vec<String>) {
         let mut outcomes = Vec::new();
@@ -150,9 +133,9 @@ mod tests {
         (outcomes, stats.errors.into_keys().collect())
     }
 
-    fn response(status: u16, body: &'static str) -> Result<Response, TransportError> {
+    fn response(status: u16, body: &'static str) -> Response {
         let body = Bytes::from_static(body.as_bytes());
-        Ok(Response { status, retry_after_seconds: None, body })
+        Response { status, retry_after_seconds: None, body }
     }
 
     #[test]
@@ -160,34 +143,24 @@ mod tests {
         let mixed = "{\"results\":[{\"index\":0,\"status\":\"stored\",\"id\":\"x\"},\
                      {\"index\":1,\"status\":\"failed\",\"code\":\"too-large\"},\
                      {\"index\":2,\"status\":\"unknown\"}],\"failed_count\":2}";
-        let (outcomes, errors) = run_classify(&response(201, mixed), 3);
+        let (outcomes, errors) = run_classify(&Ok(response(201, mixed)), 3);
         assert_eq!(outcomes, [SendOutcome::Stored, SendOutcome::NotStored, SendOutcome::Unknown]);
         assert_eq!(errors, ["send item too-large", "send item unknown"]);
         // A malformed response proves nothing.
-        assert_eq!(run_classify(&response(201, mixed), 2).0, [SendOutcome::Unknown; 2]);
-        assert_eq!(run_classify(&response(201, "{"), 1).0, [SendOutcome::Unknown]);
+        assert_eq!(run_classify(&Ok(response(201, mixed)), 2).0, [SendOutcome::Unknown; 2]);
+        assert_eq!(run_classify(&Ok(response(201, "{")), 1).0, [SendOutcome::Unknown]);
     }
 
     #[test]
     fn failed_send_has_unknown_outcome_unless_known_not_stored() {
-        let rejected = response(503, "{\"code\":\"overloaded\",\"outcome\":\"not_stored\"}");
-        assert_eq!(run_classify(&rejected, 1).0, [SendOutcome::NotStored]);
-        assert_eq!(run_classify(&rejected, 1).1, ["send 503 overloaded"]);
-        assert_eq!(
-            run_classify(&response(503, "{\"outcome\":\"unknown\"}"), 1).0,
-            [SendOutcome::Unknown]
-        );
-        assert_eq!(
-            run_classify(&response(500, "{\"code\":\"internal\"}"), 1).0,
-            [SendOutcome::Unknown]
-        );
-        assert_eq!(run_classify(&response(404, "{}"), 2).0, [SendOutcome::NotStored; 2]);
-        assert_eq!(
-            run_classify(&Err(TransportError::Connect(ConnectError::Timeout)), 1).0,
-            [SendOutcome::NotStored]
-        );
-        for error in [TransportError::Disconnected, TransportError::Timeout] {
-            assert_eq!(run_classify(&Err(error), 1).0, [SendOutcome::Unknown]);
+        for (is_outcome_unknown, expected) in
+            [(false, SendOutcome::NotStored), (true, SendOutcome::Unknown)]
+        {
+            let cause = Cause::Rejected(response(503, "{\"code\":\"overloaded\"}"));
+            let error = RequestError { path: String::new(), cause, rounds: 1, is_outcome_unknown };
+            let (outcomes, errors) = run_classify(&Err(error), 2);
+            assert_eq!(outcomes, [expected; 2]);
+            assert_eq!(errors, ["send 503 overloaded"]);
         }
     }
 }

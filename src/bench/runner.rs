@@ -11,7 +11,6 @@ use super::producer::produce;
 use super::report::{ConsumerReport, Quantiles, Report, per_second};
 use super::setup::{BenchError, Fixture};
 use super::shared::{Measurements, Run};
-use crate::{Authorization, Client};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use std::io::Write;
@@ -19,7 +18,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tertulia_base::boxed;
-use tertulia_base::env::{Net, Rng, Spawn};
+use tertulia_base::env::{Rng, Spawn};
+use tertulia_client::Client;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, Interval, interval_at, sleep_until};
 
@@ -30,8 +30,6 @@ pub type BenchProgress = Box<dyn Fn(&str) + Send + Sync>;
 
 /// The dependencies of a run.
 pub struct BenchDeps {
-    /// Opens the connections.
-    pub net: Arc<dyn Net>,
     /// Generates the run name and the temporary user's password.
     pub rng: Arc<dyn Rng>,
     /// Spawns tasks and threads.
@@ -86,19 +84,19 @@ impl TaskGroup {
 /// Returns a [`BenchError`] if the run cannot start. Later errors are counted in the report.
 #[boxed]
 pub async fn run(deps: BenchDeps, plan: Plan) -> Result<BenchOutput, BenchError> {
-    let BenchDeps { net, rng, spawn, history, progress, mut interrupts } = deps;
-    let client = Client::new(net, spawn.clone(), plan.endpoints.clone(), &plan.ca_pem)?;
-    let client = Arc::new(client);
+    let BenchDeps { rng, spawn, history, progress, mut interrupts } = deps;
+    let client =
+        Client::builder().endpoints(plan.endpoints.clone()).ca_pem(&*plan.ca_pem).build()?;
     let name = run_name(u32::from_le_bytes(rng.bytes()));
-    let connection = client.connection(0);
     let mut fixture =
-        Fixture::set_up(connection, &plan.credentials, plan.queue.as_ref(), &name, &*rng).await?;
+        Fixture::set_up(client.pinned(0), &plan.credentials, plan.queue.as_ref(), &name, &*rng)
+            .await?;
     let warning = build_warning(&client, plan.endpoints.len()).await;
     let end_ns = plan.seconds.saturating_mul(1_000_000_000);
     let run = Arc::new(Run {
         name,
         queue_path: format!("/v1/queues/{}", fixture.queue.as_str()),
-        client,
+        client: fixture.client.clone(),
         clock: RunClock::start(),
         ledger: MessageLedger::new(plan.producers),
         history: History::new(history),
@@ -106,8 +104,7 @@ pub async fn run(deps: BenchDeps, plan: Plan) -> Result<BenchOutput, BenchError>
         stats: Mutex::default(),
         plan,
     });
-    let unsent =
-        generate_load(&run, &spawn, &fixture.authorization, progress, &mut interrupts).await;
+    let unsent = generate_load(&run, &spawn, progress, &mut interrupts).await;
     fixture.tear_down().await;
     let mut report = build_report(&run, fixture.queue.as_str(), unsent);
     report.warnings = warning.into_iter().chain(fixture.warnings).collect();
@@ -119,7 +116,6 @@ pub async fn run(deps: BenchDeps, plan: Plan) -> Result<BenchOutput, BenchError>
 async fn generate_load(
     run: &Arc<Run>,
     spawn: &Arc<dyn Spawn>,
-    authorization: &Authorization,
     progress: Option<BenchProgress>,
     interrupts: &mut mpsc::Receiver<()>,
 ) -> u64 {
@@ -128,13 +124,13 @@ async fn generate_load(
     let consumers = TaskGroup::new(spawn);
     for consumer in 0..plan.consumers {
         let process = plan.in_flight + consumer;
-        let task = consume(run.clone(), process, authorization.clone(), stopped.clone());
+        let task = consume(run.clone(), process, stopped.clone());
         consumers.spawn(Box::pin(task));
     }
     let producers = TaskGroup::new(spawn);
     let pacer = (plan.rate > 0).then(|| start_pacer(run, spawn));
     for process in 0..plan.in_flight {
-        let task = produce(run.clone(), process, authorization.clone(), pacer.clone());
+        let task = produce(run.clone(), process, pacer.clone());
         producers.spawn(Box::pin(task));
     }
     let mut ticker = Ticker::new(run, progress);
@@ -174,10 +170,8 @@ async fn wait_for_deliveries(run: &Run, ticker: &mut Ticker, interrupts: &mut mp
 
 fn start_pacer(run: &Arc<Run>, spawn: &Arc<dyn Spawn>) -> Arc<Pacer> {
     let plan = &run.plan;
-    let rate = plan.rate;
-    let batch = plan.batch as u64;
-    let seconds = plan.seconds;
-    let pacer = Arc::new(Pacer::new(Schedule { rate, batch, seconds }));
+    let schedule = Schedule { rate: plan.rate, batch: plan.batch as u64, seconds: plan.seconds };
+    let pacer = Arc::new(Pacer::new(schedule));
     let thread_pacer = pacer.clone();
     let run = run.clone();
     spawn.dedicated(
@@ -206,10 +200,11 @@ impl Ticker {
     async fn tick(&mut self) {
         self.interval.tick().await;
         self.seconds += 1;
-        let (sent, received, errors) = {
-            let stats = self.run.stats();
-            (stats.stored, stats.received, stats.errors.values().sum::<u64>())
-        };
+        let stats = self.run.stats();
+        let sent = stats.stored;
+        let received = stats.received;
+        let errors: u64 = stats.errors.values().sum();
+        drop(stats);
         if let Some(print) = &self.progress {
             print(&format!(
                 "{:>4} s  sent {}/s  received {}/s  backlog {}  errors {errors}",

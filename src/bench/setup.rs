@@ -1,15 +1,16 @@
 //! Creates and deletes the resources that a run needs: a user, a session and a queue.
 
 use super::plan::BenchLogin;
-use crate::{
-    Authorization, Call, ClientError, Connection, Problem, REQUEST_TIMEOUT, Response,
-    TransportError,
-};
-use bytes::Bytes;
-use hyper::Method;
-use serde_json::{Value, json};
 use tertulia_base::names::QueueName;
 use tertulia_base::rng::Rng;
+use tertulia_client::{
+    Cause, Client, ConfigError, InvalidResponse, Method, Problem, Request, RequestError, Response,
+    TransportError,
+};
+use tertulia_types::queues::QueueConfig;
+use tertulia_types::scalars::Secret;
+use tertulia_types::sessions::{SessionCreated, SessionRequest};
+use tertulia_types::users::{Registration, Role, UserView};
 use zeroize::Zeroizing;
 
 /// The maximum number of attempts while the broker returns 429 or 503.
@@ -20,7 +21,10 @@ const ATTEMPTS_MAX: u32 = 5;
 pub enum BenchError {
     /// The HTTP client could not be created.
     #[error(transparent)]
-    Client(#[from] ClientError),
+    Client(#[from] ConfigError),
+    /// A response could not be parsed.
+    #[error(transparent)]
+    InvalidResponse(#[from] InvalidResponse),
     /// The token is not a valid header value.
     #[error("the token contains characters that are not allowed in an HTTP header")]
     InvalidToken,
@@ -50,54 +54,14 @@ pub enum BenchError {
 
 /// The broker resources that a run uses, and which of them it created.
 pub(super) struct Fixture {
-    connection: Connection,
-    pub authorization: Authorization,
+    /// Has the token of the run once it has logged in.
+    pub client: Client,
     pub queue: QueueName,
     created_queue: bool,
     created_session: bool,
     created_user: Option<String>,
     /// Warnings to print after the run.
     pub warnings: Vec<String>,
-}
-
-/// Sends a request, and retries a few times after a 429 or 503.
-async fn call_with_retries(
-    connection: &mut Connection,
-    action: &'static str,
-    method: Method,
-    path: &str,
-    body: &Value,
-) -> Result<Response, BenchError> {
-    let body = if body.is_null() { Bytes::new() } else { Bytes::from(body.to_string()) };
-    let call = Call::new(method, path, body);
-    let mut attempts = 0;
-    loop {
-        attempts += 1;
-        let result = connection.call(&call, REQUEST_TIMEOUT).await;
-        let response = result.map_err(|error| BenchError::Unreachable { action, error })?;
-        match response.retry_after() {
-            Some(delay) if attempts < ATTEMPTS_MAX => tokio::time::sleep(delay).await,
-            _ => return Ok(response),
-        }
-    }
-}
-
-fn rejection_error(action: &'static str, response: &Response) -> BenchError {
-    let problem = Problem::parse(response);
-    let code = problem.code.into_owned();
-    let detail = problem.detail.into_owned();
-    BenchError::Rejected { action, status: response.status, code, detail }
-}
-
-fn expect_status(
-    action: &'static str,
-    response: Response,
-    status: u16,
-) -> Result<Value, BenchError> {
-    if response.status != status {
-        return Err(rejection_error(action, &response));
-    }
-    Ok(serde_json::from_slice(&response.body).unwrap_or_default())
 }
 
 impl Fixture {
@@ -107,7 +71,7 @@ impl Fixture {
     /// # Errors
     /// Returns the [`BenchError`] of the step that failed.
     pub(crate) async fn set_up(
-        connection: Connection,
+        client: Client,
         credentials: &BenchLogin,
         queue: Option<&QueueName>,
         run: &str,
@@ -120,10 +84,8 @@ impl Fixture {
                 QueueName::parse(&temp_name).expect("a prefixed run name is a valid queue name")
             }
         };
-        let anonymous = Authorization::bearer("").ok_or(BenchError::InvalidToken)?;
         let mut fixture = Self {
-            connection,
-            authorization: anonymous,
+            client,
             queue,
             created_queue: false,
             created_session: false,
@@ -168,21 +130,20 @@ impl Fixture {
     }
 
     fn authorize(&mut self, token: &str) -> Result<(), BenchError> {
-        self.authorization = Authorization::bearer(token).ok_or(BenchError::InvalidToken)?;
-        self.connection.authorize(&self.authorization);
+        self.client = self.client.with_token(token).map_err(|_| BenchError::InvalidToken)?;
         Ok(())
     }
 
     async fn register(&mut self, username: &str, password: &str) -> Result<(), BenchError> {
         let action = "register a temporary user (use --username or --token-file to skip this)";
-        let body = json!({ "username": username, "password": password });
-        let response =
-            call_with_retries(&mut self.connection, action, Method::POST, "/v1/users", &body)
-                .await?;
-        let user = expect_status(action, response, 201)?;
+        let body = Registration {
+            username: username.to_owned(),
+            password: Secret::new(password),
+            setup_token: None,
+        };
+        let response = self.call(action, Request::post("/v1/users").json(&body)).await?;
         self.created_user = Some(username.to_owned());
-        let roles = user["roles"].as_array();
-        if roles.is_some_and(|roles| roles.iter().any(|role| role == "admin")) {
+        if response.json::<UserView>()?.roles.contains(&Role::Admin.into()) {
             // The last administrator cannot be deleted, so the operator needs its password.
             self.created_user = None;
             self.warnings.push(format!(
@@ -194,38 +155,29 @@ impl Fixture {
     }
 
     async fn open_session(&mut self, username: &str, password: &str) -> Result<(), BenchError> {
-        let action = "log in";
-        let body = json!({ "username": username, "password": password });
-        let response =
-            call_with_retries(&mut self.connection, action, Method::POST, "/v1/sessions", &body)
-                .await?;
-        let session = expect_status(action, response, 201)?;
+        let body = SessionRequest {
+            username: username.to_owned(),
+            password: Secret::new(password),
+            ttl_seconds: None,
+            bind_ip: None,
+        };
+        let response = self.call("log in", Request::post("/v1/sessions").json(&body)).await?;
         self.created_session = true;
-        self.authorize(session["token"].as_str().unwrap_or_default())
+        self.authorize(response.json::<SessionCreated>()?.token.as_str())
     }
 
     async fn ensure_queue(&mut self) -> Result<(), BenchError> {
         let path = format!("/v1/queues/{}", self.queue.as_str());
         let action = "create the queue";
-        let response =
-            call_with_retries(&mut self.connection, action, Method::PUT, &path, &json!({})).await?;
-        match response.status {
-            201 => self.created_queue = true,
-            200 => {}
-            409 => {
-                // The queue belongs to another user, which is fine if it is shared with this one.
-                let existing = call_with_retries(
-                    &mut self.connection,
-                    action,
-                    Method::GET,
-                    &path,
-                    &Value::Null,
-                )
-                .await?;
-                expect_status(action, existing, 200)?;
+        let request = Request::new(Method::PUT, &path).json(&QueueConfig::default());
+        let response = match self.call(action, request).await {
+            // The queue belongs to another user, which is fine if it is shared with this one.
+            Err(BenchError::Rejected { status: 409, .. }) => {
+                self.call(action, Request::get(&path)).await?
             }
-            _ => return Err(rejection_error(action, &response)),
-        }
+            result => result?,
+        };
+        self.created_queue = response.status == 201;
         Ok(())
     }
 
@@ -244,14 +196,34 @@ impl Fixture {
     }
 
     async fn delete(&mut self, action: &'static str, path: &str) {
-        let result =
-            call_with_retries(&mut self.connection, action, Method::DELETE, path, &Value::Null)
-                .await;
-        match result {
+        match self.call(action, Request::new(Method::DELETE, path)).await {
             // A 404 means that the resource is already deleted.
-            Ok(response) if matches!(response.status, 204 | 404) => {}
-            Ok(response) => self.warnings.push(rejection_error(action, &response).to_string()),
+            Ok(_) | Err(BenchError::Rejected { status: 404, .. }) => {}
             Err(error) => self.warnings.push(error.to_string()),
         }
+    }
+
+    /// Sends a request, and retries a few times after a 429 or 503.
+    async fn call(
+        &self,
+        action: &'static str,
+        request: Request<'_>,
+    ) -> Result<Response, BenchError> {
+        let policy = |error: &RequestError| {
+            error.response()?.retry_after().filter(|_| error.rounds < ATTEMPTS_MAX)
+        };
+        let result = self.client.call_with(&request.idempotent(true), &policy).await;
+        result.map_err(|error| match error.cause {
+            Cause::Unreachable(errors) => BenchError::Unreachable { action, error: errors[0].1 },
+            Cause::Rejected(response) => {
+                let Problem { code, detail, .. } = Problem::parse(&response);
+                BenchError::Rejected {
+                    action,
+                    status: response.status,
+                    code: code.into_owned(),
+                    detail: detail.into_owned(),
+                }
+            }
+        })
     }
 }

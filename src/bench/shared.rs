@@ -1,20 +1,19 @@
-//! State shared by the tasks of a run, and the retry loop for requests.
+//! State shared by the tasks of a run, and the retry policy for requests.
 
 use super::history::History;
 use super::ledger::MessageLedger;
 use super::pace::RunClock;
 use super::plan::Plan;
 use super::report::Latencies;
-use crate::{Call, Client, Connection, Problem, Response, TransportError, retry_delay};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use tertulia_client::{Cause, Client, Request, RequestError, Response, TransportError};
 
 /// The maximum number of attempts per request.
 const ATTEMPTS_MAX: u32 = 10;
-/// The delay before the next request after one has failed permanently.
+/// The delay before the next request after a failure, unless the broker asks for another.
 pub(super) const ERROR_BACKOFF: Duration = Duration::from_millis(100);
 /// How long after the end of the send phase a rejected send is still retried.
 const RETRY_GRACE_NS: u64 = 5_000_000_000;
@@ -62,7 +61,7 @@ pub(super) struct Run {
     pub name: String,
     /// The URL path of the queue.
     pub queue_path: String,
-    pub client: Arc<Client>,
+    pub client: Client,
     pub clock: RunClock,
     pub ledger: MessageLedger,
     pub history: History,
@@ -107,38 +106,44 @@ impl RequestKind {
 /// Returns the label of an error in reports, such as `send 503 overloaded`.
 pub(super) fn error_label(
     request_kind: RequestKind,
-    result: &Result<Response, TransportError>,
+    result: &Result<Response, RequestError>,
 ) -> String {
     let operation = request_kind.as_str();
     match result {
-        Ok(response) => {
-            format!("{operation} {} {}", response.status, Problem::parse(response).code)
-        }
-        Err(error) => format!("{operation} {}", error.as_str()),
+        Ok(response) => format!("{operation} {} ", response.status),
+        Err(error) => format!("{operation} {}", cause_label(error)),
     }
 }
 
-/// Sends a request, and retries transient errors a bounded number of times.
-pub(super) async fn call_with_retries(
+fn cause_label(error: &RequestError) -> String {
+    match &error.cause {
+        Cause::Rejected(response) => format!("{} {}", response.status, error.code()),
+        Cause::Unreachable(errors) => match errors[0].1 {
+            TransportError::Connect(_) => "connect".to_owned(),
+            TransportError::Disconnected => "broken".to_owned(),
+            TransportError::Timeout => "timeout".to_owned(),
+        },
+    }
+}
+
+/// Sends a request on a pinned client, and counts its retries. The delay between them does not
+/// grow, or it would inflate the pause that a run measures for a failover.
+pub(super) async fn call(
     run: &Run,
-    connection: &mut Connection,
+    client: &Client,
     request_kind: RequestKind,
-    call: Call<'_>,
-    timeout: Duration,
-) -> Result<Response, TransportError> {
-    let mut attempts = 0;
-    loop {
-        attempts += 1;
-        let result = connection.call(&call, timeout).await;
-        let Some(delay) = retry_delay(&result, request_kind == RequestKind::Ack) else {
-            return result;
-        };
+    request: Request<'_>,
+) -> Result<Response, RequestError> {
+    let policy = |error: &RequestError| {
+        let delay = error.response().map_or(Some(ERROR_BACKOFF), Response::retry_after)?;
         let is_late =
             request_kind == RequestKind::Send && run.clock.now_ns() > run.end_ns() + RETRY_GRACE_NS;
-        if attempts == ATTEMPTS_MAX || is_late {
-            return result;
+        if error.rounds == ATTEMPTS_MAX || is_late {
+            return None;
         }
-        *run.stats().retries.entry(error_label(request_kind, &result)).or_default() += 1;
-        tokio::time::sleep(delay).await;
-    }
+        let label = format!("{} {}", request_kind.as_str(), cause_label(error));
+        *run.stats().retries.entry(label).or_default() += 1;
+        Some(delay)
+    };
+    client.call_with(&request.idempotent(request_kind == RequestKind::Ack), &policy).await
 }

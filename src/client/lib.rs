@@ -1,27 +1,62 @@
-//! An HTTPS client for the REST API, and the load generator behind `tertulia bench`
-//! ([`bench`](mod@bench)).
+//! The Rust client for Tertulia. It fails over between nodes, retries requests when that is safe,
+//! and extends the leases of the messages that it handles. It runs on Tokio.
 //!
-//! This crate must not depend on the broker's internals: it uses the public API like any other
-//! client. The HTTP client treats all routes alike, and leaves their meaning to the caller.
+//! ```no_run
+//! use tertulia_client::{Client, Message};
 //!
-//! A caller builds a [`Client`] for an [`Endpoint`] and sends each request with
-//! [`Connection::call`]. Error responses are parsed into a [`Problem`].
+//! #[tokio::main]
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let client = Client::from_env()?;
+//!     client.send("orders", "two coffees").await?;
+//!
+//!     let handler = |message: Message| async move {
+//!         println!("preparing {}", message.text()?);
+//!         Ok(())
+//!     };
+//!     client.consume("orders", handler).shutdown_on(tokio::signal::ctrl_c()).await?;
+//!     Ok(())
+//! }
+//! ```
+//!
+//! Start with [`Client::send`], [`Client::publish`] and [`Client::consume`]. [`Client::call`] sends
+//! a [`Request`] to any other route, with the bodies in [`types`].
+//!
+//! This crate must not depend on the server's crates, and never prints, handles signals or exits
+//! the process. A request passes from `client` through `transport`, which picks a node and retries,
+//! to `connection`.
 #![forbid(unsafe_code)]
+#![deny(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr, clippy::exit))]
 
-pub mod bench;
+mod client;
+mod config;
+mod connection;
+mod consumer;
 mod endpoint;
-mod http;
+pub mod env;
+mod error;
+mod lease;
+mod message;
+mod profile;
+mod request;
 mod response;
+pub mod retry;
+mod source;
+mod transport;
 
+pub use client::{Client, ClientBuilder};
+pub use config::ConfigError;
+pub use consumer::{Consumer, Event};
 pub use endpoint::{Endpoint, InvalidEndpoint};
-pub use http::{Authorization, Call, Client, ClientError, Connection};
-pub use response::{ConnectError, FieldError, Problem, Response, TransportError, retry_delay};
-
-use std::time::Duration;
-
-/// The request timeout, excluding long-poll time. It is longer than the broker's own deadline for a
-/// request.
-pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
-/// The timeout for connecting, including the TLS handshake.
-pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+pub use error::{Cause, ConnectError, Error, RequestError, TransportError};
+pub use hyper::Method;
+pub use lease::Lease;
+pub use message::{Cancellation, Failure, Message};
+pub use profile::{Profile, ProfileError};
+pub use request::{Request, random_key};
+pub use response::{FieldError, InvalidResponse, Problem, Response};
+pub use source::Source;
+pub use tertulia_base::names::NameError;
+pub use tertulia_types as types;
+pub use tertulia_types::messages::{OutgoingMessage, ReceiveRequest};

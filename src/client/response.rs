@@ -1,81 +1,24 @@
-//! Responses, transport errors and the retry policy.
+//! Responses, and the problem details of those that report an error.
 
 use bytes::Bytes;
-use rustls::CertificateError;
 use serde::Deserialize;
 use std::borrow::Cow;
-use std::io;
+use std::fmt;
 use std::time::Duration;
 
 /// The maximum delay between attempts, regardless of `Retry-After`.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
 /// The minimum delay between attempts, also used if there is no `Retry-After`.
-const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
+pub(crate) const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 
-/// An error in establishing a connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ConnectError {
-    /// The hostname could not be resolved.
-    #[error("no such host")]
-    UnknownHost,
-    /// An I/O error, such as a refused connection.
-    #[error("{0}")]
-    Io(io::ErrorKind),
-    /// No connection was established within [`super::CONNECT_TIMEOUT`].
-    #[error("connection timed out")]
-    Timeout,
-    /// The certificate could not be verified against a trusted CA.
-    #[error("the server's certificate is not trusted")]
-    UntrustedCertificate,
-    /// The certificate was issued for another hostname.
-    #[error("the server's certificate does not match the hostname")]
-    HostnameMismatch,
-    /// The TLS or HTTP handshake failed, or the new connection closed before the request was sent.
-    #[error("TLS or HTTP handshake failed; check the URL's scheme and port")]
-    Protocol,
-}
+/// A successful response whose body is not what the API documents. The parser's own message is
+/// omitted, because it could quote a secret.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[error("cannot parse the broker's response; check the endpoint and the broker's version")]
+pub struct InvalidResponse;
 
-impl From<io::Error> for ConnectError {
-    fn from(error: io::Error) -> Self {
-        let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
-        match tls {
-            Some(rustls::Error::InvalidCertificate(
-                CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
-            )) => Self::HostnameMismatch,
-            Some(rustls::Error::InvalidCertificate(_)) => Self::UntrustedCertificate,
-            Some(_) => Self::Protocol,
-            None => Self::Io(error.kind()),
-        }
-    }
-}
-
-/// The error of a request that received no response.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum TransportError {
-    /// The connection failed, so the request was not sent.
-    #[error("{0}")]
-    Connect(ConnectError),
-    /// The connection closed before the response arrived. The request may have taken effect.
-    #[error("connection closed before the response arrived")]
-    Disconnected,
-    /// The response did not arrive in time. The request may have taken effect.
-    #[error("request timed out")]
-    Timeout,
-}
-
-impl TransportError {
-    /// Returns the label used in benchmark reports.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Connect(_) => "connect",
-            Self::Disconnected => "broken",
-            Self::Timeout => "timeout",
-        }
-    }
-}
-
-/// An HTTP response with its complete body.
-#[derive(Clone, Debug)]
+/// An HTTP response with its complete body. `Debug` omits the body, which may hold a token.
+#[derive(Clone)]
 pub struct Response {
     /// The HTTP status code.
     pub status: u16,
@@ -85,7 +28,24 @@ pub struct Response {
     pub body: Bytes,
 }
 
+impl fmt::Debug for Response {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Response")
+            .field("status", &self.status)
+            .field("code", &Problem::parse(self).code)
+            .finish_non_exhaustive()
+    }
+}
+
 impl Response {
+    /// Parses the body, usually as one of the [`types`](crate::types).
+    ///
+    /// # Errors
+    /// Returns [`InvalidResponse`] if the body is not a `T`.
+    pub fn json<'a, T: Deserialize<'a>>(&'a self) -> Result<T, InvalidResponse> {
+        serde_json::from_slice(&self.body).map_err(|_| InvalidResponse)
+    }
+
     /// Returns the delay before a retry for a 429 or 503, and `None` for any other status.
     pub fn retry_after(&self) -> Option<Duration> {
         let requested = self.retry_after_seconds.map_or(RETRY_DELAY_MIN, Duration::from_secs);
@@ -93,7 +53,8 @@ impl Response {
     }
 }
 
-/// The parts of an error response that are displayed or that determine whether to retry.
+/// The parts of an error response that are displayed or that determine whether to retry. Any
+/// of them may be empty, because the response may come from a proxy.
 #[derive(Debug, Default, Deserialize)]
 pub struct Problem<'a> {
     /// The machine-readable error code.
@@ -138,66 +99,27 @@ impl<'a> Problem<'a> {
     }
 }
 
-/// Returns the delay before a retry, or `None` if the request must not be retried. A request that
-/// may have taken effect is retried only if `is_idempotent` is set.
-pub fn retry_delay(
-    result: &Result<Response, TransportError>,
-    is_idempotent: bool,
-) -> Option<Duration> {
-    match result {
-        Ok(response) => response
-            .retry_after()
-            .filter(|_| is_idempotent || !Problem::parse(response).is_outcome_unknown()),
-        Err(TransportError::Connect(_)) => Some(RETRY_DELAY_MIN),
-        Err(TransportError::Disconnected | TransportError::Timeout) => {
-            is_idempotent.then_some(RETRY_DELAY_MIN)
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
-    fn response(
-        status: u16,
-        retry_after: Option<u64>,
-        body: &'static str,
-    ) -> Result<Response, TransportError> {
-        let body = Bytes::from_static(body.as_bytes());
-        Ok(Response { status, retry_after_seconds: retry_after, body })
+    fn response(status: u16, retry_after_seconds: Option<u64>, body: &'static str) -> Response {
+        Response { status, retry_after_seconds, body: body.into() }
     }
 
     #[test]
-    fn unknown_outcomes_are_retried_only_if_safe() {
-        let delay = |result: &Result<Response, TransportError>| retry_delay(result, false);
-        let second = Some(Duration::from_secs(1));
-        assert_eq!(delay(&response(429, Some(1), "{}")), second);
-        assert_eq!(delay(&response(503, Some(1), "{\"outcome\":\"not_stored\"}")), second);
-        assert_eq!(delay(&response(503, Some(3600), "no JSON")), Some(RETRY_DELAY_MAX));
-        assert_eq!(delay(&response(503, None, "{}")), Some(RETRY_DELAY_MIN));
-        assert_eq!(
-            delay(&Err(TransportError::Connect(ConnectError::Timeout))),
-            Some(RETRY_DELAY_MIN)
-        );
-        let unknown = response(503, Some(1), "{\"outcome\":\"unknown\"}");
-        for result in [&unknown, &Err(TransportError::Disconnected), &Err(TransportError::Timeout)]
-        {
-            assert_eq!(delay(result), None);
-            assert!(retry_delay(result, true).is_some(), "the request is idempotent");
-        }
-        for result in [&response(201, None, "{}"), &response(403, None, "{}")] {
-            assert_eq!(retry_delay(result, true), None);
-        }
+    fn retry_after_is_clamped() {
+        assert_eq!(response(429, Some(1), "").retry_after(), Some(Duration::from_secs(1)));
+        assert_eq!(response(503, Some(3600), "").retry_after(), Some(RETRY_DELAY_MAX));
+        assert_eq!(response(503, None, "").retry_after(), Some(RETRY_DELAY_MIN));
+        assert_eq!(response(403, Some(1), "").retry_after(), None);
     }
 
     #[test]
     fn problem_is_parsed_with_field_errors() {
         let text = "{\"code\":\"validation-failed\",\"detail\":\"a \\\"b\\\"\",\"request_id\":\"r\",\
                     \"errors\":[{\"field\":\"messages\",\"message\":\"none\",\"code\":\"size\"}]}";
-        let response = response(422, None, text).unwrap();
+        let response = response(422, None, text);
         let problem = Problem::parse(&response);
         assert_eq!((&*problem.code, &*problem.detail), ("validation-failed", "a \"b\""));
         assert_eq!((&*problem.errors[0].field, &*problem.errors[0].code), ("messages", "size"));

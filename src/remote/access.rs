@@ -2,21 +2,24 @@
 //! variables, which override the profile. The default is a broker that was started in the current
 //! directory.
 
-use super::profile::{self, Profile};
-use crate::env::{CA_VARIABLE, ENDPOINT_VARIABLE, TOKEN_VARIABLE};
-use crate::secrets::{env_var, secret_from_file_or_env};
+use super::profile;
+use crate::exit::CliError;
+use crate::process::print;
+use crate::secrets::secret_from_file_or_env;
+use crate::table::to_json;
 use anyhow::{Context as _, anyhow};
 use clap::{Args, ValueEnum};
+use serde::Serialize;
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use tertulia_base::files::replace_file;
-use tertulia_client::Endpoint;
-use zeroize::Zeroizing;
+use tertulia_client::env::{
+    self, CA_VARIABLE, DEFAULT_ENDPOINT, ENDPOINT_VARIABLE, LOCAL_CA_PATHS, TOKEN_VARIABLE,
+};
+use tertulia_client::{Endpoint, Profile};
+use tertulia_types::scalars::Secret;
 
-const DEFAULT_ENDPOINT: &str = "https://localhost:7420";
-/// The CA files that `serve` and `dev` write, relative to the current directory.
-const LOCAL_CA_PATHS: [&str; 2] = ["tertulia-data/ca.pem", "tertulia-dev/ca.pem"];
 /// The system CA bundles of Debian, Fedora, SUSE and Alpine. macOS uses the same path as Alpine.
 const SYSTEM_CA_PATHS: [&str; 4] = [
     "/etc/ssl/certs/ca-certificates.crt",
@@ -30,6 +33,16 @@ const SYSTEM_CA_PATHS: [&str; 4] = [
 pub(super) enum Output {
     Table,
     Json,
+}
+
+impl Output {
+    /// Prints what a command has done, either as `report` or as `text`.
+    pub(super) fn print(self, report: &impl Serialize, text: &str) -> Result<(), CliError> {
+        match self {
+            Self::Json => print(format!("{}\n", to_json(report))),
+            Self::Table => print(text),
+        }
+    }
 }
 
 #[derive(Clone, Debug, Args)]
@@ -63,7 +76,7 @@ pub(super) struct RemoteAccess {
     pub ca: Option<String>,
     /// The user that the credentials belong to, if known.
     pub username: Option<String>,
-    pub token: Option<Zeroizing<String>>,
+    pub token: Option<Secret>,
     /// Whether the token comes from a flag or the environment instead of the profile.
     pub is_token_explicit: bool,
     /// The CA certificates that follow `ca` in a secret rotation. They are tried with the token.
@@ -80,7 +93,7 @@ impl RemoteAccess {
 
     /// Returns whether the token is a JWT. Session tokens and API keys have no dots.
     pub(super) fn has_oidc_token(&self) -> bool {
-        self.token.as_ref().is_some_and(|token| token.contains('.'))
+        self.token.as_ref().is_some_and(|token| token.as_str().contains('.'))
     }
 
     /// Returns the options to try if the broker's certificate is not trusted. With an unrelated CA
@@ -98,7 +111,7 @@ impl RemoteAccess {
 struct AccessOptions {
     endpoints: Vec<Endpoint>,
     ca: Option<String>,
-    token: Option<Zeroizing<String>>,
+    token: Option<Secret>,
 }
 
 impl AccessFlags {
@@ -109,7 +122,7 @@ impl AccessFlags {
     /// Returns a file that contains the CA certificate `pem`, for other programs. If only the
     /// profile has the certificate, it is saved next to the profile.
     pub(super) fn ca_path(&self, pem: &str) -> PathBuf {
-        let explicit = self.ca.clone().or_else(|| env_var(CA_VARIABLE).map(PathBuf::from));
+        let explicit = self.ca.clone().or_else(|| env::var(CA_VARIABLE).map(PathBuf::from));
         let mut candidates = explicit.into_iter().chain(LOCAL_CA_PATHS.map(PathBuf::from));
         let save = || {
             // The name depends on the content, so that no other cluster's file is overwritten.
@@ -125,17 +138,13 @@ impl AccessFlags {
 
     fn explicit_options(&self) -> anyhow::Result<AccessOptions> {
         let mut endpoints = self.endpoints.clone();
-        if let (true, Some(text)) = (endpoints.is_empty(), env_var(ENDPOINT_VARIABLE)) {
-            let parsed = text.split(',').map(|url| Endpoint::parse(url.trim()));
-            endpoints = parsed.collect::<Result<_, _>>().context(ENDPOINT_VARIABLE)?;
+        if endpoints.is_empty() {
+            endpoints = env::endpoints().context(ENDPOINT_VARIABLE)?;
         }
-        let ca = self.ca.clone().or_else(|| env_var(CA_VARIABLE).map(PathBuf::from));
+        let ca = self.ca.clone().or_else(|| env::var(CA_VARIABLE).map(PathBuf::from));
         let ca = ca.map(|path| read_pem(&path)).transpose()?;
-        Ok(AccessOptions {
-            endpoints,
-            ca,
-            token: secret_from_file_or_env(self.token_file.as_deref(), TOKEN_VARIABLE)?,
-        })
+        let token = secret_from_file_or_env(self.token_file.as_deref(), TOKEN_VARIABLE)?;
+        Ok(AccessOptions { endpoints, ca, token: token.map(|it| Secret::new(&it)) })
     }
 
     /// Resolves the connection options. An explicit token takes precedence over the saved session.
@@ -144,7 +153,7 @@ impl AccessFlags {
         // A script that sets every option must not fail because of a broken profile.
         let is_complete =
             !explicit.endpoints.is_empty() && explicit.ca.is_some() && explicit.token.is_some();
-        let profile = if is_complete { None } else { Profile::read(&self.profile_path()?)? };
+        let profile = if is_complete { None } else { profile::read(&self.profile_path()?)? };
         merge(explicit, profile)
     }
 
@@ -153,7 +162,7 @@ impl AccessFlags {
         // Standard input can be read only once, so the token file is left to the caller.
         let flags = Self { token_file: None, ..self.clone() };
         let explicit = AccessOptions { token: None, ..flags.explicit_options()? };
-        let profile = Profile::read(&self.profile_path()?);
+        let profile = profile::read(&self.profile_path()?);
         if explicit.endpoints.is_empty() {
             return Ok(RemoteAccess { token: None, ..merge(explicit, profile?)? });
         }
@@ -195,9 +204,8 @@ fn merge(explicit: AccessOptions, profile: Option<Profile>) -> anyhow::Result<Re
     // Send the session token only to the saved endpoints, or to endpoints that are verified by the
     // saved cluster CA.
     let is_known = endpoints.iter().all(|endpoint| profile.endpoints.contains(endpoint));
-    let is_verified = ca.is_some() && !endpoints.iter().any(Endpoint::is_plain_http);
     let shared_ca = ca.as_deref().zip(profile.ca.as_deref()).and_then(|(a, b)| shared_ca(a, b));
-    let is_same_cluster = (ca == profile.ca || shared_ca.is_some()) && (is_known || is_verified);
+    let is_same_cluster = (ca == profile.ca || shared_ca.is_some()) && profile.covers(&endpoints);
     // A secret rotation adds and removes certificates, but a file can also combine the CAs of
     // several clusters. At a new endpoint, only a saved certificate identifies the cluster.
     if is_same_cluster && !is_known && !is_token_explicit && ca != profile.ca {
@@ -276,7 +284,7 @@ mod tests {
             endpoints: vec![endpoint("one"), endpoint("two")],
             ca: profile_ca.map(str::to_owned),
             username: "alice".to_owned(),
-            token: Zeroizing::new("tts_x".to_owned()),
+            token: Secret::new("tts_x"),
         };
         let ca = explicit_ca.map(str::to_owned);
         let explicit = AccessOptions { endpoints: vec![endpoint(host)], ca, token: None };
@@ -307,7 +315,7 @@ mod tests {
             endpoints: vec![endpoint("localhost:7420")],
             ca: Some("old".to_owned()),
             username: Some("alice".to_owned()),
-            token: Some(Zeroizing::new("tts_x".to_owned())),
+            token: Some(Secret::new("tts_x")),
             is_token_explicit: false,
             rotated_ca: None,
             fallback_ca: Some("new".to_owned()),
@@ -337,7 +345,7 @@ mod tests {
             endpoints: vec![endpoint("one")],
             ca: Some(old.clone()),
             username: "alice".to_owned(),
-            token: Zeroizing::new("tts_x".to_owned()),
+            token: Secret::new("tts_x"),
         };
         let ca = Some(both.clone());
         let explicit = AccessOptions { endpoints: vec![endpoint("three")], ca, token: None };
@@ -352,10 +360,10 @@ mod tests {
         let explicit = AccessOptions {
             endpoints: Vec::new(),
             ca: Some("own".to_owned()),
-            token: Some(Zeroizing::new("ttk_x".to_owned())),
+            token: Some(Secret::new("ttk_x")),
         };
         let access = merge(explicit, None).unwrap();
         assert_eq!(access.endpoints, [endpoint("localhost:7420")]);
-        assert_eq!(&**access.token.unwrap(), "ttk_x");
+        assert_eq!(access.token.unwrap().as_str(), "ttk_x");
     }
 }

@@ -1,21 +1,22 @@
 //! `tertulia api-key`: manages API keys.
 
-use super::access::{AccessFlags, Output};
+use super::access::AccessFlags;
 use super::broker::RemoteBroker;
-use super::grants::Permission;
-use super::parsers::{pattern, seconds};
+use super::grants::PERMISSIONS;
+use super::parsers::{if_given, one_of, seconds};
 use super::request::CliRequest;
 use super::sessions::{HolderFlag, RevokeFlags};
-use super::table::Column;
+use super::table::{Column, format_record};
 use crate::exit::CliError;
-use crate::process::print;
 use crate::suggest::{quote, quote_path};
 use clap::Subcommand;
-use serde_json::{Value, json};
 use std::path::Path;
 use tertulia_base::clock::{Clock as _, SystemClock};
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
+use tertulia_base::names::NamePattern;
+use tertulia_client::Request;
+use tertulia_types::api_keys::{ApiKeyCreated, ApiKeyRequest};
+use tertulia_types::grants::Permission;
+use tertulia_types::scalars::{Pattern, Time};
 
 const COLUMNS: &[Column] = &[
     ("ID", "/api_key_id"),
@@ -42,14 +43,17 @@ pub(super) enum ApiKeyCommand {
         /// Restrict the key to a subset of your permissions; can be repeated [default:
         /// unrestricted]
         #[arg(long = "scope", value_name = "PERMISSION", value_delimiter = ',')]
+        #[arg(value_parser = one_of(PERMISSIONS))]
         scopes: Vec<Permission>,
         /// Limit the key to a queue, or to a prefix such as 'orders.*'; can be repeated. With
         /// --queue or --topic, everything that is not listed is denied
-        #[arg(long = "queue", value_name = "PATTERN", value_delimiter = ',', value_parser = pattern)]
-        queues: Vec<String>,
+        #[arg(long = "queue", value_name = "PATTERN", value_delimiter = ',')]
+        #[arg(value_parser = NamePattern::parse)]
+        queues: Vec<NamePattern>,
         /// Limit the key to a topic and its subscriptions, or to a prefix; can be repeated
-        #[arg(long = "topic", value_name = "PATTERN", value_delimiter = ',', value_parser = pattern)]
-        topics: Vec<String>,
+        #[arg(long = "topic", value_name = "PATTERN", value_delimiter = ',')]
+        #[arg(value_parser = NamePattern::parse)]
+        topics: Vec<NamePattern>,
         /// Time until the key expires [default: never]
         #[arg(long, value_name = "DURATION", value_parser = seconds)]
         expires_in: Option<i32>,
@@ -63,49 +67,48 @@ pub(super) enum ApiKeyCommand {
 
 impl ApiKeyCommand {
     pub(super) async fn run(self, flags: &AccessFlags) -> Result<(), CliError> {
-        let mut broker = RemoteBroker::new(flags.resolve()?, flags.output)?;
-        let prints_snippet = matches!(self, Self::Create { .. }) && broker.output == Output::Table;
-        let response = self.into_request()?.execute(&mut broker).await?;
-        if prints_snippet {
-            let ca = broker.access().ca.as_deref().filter(|_| !broker.endpoint().is_plain_http());
-            let ca_path = ca.map(|pem| flags.ca_path(pem));
-            print(sqs_snippet(&broker.endpoint().to_string(), &response, ca_path.as_deref()))?;
-        }
-        Ok(())
-    }
-
-    fn into_request(self) -> anyhow::Result<CliRequest> {
-        Ok(match self {
+        let broker = RemoteBroker::new(flags.resolve()?, flags.output)?;
+        let request = match self {
             Self::Create { name, scopes, queues, topics, expires_in } => {
-                let mut body = json!({ "name": name });
-                if !scopes.is_empty() {
-                    body["scopes"] = json!(scopes);
-                }
-                for (field, patterns) in [("queues", queues), ("topics", topics)] {
-                    if !patterns.is_empty() {
-                        body[field] = json!(patterns);
-                    }
-                }
-                if let Some(seconds) = expires_in {
-                    body["expires_at"] = json!(timestamp_after(seconds)?);
-                }
-                CliRequest::post("/v1/api-keys", FIELDS, body)
+                let body = ApiKeyRequest {
+                    name,
+                    expires_at: expires_in.map(time_after),
+                    scopes: if_given(scopes),
+                    queues: if_given(queues.into_iter().map(Pattern)),
+                    topics: if_given(topics.into_iter().map(Pattern)),
+                };
+                return create(&broker, flags, &body).await;
             }
             Self::List(holder) => CliRequest::list(&holder.path("api-keys"), COLUMNS),
             Self::Delete(flags) => flags.into_request("api-keys", "API key", "deleted"),
-        })
+        };
+        request.execute(&broker).await
     }
 }
 
+async fn create(
+    broker: &RemoteBroker,
+    flags: &AccessFlags,
+    body: &ApiKeyRequest,
+) -> Result<(), CliError> {
+    let response = broker.call(&Request::post("/v1/api-keys").json(body)).await?;
+    broker.print_response(&response, &|response| {
+        let endpoint = broker.client.endpoint();
+        let ca = broker.access().ca.as_deref().filter(|_| !endpoint.is_plain_http());
+        let ca_path = ca.map(|pem| flags.ca_path(pem));
+        let snippet = sqs_snippet(&endpoint.to_string(), &response.json()?, ca_path.as_deref());
+        Ok(format_record(FIELDS, &response.json()?) + &snippet)
+    })
+}
+
 /// Returns the shell commands that point the AWS SDKs at the broker, with a new key's credentials.
-fn sqs_snippet(endpoint: &str, key: &Value, ca_path: Option<&Path>) -> String {
-    let field = |name: &str| quote(key[name].as_str().unwrap_or_default());
+fn sqs_snippet(endpoint: &str, key: &ApiKeyCreated, ca_path: Option<&Path>) -> String {
     let mut variables = vec![
         ("AWS_ENDPOINT_URL_SQS", quote(endpoint)),
         ("AWS_REGION", "us-east-1".to_owned()),
         ("AWS_DEFAULT_REGION", "us-east-1".to_owned()),
-        ("AWS_ACCESS_KEY_ID", field("access_key_id")),
-        ("AWS_SECRET_ACCESS_KEY", field("secret_access_key")),
+        ("AWS_ACCESS_KEY_ID", quote(&key.access_key_id)),
+        ("AWS_SECRET_ACCESS_KEY", quote(key.secret_access_key.as_str())),
     ];
     if let Some(path) = ca_path {
         variables.extend(["AWS_CA_BUNDLE", "NODE_EXTRA_CA_CERTS"].map(|it| (it, quote_path(path))));
@@ -115,8 +118,7 @@ fn sqs_snippet(endpoint: &str, key: &Value, ca_path: Option<&Path>) -> String {
     format!("\n# For programs that use the Amazon SQS API:\n{}", lines.concat())
 }
 
-/// Returns the RFC 3339 timestamp that is `seconds` from now.
-fn timestamp_after(seconds: i32) -> anyhow::Result<String> {
-    let now = i64::try_from(SystemClock.wall_ms() / 1_000)?;
-    Ok(OffsetDateTime::from_unix_timestamp(now + i64::from(seconds))?.format(&Rfc3339)?)
+/// Returns the time that is `seconds` from now, rounded down to a second.
+fn time_after(seconds: i32) -> Time {
+    Time((SystemClock.wall_ms() / 1_000 + u64::from(seconds.unsigned_abs())) * 1_000)
 }

@@ -1,12 +1,17 @@
 //! Runs a redrive or a retry as a series of requests, with a progress bar.
+//!
+//! A redrive does not start a move task, which is a different operation: it skips the dead letters
+//! that are still in their original queue, cannot select messages, outlives an interrupted command,
+//! and excludes other tasks of its queue.
 
 use super::broker::RemoteBroker;
 use super::progress::progress_bar;
 use crate::exit::CliError;
 use clap::Args;
-use hyper::Method;
-use serde_json::{Value, json};
 use std::time::Duration;
+use tertulia_client::{Request, Source};
+use tertulia_types::browse::{RedriveRequest, RedriveResult};
+use tertulia_types::failures::{RetryRequest, RetryResult};
 use tokio::time::Instant;
 
 /// The maximum number of messages per request.
@@ -23,27 +28,42 @@ pub(super) struct BatchFlags {
 }
 
 /// An operation that skips the messages that it has already processed, and is safe to repeat.
-pub(super) struct BatchOperation {
-    pub(super) path: String,
-    /// The response field that counts the processed messages.
-    pub(super) count_field: &'static str,
-    /// The operation's name in error messages, such as "redriving".
-    pub(super) activity: &'static str,
-    /// The messages to process, or `None` for all.
-    pub(super) ids: Option<Vec<String>>,
+#[derive(Clone, Copy)]
+pub(super) enum BatchOperation {
+    Redrive,
+    Retry,
+}
+
+/// The message counts of one request, or of all.
+pub(super) struct Counts {
+    pub done: u64,
+    pub skipped: u64,
+    pub remaining: u64,
+}
+
+impl Counts {
+    fn new(done: i64, skipped: i64, remaining: i64) -> Self {
+        Self {
+            done: done.unsigned_abs(),
+            skipped: skipped.unsigned_abs(),
+            remaining: remaining.unsigned_abs(),
+        }
+    }
 }
 
 impl BatchOperation {
-    /// Sends the requests, and returns a response with the totals.
+    /// Processes the messages with these `ids`, or all of them for `None`, and returns the totals.
     pub(super) async fn run(
         self,
-        broker: &mut RemoteBroker,
+        broker: &RemoteBroker,
+        source: &Source,
+        ids: Option<Vec<String>>,
         flags: &BatchFlags,
-    ) -> Result<Value, CliError> {
+    ) -> Result<Counts, CliError> {
         let bar = progress_bar(Some(u64::MAX));
         let started_at = Instant::now();
         let batch = flags.rate.map_or(BATCH_MAX, |rate| rate.div_ceil(10).min(BATCH_MAX));
-        let id_count = self.ids.as_ref().map(|ids| ids.len() as u64);
+        let id_count = ids.as_ref().map(|ids| ids.len() as u64);
         let mut total = flags.max.unwrap_or(u64::MAX).min(id_count.unwrap_or(u64::MAX));
         let mut position = 0;
         let mut done = 0;
@@ -55,24 +75,20 @@ impl BatchOperation {
                 tokio::time::sleep_until(started_at + delay).await;
             }
             let size = batch.min(total - position);
-            let body = match &self.ids {
-                Some(ids) => json!({ "message_ids": &ids[position as usize..][..size as usize] }),
-                None => json!({ "max_messages": size }),
-            };
-            let result = broker.call_json(Method::POST, &self.path, Some(&body), true).await;
-            let (_, response) = result.map_err(|failure| self.add_progress(failure, done))?;
-            let count = |field: &str| response[field].as_u64().unwrap_or_default();
-            done += count(self.count_field);
+            let ids = ids.as_ref().map(|ids| ids[position as usize..][..size as usize].to_vec());
+            let result = self.run_batch(broker, source, size, ids).await;
+            let counts = result.map_err(|failure| self.add_progress(failure, done))?;
+            done += counts.done;
             if let Some(id_count) = id_count {
                 position += size;
-                skipped += count("skipped_count");
+                skipped += counts.skipped;
                 remaining = id_count.saturating_sub(done + skipped);
             } else {
                 position = done;
-                skipped = count("skipped_count");
-                remaining = count("remaining_count");
+                skipped = counts.skipped;
+                remaining = counts.remaining;
                 // A request that an error interrupts reports 1, however many messages remain.
-                let was_interrupted = remaining == 1 && count(self.count_field) < size;
+                let was_interrupted = remaining == 1 && counts.done < size;
                 // Never raise the total, or messages that fail again would keep the loop running.
                 if !was_interrupted {
                     total = total.min(done + remaining);
@@ -83,16 +99,41 @@ impl BatchOperation {
             bar.set_position(position);
             bar.set_message(format!("{position} of {length}"));
         }
-        let mut totals = json!({ "remaining_count": remaining, "skipped_count": skipped });
-        totals[self.count_field] = json!(done);
-        Ok(totals)
+        Ok(Counts { done, skipped, remaining })
     }
 
-    fn add_progress(&self, failure: CliError, done: u64) -> CliError {
+    async fn run_batch(
+        self,
+        broker: &RemoteBroker,
+        source: &Source,
+        size: u64,
+        message_ids: Option<Vec<String>>,
+    ) -> Result<Counts, CliError> {
+        let max_messages = message_ids.is_none().then_some(size as i32);
+        let post = |resource| Request::post(source.path(resource)).idempotent(true);
+        Ok(match self {
+            Self::Redrive => {
+                let request = post("redrives").json(&RedriveRequest { max_messages, message_ids });
+                let result: RedriveResult = broker.call(&request).await?.json()?;
+                Counts::new(result.moved_count, result.skipped_count, result.remaining_count)
+            }
+            Self::Retry => {
+                let request = post("retries").json(&RetryRequest { max_messages, message_ids });
+                let result: RetryResult = broker.call(&request).await?.json()?;
+                Counts::new(result.retried_count, result.skipped_count, result.remaining_count)
+            }
+        })
+    }
+
+    fn add_progress(self, failure: CliError, done: u64) -> CliError {
         if done == 0 {
             return failure;
         }
-        let context = format!("stopped after {} {done} messages", self.activity);
+        let activity = match self {
+            Self::Redrive => "redriving",
+            Self::Retry => "retrying",
+        };
+        let context = format!("stopped after {activity} {done} messages");
         CliError { error: failure.error.context(context), ..failure }
     }
 }

@@ -12,13 +12,13 @@ use std::io::{BufWriter, IsTerminal as _, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use tertulia_base::env::{Spawn as _, SystemNet, SystemSpawn};
+use tertulia_base::env::{Spawn as _, SystemSpawn};
 use tertulia_base::limits;
 use tertulia_base::names::QueueName;
 use tertulia_base::rng::SystemRng;
+use tertulia_bench::body::{PRODUCERS_MAX, SIZE_BYTES_MIN};
+use tertulia_bench::{BenchDeps, BenchLogin, Plan, run};
 use tertulia_client::Endpoint;
-use tertulia_client::bench::body::{PRODUCERS_MAX, SIZE_BYTES_MIN};
-use tertulia_client::bench::{BenchDeps, BenchLogin, Plan, run};
 use tokio::sync::mpsc;
 
 const DEFAULT_PRODUCERS: usize = 8;
@@ -177,7 +177,6 @@ pub fn bench(flags: &BenchFlags) -> Result<(), CliError> {
         }));
         let show_progress = flags.progress || std::io::stderr().is_terminal();
         let deps = BenchDeps {
-            net: Arc::new(SystemNet),
             rng: Arc::new(SystemRng),
             spawn: Arc::new(SystemSpawn),
             history,

@@ -1,12 +1,17 @@
 //! `tertulia browse`, `purge` and `reschedule`: commands for inspecting and managing messages.
 
-use super::parsers::{Source, id, name, seconds};
+use super::page::Page;
+use super::parsers::{Choices, id, name, one_of, seconds};
 use super::receive::describe;
 use super::request::{CliRequest, ConfirmFlags};
-use super::table::{Column, format_table, format_value};
-use clap::{Args, ValueEnum};
-use hyper::Method;
-use serde_json::{Value, json};
+use super::table::{Column, escape, format_table, to_json};
+use clap::Args;
+use serde::Serialize;
+use serde_json::Value;
+use tertulia_client::{Method, Response, Source};
+use tertulia_types::browse::{
+    BrowsedMessage, MessageState, PurgeResult, RescheduleRequest, RescheduleResult,
+};
 
 const MESSAGE_COLUMNS: &[Column] = &[
     ("ID", "/id"),
@@ -14,26 +19,20 @@ const MESSAGE_COLUMNS: &[Column] = &[
     ("SENT", "/sent_at"),
     ("SENDER", "/sender"),
     ("FAILURES", "/failure_count"),
-    ("BODY", "/body"),
-    ("LAST ERROR", "/last_error"),
+    ("BODY", "/short_body"),
+    ("LAST ERROR", "/short_error"),
 ];
 /// Bodies and errors in a table are truncated to this length.
 const CELL_CHARS_MAX: usize = 60;
 
 /// The state of a message.
-#[derive(Clone, Copy, Debug, ValueEnum)]
-enum StateFlag {
-    /// Available for delivery
-    Ready,
-    /// Leased to a consumer
-    Leased,
-    /// Not due yet
-    Delayed,
-    /// Failed, and waiting for its next attempt
-    Retrying,
-    /// Failed too often, or released as poison
-    Dead,
-}
+const STATES: Choices<MessageState> = &[
+    (MessageState::Ready, "Available for delivery"),
+    (MessageState::Leased, "Leased to a consumer"),
+    (MessageState::Delayed, "Not due yet"),
+    (MessageState::Retrying, "Failed, and waiting for its next attempt"),
+    (MessageState::Dead, "Failed too often, or released as poison"),
+];
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -49,8 +48,8 @@ pub(super) struct BrowseFlags {
     #[arg(value_name = "ID", value_parser = id)]
     message: Option<String>,
     /// Filter by state
-    #[arg(long, value_enum, conflicts_with = "message")]
-    state: Option<StateFlag>,
+    #[arg(long, value_parser = one_of(STATES), conflicts_with = "message")]
+    state: Option<MessageState>,
     /// Maximum number of messages to list, in delivery order
     #[arg(long, value_name = "N", default_value_t = 20, conflicts_with = "message")]
     max: u32,
@@ -60,41 +59,44 @@ impl BrowseFlags {
     pub(super) fn into_request(self) -> CliRequest {
         if let Some(id) = self.message {
             let path = self.source.path(&format!("messages/{id}"));
-            return CliRequest::new(Method::GET, path, |_, message| {
-                format!("{}{}\n", describe(message, false), format_value(&message["explanation"]))
+            return CliRequest::new(Method::GET, path, |response| {
+                let BrowsedMessage { explanation, .. } = response.json()?;
+                Ok(format!("{}{}\n", describe(&response.json()?, false), escape(&explanation)))
             });
         }
-        let state = match self.state {
-            None => "",
-            Some(StateFlag::Ready) => "&state=ready",
-            Some(StateFlag::Leased) => "&state=leased",
-            Some(StateFlag::Delayed) => "&state=delayed",
-            Some(StateFlag::Retrying) => "&state=retrying",
-            Some(StateFlag::Dead) => "&state=dead",
-        };
+        let state = self.state.map(|state| format!("&state={state}")).unwrap_or_default();
         let path = self.source.path(&format!("messages?include=body&limit={}{state}", self.max));
-        CliRequest::new(Method::GET, path, |_, page| {
-            let items = page["items"].as_array().map_or(&[][..], Vec::as_slice);
+        CliRequest::new(Method::GET, path, |response| {
+            let Page { items, next_cursor } = response.json()?;
             let mut text =
                 format_table(MESSAGE_COLUMNS, &items.iter().map(to_row).collect::<Vec<_>>());
-            if !page["next_cursor"].is_null() {
+            if next_cursor.is_some() {
                 text += "more messages available; raise --max to list them\n";
             }
-            text
+            Ok(text)
         })
     }
 }
 
-/// Returns the message with its body and last error shortened to fit a table row.
-fn to_row(message: &Value) -> Value {
-    let mut row = message.clone();
-    row["body"] = match message["body_base64"].as_str() {
-        Some(_) => json!("(binary)"),
-        None => json!(message["body"].as_str().map(truncate)),
-    };
-    let reason = message["last_error"]["reason"].as_str().and_then(|it| it.trim().lines().next());
-    row["last_error"] = json!(reason.or(failure_label(message)).map(truncate));
-    row
+/// A message, with its body and last error shortened to fit a table.
+#[derive(Serialize)]
+struct Row<'a> {
+    #[serde(flatten)]
+    message: &'a BrowsedMessage,
+    short_body: Option<String>,
+    short_error: Option<String>,
+}
+
+fn to_row(message: &BrowsedMessage) -> Value {
+    let body =
+        if message.body_base64.is_some() { Some("(binary)") } else { message.body.as_deref() };
+    let reason =
+        message.last_error.as_ref().and_then(|it| it.reason.as_ref()?.trim().lines().next());
+    to_json(&Row {
+        message,
+        short_body: body.map(truncate),
+        short_error: reason.or(failure_label(message)).map(truncate),
+    })
 }
 
 fn truncate(text: &str) -> String {
@@ -103,8 +105,8 @@ fn truncate(text: &str) -> String {
 }
 
 /// Describes a last error that has no reason. Returns `None` if the message has not failed.
-pub(super) fn failure_label(message: &Value) -> Option<&'static str> {
-    Some(match message["last_error"]["kind"].as_str()? {
+pub(super) fn failure_label(message: &BrowsedMessage) -> Option<&'static str> {
+    Some(match message.last_error.as_ref()?.kind.as_str() {
         "released" => "(no reason given)",
         "lease_expired" => "(lease expired)",
         "disconnected" => "(consumer disconnected)",
@@ -123,9 +125,10 @@ pub(super) struct PurgeFlags {
 
 impl PurgeFlags {
     pub(super) fn into_request(self) -> CliRequest {
-        CliRequest::new(Method::DELETE, self.source.path("messages"), |_, response| {
-            let about = if response["approximate"] == true { "about " } else { "" };
-            format!("{about}{} messages deleted\n", response["purged_count"])
+        CliRequest::new(Method::DELETE, self.source.path("messages"), |response| {
+            let PurgeResult { purged_count, approximate } = response.json()?;
+            let about = if approximate { "about " } else { "" };
+            Ok(format!("{about}{purged_count} messages deleted\n"))
         })
         .with_confirmation(self.confirm_flags, format!("Delete all messages in {}?", self.source))
     }
@@ -147,10 +150,11 @@ pub(super) struct RescheduleFlags {
 impl RescheduleFlags {
     pub(super) fn into_request(self) -> CliRequest {
         let path = format!("/v1/queues/{}/messages/{}", self.queue, self.id);
-        let format_text = |_, response: &Value| {
-            format!("message rescheduled for {}\n", format_value(&response["ready_at"]))
+        let format_text = |response: &Response| {
+            let RescheduleResult { ready_at, .. } = response.json()?;
+            Ok(format!("message rescheduled for {ready_at}\n"))
         };
         CliRequest::new(Method::PATCH, path, format_text)
-            .with_body(json!({ "delay_seconds": self.delay }))
+            .with_body(&RescheduleRequest { delay_seconds: Some(self.delay), deliver_at: None })
     }
 }

@@ -1,18 +1,17 @@
 //! `tertulia cluster`: shows the nodes and changes the membership.
 
-use super::broker::RemoteBroker;
+use super::broker::{RemoteBroker, format_error};
 use super::parsers::id;
 use super::request::CliRequest;
-use super::table::{Column, format_table, format_value};
+use super::table::{Column, escape, format_table, to_json};
 use crate::exit::CliError;
 use anyhow::anyhow;
-use bytes::Bytes;
 use clap::{Args, Subcommand};
-use hyper::Method;
-use serde_json::{Value, json};
-use std::time::Duration;
 use tertulia_base::limits::WEIGHT_MAX;
-use tertulia_client::Call;
+use tertulia_client::{Method, Request, Response};
+use tertulia_types::layout::{LayoutChange, LayoutChangeKind, LayoutChangeRequest};
+use tertulia_types::ok_to_stop::StopCheck;
+use tertulia_types::operations::{ClusterView, UpgradeResult};
 
 const MEMBER_COLUMNS: &[Column] = &[
     ("NODE", "/node"),
@@ -186,66 +185,77 @@ fn parse_weight(text: &str) -> Result<u8, String> {
 impl ChangeCommand {
     pub(super) fn into_request(self) -> CliRequest {
         let body = match self {
-            Self::Replace(ReplaceFlags { node, new_node, options }) => json!({
-                "kind": "replace", "node": node, "new_node": new_node,
-                "accept_loss": options.accept_loss, "dry_run": options.dry_run }),
-            Self::Join(JoinFlags { node, weight, dry_run }) => {
-                json!({ "kind": "join", "node": node, "weight": weight, "dry_run": dry_run })
-            }
-            Self::Drain(flags) => flags.body("drain"),
-            Self::Remove(flags) => flags.body("remove"),
-            Self::SetWeight(SetWeightFlags { node, weight, dry_run }) => {
-                json!({ "kind": "set_weight", "node": node, "weight": weight, "dry_run": dry_run })
-            }
-            Self::Exclude(ExcludeFlags { node, dry_run }) => {
-                json!({ "kind": "exclude", "node": node, "dry_run": dry_run })
-            }
+            Self::Replace(ReplaceFlags { node, new_node, options }) => LayoutChangeRequest {
+                new_node: Some(new_node),
+                ..options.change(LayoutChangeKind::Replace, node)
+            },
+            Self::Join(JoinFlags { node, weight, dry_run }) => LayoutChangeRequest {
+                weight: Some(weight.into()),
+                ..change(LayoutChangeKind::Join, node, dry_run)
+            },
+            Self::Drain(flags) => flags.options.change(LayoutChangeKind::Drain, flags.node),
+            Self::Remove(flags) => flags.options.change(LayoutChangeKind::Remove, flags.node),
+            Self::SetWeight(SetWeightFlags { node, weight, dry_run }) => LayoutChangeRequest {
+                weight: Some(weight.into()),
+                ..change(LayoutChangeKind::SetWeight, node, dry_run)
+            },
+            Self::Exclude(flags) => change(LayoutChangeKind::Exclude, flags.node, flags.dry_run),
         };
         let path = "/v1/cluster/layout/changes".to_owned();
-        CliRequest::new(Method::POST, path, |_, change| format_change(change))
-            .with_body(body)
+        CliRequest::new(Method::POST, path, |response| Ok(format_change(&response.json()?)))
+            .with_body(&body)
             .retryable(true)
     }
 }
 
-impl LeaveFlags {
-    fn body(self, kind: &str) -> Value {
-        let Self { node, options: LeaveOptions { accept_loss, dry_run } } = self;
-        json!({ "kind": kind, "node": node, "accept_loss": accept_loss, "dry_run": dry_run })
+fn change(kind: LayoutChangeKind, node: String, dry_run: bool) -> LayoutChangeRequest {
+    LayoutChangeRequest {
+        kind,
+        node,
+        new_node: None,
+        weight: None,
+        accept_loss: None,
+        dry_run: Some(dry_run),
+    }
+}
+
+impl LeaveOptions {
+    fn change(self, kind: LayoutChangeKind, node: String) -> LayoutChangeRequest {
+        LayoutChangeRequest {
+            accept_loss: Some(self.accept_loss),
+            ..change(kind, node, self.dry_run)
+        }
     }
 }
 
 /// Formats a layout change and its progress.
-fn format_change(change: &Value) -> String {
-    let node = format_value(&change["node"]);
-    let phase = format_value(&change["phase"]);
-    let mut text = match change["kind"].as_str() {
-        Some("replace") => {
-            format!("replace {node} with {}: {phase}\n", format_value(&change["new_node"]))
+fn format_change(change: &LayoutChange) -> String {
+    let LayoutChange { kind, node, phase, at_risk_count, .. } = change;
+    let mut lines = vec![match (kind.known(), &change.new_node) {
+        (Some(LayoutChangeKind::Replace), Some(new)) => {
+            format!("replace {node} with {new}: {phase}")
         }
-        kind => format!("{} {node}: {phase}\n", kind.unwrap_or("change")),
-    };
-    if let Some(count) = change["at_risk_count"].as_u64().filter(|count| *count > 0) {
-        let names = change["at_risk"].as_array().map_or(&[][..], Vec::as_slice);
-        let names: Vec<String> = names.iter().map(format_value).collect();
-        text += &format!(
-            "{count} queues or topics are at risk if the leaving members are lost: {}\n",
-            names.join(", ")
-        );
+        _ => format!("{kind} {node}: {phase}"),
+    }];
+    if *at_risk_count > 0 {
+        lines.push(format!(
+            "{at_risk_count} queues or topics are at risk if the leaving members are lost: {}",
+            change.at_risk.join(", ")
+        ));
     }
-    let waiting = change["waiting_for"].as_array().map_or(&[][..], Vec::as_slice);
-    waiting.iter().for_each(|reason| text += &format!("waiting: {}\n", format_value(reason)));
-    text
+    lines.extend(change.waiting_for.iter().map(|reason| format!("waiting: {reason}")));
+    lines.iter().map(|line| escape(line) + "\n").collect()
 }
 
 /// Returns the request of `tertulia cluster upgrade`.
 pub(super) fn upgrade_request() -> CliRequest {
-    let request = CliRequest::new(Method::POST, "/v1/cluster/upgrade".to_owned(), |_, result| {
-        let level = format_value(&result["format_level"]);
-        match format_value(&result["previous_format_level"]) {
+    let request = CliRequest::new(Method::POST, "/v1/cluster/upgrade".to_owned(), |response| {
+        let result: UpgradeResult = response.json()?;
+        let level = escape(&result.format_level);
+        Ok(match escape(&result.previous_format_level) {
             previous if previous == level => format!("the format level is already {level}\n"),
             previous => format!("raised the format level from {previous} to {level}\n"),
-        }
+        })
     });
     request.retryable(true)
 }
@@ -256,97 +266,86 @@ pub(super) fn clear_losses_request() -> CliRequest {
     CliRequest::with_message(Method::DELETE, "/v1/cluster/losses".to_owned(), message)
 }
 
-/// Describes the cluster's format level, and what it takes to raise it.
-fn describe_format_level(cluster: &Value) -> String {
-    let pending = &cluster["pending_upgrade"];
-    let next = format_value(&pending["format_level"]);
-    let remark = match pending["waiting_for"].as_array().map(Vec::as_slice) {
-        None => String::new(),
-        Some([]) => format!("; run `tertulia cluster upgrade` to raise it to {next}"),
-        Some(nodes) => {
-            let nodes: Vec<String> = nodes.iter().map(format_value).collect();
-            format!("; waiting for {} to run Tertulia {next} or later", nodes.join(", "))
-        }
+/// Fetches a report on the cluster. If that fails, the error starts with the reason why the node is
+/// not ready, because `/readyz` still works when authentication is unavailable.
+async fn fetch_report(broker: &RemoteBroker, path: &str) -> Result<Response, CliError> {
+    let mut failure = match broker.call(&Request::get(path)).await {
+        Ok(response) => return Ok(response),
+        Err(failure) => failure,
     };
-    format!("\nFormat level: {}{remark}\n", format_value(&cluster["format_level"]))
-}
-
-/// Prepends the node's readiness error to `original`. `/readyz` still works when authentication is
-/// unavailable.
-async fn add_readiness_error(broker: &mut RemoteBroker, original: CliError) -> CliError {
-    let call = Call::new(Method::GET, "/readyz", Bytes::new());
-    match broker.call(&call, true, Duration::ZERO).await {
-        Err(error) if error.code() == "not-ready" => {
-            CliError { error: anyhow!("{error}\n{:#}", original.error), ..original }
-        }
-        _ => original,
+    if let Err(error) = broker.client.call(&Request::get("/readyz")).await
+        && error.code() == "not-ready"
+    {
+        failure.error = anyhow!("{}\n{:#}", format_error(&error), failure.error);
     }
+    Err(failure)
 }
 
 /// Runs `tertulia cluster ok-to-stop`.
 pub(super) async fn ok_to_stop(
-    broker: &mut RemoteBroker,
+    broker: &RemoteBroker,
     OkToStopFlags { node }: &OkToStopFlags,
 ) -> Result<(), CliError> {
-    let path = format!("/v1/cluster/nodes/{node}/ok-to-stop");
-    let request = CliRequest::new(Method::GET, path, |_, check| format_stop_check(check));
-    let check = match request.execute(broker).await {
-        Ok(check) => check,
-        Err(error) => return Err(add_readiness_error(broker, error).await),
-    };
-    if check["ok_to_stop"] == true {
+    let response = fetch_report(broker, &format!("/v1/cluster/nodes/{node}/ok-to-stop")).await?;
+    let check: StopCheck = response.json()?;
+    broker.print_response(&response, &|_| Ok(format_stop_check(&check)))?;
+    if check.ok_to_stop {
         return Ok(());
     }
-    let problems = check["problems"].as_array().map_or(&[][..], Vec::as_slice);
-    let reason = match problems {
+    let reason = match &check.problems[..] {
         [] => "too few other replicas exist; staying available takes at least three".to_owned(),
-        _ => problems.iter().map(format_value).collect::<Vec<_>>().join("; "),
+        problems => escape(&problems.join("; ")),
     };
     Err(anyhow!("node {node} is not ok to stop: {reason}").into())
 }
 
 /// Formats what would be unavailable while a node is stopped.
-fn format_stop_check(check: &Value) -> String {
-    let node = format_value(&check["node"]);
-    if check["ok_to_stop"] == true {
+fn format_stop_check(check: &StopCheck) -> String {
+    let node = escape(&check.node);
+    if check.ok_to_stop {
         return format!("node {node} is ok to stop\n");
     }
-    let names = check["unavailable"].as_array().map_or(&[][..], Vec::as_slice);
     let mut text = format!("unavailable while node {node} is stopped:\n");
-    names.iter().for_each(|name| text += &format!("  {}\n", format_value(name)));
-    match check["unavailable_count"].as_u64().unwrap_or(0).saturating_sub(names.len() as u64) {
-        0 => text,
+    text.extend(check.unavailable.iter().map(|name| format!("  {}\n", escape(name))));
+    match check.unavailable_count - check.unavailable.len() as i64 {
+        ..=0 => text,
         omitted => format!("{text}  and {omitted} more\n"),
     }
 }
 
-/// Formats the progress of a rotation of the cluster secret, if one is under way.
-fn format_rotation(rotation: &Value, members: &[Value]) -> String {
-    if rotation.is_null() {
-        return String::new();
-    }
-    let phase = format_value(&rotation["phase"]);
-    let step = format_value(&rotation["next_step"]);
-    let table = format_table(SECRET_COLUMNS, members);
-    format!("\nSecret rotation: {phase}\n{table}Next step: {step}\n")
-}
-
 /// Runs `tertulia cluster status`.
-pub(super) async fn status(broker: &mut RemoteBroker) -> Result<(), CliError> {
-    let request = CliRequest::new(Method::GET, "/v1/cluster".to_owned(), |_, cluster| {
-        let members = cluster["members"].as_array().map_or(&[][..], Vec::as_slice);
-        format_table(MEMBER_COLUMNS, members)
-            + &describe_format_level(cluster)
-            + &format_rotation(&cluster["secret_rotation"], members)
-    });
-    let cluster = match request.execute(broker).await {
-        Ok(cluster) => cluster,
-        Err(error) => return Err(add_readiness_error(broker, error).await),
-    };
-    if cluster["healthy"] == true {
+pub(super) async fn status(broker: &RemoteBroker) -> Result<(), CliError> {
+    let response = fetch_report(broker, "/v1/cluster").await?;
+    let cluster: ClusterView = response.json()?;
+    broker.print_response(&response, &|_| Ok(format_status(&cluster)))?;
+    if cluster.healthy {
         return Ok(());
     }
-    let problems = cluster["problems"].as_array().map_or(&[][..], Vec::as_slice);
-    let problems: Vec<String> = problems.iter().map(format_value).collect();
-    Err(anyhow!("the cluster is unhealthy: {}", problems.join("; ")).into())
+    Err(anyhow!("the cluster is unhealthy: {}", escape(&cluster.problems.join("; "))).into())
+}
+
+/// Formats the members, the format level, and any rotation of the cluster secret.
+fn format_status(cluster: &ClusterView) -> String {
+    let members: Vec<_> = cluster.members.iter().map(to_json).collect();
+    let mut text = format_table(MEMBER_COLUMNS, &members);
+    text += &format!("\nFormat level: {}\n", escape(&describe_format_level(cluster)));
+    if let Some(rotation) = &cluster.secret_rotation {
+        text += &format!("\nSecret rotation: {}\n", escape(&rotation.phase));
+        text += &format_table(SECRET_COLUMNS, &members);
+        text += &format!("Next step: {}\n", escape(&rotation.next_step));
+    }
+    text
+}
+
+/// Describes the cluster's format level, and what it takes to raise it.
+fn describe_format_level(cluster: &ClusterView) -> String {
+    let level = &cluster.format_level;
+    let Some(pending) = &cluster.pending_upgrade else { return level.clone() };
+    let next = &pending.format_level;
+    match &pending.waiting_for[..] {
+        [] => format!("{level}; run `tertulia cluster upgrade` to raise it to {next}"),
+        nodes => {
+            format!("{level}; waiting for {} to run Tertulia {next} or later", nodes.join(", "))
+        }
+    }
 }

@@ -1,13 +1,10 @@
 //! The environment variables of the client commands.
 
 use std::ffi::OsStr;
+use tertulia_client::env::{CA_VARIABLE, ENDPOINT_VARIABLE, PROFILE_VARIABLE, TOKEN_VARIABLE};
 
-pub(super) const ENDPOINT_VARIABLE: &str = "TERTULIA_ENDPOINT";
-pub(super) const CA_VARIABLE: &str = "TERTULIA_CA";
-pub(super) const TOKEN_VARIABLE: &str = "TERTULIA_TOKEN";
 pub(super) const PASSWORD_VARIABLE: &str = "TERTULIA_PASSWORD";
 pub(super) const PASSPHRASE_VARIABLE: &str = "TERTULIA_PASSPHRASE";
-pub(super) const PROFILE_VARIABLE: &str = "TERTULIA_PROFILE";
 pub(super) const WEBHOOK_SECRET_VARIABLE: &str = "TERTULIA_WEBHOOK_SECRET";
 pub(super) const BENCH_PASSWORD_VARIABLE: &str = "TERTULIA_BENCH_PASSWORD";
 pub(super) const BENCH_TOKEN_VARIABLE: &str = "TERTULIA_BENCH_TOKEN";

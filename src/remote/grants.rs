@@ -1,15 +1,17 @@
 //! The `grant`, `revoke` and `grants` subcommands of queues and topics.
 
 use super::broker::RemoteBroker;
-use super::parsers::{self, grantee, pattern};
+use super::parsers::{self, Choices, grantee, one_of, pattern};
 use super::request::{CliRequest, fetch_items};
 use super::table::Column;
 use crate::exit::CliError;
-use clap::{Args, Subcommand, ValueEnum};
-use hyper::Method;
-use serde::{Deserialize, Serialize};
-use serde_json::json;
+use clap::{Args, Subcommand};
+use serde::Deserialize;
 use std::collections::BTreeSet;
+use tertulia_client::Method;
+use tertulia_types::enums::Open;
+use tertulia_types::grants::{GrantRequest, GrantView, Permission};
+use tertulia_types::scalars::Pattern;
 
 const COLUMNS: &[Column] = &[
     ("USER", "/username"),
@@ -18,32 +20,22 @@ const COLUMNS: &[Column] = &[
     ("PATTERN", "/pattern"),
 ];
 
-/// A permission on a queue or topic.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ValueEnum)]
-#[serde(rename_all = "snake_case")]
-pub(super) enum Permission {
-    /// Send messages to a queue
-    Send,
-    /// Receive and settle messages from a queue
-    Receive,
-    /// Browse the messages of a queue
-    Browse,
-    /// Publish to a topic
-    Publish,
-    /// Subscribe to a topic
-    Subscribe,
-    /// Change the settings
-    Manage,
-}
+/// The permissions, with their help texts.
+pub(super) const PERMISSIONS: Choices<Permission> = &[
+    (Permission::Send, "Send messages to a queue"),
+    (Permission::Receive, "Receive and settle messages from a queue"),
+    (Permission::Browse, "Browse the messages of a queue"),
+    (Permission::Publish, "Publish to a topic"),
+    (Permission::Subscribe, "Subscribe to a topic"),
+    (Permission::Manage, "Change the settings"),
+];
 
-impl Permission {
-    /// Returns whether the permission applies to a `kind`, which is `queue` or `topic`.
-    fn applies_to(self, kind: &str) -> bool {
-        match self {
-            Self::Send | Self::Receive | Self::Browse => kind == "queue",
-            Self::Publish | Self::Subscribe => kind == "topic",
-            Self::Manage => true,
-        }
+/// Returns whether a permission applies to a `kind`, which is `queue` or `topic`.
+fn applies_to(permission: Permission, kind: &str) -> bool {
+    match permission {
+        Permission::Send | Permission::Receive | Permission::Browse => kind == "queue",
+        Permission::Publish | Permission::Subscribe => kind == "topic",
+        Permission::Manage => true,
     }
 }
 
@@ -65,7 +57,7 @@ impl GrantTarget {
         kind: &str,
         user: &str,
         permissions: BTreeSet<Permission>,
-        broker: &mut RemoteBroker,
+        broker: &RemoteBroker,
     ) -> Result<CliRequest, CliError> {
         let Self { name, owner } = self;
         let action = if permissions.is_empty() { "revoked from" } else { "granted to" };
@@ -77,11 +69,16 @@ impl GrantTarget {
             (format!("/v1/{kind}s/{name}/grants/{user}"), name)
         } else {
             let list = format!("/v1/users/{}/grants", owner.as_deref().unwrap_or("me"));
-            let grants = fetch_items(broker, &list).await?;
-            let grant = grants.iter().find(|it| it["pattern"] == name && it["username"] == user);
-            let old: Option<BTreeSet<Permission>> =
-                grant.and_then(|it| serde_json::from_value(it["permissions"].clone()).ok());
-            if loses_manage(&old.unwrap_or_default(), &permissions, kind) {
+            let grants: Vec<GrantView> = fetch_items(broker, &list).await?;
+            let old = grants
+                .iter()
+                .filter(|it| {
+                    it.username == user
+                        && it.pattern.as_ref().is_some_and(|it| it.0.to_string() == name)
+                })
+                .flat_map(|it| it.permissions.iter().filter_map(Open::known))
+                .collect();
+            if loses_manage(&old, &permissions, kind) {
                 warnings.push(format!("{user} loses `manage` on both queues and topics"));
             }
             let whose = owner.map_or_else(|| "your".to_owned(), |owner| format!("{owner}'s"));
@@ -95,7 +92,7 @@ impl GrantTarget {
             CliRequest::with_message(Method::DELETE, path, message)
         } else {
             CliRequest::with_message(Method::PUT, path, message)
-                .with_body(json!({ "permissions": permissions }))
+                .with_body(&GrantRequest { permissions: permissions.into_iter().collect() })
         };
         Ok(request.with_warnings(warnings))
     }
@@ -104,8 +101,8 @@ impl GrantTarget {
 /// Returns whether setting the permissions for `kind` to `new` takes `manage` out of a pattern
 /// grant that continues to exist.
 fn loses_manage(old: &BTreeSet<Permission>, new: &BTreeSet<Permission>, kind: &str) -> bool {
-    let has_kind = old.iter().any(|it| *it != Permission::Manage && it.applies_to(kind));
-    let has_other_kind = old.iter().any(|it| !it.applies_to(kind));
+    let has_kind = old.iter().any(|it| *it != Permission::Manage && applies_to(*it, kind));
+    let has_other_kind = old.iter().any(|it| !applies_to(*it, kind));
     let is_replaced = if new.is_empty() { has_other_kind } else { has_kind || !has_other_kind };
     is_replaced && old.contains(&Permission::Manage) && !new.contains(&Permission::Manage)
 }
@@ -113,25 +110,28 @@ fn loses_manage(old: &BTreeSet<Permission>, new: &BTreeSet<Permission>, kind: &s
 /// Returns a warning for each pattern grant that gives `user` access to a queue or topic. A failed
 /// lookup is ignored, because it must not prevent a revocation.
 async fn remaining_access(
-    broker: &mut RemoteBroker,
+    broker: &RemoteBroker,
     kind: &str,
     name: &str,
     user: &str,
 ) -> Vec<String> {
+    #[derive(Deserialize)]
+    struct Owned {
+        owner: String,
+    }
+
     let path = format!("/v1/{kind}s/{name}");
-    let mut grants = fetch_items(broker, &format!("{path}/grants")).await.unwrap_or_default();
-    grants.retain(|it| {
-        it["pattern"].is_string() && (it["username"] == user || it["username"] == "*")
-    });
+    let mut grants: Vec<GrantView> =
+        fetch_items(broker, &format!("{path}/grants")).await.unwrap_or_default();
+    grants.retain(|it| it.pattern.is_some() && (it.username == user || it.username == "*"));
     if grants.is_empty() {
         return Vec::new();
     }
-    let (_, object) = broker.call_json(Method::GET, &path, None, true).await.unwrap_or_default();
+    let object = broker.get::<Owned>(&path).await.ok();
     let mut warnings = Vec::new();
-    for grant in &grants {
-        let [pattern, grantee, grantor] = ["pattern", "username", "granted_by"]
-            .map(|key| grant[key].as_str().unwrap_or_default());
-        let owner = object["owner"].as_str().unwrap_or(grantor);
+    for GrantView { pattern, username: grantee, granted_by, .. } in &grants {
+        let Some(Pattern(pattern)) = pattern else { continue };
+        let owner = object.as_ref().map_or(granted_by, |it| &it.owner);
         warnings.push(format!(
             "{user} keeps access through the pattern grant {pattern}; to revoke it, run \
              `tertulia {kind} revoke '{pattern}' '{grantee}' --owner {owner}`"
@@ -150,6 +150,7 @@ pub(super) enum GrantCommand {
         #[arg(value_parser = grantee)]
         user: String,
         #[arg(value_name = "PERMISSION", required = true, value_delimiter = ',')]
+        #[arg(value_parser = one_of(PERMISSIONS))]
         permissions: Vec<Permission>,
     },
     /// Revoke a user's permissions
@@ -176,7 +177,7 @@ impl GrantCommand {
     pub(super) async fn into_request(
         self,
         kind: &str,
-        broker: &mut RemoteBroker,
+        broker: &RemoteBroker,
     ) -> Result<CliRequest, CliError> {
         match self {
             Self::Grant { target, user, permissions } => {

@@ -4,12 +4,12 @@
 //! Scripts must pass receipts explicitly: with two scripts running concurrently, one could
 //! acknowledge the other's message.
 
-use super::parsers::Source;
 use serde::{Deserialize, Serialize};
 use std::io::IsTerminal as _;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use tertulia_base::files::replace_file;
+use tertulia_client::Source;
 
 /// The path of the receipts file, which is next to the profile. `None` if the profile's path is
 /// unknown.

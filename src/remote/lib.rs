@@ -6,8 +6,11 @@
 //! async nor generic, because the binary would otherwise compile the commands again.
 //!
 //! Most commands are a single request plus a formatter for its response (`request::CliRequest`);
-//! sending, receiving and logging in need more. Requests fail over to the next node
-//! (`broker::RemoteBroker`), and are retried only when that is safe.
+//! sending, receiving and logging in need more. `tertulia-client` fails over and retries, and
+//! `broker::RemoteBroker` explains its errors in terms of commands and flags.
+//!
+//! Commands build their requests and make their decisions with the types in `tertulia-types`. JSON
+//! output and tables show the broker's own JSON, so they include the fields of a newer broker.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 // These macros panic if the stream is closed. Use the functions in `process` instead.
@@ -32,6 +35,7 @@ mod login;
 mod move_tasks;
 mod names;
 mod output;
+mod page;
 mod parsers;
 pub mod process;
 mod profile;
@@ -45,7 +49,6 @@ mod retry;
 mod schedules;
 mod secrets;
 mod send;
-mod send_request;
 mod sessions;
 mod settings;
 mod settle;
@@ -188,7 +191,7 @@ fn last_received(access: &AccessFlags) -> last_received::LastReceived {
 async fn run_user_command(args: RemoteSubcommand<users::UserCommand>) -> Result<(), CliError> {
     let mut broker = RemoteBroker::new(args.access.resolve()?, args.access.output)?;
     let request = args.command.into_request(&mut broker).await?;
-    request.execute(&mut broker).await.map(drop)
+    request.execute(&broker).await
 }
 
 async fn dispatch(command: RemoteCommand) -> Result<(), CliError> {
@@ -197,67 +200,67 @@ async fn dispatch(command: RemoteCommand) -> Result<(), CliError> {
         RemoteCommand::Login(args) => return login::login(args.flags, &args.access).await,
         RemoteCommand::Logout(args) => return login::logout(&args.access).await,
         RemoteCommand::Send(args) => {
-            return send::send(&mut broker(&args.access)?, args.flags).await;
+            return send::send(&broker(&args.access)?, args.flags).await;
         }
         RemoteCommand::Publish(args) => {
-            return send::publish(&mut broker(&args.access)?, args.flags).await;
+            return send::publish(&broker(&args.access)?, args.flags).await;
         }
         RemoteCommand::Receive(args) => {
             let last = last_received(&args.access);
-            return receive::receive(&mut broker(&args.access)?, args.flags, &last).await;
+            return receive::receive(&broker(&args.access)?, args.flags, &last).await;
         }
         RemoteCommand::Consume(args) => {
             return consume::consume(broker(&args.access)?, args.flags).await;
         }
         RemoteCommand::Ack(args) => {
             let last = last_received(&args.access);
-            return settle::ack(&mut broker(&args.access)?, args.flags, &last).await;
+            return settle::ack(&broker(&args.access)?, args.flags, &last).await;
         }
         RemoteCommand::Release(args) => {
             let last = last_received(&args.access);
-            return settle::release(&mut broker(&args.access)?, args.flags, &last).await;
+            return settle::release(&broker(&args.access)?, args.flags, &last).await;
         }
         RemoteCommand::Extend(args) => {
             let last = last_received(&args.access);
-            return settle::extend(&mut broker(&args.access)?, args.flags, &last).await;
+            return settle::extend(&broker(&args.access)?, args.flags, &last).await;
         }
         RemoteCommand::Cluster(args) => match args.command {
             ClusterCommand::Change(command) => (command.into_request(), args.access),
             ClusterCommand::Upgrade => (cluster::upgrade_request(), args.access),
             ClusterCommand::ClearLosses => (cluster::clear_losses_request(), args.access),
-            ClusterCommand::Status => return cluster::status(&mut broker(&args.access)?).await,
+            ClusterCommand::Status => return cluster::status(&broker(&args.access)?).await,
             ClusterCommand::OkToStop(flags) => {
-                return cluster::ok_to_stop(&mut broker(&args.access)?, &flags).await;
+                return cluster::ok_to_stop(&broker(&args.access)?, &flags).await;
             }
         },
         RemoteCommand::User(args) => return run_user_command(args).await,
-        RemoteCommand::Queue(args) => return args.command.run(&mut broker(&args.access)?).await,
-        RemoteCommand::Topic(args) => return args.command.run(&mut broker(&args.access)?).await,
+        RemoteCommand::Queue(args) => return args.command.run(&broker(&args.access)?).await,
+        RemoteCommand::Topic(args) => return args.command.run(&broker(&args.access)?).await,
         RemoteCommand::Subscription(args) => (args.command.into_request(), args.access),
         RemoteCommand::Schedule(args) => (args.command.into_request()?, args.access),
         RemoteCommand::Webhook(args) => (args.command.into_request()?, args.access),
         RemoteCommand::ApiKey(args) => return args.command.run(&args.access).await,
         RemoteCommand::Backup(args) => return args.command.run(&args.access).await,
         RemoteCommand::Definitions(args) => {
-            return args.command.run(&mut broker(&args.access)?).await;
+            return args.command.run(&broker(&args.access)?).await;
         }
         RemoteCommand::Session(args) => (args.command.into_request(), args.access),
         RemoteCommand::MoveTask(args) => (args.command.into_request(), args.access),
         RemoteCommand::Browse(args) => (args.flags.into_request(), args.access),
         RemoteCommand::Retry(args) => {
-            return retry::retry(&mut broker(&args.access)?, args.flags).await;
+            return retry::retry(&broker(&args.access)?, args.flags).await;
         }
         RemoteCommand::DeadLetters(args) => {
-            return dead_letters::list(&mut broker(&args.access)?, args.flags).await;
+            return dead_letters::list(&broker(&args.access)?, args.flags).await;
         }
         RemoteCommand::Redrive(args) => {
-            return redrive::redrive(&mut broker(&args.access)?, args.flags).await;
+            return redrive::redrive(&broker(&args.access)?, args.flags).await;
         }
         RemoteCommand::Names(args) => {
-            return names::complete(&mut broker(&args.access)?, args.flags).await;
+            return names::complete(&broker(&args.access)?.client, args.flags).await;
         }
         RemoteCommand::Reschedule(args) => (args.flags.into_request(), args.access),
         RemoteCommand::Purge(args) => (args.flags.into_request(), args.access),
     };
-    request.execute(&mut broker(&access)?).await.map(drop)
+    request.execute(&broker(&access)?).await
 }

@@ -2,17 +2,20 @@
 
 use super::broker::RemoteBroker;
 use super::progress::progress_bar;
-use super::send_request::{message_from_bytes, post, random_key};
+use super::table::to_json;
 use crate::exit::CliError;
 use crate::process::print_stderr;
 use anyhow::{Context as _, anyhow};
 use indicatif::ProgressBar;
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::Value;
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read};
 use std::path::Path;
 use tertulia_base::env::{Spawn as _, SystemSpawn};
 use tertulia_base::limits::{BODY_BYTES_MAX, SEND_BATCH_MAX};
+use tertulia_client::{Request, RequestError, random_key};
+use tertulia_types::messages::{OutgoingMessage, SendResponse};
 use tokio::sync::mpsc;
 
 /// The size in bytes at which a batch is sent without adding more lines.
@@ -25,7 +28,7 @@ pub(super) struct LineFormat {
     /// Whether each line is a JSON message in the API's format rather than a plain body.
     pub is_json: bool,
     /// Default fields for every message. A JSON line can override them.
-    pub fields: Value,
+    pub fields: OutgoingMessage,
     /// The idempotency key of the input. Line `n` gets the `dedup_id` `{key}/{n}`.
     pub key: Option<String>,
 }
@@ -33,9 +36,22 @@ pub(super) struct LineFormat {
 /// A message and the number of the line that it came from.
 type NumberedMessage = (u64, Value);
 
+/// A send request whose messages are raw JSON, so that the broker validates what the user wrote.
+#[derive(Serialize)]
+struct RawSendRequest<'a> {
+    messages: Vec<&'a Value>,
+}
+
+/// The JSON output.
+#[derive(Serialize)]
+struct Report {
+    stored_count: u64,
+    failed_count: u64,
+}
+
 /// Sends batches and counts the results.
 struct LineSender<'a> {
-    broker: &'a mut RemoteBroker,
+    broker: &'a RemoteBroker,
     path: &'a str,
     bar: ProgressBar,
     stored: u64,
@@ -44,7 +60,7 @@ struct LineSender<'a> {
 
 /// Sends the lines of a file or of standard input. Empty lines are skipped.
 pub(super) async fn send(
-    broker: &mut RemoteBroker,
+    broker: &RemoteBroker,
     path: &str,
     file: Option<&Path>,
     format: LineFormat,
@@ -70,8 +86,8 @@ pub(super) async fn send(
         let mut next = Some(first);
         while let Some(line) = next {
             let line = line.context("cannot read the input")?;
-            line_number = line_number + 1;
-            bytes = bytes + line.len();
+            line_number += 1;
+            bytes += line.len();
             match format.to_message(line_number, line) {
                 Ok(message) => batch.extend(message.map(|message| (line_number, message))),
                 Err(reason) => sender.record_failure(line_number, &reason),
@@ -86,8 +102,8 @@ pub(super) async fn send(
     }
     let LineSender { broker, bar, stored, failed, .. } = sender;
     drop(bar);
-    let counts = json!({ "stored_count": stored, "failed_count": failed });
-    broker.print(&counts, |_| format!("{stored} messages stored\n"))?;
+    let report = Report { stored_count: stored, failed_count: failed };
+    broker.output.print(&report, &format!("{stored} messages stored\n"))?;
     if failed == 0 { Ok(()) } else { Err(anyhow!("{failed} lines were not stored").into()) }
 }
 
@@ -127,21 +143,25 @@ impl LineFormat {
         if line.is_empty() {
             return Ok(None);
         }
-        let line_fields = match self.is_json {
-            true => serde_json::from_slice(line)
-                .map_err(|error| format!("invalid JSON at column {}", error.column()))?,
-            false => message_from_bytes(line.to_vec()),
-        };
-        let Value::Object(line_fields) = line_fields else {
-            return Err(r#"expected an object such as {"body": "…"}"#.to_owned());
-        };
-        let mut message = self.fields.clone();
-        if let Some(key) = &self.key {
-            message["dedup_id"] = json!(format!("{key}/{number}"));
+        let dedup_id = self.key.as_ref().map(|key| format!("{key}/{number}"));
+        let defaults = OutgoingMessage { dedup_id, ..self.fields.clone() };
+        if !self.is_json {
+            return Ok(Some(to_json(&defaults.with_body(line.to_vec()))));
         }
-        line_fields.into_iter().for_each(|(field, value)| message[field] = value);
-        Ok(Some(message))
+        let line = serde_json::from_slice(line)
+            .map_err(|error| format!("invalid JSON at column {}", error.column()))?;
+        match (to_json(&defaults), line) {
+            (Value::Object(defaults), Value::Object(fields)) => {
+                Ok(Some(defaults.into_iter().chain(fields).collect()))
+            }
+            _ => Err(r#"expected an object such as {"body": "…"}"#.to_owned()),
+        }
     }
+}
+
+/// Returns whether one of the messages was invalid or too large. A retry would fail the same way.
+fn is_invalid_message(error: &RequestError) -> bool {
+    error.response().is_some_and(|response| matches!(response.status, 413 | 422))
 }
 
 impl LineSender<'_> {
@@ -158,14 +178,17 @@ impl LineSender<'_> {
         let mut chunks = vec![batch];
         while let Some(chunk) = chunks.pop().filter(|chunk| !chunk.is_empty()) {
             let messages: Vec<&Value> = chunk.iter().map(|(_, message)| message).collect();
-            match post(self.broker, self.path, &messages, (&random_key(), false)).await {
-                Ok(response) => self.record_results(chunk, &response["results"]),
-                Err(error) if error.is_invalid_message() && chunk.len() > 1 => {
+            let request = Request::post(self.path).json(&RawSendRequest { messages });
+            match self.broker.client.call_deduplicated(&request, &random_key()).await {
+                // The response to a publish has the required fields of a send response.
+                Ok(response) => self.record_results(chunk, &response.json()?),
+                Err(error) if is_invalid_message(&error) && chunk.len() > 1 => {
                     let (first, second) = chunk.split_at(chunk.len() / 2);
                     chunks.extend([second, first]);
                 }
-                Err(error) if error.is_invalid_message() => {
-                    self.record_failure(chunk[0].0, &error.detail())
+                Err(error) if is_invalid_message(&error) => {
+                    let detail = error.problem().detail.replace("messages[0].", "");
+                    self.record_failure(chunk[0].0, &detail);
                 }
                 Err(error) => {
                     let failure = self.broker.explain(error).await;
@@ -180,12 +203,16 @@ impl LineSender<'_> {
         Ok(())
     }
 
-    fn record_results(&mut self, chunk: &[NumberedMessage], results: &Value) {
+    fn record_results(&mut self, chunk: &[NumberedMessage], response: &SendResponse) {
         for (index, (number, _)) in chunk.iter().enumerate() {
-            match results[index]["status"].as_str() {
-                Some("stored" | "duplicate") => self.stored += 1,
-                _ => self
-                    .record_failure(*number, results[index]["detail"].as_str().unwrap_or_default()),
+            match response.results.get(index) {
+                Some(result) if matches!(&*result.status, "stored" | "duplicate") => {
+                    self.stored += 1
+                }
+                result => {
+                    let detail = result.and_then(|it| it.detail.as_deref());
+                    self.record_failure(*number, detail.unwrap_or_default());
+                }
             }
         }
     }

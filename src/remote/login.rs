@@ -2,22 +2,21 @@
 //! profile.
 
 use super::access::{AccessFlags, Output, RemoteAccess};
-use super::broker::RemoteBroker;
+use super::broker::{RemoteBroker, format_error};
 use super::parsers::{name, seconds};
-use super::profile::Profile;
+use super::profile;
 use crate::env::PASSWORD_VARIABLE;
 use crate::exit::{CliError, USAGE};
 use crate::process::print;
 use crate::secrets::{prompt_password, read_secret, secret_from_file_or_env};
 use anyhow::{Context as _, anyhow};
-use bytes::Bytes;
 use clap::Args;
-use hyper::Method;
-use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
-use tertulia_client::{Call, Endpoint};
-use zeroize::Zeroizing;
+use tertulia_client::{Client, Endpoint, Method, Profile, Request};
+use tertulia_types::operations::ClusterView;
+use tertulia_types::scalars::Secret;
+use tertulia_types::sessions::{SessionCreated, SessionRequest};
+use tertulia_types::users::UserView;
 
 /// Discovery stops once the profile has this many endpoints, which is enough for failover.
 const ENDPOINTS_MAX: usize = 5;
@@ -56,61 +55,51 @@ pub(super) async fn login(flags: LoginFlags, access: &AccessFlags) -> Result<(),
     let path = access.profile_path()?;
     let resolved = access.resolve_for_login()?;
     if let (Some(file), None, None) = (&access.token_file, &flags.name, &flags.password_file) {
-        return save_token(read_secret(file)?, resolved, access.output, &path).await;
+        return save_token(Secret::new(&read_secret(file)?), resolved, access.output, &path).await;
     }
     let name = flags.name.or_else(|| resolved.username.clone());
     let missing = || anyhow!("a username is required; run `tertulia login NAME`");
     let name = name.ok_or_else(|| CliError::new(USAGE, missing()))?;
     let resolved = RemoteAccess { username: Some(name.clone()), ..resolved };
-    let mut broker = RemoteBroker::new(resolved, access.output)?;
+    let broker = RemoteBroker::new(resolved, access.output)?;
     let file = flags.password_file.as_deref();
     let password = match secret_from_file_or_env(file, PASSWORD_VARIABLE)? {
         Some(password) => password,
         None => prompt_password(&format!("Password for {name}: "), "--password-file")?,
     };
-    let mut body = json!({ "username": name, "password": *password });
-    if let Some(ttl) = flags.ttl {
-        body["ttl_seconds"] = json!(ttl);
-    }
-    // A retry is safe: a duplicate session is harmless and expires.
-    let result = broker.call_json(Method::POST, "/v1/sessions", Some(&body), true).await;
-    let (_, mut session) = result?;
-    let Value::String(token) = session["token"].take() else {
-        return Err(anyhow!("{} returned no session token", broker.endpoint()).into());
+    let body = SessionRequest {
+        username: name.clone(),
+        password: Secret::new(&password),
+        ttl_seconds: flags.ttl,
+        bind_ip: None,
     };
-    let token = Zeroizing::new(token);
-    broker.authorize(&token)?;
-    let node = broker.endpoint().clone();
-    let RemoteAccess { mut endpoints, ca, .. } = broker.access().clone();
-    discover_endpoints(&mut broker, &mut endpoints).await;
-    Profile { endpoints, ca, username: name, token }.write(&path)?;
-    if let Some(fields) = session.as_object_mut() {
-        // The token is saved in the profile and never printed.
-        fields.remove("token");
-    }
-    broker.print(&session, |session| {
-        let name = session["username"].as_str().unwrap_or_default();
-        let expires_at = session["expires_at"].as_str().unwrap_or_default();
-        format!(
-            "logged in as {name} at {node} until {expires_at}\n  profile saved to {}\n",
-            path.display()
-        )
-    })
+    // A retry is safe: a duplicate session is harmless and expires.
+    let response = broker.call(&Request::post("/v1/sessions").json(&body).idempotent(true)).await?;
+    let node = broker.client.endpoint();
+    let Ok(SessionCreated { token, username, expires_at, .. }) = response.json() else {
+        return Err(anyhow!("{node} returned no session token").into());
+    };
+    save_profile(&broker, name, token, &path).await?;
+    // The token is saved in the profile and never printed.
+    let mut session: serde_json::Map<_, _> = response.json()?;
+    session.remove("token");
+    let text = format!(
+        "logged in as {username} at {node} until {expires_at}\n  profile saved to {}\n",
+        path.display()
+    );
+    broker.output.print(&session, &text)
 }
 
 /// Checks an existing token and saves it in the profile at `path`.
 async fn save_token(
-    token: Zeroizing<String>,
+    token: Secret,
     access: RemoteAccess,
     output: Output,
     path: &Path,
 ) -> Result<(), CliError> {
     // Find the CA that verifies the broker first, because a token is never sent under a fallback.
-    let mut anonymous = RemoteBroker::new(access, output)?;
-    let probe = Call::new(Method::GET, "/livez", Bytes::new());
-    if let Err(error) = anonymous.call(&probe, true, Duration::ZERO).await {
-        return Err(anonymous.explain(error).await);
-    }
+    let anonymous = RemoteBroker::new(access, output)?;
+    anonymous.call(&Request::get("/livez")).await?;
     let access = anonymous.access().clone();
     let access = RemoteAccess {
         token: Some(token.clone()),
@@ -119,28 +108,35 @@ async fn save_token(
         fallback_ca: None,
         ..access
     };
-    let mut broker = RemoteBroker::new(access, output)?;
-    let (_, user) = broker.call_json(Method::GET, "/v1/users/me", None, true).await?;
-    let name = user["username"].as_str().unwrap_or_default();
-    let node = broker.endpoint().clone();
-    let RemoteAccess { mut endpoints, ca, .. } = broker.access().clone();
-    discover_endpoints(&mut broker, &mut endpoints).await;
-    Profile { endpoints, ca, username: name.to_owned(), token }.write(path)?;
-    broker.print(&user, |_| {
-        format!("logged in as {name} at {node}\n  profile saved to {}\n", path.display())
+    let broker = RemoteBroker::new(access, output)?;
+    let response = broker.call(&Request::get("/v1/users/me")).await?;
+    let UserView { username, .. } = response.json()?;
+    let node = broker.client.endpoint();
+    save_profile(&broker, username.clone(), token, path).await?;
+    broker.print_response(&response, &|_| {
+        Ok(format!("logged in as {username} at {node}\n  profile saved to {}\n", path.display()))
     })
+}
+
+/// Saves a token with the CA that has verified the broker, and with the endpoints of its nodes.
+async fn save_profile(
+    broker: &RemoteBroker,
+    username: String,
+    token: Secret,
+    path: &Path,
+) -> anyhow::Result<()> {
+    let RemoteAccess { mut endpoints, ca, .. } = broker.access().clone();
+    discover_endpoints(&broker.client.with_token(token.as_str())?, &mut endpoints).await;
+    profile::write(&Profile { endpoints, ca, username, token }, path)
 }
 
 /// Adds the cluster's other nodes to `endpoints`. Errors are ignored, because one working endpoint
 /// is enough.
-async fn discover_endpoints(broker: &mut RemoteBroker, endpoints: &mut Vec<Endpoint>) {
-    let Ok((_, cluster)) = broker.call_json(Method::GET, "/v1/cluster", None, true).await else {
-        return;
-    };
-    let members = cluster["members"].as_array().map_or(&[][..], Vec::as_slice);
-    for member in members.iter().filter(|member| member["node"] != cluster["node"]) {
-        let address = member["address"].as_str().unwrap_or_default();
-        let endpoint = Endpoint::parse(&format!("https://{address}"));
+async fn discover_endpoints(client: &Client, endpoints: &mut Vec<Endpoint>) {
+    let Ok(response) = client.call(&Request::get("/v1/cluster")).await else { return };
+    let Ok(cluster) = response.json::<ClusterView>() else { return };
+    for member in cluster.members.iter().filter(|member| member.node != cluster.node) {
+        let endpoint = Endpoint::parse(&format!("https://{}", member.address));
         match endpoint.ok().filter(|endpoint| !endpoints.contains(endpoint)) {
             Some(endpoint) if endpoints.len() < ENDPOINTS_MAX => endpoints.push(endpoint),
             _ => {}
@@ -151,7 +147,7 @@ async fn discover_endpoints(broker: &mut RemoteBroker, endpoints: &mut Vec<Endpo
 /// Runs `tertulia logout`.
 pub(super) async fn logout(access: &AccessFlags) -> Result<(), CliError> {
     let path = access.profile_path()?;
-    let Some(profile) = Profile::read(&path)? else {
+    let Some(profile) = profile::read(&path)? else {
         return print_status(access.output, "not logged in");
     };
     let username = profile.username.clone();
@@ -170,15 +166,15 @@ pub(super) async fn logout(access: &AccessFlags) -> Result<(), CliError> {
 async fn revoke_session(access: &AccessFlags, profile: Profile) -> Result<(), CliError> {
     // The fallback CA is tried without the token, so the request would only appear to succeed.
     let saved = RemoteAccess { fallback_ca: None, ..RemoteAccess::from_profile(profile)? };
-    let mut broker = RemoteBroker::new(saved, access.output)?;
-    let call = Call::new(Method::DELETE, "/v1/sessions/current", Bytes::new());
-    match broker.call(&call, true, Duration::ZERO).await {
+    let broker = RemoteBroker::new(saved, access.output)?;
+    let request = Request::new(Method::DELETE, "/v1/sessions/current").idempotent(true);
+    match broker.client.call(&request).await {
         Ok(_) => Ok(()),
         // The session has already expired or been revoked.
         Err(error) if error.code() == "unauthenticated" => Ok(()),
         // The saved token is an OIDC token or an API key, which has no session.
         Err(error) if error.code() == "session-not-found" => Ok(()),
-        Err(error) => Err(error.into()),
+        Err(error) => Err(anyhow!(format_error(&error)).into()),
     }
 }
 

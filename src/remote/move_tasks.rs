@@ -2,10 +2,10 @@
 
 use super::parsers::{id, name};
 use super::request::CliRequest;
-use super::table::{Column, format_table, format_value};
+use super::table::{Column, escape};
 use clap::Subcommand;
-use hyper::Method;
-use serde_json::{Value, json};
+use tertulia_client::{InvalidResponse, Method, Response};
+use tertulia_types::move_tasks::{MoveTaskRequest, MoveTaskView};
 
 const COLUMNS: &[Column] = &[
     ("ID", "/task_id"),
@@ -54,16 +54,11 @@ impl MoveTaskCommand {
         let path = |queue: &str| format!("/v1/queues/{queue}/move-tasks");
         match self {
             Self::Start { queue, to, rate } => {
-                let mut body = json!({});
-                if let Some(to) = to {
-                    body["to"] = json!(to);
-                }
-                if let Some(rate) = rate {
-                    body["max_messages_per_second"] = json!(rate);
-                }
-                CliRequest::new(Method::POST, path(&queue), format_task).with_body(body)
+                let body =
+                    MoveTaskRequest { to, max_messages_per_second: rate.map(u32::cast_signed) };
+                CliRequest::new(Method::POST, path(&queue), format_task).with_body(&body)
             }
-            Self::List { queue } => CliRequest::new(Method::GET, path(&queue), format_tasks),
+            Self::List { queue } => CliRequest::short_list(path(&queue), COLUMNS),
             // Ids are never reused, so a retry cannot cancel another task.
             Self::Cancel { queue, id } => {
                 CliRequest::new(Method::DELETE, format!("{}/{id}", path(&queue)), format_task)
@@ -73,12 +68,9 @@ impl MoveTaskCommand {
     }
 }
 
-fn format_task(_status: u16, task: &Value) -> String {
-    let [id, state, moved, total] =
-        ["task_id", "state", "moved_count", "total_count"].map(|field| format_value(&task[field]));
-    format!("move task {id} {state}: {moved} of {total} messages moved\n")
-}
-
-fn format_tasks(_status: u16, list: &Value) -> String {
-    format_table(COLUMNS, list["items"].as_array().map_or(&[][..], Vec::as_slice))
+fn format_task(response: &Response) -> Result<String, InvalidResponse> {
+    let MoveTaskView { task_id, state, moved_count, total_count, .. } = response.json()?;
+    let line =
+        format!("move task {task_id} {state}: {moved_count} of {total_count} messages moved");
+    Ok(escape(&line) + "\n")
 }

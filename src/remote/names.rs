@@ -1,10 +1,12 @@
 //! Shell completion for the names of queues and topics.
 
-use super::broker::{RemoteBroker, list_names};
+use super::page::Page;
 use crate::exit::CliError;
 use crate::process::print;
 use clap::Args;
 use clap_complete::Shell;
+use serde::Deserialize;
+use tertulia_client::{Client, Request};
 
 /// The bash hook for names. It falls back to the generated function, which completes subcommands
 /// and flags.
@@ -48,7 +50,7 @@ pub(super) struct NamesFlags {
 }
 
 /// Runs `tertulia names`, which prints the names that can complete a command line.
-pub(super) async fn complete(broker: &mut RemoteBroker, flags: NamesFlags) -> Result<(), CliError> {
+pub(super) async fn complete(client: &Client, flags: NamesFlags) -> Result<(), CliError> {
     let before: Vec<&str> = flags.before.iter().map(String::as_str).collect();
     let kind = match before[..] {
         ["queue" | "topic", "create" | "list"] => return Ok(()),
@@ -64,10 +66,23 @@ pub(super) async fn complete(broker: &mut RemoteBroker, flags: NamesFlags) -> Re
         return Ok(());
     }
     print(
-        list_names(broker, kind, &flags.word)
+        list_names(client, kind, &flags.word)
             .await
             .iter()
             .map(|name| format!("{name}\n"))
             .collect::<String>(),
     )
+}
+
+/// Returns the first page of names that start with `prefix`, or an empty list if the request fails.
+/// `kind` is `queues` or `topics`.
+pub(super) async fn list_names(client: &Client, kind: &str, prefix: &str) -> Vec<String> {
+    #[derive(Deserialize)]
+    struct Named {
+        name: String,
+    }
+
+    let result = client.call(&Request::get(format!("/v1/{kind}?limit=500&prefix={prefix}"))).await;
+    let page = result.ok().and_then(|response| response.json::<Page<Named>>().ok());
+    page.into_iter().flat_map(|page| page.items).map(|item| item.name).collect()
 }

@@ -1,9 +1,8 @@
-//! Parsers for argument values: durations, attributes, message sources, names and ids.
+//! Parsers for argument values: durations, attributes, names and ids.
 
-use std::fmt;
-use tertulia_base::names::{
-    NameError, NamePattern, PatternError, QueueName, SubscriptionName, TopicName, UserName,
-};
+use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
+use std::fmt::Display;
+use tertulia_base::names::{NameError, NamePattern, PatternError, QueueName, UserName};
 use tertulia_protocol::message::trace::is_traceparent;
 
 /// Parses a duration such as `90`, `90s`, `5m`, `2h` or `14d` into seconds.
@@ -29,6 +28,27 @@ pub(super) fn pair(text: &str) -> Result<(String, String), &'static str> {
     Ok((key.to_owned(), value.to_owned()))
 }
 
+/// The values of one of the API's enums, each with its help text.
+pub(super) type Choices<T> = &'static [(T, &'static str)];
+
+/// Returns a parser that accepts the API's names for `choices`, with hyphens for underscores.
+pub(super) fn one_of<T: Copy + Display + Send + Sync>(
+    choices: Choices<T>,
+) -> impl TypedValueParser<Value = T> {
+    let name = |value: &T| value.to_string().replace('_', "-");
+    let names = choices.iter().map(|(value, help)| PossibleValue::new(name(value)).help(*help));
+    PossibleValuesParser::new(names).map(move |text| {
+        let mut values = choices.iter().map(|(value, _)| *value);
+        values.find(|value| name(value) == text).expect("only the listed names are accepted")
+    })
+}
+
+/// Collects the values of a repeatable flag, or returns `None` if it was not given.
+pub(super) fn if_given<T, C: FromIterator<T>>(values: impl IntoIterator<Item = T>) -> Option<C> {
+    let mut values = values.into_iter().peekable();
+    values.peek().is_some().then(|| values.collect())
+}
+
 /// Validates a W3C trace context, because the broker would silently ignore a malformed one.
 pub(super) fn traceparent(text: &str) -> Result<String, &'static str> {
     if !is_traceparent(text) {
@@ -37,38 +57,6 @@ pub(super) fn traceparent(text: &str) -> Result<String, &'static str> {
         );
     }
     Ok(text.to_owned())
-}
-
-/// Where messages are received from: a queue, or a subscription as `TOPIC/NAME`.
-#[derive(Clone, Debug)]
-pub(super) struct Source {
-    text: String,
-    path: String,
-}
-
-impl Source {
-    pub(super) fn parse(text: &str) -> Result<Self, NameError> {
-        let path = match text.split_once('/') {
-            None => format!("/v1/queues/{}", QueueName::parse(text)?),
-            Some((topic, name)) => {
-                let topic = TopicName::parse(topic)?;
-                let name = SubscriptionName::parse(name)?;
-                format!("/v1/topics/{topic}/subscriptions/{name}")
-            }
-        };
-        Ok(Self { text: text.to_owned(), path })
-    }
-
-    /// Returns the URL path of a subresource, such as `leases`.
-    pub(super) fn path(&self, resource: &str) -> String {
-        format!("{}/{resource}", self.path)
-    }
-}
-
-impl fmt::Display for Source {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.text)
-    }
 }
 
 /// Validates the name of a queue, topic, subscription or user. A valid name is URL-safe.
@@ -105,8 +93,6 @@ pub(super) fn query(parameters: &[(&str, Option<&str>)]) -> String {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     #[test]
@@ -120,16 +106,6 @@ mod tests {
             assert!(seconds(text).is_err(), "{text}");
         }
         assert_eq!(seconds("100000d"), Err("the duration is too long"));
-    }
-
-    #[test]
-    fn a_source_is_a_queue_or_a_subscription() {
-        assert_eq!(Source::parse("orders").unwrap().path("leases"), "/v1/queues/orders/leases");
-        let sports = Source::parse("news/sports").unwrap();
-        assert_eq!(sports.path("messages"), "/v1/topics/news/subscriptions/sports/messages");
-        for text in ["", "/", "news/", "/sports", "a/b/c", "a b"] {
-            assert!(Source::parse(text).is_err(), "{text}");
-        }
     }
 
     #[test]

@@ -2,16 +2,15 @@
 
 use super::broker::RemoteBroker;
 use super::grants::GrantCommand;
-use super::parsers::{name, pair};
+use super::parsers::{Choices, name, one_of, pair};
 use super::request::{CliRequest, ConfirmFlags};
 use super::settings::{ListFlags, SettingFlags};
 use super::table::Column;
 use crate::exit::CliError;
-use clap::{Subcommand, ValueEnum};
-use hyper::Method;
-use serde_json::json;
-use std::collections::BTreeMap;
+use clap::Subcommand;
+use tertulia_client::Method;
 use tertulia_protocol::settings::QueueChange;
+use tertulia_types::queues::{DeletionMode, QueueConfig, TagChange};
 
 const COLUMNS: &[Column] = &[
     ("NAME", "/name"),
@@ -48,15 +47,11 @@ const FIELDS: &[&str] = &[
 ];
 
 /// What to do with the messages of a deleted queue.
-#[derive(Clone, Copy, Debug, ValueEnum)]
-pub(super) enum DeleteMode {
-    /// Delete the messages immediately and permanently
-    Discard,
-    /// Reject new messages, and delete the queue once the last one is settled
-    Drain,
-    /// Delete the queue only if it is empty
-    IfEmpty,
-}
+const DELETION_MODES: Choices<DeletionMode> = &[
+    (DeletionMode::Discard, "Delete the messages immediately and permanently"),
+    (DeletionMode::Drain, "Reject new messages, and delete the queue once the last one is settled"),
+    (DeletionMode::IfEmpty, "Delete the queue only if it is empty"),
+];
 
 #[derive(Debug, Subcommand)]
 pub(super) enum QueueCommand {
@@ -97,8 +92,8 @@ pub(super) enum QueueCommand {
         #[arg(value_parser = name)]
         name: String,
         /// What to do with the queue's messages
-        #[arg(long, value_enum, default_value = "discard")]
-        messages: DeleteMode,
+        #[arg(long, value_parser = one_of(DELETION_MODES), default_value = "discard")]
+        messages: DeletionMode,
         #[command(flatten)]
         confirm_flags: ConfirmFlags,
     },
@@ -107,49 +102,49 @@ pub(super) enum QueueCommand {
 }
 
 impl QueueCommand {
-    pub(super) async fn run(self, broker: &mut RemoteBroker) -> Result<(), CliError> {
+    pub(super) async fn run(self, broker: &RemoteBroker) -> Result<(), CliError> {
         let queue_path = |name: &str| format!("/v1/queues/{name}");
         let request = match self {
-            Self::Create { name, settings } => {
-                CliRequest::create(queue_path(&name), format!("queue {name}"), settings.body())
-            }
+            Self::Create { name, settings } => CliRequest::create(
+                queue_path(&name),
+                format!("queue {name}"),
+                &QueueConfig { settings: settings.into_settings() },
+            ),
             Self::List(flags) => flags.to_request("queues", COLUMNS),
             Self::Show { name } => CliRequest::get(queue_path(&name), FIELDS),
             Self::Update { name, settings } => {
                 let message = format!("queue {name} updated");
                 CliRequest::with_message(Method::PATCH, queue_path(&name), message)
-                    .with_body(settings.body())
+                    .with_body(&QueueConfig { settings: settings.into_settings() })
             }
             Self::Tag { name, tags, remove } => {
-                let set: BTreeMap<_, _> = tags.into_iter().collect();
+                let change =
+                    TagChange { set: Some(tags.into_iter().collect()), remove: Some(remove) };
                 let path = format!("{}/tags", queue_path(&name));
                 CliRequest::with_message(Method::PATCH, path, format!("queue {name} updated"))
-                    .with_body(json!({ "set": set, "remove": remove }))
+                    .with_body(&change)
             }
             Self::Delete { name, messages, confirm_flags } => {
-                let (mode, message) = match messages {
-                    DeleteMode::Discard => ("discard", "deleted"),
-                    DeleteMode::Drain => {
-                        ("drain", "will be deleted once its last message is settled")
-                    }
-                    DeleteMode::IfEmpty => ("if_empty", "deleted"),
+                let message = match messages {
+                    DeletionMode::Discard | DeletionMode::IfEmpty => "deleted",
+                    DeletionMode::Drain => "will be deleted once its last message is settled",
                 };
-                let path = format!("{}?messages={mode}", queue_path(&name));
+                let path = format!("{}?messages={messages}", queue_path(&name));
                 let request = CliRequest::with_message(
                     Method::DELETE,
                     path,
                     format!("queue {name} {message}"),
                 );
                 match messages {
-                    DeleteMode::Discard => request.with_confirmation(
+                    DeletionMode::Discard => request.with_confirmation(
                         confirm_flags,
                         format!("Delete queue {name} and all its messages?"),
                     ),
-                    DeleteMode::Drain | DeleteMode::IfEmpty => request,
+                    DeletionMode::Drain | DeletionMode::IfEmpty => request,
                 }
             }
             Self::Grants(command) => command.into_request("queue", broker).await?,
         };
-        request.execute(broker).await.map(drop)
+        request.execute(broker).await
     }
 }

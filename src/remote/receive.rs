@@ -1,26 +1,26 @@
 //! `tertulia receive`: receives messages once, or continuously with `--follow`.
 
 use super::access::Output;
-use super::broker::{RemoteBroker, RequestError};
+use super::broker::{RemoteBroker, format_error};
 use super::last_received::LastReceived;
 use super::output::{print_and_drain, spawn_printer, stdout_closed};
-use super::parsers::{Source, seconds};
-use super::send_request::random_key;
-use super::settle::{per_receipt, post_settlements, summarize_failures};
+use super::parsers::seconds;
+use super::settle::summarize_failures;
 use super::table::{escape_controls, format_record};
 use crate::exit::{CliError, FAILURE, NO_MESSAGES};
 use crate::process::{StopSignals, print, print_stderr};
 use anyhow::anyhow;
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use bytes::Bytes;
 use clap::Args;
-use hyper::Method;
-use serde_json::{Value, json};
+use serde::Deserialize;
+use serde_json::Value;
 use std::io::IsTerminal as _;
 use std::time::Duration;
 use tertulia_base::limits;
-use tertulia_client::Call;
+use tertulia_client::{InvalidResponse, Request, Response, Source};
+use tertulia_types::messages::{ReceiveFrom, ReceiveRequest, ReceivedMessage};
+use tertulia_types::settlements::{
+    ReleaseRequest, SettlementRequest, SettlementResponse, SettlementResult,
+};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -95,7 +95,7 @@ pub(super) struct ReceiveFlags {
 
 /// Runs `tertulia receive`.
 pub(super) async fn receive(
-    broker: &mut RemoteBroker,
+    broker: &RemoteBroker,
     flags: ReceiveFlags,
     last_received: &LastReceived,
 ) -> Result<(), CliError> {
@@ -103,20 +103,17 @@ pub(super) async fn receive(
     if flags.follow {
         return follow(broker, &flags).await;
     }
-    let mut body = json!({ "max_messages": flags.max.unwrap_or(1) });
-    // The request's timeout depends on the wait time, so it is never left to the queue's setting.
-    body["wait_seconds"] = json!(flags.wait.unwrap_or(0));
-    if let Some(lease) = flags.lease {
-        body["lease_seconds"] = json!(lease);
-    }
-    let response = match request_leases(broker, &flags, body).await {
-        Ok(response) => response,
-        Err(error) => return Err(broker.explain(error).await),
-    };
-    let messages = response["messages"].as_array().map_or(&[][..], Vec::as_slice);
+    // Without `--wait`, the command returns immediately, whatever the queue's setting is.
+    let request = flags.request(flags.max.unwrap_or(1), flags.wait.unwrap_or(0), flags.lease);
+    let response = broker.call(&request).await?;
+    let messages = &parse_messages(&response)?;
     let chunks = match broker.output {
-        Output::Json if !flags.body => vec![(format!("{response}\n").into_bytes(), messages.len())],
-        _ => messages.iter().map(|message| (flags.format_message(message), 1)).collect(),
+        Output::Json if !flags.body => {
+            vec![(format!("{}\n", response.json::<Value>()?).into_bytes(), messages.len())]
+        }
+        output => {
+            messages.iter().map(|message| (flags.format_message(message, output), 1)).collect()
+        }
     };
     print_and_settle(broker, &flags, &chunks, &receipts(messages)).await?;
     if messages.is_empty() {
@@ -131,40 +128,42 @@ pub(super) async fn receive(
     Ok(())
 }
 
-/// Leases messages. Retries use the same idempotency key, so a lost response does not waste a
-/// lease.
-async fn request_leases(
-    broker: &mut RemoteBroker,
-    flags: &ReceiveFlags,
-    mut body: Value,
-) -> Result<Value, RequestError> {
-    if let Some(max_per_group) = flags.max_per_group {
-        body["max_per_group"] = json!(max_per_group);
-    }
-    if flags.dead {
-        body["from"] = json!("dead");
-    }
-    let wait = body["wait_seconds"].as_u64().unwrap_or_default();
-    let path = flags.source.path("leases");
-    let key = random_key();
-    let call = Call::new(Method::POST, &path, Bytes::from(body.to_string()));
-    let call = Call { idempotency_key: Some(&key), ..call };
-    // The broker rejects a wait above its limit immediately, so the timeout need not allow for more
-    // than that.
-    let wait = Duration::from_secs(wait.min(limits::WAIT_SECONDS_MAX.unsigned_abs().into()));
-    let response = broker.call(&call, true, wait).await?;
-    Ok(serde_json::from_slice(&response.body).unwrap_or_default())
+/// A received message, and the broker's JSON for it.
+struct Delivery {
+    fields: ReceivedMessage,
+    json: Value,
 }
 
-fn receipts(messages: &[Value]) -> Vec<String> {
-    let receipt = |message: &Value| message["receipt"].as_str().map(str::to_owned);
-    messages.iter().filter_map(receipt).collect()
+fn parse_messages(response: &Response) -> Result<Vec<Delivery>, InvalidResponse> {
+    #[derive(Deserialize)]
+    struct RawResponse {
+        messages: Vec<Value>,
+    }
+
+    let parse = |json| {
+        let fields = ReceivedMessage::deserialize(&json).map_err(|_| InvalidResponse)?;
+        Ok(Delivery { fields, json })
+    };
+    response.json::<RawResponse>()?.messages.into_iter().map(parse).collect()
+}
+
+fn receipts(messages: &[Delivery]) -> Vec<String> {
+    messages.iter().filter_map(|message| message.fields.receipt.clone()).collect()
+}
+
+/// Sends a batch of settlements, and returns one result per receipt.
+async fn settle(
+    broker: &RemoteBroker,
+    source: &Source,
+    body: &SettlementRequest,
+) -> Result<Vec<SettlementResult>, CliError> {
+    Ok(broker.call(&Request::settle(source, body)).await?.json::<SettlementResponse>()?.results)
 }
 
 /// Prints `chunks`, which are pairs of a text and the number of messages in it. With `--ack`,
 /// acknowledges the printed messages. Messages that were not read are requeued.
 async fn print_and_settle(
-    broker: &mut RemoteBroker,
+    broker: &RemoteBroker,
     flags: &ReceiveFlags,
     chunks: &[(Vec<u8>, usize)],
     receipts: &[String],
@@ -186,14 +185,12 @@ async fn print_and_settle(
 
 /// Acknowledges printed messages. Returns an error if any of them could not be acknowledged.
 async fn acknowledge(
-    broker: &mut RemoteBroker,
+    broker: &RemoteBroker,
     source: &Source,
     receipts: &[String],
 ) -> Option<anyhow::Error> {
-    let error = match post_settlements(broker, source, &json!({ "ack": receipts })).await {
-        Ok(response) => {
-            summarize_failures(response["results"].as_array().map_or(&[][..], Vec::as_slice))
-        }
+    let error = match settle(broker, source, &SettlementRequest::ack(receipts.to_vec())).await {
+        Ok(results) => summarize_failures(&results),
         Err(failure) => Some(failure.error),
     };
     error.map(|error| {
@@ -203,19 +200,19 @@ async fn acknowledge(
 
 /// Releases messages without counting a failure. Messages that are already settled are ignored.
 async fn requeue(
-    broker: &mut RemoteBroker,
+    broker: &RemoteBroker,
     source: &Source,
     receipts: &[String],
 ) -> Result<(), CliError> {
     for chunk in receipts.chunks(limits::SETTLEMENT_BATCH_MAX) {
-        let body = json!({ "release": per_receipt(chunk, &json!({ "outcome": "requeue" })) });
-        post_settlements(broker, source, &body).await?;
+        let body = SettlementRequest::release(chunk.to_vec(), &ReleaseRequest::default());
+        settle(broker, source, &body).await?;
     }
     Ok(())
 }
 
 /// Receives messages until a signal arrives or standard output is closed.
-async fn follow(broker: &mut RemoteBroker, flags: &ReceiveFlags) -> Result<(), CliError> {
+async fn follow(broker: &RemoteBroker, flags: &ReceiveFlags) -> Result<(), CliError> {
     let mut signals = StopSignals::listen().map_err(|error| CliError::new(FAILURE, error))?;
     let stop = CancellationToken::new();
     let follow_loop = async {
@@ -280,7 +277,7 @@ impl ActiveLeases {
 
     async fn run(
         &mut self,
-        broker: &mut RemoteBroker,
+        broker: &RemoteBroker,
         flags: &ReceiveFlags,
         stop: &CancellationToken,
     ) -> Result<(), CliError> {
@@ -292,17 +289,14 @@ impl ActiveLeases {
             }
             let capacity = limits::SETTLEMENT_BATCH_MAX - self.receipts.len();
             let capacity = i32::try_from(capacity).unwrap_or(i32::MAX);
-            let body = json!({
-                "max_messages": flags.max.unwrap_or(FOLLOW_BATCH_SIZE).min(capacity),
-                "wait_seconds": wait,
-                "lease_seconds": self.lease_seconds,
-            });
+            let count = flags.max.unwrap_or(FOLLOW_BATCH_SIZE).min(capacity);
+            let request = flags.request(count, wait, Some(self.lease_seconds));
             let poll = async {
                 if capacity > 0 {
-                    return request_leases(broker, flags, body).await;
+                    return broker.client.call(&request).await.map(Some);
                 }
                 tokio::time::sleep_until(self.extend_at).await;
-                Ok(Value::Null)
+                Ok(None)
             };
             // On stop, still take a response that has already arrived. A long poll that is still
             // pending is canceled and leases nothing.
@@ -312,12 +306,13 @@ impl ActiveLeases {
                 () = stop.cancelled() => return Ok(()),
             };
             match response {
-                Ok(response) => {
+                Ok(None) => {}
+                Ok(Some(response)) => {
                     has_connected = true;
-                    self.print_batch(broker, flags, &response, stop).await?;
+                    self.print_batch(broker, flags, &parse_messages(&response)?, stop).await?;
                 }
-                Err(error) if has_connected && error.is_transient() => {
-                    print_stderr(&format!("tertulia: {error}\n  retrying"));
+                Err(error) if has_connected && error.is_unavailable() => {
+                    print_stderr(&format!("tertulia: {}\n  retrying", format_error(&error)));
                     tokio::select! {
                         () = stop.cancelled() => return Ok(()),
                         () = tokio::time::sleep(RECONNECT_DELAY) => {}
@@ -331,19 +326,15 @@ impl ActiveLeases {
     /// Prints messages, and keeps extending their leases while a slow reader consumes them.
     async fn print_batch(
         &mut self,
-        broker: &mut RemoteBroker,
+        broker: &RemoteBroker,
         flags: &ReceiveFlags,
-        response: &Value,
+        messages: &[Delivery],
         stop: &CancellationToken,
     ) -> Result<(), CliError> {
-        let messages = response["messages"].as_array().map_or(&[][..], Vec::as_slice);
         if messages.is_empty() {
             return Ok(());
         }
-        let text = |message: &Value| match broker.output {
-            Output::Json if !flags.body => format!("{message}\n").into_bytes(),
-            _ => flags.format_message(message),
-        };
+        let text = |message| flags.format_message(message, broker.output);
         let mut print_results = spawn_printer(messages.iter().map(text).collect());
         let mut receipts = receipts(messages);
         self.receipts.extend(receipts.iter().cloned());
@@ -379,21 +370,17 @@ impl ActiveLeases {
     }
 
     /// Extends all leases and drops the ones that are no longer valid.
-    async fn extend(&mut self, broker: &mut RemoteBroker, flags: &ReceiveFlags) {
+    async fn extend(&mut self, broker: &RemoteBroker, flags: &ReceiveFlags) {
         self.extend_at = Instant::now() + self.extend_interval();
         if self.receipts.is_empty() {
             return;
         }
-        let lease = json!({ "lease_seconds": self.lease_seconds });
-        let body = json!({ "extend": per_receipt(&self.receipts, &lease) });
-        match post_settlements(broker, &flags.source, &body).await {
-            Ok(response) => {
+        let body = SettlementRequest::extend(self.receipts.clone(), self.lease_seconds);
+        match settle(broker, &flags.source, &body).await {
+            Ok(results) => {
                 // A lost lease means that the message was settled or leased to another consumer.
-                let results = response["results"].as_array().map_or(&[][..], Vec::as_slice);
-                let is_lost =
-                    |it: &&Value| matches!(it["status"].as_str(), Some("lost" | "invalid"));
-                let active = results.iter().filter(|result| !is_lost(result)).cloned();
-                self.receipts = receipts(&active.collect::<Vec<_>>());
+                let active = results.into_iter().filter(|result| !result.is_lost());
+                self.receipts = active.map(|result| result.receipt).collect();
             }
             Err(failure) => {
                 print_stderr(&format!("tertulia: failed to extend leases: {:#}", failure.error));
@@ -403,12 +390,32 @@ impl ActiveLeases {
 }
 
 impl ReceiveFlags {
+    fn request(
+        &self,
+        count: i32,
+        wait_seconds: i32,
+        lease_seconds: Option<i32>,
+    ) -> Request<'static> {
+        let body = ReceiveRequest {
+            max_messages: Some(count),
+            max_per_group: self.max_per_group,
+            wait_seconds: Some(wait_seconds),
+            lease_seconds,
+            from: self.dead.then_some(ReceiveFrom::Dead),
+            ..ReceiveRequest::default()
+        };
+        Request::receive(&self.source, &body)
+    }
+
     /// Formats a message for display, or returns only its body with `--body`.
-    fn format_message(&self, message: &Value) -> Vec<u8> {
+    fn format_message(&self, message: &Delivery, output: Output) -> Vec<u8> {
         if !self.body {
-            return describe(message, !self.ack).into_bytes();
+            return match output {
+                Output::Json => format!("{}\n", message.json).into_bytes(),
+                Output::Table => describe(&message.json, !self.ack).into_bytes(),
+            };
         }
-        let mut text = decode_body(message);
+        let mut text = message.fields.body_bytes().to_vec();
         if self.max.is_some() || self.follow {
             text.push(b'\n');
         }
@@ -416,26 +423,26 @@ impl ReceiveFlags {
     }
 }
 
-/// Returns the raw bytes of a message's body.
-pub(super) fn decode_body(message: &Value) -> Vec<u8> {
-    match message["body_base64"].as_str() {
-        Some(bytes) => STANDARD.decode(bytes).unwrap_or_default(),
-        None => message["body"].as_str().unwrap_or_default().as_bytes().to_vec(),
-    }
-}
-
-/// Formats a message for display: the body, followed by the metadata.
+/// Formats a received or browsed message for display: the body, followed by the metadata.
 pub(super) fn describe(message: &Value, with_receipt: bool) -> String {
-    let mut text = match message["body"].as_str() {
-        Some(text) => escape_controls(text, &['\n', '\t']),
-        None => format!("(binary data in base64) {}", STANDARD.encode(decode_body(message))),
-    };
+    #[derive(Default, Deserialize)]
+    #[serde(default)]
+    struct Content {
+        body: Option<String>,
+        body_base64: String,
+        failure_count: i32,
+    }
+
+    let Content { body, body_base64, failure_count } =
+        Content::deserialize(message).unwrap_or_default();
+    let body = body.unwrap_or_else(|| format!("(binary data in base64) {body_base64}"));
+    let mut text = escape_controls(&body, &['\n', '\t']);
     if !text.ends_with('\n') {
         text.push('\n');
     }
     let is_shown = |name: &&&str| match **name {
         "receipt" => with_receipt,
-        "failure_count" => message["failure_count"] != 0,
+        "failure_count" => failure_count != 0,
         _ => true,
     };
     let fields: Vec<&str> = FIELDS.iter().filter(is_shown).copied().collect();
@@ -448,6 +455,7 @@ pub(super) fn describe(message: &Value, with_receipt: bool) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
 
     #[test]
     fn printed_message_starts_with_its_body() {
@@ -459,7 +467,6 @@ mod tests {
                         attributes  table=4\n  receipt     r\n";
         assert_eq!(describe(&message, true), expected);
         let bytes = json!({ "id": "x", "body_base64": "/wA=", "failure_count": 2 });
-        assert_eq!(decode_body(&bytes), [0xff, 0]);
         let expected = "(binary data in base64) /wA=\n  id             x\n  \
                         failure_count  2\n";
         assert_eq!(describe(&bytes, true), expected);

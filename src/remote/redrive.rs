@@ -1,11 +1,13 @@
 //! `tertulia redrive`: returns dead letters to their source, in batches.
 
-use super::batches::{BatchFlags, BatchOperation};
+use super::batches::{BatchFlags, BatchOperation, Counts};
 use super::broker::RemoteBroker;
 use super::dead_letters::load_groups;
-use super::parsers::{Source, id};
+use super::parsers::{id, if_given};
 use crate::exit::{CliError, FAILURE};
 use clap::Args;
+use tertulia_client::Source;
+use tertulia_types::browse::RedriveResult;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -33,10 +35,7 @@ pub(super) struct RedriveFlags {
 }
 
 /// Runs `tertulia redrive`.
-pub(super) async fn redrive(
-    broker: &mut RemoteBroker,
-    flags: RedriveFlags,
-) -> Result<(), CliError> {
+pub(super) async fn redrive(broker: &RemoteBroker, flags: RedriveFlags) -> Result<(), CliError> {
     let ids = match &flags.error {
         Some(group) => {
             let ids = load_groups(broker, &flags.source).await?.remove(group);
@@ -50,18 +49,21 @@ pub(super) async fn redrive(
             };
             Some(ids.ok_or_else(missing)?)
         }
-        None => Some(flags.ids).filter(|ids| !ids.is_empty()),
+        None => if_given(flags.ids),
     };
-    let path = flags.source.path("redrives");
-    let operation = BatchOperation { path, count_field: "moved_count", activity: "redriving", ids };
-    let totals = operation.run(broker, &flags.batch_flags).await?;
-    broker.print(&totals, |totals| {
-        let skipped = match totals["skipped_count"].as_u64().unwrap_or_default() {
-            0 => String::new(),
-            count => format!("{count} skipped because they are leased, are not dead letters, or have no source you can send to\n"),
-        };
-        let moved = &totals["moved_count"];
-        let remaining = &totals["remaining_count"];
-        format!("{moved} dead letters redriven, {remaining} remaining\n{skipped}")
-    })
+    let Counts { done, skipped, remaining } =
+        BatchOperation::Redrive.run(broker, &flags.source, ids, &flags.batch_flags).await?;
+    let mut text = format!("{done} dead letters redriven, {remaining} remaining\n");
+    if skipped > 0 {
+        text += &format!(
+            "{skipped} skipped because they are leased, are not dead letters, or have no source \
+             you can send to\n"
+        );
+    }
+    let totals = RedriveResult {
+        moved_count: done.cast_signed(),
+        skipped_count: skipped.cast_signed(),
+        remaining_count: remaining.cast_signed(),
+    };
+    broker.output.print(&totals, &text)
 }

@@ -3,13 +3,10 @@
 //! `suggest` adds the connection options to each command before the error is printed.
 
 use super::access::RemoteAccess;
-use super::broker::{RemoteBroker, list_names};
+use super::names::list_names;
 use super::parsers;
-use bytes::Bytes;
-use hyper::Method;
-use serde_json::Value;
-use std::time::Duration;
-use tertulia_client::{Call, Problem};
+use tertulia_client::{Client, Problem, Request};
+use tertulia_types::subscriptions::SubscriptionView;
 
 /// The maximum edit distance at which a name is suggested as a correction.
 const TYPO_DISTANCE_MAX: usize = 2;
@@ -41,13 +38,13 @@ fn no_account(name: &str) -> String {
 /// Returns the remedy for the `problem` that a request to `path` returned, or `None` to keep the
 /// broker's own.
 pub(super) async fn remedy(
-    broker: &mut RemoteBroker,
+    client: &Client,
+    access: &RemoteAccess,
     problem: &Problem<'_>,
     path: &str,
 ) -> Option<String> {
     let path = path.split('?').next().unwrap_or_default();
     let segments: Vec<&str> = path.split('/').skip(2).collect();
-    let access = broker.access();
     let name = access.username.as_deref().unwrap_or("NAME");
     Some(match (&*problem.code, segments.as_slice()) {
         ("bad-credentials", ["sessions"]) => format!("check the password\n  {}", no_account(name)),
@@ -67,8 +64,8 @@ pub(super) async fn remedy(
         ("user-owns-resources", _) => "delete them first, or pass `--owned delete` or \
                                        `--owned transfer --new-owner USER`"
             .to_owned(),
-        ("queue-not-found", _) => return not_found(broker, "queue", problem, &segments).await,
-        ("topic-not-found", _) => return not_found(broker, "topic", problem, &segments).await,
+        ("queue-not-found", _) => return not_found(client, "queue", problem, &segments).await,
+        ("topic-not-found", _) => return not_found(client, "topic", problem, &segments).await,
         ("schedule-not-found", [collection, target, ..]) => {
             let target = schedule_target(collection, target);
             format!("list the names with `tertulia schedule list {target}`")
@@ -85,7 +82,7 @@ pub(super) async fn remedy(
             "run `tertulia purge {queue}` to delete them, or pass `--messages drain` to wait for them"
         ),
         ("delivers-to-queue", ["topics", topic, "subscriptions", name, ..]) => {
-            let queue = linked_queue(broker, topic, name).await?;
+            let queue = linked_queue(client, topic, name).await?;
             format!("use that queue instead, as in `tertulia receive {queue}`")
         }
         ("would-lose-data", _) => "restart those nodes, or pass `--accept-loss`".to_owned(),
@@ -128,7 +125,7 @@ fn schedule_target(collection: &str, name: &str) -> String {
 
 /// Returns the remedy for the missing queue or topic that `problem` names.
 async fn not_found(
-    broker: &mut RemoteBroker,
+    client: &Client,
     kind: &str,
     problem: &Problem<'_>,
     segments: &[&str],
@@ -137,7 +134,7 @@ async fn not_found(
     // The broker redacts a token that was passed as a name, which makes the name invalid.
     let name = parsers::name(before.rsplit('`').next()?).ok()?;
     let other_kind = if kind == "queue" { "topics" } else { "queues" };
-    if list_names(broker, other_kind, &name).await.contains(&name) {
+    if list_names(client, other_kind, &name).await.contains(&name) {
         let is_schedule = segments.get(2) == Some(&"schedules");
         return Some(if is_schedule && kind == "queue" {
             format!("{name} is a topic, not a queue: pass `--topic`")
@@ -152,7 +149,7 @@ async fn not_found(
             format!("{name} is a queue, not a topic: send with `tertulia send {name} BODY`")
         });
     }
-    let names = list_names(broker, &format!("{kind}s"), "").await;
+    let names = list_names(client, &format!("{kind}s"), "").await;
     let distances = names.iter().map(|other| (strsim::osa_distance(&name, other), other));
     let create = format!("create it with `tertulia {kind} create {name}`");
     Some(match distances.min().filter(|(distance, _)| *distance <= TYPO_DISTANCE_MAX) {
@@ -162,10 +159,9 @@ async fn not_found(
 }
 
 /// Returns the queue that a subscription delivers to.
-async fn linked_queue(broker: &mut RemoteBroker, topic: &str, name: &str) -> Option<String> {
+async fn linked_queue(client: &Client, topic: &str, name: &str) -> Option<String> {
     let path = format!("/v1/topics/{topic}/subscriptions/{name}");
-    let call = Call::new(Method::GET, &path, Bytes::new());
-    let response = broker.call(&call, true, Duration::ZERO).await.ok()?;
-    let subscription: Value = serde_json::from_slice(&response.body).ok()?;
-    parsers::name(subscription["config"]["deliver_to"].as_str()?).ok()
+    let response = client.call(&Request::get(path)).await.ok()?;
+    let subscription: SubscriptionView = response.json().ok()?;
+    parsers::name(&subscription.config.deliver_to?).ok()
 }

@@ -1,27 +1,33 @@
 //! The request type for commands that send one request and print its response.
 
 use super::broker::RemoteBroker;
+use super::page::Page;
 use super::table::{Column, format_record, format_table};
 use crate::exit::CliError;
 use crate::process::print_stderr;
 use crate::suggest;
-use hyper::Method;
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
 use std::io::{IsTerminal as _, Write as _};
+use tertulia_client::{InvalidResponse, Method, Request, Response};
 
 /// The number of items requested per page. All pages are fetched.
 const PAGE_SIZE: usize = 100;
 
-type Formatter = Box<dyn Fn(u16, &Value) -> String>;
+type Formatter = Box<dyn Fn(&Response) -> Result<String, InvalidResponse>>;
 
-/// A request and the formatter for its response.
+/// How a response is shown as text.
+enum View {
+    Text(Formatter),
+    /// A table of the items on all pages.
+    Table(&'static [Column]),
+}
+
+/// A request, and how to print its response.
 pub(super) struct CliRequest {
-    method: Method,
-    path: String,
-    body: Option<Value>,
-    is_retryable: bool,
-    is_list: bool,
-    formatter: Formatter,
+    request: Request<'static>,
+    view: View,
     /// The confirmation prompt to show first, if running on a terminal.
     prompt: Option<String>,
     /// Printed to standard error if the request succeeds.
@@ -52,68 +58,53 @@ fn confirm(prompt: &str) -> anyhow::Result<()> {
 }
 
 impl CliRequest {
-    /// Creates a request. `formatter` turns the status and the body of the response into text.
+    fn with_view(request: Request<'static>, view: View) -> Self {
+        Self { request, view, prompt: None, warnings: Vec::new() }
+    }
+
+    /// Creates a request whose response `formatter` turns into text.
     pub(super) fn new(
         method: Method,
         path: String,
-        formatter: impl Fn(u16, &Value) -> String + 'static,
+        formatter: impl Fn(&Response) -> Result<String, InvalidResponse> + 'static,
     ) -> Self {
-        // PUT is idempotent. DELETE is not safe to retry: the resource may have been recreated in
-        // between, and the retry would delete the new one.
-        let is_retryable = !matches!(method, Method::POST | Method::DELETE);
-        Self {
-            method,
-            path,
-            body: None,
-            is_retryable,
-            is_list: false,
-            formatter: Box::new(formatter),
-            prompt: None,
-            warnings: Vec::new(),
-        }
+        Self::with_view(Request::new(method, path), View::Text(Box::new(formatter)))
     }
 
     /// Creates a request that prints `message` on success.
     pub(super) fn with_message(method: Method, path: String, message: String) -> Self {
-        Self::new(method, path, move |_, _| format!("{message}\n"))
+        Self::new(method, path, move |_| Ok(format!("{message}\n")))
     }
 
     /// Creates a PUT request that creates a resource, or succeeds if an identical one exists.
-    pub(super) fn create(path: String, resource: String, body: Value) -> Self {
-        let formatter = move |status, _: &Value| match status {
-            201 => format!("{resource} created\n"),
-            _ => format!("{resource} already exists with the same settings\n"),
+    pub(super) fn create(path: String, resource: String, body: &impl Serialize) -> Self {
+        let formatter = move |response: &Response| match response.status {
+            201 => Ok(format!("{resource} created\n")),
+            _ => Ok(format!("{resource} already exists with the same settings\n")),
         };
         Self::new(Method::PUT, path, formatter).with_body(body)
     }
 
-    /// Creates a POST request for a resource whose id the broker assigns. The request is not
-    /// retryable.
-    pub(super) fn post(path: &str, fields: &'static [&'static str], body: Value) -> Self {
-        Self::new(Method::POST, path.to_owned(), move |_, response| format_record(fields, response))
-            .with_body(body)
-    }
-
     /// Creates a GET request that prints the given fields of one resource.
     pub(super) fn get(path: String, fields: &'static [&'static str]) -> Self {
-        Self::new(Method::GET, path, move |_, response| format_record(fields, response))
+        Self::new(Method::GET, path, |response| Ok(format_record(fields, &response.json()?)))
     }
 
     /// Creates a GET request that prints all pages of a list as a table. `path` may include a query
     /// string.
     pub(super) fn list(path: &str, columns: &'static [Column]) -> Self {
-        let separator = if path.contains('?') { '&' } else { '?' };
-        let formatter = move |_, response: &Value| {
-            let items = response["items"].as_array().map_or(&[][..], Vec::as_slice);
-            format_table(columns, items)
-        };
-        let request =
-            Self::new(Method::GET, format!("{path}{separator}limit={PAGE_SIZE}"), formatter);
-        Self { is_list: true, ..request }
+        Self::with_view(Request::get(path.to_owned()), View::Table(columns))
     }
 
-    pub(super) fn with_body(self, body: Value) -> Self {
-        Self { body: Some(body), ..self }
+    /// Like [`list`](Self::list), for a list that is not paginated.
+    pub(super) fn short_list(path: String, columns: &'static [Column]) -> Self {
+        Self::new(Method::GET, path, |response| {
+            Ok(format_table(columns, &response.json::<Page<Value>>()?.items))
+        })
+    }
+
+    pub(super) fn with_body(self, body: &impl Serialize) -> Self {
+        Self { request: self.request.json(body), ..self }
     }
 
     pub(super) fn with_warnings(self, warnings: Vec<String>) -> Self {
@@ -123,7 +114,7 @@ impl CliRequest {
     /// Sets whether the request is retried when its outcome is unknown, overriding the default of
     /// its method.
     pub(super) fn retryable(self, is_retryable: bool) -> Self {
-        Self { is_retryable, ..self }
+        Self { request: self.request.idempotent(is_retryable), ..self }
     }
 
     /// Requires confirmation on a terminal, unless `--yes` was given.
@@ -131,63 +122,39 @@ impl CliRequest {
         Self { prompt: (!confirm_flags.yes).then_some(prompt), ..self }
     }
 
-    /// Sends the request, then prints and returns the response.
-    pub(super) async fn execute(self, broker: &mut RemoteBroker) -> Result<Value, CliError> {
-        let Self { method, path, body, is_retryable, is_list, formatter, prompt, warnings } = self;
+    /// Sends the request and prints the response.
+    pub(super) async fn execute(self, broker: &RemoteBroker) -> Result<(), CliError> {
+        let Self { request, view, prompt, warnings } = self;
         prompt.as_deref().map_or(Ok(()), confirm)?;
-        let call = broker.call_json(method, &path, body.as_ref(), is_retryable);
-        let (status, mut response) = call.await?;
-        if is_list {
-            response = fetch_all_pages(broker, &path, response).await?;
+        match view {
+            View::Text(formatter) => {
+                broker.print_response(&broker.call(&request).await?, &formatter)?
+            }
+            View::Table(columns) => {
+                let items = fetch_items(broker, request.path()).await?;
+                let table = format_table(columns, &items);
+                broker.output.print(&Page { items, next_cursor: None }, &table)?;
+            }
         }
-        broker.print(&response, |response| formatter(status, response))?;
         for warning in warnings {
             print_stderr(&format!("warning: {}", suggest::complete_all(&warning)));
         }
-        Ok(response)
+        Ok(())
     }
 }
 
-/// Returns all items of the list at `path`, which must have no query string.
-pub(super) async fn fetch_items(
-    broker: &mut RemoteBroker,
+/// Returns the items on all pages of the list at `path`, which may include a query string.
+pub(super) async fn fetch_items<T: DeserializeOwned>(
+    broker: &RemoteBroker,
     path: &str,
-) -> Result<Vec<Value>, CliError> {
-    let path = format!("{path}?limit={PAGE_SIZE}");
-    let (_, first) = broker.call_json(Method::GET, &path, None, true).await?;
-    let list = fetch_all_pages(broker, &path, first).await?;
-    Ok(list["items"].as_array().cloned().unwrap_or_default())
-}
-
-/// Returns the items of the `first` page and of all following pages.
-async fn fetch_all_pages(
-    broker: &mut RemoteBroker,
-    path: &str,
-    first: Value,
-) -> Result<Value, CliError> {
-    let mut items = Vec::new();
-    let mut page = first;
-    loop {
-        if let Some(Value::Array(more)) = page.get_mut("items").map(Value::take) {
-            items.extend(more);
-        }
-        // Cursors are URL-safe.
-        let Some(cursor) = page["next_cursor"].as_str() else {
-            return Ok(json!({ "items": items }));
-        };
-        let next = format!("{path}&cursor={cursor}");
-        page = broker.call_json(Method::GET, &next, None, true).await?.1;
+) -> Result<Vec<T>, CliError> {
+    let separator = if path.contains('?') { '&' } else { '?' };
+    let first_page = format!("{path}{separator}limit={PAGE_SIZE}");
+    let mut page: Page<T> = broker.get(&first_page).await?;
+    let mut items = page.items;
+    while let Some(cursor) = page.next_cursor {
+        page = broker.get(&format!("{first_page}&cursor={cursor}")).await?;
+        items.extend(page.items);
     }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn delete_and_post_are_not_retryable_by_default() {
-        let request = |method| CliRequest::with_message(method, String::new(), String::new());
-        assert!(!request(Method::DELETE).is_retryable && !request(Method::POST).is_retryable);
-        assert!(request(Method::PUT).is_retryable && request(Method::GET).is_retryable);
-    }
+    Ok(items)
 }

@@ -1,10 +1,12 @@
 //! `tertulia retry`: ends the backoff of failed messages.
 
-use super::batches::{BatchFlags, BatchOperation};
+use super::batches::{BatchFlags, BatchOperation, Counts};
 use super::broker::RemoteBroker;
-use super::parsers::{Source, id};
+use super::parsers::{id, if_given};
 use crate::exit::CliError;
 use clap::Args;
+use tertulia_client::Source;
+use tertulia_types::failures::RetryResult;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -27,21 +29,18 @@ pub(super) struct RetryFlags {
 }
 
 /// Runs `tertulia retry`.
-pub(super) async fn retry(broker: &mut RemoteBroker, flags: RetryFlags) -> Result<(), CliError> {
-    let operation = BatchOperation {
-        path: flags.source.path("retries"),
-        count_field: "retried_count",
-        activity: "retrying",
-        ids: Some(flags.ids).filter(|ids| !ids.is_empty()),
+pub(super) async fn retry(broker: &RemoteBroker, flags: RetryFlags) -> Result<(), CliError> {
+    let ids = if_given(flags.ids);
+    let Counts { done, skipped, remaining } =
+        BatchOperation::Retry.run(broker, &flags.source, ids, &flags.batch_flags).await?;
+    let mut text = format!("{done} messages retried, {remaining} remaining\n");
+    if skipped > 0 {
+        text += &format!("{skipped} skipped because they are not waiting for a retry\n");
+    }
+    let totals = RetryResult {
+        retried_count: done.cast_signed(),
+        skipped_count: skipped.cast_signed(),
+        remaining_count: remaining.cast_signed(),
     };
-    let totals = operation.run(broker, &flags.batch_flags).await?;
-    broker.print(&totals, |totals| {
-        let skipped = match totals["skipped_count"].as_u64().unwrap_or_default() {
-            0 => String::new(),
-            count => format!("{count} skipped because they are not waiting for a retry\n"),
-        };
-        let retried = &totals["retried_count"];
-        let remaining = &totals["remaining_count"];
-        format!("{retried} messages retried, {remaining} remaining\n{skipped}")
-    })
+    broker.output.print(&totals, &text)
 }

@@ -2,14 +2,15 @@
 
 use super::parsers::{name, seconds};
 use super::request::CliRequest;
-use super::send::{MetadataFlags, build_message};
-use super::table::{Column, format_table};
+use super::send::{MetadataFlags, read_body};
+use super::table::Column;
 use crate::exit::{CliError, USAGE};
 use anyhow::anyhow;
 use clap::{Args, Subcommand};
-use hyper::Method;
-use serde_json::{Map, Value, json};
 use std::path::PathBuf;
+use tertulia_client::Method;
+use tertulia_types::messages::OutgoingMessage;
+use tertulia_types::schedules::{ScheduleConfig, ScheduleMessage};
 
 const COLUMNS: &[Column] = &[
     ("NAME", "/name"),
@@ -97,22 +98,17 @@ pub(super) struct ConfigFlags {
 
 impl ScheduleCommand {
     pub(super) fn into_request(self) -> Result<CliRequest, CliError> {
+        let set_paused = |paused| ScheduleConfig { paused: Some(paused), ..Default::default() };
         Ok(match self {
             Self::Create { schedule, config, paused } => {
-                let mut body = config.into_body()?;
-                if paused {
-                    body["paused"] = json!(true);
-                }
-                CliRequest::create(schedule.path(), schedule.label(), body)
+                let body = ScheduleConfig { paused: paused.then_some(true), ..config.into_body()? };
+                CliRequest::create(schedule.path(), schedule.label(), &body)
             }
-            // This list is not paginated.
-            Self::List(target) => CliRequest::new(Method::GET, target.path(), |_, list| {
-                format_table(COLUMNS, list["items"].as_array().map_or(&[][..], Vec::as_slice))
-            }),
+            Self::List(target) => CliRequest::short_list(target.path(), COLUMNS),
             Self::Show(schedule) => CliRequest::get(schedule.path(), FIELDS),
-            Self::Update { schedule, config } => schedule.patch("updated", config.into_body()?),
-            Self::Pause(schedule) => schedule.patch("paused", json!({ "paused": true })),
-            Self::Resume(schedule) => schedule.patch("resumed", json!({ "paused": false })),
+            Self::Update { schedule, config } => schedule.patch("updated", &config.into_body()?),
+            Self::Pause(schedule) => schedule.patch("paused", &set_paused(true)),
+            Self::Resume(schedule) => schedule.patch("resumed", &set_paused(false)),
             Self::Delete(schedule) => {
                 let message = format!("{} deleted", schedule.label());
                 CliRequest::with_message(Method::DELETE, schedule.path(), message)
@@ -134,7 +130,7 @@ impl Schedule {
         format!("{}/{}", self.target.path(), self.name)
     }
 
-    fn patch(&self, outcome: &str, body: Value) -> CliRequest {
+    fn patch(&self, outcome: &str, body: &ScheduleConfig) -> CliRequest {
         let message = format!("{} {outcome}", self.label());
         CliRequest::with_message(Method::PATCH, self.path(), message).with_body(body)
     }
@@ -146,23 +142,23 @@ impl Schedule {
 
 impl ConfigFlags {
     /// Returns a request body with only the given fields.
-    fn into_body(self) -> Result<Value, CliError> {
-        let metadata = self.metadata.fields();
+    fn into_body(self) -> Result<ScheduleConfig, CliError> {
         let message = if self.body.is_some() || self.file.is_some() {
-            build_message(self.body, self.file, &metadata)?
-        } else if metadata == json!({}) {
-            Value::Null
+            let OutgoingMessage { body, body_base64, .. } =
+                OutgoingMessage::default().with_body(read_body(self.body, self.file)?);
+            Some(ScheduleMessage { body, body_base64, ..self.metadata.into_message() })
+        } else if self.metadata == MetadataFlags::default() {
+            None
         } else {
             let error = anyhow!("the message is replaced as a whole, so pass its body as well");
             return Err(CliError::new(USAGE, error));
         };
-        let fields = [
-            ("cron", json!(self.cron)),
-            ("time_zone", json!(self.time_zone)),
-            ("catch_up_seconds", json!(self.catch_up)),
-            ("message", message),
-        ];
-        let given = fields.into_iter().filter(|(_, value)| !value.is_null());
-        Ok(given.map(|(field, value)| (field.to_owned(), value)).collect::<Map<_, _>>().into())
+        Ok(ScheduleConfig {
+            cron: self.cron,
+            time_zone: self.time_zone,
+            message,
+            catch_up_seconds: self.catch_up,
+            paused: None,
+        })
     }
 }

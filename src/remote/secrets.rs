@@ -6,13 +6,8 @@ use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use std::fs::File;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::Path;
+use tertulia_client::env;
 use zeroize::Zeroizing;
-
-/// Returns an environment variable. An empty one counts as unset, because container tools pass
-/// unset variables that way.
-pub(super) fn env_var(name: &str) -> Option<String> {
-    std::env::var(name).ok().filter(|text| !text.is_empty())
-}
 
 /// Reads a secret from a file, or from standard input for `-`, without the trailing newline.
 pub(super) fn read_secret(file: &Path) -> anyhow::Result<Zeroizing<String>> {
@@ -32,7 +27,7 @@ pub(super) fn secret_from_file_or_env(
 ) -> anyhow::Result<Option<Zeroizing<String>>> {
     match file {
         Some(file) => read_secret(file).map(Some),
-        None => Ok(env_var(name).map(|text| trim_newline(&Zeroizing::new(text)))),
+        None => Ok(env::var(name).map(|text| trim_newline(&Zeroizing::new(text)))),
     }
 }
 

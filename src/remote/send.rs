@@ -3,18 +3,19 @@
 
 use super::broker::RemoteBroker;
 use super::lines::LineFormat;
-use super::parsers::{name, pair, seconds, traceparent};
-use super::send_request::{message_from_bytes, post, random_key};
+use super::parsers::{if_given, name, pair, seconds, traceparent};
 use crate::exit::{CliError, USAGE};
 use crate::process::print_stderr;
 use anyhow::{Context as _, anyhow, bail};
 use clap::Args;
-use serde_json::{Value, json};
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{IsTerminal as _, Read};
 use std::path::PathBuf;
 use tertulia_base::limits;
+use tertulia_client::{InvalidResponse, Request, Response, random_key};
+use tertulia_types::messages::{OutgoingMessage, SendRequest, SendResponse};
+use tertulia_types::publish::PublishResponse;
+use tertulia_types::schedules::ScheduleMessage;
 
 /// The number of lines in a body at which the command suggests `--lines`.
 const LINES_HINT_THRESHOLD: usize = 100;
@@ -45,7 +46,7 @@ pub(super) struct MessageFlags {
 }
 
 /// The message fields other than the body that a send and a schedule have in common.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, PartialEq, Args)]
 pub(super) struct MetadataFlags {
     /// Message attribute; can be repeated
     #[arg(long = "attribute", value_name = "KEY=VALUE", value_parser = pair)]
@@ -100,49 +101,46 @@ pub(super) struct PublishFlags {
 }
 
 /// Runs `tertulia send`.
-pub(super) async fn send(broker: &mut RemoteBroker, flags: SendFlags) -> Result<(), CliError> {
+pub(super) async fn send(broker: &RemoteBroker, flags: SendFlags) -> Result<(), CliError> {
     let SendFlags { queue, message } = flags;
     let path = format!("/v1/queues/{queue}/messages");
     // With a generated key, a duplicate can only come from a retry after a lost response.
     let has_key = message.idempotency_key.is_some();
-    send_message(broker, &path, message, |result| {
-        let id = result["id"].as_str().unwrap_or_default();
-        match result["status"].as_str() {
-            Some("duplicate") if has_key => format!("message {id} already sent to {queue}\n"),
+    send_message(broker, &path, message, &|response| {
+        let result = response.json::<SendResponse>()?.results.pop().ok_or(InvalidResponse)?;
+        let id = result.id.unwrap_or_default();
+        Ok(match result.status.as_str() {
+            "duplicate" if has_key => format!("message {id} already sent to {queue}\n"),
             _ => format!("message {id} sent to {queue}\n"),
-        }
+        })
     })
     .await
 }
 
 /// Runs `tertulia publish`.
-pub(super) async fn publish(
-    broker: &mut RemoteBroker,
-    flags: PublishFlags,
-) -> Result<(), CliError> {
+pub(super) async fn publish(broker: &RemoteBroker, flags: PublishFlags) -> Result<(), CliError> {
     let PublishFlags { topic, message } = flags;
     let path = format!("/v1/topics/{topic}/messages");
-    send_message(broker, &path, message, |result| {
-        let count = result["matched_subscriptions"].as_i64().unwrap_or_default();
-        match (count, result["id"].as_str().unwrap_or_default()) {
-            (0, _) => "message published; no subscriptions matched\n".to_owned(),
-            (1, id) => format!("message {id} published to 1 subscription\n"),
-            (_, id) => format!("message {id} published to {count} subscriptions\n"),
-        }
+    send_message(broker, &path, message, &|response| {
+        let result = response.json::<PublishResponse>()?.results.pop().ok_or(InvalidResponse)?;
+        let id = result.id.unwrap_or_default();
+        Ok(match result.matched_subscriptions {
+            0 => "message published; no subscriptions matched\n".to_owned(),
+            1 => format!("message {id} published to 1 subscription\n"),
+            count => format!("message {id} published to {count} subscriptions\n"),
+        })
     })
     .await
 }
 
 async fn send_message(
-    broker: &mut RemoteBroker,
+    broker: &RemoteBroker,
     path: &str,
     flags: MessageFlags,
-    format_text: impl FnOnce(&Value) -> String,
+    format_text: &dyn Fn(&Response) -> Result<String, InvalidResponse>,
 ) -> Result<(), CliError> {
-    let mut fields = flags.metadata.fields();
-    if let Some(traceparent) = &flags.traceparent {
-        fields["traceparent"] = json!(traceparent);
-    }
+    let fields =
+        OutgoingMessage { traceparent: flags.traceparent, ..flags.metadata.into_message().into() };
     let MessageFlags { body, file, idempotency_key: explicit_key, lines, json_lines, .. } = flags;
     if lines || json_lines {
         if body.is_some_and(|body| body != "-") {
@@ -154,16 +152,22 @@ async fn send_message(
         let format = LineFormat { is_json: json_lines, fields, key: explicit_key };
         return super::lines::send(broker, path, file.as_deref(), format).await;
     }
-    let message = build_message(body, file, &fields)?;
-    let line_count = message["body"].as_str().map_or(0, |text| text.lines().count());
+    let message = fields.with_body(read_body(body, file)?);
+    let line_count = message.body.as_ref().map_or(0, |text| text.lines().count());
     if line_count >= LINES_HINT_THRESHOLD && std::io::stderr().is_terminal() {
         print_stderr(&format!(
             "sending {line_count} lines as one message; use --lines to send each separately"
         ));
     }
     let key = explicit_key.clone().unwrap_or_else(random_key);
-    match post(broker, path, &[&message], (&key, explicit_key.is_some())).await {
-        Ok(response) => broker.print(&response, |response| format_text(&response["results"][0])),
+    let request = Request::post(path).json(&SendRequest { messages: vec![message] });
+    let result = match explicit_key {
+        // The user relies on this key, so it is an error if deduplication is turned off.
+        Some(_) => broker.client.call(&request.idempotency_key(&key)).await,
+        None => broker.client.call_deduplicated(&request, &key).await,
+    };
+    match result {
+        Ok(response) => broker.print_response(&response, format_text),
         Err(error) => {
             let is_unknown = error.is_outcome_unknown;
             let mut failure = broker.explain(error).await;
@@ -177,51 +181,24 @@ async fn send_message(
 }
 
 impl MetadataFlags {
-    /// Returns the given fields as a JSON object.
-    pub(super) fn fields(&self) -> Value {
-        let mut message = json!({});
-        for (field, pairs) in
-            [("attributes", &self.attributes), ("attribute_types", &self.attribute_types)]
-        {
-            if !pairs.is_empty() {
-                message[field] = json!(BTreeMap::from_iter(pairs.clone()));
-            }
+    /// Returns a message with the given fields and no body.
+    pub(super) fn into_message(self) -> ScheduleMessage {
+        ScheduleMessage {
+            attributes: if_given(self.attributes),
+            attribute_types: if_given(self.attribute_types),
+            routing_key: self.routing_key,
+            content_type: self.content_type,
+            group_id: self.group_id,
+            priority: self.priority,
+            delay_seconds: self.delay,
+            ttl_seconds: self.ttl,
+            ..ScheduleMessage::default()
         }
-        let text_fields = [
-            ("routing_key", &self.routing_key),
-            ("content_type", &self.content_type),
-            ("group_id", &self.group_id),
-        ];
-        for (field, text) in text_fields {
-            if let Some(text) = text {
-                message[field] = json!(text);
-            }
-        }
-        let number_fields =
-            [("delay_seconds", self.delay), ("ttl_seconds", self.ttl), ("priority", self.priority)];
-        for (field, number) in number_fields {
-            if let Some(number) = number {
-                message[field] = json!(number);
-            }
-        }
-        message
     }
 }
 
-/// Returns a message with `fields`, and the body from the argument, the file or standard input.
-pub(super) fn build_message(
-    body: Option<String>,
-    file: Option<PathBuf>,
-    fields: &Value,
-) -> anyhow::Result<Value> {
-    let mut message = message_from_bytes(read_body(body, file)?);
-    for (field, value) in fields.as_object().into_iter().flatten() {
-        message[field] = value.clone();
-    }
-    Ok(message)
-}
-
-fn read_body(body: Option<String>, file: Option<PathBuf>) -> anyhow::Result<Vec<u8>> {
+/// Returns the body from the argument, the file or standard input.
+pub(super) fn read_body(body: Option<String>, file: Option<PathBuf>) -> anyhow::Result<Vec<u8>> {
     match (body, file) {
         (Some(text), _) if text != "-" => Ok(text.into_bytes()),
         (_, Some(path)) => {

@@ -4,7 +4,7 @@ use super::parsers::{id, name};
 use super::request::CliRequest;
 use super::table::Column;
 use clap::{Args, Subcommand};
-use hyper::Method;
+use tertulia_client::Method;
 
 const COLUMNS: &[Column] = &[
     ("ID", "/session_id"),

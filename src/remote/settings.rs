@@ -10,6 +10,7 @@ use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use serde_json::{Map, Value};
 use std::marker::PhantomData;
 use tertulia_protocol::settings::{self, Change, Kind, Setting, Unit};
+use tertulia_types::settings::Settings;
 
 /// Filters for listing queues or topics.
 #[derive(Debug, Args)]
@@ -45,9 +46,9 @@ impl<C: Change, const CREATE: bool> SettingFlags<C, CREATE> {
         C::SETTINGS.iter().filter(|setting| !setting.hidden && (CREATE || !setting.immutable))
     }
 
-    /// Returns a request body with the settings that were given.
-    pub(super) fn body(self) -> Value {
-        Value::Object(self.values)
+    /// Returns the settings that were given.
+    pub(super) fn into_settings(self) -> Settings {
+        self.values.into_iter().collect()
     }
 }
 
@@ -143,7 +144,7 @@ mod tests {
     fn parse<const CREATE: bool>(line: &str) -> Result<Value, clap::Error> {
         let command = SettingFlags::<QueueChange, CREATE>::augment_args(Command::new("queue"));
         let matches = command.no_binary_name(true).try_get_matches_from(line.split(' '))?;
-        Ok(SettingFlags::<QueueChange, CREATE>::from_arg_matches(&matches)?.body())
+        Ok(json!(SettingFlags::<QueueChange, CREATE>::from_arg_matches(&matches)?.into_settings()))
     }
 
     #[test]

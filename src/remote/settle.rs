@@ -5,12 +5,15 @@
 
 use super::broker::RemoteBroker;
 use super::last_received::LastReceived;
-use super::parsers::{Source, id, seconds};
+use super::parsers::{id, seconds};
 use crate::exit::{CliError, USAGE};
 use anyhow::{Context as _, anyhow};
 use clap::Args;
-use hyper::Method;
-use serde_json::{Value, json};
+use serde::Serialize;
+use tertulia_client::{Request, Source};
+use tertulia_types::settlements::{
+    ReleaseOutcome, ReleaseRequest, SettlementRequest, SettlementResponse, SettlementResult,
+};
 
 #[derive(Debug, Args)]
 pub(super) struct Receipts {
@@ -73,62 +76,54 @@ pub(super) struct ExtendFlags {
 
 /// Runs `tertulia ack`.
 pub(super) async fn ack(
-    broker: &mut RemoteBroker,
+    broker: &RemoteBroker,
     flags: AckFlags,
     last_received: &LastReceived,
 ) -> Result<(), CliError> {
     let (source, receipts) = flags.receipts.read(last_received)?;
-    settle(broker, &source, json!({ "ack": receipts }), "acknowledged").await
+    settle(broker, &source, &SettlementRequest::ack(receipts), "acknowledged").await
 }
 
 /// Runs `tertulia release`.
 pub(super) async fn release(
-    broker: &mut RemoteBroker,
+    broker: &RemoteBroker,
     flags: ReleaseFlags,
     last_received: &LastReceived,
 ) -> Result<(), CliError> {
     let outcome = match (flags.poison, flags.failed) {
-        (true, _) => "poison",
-        (false, true) => "failed",
-        (false, false) => "requeue",
+        (true, _) => ReleaseOutcome::Poison,
+        (false, true) => ReleaseOutcome::Failed,
+        (false, false) => ReleaseOutcome::Requeue,
     };
-    let mut release = json!({ "outcome": outcome });
-    if let Some(reason) = flags.reason {
-        release["reason"] = json!(reason);
-    }
-    if let Some(delay) = flags.delay {
-        release["delay_seconds"] = json!(delay);
-    }
+    let options = ReleaseRequest {
+        outcome: Some(outcome),
+        delay_seconds: flags.delay.map(f64::from),
+        reason: flags.reason,
+    };
     if let Some(id) = flags.id {
         let path = flags.receipts.source.path(&format!("messages/{id}/releases"));
-        // Not retryable: a retry could release the lease of the next consumer.
-        broker.call_json(Method::POST, &path, Some(&release), false).await?;
-        return broker.print(&json!({ "id": id }), |_| "1 message released\n".to_owned());
+        // Not idempotent: a retry could release the lease of the next consumer.
+        broker.call(&Request::post(path).json(&options)).await?;
+        return broker.output.print(&ForcedRelease { id }, "1 message released\n");
     }
     let (source, receipts) = flags.receipts.read(last_received)?;
-    settle(broker, &source, json!({ "release": per_receipt(&receipts, &release) }), "released")
-        .await
+    settle(broker, &source, &SettlementRequest::release(receipts, &options), "released").await
+}
+
+/// The JSON output of `release --id`.
+#[derive(Serialize)]
+struct ForcedRelease {
+    id: String,
 }
 
 /// Runs `tertulia extend`.
 pub(super) async fn extend(
-    broker: &mut RemoteBroker,
+    broker: &RemoteBroker,
     flags: ExtendFlags,
     last_received: &LastReceived,
 ) -> Result<(), CliError> {
     let (source, receipts) = flags.receipts.read(last_received)?;
-    let lease = json!({ "lease_seconds": flags.lease });
-    settle(broker, &source, json!({ "extend": per_receipt(&receipts, &lease) }), "extended").await
-}
-
-/// Returns one copy of `template` per receipt, with its `receipt` field set.
-pub(super) fn per_receipt(receipts: &[String], template: &Value) -> Vec<Value> {
-    let request = |receipt: &String| {
-        let mut request = template.clone();
-        request["receipt"] = json!(receipt);
-        request
-    };
-    receipts.iter().map(request).collect()
+    settle(broker, &source, &SettlementRequest::extend(receipts, flags.lease), "extended").await
 }
 
 impl Receipts {
@@ -159,40 +154,31 @@ impl Receipts {
 
 /// Sends the settlements and prints how many succeeded. Fails if any status is not `done`.
 async fn settle(
-    broker: &mut RemoteBroker,
+    broker: &RemoteBroker,
     source: &Source,
-    body: Value,
+    body: &SettlementRequest,
     action: &'static str,
 ) -> Result<(), CliError> {
-    let response = post_settlements(broker, source, &body).await?;
-    let results = response["results"].as_array().map_or(&[][..], Vec::as_slice);
-    let count = results.iter().filter(|result| result["status"] == "done").count();
-    broker.print(&response, |_| match count {
-        0 => String::new(),
-        1 => format!("1 message {action}\n"),
-        _ => format!("{count} messages {action}\n"),
+    let response = broker.call(&Request::settle(source, body)).await?;
+    let SettlementResponse { results, .. } = response.json()?;
+    let count = results.iter().filter(|result| result.is_done()).count();
+    broker.print_response(&response, &|_| {
+        Ok(match count {
+            0 => String::new(),
+            1 => format!("1 message {action}\n"),
+            _ => format!("{count} messages {action}\n"),
+        })
     })?;
-    summarize_failures(results).map_or(Ok(()), |error| Err(error.into()))
-}
-
-/// Sends a batch of settlements and returns the response, which has one result per receipt. The
-/// request is idempotent.
-pub(super) async fn post_settlements(
-    broker: &mut RemoteBroker,
-    source: &Source,
-    body: &Value,
-) -> Result<Value, CliError> {
-    let path = source.path("settlements");
-    Ok(broker.call_json(Method::POST, &path, Some(body), true).await?.1)
+    summarize_failures(&results).map_or(Ok(()), |error| Err(error.into()))
 }
 
 /// Returns an error with the number of results that are not `done` and the reason for the first, or
 /// `None` if all succeeded.
-pub(super) fn summarize_failures(results: &[Value]) -> Option<anyhow::Error> {
-    let mut failures = results.iter().filter(|result| result["status"] != "done");
+pub(super) fn summarize_failures(results: &[SettlementResult]) -> Option<anyhow::Error> {
+    let mut failures = results.iter().filter(|result| !result.is_done());
     let first = failures.next()?;
     let count = 1 + failures.count();
     let total = results.len();
-    let reason = first["detail"].as_str().or(first["status"].as_str()).unwrap_or_default();
+    let reason = first.detail.as_ref().unwrap_or(&first.status);
     Some(anyhow!("{count} of {total} failed: {reason}"))
 }

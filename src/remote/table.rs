@@ -1,11 +1,17 @@
 //! Formats responses as aligned plain text, with terminal control characters escaped.
 
+use serde::Serialize;
 use serde_json::Value;
 use std::io::Write as _;
 use tabwriter::TabWriter;
 
 /// A column header and the JSON pointer to its value in an item.
 pub(super) type Column = (&'static str, &'static str);
+
+/// Converts a value to JSON for printing, which sorts the keys of its objects.
+pub(super) fn to_json(value: &impl Serialize) -> Value {
+    serde_json::to_value(value).expect("all map keys are strings")
+}
 
 /// Formats a list as a table with one row per item.
 pub(super) fn format_table(columns: &[Column], items: &[Value]) -> String {
@@ -56,7 +62,7 @@ pub(super) fn format_value(value: &Value) -> String {
         Value::Null => String::new(),
         Value::Bool(is_true) => if *is_true { "yes" } else { "no" }.to_owned(),
         Value::Number(number) => number.to_string(),
-        Value::String(text) => escape_controls(text, &[]),
+        Value::String(text) => escape(text),
         Value::Array(items) => items.iter().map(format_value).collect::<Vec<_>>().join(", "),
         Value::Object(fields) => {
             let field =
@@ -64,6 +70,11 @@ pub(super) fn format_value(value: &Value) -> String {
             fields.iter().map(field).collect::<Vec<_>>().join(" ")
         }
     }
+}
+
+/// Escapes the control characters in a line of text from the broker.
+pub(super) fn escape(text: &str) -> String {
+    escape_controls(text, &[])
 }
 
 /// Escapes all control characters except the `allowed` ones, so that message content cannot control

@@ -2,17 +2,18 @@
 
 use super::broker::RemoteBroker;
 use super::grants::GrantCommand;
-use super::parsers::{name, pair};
+use super::parsers::{Choices, if_given, name, one_of, pair};
 use super::request::{CliRequest, ConfirmFlags};
 use super::settings::{ListFlags, SettingFlags};
 use super::table::Column;
 use crate::exit::CliError;
-use clap::{Args, Subcommand, ValueEnum};
-use hyper::Method;
+use clap::{Args, Subcommand};
 use serde::Serialize;
-use serde_json::json;
-use std::collections::BTreeMap;
+use tertulia_client::Method;
 use tertulia_protocol::settings::{DeliveryChange, TopicChange};
+use tertulia_types::enums::Open;
+use tertulia_types::subscriptions::{SubscriptionConfig, SubscriptionFilter, SubscriptionStart};
+use tertulia_types::topics::TopicConfig;
 
 const TOPIC_COLUMNS: &[Column] = &[
     ("NAME", "/name"),
@@ -96,18 +97,20 @@ pub(super) enum TopicCommand {
 }
 
 impl TopicCommand {
-    pub(super) async fn run(self, broker: &mut RemoteBroker) -> Result<(), CliError> {
+    pub(super) async fn run(self, broker: &RemoteBroker) -> Result<(), CliError> {
         let topic_path = |name: &str| format!("/v1/topics/{name}");
         let request = match self {
-            Self::Create { name, settings } => {
-                CliRequest::create(topic_path(&name), format!("topic {name}"), settings.body())
-            }
+            Self::Create { name, settings } => CliRequest::create(
+                topic_path(&name),
+                format!("topic {name}"),
+                &TopicConfig { settings: settings.into_settings() },
+            ),
             Self::List(flags) => flags.to_request("topics", TOPIC_COLUMNS),
             Self::Show { name } => CliRequest::get(topic_path(&name), TOPIC_FIELDS),
             Self::Update { name, settings } => {
                 let message = format!("topic {name} updated");
                 CliRequest::with_message(Method::PATCH, topic_path(&name), message)
-                    .with_body(settings.body())
+                    .with_body(&TopicConfig { settings: settings.into_settings() })
             }
             Self::Delete { name, confirm_flags } => CliRequest::with_message(
                 Method::DELETE,
@@ -120,19 +123,15 @@ impl TopicCommand {
             ),
             Self::Grants(command) => command.into_request("topic", broker).await?,
         };
-        request.execute(broker).await.map(drop)
+        request.execute(broker).await
     }
 }
 
 /// Where a subscription starts.
-#[derive(Clone, Copy, Debug, Serialize, ValueEnum)]
-#[serde(rename_all = "snake_case")]
-enum Start {
-    /// Start with messages published from now on
-    New,
-    /// Start with messages that the topic still stores
-    Earliest,
-}
+const STARTS: Choices<SubscriptionStart> = &[
+    (SubscriptionStart::New, "Start with messages published from now on"),
+    (SubscriptionStart::Earliest, "Start with messages that the topic still stores"),
+];
 
 /// The options of a new subscription, including the immutable ones.
 #[derive(Debug, Args)]
@@ -147,8 +146,8 @@ pub(super) struct NewSubscription {
     #[arg(long, value_name = "QUEUE", value_parser = name)]
     deliver_to: Option<String>,
     /// Where the subscription starts [default: new]
-    #[arg(long, value_enum)]
-    start: Option<Start>,
+    #[arg(long, value_parser = one_of(STARTS))]
+    start: Option<SubscriptionStart>,
     /// Replay the messages that the topic has kept since this time, such as 2026-01-02T03:04:05Z
     #[arg(long, value_name = "TIME", conflicts_with = "start")]
     start_at: Option<String>,
@@ -205,7 +204,7 @@ impl SubscriptionCommand {
         let label = |topic: &str, name: &str| format!("subscription {topic}/{name}");
         match self {
             Self::Create { topic, name, new } => {
-                CliRequest::create(path(&topic, &name), label(&topic, &name), new.body())
+                CliRequest::create(path(&topic, &name), label(&topic, &name), &new.body())
             }
             Self::List { topic } => {
                 CliRequest::list(&format!("/v1/topics/{topic}/subscriptions"), SUBSCRIPTION_COLUMNS)
@@ -214,7 +213,7 @@ impl SubscriptionCommand {
             Self::Update { topic, name, settings } => {
                 let message = format!("{} updated", label(&topic, &name));
                 CliRequest::with_message(Method::PATCH, path(&topic, &name), message)
-                    .with_body(settings.body())
+                    .with_body(&settings.into_settings())
             }
             Self::Delete { topic, name, confirm_flags } => {
                 let message = format!("{} deleted", label(&topic, &name));
@@ -228,28 +227,28 @@ impl SubscriptionCommand {
     }
 }
 
+/// The body that creates a subscription.
+#[derive(Serialize)]
+struct NewSubscriptionBody {
+    #[serde(flatten)]
+    config: SubscriptionConfig,
+    /// Passed on as it was typed, so that the broker validates it like every other setting.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    start_at: Option<String>,
+}
+
 impl NewSubscription {
-    fn body(self) -> serde_json::Value {
-        let mut filter = json!({});
-        if let Some(pattern) = self.filter {
-            filter["routing_key"] = json!(pattern);
-        }
-        if !self.attributes.is_empty() {
-            filter["attributes"] = json!(BTreeMap::from_iter(self.attributes));
-        }
-        let mut body = self.settings.body();
-        if filter.as_object().is_some_and(|filter| !filter.is_empty()) {
-            body["filter"] = filter;
-        }
-        if let Some(queue) = self.deliver_to {
-            body["deliver_to"] = json!(queue);
-        }
-        if let Some(start) = self.start {
-            body["start"] = json!(start);
-        }
-        if let Some(time) = self.start_at {
-            body["start_at"] = json!(time);
-        }
-        body
+    fn body(self) -> NewSubscriptionBody {
+        let has_filter = self.filter.is_some() || !self.attributes.is_empty();
+        let filter =
+            SubscriptionFilter { routing_key: self.filter, attributes: if_given(self.attributes) };
+        let config = SubscriptionConfig {
+            filter: has_filter.then_some(filter),
+            start: self.start.map(Open::Known),
+            start_at: None,
+            deliver_to: self.deliver_to,
+            settings: self.settings.into_settings(),
+        };
+        NewSubscriptionBody { config, start_at: self.start_at }
     }
 }

@@ -1,17 +1,18 @@
 //! `tertulia user`: manages users.
 
 use super::broker::RemoteBroker;
-use super::parsers::{name, query};
+use super::parsers::{Choices, name, one_of, query};
 use super::request::CliRequest;
 use super::table::Column;
 use crate::env::PASSWORD_VARIABLE;
 use crate::exit::CliError;
 use crate::secrets::{prompt_new_password, prompt_password, read_secret, secret_from_file_or_env};
 use crate::suggest;
-use clap::{Args, Subcommand, ValueEnum};
-use hyper::Method;
-use serde_json::{Value, json};
+use clap::{Args, Subcommand};
 use std::path::PathBuf;
+use tertulia_client::{Method, Response};
+use tertulia_types::scalars::Secret;
+use tertulia_types::users::{OwnedResources, Registration, Role, UserPatch, UserQuotas, UserView};
 
 const COLUMNS: &[Column] = &[
     ("NAME", "/username"),
@@ -23,15 +24,11 @@ const FIELDS: &[&str] =
     &["username", "roles", "disabled", "quotas", "usage", "created_at", "updated_at"];
 
 /// What to do with the queues, topics and subscriptions of a deleted user.
-#[derive(Clone, Copy, Debug, ValueEnum)]
-pub(super) enum OwnedResources {
-    /// Fail if the user owns any queues, topics or subscriptions
-    Fail,
-    /// Delete them with the user
-    Delete,
-    /// Transfer them to --new-owner (administrators only)
-    Transfer,
-}
+const OWNED_RESOURCES: Choices<OwnedResources> = &[
+    (OwnedResources::Fail, "Fail if the user owns any queues, topics or subscriptions"),
+    (OwnedResources::Delete, "Delete them with the user"),
+    (OwnedResources::Transfer, "Transfer them to --new-owner (administrators only)"),
+];
 
 #[derive(Debug, Subcommand)]
 pub(super) enum UserCommand {
@@ -83,7 +80,7 @@ pub(super) enum UserCommand {
         #[arg(value_parser = name)]
         name: String,
         /// What to do with the user's queues, topics and subscriptions
-        #[arg(long, value_enum, default_value = "fail")]
+        #[arg(long, value_parser = one_of(OWNED_RESOURCES), default_value = "fail")]
         owned: OwnedResources,
         /// New owner of the queues and topics
         #[arg(long, value_name = "USER", value_parser = name,
@@ -105,7 +102,7 @@ pub(super) struct PasswordFlags {
     keep_api_keys: bool,
 }
 
-#[derive(Debug, Args, serde::Serialize)]
+#[derive(Debug, Args)]
 #[command(next_help_heading = "Quotas (0 removes a quota)")]
 pub(super) struct Quotas {
     /// Maximum number of messages across the user's queues and topics
@@ -124,10 +121,14 @@ pub(super) struct Quotas {
 
 impl Quotas {
     /// Returns the specified quotas in the API's format, or `None` if there are none.
-    fn to_json(&self) -> Option<Value> {
-        let Value::Object(mut fields) = json!(self) else { return None };
-        fields.retain(|_, value| !value.is_null());
-        (!fields.is_empty()).then_some(Value::Object(fields))
+    fn to_api(&self) -> Option<UserQuotas> {
+        let given = [self.messages, self.bytes, self.queues, self.requests_per_second];
+        given.iter().any(Option::is_some).then(|| UserQuotas {
+            messages: self.messages.map(u64::cast_signed),
+            bytes: self.bytes.map(u64::cast_signed),
+            queues: self.queues.map(u64::cast_signed),
+            requests_per_second: self.requests_per_second.map(u64::cast_signed),
+        })
     }
 }
 
@@ -143,11 +144,16 @@ impl PasswordFlags {
             Some(file) => read_secret(&file)?,
             None => prompt_new_password("New password: ", "--new-file")?,
         };
-        let change = json!({ "password": *new, "current_password": *current, "keep_api_keys": self.keep_api_keys });
+        let change = UserPatch {
+            password: Some(Secret::new(&new)),
+            current_password: Some(Secret::new(&current)),
+            keep_api_keys: Some(self.keep_api_keys),
+            ..UserPatch::default()
+        };
         let message = "password changed".to_owned();
         // A retry would fail, because the current password would no longer match.
         let request = CliRequest::with_message(Method::PATCH, format!("/v1/users/{user}"), message);
-        Ok(request.with_body(change).retryable(false))
+        Ok(request.with_body(&change).retryable(false))
     }
 }
 
@@ -159,9 +165,8 @@ impl UserCommand {
         let user_path = |name: &str| format!("/v1/users/{name}");
         Ok(match self {
             Self::Password(flags) => {
-                let (_, current_user) =
-                    broker.call_json(Method::GET, "/v1/users/me", None, true).await?;
-                flags.into_request(current_user["username"].as_str().unwrap_or_default())?
+                let user: UserView = broker.get("/v1/users/me").await?;
+                flags.into_request(&user.username)?
             }
             Self::Create { name, password_file, setup_token_file } => {
                 broker.drop_expired_session().await?;
@@ -173,18 +178,19 @@ impl UserCommand {
                             "--password-file",
                         )?,
                     };
-                let format_text = |_, user: &Value| {
-                    let name = user["username"].as_str().unwrap_or_default();
-                    let admin = user["roles"].as_array().is_some_and(|roles| !roles.is_empty());
-                    let role = if admin { " as administrator" } else { "" };
+                let format_text = |response: &Response| {
+                    let UserView { username: name, roles, .. } = response.json()?;
+                    let role = if roles.is_empty() { "" } else { " as administrator" };
                     let login = suggest::command(&format!("login {name}"));
-                    format!("user {name} created{role}\n  to log in, run: {login}\n")
+                    Ok(format!("user {name} created{role}\n  to log in, run: {login}\n"))
                 };
-                let mut user = json!({ "username": name, "password": *password });
-                if let Some(file) = setup_token_file {
-                    user["setup_token"] = json!(*read_secret(&file)?);
-                }
-                CliRequest::new(Method::POST, "/v1/users".to_owned(), format_text).with_body(user)
+                let setup_token = setup_token_file.as_deref().map(read_secret).transpose()?;
+                let user = Registration {
+                    username: name,
+                    password: Secret::new(&password),
+                    setup_token: setup_token.map(|it| Secret::new(&it)),
+                };
+                CliRequest::new(Method::POST, "/v1/users".to_owned(), format_text).with_body(&user)
             }
             Self::List { prefix } => {
                 let path = format!("/v1/users{}", query(&[("prefix", prefix.as_deref())]));
@@ -192,30 +198,22 @@ impl UserCommand {
             }
             Self::Show { name } => CliRequest::get(user_path(&name), FIELDS),
             Self::Update { name, admin, disabled, quotas } => {
-                let mut change = json!({});
-                if let Some(admin) = admin {
-                    change["roles"] = if admin { json!(["admin"]) } else { json!([]) };
-                }
-                if let Some(disabled) = disabled {
-                    change["disabled"] = json!(disabled);
-                }
-                if let Some(quotas) = quotas.to_json() {
-                    change["quotas"] = quotas;
-                }
+                let change = UserPatch {
+                    roles: admin.map(|admin| if admin { vec![Role::Admin] } else { Vec::new() }),
+                    disabled,
+                    quotas: quotas.to_api(),
+                    ..UserPatch::default()
+                };
                 CliRequest::with_message(
                     Method::PATCH,
                     user_path(&name),
                     format!("user {name} updated"),
                 )
-                .with_body(change)
+                .with_body(&change)
             }
             Self::Delete { name, owned, new_owner } => {
-                let owned = match owned {
-                    OwnedResources::Fail => "fail",
-                    OwnedResources::Delete => "delete",
-                    OwnedResources::Transfer => "transfer",
-                };
-                let params = [("owned", Some(owned)), ("new_owner", new_owner.as_deref())];
+                let owned = owned.to_string();
+                let params = [("owned", Some(&*owned)), ("new_owner", new_owner.as_deref())];
                 let path = format!("{}{}", user_path(&name), query(&params));
                 CliRequest::with_message(Method::DELETE, path, format!("user {name} deleted"))
             }

@@ -1,14 +1,14 @@
 //! `tertulia webhook`: manages the webhook of a queue or subscription.
 
-use super::parsers::{Source, seconds};
+use super::parsers::seconds;
 use super::request::CliRequest;
 use super::table::format_record;
 use crate::env::WEBHOOK_SECRET_VARIABLE;
 use crate::secrets::secret_from_file_or_env;
 use clap::{Args, Subcommand};
-use hyper::Method;
-use serde_json::{Map, Value, json};
 use std::path::PathBuf;
+use tertulia_client::{Method, Response, Source};
+use tertulia_types::webhooks::WebhookConfig;
 
 const FIELDS: &[&str] = &[
     "config/url",
@@ -72,22 +72,23 @@ impl WebhookCommand {
 impl SetFlags {
     fn into_request(self) -> anyhow::Result<CliRequest> {
         let secret = secret_from_file_or_env(self.secret_file.as_deref(), WEBHOOK_SECRET_VARIABLE)?;
-        let fields = [
-            ("url", json!(self.url)),
-            ("secret", json!(secret.as_deref())),
-            ("max_in_flight", json!(self.max_in_flight)),
-            ("timeout_seconds", json!(self.timeout)),
-        ];
-        let given = fields.into_iter().filter(|(_, value)| !value.is_null());
-        let body: Map<_, _> = given.map(|(field, value)| (field.to_owned(), value)).collect();
+        let body = WebhookConfig {
+            url: self.url,
+            secret: secret.as_deref().cloned(),
+            max_in_flight: self.max_in_flight.map(u32::cast_signed),
+            timeout_seconds: self.timeout,
+        };
         // A secret that the user supplied must not end up in the log of a deployment script.
         let shown: &[&str] = if secret.is_some() { &[] } else { &["secret"] };
         let source = self.target.source.clone();
         let path = self.target.source.path("push");
-        let formatter = move |status, response: &Value| {
-            let outcome = if status == 201 { "created" } else { "updated" };
-            format!("webhook of {source} {outcome}\n{}", format_record(shown, response))
+        let formatter = move |response: &Response| {
+            let outcome = if response.status == 201 { "created" } else { "updated" };
+            Ok(format!(
+                "webhook of {source} {outcome}\n{}",
+                format_record(shown, &response.json()?)
+            ))
         };
-        Ok(CliRequest::new(Method::PUT, path, formatter).with_body(body.into()))
+        Ok(CliRequest::new(Method::PUT, path, formatter).with_body(&body))
     }
 }

@@ -85,6 +85,45 @@ pub struct OutgoingMessage {
     pub aws_trace_header: Option<String>,
 }
 
+impl OutgoingMessage {
+    /// Returns a message whose body is `value` as JSON.
+    ///
+    /// # Errors
+    /// Returns an error if `value` has no JSON form.
+    pub fn json(value: &impl Serialize) -> serde_json::Result<Self> {
+        let content_type = Some("application/json".to_owned());
+        Ok(Self { content_type, ..serde_json::to_string(value)?.into() })
+    }
+
+    /// Sets the body: as text if it is valid UTF-8, and as binary data otherwise.
+    pub fn with_body(self, bytes: Vec<u8>) -> Self {
+        match String::from_utf8(bytes) {
+            Ok(text) => Self { body: Some(text), body_base64: None, ..self },
+            Err(error) => {
+                Self { body: None, body_base64: Some(Base64(error.into_bytes().into())), ..self }
+            }
+        }
+    }
+}
+
+impl From<String> for OutgoingMessage {
+    fn from(text: String) -> Self {
+        Self { body: Some(text), ..Self::default() }
+    }
+}
+
+impl From<&str> for OutgoingMessage {
+    fn from(text: &str) -> Self {
+        text.to_owned().into()
+    }
+}
+
+impl From<Vec<u8>> for OutgoingMessage {
+    fn from(bytes: Vec<u8>) -> Self {
+        Self { body_base64: Some(Base64(bytes.into())), ..Self::default() }
+    }
+}
+
 /// How many replicas must persist a message before the send returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(poem_openapi::Enum), oai(rename_all = "snake_case"))]
@@ -275,6 +314,16 @@ pub struct ReceivedMessage {
     /// The time of the tick, if a schedule sent the message.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scheduled_at: Option<Time>,
+}
+
+impl ReceivedMessage {
+    /// Returns the body, whether it is text or binary data.
+    pub fn body_bytes(&self) -> &[u8] {
+        match &self.body_base64 {
+            Some(Base64(bytes)) => bytes,
+            None => self.body.as_deref().unwrap_or_default().as_bytes(),
+        }
+    }
 }
 
 /// Where and why a message was dead-lettered.

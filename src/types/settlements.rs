@@ -90,6 +90,28 @@ pub struct SettlementRequest {
     pub release: Option<Vec<BatchItem<ReleaseItem>>>,
 }
 
+impl SettlementRequest {
+    /// Returns a batch that acknowledges messages.
+    pub fn ack(receipts: impl IntoIterator<Item = String>) -> Self {
+        Self { ack: Some(receipts.into_iter().map(Into::into).collect()), ..Self::default() }
+    }
+
+    /// Returns a batch that extends leases to `lease_seconds` from now.
+    pub fn extend(receipts: impl IntoIterator<Item = String>, lease_seconds: i32) -> Self {
+        let items = receipts.into_iter().map(|receipt| ExtendItem { receipt, lease_seconds });
+        Self { extend: Some(items.map(Into::into).collect()), ..Self::default() }
+    }
+
+    /// Returns a batch that releases messages, all with the same options.
+    pub fn release(receipts: impl IntoIterator<Item = String>, options: &ReleaseRequest) -> Self {
+        let items = receipts.into_iter().map(|receipt| {
+            let ReleaseRequest { outcome, delay_seconds, reason } = options.clone();
+            ReleaseItem { receipt, outcome, delay_seconds, reason }
+        });
+        Self { release: Some(items.map(Into::into).collect()), ..Self::default() }
+    }
+}
+
 /// A lease to extend.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(poem_openapi::Object))]
@@ -187,4 +209,16 @@ pub struct SettlementResult {
     /// A human-readable description of the error.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
+}
+
+impl SettlementResult {
+    /// Returns whether the action succeeded.
+    pub fn is_done(&self) -> bool {
+        self.status == "done"
+    }
+
+    /// Returns whether the status is `lost` or `invalid`, so that a retry cannot succeed.
+    pub fn is_lost(&self) -> bool {
+        matches!(&*self.status, "lost" | "invalid")
+    }
 }

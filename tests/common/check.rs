@@ -79,7 +79,7 @@ impl History {
     }
 }
 
-/// A line of a history file: one client's operation on one message. `src/client/bench/history.rs`
+/// A line of a history file: one client's operation on one message. `src/bench/history.rs`
 /// describes the fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

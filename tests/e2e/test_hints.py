@@ -92,6 +92,8 @@ def hints_in_source():
 DECLARED.update(
     # These are parts of command lines that banners print.
     flags_in("cli/banner.rs", "--cacert") + flags_in("remote/suggest.rs", "--endpoint")
+    # This is in a help text.
+    + flags_in("remote/users.rs", "--new-owner")
     # This names the cause of a failure, and suggests nothing.
     + flags_in("remote/consume/mod.rs", "--max-processing"))
 # `test_nodes_join_once_and_do_not_return_silently` in test_join.py follows this hint, because it has a drained node.
@@ -382,7 +384,7 @@ def test_flag_for_an_error_group(shared):
 
 
 BENCH_PLAN = flags_in("remote/bench.rs", "--in-flight --producers --batch --size --ca --username --password-file")
-BENCH_SETUP = flags_in("client/bench/setup.rs", "--ca --username --token-file")
+BENCH_SETUP = flags_in("bench/setup.rs", "--ca --username --token-file")
 
 
 @follows(*BENCH_PLAN, *BENCH_SETUP)

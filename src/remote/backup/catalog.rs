@@ -1,100 +1,73 @@
-//! The definitions of a cluster or a file, as JSON objects sorted by kind and name.
+//! The definitions of a cluster or a file, sorted by kind and name.
 
-use super::post_json;
+use super::definition::{Definition, Kind};
+use super::{call, post};
 use crate::broker::RemoteBroker;
 use crate::exit::CliError;
+use crate::table::to_json;
 use anyhow::{Context as _, anyhow, bail};
-use serde_json::{Map, Value, json};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use std::collections::BTreeMap;
-use tertulia_protocol::backup::Definitions;
+use tertulia_types::backup::DefinitionsExportRequest;
 
 /// The number of definitions per import request, and per chunk of a backup.
 const BATCH_SIZE: usize = 50;
 /// How often the definitions are listed before the command gives up on a consistent list.
 const LISTINGS_MAX: usize = 5;
 
-/// A kind of definition. Each refers only to earlier ones.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Kind {
-    User,
-    PatternGrant,
-    ApiKey,
-    Queue,
-    Topic,
-    Subscription,
-    Schedule,
+/// The broker's response to an export of definitions.
+#[derive(Deserialize)]
+struct ExportPage {
+    definitions: Value,
+    time_ms: u64,
+    next_cursor: Option<String>,
 }
 
-impl Kind {
-    pub(super) const ALL: [Self; 7] = [
-        Self::User,
-        Self::PatternGrant,
-        Self::ApiKey,
-        Self::Queue,
-        Self::Topic,
-        Self::Subscription,
-        Self::Schedule,
-    ];
+#[derive(Serialize)]
+struct ImportRequest {
+    definitions: Value,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    dry_run: Option<bool>,
+}
 
-    pub(super) fn name(self) -> &'static str {
-        match self {
-            Self::User => "user",
-            Self::PatternGrant => "pattern_grant",
-            Self::ApiKey => "api_key",
-            Self::Queue => "queue",
-            Self::Topic => "topic",
-            Self::Subscription => "subscription",
-            Self::Schedule => "schedule",
-        }
-    }
-
-    /// Returns the name of the list that holds this kind.
-    pub(super) fn list(self) -> String {
-        format!("{}s", self.name())
-    }
-
-    /// Returns the name that identifies a definition among those of its kind.
-    fn identify(self, definition: &Value) -> String {
-        let (prefix, fields): (_, &[&str]) = match self {
-            Self::User | Self::Queue | Self::Topic => ("", &["name"]),
-            Self::PatternGrant => ("", &["owner", "pattern", "grantee"]),
-            Self::ApiKey => ("", &["id"]),
-            Self::Subscription => ("", &["topic", "name"]),
-            Self::Schedule if definition["topic"].is_null() => ("queues/", &["queue", "name"]),
-            Self::Schedule => ("topics/", &["topic", "name"]),
-        };
-        let parts: Vec<_> = fields.iter().map(|it| definition[it].as_str().unwrap_or("")).collect();
-        format!("{prefix}{}", parts.join("/"))
+impl ImportRequest {
+    async fn send(self, broker: &RemoteBroker) -> Result<(), CliError> {
+        call(broker, &post("/v1/definitions/imports", &self)).await.map(drop)
     }
 }
 
 pub(super) type Key = (Kind, String);
 
 #[derive(Clone, Default)]
-pub(super) struct Catalog(pub(super) BTreeMap<Key, Value>);
+pub(super) struct Catalog(pub(super) BTreeMap<Key, Definition>);
 
 impl Catalog {
     /// Returns a cluster's definitions, and its time in ms from before it had listed them all.
     pub(super) async fn fetch(
-        broker: &mut RemoteBroker,
+        broker: &RemoteBroker,
         with_credentials: bool,
     ) -> Result<(Self, u64), CliError> {
         for _ in 0..LISTINGS_MAX {
             let mut catalog = Self::default();
-            let mut time_ms = None;
-            let mut request = json!({ "include_credentials": with_credentials });
-            loop {
-                let mut page = post_json(broker, "/v1/definitions/exports", &request).await?;
-                catalog.extend(page["definitions"].take())?;
-                time_ms = time_ms.or(page["time_ms"].as_u64());
-                request["cursor"] = page["next_cursor"].take();
-                if request["cursor"].is_null() {
-                    break;
+            let mut request = DefinitionsExportRequest {
+                include_credentials: Some(with_credentials),
+                cursor: None,
+            };
+            let mut first_time_ms = None;
+            let time_ms = loop {
+                let page: ExportPage =
+                    call(broker, &post("/v1/definitions/exports", &request)).await?.json()?;
+                catalog.extend(page.definitions)?;
+                let time_ms = *first_time_ms.get_or_insert(page.time_ms);
+                request.cursor = page.next_cursor;
+                if request.cursor.is_none() {
+                    break time_ms;
                 }
-            }
+            };
             // A deletion between two pages can leave a reference to nothing.
             if catalog.0.values().all(|it| catalog.has_references_of(it)) {
-                return Ok((catalog, time_ms.context("the response has no `time_ms`")?));
+                return Ok((catalog, time_ms));
             }
         }
         Err(anyhow!("users, queues or topics kept being deleted during the export; try again")
@@ -112,10 +85,9 @@ impl Catalog {
             for definition in definitions {
                 let name = kind.identify(&definition);
                 let label = format!("{} {name:?}", kind.name());
-                let parsed: Definitions = serde_json::from_value(json!({ &list: [definition] }))
+                let parsed = Definition::parse(kind, definition)
                     .with_context(|| format!("{label} is invalid"))?;
-                let normalized = serde_json::to_value(parsed)?[&list][0].take();
-                if self.0.insert((kind, name), normalized).is_some() {
+                if self.0.insert((kind, name), parsed).is_some() {
                     bail!("{label} is defined twice; remove one");
                 }
             }
@@ -123,34 +95,26 @@ impl Catalog {
         Ok(())
     }
 
-    pub(super) fn get(&self, kind: Kind, name: &str) -> Option<&Value> {
+    pub(super) fn get(&self, kind: Kind, name: &str) -> Option<&Definition> {
         self.0.get(&(kind, name.to_owned()))
     }
 
     /// Returns the names and definitions of one kind.
-    pub(super) fn of(&self, kind: Kind) -> impl Iterator<Item = (&str, &Value)> {
+    pub(super) fn of(&self, kind: Kind) -> impl Iterator<Item = (&str, &Definition)> {
         let entries =
             self.0.range((kind, String::new())..).take_while(move |(key, _)| key.0 == kind);
         entries.map(|((_, name), definition)| (name.as_str(), definition))
     }
 
     /// Returns the dead-letter queue of a queue or subscription, if it has one that exists.
-    pub(super) fn dead_letter_queue<'a>(&self, definition: &'a Value) -> Option<&'a str> {
-        let name = definition["settings"]["dead_letter_queue"].as_str();
-        name.filter(|name| self.get(Kind::Queue, name).is_some())
+    pub(super) fn dead_letter_queue<'a>(&self, definition: &'a Definition) -> Option<&'a str> {
+        Some(definition.dead_letter_queue()).filter(|name| self.get(Kind::Queue, name).is_some())
     }
 
-    fn has_references_of(&self, definition: &Value) -> bool {
+    fn has_references_of(&self, definition: &Definition) -> bool {
         let exists = |kind, name: &str| matches!(name, "" | "*") || self.get(kind, name).is_some();
-        let has = |(kind, pointer)| {
-            definition.pointer(pointer).and_then(Value::as_str).is_none_or(|it| exists(kind, it))
-        };
-        let users = ["/owner", "/user", "/grantee", "/sender", "/webhook/creator"];
-        let streams =
-            [(Kind::Queue, "/queue"), (Kind::Queue, "/deliver_to"), (Kind::Topic, "/topic")];
-        let mut grantees = definition["grants"].as_object().into_iter().flat_map(Map::keys);
-        users.map(|it| (Kind::User, it)).into_iter().chain(streams).all(has)
-            && grantees.all(|name| exists(Kind::User, name))
+        definition.users().iter().all(|name| exists(Kind::User, name))
+            && definition.streams().all(|(kind, name)| exists(kind, name))
     }
 
     /// Returns all definitions as an object of lists.
@@ -164,18 +128,23 @@ impl Catalog {
         entries.chunks(BATCH_SIZE).map(|batch| to_lists(batch.iter().copied())).collect()
     }
 
-    pub(super) async fn import(&self, broker: &mut RemoteBroker) -> Result<(), CliError> {
+    /// Has the broker validate the definitions and the caller's role, without changing anything.
+    pub(super) async fn validate(&self, broker: &RemoteBroker) -> Result<(), CliError> {
+        ImportRequest { definitions: self.to_lists(), dry_run: Some(true) }.send(broker).await
+    }
+
+    pub(super) async fn import(&self, broker: &RemoteBroker) -> Result<(), CliError> {
         for batch in self.batches() {
-            post_json(broker, "/v1/definitions/imports", &json!({ "definitions": batch })).await?;
+            ImportRequest { definitions: batch, dry_run: None }.send(broker).await?;
         }
         Ok(())
     }
 }
 
-fn to_lists<'a>(entries: impl Iterator<Item = (&'a Key, &'a Value)>) -> Value {
-    let mut lists: BTreeMap<String, Vec<&Value>> = BTreeMap::new();
+fn to_lists<'a>(entries: impl Iterator<Item = (&'a Key, &'a Definition)>) -> Value {
+    let mut lists: BTreeMap<String, Vec<&Definition>> = BTreeMap::new();
     for ((kind, _), definition) in entries {
         lists.entry(kind.list()).or_default().push(definition);
     }
-    json!(lists)
+    to_json(&lists)
 }

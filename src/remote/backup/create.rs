@@ -8,18 +8,17 @@
 //! A new dead-letter route can lead to a queue that has been read already. The remaining passes then
 //! read that queue in full, and add the dead letters that the backup lacks.
 
-use super::catalog::{Catalog, Kind};
+use super::catalog::Catalog;
+use super::definition::{Definition, Kind};
 use super::file::{Chunk, NewBackup, Summary};
 use super::restore::markers;
-use super::{CONCURRENCY, post, post_json};
+use super::{CONCURRENCY, call, patiently, post};
 use crate::broker::RemoteBroker;
 use crate::exit::CliError;
 use crate::process::StopSignals;
 use anyhow::{Context as _, anyhow};
 use futures_util::future::try_join_all;
-use hyper::Method;
 use serde::Deserialize;
-use serde_json::{Value, json};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};
@@ -27,8 +26,10 @@ use std::path::Path;
 use tertulia_base::limits::LINK_HOPS_MAX;
 use tertulia_protocol::backup::Message;
 use tertulia_protocol::stream::StreamKind;
+use tertulia_types::backup::{self as api, MessagesExportRequest};
+use tertulia_types::operations::ClusterView;
 
-/// G31 depends on this number.
+/// A message that is moved at most twice during a backup cannot evade three passes [G31].
 const PASSES: usize = 3;
 /// How long before a pass a move that overlaps it may have taken its timestamp, in ms. It far
 /// exceeds the duration of a move and the skew of clocks.
@@ -77,7 +78,7 @@ impl Seen {
 
 /// Writes a backup. Returns what it contains, and warnings about what it may lack.
 pub(super) async fn create(
-    broker: &mut RemoteBroker,
+    broker: &RemoteBroker,
     path: &Path,
     passphrase: &str,
 ) -> Result<(Summary, BTreeSet<String>), CliError> {
@@ -86,17 +87,17 @@ pub(super) async fn create(
         result = write_backup(broker, path, passphrase) => result?,
         () = signals.next(false) => return Err(anyhow!("interrupted; nothing was written").into()),
     };
-    if let Err(failure) = post_json(broker, "/v1/backup/completions", &json!({})).await {
+    let completion = post("/v1/backup/completions", &serde_json::Map::new());
+    if let Err(failure) = call(broker, &completion).await {
         warnings.insert(format!("cannot report the backup to the cluster: {}", failure.error));
     }
-    match broker.call_json(Method::GET, "/v1/cluster", None, true).await {
-        Ok((_, cluster)) => {
-            let members = cluster["members"].as_array().into_iter().flatten();
-            warnings.extend(members.filter(|it| it["corrupt"] == true).map(|it| {
+    match broker.get::<ClusterView>("/v1/cluster").await {
+        Ok(cluster) => {
+            warnings.extend(cluster.members.iter().filter(|it| it.corrupt).map(|it| {
                 format!(
                     "node {} reports corrupt data, and the backup lacks any message that has no \
                      intact replica; keep the previous backup, and see the node's log",
-                    it["node"].as_str().unwrap_or_default()
+                    it.node
                 )
             }));
         }
@@ -109,7 +110,7 @@ pub(super) async fn create(
 }
 
 /// Like [`Catalog::fetch`], but refuses a cluster that has only a part of its data.
-async fn fetch_catalog(broker: &mut RemoteBroker) -> Result<(Catalog, u64), CliError> {
+async fn fetch_catalog(broker: &RemoteBroker) -> Result<(Catalog, u64), CliError> {
     let (catalog, time_ms) = Catalog::fetch(broker, true).await?;
     if let Some(marker) = markers(&catalog).next() {
         return Err(anyhow!(
@@ -122,7 +123,7 @@ async fn fetch_catalog(broker: &mut RemoteBroker) -> Result<(Catalog, u64), CliE
 }
 
 async fn write_backup(
-    broker: &mut RemoteBroker,
+    broker: &RemoteBroker,
     path: &Path,
     passphrase: &str,
 ) -> Result<(Summary, BTreeSet<String>), CliError> {
@@ -133,7 +134,6 @@ async fn write_backup(
         repeats_from_ms: started_ms.saturating_sub(2 * MARGIN_MS),
         warnings: BTreeSet::new(),
     });
-    let mut brokers: Vec<_> = (0..CONCURRENCY).map(|_| broker.fork()).collect();
     let mut previous_ms = started_ms;
     let mut changes = Changes::default();
     for _ in 0..PASSES {
@@ -144,7 +144,7 @@ async fn write_backup(
             let output = &output;
             let catalog = &catalog;
             let stale = &changes.stale_queues;
-            let workers = brokers.iter_mut().map(|broker| async move {
+            let workers = (0..CONCURRENCY).map(|_| async move {
                 while let Some(stream) = next() {
                     let is_stale = stream.0 == StreamKind::Queue && stale.contains(&stream.1);
                     let since_ms = (!is_stale).then_some(since_ms);
@@ -171,9 +171,10 @@ fn stages(catalog: &Catalog) -> Vec<Vec<Stream>> {
     for (_, mut queue) in catalog.of(Kind::Queue) {
         // No message follows more links than this, even in a cycle.
         for depth in 2..=LINK_HOPS_MAX + 1 {
-            let Some(name) = catalog.dead_letter_queue(queue) else { break };
+            let name = queue.dead_letter_queue();
+            let Some(next) = catalog.get(Kind::Queue, name) else { break };
             depths.entry(name).and_modify(|it| *it = depth.max(*it));
-            queue = catalog.get(Kind::Queue, name).unwrap_or(&Value::Null);
+            queue = next;
         }
     }
     let mut stages: BTreeMap<u8, Vec<Stream>> = BTreeMap::new();
@@ -186,15 +187,11 @@ fn stages(catalog: &Catalog) -> Vec<Vec<Stream>> {
 }
 
 /// Names an object and its owner in a warning.
-fn label(kind: Kind, name: &str, definition: &Value) -> String {
-    format!(
-        "{} {name} of {}",
-        kind.name(),
-        definition["owner"].as_str().unwrap_or("a deleted user")
-    )
+fn label(kind: Kind, name: &str, definition: &Definition) -> String {
+    format!("{} {name} of {}", kind.name(), definition.owner().unwrap_or("a deleted user"))
 }
 
-fn replaced_warning(kind: Kind, name: &str, first: &Value) -> String {
+fn replaced_warning(kind: Kind, name: &str, first: &Definition) -> String {
     format!(
         "{} was replaced or got another owner during the backup, which has its earlier definition \
          and may lack its messages",
@@ -223,7 +220,7 @@ impl Changes {
         let known = catalog.clone();
         let is_replaced = |kind, name: &str| {
             known.get(kind, name).zip(latest.get(kind, name)).is_some_and(|(before, now)| {
-                ["owner", "deliver_to"].iter().any(|field| now[field] != before[field])
+                now.owner() != before.owner() || now.deliver_to() != before.deliver_to()
             })
         };
         for ((kind, name), now) in &latest.0 {
@@ -231,22 +228,18 @@ impl Changes {
                 continue;
             }
             // Nothing may be attached to the earlier object of a name, which is another user's.
-            let refers_to_replaced =
-                |kind, it: &Value| is_replaced(kind, it.as_str().unwrap_or(""));
             let before = known.get(*kind, name);
-            if is_replaced(*kind, name)
-                || refers_to_replaced(Kind::Topic, &now["topic"])
-                || refers_to_replaced(Kind::Queue, &now["deliver_to"])
-            {
+            if is_replaced(*kind, name) || now.streams().any(|(kind, it)| is_replaced(kind, it)) {
                 self.replaced.extend(before.map(|it| replaced_warning(*kind, name, it)));
                 continue;
             }
             let definition = catalog.0.entry((*kind, name.clone())).or_insert_with(|| now.clone());
-            if let Some(setting) = definition.pointer_mut("/settings/dead_letter_queue") {
-                let route = &now["settings"]["dead_letter_queue"];
-                *setting =
-                    if refers_to_replaced(Kind::Queue, route) { json!("") } else { route.clone() };
-            }
+            let route = now.dead_letter_queue();
+            definition.set_dead_letter_queue(if is_replaced(Kind::Queue, route) {
+                ""
+            } else {
+                route
+            });
             if let Some(target) = latest.dead_letter_queue(now)
                 && before.is_some_and(|it| known.dead_letter_queue(it) != Some(target))
             {
@@ -270,38 +263,43 @@ impl Changes {
 /// Writes those of a stream's messages that the backup lacks. If the stream has been read before,
 /// `since_ms` limits the request to those that were moved since then.
 async fn read_stream(
-    broker: &mut RemoteBroker,
+    broker: &RemoteBroker,
     catalog: &Catalog,
     stream: Stream,
     since_ms: Option<u64>,
     output: &RefCell<Output>,
 ) -> Result<(), CliError> {
     let (kind, name) = stream.clone();
-    let catalog_kind = if kind == StreamKind::Queue { Kind::Queue } else { Kind::Topic };
-    let definition = catalog.get(catalog_kind, &name).unwrap_or(&Value::Null);
-    let mut request = json!({ "kind": kind, "name": name });
+    let (catalog_kind, api_kind) = match kind {
+        StreamKind::Queue => (Kind::Queue, api::StreamKind::Queue),
+        StreamKind::Topic => (Kind::Topic, api::StreamKind::Topic),
+    };
+    let definition = catalog.get(catalog_kind, &name).expect("the streams come from the catalog");
     let seen = output.borrow_mut().streams.remove(&stream);
     let is_first_read = seen.is_none();
-    if !is_first_read && since_ms.is_some() {
-        request["moved_since_ms"] = json!(since_ms);
-    }
+    let mut body = MessagesExportRequest {
+        kind: api_kind,
+        name: name.clone(),
+        moved_since_ms: since_ms.filter(|_| !is_first_read).map(u64::cast_signed),
+        cursor: None,
+    };
     let mut seen = seen.unwrap_or_default();
     let repeats_from_ms = output.borrow().repeats_from_ms;
     loop {
-        let body = match post(broker, "/v1/backup/exports", &request).await {
-            Ok(body) => body,
+        let request = post("/v1/backup/exports", &body);
+        let response = match broker.client.call_with(&request, &patiently).await {
+            Ok(response) => response,
             Err(error) if matches!(&*error.code(), "queue-not-found" | "topic-not-found") => break,
             Err(error) => {
                 let CliError { code, error } = broker.explain(error).await;
                 return Err(CliError::new(code, error.context(format!("cannot read {name}"))));
             }
         };
-        let Page { mut messages, owner, next_cursor } =
-            serde_json::from_slice(&body).map_err(|_| {
-                anyhow!("cannot parse the broker's messages; use its version of tertulia")
-            })?;
+        let Page { mut messages, owner, next_cursor } = response.json().map_err(|_| {
+            anyhow!("cannot parse the broker's messages; use its version of tertulia")
+        })?;
         // One user's messages must not be restored into another user's queue.
-        if owner.as_deref() != definition["owner"].as_str() {
+        if owner.as_deref() != definition.owner() {
             output.borrow_mut().warnings.insert(replaced_warning(catalog_kind, &name, definition));
             break;
         }
@@ -314,7 +312,7 @@ async fn read_stream(
             })?;
         }
         let Some(cursor) = next_cursor else { break };
-        request["cursor"] = json!(cursor);
+        body.cursor = Some(cursor);
     }
     output.borrow_mut().streams.insert(stream, seen);
     Ok(())
@@ -324,6 +322,7 @@ async fn read_stream(
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use serde_json::json;
 
     /// Returns a topic, and queues with these names and dead-letter queues.
     fn catalog(queues: &[(&str, &str)]) -> Catalog {

@@ -1,18 +1,43 @@
 //! `tertulia definitions`: exports and imports everything but messages, as declarative JSON.
 
-use super::catalog::{Catalog, Kind};
-use super::post_json;
+use super::catalog::Catalog;
+use super::definition::Kind;
 use crate::broker::RemoteBroker;
 use crate::exit::CliError;
 use crate::process::{print, print_stderr};
-use crate::table::escape_controls;
+use crate::table::{escape, to_json};
 use anyhow::{Context as _, ensure};
 use clap::Subcommand;
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::Value;
 use std::path::{Path, PathBuf};
 
 /// The version of the file format.
 const VERSION: u64 = 1;
+
+/// An exported file.
+#[derive(Serialize)]
+struct Document {
+    version: u64,
+    #[serde(flatten)]
+    lists: Value,
+}
+
+/// The JSON output of an import.
+#[derive(Serialize)]
+struct Report<'a> {
+    changes: Vec<Change<'a>>,
+    unchanged_count: usize,
+    dry_run: bool,
+}
+
+#[derive(Serialize)]
+struct Change<'a> {
+    action: &'a str,
+    kind: &'a str,
+    name: &'a str,
+    fields: Vec<String>,
+}
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum DefinitionsCommand {
@@ -33,12 +58,12 @@ pub(crate) enum DefinitionsCommand {
 }
 
 impl DefinitionsCommand {
-    pub(crate) async fn run(self, broker: &mut RemoteBroker) -> Result<(), CliError> {
+    pub(crate) async fn run(self, broker: &RemoteBroker) -> Result<(), CliError> {
         match self {
             Self::Export { with_credentials } => {
-                let mut document = Catalog::fetch(broker, with_credentials).await?.0.to_lists();
-                document["version"] = json!(VERSION);
-                print(format!("{document:#}\n"))
+                let (catalog, _) = Catalog::fetch(broker, with_credentials).await?;
+                let document = Document { version: VERSION, lists: catalog.to_lists() };
+                print(format!("{:#}\n", to_json(&document)))
             }
             Self::Import { file, dry_run } => {
                 let context = || format!("cannot import {}", file.display());
@@ -67,58 +92,47 @@ fn read_file(path: &Path) -> anyhow::Result<Catalog> {
     catalog.extend(document).map(|()| catalog)
 }
 
-async fn import(broker: &mut RemoteBroker, wanted: Catalog, dry_run: bool) -> Result<(), CliError> {
+async fn import(broker: &RemoteBroker, wanted: Catalog, dry_run: bool) -> Result<(), CliError> {
     let has_credentials =
-        wanted.0.iter().any(|((kind, _), it)| *kind == Kind::ApiKey || !it["webhook"].is_null());
+        wanted.0.iter().any(|((kind, _), it)| *kind == Kind::ApiKey || it.webhook().is_some());
     let (current, _) = Catalog::fetch(broker, has_credentials).await?;
     let mut changed = Catalog::default();
     let mut changes = Vec::new();
     for ((kind, name), definition) in &wanted.0 {
-        let target = definition["settings"]["dead_letter_queue"].as_str().unwrap_or_default();
+        let target = definition.dead_letter_queue();
         if !target.is_empty()
             && [&wanted, &current].iter().all(|it| it.get(Kind::Queue, target).is_none())
         {
             let warning =
                 format!("warning: the dead-letter queue of {name}, {target}, does not exist");
-            print_stderr(&escape_controls(&warning, &[]));
+            print_stderr(&escape(&warning));
         }
         let (action, fields) = match current.get(*kind, name) {
             None => ("create", Vec::new()),
             Some(_) if *kind == Kind::ApiKey => continue,
-            Some(existing) => ("update", differences("", existing, definition)),
+            Some(existing) => ("update", differences("", &to_json(existing), &to_json(definition))),
         };
         if action == "create" || !fields.is_empty() {
             changed.0.insert((*kind, name.clone()), definition.clone());
-            changes.push(
-                json!({ "action": action, "kind": kind.name(), "name": name, "fields": fields }),
-            );
+            changes.push(Change { action, kind: kind.name(), name, fields });
         }
     }
-    let request = json!({ "definitions": changed.to_lists(), "dry_run": true });
-    post_json(broker, "/v1/definitions/imports", &request).await?;
+    changed.validate(broker).await?;
     if !dry_run && let Err(CliError { code, error }) = changed.import(broker).await {
         let context = "the import is incomplete; run the same command again to complete it";
         return Err(CliError::new(code, error.context(context)));
     }
-    let unchanged = wanted.0.len() - changes.len();
-    let report = json!({ "changes": changes, "unchanged_count": unchanged, "dry_run": dry_run });
-    broker.print(&report, |_| {
-        let verb = if dry_run { "would change" } else { "changed" };
-        let lines: String = changes.iter().map(format_change).collect();
-        format!("{lines}{} {verb}, {unchanged} unchanged\n", changes.len())
-    })
+    let unchanged_count = wanted.0.len() - changes.len();
+    let verb = if dry_run { "would change" } else { "changed" };
+    let lines: String = changes.iter().map(format_change).collect();
+    let text = format!("{lines}{} {verb}, {unchanged_count} unchanged\n", changes.len());
+    broker.output.print(&Report { changes, unchanged_count, dry_run }, &text)
 }
 
-fn format_change(change: &Value) -> String {
-    let [action, kind, name] =
-        ["action", "kind", "name"].map(|it| change[it].as_str().unwrap_or(""));
-    let fields = change["fields"].as_array().into_iter().flatten().filter_map(Value::as_str);
-    let fields: String = fields.map(|it| format!("  {}\n", escape_controls(it, &[]))).collect();
-    format!("{action} {kind} {name}\n{fields}")
-}
-
-fn is_same_but_for_creator(current: &Value, wanted: &Value) -> bool {
-    wanted["creator"].is_null() && differences("", current, wanted).is_empty()
+fn format_change(Change { action, kind, name, fields }: &Change<'_>) -> String {
+    let mut text = format!("{action} {kind} {name}\n");
+    text.extend(fields.iter().map(|it| format!("  {}\n", escape(it))));
+    text
 }
 
 /// Describes the fields that an import would change, without revealing credentials or messages.
@@ -132,7 +146,8 @@ fn differences(prefix: &str, current: &Value, wanted: &Value) -> Vec<String> {
             "password_hash" | "oidc_subject" => {}
             _ if before == value => {}
             // A webhook that is otherwise unchanged keeps its creator.
-            "webhook" if is_same_but_for_creator(before, value) => {}
+            "webhook"
+                if value.get("creator").is_none() && differences("", before, value).is_empty() => {}
             "webhook" | "message" => lines.push(format!("{path}: replaced")),
             "settings" | "grants" | "tags" | "quotas" => {
                 lines.extend(differences(&format!("{path}."), before, value));

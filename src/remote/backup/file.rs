@@ -3,12 +3,14 @@
 //!
 //! This format is frozen. Later versions must read it.
 
-use super::catalog::{Catalog, Kind};
+use super::catalog::Catalog;
+use super::definition::Kind;
 use crate::progress::progress_bar;
 use anyhow::{Context as _, anyhow, bail, ensure};
 use indicatif::{HumanBytes, ProgressBar};
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::fs::File;
 use std::io::Read as _;
@@ -58,18 +60,35 @@ impl Summary {
         time.ok().and_then(|it| it.format(&Rfc3339).ok()).unwrap_or_default()
     }
 
-    pub(super) fn to_json(&self) -> Value {
-        let mut report = json!({
-            "id": self.manifest.id,
-            "started_at": self.started_at(),
-            "written_by": self.manifest.written_by,
-            "messages": self.messages,
-        });
-        for kind in Kind::ALL {
-            report[kind.list()] = json!(self.catalog.of(kind).count());
+    pub(super) fn to_report(&self) -> Report {
+        Report {
+            id: self.manifest.id.clone(),
+            started_at: self.started_at(),
+            written_by: self.manifest.written_by.clone(),
+            messages: self.messages,
+            definitions: Kind::ALL.map(|kind| (kind.list(), self.catalog.of(kind).count())).into(),
+            warnings: None,
+            resume_commands: None,
         }
-        report
     }
+}
+
+/// The JSON output of the backup commands.
+#[derive(Serialize)]
+pub(super) struct Report {
+    pub id: String,
+    pub started_at: String,
+    pub written_by: String,
+    pub messages: usize,
+    /// The length of each list of definitions.
+    #[serde(flatten)]
+    pub definitions: BTreeMap<String, usize>,
+    /// Only for a new backup.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub warnings: Option<BTreeSet<String>>,
+    /// Only for a restore.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub resume_commands: Option<Vec<String>>,
 }
 
 impl fmt::Display for Summary {

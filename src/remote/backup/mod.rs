@@ -2,34 +2,32 @@
 
 mod catalog;
 mod create;
+mod definition;
 mod definitions;
 mod file;
 mod restore;
 
 pub(super) use definitions::DefinitionsCommand;
 
-use super::access::{AccessFlags, Output};
-use super::broker::{RemoteBroker, RequestError};
+use super::access::AccessFlags;
+use super::broker::RemoteBroker;
 use crate::env::PASSPHRASE_VARIABLE;
 use crate::exit::CliError;
-use crate::process::{print, print_stderr};
+use crate::process::print_stderr;
 use crate::secrets::{prompt_secret, secret_from_file_or_env};
-use anyhow::{Context as _, ensure};
-use bytes::Bytes;
+use anyhow::ensure;
 use clap::{Args, Subcommand};
-use hyper::Method;
+use file::Report;
 use serde::Serialize;
-use serde_json::Value;
 use std::path::PathBuf;
 use std::time::Duration;
-use tertulia_base::rng::{Rng, SystemRng};
-use tertulia_client::Call;
+use tertulia_client::{Request, RequestError, Response, retry};
 use zeroize::Zeroizing;
 
 /// The number of requests for messages that are in flight at a time.
 const CONCURRENCY: usize = 4;
-/// How often a request is sent while the cluster is overloaded or has no majority.
-const ATTEMPTS_MAX: u32 = 20;
+/// How often each node is tried while the cluster is overloaded or has no majority.
+const ROUNDS_MAX: u32 = 30;
 const PASSPHRASE_CHARS_MIN: usize = 12;
 
 #[derive(Debug, Subcommand)]
@@ -75,59 +73,46 @@ impl BackupCommand {
         let broker = || RemoteBroker::new(access.resolve()?, access.output);
         let (report, text) = match self {
             Self::Create(flags) => {
-                let mut broker = broker()?;
+                let broker = broker()?;
                 let (summary, warnings) =
-                    create::create(&mut broker, &flags.file, &flags.passphrase(true)?).await?;
+                    create::create(&broker, &flags.file, &flags.passphrase(true)?).await?;
                 for warning in &warnings {
                     print_stderr(&format!("warning: {warning}"));
                 }
-                let mut report = summary.to_json();
-                report["warnings"] = warnings.into_iter().collect();
+                let report = Report { warnings: Some(warnings), ..summary.to_report() };
                 (report, format!("wrote {}: {summary}\n", flags.file.display()))
             }
             Self::Verify(flags) => {
                 let summary = file::verify(&flags.file, &flags.passphrase(false)?)?;
-                (summary.to_json(), format!("{} is intact: {summary}\n", flags.file.display()))
+                (summary.to_report(), format!("{} is intact: {summary}\n", flags.file.display()))
             }
             Self::Restore(flags) => {
-                restore::restore(&mut broker()?, &flags.file, &flags.passphrase(false)?).await?
+                restore::restore(&broker()?, &flags.file, &flags.passphrase(false)?).await?
             }
         };
-        print(if access.output == Output::Json { format!("{report}\n") } else { text })
+        access.output.print(&report, &text)
     }
 }
 
-/// Sends a request that is safe to repeat, and waits out failovers and rate limits.
-async fn post(
-    broker: &mut RemoteBroker,
-    path: &str,
-    body: &impl Serialize,
-) -> Result<Bytes, RequestError> {
-    let body = serde_json::to_vec(body).expect("requests are always serializable");
-    let call = Call::new(Method::POST, path, body.into());
-    let mut attempt = 1;
-    loop {
-        let error = match broker.call(&call, true, Duration::ZERO).await {
-            Ok(response) => return Ok(response.body),
-            Err(error) => error,
-        };
-        let delay = error.response().and_then(|it| it.retry_after());
-        let Some(delay) = delay.filter(|_| attempt < ATTEMPTS_MAX) else { return Err(error) };
-        let jitter = Duration::from_millis((&SystemRng as &dyn Rng).below(500));
-        tokio::time::sleep(delay + jitter).await;
-        attempt += 1;
+/// Creates a POST request. All those of a backup or restore are safe to repeat.
+fn post(path: &'static str, body: &impl Serialize) -> Request<'static> {
+    Request::post(path).json(body).idempotent(true)
+}
+
+/// The retry policy that waits out failovers and rate limits.
+fn patiently(error: &RequestError) -> Option<Duration> {
+    let is_busy = error.response().and_then(Response::retry_after).is_some();
+    if is_busy && error.rounds < ROUNDS_MAX {
+        Some(retry::backoff(error))
+    } else {
+        retry::briefly(error)
     }
 }
 
-/// Like [`post`], for a small response. Returns `null` if it has no body.
-async fn post_json(
-    broker: &mut RemoteBroker,
-    path: &str,
-    body: &impl Serialize,
-) -> Result<Value, CliError> {
-    match post(broker, path, body).await {
-        Ok(body) if body.is_empty() => Ok(Value::Null),
-        Ok(body) => Ok(serde_json::from_slice(&body).context("the response is not JSON")?),
+/// Like [`RemoteBroker::call`], but retries [`patiently`].
+async fn call(broker: &RemoteBroker, request: &Request<'_>) -> Result<Response, CliError> {
+    match broker.client.call_with(request, &patiently).await {
+        Ok(response) => Ok(response),
         Err(error) => Err(broker.explain(error).await),
     }
 }

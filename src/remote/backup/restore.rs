@@ -3,25 +3,23 @@
 //! Every step is idempotent, so an interrupted restore starts over. An empty queue marks the cluster
 //! as being restored from this backup, which allows that although the cluster is no longer empty.
 
-use super::catalog::{Catalog, Kind};
-use super::file::{Backup, Chunk, verify};
-use super::{CONCURRENCY, post, post_json};
+use super::catalog::Catalog;
+use super::definition::{Definition, Kind};
+use super::file::{Backup, Chunk, Report, verify};
+use super::{CONCURRENCY, patiently, post};
 use crate::broker::RemoteBroker;
 use crate::exit::CliError;
 use crate::process::print_stderr;
 use anyhow::anyhow;
-use bytes::Bytes;
 use futures_util::future::try_join_all;
-use hyper::Method;
 use serde::Serialize;
-use serde_json::{Value, json};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
-use std::time::Duration;
-use tertulia_client::Call;
+use tertulia_client::{Method, Request};
 use tertulia_protocol::backup::Message;
+use tertulia_protocol::backup::definitions::Queue;
 use tertulia_protocol::stream::StreamKind;
 
 const MARKER_PREFIX: &str = "tertulia-restore-";
@@ -44,16 +42,21 @@ impl fmt::Display for TooLarge {
 /// Returns the queues that mark incomplete restores. Any user can create a queue with such a name,
 /// so only those of administrators count.
 pub(super) fn markers(catalog: &Catalog) -> impl Iterator<Item = &str> {
-    let is_marker = |(name, queue): &(&str, &Value)| {
-        let owner = queue["owner"].as_str().and_then(|it| catalog.get(Kind::User, it));
-        name.starts_with(MARKER_PREFIX) && owner.is_some_and(|it| it["admin"] == true)
+    let is_marker = |(name, queue): &(&str, &Definition)| {
+        let owner = queue.owner().and_then(|it| catalog.get(Kind::User, it));
+        name.starts_with(MARKER_PREFIX) && owner.is_some_and(Definition::is_admin)
     };
     catalog.of(Kind::Queue).filter(is_marker).map(|(name, _)| name)
 }
 
-async fn delete_marker(broker: &mut RemoteBroker, marker: &str) -> Result<(), CliError> {
+async fn create_marker(broker: &RemoteBroker, marker: &str) -> Result<(), CliError> {
+    let queue = Definition::Queue(Queue { name: marker.to_owned(), ..Queue::default() });
+    Catalog([((Kind::Queue, marker.to_owned()), queue)].into()).import(broker).await
+}
+
+async fn delete_marker(broker: &RemoteBroker, marker: &str) -> Result<(), CliError> {
     let path = format!("/v1/queues/{marker}");
-    match broker.call(&Call::new(Method::DELETE, &path, Bytes::new()), true, Duration::ZERO).await {
+    match broker.client.call(&Request::new(Method::DELETE, path).idempotent(true)).await {
         // A concurrent restore of the same backup may have finished first.
         Err(error) if error.code() != "queue-not-found" => Err(broker.explain(error).await),
         _ => Ok(()),
@@ -62,17 +65,16 @@ async fn delete_marker(broker: &mut RemoteBroker, marker: &str) -> Result<(), Cl
 
 /// Restores a backup. Returns the report as JSON and as text.
 pub(super) async fn restore(
-    broker: &mut RemoteBroker,
+    broker: &RemoteBroker,
     path: &Path,
     passphrase: &str,
-) -> Result<(Value, String), CliError> {
+) -> Result<(Report, String), CliError> {
     if path.as_os_str() == "-" || path.metadata().is_ok_and(|it| !it.is_file()) {
         let reason = "a restore reads the backup twice, so it needs a regular file; save it to one";
         return Err(anyhow!("cannot read {}: {reason}", path.display()).into());
     }
     // Fail for a missing role before the file is read, which can take minutes.
-    let request = json!({ "definitions": {}, "dry_run": true });
-    post_json(broker, "/v1/definitions/imports", &request).await?;
+    Catalog::default().validate(broker).await?;
     let summary = verify(path, passphrase)?;
     let (existing, _) = Catalog::fetch(broker, true).await?;
     let marker = format!("{MARKER_PREFIX}{}", summary.manifest.id);
@@ -93,8 +95,7 @@ pub(super) async fn restore(
         print_stderr(&format!("warning: {warning}"));
     }
     let paused = pause_callers(&mut catalog);
-    let request = json!({ "definitions": { "queues": [{ "name": marker }] } });
-    post_json(broker, "/v1/definitions/imports", &request).await?;
+    create_marker(broker, &marker).await?;
     let result = async {
         while_loading(&catalog).import(broker).await?;
         load_messages(broker, backup, &catalog).await?;
@@ -113,9 +114,7 @@ pub(super) async fn restore(
         text += "webhooks and schedules were restored paused; to resume them, run:\n";
         text.extend(paused.iter().map(|command| format!("  {command}\n")));
     }
-    let mut report = summary.to_json();
-    report["resume_commands"] = json!(paused);
-    Ok((report, text))
+    Ok((Report { resume_commands: Some(paused), ..summary.to_report() }, text))
 }
 
 /// Removes the users that the cluster already has. Returns warnings for those that differ.
@@ -128,9 +127,10 @@ fn keep_existing_users(catalog: &mut Catalog, existing: &Catalog) -> Vec<String>
             "user {name} already exists and keeps its password, role and quotas; it gets the queues, \
              topics and grants of the backup's user {name}"
         );
+        let was_disabled = matches!(&user, Definition::User(it) if it.disabled == Some(true));
         // The keys would allow more than they did.
-        if (current["admin"] == true && user["admin"] != true) || user["disabled"] == true {
-            catalog.0.retain(|(kind, _), key| *kind != Kind::ApiKey || key["user"] != name);
+        if (current.is_admin() && !user.is_admin()) || was_disabled {
+            catalog.0.retain(|_, it| !matches!(it, Definition::ApiKey(key) if key.user == name));
             warning += ", but not the API keys, because that user had less access";
         }
         warnings.push(warning);
@@ -142,23 +142,21 @@ fn keep_existing_users(catalog: &mut Catalog, existing: &Catalog) -> Vec<String>
 /// that undo that.
 fn pause_callers(catalog: &mut Catalog) -> Vec<String> {
     let mut commands = Vec::new();
-    for ((kind, _), definition) in &mut catalog.0 {
-        let text = |field: &str| definition[field].as_str().unwrap_or_default();
-        let name = text("name");
-        let has_webhook = !definition["webhook"].is_null();
-        let command = match kind {
-            Kind::Queue if has_webhook => format!("queue update {name} --paused=false"),
-            Kind::Subscription if has_webhook => {
-                format!("subscription update {} {name} --paused=false", text("topic"))
+    for definition in catalog.0.values_mut() {
+        let command = match &*definition {
+            Definition::Queue(it) if it.webhook.is_some() => {
+                format!("queue update {} --paused=false", it.name)
             }
-            Kind::Schedule if text("topic").is_empty() => {
-                format!("schedule resume {} {name}", text("queue"))
+            Definition::Subscription(it) if it.webhook.is_some() => {
+                format!("subscription update {} {} --paused=false", it.topic, it.name)
             }
-            Kind::Schedule => format!("schedule resume {} {name} --topic", text("topic")),
+            Definition::Schedule(it) => match (&it.topic, it.queue.as_deref()) {
+                (Some(topic), _) => format!("schedule resume {topic} {} --topic", it.name),
+                (None, queue) => format!("schedule resume {} {}", queue.unwrap_or(""), it.name),
+            },
             _ => continue,
         };
-        let settings = if has_webhook { &mut definition["settings"] } else { definition };
-        if std::mem::replace(&mut settings["paused"], json!(true)) != true {
+        if definition.pause() {
             commands.push(format!("tertulia {command}"));
         }
     }
@@ -170,13 +168,9 @@ fn pause_callers(catalog: &mut Catalog) -> Vec<String> {
 fn while_loading(catalog: &Catalog) -> Catalog {
     let mut catalog = catalog.clone();
     catalog.0.retain(|(kind, _), _| !matches!(kind, Kind::ApiKey | Kind::Schedule));
-    for ((kind, _), definition) in &mut catalog.0 {
-        if matches!(kind, Kind::Queue | Kind::Subscription) {
-            definition["settings"]["paused"] = json!(true);
-        }
-        if matches!(kind, Kind::Queue | Kind::Topic) {
-            definition["settings"]["max_bytes"] = json!(0);
-        }
+    for definition in catalog.0.values_mut() {
+        definition.pause();
+        definition.remove_size_limit();
     }
     catalog
 }
@@ -217,9 +211,9 @@ async fn load_messages(
     });
     let next = &|| read.borrow_mut()();
     let workers = (0..CONCURRENCY).map(|_| async move {
-        let mut broker = broker.fork();
         while let Some(request) = next()? {
-            let Err(error) = post(&mut broker, "/v1/backup/imports", &request).await else {
+            let import = post("/v1/backup/imports", &request);
+            let Err(error) = broker.client.call_with(&import, &patiently).await else {
                 continue;
             };
             if error.code() == "too-large" {

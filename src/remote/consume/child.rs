@@ -1,11 +1,8 @@
 //! The process that handles one message: its input, environment, error output and termination.
 
 use super::log::Log;
-use crate::env::{CA_VARIABLE, ENDPOINT_VARIABLE, MESSAGE_PREFIX, PROFILE_VARIABLE};
-use crate::parsers::Source;
-use crate::receive::decode_body;
+use crate::env::MESSAGE_PREFIX;
 use rustix::process::{Pid, Signal, kill_process_group};
-use serde_json::Value;
 use std::ffi::{OsStr, OsString};
 use std::io;
 use std::os::unix::fs::FileExt as _;
@@ -15,6 +12,9 @@ use std::time::Duration;
 use tertulia_base::env::{Spawn as _, SystemSpawn};
 use tertulia_base::limits::REASON_CHARS_MAX;
 use tertulia_base::os;
+use tertulia_client::Source;
+use tertulia_client::env::{CA_VARIABLE, ENDPOINT_VARIABLE, PROFILE_VARIABLE};
+use tertulia_types::messages::ReceivedMessage;
 use tokio::io::AsyncReadExt as _;
 use tokio::process::{ChildStderr, Command};
 use tokio::sync::watch;
@@ -31,24 +31,6 @@ const TRACEPARENT_VARIABLE: &str = "TRACEPARENT";
 /// Longer attribute values are not passed. They could exceed the kernel's limit on the environment,
 /// which would let one message stop the worker.
 const ATTRIBUTE_BYTES_MAX: usize = 8 << 10;
-/// The message fields that are passed as environment variables.
-const FIELDS: [&str; 15] = [
-    "id",
-    "uuid",
-    "sequence_number",
-    "dedup_id",
-    "content_type",
-    "sender",
-    "sent_at",
-    "scheduled_at",
-    "topic",
-    "routing_key",
-    "group_id",
-    "priority",
-    "receive_count",
-    "failure_count",
-    "fencing_token",
-];
 
 /// A command in its own process group, which the terminal's Ctrl-C does not reach.
 pub(super) struct Child {
@@ -63,13 +45,13 @@ impl Child {
     pub(super) fn spawn(
         command: &[OsString],
         source: &Source,
-        message: &Value,
+        message: &ReceivedMessage,
         log: &Log,
     ) -> io::Result<Self> {
         // Unlike a pipe, a file does not have to be read, and is complete even if this process is
         // killed.
         let body = os::current().anonymous_file()?;
-        body.write_all_at(&decode_body(message), 0)?;
+        body.write_all_at(message.body_bytes(), 0)?;
         let mut process = Command::new(&command[0])
             .args(&command[1..])
             .env_clear()
@@ -169,26 +151,40 @@ fn is_inherited(name: &OsStr) -> bool {
 }
 
 /// Returns the environment variables that describe a message.
-fn variables(source: &Source, message: &Value) -> Vec<(String, String)> {
+fn variables(source: &Source, message: &ReceivedMessage) -> Vec<(String, String)> {
     let variable = |field: &str| {
         let name = field.replace(|c: char| !c.is_ascii_alphanumeric(), "_").to_ascii_uppercase();
         format!("{MESSAGE_PREFIX}{name}")
     };
-    let attributes = message["attributes"]
-        .as_object()
+    let fields = [
+        ("source", Some(source.to_string())),
+        ("id", Some(message.id.clone())),
+        ("uuid", Some(message.uuid.clone())),
+        ("sequence_number", Some(message.sequence_number.clone())),
+        ("dedup_id", message.dedup_id.clone()),
+        ("content_type", Some(message.content_type.clone())),
+        ("sender", Some(message.sender.clone())),
+        ("sent_at", Some(message.sent_at.to_string())),
+        ("scheduled_at", message.scheduled_at.map(|it| it.to_string())),
+        ("topic", message.topic.clone()),
+        ("routing_key", message.routing_key.clone()),
+        ("group_id", message.group_id.clone()),
+        ("priority", message.priority.map(|it| it.to_string())),
+        ("receive_count", Some(message.receive_count.to_string())),
+        ("failure_count", Some(message.failure_count.to_string())),
+        ("fencing_token", Some(message.fencing_token.to_string())),
+    ];
+    let attributes = message.attributes.iter().filter(|(_, it)| it.len() <= ATTRIBUTE_BYTES_MAX);
+    fields
         .into_iter()
-        .flatten()
-        .filter(|(_, value)| value.as_str().is_some_and(|it| it.len() <= ATTRIBUTE_BYTES_MAX));
-    let values = (FIELDS.iter().map(|field| (variable(field), &message[*field])))
-        .chain(attributes.map(|(key, value)| (variable(&format!("attribute_{key}")), value)))
-        .chain([(TRACEPARENT_VARIABLE.to_owned(), &message["traceparent"])]);
-    let texts = values.filter_map(|(name, value)| match value {
-        Value::Null => None,
+        .filter_map(|(field, value)| Some((variable(field), value?)))
+        .chain(
+            attributes.map(|(key, value)| (variable(&format!("attribute_{key}")), value.clone())),
+        )
+        .chain(message.traceparent.clone().map(|value| (TRACEPARENT_VARIABLE.to_owned(), value)))
         // A NUL would keep the command from starting, and so let one message stop the worker.
-        Value::String(text) => Some((name, text.replace('\0', "\u{fffd}"))),
-        other => Some((name, other.to_string())),
-    });
-    texts.chain([(variable("source"), source.to_string())]).collect()
+        .map(|(name, value)| (name, value.replace('\0', "\u{fffd}")))
+        .collect()
 }
 
 #[cfg(test)]

@@ -49,7 +49,7 @@ impl Log {
         let _ = timeout(WRITE_TIMEOUT, self.write(format!("tertulia: {text}\n").into())).await;
     }
 
-    pub(super) async fn wait_until_writable(&self) {
+    pub(super) async fn wait_until_writable(self) {
         let _ = self.0.reserve().await;
     }
 }

@@ -1,41 +1,35 @@
 //! `tertulia consume`: runs a command for each message.
 //!
-//! One loop polls for as many messages as there are free slots. Each message then gets a task that
-//! runs the command ([`child`]), and extends and settles its lease ([`leases`]).
+//! The client's consumer polls, extends leases and settles messages. Its handler runs the command
+//! ([`child`]), and translates the exit status.
 
 mod child;
-mod leases;
 mod log;
 
-use super::broker::RemoteBroker;
+use super::broker::{RemoteBroker, format_error};
 use super::output::is_closed;
-use super::parsers::{Source, seconds};
-use super::send_request::random_key;
+use super::parsers::seconds;
 use crate::exit::{CliError, FAILURE};
 use crate::process::StopSignals;
 use anyhow::anyhow;
 use child::Child;
 use clap::Args;
-use leases::{Backoff, Lease, LeaseClient, LeaseError, Settlement};
 use log::Log;
-use serde_json::Value;
 use std::ffi::OsString;
-use std::future::pending;
 use std::process::ExitStatus;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tertulia_base::env::{Spawn as _, SystemSpawn};
-use tokio::sync::Semaphore;
-use tokio::time::{Instant, sleep};
+use tertulia_client::{Cancellation, Consumer, Error, Event, Failure, Message, Source};
 use tokio_util::sync::CancellationToken;
 
 /// The exit code that dead-letters a message: `EX_DATAERR` in sysexits.h.
 const REJECT_EXIT_CODE: i32 = 65;
 /// Each command needs three file descriptors, and the usual limit is 1,024.
 const CONCURRENCY_MAX: i64 = 256;
-/// How long a settlement may still take once the grace period is over.
-const FINAL_SETTLEMENT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a canceled handler may run. It exceeds the time that it takes to stop a command.
+const CLEANUP_TIME: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -81,12 +75,9 @@ fn positive_duration(text: &str) -> Result<Duration, &'static str> {
 
 struct Worker {
     flags: ConsumeFlags,
-    client: LeaseClient,
+    broker: RemoteBroker,
     log: Log,
-    /// One permit per message that may be leased. A message holds its permit until it is settled.
-    slots: Arc<Semaphore>,
     stopping: CancellationToken,
-    grace_over: CancellationToken,
     /// Whether a command has exited with a code other than a shell's "cannot run".
     has_run: AtomicBool,
     /// The first error that stopped the worker.
@@ -98,43 +89,97 @@ pub(super) async fn consume(broker: RemoteBroker, flags: ConsumeFlags) -> Result
     let signals = StopSignals::listen().map_err(|error| CliError::new(FAILURE, error))?;
     let (log, flushed) = Log::start();
     let worker = Arc::new(Worker {
-        client: LeaseClient::new(broker, flags.source.clone()),
+        flags,
+        broker,
         log,
-        slots: Arc::new(Semaphore::new(flags.concurrency as usize)),
         stopping: CancellationToken::new(),
-        grace_over: CancellationToken::new(),
         has_run: AtomicBool::new(false),
         error: OnceLock::new(),
-        flags,
     });
-    tokio::select! {
-        biased;
-        () = worker.handle_signals(signals) => {}
-        () = worker.run() => {}
-    }
-    let error = worker.error.get().cloned();
+    let error = match worker.run(signals).await {
+        Ok(()) => worker.error.get().cloned(),
+        Err(error) => Some(worker.explain(error).await),
+    };
     drop(worker);
     flushed.await;
     error.map_or(Ok(()), |error| Err(anyhow!(error).into()))
 }
 
 impl Worker {
-    /// Starts and ends the grace period. Never returns.
-    async fn handle_signals(&self, mut signals: StopSignals) {
-        tokio::select! {
-            () = signals.next(false) => self.stopping.cancel(),
-            () = self.stopping.cancelled() => {}
+    /// Runs the consumer. The first signal starts the grace period, and the second ends it.
+    async fn run(self: &Arc<Self>, mut signals: StopSignals) -> Result<(), Error> {
+        let grace_over = CancellationToken::new();
+        let mut consumer =
+            self.consumer().end_grace_on(grace_over.clone().cancelled_owned()).into_future();
+        loop {
+            tokio::select! {
+                biased;
+                () = signals.next(self.stopping.is_cancelled()) => {
+                    if self.stopping.is_cancelled() {
+                        grace_over.cancel();
+                    }
+                    self.stopping.cancel();
+                }
+                result = &mut consumer => return result,
+            }
         }
-        let grace = self.flags.grace;
-        if self.slots.available_permits() < self.flags.concurrency as usize {
-            self.log.report(format!("shutting down; commands have {grace:?} to finish")).await;
+    }
+
+    fn consumer(self: &Arc<Self>) -> Consumer {
+        let worker = self.clone();
+        let handler = move |message| worker.clone().run_command(message);
+        let worker = self.clone();
+        let on_event = move |event| SystemSpawn.task(Box::pin(worker.clone().handle_event(event)));
+        let log = self.log.clone();
+        self.broker
+            .client
+            .consume(&self.flags.source.to_string(), handler)
+            .concurrency(self.flags.concurrency as usize)
+            .max_processing(self.flags.max_processing)
+            .grace(self.flags.grace)
+            .cleanup_time(CLEANUP_TIME)
+            .shutdown_on(self.stopping.clone().cancelled_owned())
+            .on_event(on_event)
+            // Finished commands would pile up, each with output that cannot be written.
+            .before_poll(move || log.clone().wait_until_writable())
+    }
+
+    async fn handle_event(self: Arc<Self>, event: Event) {
+        let about = |message: Message| format!("message {}", message.id());
+        let text = match event {
+            Event::PollFailed(Error::Request(error)) => {
+                format!("{}\n  retrying", format_error(&error))
+            }
+            Event::PollFailed(error) => format!("{error}\n  retrying"),
+            Event::LeaseLost(message, error) => {
+                format!("{}: stopping the command: {}", about(message), self.explain(error).await)
+            }
+            Event::Failed(message, failure) => {
+                format!("{} failed: {}", about(message), failure.summary())
+            }
+            Event::Rejected(message, _) => {
+                format!("{} was rejected and dead-lettered", about(message))
+            }
+            Event::Unsettled(message, error) => {
+                format!("{} may be delivered again: {}", about(message), self.explain(error).await)
+            }
+            Event::ShuttingDown { in_flight } => {
+                // The consumer also stops by itself, after a permanent error.
+                self.stopping.cancel();
+                if in_flight == 0 {
+                    return;
+                }
+                format!("shutting down; commands have {:?} to finish", self.flags.grace)
+            }
+        };
+        self.log.report(text).await;
+    }
+
+    async fn explain(&self, error: Error) -> String {
+        match error {
+            Error::Request(error) => format!("{:#}", self.broker.explain(error).await.error),
+            error => error.to_string(),
         }
-        tokio::select! {
-            () = signals.next(true) => {}
-            () = sleep(grace) => {}
-        }
-        self.grace_over.cancel();
-        pending().await
     }
 
     fn stop_with_error(&self, error: String) {
@@ -142,134 +187,39 @@ impl Worker {
         self.stopping.cancel();
     }
 
-    /// Receives messages until the worker stops, then waits until all of them are settled.
-    async fn run(self: &Arc<Self>) {
-        while self.stopping.run_until_cancelled(self.wait_for_capacity()).await.is_some() {
-            let key = random_key();
-            let count = self.slots.available_permits();
-            let messages = match self.stopping.run_until_cancelled(self.poll(&key, count)).await {
-                Some(messages) => messages,
-                // The aborted poll may have leased messages. Their tasks requeue them.
-                None => self.client.recover(&key, count).await,
-            };
-            for message in messages {
-                let worker = self.clone();
-                let lease = self.client.lease(&message);
-                let slot = self.slots.clone().acquire_owned().await;
-                SystemSpawn.task(Box::pin(async move {
-                    worker.process(&message, &lease).await;
-                    drop(slot);
-                }));
-            }
-        }
-        let _ = self.slots.acquire_many(self.flags.concurrency).await;
-    }
-
-    async fn wait_for_capacity(&self) {
-        let _ = self.slots.acquire().await;
-        // Finished commands would pile up, each with output that cannot be written.
-        self.log.wait_until_writable().await;
-    }
-
-    /// Retries one poll until it succeeds. Every attempt has the same idempotency key, so a lost
-    /// response loses no lease.
-    async fn poll(&self, key: &str, count: usize) -> Vec<Value> {
-        let mut backoff = Backoff::default();
-        loop {
-            let started_at = Instant::now();
-            match self.client.poll(key, count).await {
-                Ok(messages) => {
-                    // A node that is shutting down ends long polls immediately.
-                    if messages.is_empty() && started_at.elapsed() < Duration::from_secs(1) {
-                        backoff.wait(Duration::ZERO).await;
-                    }
-                    return messages;
-                }
-                Err(LeaseError::Transient { detail, retry_after }) => {
-                    self.log.report(format!("{detail}\n  retrying")).await;
-                    backoff.wait(retry_after).await;
-                }
-                Err(error) => {
-                    self.stop_with_error(error.to_string());
-                    return Vec::new();
-                }
-            }
-        }
-    }
-
-    /// Runs the command for one message while extending its lease, and settles it.
-    async fn process(&self, message: &Value, lease: &Lease) {
-        let id = message["id"].as_str().unwrap_or_default();
-        let lost = CancellationToken::new();
-        let keep = async {
-            let error = self.client.keep(lease).await;
-            lost.cancel();
-            self.log.report(format!("message {id}: stopping the command: {error}")).await;
-            pending().await
-        };
-        let settlement: Option<Settlement> = tokio::select! {
-            biased;
-            settlement = self.run_command(message, &lost) => settlement,
-            never = keep => never,
-        };
-        let Some(settlement) = settlement else { return };
-        let give_up = async {
-            self.grace_over.cancelled().await;
-            sleep(FINAL_SETTLEMENT_TIMEOUT).await;
-        };
-        let result = tokio::select! {
-            result = self.client.settle(lease, &settlement) => result,
-            () = give_up => Err(LeaseError::Unconfirmed),
-        };
-        let report = match (result, settlement) {
-            (Err(error), _) => format!("may be delivered again: {error}"),
-            (Ok(()), Settlement::Ack | Settlement::Requeue) => return,
-            (Ok(()), Settlement::Fail { cause, .. }) => format!("failed: {cause}"),
-            (Ok(()), Settlement::Reject { .. }) => "was rejected and dead-lettered".to_owned(),
-        };
-        self.log.report(format!("message {id} {report}")).await;
-    }
-
-    /// Returns how to settle the message, or `None` if its lease was lost.
-    async fn run_command(&self, message: &Value, lost: &CancellationToken) -> Option<Settlement> {
+    async fn run_command(self: Arc<Self>, message: Message) -> Result<(), Failure> {
         if self.stopping.is_cancelled() {
-            return Some(Settlement::Requeue);
+            return Err(Failure::requeue());
         }
         let ConsumeFlags { command, source, max_processing, .. } = &self.flags;
-        let mut child = match Child::spawn(command, source, message, &self.log) {
+        let mut child = match Child::spawn(command, source, message.fields(), &self.log) {
             Ok(child) => child,
             Err(error) => {
                 self.cannot_run(&error.to_string());
-                return Some(Settlement::Requeue);
+                return Err(Failure::requeue());
             }
         };
+        tokio::select! {
+            biased;
+            Ok(status) = child.wait() => return self.finish(child, status).await,
+            () = message.cancelled() => child.stop().await,
+        }
         // The exit code of a command that we stop is ignored, because many programs exit with 0 on
         // SIGTERM without having finished.
-        let is_timed_out = tokio::select! {
-            biased;
-            Ok(status) = child.wait() => return Some(self.finish(child, status).await),
-            () = sleep(*max_processing) => true,
-            () = lost.cancelled() => false,
-            () = self.grace_over.cancelled() => false,
-        };
-        child.stop().await;
-        if lost.is_cancelled() {
-            None
-        } else if is_timed_out {
-            let cause = format!("the command exceeded --max-processing ({max_processing:?})");
-            Some(Settlement::Fail { reason: child.reason(&cause, true), cause })
-        } else {
-            Some(Settlement::Requeue)
+        if message.cancellation() != Some(Cancellation::TimedOut) {
+            return Err(Failure::requeue());
         }
+        let cause = format!("the command exceeded --max-processing ({max_processing:?})");
+        Err(Failure::from(&cause).with_details(child.reason(&cause, true)))
     }
 
-    /// Returns the settlement for a command that has exited by itself.
-    async fn finish(&self, mut child: Child, status: ExitStatus) -> Settlement {
+    /// Returns the result of a command that has exited by itself.
+    async fn finish(&self, mut child: Child, status: ExitStatus) -> Result<(), Failure> {
         // A shell returns these codes if it cannot run a program.
         let is_unrunnable = matches!(status.code(), Some(126 | 127));
         let has_run = self.has_run.fetch_or(!is_unrunnable, Ordering::Relaxed);
         if status.success() {
-            return Settlement::Ack;
+            return Ok(());
         }
         // The cause may also be the message, so it still counts a failure. If it were requeued, it
         // would stop the worker after every restart.
@@ -281,7 +231,7 @@ impl Worker {
         child.stop().await;
         // Some service managers signal every process of a service, not only the main one.
         if self.stopping.is_cancelled() && child::was_interrupted(status) {
-            return Settlement::Requeue;
+            return Err(Failure::requeue());
         }
         let cause = format!("the command ended with {status}");
         // Commands share our standard output. Once its reader or terminal is gone, each one that
@@ -291,12 +241,12 @@ impl Worker {
                 "standard output is closed, and {cause}\n  \
                  redirect the output to a file if the worker has to outlive its reader or terminal"
             ));
-            return Settlement::Requeue;
+            return Err(Failure::requeue());
         }
         let reason = child.reason(&cause, status.code().is_none());
         match status.code() {
-            Some(REJECT_EXIT_CODE) => Settlement::Reject { reason },
-            _ => Settlement::Fail { cause, reason },
+            Some(REJECT_EXIT_CODE) => Err(Failure::reject(reason)),
+            _ => Err(Failure::from(cause).with_details(reason)),
         }
     }
 

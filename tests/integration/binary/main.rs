@@ -8,4 +8,5 @@ mod error_details;
 mod permissions;
 mod processes;
 mod push;
+mod rust_client;
 mod webhook_endpoint;

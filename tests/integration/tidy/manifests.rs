@@ -42,6 +42,21 @@ fn every_crate_is_tested_linted_and_documented() {
     }
 }
 
+/// An application that uses the client must not have to compile the server.
+#[test]
+fn client_depends_on_no_server_crate() {
+    let allowed = ["client", "types", "base", "macros"];
+    for name in allowed {
+        let path = format!("{}/src/{name}/Cargo.toml", env!("CARGO_MANIFEST_DIR"));
+        let manifest = std::fs::read_to_string(path).unwrap();
+        for line in manifest.lines().filter_map(|line| line.strip_prefix("tertulia-")) {
+            let dependency = line.split(['.', ' ']).next().unwrap();
+            assert!(allowed.contains(&dependency), "{name} must not depend on {dependency}");
+            assert!(!line.contains("openapi"), "{name} must not enable the server's schemas");
+        }
+    }
+}
+
 #[test]
 fn workspace_hack_has_every_dependency() {
     let (_, table) =

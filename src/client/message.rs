@@ -1,0 +1,146 @@
+//! What a handler gets, and what it returns if it fails.
+
+use serde::Deserialize;
+use std::fmt;
+use std::str::Utf8Error;
+use std::sync::Arc;
+use std::time::Duration;
+use tertulia_base::boxed;
+use tertulia_types::messages::ReceivedMessage;
+use tertulia_types::settlements::ReleaseOutcome;
+use tokio::sync::watch;
+
+/// Why a handler has to stop.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cancellation {
+    /// The lease has ended, so another consumer may have the message. This supersedes the others.
+    LeaseLost,
+    /// The handler has exceeded [`Consumer::max_processing`](crate::Consumer::max_processing).
+    TimedOut,
+    /// The grace period of a shutdown is over.
+    Shutdown,
+}
+
+/// A received message. Clones are cheap. `Debug` shows only the id.
+#[derive(Clone)]
+pub struct Message {
+    fields: Arc<ReceivedMessage>,
+    cancellation: watch::Sender<Option<Cancellation>>,
+}
+
+impl From<ReceivedMessage> for Message {
+    fn from(fields: ReceivedMessage) -> Self {
+        Self { fields: Arc::new(fields), cancellation: watch::Sender::new(None) }
+    }
+}
+
+impl fmt::Debug for Message {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Message({})", self.id())
+    }
+}
+
+impl Message {
+    /// Returns the id that the send returned.
+    pub fn id(&self) -> &str {
+        &self.fields.id
+    }
+
+    /// Returns the body, whether it was sent as text or as binary data.
+    pub fn body(&self) -> &[u8] {
+        self.fields.body_bytes()
+    }
+
+    /// Returns the body as text.
+    ///
+    /// # Errors
+    /// Returns an error if the body is not UTF-8.
+    pub fn text(&self) -> Result<&str, Utf8Error> {
+        str::from_utf8(self.body())
+    }
+
+    /// Parses the body as JSON.
+    ///
+    /// # Errors
+    /// Returns an error if the body is not a `T`.
+    pub fn json<'a, T: Deserialize<'a>>(&'a self) -> serde_json::Result<T> {
+        serde_json::from_slice(self.body())
+    }
+
+    /// Returns all fields, such as the `uuid`, the attributes and the fencing token.
+    pub fn fields(&self) -> &ReceivedMessage {
+        &self.fields
+    }
+
+    /// Returns why the message's handler was canceled, if it was. Work that a handler has moved to
+    /// another thread should check this, because dropping the handler does not stop it.
+    pub fn cancellation(&self) -> Option<Cancellation> {
+        *self.cancellation.borrow()
+    }
+
+    /// Waits until the message's handler is canceled. See
+    /// [`Consumer::cleanup_time`](crate::Consumer::cleanup_time).
+    #[boxed]
+    pub async fn cancelled(&self) {
+        // The channel stays open, because `self` is a sender.
+        let _ = self.cancellation.subscribe().wait_for(Option::is_some).await;
+    }
+
+    pub(crate) fn cancel(&self, cause: Cancellation) {
+        self.cancellation.send_replace(Some(cause));
+    }
+}
+
+/// Why a message was not processed, and what should happen to it.
+///
+/// Any error converts into a failure that is retried after the queue's backoff, so a handler can
+/// use `?`. The text is stored with the message, where anyone who can browse the queue can read it.
+#[derive(Clone, Debug)]
+pub struct Failure {
+    pub(crate) outcome: ReleaseOutcome,
+    pub(crate) delay: Option<Duration>,
+    summary: String,
+    details: Option<String>,
+}
+
+impl<E: fmt::Display> From<E> for Failure {
+    fn from(error: E) -> Self {
+        // For `anyhow` and similar crates, the alternate form includes the causes.
+        let summary = format!("{error:#}");
+        Self { outcome: ReleaseOutcome::Failed, delay: None, summary, details: None }
+    }
+}
+
+impl Failure {
+    /// Dead-letters the message immediately.
+    pub fn reject(reason: impl fmt::Display) -> Self {
+        Self { outcome: ReleaseOutcome::Poison, ..Self::from(reason) }
+    }
+
+    /// Returns the message to its queue without counting a failure.
+    pub fn requeue() -> Self {
+        Self { outcome: ReleaseOutcome::Requeue, ..Self::from("") }
+    }
+
+    /// Delivers the message again after `delay`, instead of after the queue's backoff.
+    pub fn retry_after(self, delay: Duration) -> Self {
+        Self { delay: Some(delay), ..self }
+    }
+
+    /// Stores a text that is too long for a log, such as a backtrace, in place of the summary. The
+    /// broker keeps its first 1,024 characters.
+    pub fn with_details(self, details: String) -> Self {
+        Self { details: Some(details), ..self }
+    }
+
+    /// Returns the text of the error.
+    pub fn summary(&self) -> &str {
+        &self.summary
+    }
+
+    /// Returns the text to store with the message.
+    pub(crate) fn reason(&self) -> Option<&str> {
+        let text = self.details.as_deref().unwrap_or(&self.summary);
+        (self.outcome != ReleaseOutcome::Requeue).then_some(text)
+    }
+}

@@ -1,0 +1,318 @@
+//! Failover and retries. Every request of the library passes through [`Transport::call`].
+//!
+//! A *round* tries each node at most once, starting with the current one. After a failed round, a
+//! [`Policy`] decides when to start another.
+
+use crate::connection::{Connection, Connector};
+use crate::endpoint::Endpoint;
+use crate::error::{Cause, ConnectError, RequestError, TransportError};
+use crate::request::Request;
+use crate::response::{Problem, Response};
+use crate::retry::Policy;
+use bytes::Bytes;
+use hyper::Method;
+use hyper::header::HeaderValue;
+use parking_lot::Mutex;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+
+const IDLE_CONNECTIONS_MAX: usize = 256;
+
+/// The indexes of a node, and of the connector that verifies it.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct Route {
+    endpoint: usize,
+    connector: usize,
+}
+
+/// The route of new requests, and the idle connections on it.
+#[derive(Default)]
+struct Pool {
+    route: Route,
+    idle: Vec<Connection>,
+}
+
+impl Pool {
+    fn take(&mut self, route: Route) -> Option<Connection> {
+        if self.route == route { self.idle.pop() } else { None }
+    }
+
+    fn put(&mut self, route: Route, connection: Connection) {
+        if self.route == route && self.idle.len() < IDLE_CONNECTIONS_MAX {
+            self.idle.push(connection);
+        }
+    }
+
+    fn switch_to(&mut self, route: Route) {
+        self.route = route;
+        self.idle.clear();
+    }
+}
+
+/// Sends concurrent requests, each on its own connection, so that none waits behind a long poll.
+pub(crate) struct Transport {
+    /// Never empty.
+    endpoints: Vec<Endpoint>,
+    /// The configured connector, followed by its fallbacks.
+    connectors: Vec<Connector>,
+    /// Whether a round has a single attempt, and a 503 does not cause a failover.
+    is_pinned: bool,
+    pool: Mutex<Pool>,
+}
+
+impl Transport {
+    pub(crate) fn new(endpoints: Vec<Endpoint>, connectors: Vec<Connector>) -> Self {
+        Self { endpoints, connectors, is_pinned: false, pool: Mutex::default() }
+    }
+
+    /// Returns a pinned copy that starts at the endpoint at `index`, modulo their number.
+    pub(crate) fn pinned(&self, index: usize) -> Self {
+        let mut copy = self.without_fallbacks();
+        copy.is_pinned = true;
+        copy.pool.get_mut().route.endpoint = index % self.endpoints.len();
+        copy
+    }
+
+    /// Returns a copy with another token.
+    pub(crate) fn authorized(&self, authorization: HeaderValue) -> Self {
+        let mut copy = self.without_fallbacks();
+        copy.connectors[0].authorization = Some(authorization);
+        copy
+    }
+
+    fn without_fallbacks(&self) -> Self {
+        let route = self.route();
+        Self {
+            endpoints: self.endpoints.clone(),
+            connectors: vec![self.connectors[route.connector].clone()],
+            is_pinned: self.is_pinned,
+            pool: Mutex::new(Pool { route: Route { connector: 0, ..route }, idle: Vec::new() }),
+        }
+    }
+
+    fn route(&self) -> Route {
+        self.pool.lock().route
+    }
+
+    pub(crate) fn endpoint(&self) -> &Endpoint {
+        &self.endpoints[self.route().endpoint]
+    }
+
+    pub(crate) fn fallbacks_used(&self) -> usize {
+        self.route().connector
+    }
+
+    /// Repeats a request until it succeeds, must not be retried, or `policy` or `deadline` ends it.
+    pub(crate) async fn call(
+        &self,
+        request: &Request<'_>,
+        policy: &Policy<'_>,
+        deadline: Option<Instant>,
+    ) -> Result<Response, RequestError> {
+        let mut call = Call { request, deadline, route: self.route(), is_outcome_unknown: false };
+        let mut rounds: u32 = 1;
+        loop {
+            let cause = match self.round(&mut call).await {
+                Ok(response) => return Ok(response),
+                Err(cause) => cause,
+            };
+            let path = request.path.to_string();
+            let error =
+                RequestError { path, cause, rounds, is_outcome_unknown: call.is_outcome_unknown };
+            if !self.fall_back(&call, &error) {
+                let is_transient =
+                    error.response().is_none_or(|it| matches!(it.status, 408 | 429 | 500..));
+                let delay = if is_transient && call.may_repeat() { policy(&error) } else { None };
+                let Some(delay) = delay.filter(|delay| *delay < call.time_left()) else {
+                    return Err(error);
+                };
+                // A round does not fail over after an internal error or a proxy's 502 or 504.
+                if !error.is_unavailable() {
+                    self.fail_over(call.route);
+                }
+                sleep(delay).await;
+                rounds = rounds.saturating_add(1);
+            }
+            call.route = self.route();
+        }
+    }
+
+    async fn round(&self, call: &mut Call<'_>) -> Result<Response, Cause> {
+        let mut unreachable = Vec::new();
+        let mut unavailable = None;
+        let attempts = if self.is_pinned { 1 } else { self.endpoints.len() };
+        for _ in 0..attempts {
+            let method = &call.request.method;
+            let result = self.attempt(call).await;
+            let may_have_been_deleted = call.is_outcome_unknown && method == Method::DELETE;
+            call.is_outcome_unknown |= method != Method::GET && may_have_applied(&result);
+            match result {
+                Ok(response) if response.status < 300 => return Ok(response),
+                // An earlier attempt deleted the resource, but its response was lost.
+                Ok(response) if response.status == 404 && may_have_been_deleted => {
+                    return Ok(Response { status: 204, body: Bytes::new(), ..response });
+                }
+                // Only a 503 is worth trying on another node. A 429, for example, applies to the
+                // caller, so every node would return it.
+                Ok(response) if response.status != 503 || self.is_pinned || !call.may_repeat() => {
+                    return Err(Cause::Rejected(response));
+                }
+                Ok(response) => unavailable = Some(response),
+                Err(error) => {
+                    unreachable.push((self.endpoints[call.route.endpoint].clone(), error));
+                }
+            }
+            call.route = self.fail_over(call.route);
+            if !call.may_repeat() {
+                return Err(Cause::Unreachable(unreachable));
+            }
+            if call.time_left().is_zero() {
+                break;
+            }
+        }
+        Err(unavailable.map_or(Cause::Unreachable(unreachable), Cause::Rejected))
+    }
+
+    async fn attempt(&self, call: &Call<'_>) -> Result<Response, TransportError> {
+        let Call { request, route, .. } = *call;
+        let idle = self.pool.lock().take(route);
+        let connector = &self.connectors[route.connector];
+        let exchange = connector.exchange(&self.endpoints[route.endpoint], idle, request);
+        let result = timeout(request.timeout().min(call.time_left()), exchange).await;
+        let (response, connection) = result.unwrap_or(Err(TransportError::Timeout))?;
+        self.pool.lock().put(route, connection);
+        Ok(response)
+    }
+
+    /// Returns the route after `failed`. New requests take it too, unless a concurrent request has
+    /// already moved them on.
+    fn fail_over(&self, failed: Route) -> Route {
+        let next = Route { endpoint: (failed.endpoint + 1) % self.endpoints.len(), ..failed };
+        let mut pool = self.pool.lock();
+        if pool.route == failed {
+            pool.switch_to(next);
+        }
+        next
+    }
+
+    /// Switches to the next connector after an untrusted certificate. Returns whether there is one
+    /// to try.
+    fn fall_back(&self, call: &Call<'_>, error: &RequestError) -> bool {
+        let connector = call.route.connector + 1;
+        let may_fall_back = connector < self.connectors.len()
+            && error.has_connect_error(ConnectError::UntrustedCertificate)
+            && call.may_repeat();
+        let mut pool = self.pool.lock();
+        if may_fall_back && pool.route.connector < connector {
+            pool.switch_to(Route { endpoint: 0, connector });
+        }
+        may_fall_back
+    }
+}
+
+/// The state of one request across its attempts.
+struct Call<'a> {
+    request: &'a Request<'a>,
+    deadline: Option<Instant>,
+    route: Route,
+    is_outcome_unknown: bool,
+}
+
+impl Call<'_> {
+    /// Returns whether another attempt cannot apply the request twice.
+    fn may_repeat(&self) -> bool {
+        self.request.is_idempotent || !self.is_outcome_unknown
+    }
+
+    fn time_left(&self) -> Duration {
+        self.deadline.map_or(Duration::MAX, |it| it.saturating_duration_since(Instant::now()))
+    }
+}
+
+/// Returns whether a failed attempt may have taken effect.
+fn may_have_applied(result: &Result<Response, TransportError>) -> bool {
+    match result {
+        Ok(response) if response.status == 503 => Problem::parse(response).is_outcome_unknown(),
+        Ok(response) => response.status >= 500,
+        Err(error) => !matches!(error, TransportError::Connect(_)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use crate::{Client, Method, Request};
+    use parking_lot::Mutex;
+    use std::sync::Arc;
+    use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+    use tokio::net::TcpListener;
+
+    /// Closes the connection instead of responding.
+    const LOST: (u16, &str) = (0, "");
+    const STORED: (u16, &str) = (
+        201,
+        r#"{"results":[{"index":0,"status":"stored","id":"m","retryable":false}],"failed_count":0}"#,
+    );
+
+    /// Starts a server that returns `responses` in order, and records each idempotency key.
+    async fn serve(responses: Vec<(u16, &'static str)>) -> (Client, Arc<Mutex<Vec<String>>>) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let endpoint = format!("http://{}", listener.local_addr().unwrap()).parse().unwrap();
+        let keys = Arc::new(Mutex::new(Vec::new()));
+        let recorded = keys.clone();
+        tokio::spawn(async move {
+            for (status, body) in responses {
+                let mut stream = BufReader::new(listener.accept().await.unwrap().0);
+                let mut head = String::new();
+                while stream.read_line(&mut head).await.unwrap() > 2 {}
+                let header = |name| head.lines().find_map(|line| line.strip_prefix(name));
+                let length = header("content-length: ").map_or(0, |it| it.parse().unwrap());
+                stream.read_exact(&mut vec![0; length]).await.unwrap();
+                recorded.lock().push(header("idempotency-key: ").unwrap_or("").to_owned());
+                if (status, body) != LOST {
+                    let text = format!("HTTP/1.1 {status} X\r\nconnection: close\r\n\r\n{body}");
+                    stream.write_all(text.as_bytes()).await.unwrap();
+                }
+            }
+        });
+        (Client::builder().endpoints([endpoint]).build().unwrap(), keys)
+    }
+
+    #[tokio::test]
+    async fn unknown_outcomes_are_retried_only_if_safe() {
+        for first in [LOST, (503, r#"{"outcome":"unknown"}"#), (502, "")] {
+            let (client, _) = serve(vec![first, first, STORED]).await;
+            assert!(client.call(&Request::post("/")).await.unwrap_err().is_outcome_unknown);
+            client.call(&Request::post("/").idempotent(true)).await.unwrap();
+        }
+        let (client, _) = serve(vec![(429, ""), (503, ""), (403, ""), STORED]).await;
+        let error = client.call(&Request::post("/")).await.unwrap_err();
+        assert_eq!((error.rounds, error.is_outcome_unknown), (3, false));
+    }
+
+    #[tokio::test]
+    async fn repeated_delete_succeeds_if_the_resource_is_gone() {
+        let (client, _) = serve(vec![LOST, (404, "")]).await;
+        let request = Request::new(Method::DELETE, "/").idempotent(true);
+        assert_eq!(client.call(&request).await.unwrap().status, 204);
+    }
+
+    #[tokio::test]
+    async fn send_is_retried_with_the_same_key() {
+        let (client, keys) = serve(vec![LOST, STORED, STORED]).await;
+        for _ in 0..2 {
+            assert_eq!(client.send("orders", "tea").await.unwrap(), "m");
+        }
+        let keys = keys.lock();
+        assert!(keys[0] == keys[1] && keys[1] != keys[2], "{keys:?}");
+    }
+
+    #[tokio::test]
+    async fn send_without_deduplication_is_not_repeated() {
+        let no_dedup = (422, r#"{"errors":[{"field":"","message":"","code":"no-dedup"}]}"#);
+        let (client, keys) = serve(vec![no_dedup, LOST, STORED]).await;
+        assert!(client.send("orders", "tea").await.unwrap_err().is_outcome_unknown());
+        assert_eq!(keys.lock()[1..], [""]);
+    }
+}

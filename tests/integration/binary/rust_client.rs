@@ -1,0 +1,303 @@
+//! Tests the Rust client library against the real binary, including the examples in its
+//! documentation.
+
+use common::eventually::eventually;
+use common::process::{Ports, Process};
+use serde_json::{Value, json};
+use std::future::pending;
+use std::time::Duration;
+use tertulia_client::{
+    Cancellation, Client, Consumer, Error, Event, Failure, Lease, Message, Method, OutgoingMessage,
+    ReceiveRequest, Request,
+};
+use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+
+/// Generous enough for a loaded machine. A passing test never waits this long.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
+
+async fn soon<T>(future: impl IntoFuture<Output = T>) -> T {
+    tokio::time::timeout(WAIT_TIMEOUT, future).await.expect("timed out")
+}
+
+/// A node with the queue `orders`. The client also has a second endpoint, where nothing listens.
+struct Broker {
+    process: Process,
+    dir: tempfile::TempDir,
+    ports: Ports,
+    client: Client,
+}
+
+impl Broker {
+    async fn start(queue_settings: Value) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let ports = Ports::reserve();
+        let process = Process::start(dir.path(), &[]).await;
+        let urls = [process.url(), format!("https://{}", ports.address(0))];
+        let client = Client::builder()
+            .endpoints(urls.map(|url| url.parse().unwrap()))
+            .ca_pem(std::fs::read(process.ca()).unwrap())
+            .timeout(WAIT_TIMEOUT)
+            .build()
+            .unwrap();
+        let mut broker = Self { process, dir, ports, client };
+        let alice = json!({ "username": "alice", "password": "correct horse battery" });
+        broker.call(Request::post("/v1/users").json(&alice)).await;
+        let session = broker.call(Request::post("/v1/sessions").json(&alice)).await;
+        broker.client = broker.client.with_token(session["token"].as_str().unwrap()).unwrap();
+        broker.put("/v1/queues/orders", queue_settings).await;
+        broker
+    }
+
+    async fn call(&self, request: Request<'_>) -> Value {
+        self.client.call(&request).await.unwrap().json().unwrap_or_default()
+    }
+
+    async fn put(&self, path: &str, body: Value) {
+        self.call(Request::new(Method::PUT, path).json(&body)).await;
+    }
+
+    /// Returns the unsettled messages of `orders`.
+    async fn messages(&self) -> Vec<Value> {
+        let page = self.call(Request::get("/v1/queues/orders/messages")).await;
+        page["items"].as_array().unwrap().clone()
+    }
+
+    async fn message(&self, id: &str) -> Value {
+        self.call(Request::get(format!("/v1/queues/orders/messages/{id}"))).await
+    }
+
+    async fn receive(&self, source: &str) -> (Message, Lease) {
+        let options = ReceiveRequest { wait_seconds: Some(30), ..ReceiveRequest::default() };
+        self.client.receive(source, &options).await.unwrap().pop().unwrap()
+    }
+}
+
+/// A consumer of `orders` whose handlers wait until the test finishes their jobs.
+struct Worker {
+    jobs: mpsc::UnboundedReceiver<Job>,
+    events: mpsc::UnboundedReceiver<Event>,
+    shutdown: CancellationToken,
+    task: JoinHandle<Result<(), Error>>,
+}
+
+/// A running handler. It panics if this is dropped.
+struct Job {
+    message: Message,
+    result: oneshot::Sender<Result<(), Failure>>,
+}
+
+impl Worker {
+    fn start(broker: &Broker, configure: impl FnOnce(Consumer) -> Consumer) -> Self {
+        let (jobs_tx, jobs) = mpsc::unbounded_channel();
+        let (events_tx, events) = mpsc::unbounded_channel();
+        let shutdown = CancellationToken::new();
+        let consumer = broker.client.consume("orders", move |message| {
+            let (result, finished) = oneshot::channel();
+            jobs_tx.send(Job { message, result }).unwrap();
+            async { finished.await.unwrap_or_else(|_| panic!("spilled")) }
+        });
+        let consumer = configure(consumer)
+            .on_event(move |event| _ = events_tx.send(event))
+            .shutdown_on(shutdown.clone().cancelled_owned());
+        Self { jobs, events, shutdown, task: tokio::spawn(consumer.into_future()) }
+    }
+
+    async fn next_job(&mut self) -> Job {
+        soon(self.jobs.recv()).await.unwrap()
+    }
+
+    async fn next_event(&mut self) -> Event {
+        soon(self.events.recv()).await.unwrap()
+    }
+
+    async fn stop(self) {
+        self.shutdown.cancel();
+        soon(self.task).await.unwrap().unwrap();
+    }
+}
+
+#[tokio::test]
+async fn examples_work() -> Result<(), Box<dyn std::error::Error>> {
+    static PREPARED: Notify = Notify::const_new();
+    async fn prepare(order: &str) -> std::io::Result<()> {
+        if order == r#"["tea","toast"]"# {
+            PREPARED.notify_one();
+        }
+        Ok(())
+    }
+    let broker = Broker::start(json!({})).await;
+    broker.put("/v1/topics/news", json!({})).await;
+    let filter = json!({ "filter": { "routing_key": "sports.*" } });
+    broker.put("/v1/topics/news/subscriptions/sports", filter).await;
+    let client = &broker.client;
+
+    client.send("orders", "two coffees").await?;
+
+    let mut order = OutgoingMessage::json(&["tea", "toast"])?;
+    order.dedup_id = Some("order-42".to_owned());
+    client.send("orders", order).await?;
+    assert_eq!(broker.messages().await.len(), 2);
+
+    let shutdown = soon(PREPARED.notified());
+    let handler = |message: Message| async move {
+        prepare(message.text()?).await?;
+        Ok(())
+    };
+    client.consume("orders", handler).concurrency(8).shutdown_on(shutdown).await?;
+    assert!(broker.messages().await.is_empty());
+
+    let mut goal = OutgoingMessage::from("goal");
+    goal.routing_key = Some("sports.football".to_owned());
+    client.publish("news", goal).await?;
+    let (message, lease) = broker.receive("news/sports").await;
+    assert_eq!(message.text()?, "goal");
+    lease.ack().await?;
+    client.publish("news", "unmatched").await?;
+    Ok(())
+}
+
+#[test]
+fn documented_examples_are_the_tested_ones() {
+    let compact = |text: &str| {
+        let lines = text.lines().map(|line| line.trim().trim_start_matches(['/', '!', ' ']));
+        lines.filter(|line| !line.starts_with("# ")).collect::<String>()
+    };
+    let reference = include_str!("../../../src/client/client.rs").split("```").skip(1).step_by(2);
+    let guide = include_str!("../../../docs/workers.md").split("```");
+    let examples: Vec<_> =
+        reference.chain(guide.filter_map(|it| it.strip_prefix("rust\n"))).collect();
+    assert!(examples.len() >= 5);
+    let tested = compact(include_str!("rust_client.rs"));
+    for example in examples {
+        assert!(tested.contains(&compact(example)), "no test runs this example:\n{example}");
+    }
+}
+
+#[tokio::test]
+async fn sends_and_running_jobs_fail_over_from_a_stopped_node() {
+    let mut broker = Broker::start(json!({ "lease_seconds": 600 })).await;
+    let mut worker = Worker::start(&broker, |it| it);
+    broker.client.send("orders", "before").await.unwrap();
+    let job = worker.next_job().await;
+
+    broker.process.kill();
+    job.result.send(Ok(())).unwrap();
+    let address = broker.ports.address(0).to_string();
+    let settings = [("TERTULIA_HTTP__LISTEN", address.as_str())];
+    let (sent, _process) = tokio::join!(
+        broker.client.send("orders", vec![0xff, 0]),
+        Process::start(broker.dir.path(), &settings),
+    );
+
+    let job = worker.next_job().await;
+    assert_eq!(job.message.id(), sent.unwrap());
+    assert_eq!(job.message.body(), [0xff, 0]);
+    job.result.send(Ok(())).unwrap();
+    worker.stop().await;
+    assert!(broker.messages().await.is_empty());
+}
+
+#[tokio::test]
+async fn slow_job_keeps_its_lease_until_it_is_taken_away() {
+    let broker = Broker::start(json!({ "lease_seconds": 6 })).await;
+    let id = broker.client.send("orders", "slow").await.unwrap();
+    let mut worker = Worker::start(&broker, |it| it);
+    let mut job = worker.next_job().await;
+    for _ in 0..2 {
+        let before = broker.message(&id).await;
+        let is_extended = async || {
+            broker.message(&id).await["lease_expires_at"].as_str()
+                > before["lease_expires_at"].as_str()
+        };
+        eventually("the lease is extended", WAIT_TIMEOUT, is_extended).await;
+    }
+    assert_eq!(broker.message(&id).await["receive_count"], 1);
+    assert_eq!(job.message.cancellation(), None);
+
+    broker.call(Request::new(Method::DELETE, "/v1/queues/orders/messages")).await;
+    soon(job.result.closed()).await;
+    assert_eq!(job.message.cancellation(), Some(Cancellation::LeaseLost));
+    worker.stop().await;
+}
+
+#[tokio::test]
+async fn errors_and_panics_fail_only_their_message() {
+    let broker =
+        Broker::start(json!({ "backoff_min_seconds": 600, "backoff_max_seconds": 600 })).await;
+    let mut worker = Worker::start(&broker, |it| it);
+    for (failure, state, reason) in [
+        (None, "retrying", "the handler panicked: spilled"),
+        (Some(std::io::Error::other("no milk").into()), "retrying", "no milk"),
+        (Some(Failure::reject("empty")), "dead", "empty"),
+    ] {
+        let id = broker.client.send("orders", "tea").await.unwrap();
+        let job = worker.next_job().await;
+        match failure {
+            Some(failure) => job.result.send(Err(failure)).unwrap(),
+            None => drop(job),
+        }
+        worker.next_event().await;
+        let message = broker.message(&id).await;
+        assert_eq!(message["state"], state);
+        assert_eq!(message["last_error"]["reason"], reason);
+    }
+
+    broker.call(Request::new(Method::DELETE, "/v1/queues/orders")).await;
+    let error = soon(worker.task).await.unwrap().unwrap_err();
+    assert!(matches!(&error, Error::Request(it) if it.code() == "queue-not-found"), "{error}");
+}
+
+#[tokio::test]
+async fn hanging_handler_fails_after_max_processing() {
+    let broker = Broker::start(json!({ "max_failures": 1 })).await;
+    let id = broker.client.send("orders", "tea").await.unwrap();
+    let failed = CancellationToken::new();
+    let consumer = broker.client.consume("orders", |_| pending());
+    let consumer = consumer
+        .max_processing(Duration::from_millis(1))
+        .shutdown_on(failed.clone().cancelled_owned())
+        .on_event(move |_| failed.cancel());
+    soon(consumer).await.unwrap();
+    let reason = &broker.message(&id).await["last_error"]["reason"];
+    assert_eq!(reason, "the handler exceeded max_processing (1ms)");
+}
+
+#[tokio::test]
+async fn shutdown_waits_for_handlers_and_requeues_the_rest() {
+    let broker = Broker::start(json!({})).await;
+    for body in ["finished", "canceled", "never started"] {
+        broker.client.send("orders", body).await.unwrap();
+    }
+    let (end_grace, grace_ended) = oneshot::channel();
+    let mut worker = Worker::start(&broker, |it| {
+        it.concurrency(2).grace(WAIT_TIMEOUT).end_grace_on(grace_ended)
+    });
+    let finished = worker.next_job().await;
+    let canceled = worker.next_job().await;
+
+    worker.shutdown.cancel();
+    assert!(matches!(worker.next_event().await, Event::ShuttingDown { in_flight: 2 }));
+    finished.result.send(Ok(())).unwrap();
+    let is_acknowledged = async || broker.messages().await.len() == 2;
+    eventually("the finished job is acknowledged", WAIT_TIMEOUT, is_acknowledged).await;
+    end_grace.send(()).unwrap();
+    worker.stop().await;
+
+    assert_eq!(canceled.message.cancellation(), Some(Cancellation::Shutdown));
+    let messages = broker.messages().await;
+    assert_eq!(messages.len(), 2);
+    assert!(messages.iter().all(|it| it["state"] == "ready" && it["failure_count"] == 0));
+}
+
+#[tokio::test]
+async fn send_works_without_deduplication_and_reports_a_rejected_message() {
+    let broker =
+        Broker::start(json!({ "dedup_window_seconds": 0, "max_message_bytes": 1024 })).await;
+    broker.client.send("orders", "tea").await.unwrap();
+    let error = broker.client.send("orders", "x".repeat(2_000)).await.unwrap_err();
+    assert!(matches!(error, Error::Request(_)) && !error.is_outcome_unknown(), "{error}");
+    assert!(matches!(broker.client.send("../users", "").await, Err(Error::InvalidName(_))));
+    assert_eq!(broker.messages().await.len(), 1);
+}
