@@ -347,7 +347,8 @@ fn check_query(op: &Operation, ctx: &RequestContext) -> Option<Problem> {
     ))
 }
 
-/// Returns the problem for an operation that timed out [R54]. A write may still have taken effect.
+/// Returns the problem for an operation that timed out [OperationsHaveDeadlines]. A write may still
+/// have taken effect.
 fn timeout_problem(ctx: &RequestContext) -> Problem {
     Problem::not_enough_replicas(ctx.is_write().then_some(Outcome::Unknown))
 }

@@ -1,8 +1,9 @@
 //! Clocks. This is the only module that reads the system time.
 //!
 //! There are three kinds of time, which must not be mixed. *Wall time* orders events and is shown
-//! to users. *Boottime* measures durations and keeps running while the machine is suspended [R20].
-//! The *service clock* is durable, and drives leases, delays and retention [F11].
+//! to users. *Boottime* measures durations and keeps running while the machine is suspended
+//! [HolderTimerStartsFirst]. The *service clock* is durable, and drives leases, delays and
+//! retention [DeadlinesUseDurableClocks].
 
 use super::os;
 use serde::{Deserialize, Serialize};
@@ -59,7 +60,8 @@ pub struct ServiceStamp {
 }
 
 /// A durable clock that keeps running across process restarts. After a reboot it resumes from the
-/// last persisted value, so it may lag behind real elapsed time but never runs ahead of it [F11].
+/// last persisted value, so it may lag behind real elapsed time but never runs ahead of it
+/// [DeadlinesUseDurableClocks].
 pub struct ServiceClock {
     clock: Arc<dyn Clock>,
     kernel_boot_id: u64,

@@ -8,7 +8,7 @@ use std::fmt;
 use super::rng::Rng;
 
 /// Identifies a node: 64 random bits generated when its data directory is created. A node with an
-/// empty disk is a new node [R1].
+/// empty disk is a new node [OnlyReplicasVote].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId(pub u64);
 
@@ -73,7 +73,7 @@ macro_rules! random_id {
 
 random_id!(
     /// Identifies one instance of a named object. An object that is deleted and recreated gets a
-    /// new generation. All data is keyed by generation, never by name [R39].
+    /// new generation. All data is keyed by generation, never by name [DataIsKeyedByGeneration].
     Generation
 );
 random_id!(
@@ -111,7 +111,7 @@ random_id!(
 );
 random_id!(
     /// Identifies a receive request. Only that request's extensions, confirmations and retries
-    /// reuse the id [F9].
+    /// reuse the id [ReceiveAttemptsHaveUniqueIds].
     RequesterId
 );
 random_id!(
@@ -147,7 +147,7 @@ const REQUEST_BYTES: usize = 12;
 impl RequesterId {
     /// Returns the id for another attempt of this request, which may go through a different node.
     /// Two attempts must not share a ballot, because each replica remembers only the leases that it
-    /// granted itself [F26, R24].
+    /// granted itself [KeyedReceiveIsIdempotent, FencingTokensIncrease].
     pub fn new_attempt(self, rng: &dyn Rng) -> Self {
         let Self(mut bytes) = Self::random(rng);
         bytes[..REQUEST_BYTES].copy_from_slice(&self.0[..REQUEST_BYTES]);

@@ -37,7 +37,8 @@ pub struct CpuTicks {
 /// An operating system. Where it lacks a feature, a method returns `None` or fails with
 /// [`io::ErrorKind::Unsupported`].
 pub trait Os: Sync {
-    /// Returns the time since the kernel started, including time suspended [R20].
+    /// Returns the time since the kernel started, including time suspended
+    /// [HolderTimerStartsFirst].
     fn boottime(&self) -> Duration;
     /// Returns a text that is unique to this boot of the kernel.
     fn boot_id(&self) -> Option<String>;
@@ -56,7 +57,7 @@ pub trait Os: Sync {
     /// Frees the disk space of a range, which then reads as zeros. The file keeps its length.
     fn punch_hole(&self, file: &File, offset: u64, len: u64) -> io::Result<()>;
     /// Evicts a synced range from the page cache, which may hold pages that a failed fsync never
-    /// wrote [R56]. Does nothing on a system that cannot.
+    /// wrote [StartupDropsPageCache]. Does nothing on a system that cannot.
     fn drop_cache(&self, file: &File, offset: u64, len: NonZeroU64) -> io::Result<()>;
     /// Creates an empty file that has no name, and disappears when it is closed.
     fn anonymous_file(&self) -> io::Result<File>;

@@ -1,4 +1,5 @@
-//! Forwards messages over links, which are subscriptions that the broker itself consumes [F17].
+//! Forwards messages over links, which are subscriptions that the broker itself consumes
+//! [ForwardedIdsDeriveFromSource].
 //!
 //! The coordinator of a publish forwards the messages as soon as they are durable, and the
 //! maintenance task forwards any that remain. The permissions of the subscription's creator are
@@ -218,9 +219,9 @@ impl Links {
         }
     }
 
-    /// Moves the pending messages and dead letters of a stream that this node dispatches. Those that
-    /// cannot be moved stay in place [R33], and are retried. A blocked link does not delay the
-    /// others. Returns the causes.
+    /// Moves the pending messages and dead letters of a stream that this node dispatches. Those
+    /// that cannot be moved stay in place [MovesCopyBeforeSettling], and are retried. A blocked
+    /// link does not delay the others. Returns the causes.
     pub(crate) async fn run_links(
         &self,
         key: &RecordKey,
@@ -511,7 +512,8 @@ impl Links {
     }
 }
 
-/// Derives the id of the link to a dead-letter queue. Every node derives the same id [F17].
+/// Derives the id of the link to a dead-letter queue. Every node derives the same id
+/// [ForwardedIdsDeriveFromSource].
 pub(crate) fn dead_letter_link(
     stream: Generation,
     reader: SubscriptionId,

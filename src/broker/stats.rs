@@ -390,8 +390,8 @@ impl Watcher {
     /// when the node is stopping.
     ///
     /// # Errors
-    /// Returns `Unauthenticated` if the caller's credential has expired or was revoked [R45],
-    /// `NotEnoughReplicas` or `Overloaded`.
+    /// Returns `Unauthenticated` if the caller's credential has expired or was revoked
+    /// [LongPollsAreReauthorized], `NotEnoughReplicas` or `Overloaded`.
     #[boxed]
     pub async fn next(&mut self) -> BrokerResult<Option<Sample>> {
         let collector = &self.collector;

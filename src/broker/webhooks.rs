@@ -135,7 +135,7 @@ impl Webhooks {
 
     /// Creates or replaces a webhook, which then receives with the caller's permissions. A new URL
     /// must answer a challenge first. Once this returns, the previous settings apply to no further
-    /// message [F63].
+    /// message [WebhooksUseCurrentRecord].
     ///
     /// # Errors
     /// `Invalid`, `QueueNotFound`, `TopicNotFound`, `SubscriptionNotFound`, `Forbidden`, `NotOwner`,
@@ -211,7 +211,8 @@ impl Webhooks {
         self.records.look_up(&source.keys()?, describe).await
     }
 
-    /// Deletes a webhook. Once this returns, no further message is pushed [F63].
+    /// Deletes a webhook. Once this returns, no further message is pushed
+    /// [WebhooksUseCurrentRecord].
     ///
     /// # Errors
     /// Those of [`Self::get_webhook`], and `Overloaded`.

@@ -31,10 +31,11 @@ pub(super) fn restart_with_new_store(data_dir: &Path, error: &StartError) -> Opt
             );
             return Some(CliError::new(DATA_DIR, error));
         }
-        // The cluster has replaced the node, or the node was never a member [R4, F14].
+        // The cluster has replaced the node, or the node was never a member
+        // [RestoredNodesDoNotVote].
         StartError::Replaced { .. } | StartError::UnusedStore { .. } => obsolete_store_path(),
-        // Without the `member` file, the node may be the only member and its store the only
-        // replica [R59].
+        // Without the `member` file, the node may be the only member and its store the only replica
+        // [UnusableStoresAreReplaced].
         _ if error.is_data_loss() => {
             let backup = MemberFile::read(data_dir)?.corrupt_store_path(data_dir);
             // If a backup already exists, the store was replaced once before and is corrupt again.

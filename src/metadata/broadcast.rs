@@ -134,8 +134,9 @@ impl AcceptorClient {
     /// Broadcasts a decided record.
     ///
     /// For a revocation, waits until every member either has the record or has been out of sync for
-    /// so long that it no longer trusts its catalog without a quorum read [R42, F3]. For any other
-    /// record, waits up to [`BROADCAST_TIMEOUT`] for the members that appear to be up.
+    /// so long that it no longer trusts its catalog without a quorum read
+    /// [CachedRecordsExpire, RevocationsReachAllNodes]. For any other record, waits up to
+    /// [`BROADCAST_TIMEOUT`] for the members that appear to be up.
     ///
     /// # Errors
     /// Returns [`ChangeError::Unknown`] if the record is decided but too few nodes acknowledged it.
@@ -362,7 +363,8 @@ impl AcceptorClient {
     }
 
     /// Learns a peer's layout. No record can be confirmed in an outdated layout, so a sync could
-    /// otherwise fail at the same record every time, before it reaches the layout [F62].
+    /// otherwise fail at the same record every time, before it reaches the layout
+    /// [LayoutIsLearnedUnconfirmed].
     async fn pull_layout(&self, node: NodeId) {
         if rule_on(Rule::LayoutIsLearnedUnconfirmed)
             && let Some(Response::Records(layout)) =

@@ -106,7 +106,8 @@ impl Catalog {
         self.index.read().unwrap_or_else(fail_if_poisoned)
     }
 
-    /// Applies a decided record. The higher version wins, regardless of arrival order [F8].
+    /// Applies a decided record. The higher version wins, regardless of arrival order
+    /// [VersionsNeverRestart].
     pub(super) fn publish(&self, key: &RecordKey, record: Arc<Record>) {
         let mut index = self.index.write().unwrap_or_else(fail_if_poisoned);
         let applied = index.apply(key, record);

@@ -43,7 +43,7 @@ impl Buckets {
     }
 
     /// Returns one digest per bucket. Equal digests imply equal records, because each version is
-    /// decided only once [F8].
+    /// decided only once [VersionsNeverRestart].
     pub(super) fn digests(&self) -> Vec<u64> {
         self.0.iter().map(|bucket| bucket.digest).collect()
     }

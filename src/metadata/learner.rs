@@ -36,9 +36,10 @@ impl Learner {
         self.in_flight.lock().unwrap_or_else(fail_if_poisoned)
     }
 
-    /// Learns records in one commit. The higher version wins, regardless of order [F8]. On return,
-    /// the records or later versions of them are durable and in the catalog. The future must run to
-    /// completion, or durable records would be missing from the catalog.
+    /// Learns records in one commit. The higher version wins, regardless of order
+    /// [VersionsNeverRestart]. On return, the records or later versions of them are durable and in
+    /// the catalog. The future must run to completion, or durable records would be missing from the
+    /// catalog.
     ///
     /// # Errors
     /// Returns [`ChangeError::NotStored`] if the store rejects the write, and

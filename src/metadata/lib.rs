@@ -11,15 +11,16 @@
 //! (`broadcast`). A member that missed the push catches up within a second, because each member
 //! polls the others for recent changes (`changelog`, `learner`). As a last resort, gossip carries a
 //! digest of all records, and members whose digests keep differing compare their records. Before a
-//! request is denied, for example with "not found", a majority of the acceptors confirms the
-//! denial [R41], so a name created through one node is immediately visible through any other.
+//! request is denied, for example with "not found", a majority of the acceptors confirms the denial
+//! [NotFoundRequiresQuorum], so a name created through one node is immediately visible through any
+//! other.
 //!
 //! # Why a revoked permission stops working everywhere
 //! A revocation completes once every member knows of it, or once a majority of the acceptors does
-//! and [`tertulia_base::limits::REVOCATION_TIMEOUT`] has passed [F3]. A node trusts its copy of a
-//! record for [`tertulia_base::limits::RECORD_CACHE_TTL`] after syncing with enough acceptors to
-//! intersect every majority [R42]. After that it queries a majority, and responds with 503 if none
-//! is reachable.
+//! and [`tertulia_base::limits::REVOCATION_TIMEOUT`] has passed [RevocationsReachAllNodes]. A node
+//! trusts its copy of a record for [`tertulia_base::limits::RECORD_CACHE_TTL`] after syncing with
+//! enough acceptors to intersect every majority [CachedRecordsExpire]. After that it queries a
+//! majority, and responds with 503 if none is reachable.
 //!
 //! # Membership changes and recovery
 //! A node that becomes an acceptor of a record copies what the previous acceptors may have promised

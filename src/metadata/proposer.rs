@@ -1,5 +1,5 @@
-//! The proposer: gets a record decided by its acceptors, and reads what they have
-//! decided [R37, R41].
+//! The proposer: gets a record decided by its acceptors, and reads what they have decided
+//! [RecordsChangeByConsensus, NotFoundRequiresQuorum].
 
 use super::client::{AcceptorClient, RegistersDeps};
 use super::index::is_single_use;
@@ -302,8 +302,8 @@ impl AcceptorClient {
     }
 
     /// Updates a record in the local catalog with a quorum read. On return, the node knows
-    /// everything that was decided before the call [R41]. While a new layout is propagating to the
-    /// acceptors, retries for up to [`PROPOSAL_TIMEOUT`].
+    /// everything that was decided before the call [NotFoundRequiresQuorum]. While a new layout is
+    /// propagating to the acceptors, retries for up to [`PROPOSAL_TIMEOUT`].
     ///
     /// # Errors
     /// Returns [`ChangeError::NoQuorum`] if no majority responds.
@@ -338,8 +338,8 @@ impl AcceptorClient {
     /// floors.
     ///
     /// The record is freed only if its version is below the floor, which proves that all members
-    /// deleted and garbage-collected it [F28]. `local` is the local record from before the read,
-    /// because the responses prove nothing about later versions.
+    /// deleted and garbage-collected it [UnknownIsNotDeleted]. `local` is the local record from
+    /// before the read, because the responses prove nothing about later versions.
     async fn free_if_collected(
         &self,
         key: &RecordKey,

@@ -100,8 +100,9 @@ impl Registers {
         server::handler(Arc::clone(&self.client))
     }
 
-    /// Ensures that the local catalog has missed no revocation of a record [F3]. Sends no requests
-    /// as long as the node is in sync with the record's acceptors.
+    /// Ensures that the local catalog has missed no revocation of a record
+    /// [RevocationsReachAllNodes]. Sends no requests as long as the node is in sync with the
+    /// record's acceptors.
     ///
     /// # Errors
     /// Returns [`ChangeError::NoQuorum`] if no majority of the record's acceptors responds.
@@ -111,8 +112,8 @@ impl Registers {
             return Ok(());
         }
         // Confirm the layout first, because it determines the record's acceptors. Both reads go
-        // through `Self::confirm`, so that the switch in it disables them too [R41]. Otherwise they
-        // could hide the mutation in a slow test run.
+        // through `Self::confirm`, so that the switch in it disables them too
+        // [NotFoundRequiresQuorum]. Otherwise they could hide the mutation in a slow test run.
         if !self.client.is_layout_fresh() {
             self.confirm(&RecordKey::layout()).await?;
         }
@@ -120,7 +121,7 @@ impl Registers {
     }
 
     /// Updates a record in the local catalog with a quorum read. Called before responding that
-    /// something does not exist [R41].
+    /// something does not exist [NotFoundRequiresQuorum].
     ///
     /// # Errors
     /// Returns [`ChangeError::NoQuorum`] if no majority of the record's acceptors responds.
@@ -129,9 +130,9 @@ impl Registers {
         if rule_on(Rule::NotFoundRequiresQuorum) { self.client.confirm(key).await } else { Ok(()) }
     }
 
-    /// Broadcasts the local version of a record and waits as if it were a revocation [R42]. A
-    /// request calls this when it finds a permission already revoked, because it cannot know
-    /// whether the other nodes have seen the revocation.
+    /// Broadcasts the local version of a record and waits as if it were a revocation
+    /// [CachedRecordsExpire]. A request calls this when it finds a permission already revoked,
+    /// because it cannot know whether the other nodes have seen the revocation.
     ///
     /// # Errors
     /// Returns [`ChangeError::Unknown`] if too few nodes acknowledge the record.
@@ -168,7 +169,8 @@ impl Registers {
     }
 
     /// Returns whether this node has tried to contact every other member since it started. From
-    /// then on, the reachable members no longer back off from this node [F37].
+    /// then on, the reachable members no longer back off from this node
+    /// [RestartedNodesReconnectFirst].
     pub fn has_contacted_peers(&self) -> bool {
         let peers = self.client.deps.layouts.peers();
         self.client.uncontacted.lock().is_disjoint(&peers)
@@ -209,7 +211,7 @@ impl Registers {
         let current = self.catalog().get(&key);
         if current.as_ref().map_or(0, |record| record.version) != expected_version {
             // The local catalog may be stale, so refresh it first. The caller must act on the
-            // decided record [R41].
+            // decided record [NotFoundRequiresQuorum].
             drop(lock);
             self.confirm(&key).await?;
             return Err(ChangeError::Conflict(self.catalog().get(&key)));
@@ -267,7 +269,8 @@ impl Registers {
     }
 
     /// Returns the next version of a record. A free or unknown name gets a version above the floor,
-    /// because an earlier tombstone of it may have been garbage-collected [F28].
+    /// because an earlier tombstone of it may have been garbage-collected
+    /// [RecordTombstonesAreCollected].
     fn version_after(&self, current: Option<&Record>) -> u64 {
         let floor = self.client.floor.get().version;
         match current {
@@ -284,8 +287,8 @@ impl Registers {
 }
 
 /// Returns whether a change revokes a permission. Such a change completes only once no node honors
-/// the permission anymore [R42]. Deleting a queue, topic or subscription is not a revocation,
-/// because its data is sealed first.
+/// the permission anymore [CachedRecordsExpire]. Deleting a queue, topic or subscription is not a
+/// revocation, because its data is sealed first.
 fn is_revocation(current: &Record, next: &Record) -> bool {
     match (&current.value, &next.value) {
         _ if current.state != RecordState::Live => false,
@@ -320,7 +323,7 @@ fn loses_permission<K: Ord>(old: &BTreeMap<K, Grant>, new: &BTreeMap<K, Grant>) 
 }
 
 /// Returns the write class of a change. A change that deletes or updates a record may use the
-/// reserve, because it must work on a full disk [R9].
+/// reserve, because it must work on a full disk [DiskSpaceIsReservedFirst].
 pub(super) fn write_class(current: Option<&Record>, next: &Record) -> WriteClass {
     let may_use_reserve = match &next.value {
         _ if next.state != RecordState::Live => true,

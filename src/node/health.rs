@@ -163,7 +163,7 @@ impl HealthMonitor {
         self.reason_not_ready().map_or(Readiness::Ready, Readiness::NotReady)
     }
 
-    /// Returns why a member cannot do its work [F38], or `None` if it can.
+    /// Returns why a member cannot do its work [UnhealthyNodesAreAvoided], or `None` if it can.
     fn reason_not_ready(&self) -> Option<String> {
         let health = self.coordinator.peers().health().current().clone();
         if health.has(self.node, HealthIssue::StalledDisk) {
@@ -194,7 +194,7 @@ impl HealthMonitor {
             return Some(format!("too few members are reachable{label}{offline}. {RECOVERY_HINT}"));
         }
         // The next node may be stopped as soon as this one is ready, so every member that is up
-        // must be able to use this node by then [F37].
+        // must be able to use this node by then [RestartedNodesReconnectFirst].
         let is_reconnecting =
             |peer: &NodeId| health.has(*peer, incoming) && !blocked.contains(peer);
         let is_connected = has_quorum

@@ -41,7 +41,7 @@ const GRACE_MIN: Duration = Duration::from_millis(500);
 const PEER_LINGER: Duration = Duration::from_millis(50);
 
 /// Awaits a startup step, but returns an error if the store fails first. A failed store accepts no
-/// more writes, so the step would otherwise wait forever [R7].
+/// more writes, so the step would otherwise wait forever [FailedWritesAreFatal].
 async fn abort_on_store_failure<T>(
     mut failed: watch::Receiver<bool>,
     start: impl Future<Output = Result<T, StartError>>,
@@ -137,7 +137,7 @@ impl Node {
                 StartupState::new(open, catalog, &deps, system_clock, clock, &settings, &keys)?;
             store = Some(startup.store.clone());
             // The incarnation is fsynced before the node does anything else, so that a crash cannot
-            // cause a message id to be reused [R10].
+            // cause a message id to be reused [DotsIncludeIncarnation].
             startup.put(rows).await?;
             tracing::info!(node = %startup.identity.node, incarnation = startup.incarnation.0, "opened the store");
             let node = Self::finish_startup(deps, settings, keys, startup, listener).await?;
@@ -257,7 +257,8 @@ impl Node {
         }
     }
 
-    /// Returns a flag that becomes true when the store fails. The process must then exit [R7].
+    /// Returns a flag that becomes true when the store fails. The process must then exit
+    /// [FailedWritesAreFatal].
     pub fn failed(&self) -> watch::Receiver<bool> {
         self.store.failed()
     }
@@ -268,7 +269,8 @@ impl Node {
         let mut failed = self.store.failed();
         let gossip_failed = self.gossip.failed();
         tokio::select! {
-            // Nothing written since the last fsync can be trusted, so exit immediately [R7].
+            // Nothing written since the last fsync can be trusted, so exit immediately
+            // [FailedWritesAreFatal].
             _ = failed.wait_for(|failed| *failed) => "the local store has stopped after an error; see the log",
             () = self.replication.coordinator.replica().corruption().restart_requested() => {
                 "found corruption in the store that can only be repaired by restarting the node"

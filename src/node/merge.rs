@@ -89,8 +89,8 @@ struct SourceStore {
 #[derive(Clone)]
 struct RepairSource {
     replica: Arc<Replica>,
-    /// Whether the store lost a write. If so, a message missing from it is not necessarily
-    /// settled [R13].
+    /// Whether the store lost a write. If so, a message missing from it is not necessarily settled
+    /// [CorruptReplicasGiveNoEvidence].
     has_data_loss: bool,
 }
 
@@ -314,8 +314,8 @@ async fn merge_records(
         }
         match registers.catalog().get(key) {
             None => import_record(registers, key, 0, record, report).await,
-            // Versions of a name never restart, so a higher version was created after the
-            // deletion [F8].
+            // Versions of a name never restart, so a higher version was created after the deletion
+            // [VersionsNeverRestart].
             Some(existing) if existing.state == RecordState::Free => {
                 if existing.generation != record.generation && recovery::is_newer(record, &existing)
                 {

@@ -164,7 +164,8 @@ impl Task for GossipAddresses {
             .send_if_modified(|known| update_addresses(known, &current, &participants, self.local));
         for (node, member) in &current {
             let peer_layout = member.layout.unwrap_or(self.initial);
-            // Two clusters were bootstrapped with the same name and secret [F13].
+            // Two clusters were bootstrapped with the same name and secret
+            // [BootstrapRequiresAllMembers].
             if peer_layout.version == self.initial.version
                 && peer_layout != self.initial
                 && self.warned.insert(*node)

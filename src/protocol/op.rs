@@ -14,7 +14,8 @@ use std::sync::Arc;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{Generation, Incarnation, NodeId, RequesterId, SubscriptionId};
 
-/// The outcome of a write. A missed majority does not prove that nothing was stored [R30].
+/// The outcome of a write. A missed majority does not prove that nothing was stored
+/// [RejectedMeansNotStored].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QuorumOutcome {
     /// The write is durable on a majority.
@@ -29,9 +30,9 @@ pub enum QuorumOutcome {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Voter {
     pub node: NodeId,
-    /// The node's incarnation, used to detect a restored data directory [R4].
+    /// The node's incarnation, used to detect a restored data directory [RestoredNodesDoNotVote].
     pub incarnation: Incarnation,
-    /// The commit that made the vote durable [R6].
+    /// The commit that made the vote durable [FsyncPrecedesResponse].
     pub commit: u64,
 }
 
@@ -40,9 +41,10 @@ pub struct Voter {
 pub struct OpHeader {
     pub stream: Generation,
     /// The version of the stream's record that the coordinator acted on. A replica with an older
-    /// version fetches the record first [F20].
+    /// version fetches the record first [StaleRecordsAreNotUsed].
     pub record_version: u64,
-    /// The view in which votes will be counted. A replica in another view rejects the request [R3].
+    /// The view in which votes will be counted. A replica in another view rejects the request
+    /// [VotesBelongToOneView].
     pub view: ViewId,
 }
 
@@ -53,7 +55,7 @@ pub struct StoreOp {
     /// The messages, in the sender's order.
     pub envelopes: Vec<Arc<Envelope>>,
     /// Gaps to close: the dots of forwarded messages that were never stored and never will be. The
-    /// replica marks them as seen, so that its context stays small [F16].
+    /// replica marks them as seen, so that its context stays small [ContextsAreCompacted].
     pub closed: DotSet,
 }
 
@@ -63,14 +65,15 @@ pub struct LeaseOp {
     pub header: OpHeader,
     /// The reader that the messages are leased for.
     pub reader: SubscriptionId,
-    /// A unique id for each receive request [F9].
+    /// A unique id for each receive request [ReceiveAttemptsHaveUniqueIds].
     pub requester: RequesterId,
     /// The name of the requesting user. It is empty for the broker's own leases.
     pub holder: String,
     pub purpose: Purpose,
-    /// The ballot's counter, which is the fencing token [R24].
+    /// The ballot's counter, which is the fencing token [FencingTokensIncrease].
     pub counter: u64,
-    /// The lease duration, in ms. Nodes exchange only durations, never deadlines [R22].
+    /// The lease duration, in ms. Nodes exchange only durations, never deadlines
+    /// [ReplicasAddLeaseMargin].
     pub duration_ms: u64,
     /// The messages to lease.
     pub dots: Vec<LeaseDot>,
@@ -84,7 +87,8 @@ pub struct LeaseOp {
 /// disagree, the greater value is newer.
 pub type Failures = (u32, u32);
 
-/// The purpose of a lease. Like a consumer, the broker leases a message before it acts on it [F18].
+/// The purpose of a lease. Like a consumer, the broker leases a message before it acts on it
+/// [MaintenanceRequiresLease].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Purpose {
     /// Delivers ready messages.
@@ -122,7 +126,7 @@ pub struct LeaseDot {
     /// The message's position in the dispatch order.
     pub position: Position,
     /// The message itself, for a replica that lacks it and could otherwise not grant the lease
-    /// [R27].
+    /// [GrantsRequirePayload].
     pub envelope: Option<Arc<Envelope>>,
     /// For a topic message, the subscriptions for which it is unsettled at the sending replica.
     /// Subscriptions added later are not listed.
@@ -145,7 +149,7 @@ pub struct SettleOp {
     pub header: OpHeader,
     pub reader: SubscriptionId,
     /// Whether to return the votes without writing anything, so that a late ack that a majority
-    /// rejects is stored nowhere [F4].
+    /// rejects is stored nowhere [AckRequiresCurrentLease].
     pub check_only: bool,
     /// One item per receipt.
     pub items: Vec<SettleItem>,
@@ -188,13 +192,14 @@ pub enum SettleAction {
     },
     /// Undoes a grant whose message was never delivered.
     Withdraw,
-    /// Settles the message regardless of leases [R32]. It is used by deletions and by links that
-    /// have copied the message.
+    /// Settles the message regardless of leases [RemovalsIgnoreLeases]. It is used by deletions and
+    /// by links that have copied the message.
     Remove,
     /// Makes a dead message ready again, as if it had never failed.
     Redrive,
     /// Extends the lease to at least `duration_ms` from now. The broker requests this on behalf of
-    /// a consumer, which may have extended the lease further through another node [R21].
+    /// a consumer, which may have extended the lease further through another node
+    /// [RenewalsNeverShorten].
     Renew { duration_ms: u64 },
     /// Releases the lease and replaces the sender's delay and any backoff with a new delay.
     Reschedule {
@@ -203,13 +208,14 @@ pub enum SettleAction {
         delay_ms: u64,
     },
     /// Renews the lease for the last time, because the consumer's node is stopping. The holder can
-    /// still settle the message, and the lease's expiry does not count as a failure [F42].
+    /// still settle the message, and the lease's expiry does not count as a failure
+    /// [DetachedLeasesAreNotFailures].
     Detach { duration_ms: u64 },
     /// Requeues the message and marks it as a suspect, because its consumer disconnected while it
-    /// held several messages [R61].
+    /// held several messages [SuspectsAreDeliveredAlone].
     Interrupt,
     /// Prevents repair from replacing a keyed message with another attempt of the same send,
-    /// because a link is about to copy it [F47].
+    /// because a link is about to copy it [LinksPinKeyedMessages].
     Pin,
 }
 
@@ -226,7 +232,8 @@ pub enum ReleaseOutcome {
     Disconnected,
 }
 
-/// A marker that closes a stream to sends or to all operations while it is being deleted [F5].
+/// A marker that closes a stream to sends or to all operations while it is being deleted
+/// [SealedQueuesRejectSends].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Seal {
     /// The record version that requested the seal. A later version in which the record is live
@@ -264,24 +271,24 @@ pub enum Request {
     /// Changes a reader or the set of readers.
     Subscription(OpHeader, SubscriptionOp),
     /// Permanently rejects these (requester, fencing token) ballots, unless they hold a lease on
-    /// this replica [F10].
+    /// this replica [RejectAbandonedBallots].
     RejectBallots(OpHeader, SubscriptionId, Vec<(RequesterId, u64)>),
     /// Undoes all grants of a request whose response was lost, and rejects any further lease under
-    /// that request id [R25].
+    /// that request id [ReleaseUndeliveredLeases].
     Withdraw(OpHeader, SubscriptionId, RequesterId),
     /// Returns the messages that are leased to this request, so that its retry gets the same ones
-    /// [F26].
+    /// [KeyedReceiveIsIdempotent].
     ListLeases(OpHeader, SubscriptionId, RequesterId),
     /// Runs several requests, each with its own response. Batches cannot be nested.
     Batch(Vec<Request>),
     /// Returns the active consumer lease on this message, in the same form as [`Self::ListLeases`].
-    /// A force release uses it to find the lease [R57].
+    /// A force release uses it to find the lease [ForceReleaseRequiresMajority].
     FindLease(OpHeader, SubscriptionId, Dot),
     /// Returns up to this many messages that are waiting for a retry. If dots are given, only those
-    /// messages are considered [F44].
+    /// messages are considered [RetriesRequireMajority].
     ListRetrying(OpHeader, SubscriptionId, Option<Vec<Dot>>, usize),
     /// Returns the number of a reader's messages that have an active lease. Any such lease prevents
-    /// idle expiry [F68].
+    /// idle expiry [LeasesBlockIdleExpiry].
     CountLeases(OpHeader, SubscriptionId),
 }
 
@@ -307,7 +314,7 @@ impl Request {
 /// An operation that affects a whole reader or the subscription set.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum SubscriptionOp {
-    /// Settles exactly these messages for a reader, regardless of grants [R32].
+    /// Settles exactly these messages for a reader, regardless of grants [RemovalsIgnoreLeases].
     Purge(SubscriptionId, DotSet),
     /// Installs the next version of the topic's subscription set.
     Put(SubscriptionSet),
@@ -356,19 +363,22 @@ pub enum Response {
 /// The reason why a replica rejects an entire operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ReplicaError {
-    /// The replica's layout is newer, so the coordinator restarts the operation [R3].
+    /// The replica's layout is newer, so the coordinator restarts the operation
+    /// [VotesBelongToOneView].
     #[error("the cluster layout has changed")]
     ViewChanged,
     /// A seal on the stream blocks this operation.
     #[error("the queue or topic is being deleted")]
     Sealed,
-    /// A known dot arrived with different content [R11].
+    /// A known dot arrived with different content [VotesCoverContent].
     #[error("the message id is already in use with different content")]
     ContentConflict,
-    /// A store request came from an incarnation below the highest one seen for that node [R17].
+    /// A store request came from an incarnation below the highest one seen for that node
+    /// [RejectOldIncarnations].
     #[error("the coordinating node has restarted since it sent the message")]
     StaleIncarnation,
-    /// A store request has a timestamp more than 500 ms in the future [F24].
+    /// A store request has a timestamp more than 500 ms in the future
+    /// [FutureTimestampsAreRejected].
     #[error("the message timestamp is in the future; check the nodes' clocks")]
     ClockAhead,
     #[error("too many writes are waiting for the disk")]
@@ -378,13 +388,15 @@ pub enum ReplicaError {
     DiskFull,
     #[error("the node is stopping")]
     Stopping,
-    /// The subscription set has changed, so the coordinator evaluates the filters again [R36].
+    /// The subscription set has changed, so the coordinator evaluates the filters again
+    /// [SubscriptionSetsAreVersioned].
     #[error("the topic's subscriptions have changed")]
     StaleSubscriptions,
     /// The stream has reached its size limit.
     #[error("the queue or topic has reached its `max_bytes` limit")]
     Full,
-    /// The limit on deduplication keys is reached. Keys are never dropped before they expire [F1].
+    /// The limit on deduplication keys is reached. Keys are never dropped before they expire
+    /// [KeyGcRequiresAllReplicas].
     #[error("the queue or topic has too many deduplication keys")]
     TooManyKeys,
     /// The limit on messages with a delay, TTL, group or priority is reached.
@@ -395,11 +407,12 @@ pub enum ReplicaError {
     /// The request refers to messages that have not reached this replica yet.
     #[error("the replica has not received the requested messages yet")]
     Behind,
-    /// The node is not a replica of the stream, so it has no vote [R1, F15].
+    /// The node is not a replica of the stream, so it has no vote
+    /// [OnlyReplicasVote, OnlyReplicasGiveEvidence].
     #[error("the node is not a replica of this queue or topic")]
     NotMember,
-    /// The replica's rows for the stream are corrupt, so it may have lost some of its earlier
-    /// votes [R8].
+    /// The replica's rows for the stream are corrupt, so it may have lost some of its earlier votes
+    /// [CorruptReplicasDoNotVote].
     #[error("the node's replica of this queue or topic is corrupt")]
     Corrupt,
 }
@@ -411,7 +424,7 @@ pub enum StoreVote {
     Stored,
     /// The message was already stored or settled, under this timestamp.
     Known(Hlc),
-    /// Another message occupies the deduplication key [F2]. Nothing was written.
+    /// Another message occupies the deduplication key [RejectKeyConflicts]. Nothing was written.
     KeyInUse {
         /// The other message.
         by: KeyedId,
@@ -422,10 +435,10 @@ pub enum StoreVote {
     },
     /// A sequenced message was already stored or settled. The value is the highest sequence number
     /// that this replica has seen from its origin. If the origin never allocated that number, the
-    /// vote does not count [R14].
+    /// vote does not count [IgnoreUnallocatedSequences].
     KnownUpTo(u64),
     /// Like `Known`, but repair has also stored a conflicting message, so the vote counts only for
-    /// a client's retry [F74].
+    /// a client's retry [ContestedKeysHaveNoWinner].
     Contested(Hlc),
 }
 
@@ -445,27 +458,28 @@ pub enum LeaseVote {
     Settled,
     /// Another requester has an active lease.
     AlreadyLeased,
-    /// The ballot's fencing token is too low [R24].
+    /// The ballot's fencing token is too low [FencingTokensIncrease].
     LowBallot {
         /// The highest fencing token that the replica rejects.
         max_rejected: u64,
     },
-    /// The replica lacks the payload, so the coordinator must retry with it [R27].
+    /// The replica lacks the payload, so the coordinator must retry with it [GrantsRequirePayload].
     NeedsPayload,
     /// The message's state does not match the lease's purpose: it is not yet due, dead, not dead,
-    /// or not expired [F11].
+    /// or not expired [DeadlinesRequireMajority].
     Ineligible {
         /// The time in ms until the message is due for delivery or expiry on this replica, or 0 if
         /// it is ineligible for another reason.
         due_in_ms: u64,
     },
-    /// An older message in the same group must be delivered first [F25].
+    /// An older message in the same group must be delivered first [OldestInGroupFirst].
     Blocked,
     /// By this replica's count the message has failed too often and must be dead-lettered.
     Exhausted { failures: Failures },
-    /// Another message occupies the deduplication key on this replica [F2].
+    /// Another message occupies the deduplication key on this replica [RejectKeyConflicts].
     ContentConflict,
-    /// The message's group has as many leases on this replica as its limit allows [F57].
+    /// The message's group has as many leases on this replica as its limit allows
+    /// [ReplicasEnforceGroupLimit].
     GroupFull,
 }
 
@@ -474,11 +488,11 @@ pub enum LeaseVote {
 pub enum SettleVote {
     /// The action was applied durably.
     Accepted,
-    /// The lease was released or superseded. Nothing is stored [F4].
+    /// The lease was released or superseded. Nothing is stored [AckRequiresCurrentLease].
     LeaseLost,
     /// The replica abstains and stores nothing. Either it does not have the message yet and cannot
-    /// record the action without it [F23], or the message is settled but another lease on it is
-    /// still active on this replica [F4].
+    /// record the action without it [KeyedAckRequiresMessage], or the message is settled but
+    /// another lease on it is still active on this replica [AckRequiresCurrentLease].
     Abstained,
 }
 

@@ -1,5 +1,5 @@
-//! Quorums. A quorum is a set of voters, never just a count [R18], and all operations use the same
-//! function to check it.
+//! Quorums. A quorum is a set of voters, never just a count [VotersAreCountedOnce], and all
+//! operations use the same function to check it.
 
 use super::op::QuorumOutcome;
 use crate::layout::view::View;
@@ -8,7 +8,8 @@ use std::collections::BTreeSet;
 use tertulia_base::ids::NodeId;
 use tertulia_base::rules::{Rule, rule_on};
 
-/// Returns whether the voters are a majority of *each* deciding replica set [R48].
+/// Returns whether the voters are a majority of *each* deciding replica set
+/// [JointPhaseRequiresBothMajorities].
 pub fn is_quorum(view: &View, voters: &BTreeSet<NodeId>) -> bool {
     is_majority(view, |node| voters.contains(&node))
 }
@@ -112,8 +113,8 @@ impl Tally {
     }
 
     /// Returns the outcome of a write as soon as it is certain, or `None` while further votes may
-    /// change it. The outcome is three-valued [R30]: it is `NotStored` only if *every* replica
-    /// rejected the write before storing anything.
+    /// change it. The outcome is three-valued [RejectedMeansNotStored]: it is `NotStored` only if
+    /// *every* replica rejected the write before storing anything.
     pub fn outcome(&self) -> Option<QuorumOutcome> {
         if self.has_quorum() {
             return Some(QuorumOutcome::Done);
@@ -264,7 +265,8 @@ mod tests {
 
         /// After a change, every majority includes a node that knows each decision made before or
         /// during the change, provided that each replica that must copy has done so from a read
-        /// quorum of the old replicas [R2, R48].
+        /// quorum of the old replicas
+        /// [HandoffRequiresReadQuorum, JointPhaseRequiresBothMajorities].
         #[test]
         #[cfg_attr(debug_assertions, ignore = "slow")]
         fn r48_majority_sees_decisions_from_before_a_change(

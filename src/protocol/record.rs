@@ -1,6 +1,6 @@
 //! Records. A record is the state that the cluster agrees on for one name. It changes only by
-//! compare-and-swap on its version and propagates by merging, in which the higher version
-//! wins [F8].
+//! compare-and-swap on its version and propagates by merging, in which the higher version wins
+//! [VersionsNeverRestart].
 
 mod identity;
 mod move_tasks;
@@ -72,23 +72,26 @@ impl RecordKey {
     }
 }
 
-/// The lifecycle state of a record. A deletion seals the data before it frees the name [F5].
+/// The lifecycle state of a record. A deletion seals the data before it frees the name
+/// [SealedQueuesRejectSends].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RecordState {
     /// The record is in use.
     Live,
     /// The record is being deleted. Any node that reads it completes the deletion.
     Sealed,
-    /// The name may be reused. Its version keeps increasing [F8].
+    /// The name may be reused. Its version keeps increasing [VersionsNeverRestart].
     Free,
 }
 
 /// One version of a record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// Distinguishes this object from earlier and later objects with the same name [R39].
+    /// Distinguishes this object from earlier and later objects with the same name
+    /// [DataIsKeyedByGeneration].
     pub generation: Generation,
-    /// The version starts at 1 and never resets, even if the name is deleted and recreated [F8].
+    /// The version starts at 1 and never resets, even if the name is deleted and recreated
+    /// [VersionsNeverRestart].
     pub version: u64,
     pub state: RecordState,
     pub value: Value,
@@ -173,7 +176,8 @@ pub enum Value {
     FirstAdmin(UserId),
     Topic(Topic),
     Subscription(Subscription),
-    /// A topic's subscription set. A majority decides each version of it exactly once [R36].
+    /// A topic's subscription set. A majority decides each version of it exactly once
+    /// [SubscriptionSetsAreVersioned].
     SubscriptionSet(SubscriptionSet),
     Layout(Layout),
     Schedule(Schedule),
@@ -212,7 +216,7 @@ pub enum Grantee {
 }
 
 /// The permissions given to a grantee. A grant is part of the object's record and is versioned with
-/// it [R43].
+/// it [UpdatesUseLatestVersion].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
     pub permissions: BTreeSet<Permission>,
@@ -249,7 +253,7 @@ pub struct Topic {
     /// The time of the last change, in wall-clock ms.
     pub updated_ms: u64,
     /// Incremented whenever `keep_seconds` changes from 0 or to 0, so that a stalled change cannot
-    /// undo a later one [F69].
+    /// undo a later one [KeepEpochsOnlyIncrease].
     pub keep_epoch: u64,
 }
 
@@ -261,7 +265,7 @@ impl std::fmt::Debug for Topic {
 }
 
 /// The conditions that a message must meet to reach a subscription. They cannot be changed without
-/// recreating the subscription [F17].
+/// recreating the subscription [LinksAreBoundToGenerations].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Filter {
     /// A pattern of segments separated by `.`, in which `*` matches one segment and `#` matches any
@@ -287,8 +291,8 @@ pub enum Start {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Target {
     pub name: String,
-    /// The intended generation. A queue that is later created with the same name receives
-    /// nothing [F17].
+    /// The intended generation. A queue that is later created with the same name receives nothing
+    /// [LinksAreBoundToGenerations].
     pub generation: Generation,
 }
 
@@ -317,7 +321,8 @@ pub struct Subscription {
     /// subscription.
     pub deliver_to: Option<Target>,
     pub phase: Phase,
-    /// The number of versions of the record that only noted a use, to postpone idle expiry [F66].
+    /// The number of versions of the record that only noted a use, to postpone idle expiry
+    /// [UseRenewsTheRecord].
     pub renewals: u64,
     /// The creation time, in wall-clock ms.
     pub created_ms: u64,
@@ -327,7 +332,7 @@ pub struct Subscription {
 }
 
 /// Whether and how a queue is being deleted. In a sealed record, it lets any node complete the
-/// deletion [F5].
+/// deletion [SealedQueuesRejectSends].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DeletionState {
     NotRequested,
@@ -358,7 +363,8 @@ pub struct Queue {
     /// The number of purges started. It is part of the ids of keyed messages, so each purge frees
     /// all keys.
     pub purges: u64,
-    /// The number of versions of the record that only noted a use, to postpone idle expiry [F66].
+    /// The number of versions of the record that only noted a use, to postpone idle expiry
+    /// [UseRenewsTheRecord].
     pub renewals: u64,
     /// Key-value metadata that users define. The broker does not interpret it.
     pub tags: BTreeMap<String, String>,

@@ -196,7 +196,7 @@ impl Repairer {
     }
 
     /// Adopts a peer's order of grouped messages, in one commit for all buckets. A partial update
-    /// could reorder the messages of a batch [F41].
+    /// could reorder the messages of a batch [EarliestTimestampOrdersGroup].
     pub(super) async fn merge_order_keys(
         &self,
         cell: &Arc<StreamCell>,

@@ -2,7 +2,7 @@
 //!
 //! Every change to a stream's state goes through this module, in this order: check the view,
 //! reserve space, decide under the stream's lock, queue the commit under the same lock, and respond
-//! only after the fsync [R3, R6, R9].
+//! only after the fsync [VotesBelongToOneView, FsyncPrecedesResponse, DiskSpaceIsReservedFirst].
 
 pub(super) mod cache;
 pub(super) mod compaction;
@@ -55,8 +55,8 @@ use tertulia_protocol::time::{ClockOffset, Moment};
 use tertulia_store::{Admission, Flush, NoSpace, Store, StoreClosed, Ticket, WriteClass};
 use timers::Timers;
 
-/// The store has failed and the process is about to exit, so the outcome of the request is
-/// unknown [R7].
+/// The store has failed and the process is about to exit, so the outcome of the request is unknown
+/// [FailedWritesAreFatal].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the outcome of the request is unknown: the replica's store has stopped")]
 pub struct StoreFailed;
@@ -303,7 +303,7 @@ impl Replica {
     }
 
     /// Reserves space for a write. Call it first, because a decision cannot be undone if the disk
-    /// turns out to be full [R9].
+    /// turns out to be full [DiskSpaceIsReservedFirst].
     ///
     /// # Errors
     /// Returns [`ReplicaError::Overloaded`] if too many writes are pending, or
@@ -325,7 +325,7 @@ impl Replica {
     ) -> Ticket {
         if self.corruption().is_unreadable(generation) {
             // The stream's rows are about to be rewritten. A late write could leave a context
-            // without its messages, which would then count as settled [R8].
+            // without its messages, which would then count as settled [CorruptIsNotAbsent].
             return Ticket::failed();
         }
         if changes.is_empty() {
@@ -333,14 +333,15 @@ impl Replica {
             return self.deps.store.barrier();
         }
         if self.bounds(generation).is_none() && rule_on(Rule::DeletedStreamsAreNotWritten) {
-            // The stream's rows are deleted only once, which may already have happened [F73].
+            // The stream's rows are deleted only once, which may already have happened
+            // [DeletedStreamsAreNotWritten].
             return Ticket::failed();
         }
         self.repair_queue.mark_changed(generation);
         self.deps.store.submit(admission, row_ops(generation, stream, changes))
     }
 
-    /// Waits until the commit is durable, then builds the reply [R6].
+    /// Waits until the commit is durable, then builds the reply [FsyncPrecedesResponse].
     pub(super) async fn reply(
         &self,
         ticket: impl Future<Output = Result<u64, StoreClosed>>,

@@ -34,8 +34,8 @@ struct ForwardServer {
 
 impl ForwardServer {
     /// Looks up the target stream on this node. Fails with `Behind` if the caller has a newer
-    /// record [F20], or if the local replica is missing or corrupt. The caller then tries another
-    /// node.
+    /// record [StaleRecordsAreNotUsed], or if the local replica is missing or corrupt. The caller
+    /// then tries another node.
     async fn resolve_target(
         &self,
         target: StreamVersion,
@@ -58,7 +58,7 @@ impl ForwardServer {
         use ReplicaError::{Corrupt, DiskFull, NotMember, Overloaded, Stopping};
         match error {
             ReceiveError::Rejected(Corrupt | DiskFull | NotMember | Overloaded | Stopping) => true,
-            // Another replica may reach the nodes that this one cannot [F36].
+            // Another replica may reach the nodes that this one cannot [ReceivesFailOver].
             ReceiveError::NoQuorum => rule_on(Rule::ReceivesFailOver),
             // A replica with a full disk may lack messages and cannot pull them.
             ReceiveError::Rejected(_) => {
@@ -69,7 +69,8 @@ impl ForwardServer {
     }
 
     /// Schedules the delivery of forwarded messages to linked queues. The node that forwarded them
-    /// cannot do that, because it does not store them, and the dispatcher is not notified [F45].
+    /// cannot do that, because it does not store them, and the dispatcher is not notified
+    /// [CoordinatorsRunLinks].
     fn schedule_links(&self, stream: &StreamRef) {
         let has_link = |it: &Record| it.subscription().is_some_and(|s| s.deliver_to.is_some());
         let readers = self.replica.catalog().subscriptions_of(stream.generation);

@@ -143,8 +143,8 @@ impl<'a> FromRequest<'a> for RequestContext {
     }
 }
 
-/// The deadline for a response [R54]. The timeout starts once the body has been read, and a long
-/// poll extends it by its wait time.
+/// The deadline for a response [OperationsHaveDeadlines]. The timeout starts once the body has been
+/// read, and a long poll extends it by its wait time.
 pub struct ResponseDeadline(Mutex<Instant>);
 
 impl Default for ResponseDeadline {

@@ -30,7 +30,7 @@ pub struct DatagramSender {
     pub node: NodeId,
     pub incarnation: Incarnation,
     /// Random for each process. Without it, a node restored from a snapshot could reuse an
-    /// incarnation and repeat nonces [F7].
+    /// incarnation and repeat nonces [OnlySubkeysEncrypt].
     pub salt: u64,
 }
 

@@ -41,7 +41,8 @@ pub(super) enum Checkpoint {
     Replay { next_record: u64 },
 }
 
-/// The only writer of the tables. After an error its state is invalid, and the store fails [R7].
+/// The only writer of the tables. After an error its state is invalid, and the store fails
+/// [FailedWritesAreFatal].
 pub(super) struct Checkpointer {
     /// The journal position that is stored in the tables.
     pub(super) position: JournalPosition,

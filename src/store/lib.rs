@@ -509,8 +509,8 @@ impl Store {
         self.shared.last_external_commit.load(Ordering::Acquire)
     }
 
-    /// Returns a flag that becomes true when a write or fsync fails. The process must then
-    /// exit [R7].
+    /// Returns a flag that becomes true when a write or fsync fails. The process must then exit
+    /// [FailedWritesAreFatal].
     pub fn failed(&self) -> watch::Receiver<bool> {
         self.shared.failed.subscribe()
     }

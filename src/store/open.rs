@@ -32,7 +32,8 @@ pub(super) fn open(
     index_rules: &'static dyn IndexRules,
 ) -> Result<OpenStore, OpenError> {
     let [tables, journal] = GuardedFile::pair(disk, settings.reserve_bytes);
-    // After a failed fsync, the page cache may hold a level that is not on the disk [R56].
+    // After a failed fsync, the page cache may hold a level that is not on the disk
+    // [StartupDropsPageCache].
     journal.sync_and_drop_cache(std::iter::once(0..HEADER_BYTES))?;
     Header::read(&*disk.journal(), settings.format_level_max)?;
     // The last checkpoint must be durable, because this process will overwrite the segments that it

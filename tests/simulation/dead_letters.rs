@@ -1,5 +1,5 @@
-//! Clients of a queue that has a dead-letter queue [R33]. The checker treats the two as one queue:
-//! a message that is settled in one must not be delivered by the other.
+//! Clients of a queue that has a dead-letter queue [MovesCopyBeforeSettling]. The checker treats
+//! the two as one queue: a message that is settled in one must not be delivered by the other.
 
 use crate::sometimes;
 use crate::workload::{Client, Shared};

@@ -108,7 +108,8 @@ fn was_too_old(script: &Script, subject: &str) -> bool {
     script.shared.trace.borrow().iter().any(|line| line.contains(&error))
 }
 
-/// A member has gossiped its support, but is being rolled back when the operator upgrades [F80].
+/// A member has gossiped its support, but is being rolled back when the operator upgrades
+/// [UpgradeRequiresAllMembers].
 async fn offline_member(script: Rc<Script>) -> TestResult {
     restart(&script, 0, NEW).await;
     script.shared.binaries.borrow_mut().insert(0, OLD);
@@ -125,7 +126,8 @@ async fn offline_member(script: Rc<Script>) -> TestResult {
     }
 }
 
-/// A member stores a peer's message in the new format, and is then rolled back [F81, R66].
+/// A member stores a peer's message in the new format, and is then rolled back
+/// [LevelPrecedesFrames, LevelPrecedesCommits].
 async fn late_rollback(script: Rc<Script>) -> TestResult {
     restart(&script, 0, NEW).await;
     send(&script, "old").await?;

@@ -269,7 +269,8 @@ impl Credentials {
         self.records.free_all(keys).await
     }
 
-    /// Returns whether a session or API key has expired or its user was deleted [R40].
+    /// Returns whether a session or API key has expired or its user was deleted
+    /// [UnknownIsNotDeleted].
     fn is_obsolete(&self, key: &RecordKey, now_ms: u64) -> bool {
         self.catalog.live(key).is_some_and(|record| match &record.value {
             Value::Session(it) => {

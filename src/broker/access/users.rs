@@ -310,7 +310,8 @@ impl Users {
         let record = self.records.update(&user_key(&name), rule).await?;
         if let Some(before) = &before {
             self.ensure_admin_remains(&user_key(&name), before, &record).await?;
-            // An earlier attempt may have made this revocation without reaching every node [R42].
+            // An earlier attempt may have made this revocation without reaching every node
+            // [CachedRecordsExpire].
             if (patch.disabled == Some(true) && before.disabled)
                 || (patch.admin == Some(false) && !before.admin)
             {
@@ -345,8 +346,8 @@ impl Users {
     }
 
     /// Frees the records of credentials that are no longer accepted. This is slow while a node is
-    /// offline [R42], so it gives up after a timeout. The remaining records are swept later, or
-    /// freed when the user has too many sessions.
+    /// offline [CachedRecordsExpire], so it gives up after a timeout. The remaining records are
+    /// swept later, or freed when the user has too many sessions.
     async fn try_free_credentials(&self, keys: Vec<RecordKey>) {
         if !matches!(timeout(CLEANUP_TIMEOUT, self.records.free_all(keys)).await, Ok(Ok(_))) {
             tracing::debug!("failed to delete revoked credentials in time; will retry later");

@@ -107,7 +107,7 @@ impl Backups {
         let validation =
             new_import(declared.map(|(kind, name)| RecordKey::new(kind, name.as_str())).collect());
         if validation.validate(definitions).is_err() {
-            // This node may have missed a recent change [R41].
+            // This node may have missed a recent change [NotFoundRequiresQuorum].
             self.sync_catalog().await?;
             validation.validate(definitions)?;
         }

@@ -318,7 +318,8 @@ fn to_reader_state(reader: SubscriptionId, delivery: Delivery) -> Parsed<ReaderS
     })
 }
 
-/// Converts a message. It becomes two if its TTL applies to only some of its readers [R35].
+/// Converts a message. It becomes two if its TTL applies to only some of its readers
+/// [DeadLetteringClearsTtl].
 fn to_messages(
     stream: Generation,
     names: &BTreeMap<SubscriptionId, String>,

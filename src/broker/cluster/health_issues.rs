@@ -1,4 +1,5 @@
-//! Describes the disk and network issues that nodes report about themselves [F38].
+//! Describes the disk and network issues that nodes report about themselves
+//! [UnhealthyNodesAreAvoided].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

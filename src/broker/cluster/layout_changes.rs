@@ -161,7 +161,8 @@ impl ClusterControl {
                     .to_owned(),
             );
         }
-        // Verify cached pages separately, because reading a stream back skips them [R2].
+        // Verify cached pages separately, because reading a stream back skips them
+        // [HandoffRequiresReadQuorum].
         if !is_joining && !self.repairer.verify_cached_pages(None).await {
             return Err("this node's local store is corrupt; check its log and its disk".to_owned());
         }
@@ -257,7 +258,8 @@ impl ClusterControl {
             stream.view.old_set_only().replicas().into_iter().filter(is_pending).collect();
         let is_idle = pending.is_empty();
         // If this node keeps its replica while others leave, it verifies its data first. Copying
-        // from the peers then repairs any corrupt messages that were found [R2].
+        // from the peers then repairs any corrupt messages that were found
+        // [HandoffRequiresReadQuorum].
         if !is_idle
             && stream.view.old_set_only().contains(self.cluster.node)
             && let Err(error) = self.repairer.verify_stream(stream.generation).await
@@ -282,7 +284,7 @@ impl ClusterControl {
     }
 
     /// Returns whether this node's replica is corrupt and can be repaired before the replica set
-    /// shrinks [R2].
+    /// shrinks [HandoffRequiresReadQuorum].
     fn needs_repair(
         &self,
         stream: &StreamRef,
@@ -295,7 +297,8 @@ impl ClusterControl {
     }
 
     /// Asks the remaining replicas to verify their data before a new replica takes over from one
-    /// that still responds [R2]. Returns whether all responding replicas are intact.
+    /// that still responds [HandoffRequiresReadQuorum]. Returns whether all responding replicas are
+    /// intact.
     async fn are_peers_intact(&self, stream: &StreamRef, responding: &BTreeSet<NodeId>) -> bool {
         let view = &stream.view;
         let [old, new] = view.sets() else { return true };

@@ -1,7 +1,8 @@
 //! Replaces members whose entire store is corrupt.
 //!
 //! Such a member restarts as a new node and announces its former id. The other members then replace
-//! the old node with the new one, as an operator would after a disk failure [R59].
+//! the old node with the new one, as an operator would after a disk failure
+//! [UnusableStoresAreReplaced].
 
 use super::ClusterControl;
 use super::layout_changes::RETRY;

@@ -63,7 +63,7 @@ impl ClusterControl {
         let first = self.keys.id();
         let reports = self.secret_reports();
         // A member that is offline may lack the secret, and one that has another secret first would
-        // keep creating records with it [F48].
+        // keep creating records with it [RewrapRequiresAllMembers].
         let is_unanimous = reports
             .iter()
             .all(|(_, report)| report.as_ref().is_some_and(|it| it.ids.first() == Some(&first)));
@@ -77,8 +77,9 @@ impl ClusterControl {
             return Ok(false);
         }
         // Each record is left to one node, unless that node may lack the old secret. A non-member
-        // is not told about changes, so it must update its own copies. Not every node has a copy of an
-        // expired API key [F28], so that cannot be left to another node either.
+        // is not told about changes, so it must update its own copies. Not every node has a copy of
+        // an expired API key [RecordTombstonesAreCollected], so that cannot be left to another node
+        // either.
         let ids = self.keys.ids();
         let is_member = self.coordinator.layouts().current().layout.is_member(self.cluster.node);
         if is_member && reports.iter().flat_map(|(_, report)| report).all(|it| it.ids == ids) {
@@ -142,8 +143,8 @@ impl ClusterControl {
         }
     }
 
-    /// Completes the interrupted changes that could bring back a key wrapped with an old
-    /// secret [R65]. Returns whether there were any.
+    /// Completes the interrupted changes that could bring back a key wrapped with an old secret
+    /// [UndecidedVotesNeedTheirSecret]. Returns whether there were any.
     async fn complete_old_changes(&self) -> Result<bool, ChangeError> {
         // A layout change copies undecided records between nodes.
         if self.coordinator.layouts().current().layout.change.is_some() {

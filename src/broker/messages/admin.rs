@@ -176,7 +176,7 @@ impl MessageAdmin {
     #[boxed]
     pub async fn purge(&self, caller: &Caller, source: Source<'_>) -> BrokerResult<i64> {
         // Increment the purge counter first, because that frees the deduplication keys. Otherwise a
-        // message could survive the purge while its key is freed [R34].
+        // message could survive the purge while its key is freed [PurgesFreeKeys].
         if let Source::Queue(name) = source {
             self.objects.record_purge(caller, name).await?;
         }
@@ -250,7 +250,7 @@ impl MessageAdmin {
     /// receipt is ignored.
     ///
     /// The consumer's receipt is reconstructed, so the replicas validate and record this like any
-    /// other release [R57].
+    /// other release [ForceReleaseRequiresMajority].
     ///
     /// # Errors
     /// `QueueNotFound`, `Forbidden`, `MessageNotFound` if `id` is not valid for this source,
@@ -295,7 +295,8 @@ impl MessageAdmin {
                 counter,
                 receive_count,
                 failure_count,
-                // Treat the lease as expired, so that a majority is queried before any write [F4].
+                // Treat the lease as expired, so that a majority is queried before any write
+                // [AckRequiresCurrentLease].
                 expires_ms: 0,
             };
             let settlement =

@@ -3,7 +3,8 @@
 //! A consumer prefetches messages from its source while it has capacity, and delivers them one at a
 //! time. The `close` module decides what happens to its unsettled messages when it closes.
 //! Prefetched messages that were never delivered are withdrawn as if they had never been leased.
-//! The caller's permissions and connection are checked on every delivery [R45].
+//! The caller's permissions and connection are checked on every delivery
+//! [LongPollsAreReauthorized].
 //!
 //! The leases of unsettled messages are renewed while the consumer is open; see `renewal`.
 //!
@@ -123,7 +124,8 @@ struct DeliveryState {
 }
 
 impl DeliveryState {
-    /// Returns whether the next message must wait, because a suspect is delivered alone [R61].
+    /// Returns whether the next message must wait, because a suspect is delivered alone
+    /// [SuspectsAreDeliveredAlone].
     fn is_isolating(&self) -> bool {
         let is_next_suspect = self.prefetched.front().is_some_and(|next| next.message.is_suspect);
         self.unsettled.values().next().is_some_and(|lease| lease.is_suspect || is_next_suspect)

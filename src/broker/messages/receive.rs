@@ -1,5 +1,6 @@
 //! The receive loop: try to lease messages, wait for a notification, and retry. The caller is
-//! authorized before each attempt, and again before messages are returned [R45].
+//! authorized before each attempt, and again before messages are returned
+//! [LongPollsAreReauthorized].
 
 use super::receipts::{Receipt, fingerprint};
 use super::replica_errors::ErrorTranslator;
@@ -76,9 +77,9 @@ pub struct ReceiveRequest {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Handover {
     Lease,
-    /// The messages are acked [F12].
+    /// The messages are acked [AutoAckRequiresMajority].
     Ack,
-    /// The leases are shortened to 0 seconds [F52].
+    /// The leases are shortened to 0 seconds [ZeroLeasesStartProvisional].
     Expire,
 }
 
@@ -139,7 +140,8 @@ pub struct ReceivedMessage {
     pub receive_count: i32,
     /// The number of failed deliveries.
     pub failure_count: i32,
-    /// Whether the message may have crashed a consumer, so that it must be pushed alone [R61].
+    /// Whether the message may have crashed a consumer, so that it must be pushed alone
+    /// [SuspectsAreDeliveredAlone].
     pub is_suspect: bool,
     /// The fencing token, which increases with every lease on the message.
     pub fence: i64,
@@ -302,8 +304,8 @@ impl Receiver {
     }
 
     /// Waits briefly for a message if this node has none, and returns whether it waited. An
-    /// immediate attempt would query the other replicas only to confirm that the queue is
-    /// empty [R26]. That round trip is wasted if a message arrives soon.
+    /// immediate attempt would query the other replicas only to confirm that the queue is empty
+    /// [EmptyRequiresMajority]. That round trip is wasted if a message arrives soon.
     async fn delay_first_attempt(
         &self,
         request: &ReceiveRequest,
@@ -379,7 +381,8 @@ impl Receiver {
         mut batch: LeasedBatch,
         handover: Handover,
     ) -> BrokerResult<Vec<ReceivedMessage>> {
-        // Authorize again, because the replicas may have been slow to respond [R45].
+        // Authorize again, because the replicas may have been slow to respond
+        // [LongPollsAreReauthorized].
         self.sources.require_not_suspended(
             caller,
             &self.sources.authorize_consumer(caller, source).await?,
@@ -408,8 +411,8 @@ impl Receiver {
             let items = batch.deliveries.iter().map(ack).collect();
             let request = self.settlements.settle(&info.stream, info.reader, items, false);
             let outcomes = request.await;
-            // Omit messages that no majority settled, because another consumer may receive
-            // them [F12].
+            // Omit messages that no majority settled, because another consumer may receive them
+            // [AutoAckRequiresMajority].
             batch.retain_settled(&outcomes);
             if batch.deliveries.is_empty() {
                 return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown });
@@ -491,7 +494,8 @@ impl Receiver {
     }
 }
 
-/// Derives the requester id of an idempotent receive. Every coordinator derives the same id [F26].
+/// Derives the requester id of an idempotent receive. Every coordinator derives the same id
+/// [KeyedReceiveIsIdempotent].
 fn idempotent_requester_id(
     stream: Generation,
     reader: SubscriptionId,

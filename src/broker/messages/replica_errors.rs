@@ -142,7 +142,7 @@ impl ErrorTranslator {
 
     /// Translates `Sealed`, which means that the object was deleted and possibly recreated. This
     /// node may know of the deletion but not yet of the new object, so it queries the acceptors
-    /// before returning "not found" [R41].
+    /// before returning "not found" [NotFoundRequiresQuorum].
     async fn translate_sealed_error(&self, address: &Address) -> BrokerError {
         let exists = match address {
             Address::Queue(name) => {

@@ -124,7 +124,8 @@ impl PendingSettlements {
     }
 
     /// Returns whether a message of an ordered source may be delivered again although this node has
-    /// recorded its acknowledgment. The next message of its group then has to wait [F76].
+    /// recorded its acknowledgment. The next message of its group then has to wait
+    /// [AcksPrecedeTheNextLease].
     fn may_block_a_group(&self) -> bool {
         let is_in_doubt = |(settlement, result): (&Settlement, &Option<SettleOutcome>)| {
             settlement.action == Action::Ack && *result == Some(SettleOutcome::Unknown)
@@ -211,7 +212,8 @@ impl Settler {
     }
 
     /// Extends leases like [`Self::settle`], but reports `Lost` instead of `Unknown` for a message
-    /// that has left the queue. Replicas abstain on one whose key they have forgotten [F1].
+    /// that has left the queue. Replicas abstain on one whose key they have forgotten
+    /// [KeyGcRequiresAllReplicas].
     ///
     /// # Errors
     /// The same as [`Self::settle`].
@@ -492,8 +494,9 @@ impl Settler {
     }
 
     /// Completes a deletion that failed because its message is dead or has left the queue. Replicas
-    /// reject the receipt of a moved message [R58], and abstain on one whose key they have
-    /// forgotten [F1]. Returns `outcome` if the message can still be delivered.
+    /// reject the receipt of a moved message [MovesInvalidateOldLeases], and abstain on one whose
+    /// key they have forgotten [KeyGcRequiresAllReplicas]. Returns `outcome` if the message can
+    /// still be delivered.
     async fn resolve_failed_delete(
         &self,
         info: &SourceInfo,
@@ -529,7 +532,7 @@ impl Settler {
             return Ok(source);
         }
         // The acceptors are queried by name, and a receipt contains no name. Sync with all members
-        // instead, and then look again [R41].
+        // instead, and then look again [NotFoundRequiresQuorum].
         if !self.registers.wait_for_sync(PROPOSAL_TIMEOUT).await {
             return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored });
         }

@@ -24,8 +24,8 @@ use tertulia_protocol::stream::MessageId;
 use tertulia_replication::quorum::coordinator::StreamRef;
 use tertulia_replication::replica::settings;
 
-/// The lease that the broker takes in place of one of 0 seconds, which would expire before a
-/// failed grant could be withdrawn [F52, H84].
+/// The lease that the broker takes in place of one of 0 seconds, which would expire before a failed
+/// grant could be withdrawn [ZeroLeasesStartProvisional, H84].
 const PROVISIONAL_LEASE_SECONDS: i32 = 10;
 
 /// The queue or subscription to receive from, as named by the client.
@@ -120,12 +120,13 @@ pub struct SourceInfo {
     pub is_suspended: bool,
     /// Whether the source is a subscription that delivers to a queue, and so has no consumers.
     pub is_link: bool,
-    /// The number of times the queue was purged [R34]. Always 0 for a subscription.
+    /// The number of times the queue was purged [PurgesFreeKeys]. Always 0 for a subscription.
     pub purges: u64,
 }
 
 impl SourceInfo {
-    /// Returns the duration of the lease to request from the replicas, which is never 0 [F52].
+    /// Returns the duration of the lease to request from the replicas, which is never 0
+    /// [ZeroLeasesStartProvisional].
     pub(super) fn lease_seconds(&self, requested: Option<i32>) -> i32 {
         match requested.unwrap_or(self.delivery.lease_seconds) {
             0 if rule_on(Rule::ZeroLeasesStartProvisional) => PROVISIONAL_LEASE_SECONDS,
@@ -222,8 +223,8 @@ impl Sources {
         }
     }
 
-    /// Resolves a source for a receive, if the caller's credential and permission are still
-    /// valid [R45].
+    /// Resolves a source for a receive, if the caller's credential and permission are still valid
+    /// [LongPollsAreReauthorized].
     pub(crate) async fn authorize_consumer(
         &self,
         caller: &Caller,
@@ -244,7 +245,8 @@ impl Sources {
         self.use_source(source, || self.resolve_locally(caller, source, permission)).await
     }
 
-    /// Resolves a source with `resolve`, for a request that keeps it from expiring [F66].
+    /// Resolves a source with `resolve`, for a request that keeps it from expiring
+    /// [UseRenewsTheRecord].
     async fn use_source(
         &self,
         source: Source<'_>,
@@ -404,7 +406,7 @@ impl Sources {
 
     /// Resolves a source and parses a message id. If the id belongs to another stream, the source
     /// may have been recreated without this node knowing. In that case, the current generation is
-    /// confirmed with the acceptors first [R41].
+    /// confirmed with the acceptors first [NotFoundRequiresQuorum].
     pub(super) async fn resolve_message(
         &self,
         caller: &Caller,

@@ -1,6 +1,6 @@
 //! Grants are the permissions that owners give other users on their queues and topics. They are
 //! stored in the object's record, so concurrent changes conflict. They identify users by id, so
-//! deleting a user invalidates its grants [R43, H55].
+//! deleting a user invalidates its grants [UpdatesUseLatestVersion, H55].
 
 mod pattern_grants;
 
@@ -278,8 +278,8 @@ impl Grants {
         };
         self.records.update_with_related(&key, grantee_key(&username).as_slice(), rule).await?;
         if !had_grant {
-            // Another request may have just deleted the grant. Wait until no node still honors
-            // it [R42].
+            // Another request may have just deleted the grant. Wait until no node still honors it
+            // [CachedRecordsExpire].
             return self.records.wait_until_propagated(&key).await;
         }
         caller.audit("revoke", T::KIND_NAME, &record_name(&key), "");

@@ -225,7 +225,7 @@ impl Objects {
     }
 
     /// Increments the queue's purge counter, which frees all its deduplication keys, and waits
-    /// until no node derives message ids from the old counter [R34].
+    /// until no node derives message ids from the old counter [PurgesFreeKeys].
     pub(crate) async fn record_purge(&self, caller: &Caller, name: &str) -> BrokerResult<()> {
         let key = covered_key::<Queue>(caller, name)?;
         let rule = |latest: Option<&Arc<Record>>| {

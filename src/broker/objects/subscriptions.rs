@@ -379,7 +379,8 @@ impl Subscriptions {
     }
 
     /// Resolves the queue that a new subscription delivers into. The queue is identified by
-    /// generation, so a later queue with the same name receives nothing [F17].
+    /// generation, so a later queue with the same name receives nothing
+    /// [LinksAreBoundToGenerations].
     fn resolve_target(&self, caller: &Caller, name: &str) -> BrokerResult<Target> {
         let record =
             self.catalog.queue(&parse_queue_name(name)?).ok_or(BrokerError::QueueNotFound)?;

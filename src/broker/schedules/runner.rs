@@ -1,7 +1,7 @@
 //! Sends the ticks of the schedules whose queue or topic this node dispatches.
 //!
 //! Progress is not stored. A node that takes over sends the latest tick again, and the replicas
-//! recognize it by its deduplication key [F60].
+//! recognize it by its deduplication key [TicksAreDeduplicated].
 
 use super::timetable::Timetable;
 use super::{Parent, ScheduledMessage, Schedules, live_schedule, schedule_name};

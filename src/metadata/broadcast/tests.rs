@@ -132,7 +132,7 @@ async fn r41_record_created_during_quorum_read_stays_live() {
 }
 
 /// The caller retries based on the record in the conflict, and responds "not found" if the queue is
-/// deleted [R41]. The local node has seen the deletion, but not the re-creation.
+/// deleted [NotFoundRequiresQuorum]. The local node has seen the deletion, but not the re-creation.
 #[tokio::test]
 async fn r41_conflict_returns_latest_decided_record() {
     let nodes = TestCluster::default();

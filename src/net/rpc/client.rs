@@ -208,8 +208,8 @@ impl PeerClient {
         }
         let _guard = CallGuard { id, client: self };
         let deadline_ms = u32::try_from(deadline.as_millis()).unwrap_or(u32::MAX);
-        // Read this before waiting for the outbox, so that the call's age is never
-        // underestimated [R54].
+        // Read this before waiting for the outbox, so that the call's age is never underestimated
+        // [OperationsHaveDeadlines].
         let heartbeat_ms = self.connection.heartbeat_ms.load(Ordering::Relaxed);
         let frame = Frame::Call { id, kind, deadline_ms, heartbeat_ms, body };
         // A call that got no outbox slot was definitely not sent.

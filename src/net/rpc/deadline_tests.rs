@@ -1,4 +1,5 @@
-//! Tests that a call that is delayed in a buffer never starts after its deadline [R54].
+//! Tests that a call that is delayed in a buffer never starts after its deadline
+//! [OperationsHaveDeadlines].
 #![allow(clippy::unwrap_used)]
 
 use super::{CallRejection, Class, Handler, PeerClient, RpcError, serve};

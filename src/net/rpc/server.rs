@@ -67,7 +67,8 @@ pub async fn serve(
                 continue;
             }
             read = tokio::time::timeout_at(read_at + limits::PEER_IDLE_TIMEOUT, frames.next()) => {
-                // Stop if the peer closed the connection, sent a malformed frame or timed out [R54].
+                // Stop if the peer closed the connection, sent a malformed frame or timed out
+                // [OperationsHaveDeadlines].
                 let Ok(Some(Ok(incoming))) = read else { break };
                 incoming
             }
@@ -113,8 +114,9 @@ async fn report_health(health: HealthTracker, outbox: mpsc::Sender<Frame>) {
     }
 }
 
-/// Returns the time remaining for a call, or `None` if it arrived too late [R54]. `heartbeat_ms` is
-/// the last reading of the server's clock that the caller had received when it sent the call.
+/// Returns the time remaining for a call, or `None` if it arrived too late
+/// [OperationsHaveDeadlines]. `heartbeat_ms` is the last reading of the server's clock that the
+/// caller had received when it sent the call.
 fn remaining_time(now: Duration, heartbeat_ms: u64, deadline_ms: u32) -> Option<Duration> {
     let age = now.saturating_sub(Duration::from_millis(heartbeat_ms));
     let budget = Duration::from_millis(u64::from(deadline_ms)) + limits::CALL_DEADLINE_SLACK;

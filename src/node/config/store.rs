@@ -10,7 +10,7 @@ use tertulia_store::StoreSettings;
 
 pub(super) fn check_store(raw: &RawStore) -> Result<StoreSettings, InvalidSetting> {
     // The reserve must fit two full commits, so that messages can still be settled when only the
-    // reserve is left [R9].
+    // reserve is left [DiskSpaceIsReservedFirst].
     let min = 2 * limits::COMMIT_BYTES_MAX as u64;
     let max = usize::MAX >> 1;
     Ok(StoreSettings {

@@ -63,7 +63,8 @@ pub(super) struct Contact {
 
 impl Contact {
     /// Returns `None` if `cluster.join` is not set, or if the node has set aside a corrupt store.
-    /// It then replaces its former self instead of becoming an additional member [R59].
+    /// It then replaces its former self instead of becoming an additional member
+    /// [UnusableStoresAreReplaced].
     pub(super) fn new(
         startup: &StartupState,
         settings: &Settings,

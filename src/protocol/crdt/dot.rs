@@ -13,7 +13,8 @@ use tertulia_base::rules::{Rule, rule_on};
 /// integers.
 const DOT_BYTES: usize = 48;
 
-/// The id of a keyed message: a 128-bit hash of the values that identify one send [R31].
+/// The id of a keyed message: a 128-bit hash of the values that identify one send
+/// [KeyedIdsAreUniquePerSend].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct KeyedId(pub [u8; 16]);
 
@@ -34,7 +35,7 @@ pub struct DedupKey(pub [u8; 16]);
 
 impl DedupKey {
     /// Hashes a sender's key for one generation of a queue or topic. The hash includes the number
-    /// of `purges`, so each purge frees all keys [R34].
+    /// of `purges`, so each purge frees all keys [PurgesFreeKeys].
     pub fn new(stream: Generation, purges: u64, sender: UserId, key: SendKey<'_>) -> Self {
         let hash = Sha256::new().chain_update(b"tertulia/1 key").chain_update(stream.0);
         let sender = if matches!(key, SendKey::Shared(..)) { [0; 16] } else { sender.0 };
@@ -52,7 +53,7 @@ impl DedupKey {
     }
 
     /// Returns the key of the tick at `at_ms` of the schedule with this generation. A purge does
-    /// not change it, or the tick could be sent again [F60].
+    /// not change it, or the tick could be sent again [TicksAreDeduplicated].
     pub fn for_tick(schedule: Generation, at_ms: u64) -> Self {
         let hash = Sha256::new().chain_update(b"tertulia/1 tick").chain_update(schedule.0);
         Self(truncate_hash(hash.chain_update(at_ms.to_be_bytes())))
@@ -60,7 +61,8 @@ impl DedupKey {
 }
 
 /// The time span during which a send occupies its key. The coordinator sets it, so it is the same
-/// on every replica and is unaffected by later changes to `dedup_window_seconds` [R31].
+/// on every replica and is unaffected by later changes to `dedup_window_seconds`
+/// [KeyedIdsAreUniquePerSend].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DedupWindow {
     pub key: DedupKey,
@@ -118,7 +120,8 @@ impl DedupWindow {
 /// only be appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Dot {
-    /// An id that a replica allocates in the commit that stores the message [R10, R17].
+    /// An id that a replica allocates in the commit that stores the message
+    /// [DotsIncludeIncarnation, RejectOldIncarnations].
     Sequenced {
         /// The replica that allocated the id.
         node: NodeId,
@@ -169,7 +172,7 @@ fixed_struct!(Encode for Origin { route, node, incarnation });
 
 impl Dot {
     /// Returns the dot of the copy that `link` makes of this message. The result is deterministic,
-    /// so copying twice stores only one message [F17].
+    /// so copying twice stores only one message [ForwardedIdsDeriveFromSource].
     pub fn derive_copy(self, link: LinkId, hop: u8) -> Self {
         if let Self::Sequenced { node, incarnation, seq } = self {
             return Self::Derived { link, hop, node, incarnation, seq };
@@ -180,7 +183,7 @@ impl Dot {
 
     /// Returns the id that this message gets when it is moved from `source` to a queue that has
     /// been purged `purges` times. The id is deterministic, so a repeated move creates no
-    /// duplicate. A purge changes the id, so that the message can be moved again [R34].
+    /// duplicate. A purge changes the id, so that the message can be moved again [PurgesFreeKeys].
     pub fn moved_id(self, source: Generation, purges: u64) -> KeyedId {
         let hash = Sha256::new().chain_update(b"tertulia/1 moved").chain_update(source.0);
         KeyedId(truncate_hash(

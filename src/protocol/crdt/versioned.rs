@@ -1,6 +1,6 @@
-//! A versioned value that merges by keeping the higher version [F8]. The versions are decided
-//! elsewhere, by compare-and-swap. This is an `LWWReg` with the version as its marker, which is
-//! valid because a majority decides each version exactly once.
+//! A versioned value that merges by keeping the higher version [VersionsNeverRestart]. The versions
+//! are decided elsewhere, by compare-and-swap. This is an `LWWReg` with the version as its marker,
+//! which is valid because a majority decides each version exactly once.
 
 use crdts::{CvRDT, LWWReg};
 
@@ -10,7 +10,8 @@ pub struct Versioned<V> {
     register: LWWReg<V, u64>,
 }
 
-/// The same version was decided twice with different content, which indicates a bug [F8].
+/// The same version was decided twice with different content, which indicates a bug
+/// [VersionsNeverRestart].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("version {version} has two conflicting values")]
 pub struct VersionConflict {

@@ -4,18 +4,20 @@
 //! the placement id, so it gets exactly the data of its predecessor and nothing else moves. A
 //! placement id is the id of the first node that had it.
 //!
-//! A change spans several layout versions, each decided by a majority [R50]. First the old replicas
-//! decide alone while the new ones copy the data. Then every operation needs a majority of the old
-//! *and* of the new replicas [R48]. The requested layout takes effect once each new replica has
-//! everything that any majority of the old ones may have decided [R2].
+//! A change spans several layout versions, each decided by a majority [MembersDecideTheNextLayout].
+//! First the old replicas decide alone while the new ones copy the data. Then every operation needs
+//! a majority of the old *and* of the new replicas [JointPhaseRequiresBothMajorities]. The
+//! requested layout takes effect once each new replica has everything that any majority of the old
+//! ones may have decided [HandoffRequiresReadQuorum].
 //!
 //! A member that is offline for a long time is excluded: it remains a member and still votes on
 //! records, but replicates no streams. Other members take over its replicas, so no replica has to
-//! retain what the excluded member may have missed [F1]. When the member rejoins, it removes data
-//! that the other replicas may have garbage-collected, and copies the rest. If the other replicas
-//! are even in number and fewer than the replication factor, the rejoining member counts as a
-//! replica immediately. The size of a majority then stays the same, so every majority with this
-//! member includes another replica that knows what was decided in its absence.
+//! retain what the excluded member may have missed [KeyGcRequiresAllReplicas]. When the member
+//! rejoins, it removes data that the other replicas may have garbage-collected, and copies the
+//! rest. If the other replicas are even in number and fewer than the replication factor, the
+//! rejoining member counts as a replica immediately. The size of a majority then stays the same, so
+//! every majority with this member includes another replica that knows what was decided in its
+//! absence.
 
 use super::changes::{ChangePhase, LayoutCommand, LayoutTransition};
 use super::members::InitialLayout;
@@ -65,7 +67,8 @@ pub struct Layout {
     pub members: BTreeMap<NodeId, LayoutMember>,
     /// The change in progress.
     pub change: Option<LayoutTransition>,
-    /// Former members. They can never become members again, because their data is outdated [R15].
+    /// Former members. They can never become members again, because their data is outdated
+    /// [FormerReplicasStartEmpty].
     pub former_members: BTreeSet<NodeId>,
     /// The latest version that removed members with lost disks, or 0 if there is none.
     pub last_loss_version: u64,
@@ -126,7 +129,7 @@ impl Layout {
 
     /// Returns the lowest fencing token that a new lease may get. The minimum jumps after members
     /// are lost, because they may have granted tokens that no other replica knows of, and fencing
-    /// tokens must only increase [R24].
+    /// tokens must only increase [FencingTokensIncrease].
     pub fn min_counter(&self) -> u64 {
         self.last_loss_version.saturating_mul(COUNTERS_PER_VERSION).max(1)
     }

@@ -209,9 +209,9 @@ pub struct Header {
     pub waited_ms: u64,
     /// The deduplication window, if the message was sent with a deduplication key.
     pub dedup: Option<DedupWindow>,
-    /// A keyed hash of the plaintext content and the sender, which identifies the content [F2].
-    /// A send without a key is encrypted only once and equals no other send, so it has random bytes
-    /// instead, which cost much less.
+    /// A keyed hash of the plaintext content and the sender, which identifies the content
+    /// [ContentIsComparedByHash]. A send without a key is encrypted only once and equals no other
+    /// send, so it has random bytes instead, which cost much less.
     pub content_mac: [u8; 32],
     /// The time from [`Self::entered_ms`] until the message is due, in ms.
     pub delay_ms: u64,
@@ -293,7 +293,8 @@ pub struct Envelope {
     pub original: Option<Arc<Original>>,
 }
 
-/// The message that a link or a move has copied. The copy's id is derived from it [F17].
+/// The message that a link or a move has copied. The copy's id is derived from it
+/// [ForwardedIdsDeriveFromSource].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Original {
     /// The stream that contains the original.

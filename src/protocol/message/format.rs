@@ -93,8 +93,9 @@ impl Content {
     }
 
     /// Returns the prefix of `bytes`, the output of `to_bytes`, that deduplication compares. It
-    /// omits the trace context, which differs for each retry [F2]. A later format must yield the
-    /// same bytes for content that format 1 can hold, or a retry would conflict with its original.
+    /// omits the trace context, which differs for each retry [ContentIsComparedByHash]. A later
+    /// format must yield the same bytes for content that format 1 can hold, or a retry would
+    /// conflict with its original.
     pub fn dedup_bytes<'a>(&self, bytes: &'a [u8]) -> &'a [u8] {
         let traces = encode(&[&self.traceparent, &self.aws_trace_header], CONTENT_BYTES);
         &bytes[..bytes.len() - traces.len()]
@@ -102,7 +103,7 @@ impl Content {
 
     /// Returns the bytes that identify the content of a link's copy, in every format. They omit the
     /// trace context, and the time and reason of a dead-lettering. Replicas may disagree on those,
-    /// and must still produce the same copy [F2].
+    /// and must still produce the same copy [ContentIsComparedByHash].
     pub fn copy_bytes(&self) -> Vec<u8> {
         let Self {
             body,

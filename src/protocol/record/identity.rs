@@ -13,7 +13,8 @@ pub struct User {
     pub id: UserId,
     /// The password's scrypt hash as a PHC string. Empty for an OIDC user.
     pub password: String,
-    /// Increases with each new password, which invalidates cached checks of the old one [F21].
+    /// Increases with each new password, which invalidates cached checks of the old one
+    /// [PasswordCacheIsVersioned].
     pub password_version: u64,
     /// Whether the user has an owner's permissions on every object and may manage users.
     pub admin: bool,

@@ -1,4 +1,5 @@
-//! Recurring schedules. A record holds only the definition, so a tick writes no metadata [F60].
+//! Recurring schedules. A record holds only the definition, so a tick writes no metadata
+//! [TicksAreDeduplicated].
 
 use super::{Kind, Record, RecordKey, RecordState, Value};
 use serde::{Deserialize, Serialize};

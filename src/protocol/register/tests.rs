@@ -191,7 +191,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
     /// With any proposers and any message loss, one record is decided per version and no decided
-    /// record is lost [G9, F8].
+    /// record is lost [G9, VersionsNeverRestart].
     #[test]
     fn g9_one_record_is_decided_per_version(
         (acceptors, steps) in (1..6usize).prop_flat_map(|acceptors| (Just(acceptors), steps(acceptors))),

@@ -1,9 +1,10 @@
 //! Keeps the cost of a commit independent of the size of the context.
 //!
-//! A context is normally a few intervals, and every commit that changes it rewrites it. But a link's
-//! target has a gap for each message that is held back in the source, and no gap is closed while a
-//! replica is offline [F16]. Additions to such a context go to a log of small rows instead. The
-//! stored context is the union of the stream's metadata row and that log.
+//! A context is normally a few intervals, and every commit that changes it rewrites it. But a
+//! link's target has a gap for each message that is held back in the source, and no gap is closed
+//! while a replica is offline [ClosingGapsRequiresAllReplicas]. Additions to such a context go to a
+//! log of small rows instead. The stored context is the union of the stream's metadata row and that
+//! log.
 
 use super::{Stream, push_unique};
 use crate::crdt::context::DotSet;

@@ -1,4 +1,4 @@
-//! Due times and expiry times of messages [F11].
+//! Due times and expiry times of messages [DeadlinesUseDurableClocks].
 
 use super::depth::first_due_ms;
 use super::reader::{DeliveryMeta, Reader};
@@ -40,7 +40,8 @@ impl Stream {
 
     /// Returns the time at which a message's TTL or retention expires for a reader, in ms on the
     /// service clock. Retention counts from the due time, or from the latest dead-lettering or
-    /// redrive [R35]. It does not run while the broker holds the message back [F94].
+    /// redrive [StateChangesRestartRetention]. It does not run while the broker holds the message
+    /// back [HeldMessagesAreRetained].
     pub fn expires_at_ms(
         &self,
         id: SubscriptionId,
@@ -68,7 +69,8 @@ impl Stream {
 
     /// Treats a message as unexpired until `until_ms` on the service clock, because other replicas
     /// refused to expire it. A replica overestimates the age of a message that it copied while its
-    /// cluster clock was ahead, and would otherwise neither deliver nor drop the message [F35].
+    /// cluster clock was ahead, and would otherwise neither deliver nor drop the message
+    /// [RejectedExpiryIsPostponed].
     pub fn postpone_expiry(
         &mut self,
         id: SubscriptionId,
@@ -107,7 +109,8 @@ impl Stream {
     }
 
     /// Returns the time until which the broker keeps a message from its consumers, for reasons
-    /// other than its own delay. It is in ms on the service clock, and may have passed [F94].
+    /// other than its own delay. It is in ms on the service clock, and may have passed
+    /// [HeldMessagesAreRetained].
     fn held_until_ms(&self, id: SubscriptionId, dot: Dot) -> Option<u64> {
         let reader = self.readers.get(&id).filter(|_| rule_on(Rule::HeldMessagesAreRetained))?;
         let rules = &reader.rules;
@@ -121,7 +124,8 @@ impl Stream {
         let failures = attempt.failures(u64::MAX);
         let has_backoff = rules.backoff_ms(failures, attempt) > 0;
         let backoff_ms = has_backoff.then(|| attempt.due_ms(rules));
-        // A detached lease has no backoff, but a shutdown must not cost the message its retry [F42].
+        // A detached lease has no backoff, but a shutdown must not cost the message its retry
+        // [DetachedLeasesAreNotFailures].
         backoff_ms.max(attempt.detached_until_ms()).max(behind_delay_ms)
     }
 
@@ -167,7 +171,8 @@ pub(super) fn inherit_change_time(merged: Attempt, sources: [Option<Attempt>; 2]
 }
 
 impl Reader {
-    /// Adds the schedule that version 0.2 did not store for a release with a delay [F94].
+    /// Adds the schedule that version 0.2 did not store for a release with a delay
+    /// [HeldMessagesAreRetained].
     pub(super) fn with_release_schedule(
         &self,
         mut attempt: Attempt,
@@ -218,7 +223,8 @@ impl Reader {
     }
 
     /// Sets `changed_ms` of a message's next lease state to the time of its latest change on the
-    /// local service clock. A new change happens now, even if its coordinator's clock is behind [F75].
+    /// local service clock. A new change happens now, even if its coordinator's clock is behind
+    /// [RetentionRestartsNow].
     pub(super) fn with_change_time(&self, next: Attempt, now_ms: u64) -> Attempt {
         self.with_change_time_from(next, |wall_ms| match rule_on(Rule::RetentionRestartsNow) {
             true => Moment::now(wall_ms, now_ms),

@@ -1,6 +1,6 @@
 //! Replication and garbage collection of keyed messages. A keyed message is forgotten once its
-//! deduplication window has expired and it is not pending on any replica [F1]. Its key is free as
-//! soon as the window expires.
+//! deduplication window has expired and it is not pending on any replica
+//! [KeyGcRequiresAllReplicas]. Its key is free as soon as the window expires.
 
 use super::known_keys::DedupEntry;
 use super::{Position, SetFingerprint, Stream};
@@ -23,7 +23,8 @@ pub struct KeyedSummary {
     pub pending: Vec<SubscriptionId>,
     /// Whether the replica has leased or pinned the message, or a reader has settled it.
     pub is_delivered: bool,
-    /// The timestamp that orders the message within its group, if it has one and is pending [F41].
+    /// The timestamp that orders the message within its group, if it has one and is pending
+    /// [EarliestTimestampOrdersGroup].
     pub order_hlc: Option<Hlc>,
 }
 
@@ -89,7 +90,8 @@ impl Stream {
         if let Some(Hlc { wall_ms, logical, node }) = self.order_hlc(Dot::Keyed(id)) {
             [wall_ms, logical.into(), node.0].iter().for_each(|word| mix(&word.to_le_bytes()));
         }
-        // A new replica must learn of a pin for as long as the message can be replaced [F47].
+        // A new replica must learn of a pin for as long as the message can be replaced
+        // [LinksPinKeyedMessages].
         if entry.is_pinned && self.is_keyed_id_pending(id) {
             mix(&1u64.to_le_bytes());
         }
@@ -108,7 +110,7 @@ impl Stream {
 
     /// Returns up to `max` keyed messages of a bucket after the given id, in ascending order. Must
     /// not be called on a replica that has lost rows, because a message that was lost with a
-    /// corrupt row would be reported as settled [R13].
+    /// corrupt row would be reported as settled [CorruptReplicasGiveNoEvidence].
     pub fn keyed_summaries(
         &self,
         bucket: u8,
@@ -147,7 +149,7 @@ impl Stream {
     }
 
     /// Merges another replica's settlements of keyed messages, per reader. Does nothing if the
-    /// subscription sets differ [R36].
+    /// subscription sets differ [SubscriptionSetsAreVersioned].
     pub fn merge_keyed_summaries(
         &mut self,
         fingerprint: SetFingerprint,
@@ -205,7 +207,7 @@ impl Stream {
     }
 
     /// Returns up to `max` keyed messages that can be forgotten unless another replica has them
-    /// pending [F1]. Their windows expired at least `grace_ms` ago.
+    /// pending [KeyGcRequiresAllReplicas]. Their windows expired at least `grace_ms` ago.
     pub fn retirable_keys(&self, now_ms: u64, grace_ms: u64, max: usize) -> Vec<KeyedId> {
         let expired = self.dedup_keys.expired_at(self.offset.wall_ms(now_ms), grace_ms);
         expired.filter(|id| !self.sizes.contains(Dot::Keyed(*id))).take(max).collect()
@@ -224,7 +226,8 @@ impl Stream {
                 return false;
             }
             let is_needed = if let Some(entry) = self.dedup_keys.get(*id) {
-                // A window that ends too late on this replica must be repaired first [F88].
+                // A window that ends too late on this replica must be repaired first
+                // [WindowsRequireMajority].
                 self.sizes.contains(Dot::Keyed(*id)) || !entry.window.is_expired(wall_ms)
             } else {
                 self.deny_list.insert(*id, now_ms);
@@ -241,8 +244,8 @@ impl Stream {
     }
 
     /// Registers a pull of keyed messages, which prevents their garbage collection until
-    /// [`Self::finish_pull`] [F40]. Returns the messages to pull, omitting those that this replica
-    /// may already have allowed the other replicas to forget.
+    /// [`Self::finish_pull`] [PulledKeysAreNotRetired]. Returns the messages to pull, omitting
+    /// those that this replica may already have allowed the other replicas to forget.
     pub fn start_pull(&mut self, ids: &[KeyedId], now_ms: u64) -> Vec<KeyedId> {
         let is_needed = |id: &KeyedId| match self.dedup_keys.contains(*id) {
             true => self.sizes.contains(Dot::Keyed(*id)),

@@ -10,8 +10,9 @@ pub struct Deferral {
     pub position: Position,
     /// The end of the deferral, in ms on the service clock.
     pub until_ms: u64,
-    /// Whether the cause is a lease that this replica does not have, on the message or in its group.
-    /// The message then counts as in flight in place of that lease [F56].
+    /// Whether the cause is a lease that this replica does not have, on the message or in its
+    /// group. The message then counts as in flight in place of that lease
+    /// [SkippedMessagesCountAsInFlight].
     pub is_in_flight: bool,
 }
 

@@ -1,5 +1,5 @@
 //! A replica that misses a keyed send may store its retry instead. The delay and the TTL must still
-//! count from the first attempt [F89].
+//! count from the first attempt [DeadlinesStartAtFirstAttempt].
 
 use super::reader::DeliveryMeta;
 use super::{KeyedSummary, Stream};
@@ -51,7 +51,8 @@ impl Stream {
         let header = &envelope.header;
         let dot = envelope.header.dot;
         // A link may have copied the retry. The copy of a move keeps its own deadlines, because the
-        // message may have been rescheduled between two attempts to move it [F86].
+        // message may have been rescheduled between two attempts to move it
+        // [MovesUseLatestSchedule].
         let is_move = header.dedup.is_none() && header.hop == 0;
         let retry = dot.key().filter(|_| !is_move).and_then(|id| self.keyed_deadlines(id));
         let Some(retry) = retry else { return false };

@@ -1,11 +1,12 @@
-//! Closes gaps in the sequence numbers of forwarded messages [F16].
+//! Closes gaps in the sequence numbers of forwarded messages [ContextsAreCompacted].
 //!
 //! A forwarded message keeps the sequence number of its original. A link that forwards only some of
 //! a topic's messages, or only dead letters, therefore leaves gaps, and the target's context would
 //! grow with each message. A gap is closed (counted as seen) when two conditions hold:
 //!
 //! - *Every* source replica has settled all messages in it, so none can be forwarded any more.
-//!   Earlier messages do not matter, because each copy has the number of its own original [F97].
+//!   Earlier messages do not matter, because each copy has the number of its own original
+//!   [PendingMessagesKeepGapsOpen].
 //! - *No* target replica has seen a message in it. A majority is not enough, because a replica that
 //!   missed a forwarded message would count it as settled.
 
@@ -96,8 +97,9 @@ impl SourceState {
         self.limits.iter().map(|(origin, limit)| (*origin, *limit)).collect()
     }
 
-    /// Returns those of the target's gaps that no copy can fill any more [F97]. A gap is closed
-    /// entirely or not at all, because closing parts of it would add intervals to the context.
+    /// Returns those of the target's gaps that no copy can fill any more
+    /// [PendingMessagesKeepGapsOpen]. A gap is closed entirely or not at all, because closing parts
+    /// of it would add intervals to the context.
     pub fn closable(&self, gaps: &DotSet) -> DotSet {
         let mut closable = DotSet::new();
         for (&origin, &limit) in &self.limits {
@@ -116,7 +118,7 @@ impl SourceState {
 
 impl Stream {
     /// Returns a reader's progress, or `None` if the reader is unknown or may still be given
-    /// earlier messages [F70].
+    /// earlier messages [BackfillsPullFirst].
     pub fn reader_progress(&self, id: SubscriptionId) -> Option<ReaderProgress> {
         let reader =
             self.readers.get(&id).filter(|_| !self.subscriptions.backfilling.contains(&id))?;

@@ -1,12 +1,12 @@
-//! Group ordering for subscriptions and links [F25].
+//! Group ordering for subscriptions and links [OldestInGroupFirst].
 //!
 //! A receive may lease a *batch*: several consecutive messages of a group, starting at its head,
-//! under one ballot [F49].
+//! under one ballot [BatchesSkipNoMessage].
 //!
 //! Two coordinators may timestamp the same keyed message, and each replica stores it under the
 //! timestamp that it saw first. The replicas must still agree on the head of a group, so they order
-//! the message by the earliest timestamp that they know of [F41]. Its rows keep their position,
-//! because picks, scans and leases refer to it.
+//! the message by the earliest timestamp that they know of [EarliestTimestampOrdersGroup]. Its rows
+//! keep their position, because picks, scans and leases refer to it.
 
 use super::reader::Reader;
 use super::{DeliveryMeta, KeyedSummary, MessageState, Position, Stream};
@@ -75,8 +75,9 @@ impl Reader {
             || self.blocking_leases(group, position.1, now_ms).next().is_some()
     }
 
-    /// Returns the active leases on the other messages of a group that block `dot` [F51]. A message
-    /// whose lease has expired does not wait for the rest of its own batch.
+    /// Returns the active leases on the other messages of a group that block `dot`
+    /// [EveryLeaseLocksItsGroup]. A message whose lease has expired does not wait for the rest of
+    /// its own batch.
     fn blocking_leases(
         &self,
         group: GroupHash,
@@ -127,9 +128,9 @@ impl Reader {
 }
 
 impl Stream {
-    /// Returns whether a blocked message may join the batch of a ballot [F49]. No other ballot may
-    /// block it, and the preceding message must be leased under this one. `is_accepted`
-    /// selects the messages that the current request is about to lease.
+    /// Returns whether a blocked message may join the batch of a ballot [BatchesSkipNoMessage]. No
+    /// other ballot may block it, and the preceding message must be leased under this one.
+    /// `is_accepted` selects the messages that the current request is about to lease.
     pub(super) fn continues_batch(
         &self,
         id: SubscriptionId,
@@ -177,7 +178,7 @@ impl Stream {
     }
 
     /// Returns, in order, the messages in `positions` that may be delivered together: those whose
-    /// groups have no older message that is left out [F50].
+    /// groups have no older message that is left out [DeliveredBatchesAreGapless].
     pub fn select_gapless(&self, id: SubscriptionId, positions: &[Position]) -> Vec<Position> {
         let mut selected = BTreeMap::new();
         for (key, position) in self.in_group_order(positions) {
@@ -215,9 +216,9 @@ impl Stream {
         self.order_hlc(dot).is_some_and(|local| hlc < local)
     }
 
-    /// Adopts another replica's keys where they are earlier [F41]. Pass all keys from that replica
-    /// in one call. Otherwise a message could overtake its predecessor from the same batch, which
-    /// still has the timestamp of the retry.
+    /// Adopts another replica's keys where they are earlier [EarliestTimestampOrdersGroup]. Pass
+    /// all keys from that replica in one call. Otherwise a message could overtake its predecessor
+    /// from the same batch, which still has the timestamp of the retry.
     pub fn merge_order_keys(&mut self, keys: &[OrderKey], now_ms: u64) -> Vec<Change> {
         let mut changes = Vec::new();
         keys.iter().for_each(|key| self.merge_order_key(*key, now_ms, &mut changes));

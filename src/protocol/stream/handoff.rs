@@ -1,6 +1,6 @@
 //! Transfers lease state to a new replica of a stream. Repair does not copy grants, because a
 //! majority already has them. However, a replacement replica must reject every request that its
-//! predecessor would have rejected [R49].
+//! predecessor would have rejected [HandoffPreservesLeases].
 
 use super::deadlines::inherit_change_time;
 use super::orphan_leases::restore_attempt;
@@ -21,7 +21,7 @@ use tertulia_base::rules::{Rule, rule_on};
 pub struct IdleSnapshot {
     pub summary: Summary,
     /// For each reader that has used a fencing token: the highest token granted or rejected, and
-    /// the highest token under which a message was moved [R58].
+    /// the highest token under which a message was moved [MovesInvalidateOldLeases].
     pub max_counters: BTreeMap<SubscriptionId, (u64, u64)>,
 }
 
@@ -41,10 +41,10 @@ pub struct LeaseSnapshot {
     /// The highest fencing token that the replica has granted or rejected.
     pub max_counter: u64,
     /// The highest fencing token under which a message was moved. It stands in for the tombstones
-    /// that reject acks under earlier leases [R58].
+    /// that reject acks under earlier leases [MovesInvalidateOldLeases].
     pub max_move_counter: u64,
     /// The replica's service clock at the time of the response, in ms. Times in `attempts` are
-    /// meaningful only relative to it [R22].
+    /// meaningful only relative to it [ReplicasAddLeaseMargin].
     pub now_ms: u64,
     /// The lease states, ordered by dot. The last page has fewer than requested.
     pub attempts: Vec<Attempt>,
@@ -113,9 +113,9 @@ impl Stream {
         }
     }
 
-    /// Merges another replica's leases. If a message has two active leases, it stays leased
-    /// until both have expired, so no requester gets a message that any replica would deny it.
-    /// Every later lease has a higher fencing token than all earlier ones [R24].
+    /// Merges another replica's leases. If a message has two active leases, it stays leased until
+    /// both have expired, so no requester gets a message that any replica would deny it. Every
+    /// later lease has a higher fencing token than all earlier ones [FencingTokensIncrease].
     pub fn merge_leases(
         &mut self,
         id: SubscriptionId,
@@ -175,7 +175,8 @@ impl Stream {
         };
         if let Some(local) = local.filter(is_competing) {
             // Of two copied leases, the earlier one may have been released on a replica that has
-            // since granted the later one. Only the later one's receipt is accepted [R60].
+            // since granted the later one. Only the later one's receipt is accepted
+            // [HandoffPreservesReleases].
             let is_stale = is_copy
                 && local.counter < remote.counter
                 && rule_on(Rule::HandoffPreservesReleases);
@@ -247,7 +248,7 @@ impl Stream {
 
     /// Ensures that withdrawing the message's lease restores a state that rejects the receipts that
     /// `remote` or one of the `replaced` local states rejected. If `remote` is that same lease, its
-    /// earlier states are unknown, so every earlier receipt is rejected [F79].
+    /// earlier states are unknown, so every earlier receipt is rejected [HandoffPreservesFences].
     fn merge_fence(
         &mut self,
         id: SubscriptionId,
@@ -279,7 +280,8 @@ impl Stream {
     /// Defers messages that are leased or in backoff on another replica until they are due, but no
     /// later than `until_ms`. Otherwise lease requests would keep failing on them and never reach
     /// the messages behind them. The remote leases are not stored: a grant that only one replica
-    /// made would then appear on two, and would not be dropped as an orphan [F10].
+    /// made would then appear on two, and would not be dropped as an orphan
+    /// [RejectAbandonedBallots].
     pub fn defer_remote_leases(
         &mut self,
         id: SubscriptionId,

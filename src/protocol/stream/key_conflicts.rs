@@ -1,5 +1,5 @@
 //! Resolves key conflicts, in which two messages have the same key and overlapping deduplication
-//! windows [F2].
+//! windows [RejectKeyConflicts].
 //!
 //! A replica stores the first message that it receives and rejects the other, so at most one of
 //! them reaches a majority. Replicas store different messages only if two nodes coordinated sends
@@ -120,7 +120,8 @@ impl Stream {
         }
     }
 
-    /// Returns whether this replica has pinned a message, because a link may have copied it [F47].
+    /// Returns whether this replica has pinned a message, because a link may have copied it
+    /// [LinksPinKeyedMessages].
     pub fn is_pinned(&self, dot: Dot) -> bool {
         dot.key().and_then(|id| self.dedup_keys.get(id)).is_some_and(|it| it.is_pinned)
     }

@@ -1,4 +1,5 @@
-//! The keyed messages that a stream remembers, indexed by id, by key and by window expiry [F1].
+//! The keyed messages that a stream remembers, indexed by id, by key and by window expiry
+//! [KeyGcRequiresAllReplicas].
 
 use crate::crdt::dot::{DedupKey, DedupWindow, KeyedId};
 use crate::message::envelope::{Envelope, Original};
@@ -15,7 +16,8 @@ const FORWARDED_DEDUP_WINDOW_MS: u64 = 60_000;
 /// The deduplication state of a keyed message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DedupEntry {
-    /// The keyed hash of the content, which distinguishes a retry from a conflicting send [F2].
+    /// The keyed hash of the content, which distinguishes a retry from a conflicting send
+    /// [ContentIsComparedByHash].
     pub content_mac: [u8; 32],
     /// The timestamp under which this replica stores the message.
     pub hlc: Hlc,
@@ -25,7 +27,8 @@ pub struct DedupEntry {
     pub original: Option<Arc<Original>>,
     /// The number of subscriptions that the message matched. Always 0 in queues.
     pub matched_count: usize,
-    /// Whether a link may have copied the message, in which case repair must not replace it [F47].
+    /// Whether a link may have copied the message, in which case repair must not replace it
+    /// [LinksPinKeyedMessages].
     pub is_pinned: bool,
 }
 
@@ -52,7 +55,8 @@ impl DedupEntry {
 }
 
 /// The table of deduplication entries. An entry is dropped only when its window has expired *and*
-/// its message is settled. A full table rejects new keys and never evicts old ones [F1].
+/// its message is settled. A full table rejects new keys and never evicts old ones
+/// [KeyGcRequiresAllReplicas].
 #[derive(Debug, Default)]
 pub(super) struct DedupTable {
     by_id: BTreeMap<KeyedId, DedupEntry>,
@@ -152,14 +156,15 @@ const MAX_IN_FLIGHT_MS: u64 = 12_000;
 
 /// Keyed messages that this replica has reported as absent, and that repair must therefore not
 /// store. The other replicas may forget such a message after the report, so a transfer that was
-/// still in flight is obsolete [F1]. Each id stays listed for at least [`MAX_IN_FLIGHT_MS`].
+/// still in flight is obsolete [KeyGcRequiresAllReplicas]. Each id stays listed for at least
+/// [`MAX_IN_FLIGHT_MS`].
 #[derive(Clone, Debug, Default)]
 pub(super) struct DenyList {
     since_ms: u64,
     current: BTreeSet<KeyedId>,
     previous: BTreeSet<KeyedId>,
     /// The number of running pulls of each message. A pull can outlast [`MAX_IN_FLIGHT_MS`] on a
-    /// slow link, so these messages must not be forgotten at all [F40].
+    /// slow link, so these messages must not be forgotten at all [PulledKeysAreNotRetired].
     pub(super) pulls: BTreeMap<KeyedId, usize>,
 }
 

@@ -65,7 +65,8 @@ impl Stream {
         if remote.subscriptions.0 < baseline.subscriptions.0 {
             return true;
         }
-        // Replicas with different subscription sets cannot compare settlements [R36].
+        // Replicas with different subscription sets cannot compare settlements
+        // [SubscriptionSetsAreVersioned].
         let has_same_readers = remote.subscriptions == baseline.subscriptions
             && remote.subscriptions == self.subscriptions.fingerprint();
         let comparable = if has_same_readers { self.backfilled_readers() } else { Vec::new() };

@@ -1,4 +1,5 @@
-//! The limits on a reader's deliveries: the leases per group [F57], and the rate [F58].
+//! The limits on a reader's deliveries: the leases per group [ReplicasEnforceGroupLimit], and the
+//! rate [EveryReplicaTakesTokens].
 
 use super::Stream;
 use super::token_bucket::TokenBucket;

@@ -67,7 +67,7 @@ impl Stream {
     /// Builds a stream from its stored state. `rules` returns the settings of each reader.
     ///
     /// # Panics
-    /// Panics if a stored message is missing from the context [R12].
+    /// Panics if a stored message is missing from the context [ContextRequiresPayload].
     pub fn load(
         node_id: NodeId,
         incarnation: Incarnation,

@@ -20,8 +20,8 @@ pub struct MergedState {
 }
 
 impl Stream {
-    /// Returns a message's state, including the changes that only `peers` know of [F87]. Stores
-    /// nothing.
+    /// Returns a message's state, including the changes that only `peers` know of
+    /// [ReadsMergeLeaseStates]. Stores nothing.
     pub fn merged_state(
         &self,
         id: SubscriptionId,

@@ -2,7 +2,8 @@
 //!
 //! This module does no I/O. Writes are returned as [`Change`]s, which the replica commits
 //! atomically. The in-memory state is ahead of the disk by the queued commits. That is safe because
-//! commits happen in decision order and no response is sent before its commit [R6].
+//! commits happen in decision order and no response is sent before its commit
+//! [FsyncPrecedesResponse].
 //!
 //! A stream consists of messages and readers. A queue has one reader, and a topic has one per
 //! subscription. A reader has settled a dot if the dot is in the context but not in the reader's
@@ -120,11 +121,12 @@ pub struct StreamMeta {
 /// The persistent state of a reader, apart from its grant rows and lease states.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReaderMeta {
-    /// Fencing tokens at or below this value are rejected [R24].
+    /// Fencing tokens at or below this value are rejected [FencingTokensIncrease].
     pub floor: u64,
     /// Purged messages whose rows have not been swept yet.
     pub purged: DotSet,
-    /// The highest fencing token among moves whose tombstones this replica does not have [R58].
+    /// The highest fencing token among moves whose tombstones this replica does not have
+    /// [MovesInvalidateOldLeases].
     pub max_forgotten_move: u64,
 }
 
@@ -135,7 +137,7 @@ pub struct Stream {
     incarnation: Incarnation,
     kind: StreamKind,
     /// All sequenced and derived dots seen so far. A dot is added only in the batch that stores or
-    /// settles its message [R12].
+    /// settles its message [ContextRequiresPayload].
     context: DotSet,
     context_log: ContextLog,
     /// The keyed messages that this replica remembers.
@@ -152,8 +154,8 @@ pub struct Stream {
     delivery_meta: BTreeMap<Dot, DeliveryMeta>,
     /// The size of each stored message.
     sizes: Sizes,
-    /// Stored messages whose payload is unreadable. They stay pending until repair restores
-    /// them [R13].
+    /// Stored messages whose payload is unreadable. They stay pending until repair restores them
+    /// [CorruptReplicasGiveNoEvidence].
     corrupt: BTreeSet<Position>,
     /// The clock offset last passed to [`Stream::set_clock`].
     offset: ClockOffset,
@@ -416,7 +418,8 @@ impl Stream {
     }
 
     /// Seals the stream. A seal applies to record versions up to its own. A seal with an older
-    /// version than the current one is ignored, and for equal versions the stricter seal wins [F5].
+    /// version than the current one is ignored, and for equal versions the stricter seal wins
+    /// [SealedQueuesRejectSends].
     pub fn apply_seal(&mut self, seal: Seal) -> Vec<Change> {
         let is_superseded = self.seal.as_ref().is_some_and(|old| {
             old.record_version > seal.record_version

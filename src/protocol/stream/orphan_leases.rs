@@ -1,4 +1,4 @@
-//! Detects and drops orphaned lease grants [F10].
+//! Detects and drops orphaned lease grants [RejectAbandonedBallots].
 //!
 //! A grant is orphaned if the requester crashed, or a response was lost, before a majority granted
 //! the lease. Such a grant hides its messages on this replica until it expires, so old grants are
@@ -19,8 +19,8 @@ use tertulia_base::ids::{RequesterId, SubscriptionId};
 use tertulia_base::limits::{OPERATION_TIMEOUT, WITHDRAWN_REQUESTS_MAX};
 use tertulia_base::rules::{Rule, rule_on};
 
-/// How long a withdrawn request is remembered, in ms. This exceeds the time that any part of the request
-/// can be in flight [R54].
+/// How long a withdrawn request is remembered, in ms. This exceeds the time that any part of the
+/// request can be in flight [OperationsHaveDeadlines].
 const WITHDRAWN_TTL_MS: u64 = 2 * OPERATION_TIMEOUT.as_secs() * 1_000;
 
 /// A grant that has not been checked against the other replicas.
@@ -120,7 +120,7 @@ impl Stream {
     }
 
     /// Ends leases that another replica recorded as released or dead-lettered. The lease holders
-    /// have given them up, even if no majority has recorded that [R29].
+    /// have given them up, even if no majority has recorded that [OnlyHoldersRelease].
     pub fn merge_releases(
         &mut self,
         id: SubscriptionId,
@@ -138,7 +138,7 @@ impl Stream {
                 continue;
             }
             // The message may be in backoff on other replicas. Their votes on the next lease report
-            // the remaining time [F11]. The time of the release is unknown.
+            // the remaining time [DeadlinesRequireMajority]. The time of the release is unknown.
             let state = match remote.state {
                 LeaseState::Leased { .. } => continue,
                 LeaseState::Released { .. } => LeaseState::Released { ready_ms: 0 },
@@ -171,8 +171,8 @@ impl Stream {
         changes
     }
 
-    /// Rolls back all grants of a request whose response was lost, and rejects further grants to
-    /// it [R25].
+    /// Rolls back all grants of a request whose response was lost, and rejects further grants to it
+    /// [ReleaseUndeliveredLeases].
     ///
     /// # Errors
     /// Returns [`ReplicaError::Overloaded`] if too many withdrawn requests are being tracked.
@@ -197,7 +197,8 @@ impl Stream {
 
     /// Rolls back a grant under which the message never reached a consumer. Its ballot is rejected
     /// from now on, and the displaced lease state is restored. A consumer can then still settle the
-    /// message on this replica, even if the replica missed its lease or an extension of it [F4].
+    /// message on this replica, even if the replica missed its lease or an extension of it
+    /// [AckRequiresCurrentLease].
     pub(super) fn undo_grant(
         &mut self,
         id: SubscriptionId,
@@ -233,12 +234,14 @@ pub(super) fn restore_attempt(
     displaced: Option<Box<Attempt>>,
     now_ms: u64,
 ) -> Attempt {
-    // A handoff may have added the deliveries that other replicas have counted [F77].
+    // A handoff may have added the deliveries that other replicas have counted
+    // [HandoffPreservesCounts].
     let receive_count = undone.receive_count.saturating_sub(u32::from(!undone.is_move));
     match displaced {
         Some(previous) => {
             // The lease expiry was counted as a failure when the undone grant started.
-            // `Attempt::failures` now counts it again, so subtract it [F19].
+            // `Attempt::failures` now counts it again, so subtract it
+            // [ExpiredLeasesCountAsFailures].
             let expired_count = u32::from(previous.is_lease_expired(now_ms));
             let failure_count = undone.failure_count.saturating_sub(expired_count);
             Attempt {

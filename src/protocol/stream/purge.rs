@@ -12,9 +12,9 @@ use tertulia_base::ids::SubscriptionId;
 use tertulia_base::rules::{Rule, rule_on};
 
 impl Stream {
-    /// Settles exactly these dots for a reader in one change, regardless of any grants [R32].
-    /// [`Stream::sweep`] later deletes their rows in batches. Returns the number of messages
-    /// settled.
+    /// Settles exactly these dots for a reader in one change, regardless of any grants
+    /// [RemovalsIgnoreLeases]. [`Stream::sweep`] later deletes their rows in batches. Returns the
+    /// number of messages settled.
     ///
     /// # Errors
     /// Returns [`ReplicaError::Sealed`] if the stream is being deleted, [`ReplicaError::NoReader`]
@@ -31,8 +31,8 @@ impl Stream {
             return Err(ReplicaError::NoReader);
         }
         // An unknown keyed message cannot be recorded as settled, because its deduplication entry
-        // requires its content [F1, F23]. Reject the purge, or a replica that still has the message
-        // pending would resurrect it.
+        // requires its content [KeyGcRequiresAllReplicas, KeyedAckRequiresMessage]. Reject the
+        // purge, or a replica that still has the message pending would resurrect it.
         if rule_on(Rule::PurgeCoversMissingMessages)
             && dots.keyed().any(|id| !self.is_known(Dot::Keyed(id)))
         {
@@ -43,7 +43,7 @@ impl Stream {
         unseen.subtract(&self.context);
         if rule_on(Rule::PurgeCoversMissingMessages) && !unseen.is_empty() {
             // A topic's context is shared by all readers, so an unknown message cannot be settled
-            // for just one of them [F23].
+            // for just one of them [KeyedAckRequiresMessage].
             if self.is_topic() {
                 return Err(ReplicaError::Behind);
             }
@@ -150,8 +150,8 @@ impl Stream {
         Ok(self.merge_subscriptions(set, rules, now_ms))
     }
 
-    /// Adopts a newer subscription set from another replica [R36]. Messages that are already stored
-    /// predate the new readers.
+    /// Adopts a newer subscription set from another replica [SubscriptionSetsAreVersioned].
+    /// Messages that are already stored predate the new readers.
     pub fn merge_subscriptions(
         &mut self,
         set: &SubscriptionSet,

@@ -27,7 +27,8 @@ use tertulia_base::ids::{RequesterId, SubscriptionId};
 pub struct DeliveryMeta {
     /// The message's timestamp. Together with the dot, it forms the position.
     pub hlc: Hlc,
-    /// When the message entered the stream. Its deadlines count from this moment [F11].
+    /// When the message entered the stream. Its deadlines count from this moment
+    /// [DeadlinesUseDurableClocks].
     pub enqueued_at: Moment,
     /// The time from `enqueued_at` until the message is due, in ms.
     pub delay_ms: u64,
@@ -35,7 +36,8 @@ pub struct DeliveryMeta {
     pub ttl_ms: u64,
     pub group: Option<GroupHash>,
     /// The timestamp that orders the message within its group. It differs from `hlc` only if
-    /// another coordinator gave the same keyed message an earlier one [F41].
+    /// another coordinator gave the same keyed message an earlier one
+    /// [EarliestTimestampOrdersGroup].
     pub order_hlc: Hlc,
     pub priority: u8,
 }
@@ -101,7 +103,7 @@ pub(super) struct GrantEntry {
     pub(super) message_count: usize,
     pub(super) holder: Arc<str>,
     /// When the grant started waiting for a check against the other replicas, in ms on the service
-    /// clock. `None` means that the check is complete [F10].
+    /// clock. `None` means that the check is complete [RejectAbandonedBallots].
     pub(super) unchecked_since_ms: Option<u64>,
 }
 
@@ -116,7 +118,8 @@ pub(super) struct Reader {
     pub(super) offset: ClockOffset,
     /// See [`super::LoadedStream::clock_resumed_ms`].
     pub(super) clock_resumed_ms: u64,
-    /// The unsettled messages. For a queue, these are the stored messages [F29].
+    /// The unsettled messages. For a queue, these are the stored messages
+    /// [SettledMessagesAreImplicit].
     pub(super) pending: DotSet,
     /// The size of `pending`, cached because counting the set visits all its intervals.
     pub(super) pending_count: u64,
@@ -127,7 +130,7 @@ pub(super) struct Reader {
     pub(super) arrivals: u64,
     /// Not persisted; see [`super::Stream::ready_transitions`].
     pub(super) ready_transitions: u64,
-    /// Fencing tokens at or below this value are rejected [R24].
+    /// Fencing tokens at or below this value are rejected [FencingTokensIncrease].
     pub(super) floor: u64,
     /// The highest fencing token that this replica has granted or rejected.
     pub(super) max_counter: u64,
@@ -143,7 +146,7 @@ pub(super) struct Reader {
     /// Messages that have a TTL, ordered by expiry time.
     pub(super) expiries: BTreeSet<(u64, Dot)>,
     /// The earliest expiry time of messages that other replicas refused to expire, in ms on the
-    /// service clock [F35]. Not persisted.
+    /// service clock [RejectedExpiryIsPostponed]. Not persisted.
     pub(super) postponed: BTreeMap<Dot, u64>,
     pub(super) dead: BTreeSet<Position>,
     /// Dead messages that a request has picked. Other requests skip them until they are granted or
@@ -157,7 +160,8 @@ pub(super) struct Reader {
     /// Each group's messages, excluding dead ones. Used only if the reader enforces group order.
     pub(super) groups: BTreeMap<GroupHash, Group>,
     /// The leased messages of each group, except dead ones. Their active leases block the group,
-    /// including an older message that was released or redriven [F25, F51].
+    /// including an older message that was released or redriven
+    /// [OldestInGroupFirst, EveryLeaseLocksItsGroup].
     pub(super) group_locks: BTreeMap<GroupHash, BTreeSet<Dot>>,
     pub(super) window: Window,
     /// Set if the last refill added nothing to the window. The next pick then does not wait for the
@@ -171,8 +175,8 @@ pub(super) struct Reader {
     /// Purged messages whose rows have not been swept yet.
     pub(super) purged: DotSet,
     /// Withdrawn requests, which get no further grants until the given time, in ms on the service
-    /// clock. By then all their in-flight operations have expired [R54]. Not persisted, because a
-    /// restart closes the connections and so aborts those operations.
+    /// clock. By then all their in-flight operations have expired [OperationsHaveDeadlines]. Not
+    /// persisted, because a restart closes the connections and so aborts those operations.
     pub(super) withdrawn: BTreeMap<RequesterId, u64>,
 }
 
@@ -381,7 +385,7 @@ impl Reader {
     }
 
     /// Removes a message from its grant. The row of an empty grant is deleted, and the floor is
-    /// raised to its fencing token [R24].
+    /// raised to its fencing token [FencingTokensIncrease].
     pub(super) fn leave_grant(&mut self, grant: Option<RequesterId>, changes: &mut Vec<Change>) {
         let Some(requester) = grant else { return };
         let Some(entry) = self.grants.get_mut(&requester) else { return };
@@ -416,7 +420,8 @@ impl Reader {
         Some(GrantRow { counter, holder, attempts, previous: displaced })
     }
 
-    /// Rejects all fencing tokens up to and including `counter` from now on [R24].
+    /// Rejects all fencing tokens up to and including `counter` from now on
+    /// [FencingTokensIncrease].
     pub(super) fn raise_floor(&mut self, counter: u64, changes: &mut Vec<Change>) {
         if counter > self.floor {
             self.floor = counter;

@@ -5,10 +5,10 @@
 //! commutative and idempotent: the set of seen dots only grows, and a settled dot never becomes
 //! pending again.
 //!
-//! A dot that is seen but not pending is the only evidence of a settlement that replicas
-//! exchange [R12]. A dot that is pending on the other replica enters the context only together with
-//! its payload. A replica that has lost rows first resets its context to the messages that it still
-//! has [R13].
+//! A dot that is seen but not pending is the only evidence of a settlement that replicas exchange
+//! [ContextRequiresPayload]. A dot that is pending on the other replica enters the context only
+//! together with its payload. A replica that has lost rows first resets its context to the messages
+//! that it still has [CorruptReplicasGiveNoEvidence].
 
 use super::deadlines::inherit_change_time;
 use super::reader::{AttemptEntry, Reader};
@@ -39,7 +39,7 @@ pub struct Summary {
     /// The pending messages of each reader, including corrupt ones.
     pub pending: BTreeMap<SubscriptionId, DotSet>,
     /// Pending messages whose payload is unreadable. The replica requests them and never serves
-    /// them [R13].
+    /// them [CorruptReplicasGiveNoEvidence].
     pub corrupt: DotSet,
     /// The dead, redriven and rescheduled messages of each reader.
     pub dead_letter_states: BTreeMap<SubscriptionId, DeadLetterStates>,
@@ -65,7 +65,8 @@ pub struct RepairMessage {
     pub pending: Vec<SubscriptionId>,
     /// When the message's retention started. See [`Moment::retained_from_ms`].
     pub retained_from_ms: u64,
-    /// Whether a link may have copied the message, in which case repair must not replace it [F47].
+    /// Whether a link may have copied the message, in which case repair must not replace it
+    /// [LinksPinKeyedMessages].
     pub is_pinned: bool,
 }
 
@@ -139,13 +140,14 @@ impl Stream {
     }
 
     /// Merges another replica's settlements and seal, regardless of local leases. A message that is
-    /// settled on one replica is settled everywhere [F4].
+    /// settled on one replica is settled everywhere [AckRequiresCurrentLease].
     pub fn merge_settlements(&mut self, remote: &Summary, now_ms: u64) -> Vec<Change> {
         let mut changes = Vec::new();
         if let Some(seal) = &remote.seal {
             changes.extend(self.apply_seal(seal.clone()));
         }
-        // Replicas with different subscription sets cannot compare settlements [R36].
+        // Replicas with different subscription sets cannot compare settlements
+        // [SubscriptionSetsAreVersioned].
         if remote.subscriptions != self.subscriptions.fingerprint() {
             return changes;
         }
@@ -218,7 +220,8 @@ impl Stream {
         }
     }
 
-    /// Stores missing messages, each in the same batch as its context update [R12].
+    /// Stores missing messages, each in the same batch as its context update
+    /// [ContextRequiresPayload].
     pub fn merge_messages(&mut self, messages: &[RepairMessage], now_ms: u64) -> Vec<Change> {
         let mut changes = Vec::new();
         for RepairMessage { envelope, pending, retained_from_ms, is_pinned } in messages {
@@ -431,7 +434,7 @@ impl Stream {
 }
 
 /// Builds a local lease state that copies the dead-lettering or redrive from `remote`. A lease is
-/// neither copied nor recorded as released, because it may still be active [R29].
+/// neither copied nor recorded as released, because it may still be active [OnlyHoldersRelease].
 fn copy_dead_letter_state(remote: Attempt, local_counter: u64, now_ms: u64) -> Attempt {
     let state = if remote.dead_letter.is_some() {
         LeaseState::Dead

@@ -1,4 +1,5 @@
-//! Chooses the next message by priority and, with `ordering: fair`, by group [F56].
+//! Chooses the next message by priority and, with `ordering: fair`, by group
+//! [PriorityPrecedesFairness].
 //!
 //! The scheduler holds only messages that have a priority or belong to a fair group. Their delivery
 //! metadata is in memory anyway. All other messages stay in the disk-backed window, which competes

@@ -86,8 +86,9 @@ impl Stream {
         Ok((votes, changes))
     }
 
-    /// Returns whether an item would revive an expired lease while the message's group blocks it
-    /// or is at its limit [F57]. The messages of a batch do not block each other [F49].
+    /// Returns whether an item would revive an expired lease while the message's group blocks it or
+    /// is at its limit [ReplicasEnforceGroupLimit]. The messages of a batch do not block each other
+    /// [BatchesSkipNoMessage].
     fn is_extension_blocked(
         &self,
         id: SubscriptionId,
@@ -106,9 +107,9 @@ impl Stream {
                 || self.exceeds_group_limit(id, dot, &[], now_ms))
     }
 
-    /// Returns whether an item would revive an expired lease in a group that has a limit [F59]. Only
-    /// the check of a late settlement applies this. If a majority still has the lease, a replica that
-    /// missed an extension must accept the next one.
+    /// Returns whether an item would revive an expired lease in a group that has a limit
+    /// [LimitedLeasesAreNotRevived]. Only the check of a late settlement applies this. If a
+    /// majority still has the lease, a replica that missed an extension must accept the next one.
     fn revives_limited_lease(&self, id: SubscriptionId, item: &SettleItem, now_ms: u64) -> bool {
         let is_expired = |it: Attempt| !it.is_leased(now_ms) && it.dead_letter.is_none();
         is_extension(item.action)
@@ -122,8 +123,9 @@ impl Stream {
         let dot = item.position.1;
         // A queue can record the ack of an unknown message in its context. A topic cannot, because
         // all readers share its context. An unknown keyed message cannot be recorded either,
-        // because its deduplication entry requires its content [F1, F23]. A withdrawal is exempt,
-        // because it refers to a ballot rather than a message.
+        // because its deduplication entry requires its content
+        // [KeyGcRequiresAllReplicas, KeyedAckRequiresMessage]. A withdrawal is exempt, because it
+        // refers to a ballot rather than a message.
         if !self.is_known(dot)
             && (self.is_topic()
                 || (matches!(dot, Dot::Keyed(_)) && rule_on(Rule::KeyedAckRequiresMessage)))
@@ -231,7 +233,7 @@ impl Stream {
         self.drop_if_settled(position, ctx.changes);
     }
 
-    /// Deletes a message if it is not pending for any reader [R36].
+    /// Deletes a message if it is not pending for any reader [SubscriptionSetsAreVersioned].
     pub(super) fn drop_if_settled(&mut self, position: Position, changes: &mut Vec<Change>) {
         let dot = position.1;
         if self.readers.values().any(|reader| reader.pending.contains(dot)) {
@@ -323,7 +325,7 @@ impl Stream {
 
     /// Rolls back a grant. If the grant has not arrived yet, it is rejected when it does. An
     /// extended lease is kept, because a retry of the receive with the same idempotency key has
-    /// delivered the message [F26, G3].
+    /// delivered the message [KeyedReceiveIsIdempotent, G3].
     fn withdraw(&mut self, item: &SettleItem, ctx: &mut SettleContext<'_>) {
         let current = self.matching_attempt(ctx.id, item);
         if current.is_some_and(|last| matches!(last.state, LeaseState::Leased { .. })) {
@@ -349,7 +351,7 @@ impl Stream {
         reader.unindex(position);
         if let Some(entry) = reader.attempts.get_mut(&dot) {
             // The lease has expired on this replica, but other replicas may have extended it. Clear
-            // the holder, so that they do not take this for a release [R29].
+            // the holder, so that they do not take this for a release [OnlyHoldersRelease].
             if matches!(entry.attempt.state, LeaseState::Leased { .. }) {
                 entry.attempt = entry.attempt.without_holder();
             }
@@ -425,7 +427,8 @@ impl Stream {
             }
             SettleAction::Interrupt => attempt.is_suspect = true,
             // The schedule outlives this lease state, so retention keeps counting from the end of
-            // the delay [F94]. Its fence stays, because this is not a reschedule.
+            // the delay [HeldMessagesAreRetained]. Its fence stays, because this is not a
+            // reschedule.
             SettleAction::Release { delay_ms: Some(delay_ms @ 1..), .. }
                 if dead_letter.is_none()
                     && !ctx.is_repair

@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tertulia_base::ids::SubscriptionId;
 
-/// The subscriptions of a topic. The set is versioned and always replaced as a whole [R36].
+/// The subscriptions of a topic. The set is versioned and always replaced as a whole
+/// [SubscriptionSetsAreVersioned].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SubscriptionSet {
     /// Incremented on every change. Version 0 means that the topic has never had a subscription.
@@ -20,7 +21,7 @@ pub struct SubscriptionSet {
     /// settled it.
     pub backfilling: BTreeSet<SubscriptionId>,
     /// The `keep_epoch` of the topic's record that `filters` reflects. Only a higher one may start
-    /// or stop the keeping of messages [F69].
+    /// or stop the keeping of messages [KeepEpochsOnlyIncrease].
     pub keep_epoch: u64,
 }
 
@@ -32,7 +33,8 @@ pub type SetFingerprint = (u64, u64);
 
 impl SubscriptionSet {
     /// Returns the version and hash of the subscription set. Equal versions with different hashes
-    /// mean that two sets were decided under one version, which must never happen [R36].
+    /// mean that two sets were decided under one version, which must never happen
+    /// [SubscriptionSetsAreVersioned].
     pub fn fingerprint(&self) -> SetFingerprint {
         (self.version, fnv(self))
     }

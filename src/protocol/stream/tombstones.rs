@@ -16,8 +16,9 @@ const TOMBSTONE_TTL_MS: u64 = 3_600_000;
 const DELIVERY_MS_MAX: u64 = OPERATION_TIMEOUT.as_secs() * 1_000 + PREFETCH_AGE_MS_MAX;
 
 /// Leases that were still active when another replica reported their messages as settled. The lease
-/// holder may still receive the message, so this replica abstains on acks under earlier leases [F4],
-/// for at most [`DELIVERY_MS_MAX`] [F82]. Not persisted.
+/// holder may still receive the message, so this replica abstains on acks under earlier leases
+/// [AckRequiresCurrentLease], for at most [`DELIVERY_MS_MAX`] [UndeliverableLeasesDoNotBlockAcks].
+/// Not persisted.
 #[derive(Debug, Default)]
 pub(super) struct SettledLeases {
     by_expiry: BTreeSet<(u64, Dot)>,
@@ -56,7 +57,8 @@ impl SettledLeases {
 
 /// Tombstones of settled messages that may have been moved to another queue. An ack under an
 /// earlier lease is rejected, because accepting it would tell the consumer that the message is gone
-/// for good [R58]. A tombstone is stored as the row of the message's last lease state.
+/// for good [MovesInvalidateOldLeases]. A tombstone is stored as the row of the message's last
+/// lease state.
 #[derive(Debug, Default)]
 pub(super) struct MoveTombstones {
     /// The fencing token of the lease under which each message was moved.

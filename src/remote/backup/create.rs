@@ -1,4 +1,5 @@
-//! `tertulia backup create`: reads every queue and topic while messages move between them [F78].
+//! `tertulia backup create`: reads every queue and topic while messages move between them
+//! [BackupsReadSourcesFirst].
 //!
 //! A message is stored in its destination before it is removed from its source. Reading each source
 //! before its destinations therefore finds every message that a link forwards or dead-letters. A

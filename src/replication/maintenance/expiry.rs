@@ -1,7 +1,8 @@
 //! Automatic message cleanup: drops expired messages, dead-letters those that failed too often, and
 //! deletes purged rows.
 //!
-//! The broker follows the same steps as a consumer: lease on a majority, act, settle [F18].
+//! The broker follows the same steps as a consumer: lease on a majority, act, settle
+//! [MaintenanceRequiresLease].
 
 use super::expiry_log::{Expired, ExpiryLog};
 use crate::operations::disk_reader::{DiskReader, Payload};

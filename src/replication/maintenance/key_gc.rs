@@ -2,8 +2,8 @@
 //!
 //! A keyed message is forgotten once its deduplication window has expired and *every* replica has
 //! settled it. Otherwise a replica that missed the ack would restore the message on the replicas
-//! that forgot it [F1]. A message forwarded over a link is forgotten only once its original is
-//! settled too [F17].
+//! that forgot it [KeyGcRequiresAllReplicas]. A message forwarded over a link is forgotten only
+//! once its original is settled too [ForwardedIdsDeriveFromSource].
 
 use crate::quorum::coordinator::{Coordinator, StreamRef};
 use crate::repair::{Repairer, requests};
@@ -88,8 +88,8 @@ impl KeyGc {
         true
     }
 
-    /// Forgets forwarded messages whose originals are settled on every replica of the source [F17].
-    /// Returns whether it succeeded.
+    /// Forgets forwarded messages whose originals are settled on every replica of the source
+    /// [ForwardedIdsDeriveFromSource]. Returns whether it succeeded.
     async fn gc_forwarded_message_keys(&self, stream: &StreamRef, cell: &Arc<StreamCell>) -> bool {
         let replica = &self.replica;
         // Skip an unresponsive source until the next round, so that it does not delay the other

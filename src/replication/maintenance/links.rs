@@ -1,4 +1,5 @@
-//! Links, over which the broker copies messages from one stream to another [F17].
+//! Links, over which the broker copies messages from one stream to another
+//! [ForwardedIdsDeriveFromSource].
 //!
 //! A copy's dot and content are pure functions of its source, so copying is idempotent. The copy is
 //! stored on a majority of the target before the original is settled in the source. After a crash
@@ -64,7 +65,8 @@ struct CopySource {
 /// Returns the timestamp of a copy. Unless it must keep its place in the order, the copy of a
 /// delayed message gets its due time, because its age is measured from its timestamp.
 fn copy_timestamp(source: &Header, order_hlc: Option<Hlc>, keeps_order: bool) -> Hlc {
-    // The envelope may have a later timestamp than the one that orders its group [F41].
+    // The envelope may have a later timestamp than the one that orders its group
+    // [EarliestTimestampOrdersGroup].
     let hlc = order_hlc.unwrap_or(source.hlc);
     let delay_ms = if keeps_order { 0 } else { source.delay_ms };
     Hlc { wall_ms: hlc.wall_ms.saturating_add(delay_ms), ..hlc }
@@ -201,7 +203,7 @@ impl LinkMover {
         let reader = link.reader;
         let moves_dead_letters = link.ingress() == Ingress::DeadLetter;
         // Sync before forwarding ordered messages, because this replica may have missed an older
-        // message of the same group [F25].
+        // message of the same group [OldestInGroupFirst].
         let is_ordered = !moves_dead_letters
             && self.replica.decide(cell, reader, |it, _| it.needs_group_order(reader, positions));
         if is_ordered && !self.repairer.sync_with_quorum(&link.source, Instant::now()).await {
@@ -328,8 +330,8 @@ impl LinkMover {
     }
 
     /// Pins the keyed messages on a majority. Otherwise repair could replace one with an earlier
-    /// attempt of the same send, whose copy has another id [F47]. Drops the copies from the first
-    /// failure on, so that none overtakes another.
+    /// attempt of the same send, whose copy has another id [LinksPinKeyedMessages]. Drops the
+    /// copies from the first failure on, so that none overtakes another.
     async fn pin_sources(
         &self,
         link: &Link,
@@ -502,7 +504,7 @@ impl LinkMover {
             group: group_hash(&link.target.key, &content),
             // The publisher's delay has already elapsed in the source.
             delay_ms: if source.has_explicit_delay() { 0 } else { default_delay_ms },
-            // The TTL no longer applies once a message is dead-lettered [R35].
+            // The TTL no longer applies once a message is dead-lettered [DeadLetteringClearsTtl].
             ttl_ms: if was_dead_lettered || source.ttl_ms == 0 { 0 } else { ttl_ms },
             waited_ms: now_ms.saturating_sub(source.sent_ms),
             dedup: None,

@@ -1,5 +1,5 @@
 //! Finds and drops orphaned grants, which are leases that this replica granted but a majority did
-//! not. Such a grant would otherwise hide its messages until it expires [F10].
+//! not. Such a grant would otherwise hide its messages until it expires [RejectAbandonedBallots].
 
 use crate::quorum::coordinator::{Coordinator, StreamRef};
 use crate::repair::{ATTEMPTS_MAX, Repairer, requests};

@@ -123,7 +123,8 @@ impl Receives {
                 acks.record_unknown();
                 return Err(ReceiveError::NoQuorum);
             };
-            // An acknowledgment in doubt is sent again, so that it keeps its group blocked [F76].
+            // An acknowledgment in doubt is sent again, so that it keeps its group blocked
+            // [AcksPrecedeTheNextLease].
             if !outcomes.contains(&SettleOutcome::Unknown) {
                 unsent.clear();
             }
@@ -165,8 +166,8 @@ impl Receives {
         received
     }
 
-    /// Returns the id for one attempt of a receive [F9]. All attempts with the same idempotency key
-    /// share part of the id.
+    /// Returns the id for one attempt of a receive [ReceiveAttemptsHaveUniqueIds]. All attempts
+    /// with the same idempotency key share part of the id.
     fn requester_id(&self, options: &ReceiveOptions) -> RequesterId {
         match options.requester {
             Some(request) => request.new_attempt(self.coordinator.rng()),
@@ -207,7 +208,8 @@ impl Receives {
         };
         if is_in_doubt && has_ordered_messages() && rule_on(Rule::AcksPrecedeTheNextLease) {
             // A message whose acknowledgment missed a majority may be delivered again, so the next
-            // one of its group has to wait [F76]. Dropping the batch withdraws its leases.
+            // one of its group has to wait [AcksPrecedeTheNextLease]. Dropping the batch withdraws
+            // its leases.
             return Err(ReceiveError::NoQuorum);
         }
         Ok(batch)
@@ -226,7 +228,8 @@ impl Receives {
         let cell = replica.cell(stream.generation).await.map_err(ReceiveError::Rejected)?;
         let keyed = options.requester.filter(|_| rule_on(Rule::KeyedReceivesAreSerialized));
         let keyed = keyed.map(|request| cell.keyed_receives.join(request));
-        // Otherwise two attempts could both find that the request holds no leases [F43].
+        // Otherwise two attempts could both find that the request holds no leases
+        // [KeyedReceivesAreSerialized].
         let _guard = match &keyed {
             Some(keyed) => {
                 let locking = keyed.attempt_lock.lock();
@@ -243,8 +246,9 @@ impl Receives {
 
     /// Picks and leases messages.
     ///
-    /// A majority grants leases to a keyed request only if it holds none yet [R62]. The leases of
-    /// an earlier attempt are therefore looked up only if this one gets no messages [F26].
+    /// A majority grants leases to a keyed request only if it holds none yet
+    /// [OneAttemptHoldsLeases]. The leases of an earlier attempt are therefore looked up only if
+    /// this one gets no messages [KeyedReceiveIsIdempotent].
     async fn lease_available(
         &self,
         cell: &Arc<StreamCell>,
@@ -277,14 +281,14 @@ impl Receives {
                     return Ok(batch);
                 }
                 // Back off, because other replicas have newer state for these messages or other
-                // receives are competing for them [R25, F27].
+                // receives are competing for them [ReleaseUndeliveredLeases, ReadsRequireMajority].
                 lost_attempts += 1;
                 if lost_attempts == CONTENDED_ATTEMPTS_MAX {
                     return Err(ReceiveError::Contended);
                 }
                 let delay_max = BACKOFF.after(lost_attempts).next_without_jitter();
                 tokio::time::sleep(self.coordinator.rng().duration_below(delay_max)).await;
-                // The competitor may be another attempt of this request [R62].
+                // The competitor may be another attempt of this request [OneAttemptHoldsLeases].
                 if let Some(batch) = resume().await? {
                     return Ok(batch);
                 }
@@ -295,7 +299,7 @@ impl Receives {
                     return Ok(batch);
                 }
                 // Sync with a quorum before returning an empty result, so that a message stored on
-                // a majority cannot be missed [R26].
+                // a majority cannot be missed [EmptyRequiresMajority].
                 let limit = self.reached_limit(cell, options);
                 if is_confirmed || !rule_on(Rule::EmptyRequiresMajority) {
                     limit.into_iter().for_each(Limit::record);
@@ -356,7 +360,8 @@ impl Receives {
     }
 
     /// Decrypts the picked messages, reading them from disk if they are not in memory. Corrupt
-    /// messages are recorded for repair, and are never delivered or treated as settled [R13].
+    /// messages are recorded for repair, and are never delivered or treated as settled
+    /// [CorruptIsNotAbsent].
     async fn decrypt_batch(
         &self,
         mut picked: PickedBatch,
@@ -508,8 +513,9 @@ fn oldest_sync(limit: Option<Limit>, checked_at: Instant) -> Instant {
 /// A receive, running on the client's node. Several without an idempotency key are merged into one
 /// receive, whose messages are then distributed among them.
 ///
-/// A keyed receive needs its own grant to find its leases again [F83]. Those of a batch only start
-/// together, which lets them share socket writes, calls to the replicas and commits.
+/// A keyed receive needs its own grant to find its leases again [KeyedReceivesAreNotMerged]. Those
+/// of a batch only start together, which lets them share socket writes, calls to the replicas and
+/// commits.
 struct CoalescedReceive {
     receives: Arc<Receives>,
     stream: StreamRef,
@@ -537,7 +543,7 @@ impl Coalesce for CoalescedReceive {
     type Lane = (Generation, ReceiveOptions, bool);
     /// The messages, and the outcomes of the acknowledgments. `None` means that the batch got fewer
     /// messages than requested and none was left for this receive. More may be available, so the
-    /// receive retries before it returns an empty result [R26].
+    /// receive retries before it returns an empty result [EmptyRequiresMajority].
     type Outcome = (Option<Result<LeasedBatch, ReceiveError>>, Vec<SettleOutcome>);
 
     fn lane(&self) -> Self::Lane {
@@ -576,8 +582,8 @@ impl Coalesce for CoalescedReceive {
             let mut received = receives.route(&stream, &options, &mut acks).await;
             let is_empty = received.as_ref().is_ok_and(|leased| leased.deliveries.is_empty());
             let mut outcomes = acks.into_outcomes().into_iter();
-            // Leases that are not distributed, or not taken by their client, are withdrawn on
-            // drop [R25].
+            // Leases that are not distributed, or not taken by their client, are withdrawn on drop
+            // [ReleaseUndeliveredLeases].
             for (receive, reply) in batch {
                 let outcomes = outcomes.by_ref().take(receive.acks.len()).collect();
                 if reply.is_closed() {

@@ -77,7 +77,7 @@ impl Settlements {
 
     /// Settles, extends or releases leases. `is_late` means that the leases have expired from the
     /// holder's point of view. In that case a majority is queried first, and a superseded lease
-    /// yields [`SettleOutcome::Lost`] without any write [F4].
+    /// yields [`SettleOutcome::Lost`] without any write [AckRequiresCurrentLease].
     #[boxed]
     pub async fn settle(
         self: &Arc<Self>,
@@ -110,8 +110,8 @@ impl Settlements {
     }
 
     /// Acknowledges while a replica is unreachable, so that this replica's vote may be needed. It
-    /// abstains on a message that it has not received yet [F23], so an unknown outcome is retried
-    /// once after catching up.
+    /// abstains on a message that it has not received yet [KeyedAckRequiresMessage], so an unknown
+    /// outcome is retried once after catching up.
     async fn settle_with_catch_up(
         self: &Arc<Self>,
         stream: &StreamRef,
@@ -150,7 +150,8 @@ impl Settlements {
         is_late: bool,
         reasons: Reasons,
     ) -> Vec<SettleOutcome> {
-        // A sole replica cannot split a vote, but should reject the same extensions [F59].
+        // A sole replica cannot split a vote, but should reject the same extensions
+        // [LimitedLeasesAreNotRevived].
         let is_extension = |it: &SettleItem| {
             matches!(it.action, SettleAction::Extend { .. } | SettleAction::Renew { .. })
         };

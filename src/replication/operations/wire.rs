@@ -37,7 +37,7 @@ pub enum ForwardRequest {
     /// Store messages. If the flag is set, wait for all replicas instead of a majority.
     Store(StreamVersion, Sender, Vec<NewMessage>, bool),
     /// Record these acknowledgments, and lease the available messages to this request. The caller
-    /// withdraws the leases if it gets no response [R25].
+    /// withdraws the leases if it gets no response [ReleaseUndeliveredLeases].
     Receive(StreamVersion, ReceiveOptions, RequesterId, Vec<SettleItem>),
     /// Respond when a message may have become ready, or after [`WATCH_TIMEOUT`].
     Watch(StreamVersion, SubscriptionId, Side),

@@ -29,9 +29,9 @@ const SENDERS_MAX: usize = 2;
 /// A pending request to one replica.
 pub(crate) struct PeerCall {
     pub(crate) request: Arc<Request>,
-    /// The same request with payloads, sent if the replica lacks one [R27].
+    /// The same request with payloads, sent if the replica lacks one [GrantsRequirePayload].
     pub(crate) fallback: Option<Arc<Request>>,
-    /// The operation's deadline. The request is not sent after it [R54].
+    /// The operation's deadline. The request is not sent after it [OperationsHaveDeadlines].
     pub(crate) deadline: Deadline,
     pub(crate) responses: ResponseSender,
 }
@@ -247,8 +247,8 @@ async fn send_batch(peer: &dyn Peer, node: NodeId, calls: Vec<PeerCall>) {
         [] => return,
         [call] => return call.send(peer, node).await,
         [first, ..] => {
-            // No request may start after its operation's deadline [R54], so the batch uses the
-            // earliest one.
+            // No request may start after its operation's deadline [OperationsHaveDeadlines], so the
+            // batch uses the earliest one.
             let deadline = calls.iter().map(|call| call.deadline).min_by_key(Deadline::remaining);
             request_vote(peer, node, &merge(&calls), deadline.unwrap_or(first.deadline)).await
         }
@@ -278,7 +278,7 @@ async fn send_batch(peer: &dyn Peer, node: NodeId, calls: Vec<PeerCall>) {
     }
 }
 
-/// Returns whether the replica lacks a message that it should lease [R27].
+/// Returns whether the replica lacks a message that it should lease [GrantsRequirePayload].
 fn needs_payload(response: &Response) -> bool {
     matches!(response, Response::Leased(votes) if votes.contains(&LeaseVote::NeedsPayload))
 }
@@ -316,8 +316,8 @@ async fn request_vote(
     verify_voter(node, peer.call(request.clone(), deadline.remaining()).await?)
 }
 
-/// Extracts the response from a reply. A vote counts only if it comes from the node that was
-/// called [R1, R18].
+/// Extracts the response from a reply. A vote counts only if it comes from the node that was called
+/// [OnlyReplicasVote, VotersAreCountedOnce].
 fn verify_voter(node: NodeId, reply: VoterResponse) -> Result<Response, CallError> {
     let is_expected_voter = reply.voter.node == node || !rule_on(Rule::OnlyReplicasVote);
     if is_expected_voter { Ok(reply.response) } else { Err(CallError::Lost) }

@@ -49,7 +49,7 @@ pub(crate) const CATCH_UP_DELAY: Duration = Duration::from_millis(300);
 #[derive(Clone)]
 pub struct StreamRef {
     pub generation: Generation,
-    /// The record version that the operation acts on [F20].
+    /// The record version that the operation acts on [StaleRecordsAreNotUsed].
     pub record_version: u64,
     /// The key that encrypts the stream's messages.
     pub key: DataKey,
@@ -77,13 +77,13 @@ impl StreamRef {
 /// A request to all replicas of a stream.
 pub(crate) struct QuorumRequest {
     pub(crate) request: Arc<Request>,
-    /// The same request with payloads, sent to a replica that lacks one [R27].
+    /// The same request with payloads, sent to a replica that lacks one [GrantsRequirePayload].
     pub(crate) fallback: Option<Arc<Request>>,
     /// Whether the caller waits for every replica. If so, no replica is a spare.
     pub(crate) needs_all: bool,
-    /// Whether the caller stops waiting for a replica as soon as it is found unresponsive. Otherwise
-    /// it waits long enough to learn that the call was never sent, which may turn an unknown outcome
-    /// into a definite one [R30].
+    /// Whether the caller stops waiting for a replica as soon as it is found unresponsive.
+    /// Otherwise it waits long enough to learn that the call was never sent, which may turn an
+    /// unknown outcome into a definite one [RejectedMeansNotStored].
     pub(crate) is_urgent: bool,
 }
 
@@ -238,9 +238,9 @@ impl Coordinator {
     }
 
     /// Sends a request to the replicas of a stream and collects responses until the operation's
-    /// deadline [R54]. `local` is this node's own vote. `on_response` is called once per response
-    /// and returns whether the outcome is certain. Any calls still in flight then continue in the
-    /// background.
+    /// deadline [OperationsHaveDeadlines]. `local` is this node's own vote. `on_response` is called
+    /// once per response and returns whether the outcome is certain. Any calls still in flight then
+    /// continue in the background.
     ///
     /// If this node is a replica, it has voted on or rejected the request by the time this returns,
     /// unless it needs a disk read first. Its commit may not be durable yet.
@@ -267,7 +267,7 @@ impl Coordinator {
             && let Err(error) = self.deps.replica.check_member()
         {
             // This node is in the view but has no vote in the active layout, so it does not call
-            // other nodes either [R1].
+            // other nodes either [OnlyReplicasVote].
             for node in replicas {
                 on_response(node, Ok(Response::Rejected(error)));
             }
@@ -386,7 +386,8 @@ impl Coordinator {
         (tally, error)
     }
 
-    /// Seals a stream at a majority of its replicas, so that no later send can succeed [F5].
+    /// Seals a stream at a majority of its replicas, so that no later send can succeed
+    /// [SealedQueuesRejectSends].
     #[boxed]
     pub async fn seal(&self, stream: &StreamRef, seal: Seal) -> QuorumOutcome {
         let request = Request::Seal(stream.header(), seal);
@@ -396,7 +397,8 @@ impl Coordinator {
 
     /// Returns the highest message count among a majority of the replicas, or `None` if no majority
     /// responds. If `seal` is given, each replica seals the stream before counting. An unsealed
-    /// replica could still accept a message after the other replicas have counted zero [F5].
+    /// replica could still accept a message after the other replicas have counted zero
+    /// [SealedQueuesRejectSends].
     ///
     /// If one replica has messages and another has none, the first may have missed their
     /// settlement. The count is then repeated after a delay, so that repair can catch up.

@@ -21,7 +21,8 @@ pub(crate) enum Route {
     Remote(Vec<NodeId>),
 }
 
-/// How well a node can run the operations of a stream, from best to worst [F38].
+/// How well a node can run the operations of a stream, from best to worst
+/// [UnhealthyNodesAreAvoided].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Availability {
     Available,
@@ -119,7 +120,7 @@ impl Coordinator {
     }
 
     /// Routes an operation to the dispatcher, which is the first replica in preference order that
-    /// can serve the stream [F38].
+    /// can serve the stream [UnhealthyNodesAreAvoided].
     pub(crate) fn route_to_dispatcher(&self, stream: &StreamRef) -> Route {
         if stream.deadline.is_forwarded() {
             return Route::Local;

@@ -2,8 +2,9 @@
 //!
 //! A spare receives and decides each request immediately, so its in-memory state is as current as
 //! that of any other replica. Only its commit is deferred, to share an fsync with later commits,
-//! and its response waits for that commit [R6]. To the protocol, a spare is a replica with a slow
-//! disk. The coordinator flushes it when the other replicas are late or disagree.
+//! and its response waits for that commit [FsyncPrecedesResponse]. To the protocol, a spare is a
+//! replica with a slow disk. The coordinator flushes it when the other replicas are late or
+//! disagree.
 //!
 //! The spares of a replica set are the replicas that were slowest to respond. Once per second a
 //! round runs without spares, to check whether they are still the slowest.

@@ -116,10 +116,10 @@ impl Repairer {
     /// or none is outstanding. This node need not be a replica.
     ///
     /// A majority of an outdated view can miss writes, so the read starts over if this node or a
-    /// replica has a newer layout [F27]. A change completes only after a member of every old majority
-    /// knows of it. If a majority reports no newer version after the read has started, it therefore
-    /// overlaps every write that completed before. A smaller read quorum would not detect the change:
-    /// with two replicas, this node alone would be one.
+    /// replica has a newer layout [ReadsRequireCurrentLayout]. A change completes only after a
+    /// member of every old majority knows of it. If a majority reports no newer version after the
+    /// read has started, it therefore overlaps every write that completed before. A smaller read
+    /// quorum would not detect the change: with two replicas, this node alone would be one.
     ///
     /// Returns `None` if no majority responds, the read is unfinished at `deadline`, or this node
     /// does not learn the newer layout in time.

@@ -1,4 +1,4 @@
-//! Discards corrupt messages that no other replica has [R13].
+//! Discards corrupt messages that no other replica has [CorruptIsNotAbsent].
 
 use super::Repairer;
 use super::{RepairError, requests};
@@ -49,7 +49,8 @@ impl Repairer {
         for node in peers {
             let Some(unsettled) = self.unsettled_on(node, cell, &candidates).await else { return };
             lost.subtract(&unsettled);
-            // A message that the peer has settled must not be forgotten [F92].
+            // A message that the peer has settled must not be forgotten
+            // [DiscardedMessagesAreForgotten].
             if lost.is_empty() || !self.merge_settlements_from(stream, node).await {
                 return;
             }

@@ -132,7 +132,8 @@ impl Repairer {
     /// Returns a message for operators.
     #[boxed]
     pub async fn drop_rows(&self, stream: Generation) -> Result<(), &'static str> {
-        // A decision that still saw the record queues its commit before it releases the lock [F73].
+        // A decision that still saw the record queues its commit before it releases the lock
+        // [DeletedStreamsAreNotWritten].
         if let Some(cell) = self.replica.loaded_cell(stream) {
             cell.inspect(|_| ());
         }

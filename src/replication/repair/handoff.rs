@@ -1,4 +1,5 @@
-//! Handoff: copies a stream to a node that becomes its replica in a new layout [R2, R49].
+//! Handoff: copies a stream to a node that becomes its replica in a new layout
+//! [HandoffRequiresReadQuorum, HandoffPreservesLeases].
 
 use super::Repairer;
 use super::{ATTEMPTS_MAX, RepairError, RepairResponse, SourceCompleteness, requests};
@@ -52,7 +53,7 @@ impl Repairer {
 
     /// Returns whether this node, having copied from `sources`, holds everything that the stream's
     /// old replicas decided before a layout change. A corrupt replica may lack data that it voted
-    /// for, so it counts only if no other replica is left to query [R13].
+    /// for, so it counts only if no other replica is left to query [CorruptReplicasGiveNoEvidence].
     pub fn is_fully_copied(
         &self,
         stream: &StreamRef,
@@ -102,8 +103,8 @@ impl Repairer {
         let cell = self.replica.cell(stream.generation).await?;
         let report = self.sync_from(stream, from, false).await?;
         if !report.has_same_subscriptions {
-            // Settlements cannot be compared across different subscription sets [R36]. Repair will
-            // soon bring the newer set to the peer.
+            // Settlements cannot be compared across different subscription sets
+            // [SubscriptionSetsAreVersioned]. Repair will soon bring the newer set to the peer.
             return Err(RepairError::NoResponse);
         }
         for reader in cell.decide(|state| state.readers()) {

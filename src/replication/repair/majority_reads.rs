@@ -74,8 +74,8 @@ impl Repairer {
         self.filter_confirmed(stream, ids, request, |is_held| *is_held).await
     }
 
-    /// Returns the messages whose keys are taken on a majority during the window that each is paired
-    /// with. A single replica may have started the window late [F88].
+    /// Returns the messages whose keys are taken on a majority during the window that each is
+    /// paired with. A single replica may have started the window late [WindowsRequireMajority].
     pub(crate) async fn keys_taken_on_majority(
         &self,
         stream: &StreamRef,
@@ -115,8 +115,9 @@ impl Repairer {
 
     /// Pulls every message that a majority had stored at `started_at`. Returns whether it succeeded.
     ///
-    /// A peer with corrupt messages that this replica also lacks does not count toward the
-    /// majority [R13]. If all peers have responded, however, there is nothing more to find.
+    /// A peer with corrupt messages that this replica also lacks does not count toward the majority
+    /// [CorruptReplicasGiveNoEvidence]. If all peers have responded, however, there is nothing more
+    /// to find.
     pub(crate) async fn sync_with_quorum(&self, stream: &StreamRef, started_at: Instant) -> bool {
         if stream.view.replicas() == [self.replica.node()] {
             return true;
@@ -127,7 +128,8 @@ impl Repairer {
             let is_complete = report.completeness == SourceCompleteness::Complete;
             Ok(WithLayout { value: is_complete, layout_version: report.layout_version })
         };
-        // Background work may outlive the stream's deadline, so the sync has one of its own [R54].
+        // Background work may outlive the stream's deadline, so the sync has one of its own
+        // [OperationsHaveDeadlines].
         let deadline = Instant::now() + OPERATION_TIMEOUT;
         let sync = || async move {
             let responses =
@@ -159,8 +161,9 @@ impl Repairer {
         cell.subscriptions_sync.run(Instant::now(), deadline, sync).await
     }
 
-    /// Settles a message locally if a majority has settled it [F90]. Returns whether a majority
-    /// responded. While the message is pending, this is much cheaper than comparing the whole stream.
+    /// Settles a message locally if a majority has settled it [LookupsMergeSettlements]. Returns
+    /// whether a majority responded. While the message is pending, this is much cheaper than
+    /// comparing the whole stream.
     pub(crate) async fn sync_settlement(
         &self,
         stream: &StreamRef,
@@ -184,8 +187,8 @@ impl Repairer {
                 == Ok(true)
     }
 
-    /// Returns whether a majority agrees with this replica that no dead letter is left to
-    /// redrive [F85].
+    /// Returns whether a majority agrees with this replica that no dead letter is left to redrive
+    /// [RedrivesRequireMajority].
     pub(crate) async fn confirm_no_dead_letters(
         &self,
         stream: &StreamRef,

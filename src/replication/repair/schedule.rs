@@ -38,7 +38,8 @@ impl Task for Comparisons {
             queue.remove_peer(self.peer);
             return Step::DONE;
         }
-        // Streams with waiting consumers are compared even if they have not changed [R26].
+        // Streams with waiting consumers are compared even if they have not changed
+        // [EmptyRequiresMajority].
         for generation in repairer.replica.awaited_streams() {
             queue.mark_changed(generation);
         }

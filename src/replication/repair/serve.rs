@@ -112,7 +112,7 @@ impl Replica {
     }
 
     /// Returns the cell of a stream, provided that this node has a replica of it that is not
-    /// corrupt [R1].
+    /// corrupt [OnlyReplicasVote].
     pub(super) async fn cell_for_repair(
         &self,
         stream: Generation,
@@ -141,7 +141,7 @@ impl Replica {
         self.check_member()?;
         for (stream, peer_digest) in digests {
             // Skip a stream that this node does not replicate, because its leftover rows say
-            // nothing about the stream's current state [R1].
+            // nothing about the stream's current state [OnlyReplicasVote].
             if self.check_healthy(stream).is_err() {
                 continue;
             }

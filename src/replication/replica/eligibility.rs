@@ -1,7 +1,8 @@
 //! Checks whether this node may vote on a stream, which requires it to be in the stream's view.
 //!
 //! A node whose data directory was wiped gets a new id and is not a member. The absence of a
-//! message on such a node is not evidence that the message is settled [R1, F15].
+//! message on such a node is not evidence that the message is settled
+//! [OnlyReplicasVote, OnlyReplicasGiveEvidence].
 
 use super::Replica;
 use super::settings;
@@ -39,7 +40,8 @@ impl Replica {
         }
     }
 
-    /// Fails if this node is not a replica of the stream, or if its replica is corrupt [R8].
+    /// Fails if this node is not a replica of the stream, or if its replica is corrupt
+    /// [CorruptReplicasDoNotVote].
     pub(crate) fn check_healthy(&self, stream: Generation) -> Result<(), ReplicaError> {
         self.check_replica(stream)?;
         if self.is_healthy(stream) { Ok(()) } else { Err(ReplicaError::Corrupt) }
@@ -60,8 +62,9 @@ impl Replica {
         self.cell(header.stream).await
     }
 
-    /// Rejects messages whose sequence numbers were not allocated by a replica [R17]. Messages that
-    /// arrive through repair or with a lease were checked when they were first stored.
+    /// Rejects messages whose sequence numbers were not allocated by a replica
+    /// [RejectOldIncarnations]. Messages that arrive through repair or with a lease were checked
+    /// when they were first stored.
     pub(crate) fn check_origins(&self, op: &StoreOp) -> Result<(), ReplicaError> {
         let origin = |envelope: &Arc<Envelope>| match envelope.header.dot {
             Dot::Sequenced { node, .. } => Some(node),

@@ -40,15 +40,16 @@ impl Replica {
     }
 
     /// Returns a fencing token higher than any granted so far, including by replicas that were
-    /// permanently lost [R24].
+    /// permanently lost [FencingTokensIncrease].
     pub(crate) fn next_counter(&self, stream: &Stream, reader: SubscriptionId) -> u64 {
         stream.next_counter(reader).max(self.deps.layouts.current().layout.min_counter())
     }
 
     /// Votes on a lease request for a loaded stream. A fencing token of 0 is replaced with the next
-    /// token within the same decision, so no other lease can come in between [R24]. Messages
-    /// that would exceed `in_flight_max` or the rate limit are removed from the end of the request
-    /// in that decision too, because concurrent receives may have picked for the same capacity.
+    /// token within the same decision, so no other lease can come in between
+    /// [FencingTokensIncrease]. Messages that would exceed `in_flight_max` or the rate limit are
+    /// removed from the end of the request in that decision too, because concurrent receives may
+    /// have picked for the same capacity.
     ///
     /// # Errors
     /// Returns [`ReplicaError`] if the request is rejected, in which case nothing was granted.
@@ -195,7 +196,8 @@ impl Replica {
         Ok((ticket, Response::BallotsRejected(rejected)))
     }
 
-    /// Revokes a request's grants on this replica, and rejects any further grants to it [R25].
+    /// Revokes a request's grants on this replica, and rejects any further grants to it
+    /// [ReleaseUndeliveredLeases].
     pub(crate) async fn withdraw(
         &self,
         header: &OpHeader,

@@ -18,8 +18,8 @@ impl Replica {
     ///
     /// # Errors
     /// Returns [`ReplicaError::Sealed`] if the generation has no metadata record, because data is
-    /// created only for an existing record [F20]. Returns [`ReplicaError::Corrupt`] if the stream
-    /// cannot be read.
+    /// created only for an existing record [StaleRecordsAreNotUsed]. Returns
+    /// [`ReplicaError::Corrupt`] if the stream cannot be read.
     #[inline]
     pub async fn cell(&self, generation: Generation) -> Result<Arc<StreamCell>, ReplicaError> {
         if self.corruption().is_unreadable(generation) {
@@ -81,7 +81,7 @@ impl Replica {
     }
 
     /// Handles a failed read. On corruption, this replica stops voting on the stream until it has
-    /// copied it again [R8].
+    /// copied it again [CorruptReplicasDoNotVote].
     pub(crate) fn handle_read_error(
         &self,
         generation: Generation,

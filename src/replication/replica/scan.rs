@@ -31,7 +31,7 @@ pub enum LoadError {
     /// Reading from the store failed.
     #[error("cannot read the store: {0}")]
     Read(#[from] ReadError),
-    /// A required row is corrupt. It is repaired from a peer, never guessed [R8].
+    /// A required row is corrupt. It is repaired from a peer, never guessed [CorruptIsNotAbsent].
     #[error("a row in table {0:?} is corrupt")]
     Corrupt(Table),
     /// A message is intact, but a later version wrote it. It must not be repaired or discarded.
@@ -132,8 +132,8 @@ pub(super) fn read_rows(
     Ok(loaded)
 }
 
-/// Checks that every stored message is in the context [R12]. This fails only if a write was lost
-/// between two others.
+/// Checks that every stored message is in the context [ContextRequiresPayload]. This fails only if
+/// a write was lost between two others.
 fn check_context(loaded: &LoadedStream) -> Result<(), LoadError> {
     let mut unknown = loaded.sizes.dots();
     unknown.subtract(&loaded.meta.context);

@@ -78,7 +78,8 @@ pub(crate) fn kind_and_bounds(
     generation: Generation,
 ) -> Option<(StreamKind, StoreLimits)> {
     let Some(record) = catalog.stream_record(generation) else {
-        // A stream that was deleted long ago also has no record, and must not be recreated [R40].
+        // A stream that was deleted long ago also has no record, and must not be recreated
+        // [DropUnknownStreams].
         return (!rule_on(Rule::DropUnknownStreams)).then(|| (StreamKind::Queue, bounds(0, 0)));
     };
     match &record.value {

@@ -28,7 +28,8 @@ pub enum IdSource {
     Keyed(DedupKey, [u8; 32]),
     /// Like `Keyed`, but the window is given, so that every coordinator derives the same id.
     Generated(DedupWindow, [u8; 32]),
-    /// Like `Generated`, but the message is rejected outside its window [F61].
+    /// Like `Generated`, but the message is rejected outside its window
+    /// [TicksAreStoredInTheirWindow].
     Tick(DedupWindow, [u8; 32]),
 }
 
@@ -41,7 +42,8 @@ pub struct Assignment {
     pub sent_ms: u64,
     /// The deduplication window, if the message has a key.
     pub dedup: Option<DedupWindow>,
-    /// The deadlines of the first attempt, if this is a retry and the message has any [F89].
+    /// The deadlines of the first attempt, if this is a retry and the message has any
+    /// [DeadlinesStartAtFirstAttempt].
     pub first_attempt: Option<DeliveryMeta>,
 }
 
@@ -64,7 +66,8 @@ enum Role {
 }
 
 impl Replica {
-    /// Applies this node's limits to a batch, and reserves its disk space [R9, F93].
+    /// Applies this node's limits to a batch, and reserves its disk space
+    /// [DiskSpaceIsReservedFirst, StarvedQueuesAcceptTransfers].
     fn admit_messages(
         &self,
         cell: &StreamCell,
@@ -118,7 +121,7 @@ impl Replica {
         let cache_payloads = self.budget.can_cache_payloads();
         // Only a single node uses monotonic timestamps. In a cluster, timestamps must follow the
         // median clock, because a node that takes over a group may have missed the group's last
-        // message [F24].
+        // message [ClusterTimeIsTheMedian].
         let is_single_node = self.deps.layouts.current().layout.len() == 1;
         let stored = self.with_state(cell, |stream, now_ms| {
             stream.check_writable(header.record_version)?;
@@ -209,8 +212,9 @@ impl Replica {
         self.check_view(&op.header)?;
         self.check_origins(op)?;
         for envelope in &op.envelopes {
-            // A timestamp far in the future is rejected instead of merged [F24]. A message
-            // forwarded over a link is exempt, because it has the timestamp of its original.
+            // A timestamp far in the future is rejected instead of merged
+            // [FutureTimestampsAreRejected]. A message forwarded over a link is exempt, because it
+            // has the timestamp of its original.
             if envelope.header.hop == 0 {
                 self.deps.hlc.observe(envelope.header.hlc).map_err(|_| ReplicaError::ClockAhead)?;
             }
@@ -229,8 +233,8 @@ impl Replica {
         Ok((ticket, Response::Stored(votes)))
     }
 
-    /// Rejects a known dot that arrives with different content [R11]. Keyed dots need no check,
-    /// because they are a hash of the content.
+    /// Rejects a known dot that arrives with different content [VotesCoverContent]. Keyed dots need
+    /// no check, because they are a hash of the content.
     async fn check_same_content(
         &self,
         cell: &StreamCell,
@@ -258,7 +262,7 @@ impl Replica {
             }
             // The dot is stored under a different timestamp.
             MessageRow::Absent => false,
-            // This request replaces the corrupt message [F23].
+            // This request replaces the corrupt message [KnownIdsDoNotSkipStorage].
             MessageRow::Corrupt => true,
         });
         if is_same { Ok(()) } else { Err(ReplicaError::ContentConflict) }

@@ -121,7 +121,8 @@ impl MaintenanceQueue {
         }
     }
 
-    /// Adds a topic whose links this node must run, even if it is not the dispatcher [F45].
+    /// Adds a topic whose links this node must run, even if it is not the dispatcher
+    /// [CoordinatorsRunLinks].
     pub fn push_published(&self, topic: Generation) {
         self.published.lock().insert(topic);
         self.push(topic);

@@ -204,7 +204,7 @@ async fn g11_revoked_session_or_grant_is_rejected_on_every_node() {
 }
 
 /// A revocation waits for an offline member for as long as that member could still trust its cached
-/// record [F3].
+/// record [RevocationsReachAllNodes].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f3_revocation_waits_for_offline_member() {
     let mut cluster = Cluster::start().await;
@@ -224,7 +224,7 @@ async fn f3_revocation_waits_for_offline_member() {
 }
 
 /// A request that finds the permission already revoked waits just as long, because the first
-/// request may still be waiting [F3].
+/// request may still be waiting [RevocationsReachAllNodes].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f3_repeated_revocation_waits_as_long_as_the_first() {
     let mut cluster = Cluster::start().await;
@@ -297,7 +297,8 @@ async fn g11_password_change_completes_in_time_with_offline_member() {
     }
 }
 
-/// A node that has no contact with any peer stops trusting its cached records [R42].
+/// A node that has no contact with any peer stops trusting its cached records
+/// [CachedRecordsExpire].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r42_partitioned_node_fails_closed() {
     let mut cluster = Cluster::start().await;
@@ -331,8 +332,8 @@ async fn r42_partitioned_node_fails_closed() {
     cluster.broker(2).objects.put_queue(&caller, "r", QueueChange::default()).await.unwrap();
 }
 
-/// A pattern grant is in the owner's record [R42]. A node that was offline during the revocation
-/// must refresh that record, although the request names only the queue.
+/// A pattern grant is in the owner's record [CachedRecordsExpire]. A node that was offline during
+/// the revocation must refresh that record, although the request names only the queue.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r42_returning_node_does_not_honor_a_revoked_pattern_grant() {
     let mut cluster = Cluster::start().await;
@@ -356,7 +357,7 @@ async fn r42_returning_node_does_not_honor_a_revoked_pattern_grant() {
 }
 
 /// A node that was offline syncs the records it missed, and queries the acceptors until it has them
-/// [R41].
+/// [NotFoundRequiresQuorum].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r41_returning_node_finds_queues_created_while_it_was_offline() {
     let mut cluster = Cluster::start().await;
@@ -391,8 +392,9 @@ async fn r41_returning_node_finds_queues_created_while_it_was_offline() {
         .expect("the node should sync the remaining records");
 }
 
-/// A node that was offline does not report an API key or a session as not found [R41]. Otherwise a
-/// user who revokes one through that node would wrongly assume that it is no longer valid.
+/// A node that was offline does not report an API key or a session as not found
+/// [NotFoundRequiresQuorum]. Otherwise a user who revokes one through that node would wrongly
+/// assume that it is no longer valid.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r41_revocation_by_id_queries_other_nodes() {
     let mut cluster = Cluster::start().await;
@@ -441,7 +443,8 @@ async fn r41_revocation_by_id_queries_other_nodes() {
     assert_eq!(result, Err(BrokerError::SessionNotFound));
 }
 
-/// A node that was offline revokes all credentials, also those created in the meantime [R41, F3].
+/// A node that was offline revokes all credentials, also those created in the meantime
+/// [NotFoundRequiresQuorum, RevocationsReachAllNodes].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r41_revoking_all_credentials_covers_unknown_ones() {
     let mut cluster = Cluster::start().await;
@@ -463,7 +466,7 @@ async fn r41_revoking_all_credentials_covers_unknown_ones() {
 }
 
 /// A node that was offline does not attribute a receipt or a message id to an earlier queue with
-/// the same name [R41].
+/// the same name [NotFoundRequiresQuorum].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r41_returning_node_accepts_receipts_issued_elsewhere() {
     // Records sync in the order of their name hashes, and this name comes last.
@@ -500,8 +503,9 @@ async fn r41_returning_node_accepts_receipts_issued_elsewhere() {
     assert_eq!(message.unwrap().id, deliveries[1].id);
 }
 
-/// A node that was offline does not reject a request because of stale records [R41]. In this test,
-/// it has missed a user's deletion, a queue update, and the deletion of another user's only queue.
+/// A node that was offline does not reject a request because of stale records
+/// [NotFoundRequiresQuorum]. In this test, it has missed a user's deletion, a queue update, and the
+/// deletion of another user's only queue.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r41_returning_node_does_not_reject_based_on_stale_records() {
     // Records sync in the order of their name hashes, and these names come last.
@@ -550,7 +554,7 @@ async fn r41_returning_node_does_not_reject_based_on_stale_records() {
 }
 
 /// A node does not treat a user that it has not synced yet as deleted, so that user's resources are
-/// preserved [R40].
+/// preserved [UnknownIsNotDeleted].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r40_returning_node_keeps_resources_of_unsynced_users() {
     // Records sync in the order of their name hashes: first the topic and its subscription, then
@@ -606,8 +610,9 @@ async fn r40_returning_node_keeps_resources_of_unsynced_users() {
     cluster.broker(0).subscriptions.get_subscription(&eva_caller, topic, "s").await.unwrap();
 }
 
-/// A delete-if-empty was aborted because the queue was not empty [F5]. A node that was offline at
-/// the time must not complete the deletion, even if it now finds the queue empty.
+/// A delete-if-empty was aborted because the queue was not empty [SealedQueuesRejectSends]. A node
+/// that was offline at the time must not complete the deletion, even if it now finds the queue
+/// empty.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f5_returning_node_does_not_complete_aborted_deletion() {
     // Records sync in the order of their name hashes, and this name comes last.
@@ -636,8 +641,8 @@ async fn f5_returning_node_does_not_complete_aborted_deletion() {
     cluster.broker(0).subscriptions.get_subscription(&caller, "news", "s").await.unwrap();
 }
 
-/// A node that was offline does not know of any administrator at first [R41]. A user who registers
-/// through that node must not be treated as the cluster's first user.
+/// A node that was offline does not know of any administrator at first [NotFoundRequiresQuorum]. A
+/// user who registers through that node must not be treated as the cluster's first user.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r41_registering_at_returning_node_does_not_grant_admin() {
     // Records sync in the order of their name hashes, and this name comes last.
@@ -700,8 +705,8 @@ async fn g12_recreated_queue_is_empty_on_every_node() {
 }
 
 /// Each version of a topic has exactly one subscription set, regardless of the node through which a
-/// client subscribes [R36, H42]. A publish that starts after a subscribe has returned sees the
-/// subscription.
+/// client subscribes [SubscriptionSetsAreVersioned, H42]. A publish that starts after a subscribe
+/// has returned sees the subscription.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r36_publish_sees_subscriptions_created_through_any_node() {
     let cluster = Cluster::start().await;
@@ -796,7 +801,8 @@ fn text(body: &Body) -> String {
     }
 }
 
-/// Decided records survive any restart, because promises and accepted values are durable [R6].
+/// Decided records survive any restart, because promises and accepted values are durable
+/// [FsyncPrecedesResponse].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn g9_metadata_survives_power_loss_on_all_nodes() {
     let mut cluster = Cluster::start().await;
@@ -887,7 +893,7 @@ fn queue_key(queue: &str) -> RecordKey {
 }
 
 /// Short-lived queues leave nothing behind, and a node that was offline or restarted does not
-/// mistake an old record for a new one [F28].
+/// mistake an old record for a new one [RecordTombstonesAreCollected].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f28_tombstones_are_collected_and_versions_keep_increasing() {
     // A node that misses the request to collect a tombstone waits for its next full round, which

@@ -161,8 +161,8 @@ async fn g3_minority_lease_is_withdrawn() {
     cluster.disconnect(2);
     assert_eq!(cluster.receive(1, LEASE_MS).await.err(), Some(ReceiveError::NoQuorum));
     cluster.reconnect(1).await;
-    // The partial grant was withdrawn, so the next consumer does not have to wait for it to
-    // expire [R25].
+    // The partial grant was withdrawn, so the next consumer does not have to wait for it to expire
+    // [ReleaseUndeliveredLeases].
     let deliveries = cluster.receive_within(Duration::from_secs(20), 1, LEASE_MS).await;
     assert_eq!(deliveries[0].lease.receive_count, 1, "the message was never delivered before");
 }
@@ -457,7 +457,7 @@ async fn r13_corrupt_message_is_refetched_and_never_treated_as_settled() {
     // it.
     cluster.catch_up(a, c as u64).await;
     assert_eq!((cluster.count(a).await, cluster.corrupt_count(c).await), (1, 1));
-    // The replica grants a lease only once it has the payload [R27].
+    // The replica grants a lease only once it has the payload [GrantsRequirePayload].
     cluster.disconnect(b);
     assert_eq!(cluster.receive_at(a, 1, LEASE_MS).await.unwrap().len(), 1);
     assert_eq!(cluster.corrupt_count(c).await, 0, "the lease request should restore the payload");

@@ -78,7 +78,8 @@ impl Authenticator {
         origin: &RequestOrigin,
     ) -> BrokerResult<Option<Caller>> {
         let record = self.catalog.user(&guess.name);
-        // Use the current record [F21]. Disabled users miss the cache, so timing reveals nothing.
+        // Use the current record [PasswordCacheIsVersioned]. Disabled users miss the cache, so
+        // timing reveals nothing.
         let Some(user) = record.as_deref().and_then(Record::user).filter(|it| !it.disabled) else {
             return Ok(None);
         };
@@ -169,7 +170,8 @@ impl Authenticator {
         if !result.inspect_err(|_| guess.withdraw())? {
             guess.settle(false)?;
             drop(permit);
-            // The local record may be stale [R41]. Unknown names are queried too, for equal timing.
+            // The local record may be stale [NotFoundRequiresQuorum]. Unknown names are queried
+            // too, for equal timing.
             self.records.confirm(&key).await?;
             if self.catalog.live(&key) == record {
                 return Err(BrokerError::BadCredentials);

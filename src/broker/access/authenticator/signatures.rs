@@ -71,8 +71,9 @@ impl Authenticator {
         self.authenticate_record(RecordKey::new(Kind::ApiKey, id.0), origin).await.map(drop)
     }
 
-    /// Authenticates a signature [R74]. A valid one is accepted however many others have failed, so
-    /// an attacker cannot lock out the key's owner, even from the same address.
+    /// Authenticates a signature [SignaturesCoverTheRequest]. A valid one is accepted however many
+    /// others have failed, so an attacker cannot lock out the key's owner, even from the same
+    /// address.
     ///
     /// # Errors
     /// `BadCredentials` for a wrong signature, or `RateLimited` if the address has sent too many.

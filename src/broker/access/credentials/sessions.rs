@@ -115,7 +115,8 @@ impl Credentials {
     }
 
     /// Revokes the oldest sessions of users that have too many, and returns how many. Runs in the
-    /// background, not at login, because revocation is slow while nodes are offline [R42].
+    /// background, not at login, because revocation is slow while nodes are offline
+    /// [CachedRecordsExpire].
     ///
     /// # Errors
     /// `Overloaded`, `NotEnoughReplicas`.

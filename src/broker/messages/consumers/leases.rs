@@ -59,7 +59,8 @@ impl ConsumerState {
             let (stream, reader) = source(&batch[0]);
             let remaining = self.consumers.leases.remaining_lease_ms(stream, reader, &items);
             for ((key, lease), remaining_ms) in batch.iter().zip(remaining) {
-                // A lease lasts slightly longer on the replicas than for its holder [R20].
+                // A lease lasts slightly longer on the replicas than for its holder
+                // [ReplicasAddLeaseMargin].
                 let margin_ms = replica_lease_ms(lease.lease_ms) - lease.lease_ms + 1_000;
                 match remaining_ms {
                     Some(0) => inactive.push(*key),

@@ -95,8 +95,9 @@ impl ConsumerState {
         }
     }
 
-    /// Renews the lease of a suspect that waits for this consumer's other messages [R61]. If it were
-    /// withdrawn instead, consumers that are always busy would never deliver it.
+    /// Renews the lease of a suspect that waits for this consumer's other messages
+    /// [SuspectsAreDeliveredAlone]. If it were withdrawn instead, consumers that are always busy
+    /// would never deliver it.
     pub(super) async fn renew_waiting_suspect(&self) {
         let started_ms = self.now_ms();
         let is_due = |state: &DeliveryState| {

@@ -56,7 +56,8 @@ impl Moves {
         // this queue then goes straight back to its origin, and is not redriven twice.
         let scan_result = self.move_oldest_to_origin(caller, from, max, report).await;
         let moves_left = max.saturating_sub(report.moved as usize);
-        // Even with no moves left, only a majority can confirm that nothing remains [F85].
+        // Even with no moves left, only a majority can confirm that nothing remains
+        // [RedrivesRequireMajority].
         if scan_result.is_ok() {
             let request = self.redriver.redrive(&from.stream, from.reader, moves_left);
             let in_place = self.errors.translate_result(&from.address, request.await).await?;
@@ -129,7 +130,8 @@ impl Moves {
                     self.move_to_origin(caller, &from, &[snapshot], usize::MAX, &mut skips, report)
                         .await?;
                 }
-                // An earlier attempt may have redriven the message on only one replica [F85].
+                // An earlier attempt may have redriven the message on only one replica
+                // [RedrivesRequireMajority].
                 Some(snapshot) if snapshot.was_dead_lettered => {
                     let group = snapshot.content.group;
                     let is_dead = snapshot.dead_letter.is_some();

@@ -18,7 +18,7 @@ impl Deletions {
         queue: &Record,
     ) -> BrokerResult<()> {
         for key in self.live_links(queue) {
-            // The link may have been deleted through another node [R41].
+            // The link may have been deleted through another node [NotFoundRequiresQuorum].
             self.records.confirm(&key).await?;
             let links = self.live_links(queue);
             if links.contains(&key) {

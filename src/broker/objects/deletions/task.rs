@@ -141,7 +141,8 @@ impl Deletions {
     }
 
     /// Returns whether a generation of a queue or topic was deleted. This node's records may be
-    /// missing or stale, so one that appears deleted is confirmed with its acceptors [R40].
+    /// missing or stale, so one that appears deleted is confirmed with its acceptors
+    /// [UnknownIsNotDeleted].
     async fn is_deletion_confirmed(&self, key: &RecordKey, stream: Generation) -> bool {
         let is_gone = || {
             let latest = self.catalog.get(key);

@@ -3,7 +3,8 @@
 //!
 //! They are stored in the owner's user record. They therefore never apply to a name that another
 //! user has claimed, they are deleted with the owner, and a transferred object is covered by its
-//! new owner's grants only. Like other grants, they identify the grantee by id [R43, H55].
+//! new owner's grants only. Like other grants, they identify the grantee by id
+//! [UpdatesUseLatestVersion, H55].
 
 use super::{Grants, ListedGrant, grantee_key, parse_grantee_name, validate_permissions};
 use crate::access::permissions::format_permissions;
@@ -165,7 +166,7 @@ impl Grants {
         self.records.update_with_related(&key, related.as_slice(), rule).await?;
         if !is_changed {
             // Another request may have just made the same change. Wait until no node still honors
-            // the previous grant [R42].
+            // the previous grant [CachedRecordsExpire].
             self.records.wait_until_propagated(&key).await?;
         }
         Ok(owner)

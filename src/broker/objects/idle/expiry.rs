@@ -97,7 +97,7 @@ impl IdleExpiry {
         // Read after the records, so that a timer does not start before its version was decided.
         let now_ms = self.clock.boottime_ms();
         let elapsed_ms = now_ms.saturating_sub(std::mem::replace(&mut timers.scanned_ms, now_ms));
-        // Without a majority, consumers cannot renew a record [F67].
+        // Without a majority, consumers cannot renew a record [IdleTimeRequiresMajority].
         let counts = self.registers.is_fresh() || !rule_on(Rule::IdleTimeRequiresMajority);
         let step_ms = if counts { elapsed_ms.min(SCAN_STEP_MS_MAX) } else { 0 };
         let mut previous = std::mem::take(&mut timers.by_generation);

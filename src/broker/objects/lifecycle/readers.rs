@@ -1,7 +1,7 @@
 //! Maintains a topic's subscription set, which lists its readers. The set has its own register, so
-//! each version identifies exactly one set, whichever node proposes it [R36]. A set is first
-//! committed and then activated on the topic's replicas. Both steps are repeated if the creation or
-//! deletion of a subscription was interrupted.
+//! each version identifies exactly one set, whichever node proposes it
+//! [SubscriptionSetsAreVersioned]. A set is first committed and then activated on the topic's
+//! replicas. Both steps are repeated if the creation or deletion of a subscription was interrupted.
 
 use super::SubscriptionLifecycle;
 use crate::object::{Object as _, record_name};
@@ -153,8 +153,8 @@ impl SubscriptionLifecycle {
                 Some(Value::SubscriptionSet(set)) => set.clone(),
                 // The register was freed with its topic.
                 Some(_) => return Err(BrokerError::TopicNotFound),
-                // The register was freed with its topic, and its tombstone was
-                // garbage-collected [F28].
+                // The register was freed with its topic, and its tombstone was garbage-collected
+                // [RecordTombstonesAreCollected].
                 None if self.catalog.stream_record(topic).is_none() => {
                     return Err(BrokerError::TopicNotFound);
                 }

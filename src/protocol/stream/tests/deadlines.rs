@@ -1,4 +1,5 @@
-//! Tests for delays, TTLs and retention across replication, reboots and clock steps [F11].
+//! Tests for delays, TTLs and retention across replication, reboots and clock steps
+//! [DeadlinesUseDurableClocks].
 
 use super::harness::*;
 use crate::lease::LeaseState;

@@ -185,7 +185,7 @@ fn repaired_message_is_deliverable_again() {
 }
 
 /// Found by simulation seed 1218: once a request had picked a corrupt dead letter, no later request
-/// could receive it [R13].
+/// could receive it [CorruptIsNotAbsent].
 #[test]
 fn r13_corrupt_dead_letter_is_deliverable_after_repair() {
     let (mut a, _) = replica_pair(StreamKind::Queue, rules());
@@ -213,7 +213,7 @@ fn r13_corrupt_dead_letter_is_deliverable_after_repair() {
 }
 
 /// Found by the corruption campaign: a message that had lost both its payload and its delivery
-/// metadata was restored without its delay, TTL and group [R13].
+/// metadata was restored without its delay, TTL and group [CorruptIsNotAbsent].
 #[test]
 fn r13_restored_message_keeps_delay_ttl_and_group() {
     let (mut a, _) =
@@ -245,7 +245,8 @@ fn r13_restored_message_keeps_delay_ttl_and_group() {
     assert!(matches!(due[..], [(position, Purpose::Expire)] if position == first));
 }
 
-/// The first message of a group reached only one replica, where it became corrupt [R13].
+/// The first message of a group reached only one replica, where it became corrupt
+/// [CorruptIsNotAbsent].
 #[test]
 fn r13_discarding_corrupt_message_unblocks_group() {
     let (mut a, _) =

@@ -1,4 +1,5 @@
-//! Tests for priorities, fair ordering and delivery limits on one replica [F56, F57, F58].
+//! Tests for priorities, fair ordering and delivery limits on one replica
+//! [PriorityPrecedesFairness, ReplicasEnforceGroupLimit, EveryReplicaTakesTokens].
 use super::harness::*;
 use crate::lease::RateLimit;
 use crate::message::envelope::GroupHash;

@@ -18,7 +18,7 @@ const RELEASED: u8 = 0b10;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Request {
-    /// The tick at which the request's leases expire [R20].
+    /// The tick at which the request's leases expire [HolderTimerStartsFirst].
     expires_at: u8,
     /// The fencing token, or 0 if the request has not started.
     counter: u8,
@@ -67,8 +67,8 @@ enum Variant {
     Correct,
     /// A request that won part of a batch treats the whole batch as won.
     PartialAsFull,
-    /// Replicas accept an ack under a superseded lease [F4]. This variant checks only that
-    /// acknowledgments are final, and never releases a message.
+    /// Replicas accept an ack under a superseded lease [AckRequiresCurrentLease]. This variant
+    /// checks only that acknowledgments are final, and never releases a message.
     AcceptStaleAcks,
 }
 

@@ -1,7 +1,7 @@
-//! Model of cluster bootstrap with four addresses and two overlapping seed lists [F13]. An operator
-//! may start a node with either list, and may wipe one data directory. Two clusters must never be
-//! active at the same time. The production code decides what a node does after each discovery
-//! round.
+//! Model of cluster bootstrap with four addresses and two overlapping seed lists
+//! [BootstrapRequiresAllMembers]. An operator may start a node with either list, and may wipe one
+//! data directory. Two clusters must never be active at the same time. The production code decides
+//! what a node does after each discovery round.
 
 use super::{assert_holds, nodes};
 use stateright::{Model, Property};

@@ -1,6 +1,6 @@
-//! Model in which a queue is deleted while a client sends to it [R39, F5, G12]. The node that
-//! coordinates the deletion may crash at any time. Any node that finds an unfinished deletion
-//! completes it.
+//! Model in which a queue is deleted while a client sends to it
+//! [DataIsKeyedByGeneration, SealedQueuesRejectSends, G12]. The node that coordinates the deletion
+//! may crash at any time. Any node that finds an unfinished deletion completes it.
 
 use super::{assert_holds, assert_violates, is_majority};
 use stateright::{Model, Property};

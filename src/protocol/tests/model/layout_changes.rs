@@ -69,14 +69,15 @@ enum Action {
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Variant {
     Correct,
-    /// Leases are not copied [R49].
+    /// Leases are not copied [HandoffPreservesLeases].
     NoLeaseCopy,
-    /// Leases are copied from a replica that may still vote in the old view [F22].
+    /// Leases are copied from a replica that may still vote in the old view
+    /// [HandoffWaitsForOldRequests].
     CopyBeforeAdoption,
-    /// The new replica copies from only one old replica [R2].
+    /// The new replica copies from only one old replica [HandoffRequiresReadQuorum].
     CopyFromOne,
-    /// Leases are copied while the old replicas decide alone, but not again in the joint
-    /// phase [R49].
+    /// Leases are copied while the old replicas decide alone, but not again in the joint phase
+    /// [HandoffPreservesLeases].
     NoSecondCopy,
 }
 

@@ -239,7 +239,7 @@ fn win(world: &mut World, client: u8) -> Option<()> {
     else {
         return None;
     };
-    // A lease's duration starts just before its first request is sent [R20].
+    // A lease's duration starts just before its first request is sent [HolderTimerStartsFirst].
     let expires_at = started_at + LEASE_TICKS;
     if !is_majority(granted) || world.now >= expires_at {
         return None;

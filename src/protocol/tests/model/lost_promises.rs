@@ -1,6 +1,6 @@
-//! Model in which an acceptor can no longer read what it has promised and accepted [R8, R37]. It
-//! abstains until it has completed a ballot of its own, as in `metadata::vote_repair`. Two other
-//! nodes propose concurrently.
+//! Model in which an acceptor can no longer read what it has promised and accepted
+//! [CorruptReplicasDoNotVote, AcceptorsHonorPromises]. It abstains until it has completed a ballot
+//! of its own, as in `metadata::vote_repair`. Two other nodes propose concurrently.
 
 use super::{assert_holds, assert_violates, nodes, three_node_view};
 use stateright::{Model, Property};

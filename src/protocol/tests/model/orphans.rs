@@ -1,7 +1,8 @@
 //! Model in which a client requests a message, and crashes or gives up after some replicas have
-//! granted the lease [F10, R25]. A replica that granted it asks the other replicas whether they
-//! know the request. It must make the message available again if no client can hold the lease, but
-//! never while a client holds it. The replicas run the production `Stream` code.
+//! granted the lease [RejectAbandonedBallots, ReleaseUndeliveredLeases]. A replica that granted it
+//! asks the other replicas whether they know the request. It must make the message available again
+//! if no client can hold the lease, but never while a client holds it. The replicas run the
+//! production `Stream` code.
 
 use super::lease_ops::{Approval, LeaseAction, Settlement};
 use super::streams::{Ballot, EMPTY, LEASE_TICKS, RETRY_OFFSET, StateId, StreamStates};
@@ -30,13 +31,14 @@ enum Phase {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Request {
     phase: Phase,
-    /// The tick from which the lease is measured [R20].
+    /// The tick from which the lease is measured [HolderTimerStartsFirst].
     started_at: u8,
     counter: u8,
     granted: u8,
     /// The tick at which the lease expires, or 0 if the request has not won a lease.
     expires_at: u8,
-    /// Whether the request was retried with the same key through another node [F26].
+    /// Whether the request was retried with the same key through another node
+    /// [KeyedReceiveIsIdempotent].
     is_retry: bool,
 }
 
@@ -85,7 +87,8 @@ enum Scenario {
 struct Orphans {
     ticks: u8,
     scenario: Scenario,
-    /// Whether replicas check old grants, and drop those that cannot reach a majority [F10].
+    /// Whether replicas check old grants, and drop those that cannot reach a majority
+    /// [RejectAbandonedBallots].
     checks_grants: bool,
     streams: StreamStates<LeaseAction>,
 }

@@ -1,6 +1,7 @@
-//! Model in which a permission is revoked on one node while another node uses it [R42, F3, G11].
-//! Both nodes are acceptors of the record. The production quorum functions decide what counts as a
-//! majority, and how many acceptors a node must have heard from to trust its cached record.
+//! Model in which a permission is revoked on one node while another node uses it
+//! [CachedRecordsExpire, RevocationsReachAllNodes, G11]. Both nodes are acceptors of the record.
+//! The production quorum functions decide what counts as a majority, and how many acceptors a node
+//! must have heard from to trust its cached record.
 
 use super::{assert_holds, assert_violates, is_majority, nodes, three_node_view};
 use stateright::{Model, Property};

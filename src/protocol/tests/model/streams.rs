@@ -158,7 +158,8 @@ pub(crate) fn try_store(
     stream.store(&op, limits, now_ms, false).ok().map(|(votes, _)| votes[0])
 }
 
-/// Marks the dots in `closed` as seen, although their messages never arrived [F16].
+/// Marks the dots in `closed` as seen, although their messages never arrived
+/// [ContextsAreCompacted].
 pub(crate) fn close_gaps(stream: &mut Stream, closed: DotSet, now_ms: u64) {
     let limits = StoreLimits { dedup_window_ms: TICK_MS, bytes_max: 0, keys_max: 9 };
     let op = StoreOp { header: HEADER, envelopes: Vec::new(), closed };

@@ -1,6 +1,7 @@
 //! Model in which acceptors garbage-collect the tombstone of a name while two nodes try to create
-//! that name [F28, G9]. Messages are never removed from the network, so they may arrive late or
-//! never, and may reach acceptors that have already discarded their promises.
+//! that name [RecordTombstonesAreCollected, G9]. Messages are never removed from the network, so
+//! they may arrive late or never, and may reach acceptors that have already discarded their
+//! promises.
 
 use super::{assert_holds, assert_violates, is_majority};
 use stateright::{Model, Property};

@@ -1,5 +1,6 @@
-//! Finds active leases, so that a manager can force-release one without its receipt [R57], and so
-//! that a queue or subscription does not expire while it has any [F68].
+//! Finds active leases, so that a manager can force-release one without its receipt
+//! [ForceReleaseRequiresMajority], and so that a queue or subscription does not expire while it has
+//! any [LeasesBlockIdleExpiry].
 
 use crate::quorum::coordinator::{Coordinator, QuorumRequest, StreamRef};
 use crate::replica::Replica;

@@ -1,7 +1,8 @@
 //! Reads a stream's messages for a backup, and stores them again for a restore.
 //!
 //! A restored message gets a derived dot, like a link's copy. The dot depends only on the message's
-//! index in the backup, so repeating a request stores nothing twice, however late it is [F78].
+//! index in the backup, so repeating a request stores nothing twice, however late it is
+//! [BackupsReadSourcesFirst].
 
 use crate::operations::disk_reader::{DiskReader, Payload};
 use crate::operations::forward::{Forwarder, calls};
@@ -97,8 +98,9 @@ impl MessageBackup {
     }
 
     /// Returns a page of a stream's unsettled messages, each once with all its readers. Every
-    /// message whose send was acknowledged before the call is taken into account [F27]. Runs on the
-    /// dispatcher if possible, which has the most recent counts.
+    /// message whose send was acknowledged before the call is taken into account
+    /// [ReadsRequireMajority]. Runs on the dispatcher if possible, which has the most recent
+    /// counts.
     ///
     /// # Errors
     /// Returns [`ReplicaError`] if the stream is deleted or unreadable, or too few replicas
@@ -168,7 +170,8 @@ impl MessageBackup {
         });
         let mut items = self.decrypt_exported(stream, &cell, pending).await?;
         self.add_exported_errors(stream, &cell, &mut items).await;
-        // The scan of a corrupt replica skips the messages that it has lost [R13].
+        // The scan of a corrupt replica skips the messages that it has lost
+        // [CorruptReplicasGiveNoEvidence].
         self.replica.check_healthy(stream.generation)?;
         Ok(ExportPage { items, next })
     }
@@ -243,7 +246,7 @@ impl MessageBackup {
         let (Some(first), Some(last)) = (messages.first(), messages.last()) else { return Ok(()) };
         self.coordinator.preload(stream).await;
         // Dead letters from different sources have different origins. Close the gaps that this
-        // leaves in each, or the context would grow with every message [F16].
+        // leaves in each, or the context would grow with every message [ContextsAreCompacted].
         let mut closed = DotSet::new();
         if let (Some((_, from)), Some((_, to))) =
             (first.position.1.origin(), last.position.1.origin())
@@ -284,7 +287,8 @@ impl MessageBackup {
             ttl_ms: message.expires_ms.map_or(0, |ms| ms.saturating_sub(*entered_ms).max(1)),
             group: group_hash(&stream.key, content),
             priority: content.priority,
-            // Replicas accept a timestamp in the future only from a copy [F24].
+            // Replicas accept a timestamp in the future only from a copy
+            // [FutureTimestampsAreRejected].
             hop: u8::from(position.0.wall_ms > self.coordinator.clock().wall_ms()),
             set_version,
             matched: readers.filter(|it| *it != SubscriptionId::QUEUE).collect(),

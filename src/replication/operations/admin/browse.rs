@@ -159,7 +159,8 @@ impl Browser {
     }
 
     /// Returns a page of a reader's messages in dispatch order, without changing them. Every
-    /// message whose send was acknowledged before the call is taken into account [F27].
+    /// message whose send was acknowledged before the call is taken into account
+    /// [ReadsRequireMajority].
     ///
     /// # Errors
     /// Returns [`ReplicaError`] if the stream is deleted or unreadable, or too few replicas
@@ -246,7 +247,8 @@ impl Browser {
         Ok(page)
     }
 
-    /// Reads the lease states of messages from enough peers to form a majority [F87].
+    /// Reads the lease states of messages from enough peers to form a majority
+    /// [ReadsMergeLeaseStates].
     async fn peer_lease_states(
         &self,
         stream: &StreamRef,
@@ -398,7 +400,7 @@ impl Browser {
     }
 
     /// Returns the position of an unsettled message. Before returning `None`, syncs with a quorum,
-    /// so that a message stored on a majority cannot be missed [F27].
+    /// so that a message stored on a majority cannot be missed [ReadsRequireMajority].
     async fn locate(
         &self,
         cell: &Arc<StreamCell>,

@@ -1,9 +1,9 @@
-//! Moves and reschedules messages. Both operations lease the message first, like any
-//! consumer [F18].
+//! Moves and reschedules messages. Both operations lease the message first, like any consumer
+//! [MaintenanceRequiresLease].
 //!
-//! A move leases, copies and then acknowledges the message [R33]. If it is interrupted after the
-//! copy, the message is in both queues. Both operations run in their own task, so neither a client
-//! disconnect nor an orderly stop interrupts them.
+//! A move leases, copies and then acknowledges the message [MovesCopyBeforeSettling]. If it is
+//! interrupted after the copy, the message is in both queues. Both operations run in their own
+//! task, so neither a client disconnect nor an orderly stop interrupts them.
 
 use crate::operations::send::{NewMessage, Sender, Sends, StoreOutcome};
 use crate::operations::settle::internal_leases::InternalLeases;
@@ -40,7 +40,7 @@ pub struct Move {
 
 impl Move {
     /// Applies a reschedule or dead-lettering that may have happened since the copy was built
-    /// [F86]. `now_ms` is the cluster time.
+    /// [MovesUseLatestSchedule]. `now_ms` is the cluster time.
     fn update_deadlines(&mut self, latest: &Attempt, now_ms: u64) {
         if latest.was_dead_lettered() {
             self.copy.ttl_ms = 0;
@@ -186,9 +186,9 @@ impl Mover {
         }
     }
 
-    /// Moves messages in order until one fails or the time is up [F46], and withdraws the remaining
-    /// leases. Unless the node is stopping, the first message is always tried, so that every request
-    /// makes progress.
+    /// Moves messages in order until one fails or the time is up [MovesStopBetweenMessages], and
+    /// withdraws the remaining leases. Unless the node is stopping, the first message is always
+    /// tried, so that every request makes progress.
     async fn move_in_order(
         &self,
         source: &StreamRef,

@@ -35,7 +35,7 @@ impl Purger {
         })
     }
 
-    /// Removes one message, even if it is leased [R32].
+    /// Removes one message, even if it is leased [RemovalsIgnoreLeases].
     #[boxed]
     pub async fn remove(
         &self,
@@ -55,7 +55,7 @@ impl Purger {
     }
 
     /// Removes a message that was not found. It may be settled on only one replica, for example by
-    /// an earlier attempt, and the others could then still deliver it [F84].
+    /// an earlier attempt, and the others could then still deliver it [DeletionsRequireMajority].
     async fn remove_unlocated(
         &self,
         stream: &StreamRef,
@@ -65,7 +65,8 @@ impl Purger {
         let position = match id {
             MessageId::At(position) => match self.quorum_context(stream).await {
                 Some(seen) if seen.contains(position.1) => position,
-                // The sequence number may not have been allocated, so it must not be recorded [R14].
+                // The sequence number may not have been allocated, so it must not be recorded
+                // [IgnoreUnallocatedSequences].
                 Some(_) => return SettleOutcome::Done,
                 None => return SettleOutcome::Rejected(ReplicaError::Overloaded),
             },
@@ -77,7 +78,8 @@ impl Purger {
             return outcome;
         }
         // A replica abstains on a keyed message that it does not know. If a majority does so, the
-        // message was never confirmed, or was settled everywhere and then forgotten [F1].
+        // message was never confirmed, or was settled everywhere and then forgotten
+        // [KeyGcRequiresAllReplicas].
         let items = vec![unleased_item(position, SettleAction::Remove)];
         let header = stream.header();
         let check = Request::Settle(SettleOp {
@@ -120,7 +122,7 @@ impl Purger {
     ) -> Result<Option<u64>, ReplicaError> {
         let mut seen = self.quorum_context(stream).await.ok_or(ReplicaError::Overloaded)?;
         // If even one replica has purged, repair settles the messages everywhere. From then on, the
-        // purge must not be reported as rejected [R30].
+        // purge must not be reported as rejected [RejectedMeansNotStored].
         let mut count = 0;
         let mut may_have_purged = false;
         loop {
@@ -141,7 +143,8 @@ impl Purger {
                 Some(ReplicaError::Behind) if stream.deadline.remaining() > CATCH_UP_DELAY => {
                     tokio::time::sleep(CATCH_UP_DELAY).await;
                     let Some(current) = self.quorum_context(stream).await else { return Ok(None) };
-                    // Drop the keyed messages that have since been settled and forgotten [F1].
+                    // Drop the keyed messages that have since been settled and forgotten
+                    // [KeyGcRequiresAllReplicas].
                     let remembered = seen.intersection(&current);
                     seen = seen.numbered();
                     seen.merge(&remembered);

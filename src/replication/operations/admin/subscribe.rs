@@ -1,7 +1,7 @@
 //! Manages the readers of a topic.
 //!
 //! The broker decides a topic's subscription set by consensus, in a metadata register. This module
-//! activates the decided set on the topic's replicas [R36].
+//! activates the decided set on the topic's replicas [SubscriptionSetsAreVersioned].
 
 use crate::operations::disk_reader::{DiskReader, Payload};
 use crate::operations::forward::{Forwarder, calls};
@@ -154,7 +154,8 @@ impl Subscriptions {
                 self.disk_reader.read_payloads(stream, positions.clone(), RECEIVE_BYTES_MAX).await;
             let (matching, read_count) =
                 self.select_matching_messages(stream, &cell, backfill, &positions, payloads)?;
-            // The scan of a corrupt replica skips the messages that it has lost [R13].
+            // The scan of a corrupt replica skips the messages that it has lost
+            // [CorruptReplicasGiveNoEvidence].
             self.replica.check_healthy(stream.generation)?;
             if !matching.is_empty() {
                 has_any = true;
@@ -175,9 +176,9 @@ impl Subscriptions {
         }
     }
 
-    /// Pulls the confirmed messages that this replica has missed [F70]. A replay pulls from every
-    /// replica, because with fewer a key conflict may stay unresolved, and its winner would arrive
-    /// behind the scan.
+    /// Pulls the confirmed messages that this replica has missed [BackfillsPullFirst]. A replay
+    /// pulls from every replica, because with fewer a key conflict may stay unresolved, and its
+    /// winner would arrive behind the scan.
     async fn pull_for_backfill(&self, stream: &StreamRef, backfill: &Backfill) -> bool {
         if backfill.replay_from_ms.is_some() {
             let peers = stream.view.replicas().into_iter().filter(|it| *it != self.replica.node());
@@ -236,7 +237,8 @@ impl Subscriptions {
             }
             read_count += 1;
         }
-        // Fail until repair has restored the message [F91]. A sole replica cannot restore it.
+        // Fail until repair has restored the message [BackfillsWaitForRepair]. A sole replica
+        // cannot restore it.
         if has_corrupt && stream.view.replicas().len() > 1 && rule_on(Rule::BackfillsWaitForRepair)
         {
             return Err(ReplicaError::Overloaded);

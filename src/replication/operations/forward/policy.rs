@@ -120,7 +120,7 @@ impl Policy {
             (_, ForwardResult::Rejected(error)) => Err(Failure::Rejected(*error)),
             (ForwardRequest::Store(_, _, messages, _), ForwardResult::Stored(outcomes)) => {
                 let are_all = |outcome| outcomes.iter().all(|it| *it == outcome);
-                // Another replica may reach the majority that this one could not [F72].
+                // Another replica may reach the majority that this one could not [SendsFailOver].
                 if self.is_repeatable
                     && are_all(StoreOutcome::Unknown)
                     && rule_on(Rule::SendsFailOver)
@@ -167,7 +167,7 @@ impl Policy {
 }
 
 /// Returns whether all messages have ids or keys that stay valid for the whole send, so that a
-/// second attempt cannot store them twice [F39].
+/// second attempt cannot store them twice [RetriedSendsKeepTheirId].
 fn are_deduplicated(messages: &[NewMessage], stream: Generation, replica: &Replica) -> bool {
     let window_ms = replica.bounds(stream).map_or(0, |(_, it)| it.dedup_window_ms);
     messages.iter().all(|message| match message.dedup {

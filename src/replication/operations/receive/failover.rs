@@ -22,7 +22,8 @@ impl Receives {
         options: &ReceiveOptions,
         acks: &mut CarriedAcks,
     ) -> Forwarded<Received> {
-        // The lease is timed on this node's clock, from before the request is sent [R20].
+        // The lease is timed on this node's clock, from before the request is sent
+        // [HolderTimerStartsFirst].
         let started_ms = self.coordinator.clock().boottime_ms();
         let receive = ForwardedReceive { receives: self, stream, options, acks, guard: None };
         self.forwarder.forward(nodes, stream, receive).await.map(|response| {

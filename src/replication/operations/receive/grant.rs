@@ -32,7 +32,8 @@ impl Receives {
         let (ticket, votes) =
             replica.lease(&cell, &mut op, options.in_flight_max).map_err(ReceiveError::Rejected)?;
         // This replica just allocated the fencing token, so it rejects the token only if another
-        // attempt of a keyed request holds leases [R62], or if the request was withdrawn.
+        // attempt of a keyed request holds leases [OneAttemptHoldsLeases], or if the request was
+        // withdrawn.
         let is_rejected = votes.iter().all(|vote| matches!(vote, LeaseVote::LowBallot { .. }));
         if votes.is_empty() || (is_rejected && options.requester.is_some()) {
             return Ok(self.empty_batch(stream, options));
@@ -126,7 +127,8 @@ impl Receives {
                 voters.outcome().is_some() && tallies.iter().all(|tally| tally.outcome().is_some())
             })
             .await;
-        // Do not deliver a lease that expired while waiting for the replicas [R20].
+        // Do not deliver a lease that expired while waiting for the replicas
+        // [ExpiredLeasesAreNotDelivered].
         let now_ms = self.coordinator.clock().boottime_ms();
         let mut has_quorum = tallies.iter().map(Tally::has_quorum);
         let is_lost =
@@ -136,7 +138,7 @@ impl Receives {
             lost.extend(batch.take_out_of_order(cell));
         }
         // Dropping this withdraws the lost leases, even if the client disconnects during
-        // `apply_hints` [R25].
+        // `apply_hints` [ReleaseUndeliveredLeases].
         let lost = LeasedBatch {
             settlements: self.settlements.clone(),
             stream: stream_ref,

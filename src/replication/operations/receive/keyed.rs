@@ -1,12 +1,13 @@
-//! Makes a receive with an idempotency key safe to retry [F26].
+//! Makes a receive with an idempotency key safe to retry [KeyedReceiveIsIdempotent].
 //!
 //! A retry returns the messages that the first attempt leased. A lost response therefore wastes no
 //! lease, even if the node that served the first attempt is down. The replicas grant leases to only
-//! one attempt [R62], so a first attempt costs no extra round. An attempt that gets no new leases
-//! queries a majority, which overlaps the majority that granted the earlier ones. The leases it
-//! finds are then extended, again by a majority.
+//! one attempt [OneAttemptHoldsLeases], so a first attempt costs no extra round. An attempt that
+//! gets no new leases queries a majority, which overlaps the majority that granted the earlier
+//! ones. The leases it finds are then extended, again by a majority.
 //!
-//! A retry may overlap the first attempt. A dispatcher runs them one after the other [F43].
+//! A retry may overlap the first attempt. A dispatcher runs them one after the other
+//! [KeyedReceivesAreSerialized].
 
 use super::batch::{LeasedBatch, order_hlc};
 use super::{Delivery, Lease, ReceiveAttempt, ReceiveError, ReceiveOptions, Receives};
@@ -27,8 +28,8 @@ use tertulia_protocol::op::{ReplicaError, Request, Response, SettleAction};
 const UNREADABLE: ReceiveError = ReceiveError::Rejected(ReplicaError::Overloaded);
 
 impl Receives {
-    /// Extends the leases that this request already holds and returns their messages [F26]. Returns
-    /// `None` if it holds none.
+    /// Extends the leases that this request already holds and returns their messages
+    /// [KeyedReceiveIsIdempotent]. Returns `None` if it holds none.
     ///
     /// # Errors
     /// Returns [`ReceiveError::NoQuorum`] if no majority responded. Also fails if a lease may be
@@ -86,7 +87,8 @@ impl Receives {
     }
 
     /// Sorts leases in group order, and omits those that follow a message which the request does
-    /// not hold. The first attempt may have failed before it could withdraw them [F50].
+    /// not hold. The first attempt may have failed before it could withdraw them
+    /// [DeliveredBatchesAreGapless].
     async fn gapless_leases(
         &self,
         cell: &StreamCell,
@@ -131,14 +133,16 @@ impl Receives {
             duration_ms,
         };
         let leases: Vec<Lease> = leased.iter().map(lease).collect();
-        // The consumer may have got these leases from another attempt, and extended them [R21].
+        // The consumer may have got these leases from another attempt, and extended them
+        // [RenewalsNeverShorten].
         let extend = |lease: &Lease| lease.to_settle_item(SettleAction::Renew { duration_ms });
         let items = leases.iter().map(extend).collect();
-        // Check first, because a replica that missed a settlement still lists the lease [F4].
+        // Check first, because a replica that missed a settlement still lists the lease
+        // [AckRequiresCurrentLease].
         let outcomes = self.settlements.settle(stream, reader, items, true).await;
         if outcomes.iter().all(|outcome| *outcome == SettleOutcome::Lost) {
-            // If this replica missed the settlement, it grants no new leases until it has caught
-            // up [R62]. A failure shows when they are requested.
+            // If this replica missed the settlement, it grants no new leases until it has caught up
+            // [OneAttemptHoldsLeases]. A failure shows when they are requested.
             let _ = self.repairer.sync_with_quorum(stream, tokio::time::Instant::now()).await;
         }
         let mut deliveries = Vec::new();

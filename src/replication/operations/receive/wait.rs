@@ -37,7 +37,8 @@ impl MessageListener {
 
     /// Returns a future that completes when a message may be available. It misses no notification
     /// from this call on, even before it is polled. A receive with an idempotency key passes its
-    /// `request` id, and is also woken when another of its attempts leases messages [F43].
+    /// `request` id, and is also woken when another of its attempts leases messages
+    /// [KeyedReceivesAreSerialized].
     pub fn wakeup(&self, request: Option<RequesterId>) -> impl Future<Output = ()> + Send + '_ {
         let mut ready = Box::pin(self.signal().notified());
         ready.as_mut().enable();

@@ -79,7 +79,8 @@ impl Sends {
             Forwarded::Unknown => vec![StoreOutcome::Unknown; messages.len()],
         };
         let after_failover = |outcome| match outcome {
-            // Only this node has repeated the send, so the client is still racing for the key [F74].
+            // Only this node has repeated the send, so the client is still racing for the key
+            // [ContestedKeysHaveNoWinner].
             StoreOutcome::Done { is_contested: true, .. } => StoreOutcome::Unknown,
             outcome => StoreOutcome::Unknown.followed_by(outcome),
         };

@@ -25,7 +25,7 @@ impl Sends {
     /// Only keyed messages need this. A keyed message evaluated against an outdated set is rejected
     /// by a majority, but stays on this replica and spreads through repair. The retry is then
     /// reported as a duplicate, and a reader that joined before the first attempt never gets the
-    /// message [R36]. The retry of an unkeyed message is a new message.
+    /// message [KeyedPublishSeesAllReaders]. The retry of an unkeyed message is a new message.
     pub(super) async fn confirm_subscriptions(
         &self,
         stream: &StreamRef,
@@ -40,7 +40,7 @@ impl Sends {
     }
 
     /// Replicates keyed messages. A message whose key is taken locally is not sent to any replica,
-    /// because it could overtake the message that holds the key [F2].
+    /// because it could overtake the message that holds the key [RejectKeyConflicts].
     pub(super) async fn replicate_keyed(
         &self,
         stream: &StreamRef,
@@ -84,7 +84,8 @@ impl Sends {
         });
         let winners = self.await_conflicts(stream, conflicts).await;
         let mut stored = stored.into_iter();
-        // A message that only a minority stores may still be lost, so it vouches for no other [F53].
+        // A message that only a minority stores may still be lost, so it vouches for no other
+        // [DuplicatesRequireMajority].
         let has_won = |id| winners.contains(&id) || !rule_on(Rule::DuplicatesRequireMajority);
         let outcome = |vote: &StoreVote| match *vote {
             StoreVote::KeyInUse { by, hlc, is_same_content } if has_won(by) => {
@@ -105,7 +106,7 @@ impl Sends {
     /// replica, so that they are not delivered if a node fails before repair has dropped them.
     ///
     /// Repair may already have copied such a message to another replica, so its outcome is unknown
-    /// [F2]. A retry is rejected once this replica has the winner.
+    /// [ConflictsRequireMajority]. A retry is rejected once this replica has the winner.
     async fn discard_losers(
         &self,
         stream: &StreamRef,

@@ -13,7 +13,7 @@ use tertulia_protocol::op::{QuorumOutcome, ReplicaError, StoreOp, StoreVote};
 use tertulia_protocol::quorum::{Tally, is_quorum};
 use tertulia_protocol::stream::MessageId;
 
-/// A message that holds the deduplication key of another one [F2].
+/// A message that holds the deduplication key of another one [RejectKeyConflicts].
 struct Occupant {
     is_same_content: bool,
     /// The earliest timestamp that a replica reported for it.
@@ -55,8 +55,9 @@ impl StoreTally<'_> {
     pub(super) fn record_vote(&mut self, node: NodeId, vote: Option<&StoreVote>) {
         match vote.copied() {
             Some(StoreVote::Stored | StoreVote::KnownUpTo(_)) => self.tally.record_yes(node),
-            // The replica may have voted for the conflicting message too [F74]. A retry must
-            // succeed, because both messages will be delivered.
+            // The replica may have voted for the conflicting message too
+            // [ContestedKeysHaveNoWinner]. A retry must succeed, because both messages will be
+            // delivered.
             Some(StoreVote::Contested(_)) if !self.is_retry => self.record_no_response(node),
             Some(vote @ (StoreVote::Known(hlc) | StoreVote::Contested(hlc))) => {
                 self.is_contested |= matches!(vote, StoreVote::Contested(_));
@@ -95,7 +96,8 @@ impl StoreTally<'_> {
     }
 
     /// Returns the outcome if the message is new and stored on a majority, which no later response
-    /// or round can undo [R30]. Only the first round can determine whether the message is new [G8].
+    /// or round can undo [RejectedMeansNotStored]. Only the first round can determine whether the
+    /// message is new [G8].
     pub(super) fn early_outcome(&self) -> Option<StoreOutcome> {
         let is_new = |stored: &StoreOutcome| {
             matches!(stored, StoreOutcome::Done { is_duplicate: false, .. })

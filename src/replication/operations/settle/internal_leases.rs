@@ -1,5 +1,5 @@
 //! Internal leases, which the broker takes like any consumer in order to drop, move or dead-letter
-//! messages [F18].
+//! messages [MaintenanceRequiresLease].
 
 use super::{Settlements, unleased_item};
 use crate::operations::forward::{Forwarder, calls};
@@ -119,7 +119,7 @@ impl InternalLeases {
             self.postpone_expiries(stream, reader, lost.iter().filter_map(due).collect());
         }
         // Withdraw the grants that missed a majority, or they would hide their messages until they
-        // expire [R25].
+        // expire [ReleaseUndeliveredLeases].
         self.settlements.withdraw_items(stream, reader, lost);
         match error {
             Some(error) if won.is_empty() => Err(error),
@@ -127,8 +127,9 @@ impl InternalLeases {
         }
     }
 
-    /// Makes messages deliverable again after other replicas refused to expire them [F35]. Each
-    /// comes with the time that it has left on those replicas, in ms.
+    /// Makes messages deliverable again after other replicas refused to expire them
+    /// [RejectedExpiryIsPostponed]. Each comes with the time that it has left on those replicas, in
+    /// ms.
     fn postpone_expiries(
         &self,
         stream: &StreamRef,

@@ -1,4 +1,5 @@
-//! Withdraws leases that were never delivered, or that only a minority granted [R25].
+//! Withdraws leases that were never delivered, or that only a minority granted
+//! [ReleaseUndeliveredLeases].
 
 use super::Settlements;
 use crate::operations::wire::receive::{Lease, ReceiveOptions, SettleOutcome};
@@ -17,13 +18,14 @@ const WITHDRAW_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(50), Duration::from_millis(6_400));
 
 /// Guards a receive that was forwarded to another node. If the guard is dropped before a response
-/// arrives, all grants to the request are withdrawn, even if the client has disconnected [R25].
+/// arrives, all grants to the request are withdrawn, even if the client has disconnected
+/// [ReleaseUndeliveredLeases].
 pub(crate) struct WithdrawGuard {
     settlements: Arc<Settlements>,
     stream: StreamRef,
     reader: SubscriptionId,
-    /// `None` if a response arrived, or if the client can repeat the request to get the
-    /// messages [F26].
+    /// `None` if a response arrived, or if the client can repeat the request to get the messages
+    /// [KeyedReceiveIsIdempotent].
     requester: Option<RequesterId>,
 }
 
@@ -61,7 +63,8 @@ impl Drop for WithdrawGuard {
 
 impl Settlements {
     /// Withdraws all grants to a request on every reachable replica, retrying until a majority
-    /// confirms. The remaining replicas later detect the grants as orphans [F10].
+    /// confirms. The remaining replicas later detect the grants as orphans
+    /// [RejectAbandonedBallots].
     async fn withdraw_request(
         &self,
         stream: &StreamRef,

@@ -16,8 +16,8 @@ pub struct ReceiveOptions {
     pub reader: SubscriptionId,
     /// Name of the requesting user.
     pub holder: String,
-    /// The id of a request that the client may repeat. If `None`, a random id is
-    /// generated [F9, F26].
+    /// The id of a request that the client may repeat. If `None`, a random id is generated
+    /// [ReceiveAttemptsHaveUniqueIds, KeyedReceiveIsIdempotent].
     pub requester: Option<RequesterId>,
     /// Whether to receive dead messages instead of ready ones.
     pub from_dead: bool,
@@ -60,13 +60,14 @@ pub struct Delivery {
     pub header: Header,
     pub content: Content,
     pub lease: Lease,
-    /// The timestamp that orders the message within its group [F41].
+    /// The timestamp that orders the message within its group [EarliestTimestampOrdersGroup].
     pub order_hlc: Hlc,
     /// When and why the message was dead-lettered, if it is dead.
     pub dead_letter: Option<DeadLetterRecord>,
     /// The most recent failure, if the message is dead.
     pub last_error: Option<LastError>,
-    /// Whether the dispatcher knows that the message may have crashed a consumer [R61].
+    /// Whether the dispatcher knows that the message may have crashed a consumer
+    /// [SuspectsAreDeliveredAlone].
     pub is_suspect: bool,
 }
 
@@ -83,7 +84,8 @@ pub struct Lease {
     pub failure_count: u32,
     /// When the message was first leased to a consumer, in ms on the cluster clock.
     pub first_received_ms: u64,
-    /// Start of the lease on `CLOCK_BOOTTIME`, read before the first request was sent [R20].
+    /// Start of the lease on `CLOCK_BOOTTIME`, read before the first request was sent
+    /// [HolderTimerStartsFirst].
     pub started_ms: u64,
     pub duration_ms: u64,
 }
@@ -95,7 +97,8 @@ impl Lease {
     }
 
     /// Takes the message's history from a vote, and returns whether the vote is a grant. The
-    /// highest counts and the earliest time win, because a replica may have missed leases [F9].
+    /// highest counts and the earliest time win, because a replica may have missed leases
+    /// [ReceiveAttemptsHaveUniqueIds].
     pub(crate) fn merge_vote(&mut self, vote: LeaseVote) -> bool {
         let LeaseVote::Granted { receive_count, failure_count, first_received_ms } = vote else {
             return false;

@@ -82,7 +82,8 @@ async fn send_one(cluster: &ReplicaCluster, node: usize) -> Dot {
 }
 
 /// A node that was offline for a long time may not know yet that it is no longer a replica. Its
-/// messages are stale, and the replicas may have settled and garbage-collected them [F1].
+/// messages are stale, and the replicas may have settled and garbage-collected them
+/// [KeyGcRequiresAllReplicas].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r1_repair_does_not_pull_from_non_replica() {
     let cluster = ReplicaCluster::with_nodes(5).await;

@@ -52,8 +52,8 @@ async fn f16_fully_settled_incarnations_are_pruned() {
 }
 
 /// Regression test for a bug found by the simulation. A send reached only one disk and was
-/// corrupted there [R13]. No other replica could supply the message, so it blocked its group
-/// forever.
+/// corrupted there [CorruptIsNotAbsent]. No other replica could supply the message, so it blocked
+/// its group forever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r13_corrupt_message_without_other_copies_is_dropped() {
     let cluster = ReplicaCluster::start().await;
@@ -106,7 +106,7 @@ async fn f92_retry_of_discarded_keyed_send_is_stored() {
 
 /// Regression test for a bug found by the simulation. A dead letter that was corrupt on its
 /// dispatcher never left its queue, because the link skipped messages that it could not decrypt
-/// [R13].
+/// [CorruptIsNotAbsent].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r13_link_marks_corrupt_message_for_repair() {
     let cluster = ReplicaCluster::start().await;

@@ -1,5 +1,6 @@
-//! Tests for receives that lease several messages of one group [F49, F50, F51]. Every message here
-//! belongs to the same group and is named by its sequence number.
+//! Tests for receives that lease several messages of one group [BatchesSkipNoMessage,
+//! DeliveredBatchesAreGapless, EveryLeaseLocksItsGroup]. Every message here belongs to the same
+//! group and is named by its sequence number.
 
 use super::*;
 use crate::message::envelope::{GroupHash, Header};

@@ -1,4 +1,5 @@
-//! Tests for grouped messages that two coordinators have timestamped [F41].
+//! Tests for grouped messages that two coordinators have timestamped
+//! [EarliestTimestampOrdersGroup].
 
 use super::*;
 use crate::message::envelope::{GroupHash, Header};

@@ -1,4 +1,5 @@
-//! Tests for sends that compete for an idempotency key or reuse it [F1, F2, R11, R31].
+//! Tests for sends that compete for an idempotency key or reuse it [KeyGcRequiresAllReplicas,
+//! RejectKeyConflicts, VotesCoverContent, KeyedIdsAreUniquePerSend].
 
 use super::*;
 use crate::layout::view::{View, ViewId};

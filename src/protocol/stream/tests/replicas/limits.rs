@@ -1,4 +1,5 @@
-//! Tests for delivery limits when the dispatcher changes [F57, F58].
+//! Tests for delivery limits when the dispatcher changes
+//! [ReplicasEnforceGroupLimit, EveryReplicaTakesTokens].
 
 use super::*;
 use crate::lease::RateLimit;

@@ -1,4 +1,5 @@
-//! Tests for the leases that the broker takes to move or reschedule a message [F18, R58].
+//! Tests for the leases that the broker takes to move or reschedule a message
+//! [MaintenanceRequiresLease, MovesInvalidateOldLeases].
 
 use super::*;
 

@@ -1,4 +1,5 @@
-//! Tests that a redrive known to only some replicas does not release an active lease [R29].
+//! Tests that a redrive known to only some replicas does not release an active lease
+//! [OnlyHoldersRelease].
 use super::*;
 
 /// Returns a cluster with a message that is dead on all replicas.
