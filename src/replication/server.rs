@@ -104,104 +104,95 @@ impl ForwardServer {
         operation: ForwardRequest,
         deadline: Deadline,
     ) -> Result<ForwardResult, ReplicaError> {
+        let operations = &self.operations;
+        let resolve = |target| self.resolve_target(target, deadline);
         Ok(match operation {
             ForwardRequest::Store(target, sender, messages, all_replicas) => {
                 // The send may be the copy of a move, whose original stays unless it is confirmed.
                 let _token = self.replica.tasks().delay_stop().ok_or(ReplicaError::Behind)?;
-                let stream = self.resolve_target(target, deadline).await?;
-                let stored =
-                    self.operations.sends.admit(&stream, &sender, messages, all_replicas).await;
+                let stream = resolve(target).await?;
+                let stored = operations.sends.admit(&stream, &sender, messages, all_replicas).await;
                 self.schedule_links(&stream);
                 ForwardResult::Stored(stored)
             }
             ForwardRequest::Receive(target, options, requester, acks) => {
-                let stream = self.resolve_target(target, deadline).await?;
+                let stream = resolve(target).await?;
                 self.serve_receive(&stream, &options, requester, CarriedAcks::new(acks)).await?
             }
             ForwardRequest::Watch(target, reader, side) => {
-                let stream = self.resolve_target(target, deadline).await?;
-                let listener = self.operations.listeners.listen(&stream, reader, side).await?;
+                let stream = resolve(target).await?;
+                let listener = operations.listeners.listen(&stream, reader, side).await?;
                 let _ = tokio::time::timeout(WATCH_TIMEOUT, listener.signal().notified()).await;
                 ForwardResult::Watched
             }
             ForwardRequest::Browse(target, reader, options, retention_ms) => {
-                let stream = self.resolve_target(target, deadline).await?;
+                let stream = resolve(target).await?;
                 ForwardResult::Browsed(
-                    self.operations.browser.browse(&stream, reader, options, retention_ms).await?,
+                    operations.browser.browse(&stream, reader, options, retention_ms).await?,
                 )
             }
             ForwardRequest::Find(target, reader, id, retention_ms) => {
-                let stream = self.resolve_target(target, deadline).await?;
+                let stream = resolve(target).await?;
                 ForwardResult::Found(
-                    self.operations
-                        .browser
-                        .find(&stream, reader, id, retention_ms)
-                        .await?
-                        .map(Box::new),
+                    operations.browser.find(&stream, reader, id, retention_ms).await?.map(Box::new),
                 )
             }
             ForwardRequest::Redrive(target, reader, max) => {
-                let stream = self.resolve_target(target, deadline).await?;
-                ForwardResult::Redriven(
-                    self.operations.redriver.redrive(&stream, reader, max).await?,
-                )
+                let stream = resolve(target).await?;
+                ForwardResult::Redriven(operations.redriver.redrive(&stream, reader, max).await?)
             }
             ForwardRequest::Stats(target, reader) => {
-                let stream = self.resolve_target(target, deadline).await?;
-                ForwardResult::Stats(self.operations.counter.local_stats(&stream, reader).await?)
+                let stream = resolve(target).await?;
+                ForwardResult::Stats(operations.counter.local_stats(&stream, reader).await?)
             }
             ForwardRequest::Totals(target) => ForwardResult::Totals(
-                self.operations
-                    .counter
-                    .local_totals(&self.resolve_target(target, deadline).await?)
-                    .await?,
+                operations.counter.local_totals(&resolve(target).await?).await?,
             ),
             ForwardRequest::LeaseForMove(target, reader, positions) => {
                 let _token = self.replica.tasks().delay_stop().ok_or(ReplicaError::Behind)?;
-                let stream = self.resolve_target(target, deadline).await?;
-                let leases = self
-                    .operations
-                    .internal_leases
-                    .lease_for_move(&stream, reader, positions)
-                    .await?;
-                self.operations.internal_leases.delay_stop_until_settled(&stream, reader, &leases);
-                ForwardResult::Leased(leases)
+                let stream = resolve(target).await?;
+                let leasing = operations.internal_leases.lease_for_move(&stream, reader, positions);
+                ForwardResult::Leased(leasing.await?)
+            }
+            ForwardRequest::HoldShutdown(id) => {
+                ForwardResult::ShutdownHeld(operations.shutdown_holds.grant_local(id))
+            }
+            ForwardRequest::ReleaseShutdown(id) => {
+                operations.shutdown_holds.release_local(id);
+                ForwardResult::ShutdownReleased
             }
             ForwardRequest::BlockedLinks(stream) => {
-                ForwardResult::BlockedLinks(self.operations.link_status.local_blocked_links(stream))
+                ForwardResult::BlockedLinks(operations.link_status.local_blocked_links(stream))
             }
             ForwardRequest::ClusterStats => ForwardResult::ClusterStats(
-                self.operations.cluster_stats.dispatched_reader_stats().await,
+                operations.cluster_stats.dispatched_reader_stats().await,
             ),
             ForwardRequest::NodeReport => {
-                ForwardResult::NodeReport(self.operations.reporter.local_report())
+                ForwardResult::NodeReport(operations.reporter.local_report())
             }
             ForwardRequest::FormatReport => {
-                ForwardResult::FormatReport(self.operations.reporter.local_format_report().await)
+                ForwardResult::FormatReport(operations.reporter.local_format_report().await)
             }
             ForwardRequest::LossReports => {
-                ForwardResult::LossReports(self.operations.reporter.local_loss_reports())
+                ForwardResult::LossReports(operations.reporter.local_loss_reports())
             }
             ForwardRequest::ClearLossReports => ForwardResult::LossReportsCleared(
-                self.operations.reporter.clear_local_loss_reports().await,
+                operations.reporter.clear_local_loss_reports().await,
             ),
             ForwardRequest::CancelConsumer(number, user, names) => {
-                ForwardResult::ConsumerCancelled(self.operations.consumers.cancel_local_consumer(
+                ForwardResult::ConsumerCancelled(operations.consumers.cancel_local_consumer(
                     number,
                     user,
                     names.as_ref(),
                 ))
             }
             ForwardRequest::Export(target, options) => ForwardResult::Exported(
-                self.operations
-                    .backup
-                    .export_local(&self.resolve_target(target, deadline).await?, options)
-                    .await?,
+                operations.backup.export_local(&resolve(target).await?, options).await?,
             ),
             ForwardRequest::Backfill(target, backfill) => {
-                let stream = self.resolve_target(target, deadline).await?;
+                let stream = resolve(target).await?;
                 ForwardResult::Backfilled(
-                    self.operations.subscriptions.backfill_reader(&stream, &backfill).await?,
+                    operations.subscriptions.backfill_reader(&stream, &backfill).await?,
                 )
             }
         })

@@ -13,5 +13,6 @@ pub mod purge;
 pub mod redrive;
 pub mod replica_status;
 pub mod retry;
+pub(crate) mod shutdown_holds;
 pub mod stats;
 pub mod subscribe;

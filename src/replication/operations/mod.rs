@@ -31,6 +31,7 @@ use admin::purge::Purger;
 use admin::redrive::Redriver;
 use admin::replica_status::ReplicaStatus;
 use admin::retry::Retrier;
+use admin::shutdown_holds::ShutdownHolds;
 use admin::stats::MessageCounter;
 use admin::subscribe::Subscriptions;
 use disk_reader::DiskReader;
@@ -64,6 +65,7 @@ pub struct Operations {
     pub link_status: Arc<LinkStatus>,
     pub(crate) disk_reader: Arc<DiskReader>,
     pub(crate) internal_leases: Arc<InternalLeases>,
+    pub(crate) shutdown_holds: Arc<ShutdownHolds>,
 }
 
 impl Operations {
@@ -76,6 +78,7 @@ impl Operations {
         let internal_leases = InternalLeases::new(coordinator, &forwarder, &settlements);
         let browser = Browser::new(coordinator, repairer, &forwarder, &disk_reader);
         let replica_status = ReplicaStatus::new(coordinator, repairer);
+        let shutdown_holds = ShutdownHolds::new(coordinator, &forwarder);
         Arc::new(Self {
             receives: Receives::new(
                 coordinator,
@@ -95,7 +98,14 @@ impl Operations {
                 &settlements,
                 &internal_leases,
             ),
-            mover: Mover::new(coordinator, repairer, &sends, &settlements, &internal_leases),
+            mover: Mover::new(
+                coordinator,
+                repairer,
+                &sends,
+                &settlements,
+                &internal_leases,
+                &shutdown_holds,
+            ),
             retrier: Retrier::new(coordinator, &settlements, &internal_leases),
             subscriptions: Subscriptions::new(coordinator, repairer, &forwarder, &disk_reader),
             backup: MessageBackup::new(
@@ -120,6 +130,7 @@ impl Operations {
             sends,
             settlements,
             internal_leases,
+            shutdown_holds,
             browser,
             replica_status,
         })

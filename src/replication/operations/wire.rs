@@ -72,6 +72,10 @@ pub enum ForwardRequest {
     LossReports,
     /// Delete the node's loss reports. The same restriction applies.
     ClearLossReports,
+    /// Delay an orderly stop until the hold with this id is released.
+    HoldShutdown(RequesterId),
+    /// End that hold.
+    ReleaseShutdown(RequesterId),
 }
 
 /// The result of a forwarded operation.
@@ -106,6 +110,9 @@ pub enum ForwardResult {
     LossReports(Vec<LossReport>),
     /// The flag is set if the deletion is durable.
     LossReportsCleared(bool),
+    /// The flag is set unless the node is already stopping.
+    ShutdownHeld(bool),
+    ShutdownReleased,
 }
 
 impl StreamRef {

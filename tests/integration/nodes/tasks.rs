@@ -47,7 +47,7 @@ async fn every_task_reports_a_panic_and_resumes() {
     assert!(!tasks.failed().is_cancelled());
 
     let ana = register(&cluster).await;
-    create_queue_on(&cluster, &ana, "to", 0).await;
+    create_queue_on(&cluster, &ana, "to", &[0]).await;
 }
 
 async fn register(cluster: &Cluster) -> Caller {
@@ -55,19 +55,27 @@ async fn register(cluster: &Cluster) -> Caller {
     cluster.authenticate(0, &cluster.log_in(0, "ana").await).await.unwrap()
 }
 
-/// Creates queues with one replica until one is placed on `node`, and returns its name.
-async fn create_queue_on(cluster: &Cluster, caller: &Caller, prefix: &str, node: usize) -> String {
-    let coordinator = &cluster.node(node).replication().coordinator;
-    for name in (0..100).map(|n| format!("{prefix}{n}")) {
-        let change = QueueChange { replicas: Some(1), ..QueueChange::default() };
-        cluster.broker(node).objects.put_queue(caller, &name, change).await.unwrap();
-        let record = coordinator.replica().catalog().queue(&QueueName::parse(&name).unwrap());
-        if coordinator.is_dispatcher(&coordinator.find_stream(record.unwrap().generation).unwrap())
-        {
+/// Creates queues until one is placed on `nodes` and dispatched by the first, and returns its name.
+async fn create_queue_on(
+    cluster: &Cluster,
+    caller: &Caller,
+    prefix: &str,
+    nodes: &[usize],
+) -> String {
+    let coordinator = |node| &cluster.node(node).replication().coordinator;
+    let first = coordinator(nodes[0]);
+    for name in (0..200).map(|n| format!("{prefix}{n}")) {
+        let change = QueueChange { replicas: Some(nodes.len() as i32), ..QueueChange::default() };
+        cluster.broker(nodes[0]).objects.put_queue(caller, &name, change).await.unwrap();
+        let record = first.replica().catalog().queue(&QueueName::parse(&name).unwrap());
+        let stream = first.find_stream(record.unwrap().generation).unwrap();
+        let is_replica =
+            |node: &usize| stream.view.replicas().contains(&coordinator(*node).replica().node());
+        if first.is_dispatcher(&stream) && nodes.iter().all(is_replica) {
             return name;
         }
     }
-    panic!("no queue was placed on node {node}");
+    panic!("no queue was placed on nodes {nodes:?}");
 }
 
 async fn count(cluster: &Cluster, node: usize, queue: &str) -> u64 {
@@ -77,7 +85,7 @@ async fn count(cluster: &Cluster, node: usize, queue: &str) -> u64 {
 }
 
 /// Restarts node 0 while `mover` moves messages between queues on the nodes `source` and `target`.
-async fn check_restart_during_move(nodes: usize, mover: usize, source: usize, target: usize) {
+async fn check_restart_during_move(nodes: usize, mover: usize, source: &[usize], target: &[usize]) {
     let mut cluster = Cluster::with_nodes(nodes).await;
     let ana = register(&cluster).await;
     let from = create_queue_on(&cluster, &ana, "from", source).await;
@@ -92,7 +100,7 @@ async fn check_restart_during_move(nodes: usize, mover: usize, source: usize, ta
     broker.producer.send(&ana, &from, messages, Durability::Quorum, None).await.unwrap();
     let moving = broker.moves.move_messages(&ana, &from, &to, Selection::Oldest(100));
     let stop = async {
-        while count(&cluster, target, &to).await == 0 {
+        while count(&cluster, target[0], &to).await == 0 {
             tokio::task::yield_now().await;
         }
         cluster.stop_node(0).await;
@@ -100,20 +108,33 @@ async fn check_restart_during_move(nodes: usize, mover: usize, source: usize, ta
     _ = tokio::join!(moving, stop);
     drop(broker);
     cluster.start_node(0).await;
-    assert_eq!(count(&cluster, source, &from).await + count(&cluster, target, &to).await, MESSAGES);
+    for node in source {
+        let remaining = count(&cluster, *node, &from).await;
+        assert_eq!(remaining + count(&cluster, target[0], &to).await, MESSAGES);
+    }
 }
 
 #[tokio::test]
 async fn restart_of_a_single_node_leaves_no_message_in_both_queues() {
-    check_restart_during_move(1, 0, 0, 0).await;
+    check_restart_during_move(1, 0, &[0], &[0]).await;
 }
 
 #[tokio::test]
 async fn restart_of_the_source_leaves_no_message_in_both_queues() {
-    check_restart_during_move(3, 1, 0, 1).await;
+    check_restart_during_move(3, 1, &[0], &[1]).await;
 }
 
 #[tokio::test]
 async fn restart_of_the_target_leaves_no_message_in_both_queues() {
-    check_restart_during_move(3, 1, 1, 0).await;
+    check_restart_during_move(3, 1, &[1], &[0]).await;
+}
+
+#[tokio::test]
+async fn restart_of_a_second_source_replica_leaves_no_message_in_both_queues() {
+    check_restart_during_move(3, 1, &[1, 0], &[1]).await;
+}
+
+#[tokio::test]
+async fn restart_of_a_second_target_replica_leaves_no_message_in_both_queues() {
+    check_restart_during_move(3, 1, &[1], &[1, 0]).await;
 }

@@ -5,6 +5,7 @@
 //! interrupted after the copy, the message is in both queues. Both operations run in their own
 //! task, so neither a client disconnect nor an orderly stop interrupts them.
 
+use super::shutdown_holds::{Hold, ShutdownHolds};
 use crate::operations::send::{NewMessage, Sender, Sends, StoreOutcome};
 use crate::operations::settle::internal_leases::InternalLeases;
 use crate::operations::settle::{SettleOutcome, Settlements};
@@ -90,6 +91,7 @@ pub struct Mover {
     sends: Arc<Sends>,
     settlements: Arc<Settlements>,
     internal_leases: Arc<InternalLeases>,
+    shutdown_holds: Arc<ShutdownHolds>,
 }
 
 impl Mover {
@@ -99,6 +101,7 @@ impl Mover {
         sends: &Arc<Sends>,
         settlements: &Arc<Settlements>,
         internal_leases: &Arc<InternalLeases>,
+        shutdown_holds: &Arc<ShutdownHolds>,
     ) -> Arc<Self> {
         Arc::new(Self {
             coordinator: coordinator.clone(),
@@ -107,6 +110,7 @@ impl Mover {
             sends: sends.clone(),
             settlements: settlements.clone(),
             internal_leases: internal_leases.clone(),
+            shutdown_holds: shutdown_holds.clone(),
         })
     }
 
@@ -119,7 +123,7 @@ impl Mover {
     pub async fn move_all(
         self: &Arc<Self>,
         source: &StreamRef,
-        mut moves: Vec<Move>,
+        moves: Vec<Move>,
     ) -> Result<Vec<MoveOutcome>, ReplicaError> {
         if moves.is_empty() {
             return Ok(Vec::new());
@@ -128,28 +132,41 @@ impl Mover {
         let source = source.clone();
         let count = moves.len();
         let moving = self.replica.tasks().spawn_to_completion(async move {
-            let positions = moves.iter().map(|it| it.position).collect();
-            let leases = mover
-                .internal_leases
-                .lease_for_move(&source, SubscriptionId::QUEUE, positions)
-                .await?;
-            if rule_on(Rule::MovesUseLatestSchedule) {
-                mover.update_copies(&source, &leases, &mut moves).await?;
-            }
-            let mut leases: BTreeMap<_, _> =
-                leases.into_iter().map(|it| (it.position.1, it)).collect();
-            let mut lanes: BTreeMap<Result<String, usize>, Vec<_>> = BTreeMap::new();
-            for (i, entry) in moves.into_iter().enumerate() {
-                let lane = entry.copy.content.group.clone().ok_or(i);
-                let lease = leases.remove(&entry.position.1);
-                lanes.entry(lane).or_default().push((i, entry, lease));
-            }
-            let lanes = lanes.into_values().map(|lane| mover.move_in_order(&source, lane));
-            let outcomes: BTreeMap<usize, MoveOutcome> =
-                join_all(lanes).await.into_iter().flatten().collect();
-            Ok(outcomes.into_values().collect())
+            let streams = moves.iter().map(|it| &it.target).chain([&source]).collect();
+            let hold = mover.shutdown_holds.acquire(streams).await;
+            let outcomes = mover.lease_and_move(&source, moves, &hold).await;
+            mover.shutdown_holds.release(hold).await;
+            outcomes
         });
         moving.await.unwrap_or_else(|_| Ok(vec![MoveOutcome::Unknown; count]))
+    }
+
+    async fn lease_and_move(
+        &self,
+        source: &StreamRef,
+        mut moves: Vec<Move>,
+        hold: &Hold,
+    ) -> Result<Vec<MoveOutcome>, ReplicaError> {
+        if !hold.covers(source) {
+            return Err(ReplicaError::Overloaded);
+        }
+        let positions = moves.iter().map(|it| it.position).collect();
+        let leases =
+            self.internal_leases.lease_for_move(source, SubscriptionId::QUEUE, positions).await?;
+        if rule_on(Rule::MovesUseLatestSchedule) {
+            self.update_copies(source, &leases, &mut moves).await?;
+        }
+        let mut leases: BTreeMap<_, _> = leases.into_iter().map(|it| (it.position.1, it)).collect();
+        let mut lanes: BTreeMap<Result<String, usize>, Vec<_>> = BTreeMap::new();
+        for (i, entry) in moves.into_iter().enumerate() {
+            let lane = entry.copy.content.group.clone().ok_or(i);
+            let lease = leases.remove(&entry.position.1);
+            lanes.entry(lane).or_default().push((i, entry, lease));
+        }
+        let lanes = lanes.into_values().map(|lane| self.move_in_order(source, lane, hold));
+        let outcomes: BTreeMap<usize, MoveOutcome> =
+            join_all(lanes).await.into_iter().flatten().collect();
+        Ok(outcomes.into_values().collect())
     }
 
     /// Updates the deadlines of the copies, which cannot change again while the originals are leased.
@@ -187,12 +204,13 @@ impl Mover {
     }
 
     /// Moves messages in order until one fails or the time is up [MovesStopBetweenMessages], and
-    /// withdraws the remaining leases. Unless the node is stopping, the first message is always
+    /// withdraws the remaining leases. Unless a node is stopping, the first message is always
     /// tried, so that every request makes progress.
     async fn move_in_order(
         &self,
         source: &StreamRef,
         lane: Vec<(usize, Move, Option<SettleItem>)>,
+        hold: &Hold,
     ) -> Vec<(usize, MoveOutcome)> {
         let mut outcomes = Vec::<(usize, MoveOutcome)>::new();
         let mut unused = Vec::new();
@@ -202,8 +220,9 @@ impl Mover {
             let is_late = !outcomes.is_empty()
                 && source.deadline.remaining() < RESERVED_TIME
                 && rule_on(Rule::MovesStopBetweenMessages);
+            let is_stopping = self.replica.tasks().is_stopping() || !hold.covers(&entry.target);
             let outcome = match lease.filter(|_| may_move) {
-                Some(_) if is_late || self.replica.tasks().is_stopping() => {
+                Some(_) if is_late || is_stopping => {
                     MoveOutcome::Rejected(ReplicaError::Overloaded)
                 }
                 Some(lease) => Box::pin(self.copy_and_ack(source, entry, lease)).await,

@@ -145,3 +145,13 @@ pub(crate) fn clear_loss_reports() -> Call<bool> {
 pub(crate) fn cancel_consumer(number: u64, user: UserId, names: Option<NameLimits>) -> Call<bool> {
     call!(ForwardRequest::CancelConsumer(number, user, names), ConsumerCancelled)
 }
+
+pub(crate) fn hold_shutdown(id: RequesterId) -> Call<bool> {
+    // Version 0.2 rejects the unknown request, which must not keep a move from running.
+    let parse = |result| Some(!matches!(result, ForwardResult::ShutdownHeld(false)));
+    Call { request: ForwardRequest::HoldShutdown(id), parse }
+}
+
+pub(crate) fn release_shutdown(id: RequesterId) -> Call<()> {
+    call!(ForwardRequest::ReleaseShutdown(id), ForwardResult::ShutdownReleased => ())
+}

@@ -96,7 +96,9 @@ impl Policy {
             // The remaining requests are about one particular node, so they go to no other.
             ForwardRequest::Stats(..) | ForwardRequest::BlockedLinks(_) => query(COUNT_TIMEOUT),
             ForwardRequest::ClusterStats => query(PEER_STATS_TIMEOUT),
-            ForwardRequest::CancelConsumer(..) => query(DISPATCH_TIMEOUT),
+            ForwardRequest::CancelConsumer(..)
+            | ForwardRequest::HoldShutdown(_)
+            | ForwardRequest::ReleaseShutdown(_) => query(DISPATCH_TIMEOUT),
             ForwardRequest::NodeReport
             | ForwardRequest::FormatReport
             | ForwardRequest::LossReports

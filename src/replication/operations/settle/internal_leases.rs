@@ -9,15 +9,13 @@ use crate::replica::Replica;
 use crate::replica::stream_cell::StreamCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 use tertulia_base::ids::{NodeId, RequesterId, SubscriptionId};
 use tertulia_base::rules::{Rule, rule_on};
-use tertulia_base::tasks::OnStop;
 use tertulia_protocol::op::{
     LeaseDot, LeaseOp, LeaseVote, Purpose, ReplicaError, Request, Response, SettleAction,
     SettleItem,
 };
-use tertulia_protocol::quorum::{Tally, is_quorum};
+use tertulia_protocol::quorum::Tally;
 use tertulia_protocol::stream::Position;
 
 /// Number of messages processed per batch.
@@ -29,8 +27,6 @@ const LEASE_MS: u64 = 30_000;
 const POSTPONE_MS_MIN: u64 = 1_000;
 /// The longest time for which an expiry is postponed before the replicas vote again, in ms.
 const POSTPONE_MS_MAX: u64 = 60_000;
-/// How often a node checks whether another node's move has ended.
-const SETTLEMENT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The result of one lease request.
 struct LeaseRound {
@@ -247,36 +243,6 @@ impl InternalLeases {
         let is_outbid = highest_counter > 0;
         let has_quorum = voters.has_quorum();
         Ok(LeaseRound { won, lost, error, is_outbid, has_quorum, due_in_ms })
-    }
-
-    /// Makes an orderly stop wait for the leases of another node's move, if they cannot be
-    /// acknowledged without this node.
-    pub(crate) fn delay_stop_until_settled(
-        &self,
-        source: &StreamRef,
-        reader: SubscriptionId,
-        leases: &[SettleItem],
-    ) {
-        let others = source.view.replicas().into_iter().filter(|it| *it != self.replica.node());
-        if is_quorum(&source.view, &others.collect()) {
-            return;
-        }
-        let Some(cell) = self.replica.loaded_cell(source.generation) else { return };
-        let replica = self.replica.clone();
-        let mut leases = leases.to_vec();
-        let wait = async move {
-            while !leases.is_empty() {
-                tokio::time::sleep(SETTLEMENT_POLL_INTERVAL).await;
-                replica.with_state(&cell, |state, now_ms| {
-                    leases.retain(|lease| {
-                        let attempt = state.attempt(reader, lease.position.1);
-                        attempt
-                            .is_some_and(|it| it.counter == lease.counter && it.is_leased(now_ms))
-                    });
-                });
-            }
-        };
-        self.replica.tasks().spawn(OnStop::Finish, Box::pin(wait));
     }
 }
 
