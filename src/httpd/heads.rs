@@ -107,7 +107,7 @@ impl FrameTracker {
         loop {
             let skipped = self.remaining.min(bytes.len());
             self.table.observe_payload(&bytes[..skipped], skipped == self.remaining);
-            self.remaining = self.remaining - skipped;
+            self.remaining -= skipped;
             bytes = &bytes[skipped..];
             self.is_head_incomplete &= !(self.is_last_head_frame && self.remaining == 0);
             let (part, tail) =

@@ -465,8 +465,8 @@ mod tests {
             let (states, next) = acceptors.page(after.as_ref(), |_| true, |_| true).await.unwrap();
             let bytes = postcard::to_stdvec(&states).unwrap().len();
             assert!(bytes <= PULL_RECORDS_BYTES_MAX, "{bytes}");
-            found = found + states.len();
-            pages = pages + 1;
+            found += states.len();
+            pages += 1;
             after = next;
             if after.is_none() {
                 break;

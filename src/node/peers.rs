@@ -385,7 +385,7 @@ fn open_layouts(
     initial: &InitialLayout,
     is_member: bool,
 ) -> Result<Arc<Layouts>, StartError> {
-    Layouts::open(startup.identity.node, initial, is_member, &startup.store, &*startup.catalog)
+    Layouts::open(startup.identity.node, initial, is_member, &startup.store, &startup.catalog)
         .map_err(|error| StartError::Records(error.to_string()))
 }
 

@@ -43,7 +43,7 @@ fn section_sizes(changes: &Changes) -> (usize, usize) {
             index += 2 + 4 + key.len();
             match value {
                 Some(RowValue::Inline(_, bytes)) if *table == Table::Messages => {
-                    index = index + 4;
+                    index += 4;
                     payloads = payloads + codec::HEADER_BYTES + bytes.len();
                 }
                 Some(RowValue::Inline(_, bytes)) => index += 1 + 4 + bytes.len(),

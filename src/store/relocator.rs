@@ -42,8 +42,14 @@ impl<'a> Relocator<'a> {
         target: &'a mut Option<Target>,
         used: &'a mut BTreeSet<SegmentNumber>,
     ) -> Self {
-        let (pending, moved) = Default::default();
-        Self { journal, target, used, pending, pending_bytes: 0, moved }
+        Self {
+            journal,
+            target,
+            used,
+            pending: TableChanges::new(),
+            pending_bytes: 0,
+            moved: TableChanges::new(),
+        }
     }
 
     /// Copies a message. A corrupt or unreadable payload stays where it is, because its copy would

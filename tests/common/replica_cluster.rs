@@ -1181,13 +1181,13 @@ impl ReplicaCluster {
         let cell = replica.cell(STREAM).await.unwrap();
         let mut set = cell.decide(|state| SubscriptionSet::clone(state.subscriptions()));
         set.filters.insert(reader, Filter::default());
-        set.version = set.version + 1;
+        set.version += 1;
         set.backfilling = [reader].into();
         self.run_and_wait_idle(operations.subscriptions.activate_subscriptions(&stream, &set))
             .await
             .unwrap();
         let backfill = Backfill { reader, filter: Filter::default(), replay_from_ms: Some(0) };
-        set.version = set.version + 1;
+        set.version += 1;
         set.backfilling = [].into();
         operations.subscriptions.backfill_reader(&stream, &backfill).await.is_ok()
             && operations.subscriptions.activate_subscriptions_on_all(&stream, &set).await.is_ok()

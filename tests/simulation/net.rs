@@ -147,7 +147,8 @@ impl Net for SimNet {
                 .await;
             let tcp = TcpStream::connect(to).await?;
             let net = self.clone();
-            let (read_gate, write_gate) = Default::default();
+            let read_gate = Default::default();
+            let write_gate = Default::default();
             Ok(Box::new(DialedStream { tcp, net, peer, read_gate, write_gate })
                 as Box<dyn ByteStream>)
         })

@@ -228,7 +228,7 @@ async fn list_urls<F: Future<Output = BrokerResult<Page<String>>>>(
         let page = fetch(cursor, limit).await.map_err(translate)?;
         items.extend(page.items.iter().map(|name| call.queue_url(name)));
         cursor = page.next;
-        remaining = remaining - limit;
+        remaining -= limit;
         if cursor.is_none() || remaining == 0 {
             return Ok(Page { items, next: max_results.and(cursor) });
         }

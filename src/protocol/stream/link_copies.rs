@@ -37,7 +37,7 @@ impl Stream {
             self.dedup_keys.copies.range((from, Bound::Unbounded)).take(SCAN_BATCH_SIZE)
         {
             last = Some(*id);
-            scanned = scanned + 1;
+            scanned += 1;
             let Some(entry) = self.dedup_keys.get(*id) else { continue };
             let is_due =
                 *settled_at_ms == 0 || settled_at_ms.saturating_add(RECHECK_DELAY_MS) <= now_ms;

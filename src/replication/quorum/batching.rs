@@ -215,8 +215,8 @@ impl Batcher {
         let mut bytes = 0;
         while let Some(next) = queue.waiting.front() {
             let (count, call_bytes) = next.size();
-            messages = messages + count;
-            bytes = bytes + call_bytes;
+            messages += count;
+            bytes += call_bytes;
             let is_full = messages > PEER_BATCH_MESSAGES_MAX || bytes > PEER_BATCH_BYTES_MAX;
             if !batch.first().is_none_or(|first| !is_full && first.can_share_call(next)) {
                 break;

@@ -82,7 +82,7 @@ impl SendThrottle {
         let window = guard.get_or_insert_with(|| Window::new(now, ready + count));
         let pairs = (window.deliveries % 2 + count) >> 1;
         window.limit = window.limit.map(|limit| limit.saturating_sub(pairs).max(window.target));
-        window.deliveries = window.deliveries + count;
+        window.deliveries += count;
         window.last_delivery_at = now;
         if now - window.started_at >= WINDOW {
             *window = window.next(now, ready);
