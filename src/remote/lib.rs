@@ -264,3 +264,28 @@ async fn dispatch(command: RemoteCommand) -> Result<(), CliError> {
     };
     request.execute(&broker(&access)?).await
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numeric_flags_must_fit_their_api_fields() {
+        let mut command = RemoteCommand::augment_subcommands(clap::Command::new("tertulia"));
+        for (flag, bits) in [
+            ("move-task start orders --rate", 31),
+            ("webhook set orders https://example.com --max-in-flight", 31),
+            ("user update alice --max-messages", 63),
+            ("user update alice --max-bytes", 63),
+            ("user update alice --max-queues", 63),
+            ("user update alice --max-requests-per-second", 63),
+        ] {
+            let limit = 2_i128.pow(bits);
+            for value in [-1, limit - 1, limit, 2 * limit + 1] {
+                let line = format!("tertulia {flag}={value}");
+                let result = command.try_get_matches_from_mut(line.split(' '));
+                assert_eq!(result.is_ok(), value == limit - 1, "{line}");
+            }
+        }
+    }
+}

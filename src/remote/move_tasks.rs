@@ -29,8 +29,8 @@ pub(super) enum MoveTaskCommand {
         #[arg(long, value_name = "QUEUE", value_parser = name)]
         to: Option<String>,
         /// Maximum messages per second [default: unlimited]
-        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
-        rate: Option<u32>,
+        #[arg(long, value_name = "N", value_parser = clap::value_parser!(i32).range(1..))]
+        rate: Option<i32>,
     },
     /// List the ten most recent tasks of a queue
     List {
@@ -54,8 +54,7 @@ impl MoveTaskCommand {
         let path = |queue: &str| format!("/v1/queues/{queue}/move-tasks");
         match self {
             Self::Start { queue, to, rate } => {
-                let body =
-                    MoveTaskRequest { to, max_messages_per_second: rate.map(u32::cast_signed) };
+                let body = MoveTaskRequest { to, max_messages_per_second: rate };
                 CliRequest::new(Method::POST, path(&queue), format_task).with_body(&body)
             }
             Self::List { queue } => CliRequest::short_list(path(&queue), COLUMNS),

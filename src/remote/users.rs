@@ -106,17 +106,17 @@ pub(super) struct PasswordFlags {
 #[command(next_help_heading = "Quotas (0 removes a quota)")]
 pub(super) struct Quotas {
     /// Maximum number of messages across the user's queues and topics
-    #[arg(long = "max-messages", value_name = "N")]
-    messages: Option<u64>,
+    #[arg(long = "max-messages", value_name = "N", value_parser = 0..=i64::MAX)]
+    messages: Option<i64>,
     /// Maximum total size of those messages, in bytes
-    #[arg(long = "max-bytes", value_name = "N")]
-    bytes: Option<u64>,
+    #[arg(long = "max-bytes", value_name = "N", value_parser = 0..=i64::MAX)]
+    bytes: Option<i64>,
     /// Maximum number of queues, topics, subscriptions and schedules that the user can have
-    #[arg(long = "max-queues", value_name = "N")]
-    queues: Option<u64>,
+    #[arg(long = "max-queues", value_name = "N", value_parser = 0..=i64::MAX)]
+    queues: Option<i64>,
     /// Maximum requests per second on each node
-    #[arg(long = "max-requests-per-second", value_name = "N")]
-    requests_per_second: Option<u64>,
+    #[arg(long = "max-requests-per-second", value_name = "N", value_parser = 0..=i64::MAX)]
+    requests_per_second: Option<i64>,
 }
 
 impl Quotas {
@@ -124,10 +124,10 @@ impl Quotas {
     fn to_api(&self) -> Option<UserQuotas> {
         let given = [self.messages, self.bytes, self.queues, self.requests_per_second];
         given.iter().any(Option::is_some).then(|| UserQuotas {
-            messages: self.messages.map(u64::cast_signed),
-            bytes: self.bytes.map(u64::cast_signed),
-            queues: self.queues.map(u64::cast_signed),
-            requests_per_second: self.requests_per_second.map(u64::cast_signed),
+            messages: self.messages,
+            bytes: self.bytes,
+            queues: self.queues,
+            requests_per_second: self.requests_per_second,
         })
     }
 }

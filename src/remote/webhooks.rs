@@ -49,8 +49,8 @@ pub(super) struct SetFlags {
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
     /// Maximum number of concurrent requests [default: 10]
-    #[arg(long, value_name = "N")]
-    max_in_flight: Option<u32>,
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(i32).range(0..))]
+    max_in_flight: Option<i32>,
     /// How long to wait for a response before the delivery fails [default: 30s]
     #[arg(long, value_name = "DURATION", value_parser = seconds)]
     timeout: Option<i32>,
@@ -75,7 +75,7 @@ impl SetFlags {
         let body = WebhookConfig {
             url: self.url,
             secret: secret.as_deref().cloned(),
-            max_in_flight: self.max_in_flight.map(u32::cast_signed),
+            max_in_flight: self.max_in_flight,
             timeout_seconds: self.timeout,
         };
         // A secret that the user supplied must not end up in the log of a deployment script.
