@@ -70,10 +70,14 @@ impl Endpoint {
     /// scheme.
     ///
     /// # Errors
-    /// Returns [`InvalidEndpoint`] for another scheme, a path, a missing host, or plain HTTP to a
-    /// remote host.
+    /// Returns [`InvalidEndpoint`] for another scheme, a path, a missing host, an invalid port, or
+    /// plain HTTP to a remote host.
     pub fn parse(text: &str) -> Result<Self, InvalidEndpoint> {
-        let invalid = || InvalidEndpoint(text.to_owned());
+        let invalid = || match text.rsplit_once('@') {
+            // The part before the host may be a password.
+            Some((_, host)) => InvalidEndpoint(format!("***@{host}")),
+            None => InvalidEndpoint(text.to_owned()),
+        };
         let uri: Uri = text.parse().map_err(|_| invalid())?;
         let authority =
             uri.authority().filter(|a| !a.as_str().contains('@')).ok_or_else(invalid)?;
@@ -88,7 +92,8 @@ impl Endpoint {
         let host = authority.host().trim_matches(['[', ']']).to_owned();
         let tls_name = Some(ServerName::try_from(host.clone()).map_err(|_| invalid())?)
             .filter(|_| !is_plain_http);
-        let port = authority.port_u16().unwrap_or(default_port);
+        let has_port = authority.as_str().trim_end_matches(':') != authority.host();
+        let port = if has_port { authority.port_u16().ok_or_else(invalid)? } else { default_port };
         let authority = HeaderValue::from_str(authority.as_str()).map_err(|_| invalid())?;
         Some(Self { host, port, tls_name, authority })
             .filter(|it| !is_plain_http || it.is_loopback())
@@ -122,5 +127,19 @@ mod tests {
             let endpoint = Endpoint::parse(text).unwrap();
             assert_eq!(endpoint.to_string(), text);
         }
+    }
+
+    #[test]
+    fn invalid_port_does_not_become_the_default() {
+        for text in ["https://a:74200", "https://a:742o", "https://[::1]:65536"] {
+            assert!(Endpoint::parse(text).is_err(), "{text}");
+        }
+        assert_eq!(Endpoint::parse("https://[::1]").unwrap().port, 443);
+    }
+
+    #[test]
+    fn error_does_not_quote_a_password() {
+        let error = Endpoint::parse("https://alice:hunter2@a").unwrap_err();
+        assert!(!format!("{error} {error:?}").contains("hunter2"));
     }
 }
