@@ -217,7 +217,8 @@ impl Client {
     }
 
     /// Leases messages from a queue or from `TOPIC/NAME`. Unlike with [`consume`](Self::consume),
-    /// the caller has to settle or extend each lease before it expires.
+    /// the caller has to settle or extend each lease before it expires. With `auto_ack`, the
+    /// messages are already settled, so drop their leases.
     ///
     /// # Errors
     /// Returns an [`Error`] if the request fails. Any leases that it took then expire.

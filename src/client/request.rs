@@ -66,14 +66,14 @@ impl<'a> Request<'a> {
     }
 
     /// Creates a request that leases messages. It has an idempotency key, so a retry returns the
-    /// leases of a lost response.
+    /// leases of a lost response. With `auto_ack`, the broker accepts no key, so only attempts that
+    /// had no effect are retried.
     pub fn receive(source: &Source, body: &ReceiveRequest) -> Self {
         // The queue's default wait is within the limit, and a longer one is rejected immediately.
         let seconds = body.wait_seconds.unwrap_or(WAIT_SECONDS_MAX).clamp(0, WAIT_SECONDS_MAX);
-        Self::post(source.path("leases"))
-            .json(body)
-            .idempotency_key(&random_key())
-            .long_poll(Duration::from_secs(seconds.unsigned_abs().into()))
+        let wait = Duration::from_secs(seconds.unsigned_abs().into());
+        let request = Self::post(source.path("leases")).json(body).long_poll(wait);
+        if body.auto_ack == Some(true) { request } else { request.idempotency_key(&random_key()) }
     }
 
     /// Creates a request that settles messages or extends their leases. The receipts are in its

@@ -301,3 +301,14 @@ async fn send_works_without_deduplication_and_reports_a_rejected_message() {
     assert!(matches!(broker.client.send("../users", "").await, Err(Error::InvalidName(_))));
     assert_eq!(broker.messages().await.len(), 1);
 }
+
+#[tokio::test]
+async fn receive_supports_auto_ack() {
+    let broker = Broker::start(json!({})).await;
+    let id = broker.client.send("orders", "tea").await.unwrap();
+    let options =
+        ReceiveRequest { auto_ack: Some(true), wait_seconds: Some(30), ..Default::default() };
+    let (message, _) = broker.client.receive("orders", &options).await.unwrap().pop().unwrap();
+    assert_eq!(message.id(), id);
+    assert!(broker.messages().await.is_empty());
+}
