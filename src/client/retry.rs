@@ -27,11 +27,12 @@ pub fn briefly(error: &RequestError) -> Option<Duration> {
     (is_running && error.rounds < BRIEF_ROUNDS).then(|| backoff(error))
 }
 
-/// Retries everything but a certificate error, which needs a change of configuration.
+/// Retries everything but a certificate error, which needs a change of configuration. That error
+/// may be limited to one node, so the others are still retried [`briefly`].
 pub(crate) fn unless_misconfigured(error: &RequestError) -> Option<Duration> {
     let is_misconfigured = error.has_connect_error(ConnectError::UntrustedCertificate)
         || error.has_connect_error(ConnectError::HostnameMismatch);
-    (!is_misconfigured).then(|| backoff(error))
+    if is_misconfigured { briefly(error) } else { Some(backoff(error)) }
 }
 
 /// Returns a delay that doubles with each round, from 100 ms to 2.5 s, or the broker's
@@ -51,6 +52,7 @@ pub(crate) fn delay(failures: u32, retry_after: Option<Duration>) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Endpoint;
 
     #[test]
     fn delay_doubles_up_to_a_ceiling_and_honors_retry_after() {
@@ -59,6 +61,19 @@ mod tests {
             [(1, None, 100), (3, None, 400), (u32::MAX, None, 2_500), (1, long, 4_000)]
         {
             assert!((ms..ms * 3 / 2).contains(&delay(failures, retry_after).as_millis()));
+        }
+    }
+
+    #[test]
+    fn one_bad_certificate_does_not_prevent_retries_on_other_nodes() {
+        let endpoint = Endpoint::parse("https://a").expect("the URL is valid");
+        let untrusted = TransportError::Connect(ConnectError::UntrustedCertificate);
+        for (other, is_retried) in [(TransportError::Disconnected, true), (untrusted, false)] {
+            let errors = vec![(endpoint.clone(), untrusted), (endpoint.clone(), other)];
+            let cause = Cause::Unreachable(errors);
+            let error =
+                RequestError { path: String::new(), cause, rounds: 1, is_outcome_unknown: false };
+            assert_eq!(unless_misconfigured(&error).is_some(), is_retried, "{other}");
         }
     }
 }
