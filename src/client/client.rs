@@ -74,6 +74,9 @@ impl ClientBuilder {
     }
 
     /// Sets how long a request may take, including retries but not long-poll time. Default: 30 s.
+    ///
+    /// A node has 15 s to respond. With a shorter timeout, a request to a node that hangs fails,
+    /// and the next request goes to another node.
     pub fn timeout(self, timeout: Duration) -> Self {
         Self { retry_limit: RetryLimit::Timeout(timeout), ..self }
     }
@@ -127,7 +130,7 @@ impl Client {
     }
 
     /// Sends text, bytes or an [`OutgoingMessage`] to a queue, and returns the message's id once it
-    /// is durably stored. Retries [never store it twice](Self::call_deduplicated).
+    /// is durably stored. Retries are [deduplicated](Self::call_deduplicated).
     ///
     /// ```
     /// # use tertulia_client::{Client, OutgoingMessage};
@@ -270,6 +273,9 @@ impl Client {
     /// Makes a send or publish request with the idempotency key `key`. If the queue or topic has
     /// deduplication turned off, makes it without the key, and then retries only attempts that had
     /// no effect.
+    ///
+    /// A retry can store the messages twice if it comes after the deduplication window, or if
+    /// deduplication is turned off between two attempts.
     ///
     /// # Errors
     /// Returns a [`RequestError`] unless a node responds with a 2xx status.

@@ -85,6 +85,8 @@ struct Options {
 /// It keeps polling through outages, and returns `Ok` after a [shutdown](Self::shutdown_on). After
 /// an error that a retry cannot fix, such as a deleted queue or a revoked key, it shuts down in the
 /// same way and returns the error. Dropping the future drops the handlers, and their leases expire.
+///
+/// A wrong address or CA counts as an outage, and shows only as [`Event::PollFailed`].
 #[must_use = "a consumer does nothing until it is awaited"]
 pub struct Consumer {
     transport: Arc<Transport>,
