@@ -5,6 +5,7 @@ use common::eventually::eventually;
 use common::process::{Ports, Process};
 use serde_json::{Value, json};
 use std::future::pending;
+use std::io::Write as _;
 use std::time::Duration;
 use tertulia_client::{
     Cancellation, Client, Consumer, Error, Event, Failure, Lease, Message, Method, OutgoingMessage,
@@ -27,6 +28,7 @@ struct Broker {
     dir: tempfile::TempDir,
     ports: Ports,
     client: Client,
+    token: String,
 }
 
 impl Broker {
@@ -41,11 +43,12 @@ impl Broker {
             .timeout(WAIT_TIMEOUT)
             .build()
             .unwrap();
-        let mut broker = Self { process, dir, ports, client };
+        let mut broker = Self { process, dir, ports, client, token: String::new() };
         let alice = json!({ "username": "alice", "password": "correct horse battery" });
         broker.call(Request::post("/v1/users").json(&alice)).await;
         let session = broker.call(Request::post("/v1/sessions").json(&alice)).await;
-        broker.client = broker.client.with_token(session["token"].as_str().unwrap()).unwrap();
+        broker.token = session["token"].as_str().unwrap().to_owned();
+        broker.client = broker.client.with_token(&broker.token).unwrap();
         broker.put("/v1/queues/orders", queue_settings).await;
         broker
     }
@@ -311,4 +314,43 @@ async fn receive_supports_auto_ack() {
     let (message, _) = broker.client.receive("orders", &options).await.unwrap().pop().unwrap();
     assert_eq!(message.id(), id);
     assert!(broker.messages().await.is_empty());
+}
+
+/// Runs itself in child processes, because a test cannot safely change its own environment.
+#[tokio::test]
+async fn from_env_prefers_variables_to_the_profile() {
+    const CHILD_VARIABLE: &str = "FROM_ENV_CHILD";
+    if std::env::var_os(CHILD_VARIABLE).is_some() {
+        Client::from_env().unwrap().send("orders", "tea").await.unwrap();
+        return;
+    }
+    let broker = Broker::start(json!({})).await;
+    let url = broker.process.url();
+    let ca = broker.process.ca();
+    let pem = std::fs::read_to_string(&ca).unwrap();
+    let saved = json!({ "endpoints": [url], "ca": pem, "username": "a", "token": broker.token });
+    let broken = json!({});
+    let complete = vec![
+        ("TERTULIA_ENDPOINT", url.as_str()),
+        ("TERTULIA_CA", ca.to_str().unwrap()),
+        ("TERTULIA_TOKEN", broker.token.as_str()),
+    ];
+    for (profile, variables, expected) in [
+        (&saved, vec![], "ok. 1 passed"),
+        (&saved, vec![("TERTULIA_TOKEN", "")], "ok. 1 passed"),
+        (&saved, vec![("TERTULIA_TOKEN", "tts_wrong")], "unauthenticated"),
+        (&saved, vec![("TERTULIA_ENDPOINT", "nowhere")], "InvalidEndpoint"),
+        (&broken, vec![], "InvalidLine"),
+        (&broken, complete, "ok. 1 passed"),
+    ] {
+        let mut file = tempfile::NamedTempFile::new().unwrap();
+        write!(file, "{profile}").unwrap();
+        let mut child = tokio::process::Command::new(std::env::current_exe().unwrap());
+        child.args(["--exact", "rust_client::from_env_prefers_variables_to_the_profile"]);
+        child.env_clear().env(CHILD_VARIABLE, "1").env("TERTULIA_PROFILE", file.path());
+        let output = soon(child.envs(variables).kill_on_drop(true).output()).await.unwrap();
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        assert!(stdout.contains(expected), "expected {expected}: {stdout}");
+    }
+    assert_eq!(broker.messages().await.len(), 3);
 }
