@@ -265,7 +265,7 @@ impl std::fmt::Debug for Topic {
 }
 
 /// The conditions that a message must meet to reach a subscription. They cannot be changed without
-/// recreating the subscription [LinksAreBoundToGenerations].
+/// recreating the subscription.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Filter {
     /// A pattern of segments separated by `.`, in which `*` matches one segment and `#` matches any

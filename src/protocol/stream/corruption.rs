@@ -1,5 +1,5 @@
 //! Tracks corrupt messages, and resets the context of a replica that has lost rows
-//! [CorruptReplicasGiveNoEvidence].
+//! [CorruptIsNotAbsent, CorruptReplicasGiveNoEvidence].
 
 use super::settle::SettleContext;
 use super::{DeliveryMeta, Position, Stream, StreamMeta};

@@ -1,5 +1,5 @@
 //! Resolves key conflicts, in which two messages have the same key and overlapping deduplication
-//! windows [RejectKeyConflicts].
+//! windows [RejectKeyConflicts, ConflictsRequireMajority].
 //!
 //! A replica stores the first message that it receives and rejects the other, so at most one of
 //! them reaches a majority. Replicas store different messages only if two nodes coordinated sends

@@ -155,7 +155,7 @@ pub struct Stream {
     /// The size of each stored message.
     sizes: Sizes,
     /// Stored messages whose payload is unreadable. They stay pending until repair restores them
-    /// [CorruptReplicasGiveNoEvidence].
+    /// [CorruptIsNotAbsent].
     corrupt: BTreeSet<Position>,
     /// The clock offset last passed to [`Stream::set_clock`].
     offset: ClockOffset,

@@ -13,8 +13,8 @@ use tertulia_base::rules::{Rule, rule_on};
 
 impl Stream {
     /// Settles exactly these dots for a reader in one change, regardless of any grants
-    /// [RemovalsIgnoreLeases]. [`Stream::sweep`] later deletes their rows in batches. Returns the
-    /// number of messages settled.
+    /// [PurgeCoversMissingMessages, RemovalsIgnoreLeases]. [`Stream::sweep`] later deletes their
+    /// rows in batches. Returns the number of messages settled.
     ///
     /// # Errors
     /// Returns [`ReplicaError::Sealed`] if the stream is being deleted, [`ReplicaError::NoReader`]
@@ -43,7 +43,7 @@ impl Stream {
         unseen.subtract(&self.context);
         if rule_on(Rule::PurgeCoversMissingMessages) && !unseen.is_empty() {
             // A topic's context is shared by all readers, so an unknown message cannot be settled
-            // for just one of them [KeyedAckRequiresMessage].
+            // for just one of them [PurgeCoversMissingMessages].
             if self.is_topic() {
                 return Err(ReplicaError::Behind);
             }

@@ -39,7 +39,7 @@ pub struct Summary {
     /// The pending messages of each reader, including corrupt ones.
     pub pending: BTreeMap<SubscriptionId, DotSet>,
     /// Pending messages whose payload is unreadable. The replica requests them and never serves
-    /// them [CorruptReplicasGiveNoEvidence].
+    /// them [CorruptIsNotAbsent].
     pub corrupt: DotSet,
     /// The dead, redriven and rescheduled messages of each reader.
     pub dead_letter_states: BTreeMap<SubscriptionId, DeadLetterStates>,

@@ -281,7 +281,7 @@ impl Receives {
                     return Ok(batch);
                 }
                 // Back off, because other replicas have newer state for these messages or other
-                // receives are competing for them [ReleaseUndeliveredLeases, ReadsRequireMajority].
+                // receives are competing for them [ReleaseUndeliveredLeases].
                 lost_attempts += 1;
                 if lost_attempts == CONTENDED_ATTEMPTS_MAX {
                     return Err(ReceiveError::Contended);

@@ -116,8 +116,8 @@ impl Repairer {
     /// Pulls every message that a majority had stored at `started_at`. Returns whether it succeeded.
     ///
     /// A peer with corrupt messages that this replica also lacks does not count toward the majority
-    /// [CorruptReplicasGiveNoEvidence]. If all peers have responded, however, there is nothing more
-    /// to find.
+    /// [CorruptIsNotAbsent, ReadsRequireMajority]. If all peers have responded, however, there is
+    /// nothing more to find.
     pub(crate) async fn sync_with_quorum(&self, stream: &StreamRef, started_at: Instant) -> bool {
         if stream.view.replicas() == [self.replica.node()] {
             return true;

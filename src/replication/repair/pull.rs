@@ -89,7 +89,7 @@ pub enum SourceCompleteness {
     /// The peer has no corrupt message that this replica lacks.
     Complete,
     /// The peer has corrupt messages that this replica also lacks. Other replicas may still have
-    /// them [CorruptReplicasGiveNoEvidence].
+    /// them [CorruptIsNotAbsent].
     Partial,
 }
 

@@ -265,8 +265,7 @@ pub fn delete(table: Table, key: Vec<u8>) -> RowOp {
 
 /// Converts the changes of a decision to row operations.
 pub fn row_ops(generation: Generation, stream: &Stream, changes: Vec<Change>) -> Vec<RowOp> {
-    // A commit that stores or deletes a message also updates its size
-    // [CorruptReplicasGiveNoEvidence].
+    // A commit that stores or deletes a message also updates its size [CorruptIsNotAbsent].
     let size_row = |change: &Change| match change {
         Change::PutMessage((_, dot), _) | Change::DeleteMessage((_, dot)) => {
             Some(Sizes::row_key(*dot))

@@ -121,7 +121,7 @@ impl Replica {
         let cache_payloads = self.budget.can_cache_payloads();
         // Only a single node uses monotonic timestamps. In a cluster, timestamps must follow the
         // median clock, because a node that takes over a group may have missed the group's last
-        // message [ClusterTimeIsTheMedian].
+        // message [ClusterTimeIsTheMedian, FutureTimestampsAreRejected].
         let is_single_node = self.deps.layouts.current().layout.len() == 1;
         let stored = self.with_state(cell, |stream, now_ms| {
             stream.check_writable(header.record_version)?;

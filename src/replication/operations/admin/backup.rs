@@ -170,8 +170,7 @@ impl MessageBackup {
         });
         let mut items = self.decrypt_exported(stream, &cell, pending).await?;
         self.add_exported_errors(stream, &cell, &mut items).await;
-        // The scan of a corrupt replica skips the messages that it has lost
-        // [CorruptReplicasGiveNoEvidence].
+        // The scan of a corrupt replica skips the messages that it has lost [CorruptIsNotAbsent].
         self.replica.check_healthy(stream.generation)?;
         Ok(ExportPage { items, next })
     }

@@ -155,7 +155,7 @@ impl Subscriptions {
             let (matching, read_count) =
                 self.select_matching_messages(stream, &cell, backfill, &positions, payloads)?;
             // The scan of a corrupt replica skips the messages that it has lost
-            // [CorruptReplicasGiveNoEvidence].
+            // [CorruptIsNotAbsent].
             self.replica.check_healthy(stream.generation)?;
             if !matching.is_empty() {
                 has_any = true;

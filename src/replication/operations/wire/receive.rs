@@ -97,8 +97,7 @@ impl Lease {
     }
 
     /// Takes the message's history from a vote, and returns whether the vote is a grant. The
-    /// highest counts and the earliest time win, because a replica may have missed leases
-    /// [ReceiveAttemptsHaveUniqueIds].
+    /// highest counts and the earliest time win, because a replica may have missed leases.
     pub(crate) fn merge_vote(&mut self, vote: LeaseVote) -> bool {
         let LeaseVote::Granted { receive_count, failure_count, first_received_ms } = vote else {
             return false;
