@@ -81,8 +81,7 @@ impl Repairer {
     }
 
     /// Like [`Self::call_replica`], but also gets the replica's layout version, which most responses
-    /// lack. Both requests share one round trip. The version is requested second, so that it covers
-    /// a layout change up to the time when the replica starts to serve `request`.
+    /// lack. Both requests share one round trip.
     pub(super) async fn call_with_layout<R: Request>(
         &self,
         node: NodeId,
@@ -109,6 +108,28 @@ impl Repairer {
         };
         let responses = join_all(stream.view.replicas().into_iter().map(query)).await;
         Responses { view: stream.view.clone(), values: responses.into_iter().flatten().collect() }
+    }
+
+    /// Like [`Self::query_all`], for a caller that also acts on the responses of a minority. Returns
+    /// `None` if a replica has a newer layout than this node [ReadsRequireCurrentLayout].
+    pub(super) async fn query_current_view<R: Request>(
+        &self,
+        stream: &StreamRef,
+        request: R,
+    ) -> Option<Responses<R::Response>> {
+        let view = self.coordinator.with_current_view(stream).view.clone();
+        let request = &request;
+        let query = |node| async move {
+            Some((
+                node,
+                self.call_with_layout(node, stream.generation, request.clone()).await.ok()?,
+            ))
+        };
+        let responses = join_all(view.replicas().into_iter().map(query)).await;
+        let values = responses.into_iter().flatten().map(|(node, response)| {
+            (!is_outdated(&view, response.layout_version)).then_some((node, response.value))
+        });
+        Some(Responses { values: values.collect::<Option<_>>()?, view })
     }
 
     /// Runs `query` on a stream's replicas, and returns the responses of at least a majority in the
@@ -179,6 +200,6 @@ impl Repairer {
     }
 }
 
-fn is_outdated(view: &View, layout_version: u64) -> bool {
+pub(super) fn is_outdated(view: &View, layout_version: u64) -> bool {
     view.id().version < layout_version && rule_on(Rule::ReadsRequireCurrentLayout)
 }

@@ -8,6 +8,7 @@ use crate::replica::stream_cell::StreamCell;
 use std::sync::Arc;
 use tertulia_base::ids::NodeId;
 use tertulia_protocol::crdt::dot::KeyedId;
+use tertulia_protocol::op::ReplicaError;
 use tertulia_protocol::stream::{KeyOccupant, KeyOccupants, KeyedSummary, Resolution, Stream};
 use tertulia_store::WriteClass;
 
@@ -28,7 +29,8 @@ impl Repairer {
         }
         let request =
             requests::Conflicts { stream: stream.generation, conflicts: conflicts.clone() };
-        let responses = self.query_all(stream, request).await;
+        let responses =
+            self.query_current_view(stream, request).await.ok_or(ReplicaError::Behind)?;
         let resolve = |state: &mut Stream, now_ms| {
             let mut changes = Vec::new();
             for (i, conflict) in conflicts.iter().enumerate() {
@@ -36,7 +38,7 @@ impl Repairer {
                     |(node, held): &(NodeId, Vec<KeyOccupant>)| Some((*node, *held.get(i)?));
                 let occupants: KeyOccupants =
                     responses.values.iter().filter_map(occupant).collect();
-                let resolution = conflict.resolve(&stream.view, &occupants);
+                let resolution = conflict.resolve(&responses.view, &occupants);
                 if resolution != Resolution::KeepLocal {
                     metrics::counter!("tertulia_dedup_conflicts_total").increment(1);
                 }

@@ -1,7 +1,7 @@
 //! What operations read from a majority, all through [`Repairer::read_majority`]. A single replica
 //! may have missed a change, or may have one that no other replica has.
 
-use super::calls::Responses;
+use super::calls::{Responses, is_outdated};
 use super::requests::{self, Request, WithLayout};
 use super::{ATTEMPTS_MAX, RepairError, Repairer, SourceCompleteness};
 use crate::quorum::coordinator::StreamRef;
@@ -119,7 +119,9 @@ impl Repairer {
     /// [CorruptIsNotAbsent, ReadsRequireMajority]. If all peers have responded, however, there is
     /// nothing more to find.
     pub(crate) async fn sync_with_quorum(&self, stream: &StreamRef, started_at: Instant) -> bool {
-        if stream.view.replicas() == [self.replica.node()] {
+        if stream.view.replicas() == [self.replica.node()]
+            && !is_outdated(&stream.view, self.layout_version())
+        {
             return true;
         }
         let Ok(cell) = self.replica.cell(stream.generation).await else { return false };
