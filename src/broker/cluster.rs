@@ -14,7 +14,7 @@ pub mod rotation;
 pub mod upgrade;
 
 use crate::access::Access;
-use crate::{BrokerDeps, BrokerResult, Caller, Page};
+use crate::{BrokerDeps, BrokerResult, Caller, ClusterDeps, Page};
 use health_issues::{confirmed_issues, describe_issues, describe_links};
 use rotation::Rotation;
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,23 +37,6 @@ use tertulia_replication::repair::Repairer;
 use tertulia_security::Keys;
 use tokio::sync::watch;
 use upgrade::PendingUpgrade;
-
-/// This node's identity and its sources of cluster information.
-#[derive(Clone)]
-pub struct ClusterDeps {
-    /// This node's id.
-    pub node: NodeId,
-    /// The host and port on which this node serves clients.
-    pub address: String,
-    /// This node's zone, if configured.
-    pub zone: Option<Zone>,
-    /// The initial layout, from which the cluster id is derived.
-    pub initial_layout: InitialLayout,
-    /// The nodes known through gossip, and whether they appear alive.
-    pub members: watch::Receiver<Members>,
-    /// What this node tells the others about its secrets.
-    pub secrets: watch::Sender<SecretReport>,
-}
 
 /// The state of the cluster as seen from one node.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,11 +1,19 @@
 //! Pagination cursors. A cursor carries a MAC and is valid only for the list and filters that it
 //! was issued for.
 
-use super::{BrokerError, BrokerResult, Page};
+use super::{BrokerError, BrokerResult};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use tertulia_base::limits::PAGE_SIZE_MAX;
 use tertulia_security::Keys;
+
+/// One page of a list.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Page<T> {
+    pub items: Vec<T>,
+    /// The cursor for the next page, or `None` on the last page.
+    pub next: Option<String>,
+}
 
 const MAC_BYTES: usize = 16;
 /// The maximum cursor length, which exceeds a MAC plus the longest name. Longer cursors are

@@ -1,17 +1,24 @@
 //! The reasons why the broker rejects a request. Clients see these messages as the `detail` of an
 //! HTTP problem, and `dto/problem.rs` assigns the codes.
 
-use super::access::quotas::Quota;
-use super::cluster::layout::AtRisk;
+use super::quota::Quota;
 use super::resource_names::ResourceNames;
 use tertulia_base::format::FormatLevel;
 use tertulia_base::ids::NodeId;
+use tertulia_base::memory::MemoryFull;
+use tertulia_metadata::ChangeError;
 use tertulia_protocol::settings::{Difference, Violation};
 
 /// The error returned when a resource was just created, or when a deletion of it started and was
 /// then rejected. The client must retry.
 pub(super) const CHANGED_CONCURRENTLY: BrokerError =
     BrokerError::Overloaded { reason: "the resource was modified concurrently; retry the request" };
+
+/// The maximum number of at-risk queues and topics that a response lists by name.
+pub const AT_RISK_NAMES_MAX: usize = 100;
+
+/// The result of a broker operation.
+pub type BrokerResult<T> = Result<T, BrokerError>;
 
 /// An error returned by a broker operation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -240,6 +247,42 @@ pub enum BrokerError {
     /// Indicates a bug in the broker.
     #[error("internal error")]
     Internal,
+}
+
+impl From<MemoryFull> for BrokerError {
+    fn from(MemoryFull: MemoryFull) -> Self {
+        Self::Overloaded { reason: MemoryFull::MESSAGE }
+    }
+}
+
+/// Converts a failed record change to the error that the client receives.
+pub(crate) fn map_change_error(error: &ChangeError) -> BrokerError {
+    match error {
+        ChangeError::Conflict(_) => BrokerError::PreconditionFailed,
+        ChangeError::NotStored(reason) => BrokerError::Overloaded { reason },
+        ChangeError::Unknown | ChangeError::Superseded => {
+            BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown }
+        }
+        ChangeError::NoQuorum => BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored },
+    }
+}
+
+/// Queues and topics that have lost, or will lose, so many replicas that the remaining ones have no
+/// quorum, or may lack the latest messages or settlements.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AtRisk {
+    pub count: u64,
+    /// The first [`AT_RISK_NAMES_MAX`] names in sorted order, such as `queues/orders`.
+    pub names: Vec<String>,
+}
+
+impl AtRisk {
+    pub(super) fn new(mut names: Vec<String>) -> Self {
+        names.sort_unstable();
+        let count = names.len() as u64;
+        names.truncate(AT_RISK_NAMES_MAX);
+        Self { count, names }
+    }
 }
 
 impl std::fmt::Display for AtRisk {

@@ -1,7 +1,7 @@
 //! Test fixtures: brokers, a manual clock and users.
 #![allow(clippy::unwrap_used)]
 
-use super::cluster::ClusterDeps;
+use super::ClusterDeps;
 use super::{Broker, BrokerDeps, BrokerError, BrokerSettings, Caller, Credential};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;

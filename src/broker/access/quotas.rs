@@ -2,48 +2,10 @@
 
 use super::Access;
 use super::user_record::user_key;
-use crate::{BrokerError, BrokerResult, Caller};
+use crate::{BrokerError, BrokerResult, Caller, Quota};
 use tertulia_base::ids::UserId;
 use tertulia_metadata::KeyLock;
 use tertulia_protocol::record::{Kind, Quotas, Record, RecordKey};
-
-/// One of a user's quotas.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Quota {
-    /// Messages in all queues and topics that the user owns.
-    Messages,
-    /// The total size of those messages.
-    Bytes,
-    /// Queues, topics and subscriptions that the user owns, and schedules that it is the sender of.
-    Queues,
-    /// Requests per second, counted per node.
-    RequestsPerSecond,
-}
-
-impl Quota {
-    pub const ALL: [Self; 4] = [Self::Messages, Self::Bytes, Self::Queues, Self::RequestsPerSecond];
-
-    /// Returns the quota's name in the API.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Messages => "messages",
-            Self::Bytes => "bytes",
-            Self::Queues => "queues",
-            Self::RequestsPerSecond => "requests_per_second",
-        }
-    }
-
-    /// Returns the limit, or `None` if this quota is not set.
-    pub fn limit_in(self, quotas: &Quotas) -> Option<u64> {
-        let value = match self {
-            Self::Messages => quotas.messages,
-            Self::Bytes => quotas.bytes,
-            Self::Queues => quotas.queues,
-            Self::RequestsPerSecond => quotas.requests_per_second,
-        };
-        (value > 0).then_some(value)
-    }
-}
 
 /// New quota values, in the order of [`Quota::ALL`]. `None` leaves a quota unchanged, and 0 removes
 /// it.

@@ -6,14 +6,14 @@ pub(crate) mod last_admin;
 use super::Access;
 use super::authenticator::Authenticator;
 use super::oidc::is_oidc_username;
-use super::quotas::{Quota, QuotaChange};
+use super::quotas::QuotaChange;
 use super::rate_limits::RateLimiter;
 use super::user_record::{live_user, user_draft, user_key};
 use crate::cursors::{Paginator, page_limit};
 use crate::records::{Records, Step};
 use crate::{
     BrokerDeps, BrokerError, BrokerResult, BrokerSettings, Caller, Credential, Entry,
-    FieldViolation, Page, RegistrationPolicy, RequestOrigin, check_if_match,
+    FieldViolation, Page, Quota, RegistrationPolicy, RequestOrigin, check_if_match,
 };
 use parking_lot::Mutex;
 use std::net::IpAddr;

@@ -3,6 +3,7 @@
 use super::ClusterControl;
 use super::layout_changes::UPDATE_ATTEMPTS_MAX;
 use crate::audit::AuditOutcome;
+use crate::error::AtRisk;
 use crate::error::Outcome;
 use crate::{BrokerError, BrokerResult, Caller};
 use std::collections::BTreeSet;
@@ -24,9 +25,6 @@ use tertulia_protocol::record::{RecordKey, RecordState, Value};
 
 /// How long this node may take to discover a newly started node through gossip.
 pub(super) const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(8);
-
-/// The maximum number of at-risk queues and topics that a response lists by name.
-pub const AT_RISK_NAMES_MAX: usize = 100;
 
 /// The generation of the layout record. It is fixed because the record is created only once.
 pub(crate) const LAYOUT_GENERATION: Generation = Generation([0; 16]);
@@ -87,24 +85,6 @@ pub struct ChangeState {
     pub waiting_for: Vec<String>,
     /// Queues and topics whose latest data may exist only on leaving or excluded nodes.
     pub at_risk: AtRisk,
-}
-
-/// Queues and topics that have lost, or will lose, so many replicas that the remaining ones have no
-/// quorum, or may lack the latest messages or settlements.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct AtRisk {
-    pub count: u64,
-    /// The first [`AT_RISK_NAMES_MAX`] names in sorted order, such as `queues/orders`.
-    pub names: Vec<String>,
-}
-
-impl AtRisk {
-    pub(super) fn new(mut names: Vec<String>) -> Self {
-        names.sort_unstable();
-        let count = names.len() as u64;
-        names.truncate(AT_RISK_NAMES_MAX);
-        Self { count, names }
-    }
 }
 
 /// The layout as seen from one node.

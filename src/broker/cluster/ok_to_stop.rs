@@ -5,8 +5,8 @@
 //! matter: a lagging replica votes, and every quorum includes a replica with each confirmed write.
 
 use super::health_issues::describe_links;
-use super::layout::AtRisk;
 use super::{ClusterControl, HealthIssue, node_label};
+use crate::error::AtRisk;
 use crate::{BrokerError, BrokerResult, Caller};
 use std::collections::{BTreeMap, BTreeSet};
 use tertulia_base::boxed;
