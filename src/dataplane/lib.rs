@@ -9,7 +9,7 @@
 // A problem is built only once per failed request, so boxing it would gain nothing.
 #![allow(clippy::result_large_err)]
 
-pub mod browse;
+pub mod admin;
 pub mod messages;
 pub mod push;
 pub mod settlements;

@@ -1,6 +1,6 @@
 //! Sending, receiving, browsing and purging the messages of a queue.
 
-use super::browse::page_response;
+use super::admin::page_response;
 use super::settlements::SettlementBatch;
 use poem_openapi::OpenApi;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! Publishing to topics, and receiving and settling messages through subscriptions.
 
-use super::browse::{message_response, page_response};
+use super::admin::{message_response, page_response};
 use super::messages::{receive_from, send_response};
 use super::settlements::{extend_one, force_release, settle_all, settle_one};
 use poem_openapi::OpenApi;

@@ -18,7 +18,7 @@ pub mod webhooks;
 
 use tertulia_dataplane::push::event_stream::MessageStreamRoutes;
 use tertulia_dataplane::push::events::EventRoutes;
-use tertulia_dataplane::{browse, messages, settlements, topic_messages};
+use tertulia_dataplane::{admin, messages, settlements, topic_messages};
 
 /// The tuple of all handler groups, from which the OpenAPI document is generated. A tuple can have
 /// at most 16 elements, so related groups are nested.
@@ -28,7 +28,7 @@ pub type Resources = (
     queues::QueueRoutes,
     grants::GrantRoutes,
     messages::MessageRoutes,
-    (browse::BrowseRoutes, move_tasks::MoveTaskRoutes),
+    (admin::AdminRoutes, move_tasks::MoveTaskRoutes),
     MessageStreamRoutes,
     settlements::SettlementRoutes,
     topics::TopicRoutes,
@@ -47,7 +47,7 @@ pub const RESOURCES: Resources = (
     queues::QueueRoutes,
     grants::GrantRoutes,
     messages::MessageRoutes,
-    (browse::BrowseRoutes, move_tasks::MoveTaskRoutes),
+    (admin::AdminRoutes, move_tasks::MoveTaskRoutes),
     MessageStreamRoutes,
     settlements::SettlementRoutes,
     topics::TopicRoutes,

@@ -1,7 +1,7 @@
 //! Move tasks, which move or redrive the messages of a queue in the background.
 
 use poem_openapi::OpenApi;
-use tertulia_dataplane::browse::move_problem;
+use tertulia_dataplane::admin::move_problem;
 use tertulia_dto::convert::FromBroker;
 use tertulia_dto::problem::Problem;
 use tertulia_request::auth::Auth;

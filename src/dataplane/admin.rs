@@ -21,10 +21,10 @@ use tertulia_types::scalars::Time;
 use tertulia_types::settlements::ReleaseRequest;
 
 /// Handlers for `/queues/{queue}/messages/{message_id}`, `…/retries`, `…/redrives` and `…/moves`.
-pub struct BrowseRoutes;
+pub struct AdminRoutes;
 
 #[OpenApi(prefix_path = "/v1")]
-impl BrowseRoutes {
+impl AdminRoutes {
     /// Get a message
     #[oai(
         path = "/queues/:queue/messages/:message_id",
