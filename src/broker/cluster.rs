@@ -28,14 +28,12 @@ use tertulia_base::tasks::{PANIC_REPORT_TIME, TaskRunner, TaskState};
 use tertulia_metadata::{Catalog, Registers};
 pub use tertulia_net::health::HealthIssue;
 use tertulia_net::membership::{Health, Member, Members, SecretReport};
-use tertulia_protocol::layout::members::InitialLayout;
 use tertulia_protocol::layout::versions::Layout;
 use tertulia_replication::operations::admin::node_reports::NodeReporter;
 use tertulia_replication::operations::admin::replica_status::{NodeLag, ReplicaStatus};
 use tertulia_replication::quorum::coordinator::Coordinator;
 use tertulia_replication::repair::Repairer;
 use tertulia_security::Keys;
-use tokio::sync::watch;
 use upgrade::PendingUpgrade;
 
 /// The state of the cluster as seen from one node.

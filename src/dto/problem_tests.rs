@@ -1,6 +1,6 @@
 use super::*;
 use tertulia_broker::Difference;
-use tertulia_broker::cluster::layout::AtRisk;
+use tertulia_broker::error::AtRisk;
 
 fn errors_with_codes() -> Vec<(BrokerError, &'static str)> {
     let violation = FieldViolation { field: "a".into(), message: "b".into(), code: "c" };

@@ -123,7 +123,7 @@ impl Quotas {
     /// Returns the specified quotas in the API's format, or `None` if there are none.
     fn to_api(&self) -> Option<UserQuotas> {
         let given = [self.messages, self.bytes, self.queues, self.requests_per_second];
-        given.iter().any(Option::is_some).then(|| UserQuotas {
+        given.iter().any(Option::is_some).then_some(UserQuotas {
             messages: self.messages,
             bytes: self.bytes,
             queues: self.queues,
