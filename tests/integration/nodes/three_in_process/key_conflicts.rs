@@ -40,6 +40,17 @@ async fn f2_both_conflicting_messages_are_delivered_with_replica_offline() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn conflict_is_not_resolved_in_an_outdated_layout() {
+    let cluster = setup_conflict().await;
+    cluster.advance_layout_at(0);
+    cluster.advance_layout_at(1);
+    assert!(cluster.try_catch_up(2, 1).await.is_err());
+    cluster.advance_layout_at(2);
+    cluster.catch_up(2, 1).await;
+    assert_eq!(cluster.count(2).await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f2_racing_sends_have_one_winner() {
     for offline in [None, Some(0), Some(1), Some(2)] {
         let cluster = ReplicaCluster::start().await;
