@@ -101,8 +101,8 @@ pub(crate) fn sends_in(mask: u8) -> impl Iterator<Item = SendId> {
     (0..8).filter(move |send| mask >> send & 1 == 1)
 }
 
-fn grant(stream: &mut Stream, lease: Lease, now_ms: u64) -> Response {
-    let (receive, counter, send) = lease;
+fn grant(stream: &mut Stream, wanted: Lease, now_ms: u64) -> Response {
+    let (receive, counter, send) = wanted;
     let mut request = |envelope| {
         let dot = LeaseDot { envelope, ..LeaseDot::without_payload(position(send)) };
         lease(stream, (receive, counter), vec![dot], now_ms)[0]
@@ -112,7 +112,7 @@ fn grant(stream: &mut Stream, lease: Lease, now_ms: u64) -> Response {
         vote => vote,
     };
     let is_accepted = matches!(vote, LeaseVote::Granted { .. });
-    Response { is_accepted, lease: (receive, counter, send), ..Response::default() }
+    Response { is_accepted, lease: wanted, ..Response::default() }
 }
 
 fn report(stream: &Stream) -> Inventory {

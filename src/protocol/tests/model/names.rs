@@ -27,7 +27,7 @@ enum Message {
     Prepare(RawBallot),
     /// A promise: (ballot, acceptor, previously accepted record).
     Promised(RawBallot, u8, Option<RawVote>),
-    AcceptRawVote,
+    Accept(RawBallot, RawRecord),
     /// A vote: (ballot, acceptor).
     Accepted(RawBallot, u8),
 }

@@ -30,7 +30,7 @@ enum Message {
     /// A promise. The fields are the ballot, the acceptor, its accepted record, and the highest
     /// version that it has garbage-collected.
     Promised(RawBallot, u8, Option<RawVote>, u8),
-    AcceptRawVote,
+    Accept(RawBallot, RawRecord),
     /// A vote: (ballot, acceptor).
     Accepted(RawBallot, u8),
 }
