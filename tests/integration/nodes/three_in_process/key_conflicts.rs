@@ -47,7 +47,9 @@ async fn conflict_is_not_resolved_in_an_outdated_layout() {
     assert!(cluster.try_catch_up(2, 1).await.is_err());
     cluster.advance_layout_at(2);
     cluster.catch_up(2, 1).await;
-    assert_eq!(cluster.count(2).await, 1);
+    let deliveries = cluster.receive_at(2, 9, LEASE_MS).await.unwrap();
+    let contents: Vec<_> = deliveries.into_iter().map(|it| it.content).collect();
+    assert_eq!(contents, [content("yes")]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
