@@ -29,6 +29,7 @@ pub mod limits;
 pub mod memory;
 pub mod names;
 pub mod os;
+pub mod pages;
 pub mod repeats;
 pub mod rng;
 pub mod rules;

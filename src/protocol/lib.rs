@@ -21,6 +21,7 @@ pub mod layout;
 pub mod lease;
 pub mod message;
 pub mod op;
+pub mod paging;
 pub mod quorum;
 pub mod record;
 pub mod register;
