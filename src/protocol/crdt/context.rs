@@ -125,8 +125,7 @@ impl DotSet {
 
     /// Returns whether the set contains all sequence numbers of `origin` in `first..=last`.
     pub fn has_range(&self, origin: Origin, first: u64, last: u64) -> bool {
-        let covers = |(f, l): (u64, u64)| f <= first && last <= l;
-        self.numbered.get(&origin).is_some_and(|set| set.intervals().any(covers))
+        self.numbered.get(&origin).is_some_and(|set| set.covers(first, last))
             || self.is_retired(origin)
     }
 
@@ -183,11 +182,7 @@ impl DotSet {
     pub fn iter(&self) -> impl Iterator<Item = Dot> + '_ {
         let numbered =
             self.numbered.iter().filter(|(_, set)| !set.is_all()).flat_map(|(origin, set)| {
-                let Origin { route, node, incarnation } = *origin;
-                set.intervals().flat_map(|(first, last)| first..=last).map(move |seq| match route {
-                    None => Dot::Sequenced { node, incarnation, seq },
-                    Some((link, hop)) => Dot::Derived { link, hop, node, incarnation, seq },
-                })
+                set.intervals().flat_map(|(first, last)| first..=last).map(|seq| origin.dot(seq))
             });
         numbered.chain(self.keyed.iter().map(|id| Dot::Keyed(*id)))
     }

@@ -170,6 +170,17 @@ fixed_enum!(Encode + Decode for Dot {
 });
 fixed_struct!(Encode for Origin { route, node, incarnation });
 
+impl Origin {
+    /// Returns the dot with this origin and sequence number.
+    pub fn dot(self, seq: u64) -> Dot {
+        let Self { route, node, incarnation } = self;
+        match route {
+            None => Dot::Sequenced { node, incarnation, seq },
+            Some((link, hop)) => Dot::Derived { link, hop, node, incarnation, seq },
+        }
+    }
+}
+
 impl Dot {
     /// Returns the dot of the copy that `link` makes of this message. The result is deterministic,
     /// so copying twice stores only one message [ForwardedIdsDeriveFromSource].

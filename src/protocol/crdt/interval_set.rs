@@ -99,6 +99,11 @@ impl IntervalSet {
         self.intervals.range(..=last).next_back().is_some_and(|(_, &end)| end >= first)
     }
 
+    /// Returns whether the set contains all numbers in `first..=last`.
+    pub fn covers(&self, first: u64, last: u64) -> bool {
+        self.intervals.range(..=first).next_back().is_some_and(|(_, &end)| end >= last)
+    }
+
     /// Returns the number of intervals.
     pub fn interval_count(&self) -> usize {
         self.intervals.len()

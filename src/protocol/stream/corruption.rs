@@ -54,13 +54,7 @@ impl Stream {
         for reader in self.readers.values_mut().filter(|reader| reader.pending.contains(dot)) {
             reader.unindex(position);
             reader.start_ttl_timer(dot, &meta);
-            let attempt = reader.attempts.get(&dot).map(|entry| entry.attempt);
-            if attempt.is_none_or(|it| it.dead_letter.is_none()) {
-                reader.join_group(position, &meta);
-            }
-            if let Some(lease) = attempt.filter(|it| it.is_leased(now_ms)) {
-                reader.lock_group(&lease, Some(&meta));
-            }
+            reader.restore_group(position, &meta, now_ms);
         }
     }
 

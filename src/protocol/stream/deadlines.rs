@@ -2,17 +2,19 @@
 
 use super::depth::first_due_ms;
 use super::reader::{DeliveryMeta, Reader};
-use super::{Position, Stream};
+use super::{MIN_DOT, Position, Stream};
 use crate::crdt::dot::Dot;
 use crate::lease::{Attempt, LeaseState, Schedule};
 use crate::message::envelope::StoredMessage;
+use crate::paging::PagedMap;
 use crate::time::{ClockOffset, Moment};
 use tertulia_base::ids::SubscriptionId;
 use tertulia_base::rules::{Rule, rule_on};
 
 impl Stream {
     /// Updates the offset between the cluster clock and the service clock. Recomputes all timers if
-    /// the offset has changed significantly, for example after a step of the cluster clock.
+    /// the offset has changed significantly, for example after a step of the cluster clock. If
+    /// there are many, [`Stream::wake`] continues the work.
     pub fn set_clock(&mut self, offset: ClockOffset, now_ms: u64) {
         self.offset = offset;
         if offset.is_close_to(self.timers_offset) {
@@ -21,20 +23,12 @@ impl Stream {
         self.timers_offset = offset;
         for reader in self.readers.values_mut() {
             reader.offset = offset;
-            for (_, dot) in std::mem::take(&mut reader.expiries) {
-                self.delivery_meta
-                    .get(&dot)
-                    .into_iter()
-                    .for_each(|meta| reader.start_ttl_timer(dot, meta));
-            }
-            for dot in reader.delays.dots() {
-                reader.delays.set(dot, reader.due_ms(dot, self.delivery_meta.get(&dot)));
-            }
-            for position in std::mem::take(&mut reader.expired) {
-                let meta = self.delivery_meta.get(&position.1);
-                meta.into_iter().for_each(|meta| reader.start_ttl_timer(position.1, meta));
-                reader.index(position, None, meta, now_ms);
-            }
+            let has_timers = reader.delays.len() + reader.expiries.len() + reader.expired.len() > 0;
+            reader.outdated_timers = has_timers.then_some(MIN_DOT);
+        }
+        let share = self.pager().window_len().div_ceil(self.readers.len().max(1));
+        for reader in self.readers.values_mut() {
+            reader.update_timers(&self.delivery_meta, share, now_ms);
         }
     }
 
@@ -83,7 +77,6 @@ impl Stream {
         let Some(reader) = self.readers.get_mut(&id).filter(|it| it.pending.contains(dot)) else {
             return;
         };
-        reader.stop_ttl_timer(dot, meta);
         reader.postponed.insert(dot, until_ms);
         meta.into_iter().for_each(|meta| reader.start_ttl_timer(dot, meta));
         if reader.expired.remove(&position) {
@@ -114,8 +107,8 @@ impl Stream {
     fn held_until_ms(&self, id: SubscriptionId, dot: Dot) -> Option<u64> {
         let reader = self.readers.get(&id).filter(|_| rule_on(Rule::HeldMessagesAreRetained))?;
         let rules = &reader.rules;
-        let group = self.delivery_meta.get(&dot).and_then(|it| reader.groups.get(&it.group?));
-        let behind_delay_ms = group.and_then(|it| it.delayed_until_ms);
+        let group = self.delivery_meta.get(&dot).and_then(|it| it.group);
+        let behind_delay_ms = group.and_then(|it| reader.groups.delayed_until_ms(it));
         let Some(attempt) = self.attempt(id, dot) else { return behind_delay_ms };
         if attempt.dead_letter.is_some() {
             return rules.has_dead_letter_queue.then_some(u64::MAX);
@@ -171,6 +164,34 @@ pub(super) fn inherit_change_time(merged: Attempt, sources: [Option<Attempt>; 2]
 }
 
 impl Reader {
+    /// Recomputes the outdated timers of up to `max` messages. Votes do not depend on timers, so an
+    /// outdated one only delays its message.
+    pub(super) fn update_timers(
+        &mut self,
+        delivery_meta: &PagedMap<Dot, DeliveryMeta>,
+        max: usize,
+        now_ms: u64,
+    ) {
+        let Some(from) = self.outdated_timers else { return };
+        let dots: Vec<Dot> = self.tally.dots_from(from).take(max + 1).collect();
+        self.outdated_timers = dots.get(max).copied();
+        for dot in dots.into_iter().take(max) {
+            let meta = delivery_meta.get(&dot);
+            if self.delays.contains(dot) {
+                self.delays.set(dot, self.due_ms(dot, meta));
+            }
+            let Some(meta) = meta else { continue };
+            let position = (meta.hlc, dot);
+            let was_expired = self.expired.remove(&position);
+            if was_expired || self.expiries.contains(dot) {
+                self.start_ttl_timer(dot, meta);
+            }
+            if was_expired {
+                self.index(position, None, Some(meta), now_ms);
+            }
+        }
+    }
+
     /// Adds the schedule that version 0.2 did not store for a release with a delay
     /// [HeldMessagesAreRetained].
     pub(super) fn with_release_schedule(
@@ -211,14 +232,14 @@ impl Reader {
 
     /// Starts the TTL timer of a message, if it has a TTL.
     pub(super) fn start_ttl_timer(&mut self, dot: Dot, meta: &DeliveryMeta) {
-        self.expiries.extend(self.ttl_deadline_ms(dot, Some(meta)).map(|at_ms| (at_ms, dot)));
+        if let Some(at_ms) = self.ttl_deadline_ms(dot, Some(meta)) {
+            self.expiries.set(dot, at_ms);
+        }
     }
 
     /// Stops the TTL timer of a message, and forgets that its expiry was postponed.
-    pub(super) fn stop_ttl_timer(&mut self, dot: Dot, meta: Option<&DeliveryMeta>) {
-        if let Some(at_ms) = self.ttl_deadline_ms(dot, meta) {
-            self.expiries.remove(&(at_ms, dot));
-        }
+    pub(super) fn stop_ttl_timer(&mut self, dot: Dot) {
+        self.expiries.remove(dot);
         self.postponed.remove(&dot);
     }
 

@@ -65,9 +65,9 @@ impl Stream {
     pub fn keyed_digests(&self, now_ms: u64) -> BTreeMap<u8, u64> {
         let mut buckets: BTreeMap<u8, u64> = BTreeMap::new();
         for (id, entry) in self.dedup_keys.iter() {
-            if !self.is_expired_and_settled(id, entry, now_ms) {
+            if !self.is_expired_and_settled(id, &entry, now_ms) {
                 let bucket = buckets.entry(id.0[0]).or_default();
-                *bucket = bucket.wrapping_add(self.keyed_digest(id, entry));
+                *bucket = bucket.wrapping_add(self.keyed_digest(id, &entry));
             }
         }
         buckets
@@ -117,9 +117,9 @@ impl Stream {
         after: Option<KeyedId>,
         max: usize,
     ) -> Vec<KeyedSummary> {
-        let summarize = |(id, entry): (KeyedId, &DedupEntry)| KeyedSummary {
+        let summarize = |(id, entry): (KeyedId, DedupEntry)| KeyedSummary {
             id,
-            entry: entry.clone(),
+            entry,
             pending: self.pending_readers(Dot::Keyed(id)),
             is_delivered: self.is_delivered(id),
             order_hlc: self.order_hlc(Dot::Keyed(id)),

@@ -2,7 +2,7 @@
 
 use super::Position;
 use crate::crdt::dot::Dot;
-use std::collections::{BTreeMap, BTreeSet};
+use crate::paging::{Paged, PagedMap, PagedSet, Pager};
 
 /// A ready message that the dispatcher skips for a while, because other replicas would not lease it.
 #[derive(Clone, Copy, Debug)]
@@ -17,13 +17,28 @@ pub struct Deferral {
 }
 
 /// One timer per dot. Invariant: `by_time` and `by_dot` contain the same pairs.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct DelayQueue {
-    by_time: BTreeSet<(u64, Dot)>,
-    by_dot: BTreeMap<Dot, u64>,
+    by_time: PagedSet<(u64, Dot)>,
+    by_dot: PagedMap<Dot, u64>,
+    /// The first time in `by_time`, so that checking for due timers reads no page.
+    next_due_ms: Option<u64>,
 }
 
 impl DelayQueue {
+    pub(super) fn new(pager: &Pager) -> Self {
+        Self { by_time: PagedSet::new(pager), by_dot: PagedMap::new(pager), next_due_ms: None }
+    }
+
+    pub(super) fn maps(&mut self) -> [&mut dyn Paged; 2] {
+        [&mut self.by_time, &mut self.by_dot]
+    }
+
+    /// Returns the index that is not in the order of dots.
+    pub(super) fn unordered_index(&mut self) -> &mut dyn Paged {
+        &mut self.by_time
+    }
+
     pub(super) fn len(&self) -> usize {
         self.by_dot.len()
     }
@@ -32,37 +47,36 @@ impl DelayQueue {
         self.by_dot.contains_key(&dot)
     }
 
-    pub(super) fn dots(&self) -> Vec<Dot> {
-        self.by_dot.keys().copied().collect()
-    }
-
     pub(super) fn next_due_ms(&self) -> Option<u64> {
-        self.by_time.first().map(|(due_ms, _)| *due_ms)
+        self.next_due_ms
     }
 
     pub(super) fn set(&mut self, dot: Dot, at_ms: u64) {
-        self.remove(dot);
+        if let Some(old_ms) = self.by_dot.get(&dot) {
+            if *old_ms == at_ms {
+                return;
+            }
+            self.remove(dot);
+        }
         self.by_time.insert((at_ms, dot));
         self.by_dot.insert(dot, at_ms);
+        self.next_due_ms = Some(self.next_due_ms.map_or(at_ms, |it| it.min(at_ms)));
     }
 
     pub(super) fn remove(&mut self, dot: Dot) {
         if let Some(at_ms) = self.by_dot.remove(&dot) {
             self.by_time.remove(&(at_ms, dot));
+            if self.next_due_ms == Some(at_ms) {
+                self.next_due_ms = self.by_time.first().map(|(due_ms, _)| due_ms);
+            }
         }
     }
 
     /// Removes and returns the earliest dot, if it is due.
     pub(super) fn pop_due(&mut self, now_ms: u64) -> Option<Dot> {
-        let (_, dot) = self.by_time.first().copied().filter(|(due_ms, _)| *due_ms <= now_ms)?;
+        self.next_due_ms.filter(|due_ms| *due_ms <= now_ms)?;
+        let (_, dot) = self.by_time.first()?;
         self.remove(dot);
         Some(dot)
-    }
-
-    pub(super) fn retain(&mut self, keep: impl Fn(Dot) -> bool) {
-        let removed: Vec<Dot> = self.by_dot.keys().copied().filter(|dot| !keep(*dot)).collect();
-        for dot in removed {
-            self.remove(dot);
-        }
     }
 }

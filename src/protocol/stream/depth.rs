@@ -12,8 +12,8 @@ use super::reader::{DeliveryMeta, MessageState, Reader};
 use super::{Counts, Position, Stream};
 use crate::crdt::dot::Dot;
 use crate::lease::Attempt;
+use crate::paging::{Paged, PagedMap, PagedSet, Pager};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
 use tertulia_base::ids::{LinkId, SubscriptionId};
 
 /// The state of a message as reported to users.
@@ -91,7 +91,7 @@ impl Depth {
 }
 
 /// How a message was counted when it was last indexed.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Entry {
     state: MessageState,
     failures: u32,
@@ -101,12 +101,14 @@ struct Entry {
 }
 
 /// The counters behind [`Depth`]. None of them is persisted.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Tally {
     pub(super) imports: Imports,
     /// The pending messages that have delivery metadata or a lease state, or are not ready.
-    entries: BTreeMap<Dot, Entry>,
-    by_first_due: BTreeSet<(u64, Dot)>,
+    entries: PagedMap<Dot, Entry>,
+    /// The number of keyed messages in `entries`.
+    keyed_entries: u64,
+    by_first_due: PagedSet<(u64, Dot)>,
     retrying: u64,
     blocked: u64,
     /// The number of imports in `entries`.
@@ -125,28 +127,74 @@ pub(super) struct Tally {
 }
 
 impl Tally {
-    fn insert(&mut self, dot: Dot, entry: Entry) {
-        self.entries.insert(dot, entry);
-        self.by_first_due.extend(entry.first_due_ms.map(|due_ms| (due_ms, dot)));
-        self.update_counters(entry, 1);
-    }
-
-    fn remove(&mut self, dot: Dot) -> Option<Entry> {
-        let entry = self.entries.remove(&dot)?;
-        if let Some(due_ms) = entry.first_due_ms {
-            self.by_first_due.remove(&(due_ms, dot));
+    pub(super) fn new(pager: &Pager) -> Self {
+        Self {
+            imports: Imports::new(pager),
+            entries: PagedMap::new(pager),
+            keyed_entries: 0,
+            by_first_due: PagedSet::new(pager),
+            retrying: 0,
+            blocked: 0,
+            import_entries: 0,
+            busy_imports: 0,
+            plain_from: None,
+            added_plain: None,
+            failures: 0,
+            failures_as_follower: 0,
         }
-        self.update_counters(entry, -1);
-        Some(entry)
     }
 
-    fn update_counters(&mut self, entry: Entry, delta: i64) {
+    pub(super) fn maps(&mut self) -> [&mut dyn Paged; 3] {
+        [&mut self.entries, &mut self.by_first_due, &mut self.imports.keyed]
+    }
+
+    /// Returns the index that is not in the order of dots.
+    pub(super) fn unordered_index(&mut self) -> &mut dyn Paged {
+        &mut self.by_first_due
+    }
+
+    /// Returns the messages that have an entry, from `from` onward.
+    pub(super) fn dots_from(&self, from: Dot) -> impl Iterator<Item = Dot> + '_ {
+        self.entries.range(from..).map(|(dot, _)| dot)
+    }
+
+    /// Removes the first entry in `first..=last`, and returns its dot.
+    pub(super) fn pop_between(&mut self, first: Dot, last: Dot) -> Option<Dot> {
+        self.entries.trim();
+        let dot = self.entries.first_from(&first).filter(|it| it.0 <= last)?.0;
+        self.replace(dot, None);
+        Some(dot)
+    }
+
+    /// Replaces or removes a message's entry, and returns the previous one.
+    fn replace(&mut self, dot: Dot, new: Option<Entry>) -> Option<Entry> {
+        let old = match new {
+            Some(new) => self.entries.insert(dot, new),
+            None => self.entries.remove(&dot),
+        };
+        let old_ms = old.and_then(|it| it.first_due_ms);
+        let new_ms = new.and_then(|it| it.first_due_ms);
+        if old_ms != new_ms {
+            if let Some(due_ms) = old_ms {
+                self.by_first_due.remove(&(due_ms, dot));
+            }
+            if let Some(due_ms) = new_ms {
+                self.by_first_due.insert((due_ms, dot));
+            }
+        }
+        old.into_iter().for_each(|entry| self.update_counters(dot, entry, -1));
+        new.into_iter().for_each(|entry| self.update_counters(dot, entry, 1));
+        old
+    }
+
+    fn update_counters(&mut self, dot: Dot, entry: Entry, delta: i64) {
         let Entry { state, failures, is_import, .. } = entry;
         let status = MessageStatus::new(state, failures, is_import);
         let is_waiting = matches!(state, MessageState::Ready | MessageState::Blocked);
         for (counter, applies) in [
             (&mut self.retrying, status == Some(MessageStatus::Retrying)),
             (&mut self.blocked, state == MessageState::Blocked && !is_import),
+            (&mut self.keyed_entries, dot.key().is_some()),
             (&mut self.import_entries, is_import),
             (&mut self.busy_imports, is_import && !is_waiting),
         ] {
@@ -158,7 +206,7 @@ impl Tally {
 
     /// Stops counting a message that is no longer pending.
     pub(super) fn forget(&mut self, dot: Dot) {
-        self.remove(dot);
+        self.replace(dot, None);
         self.imports.remove(dot);
     }
 }
@@ -176,16 +224,13 @@ impl Reader {
             return;
         }
         let dot = position.1;
-        let previous = self.tally.remove(dot);
         let attempt = self.attempts.get(&dot).map(|entry| &entry.attempt);
         if attempt.is_none() && meta.is_none() && state == MessageState::Ready {
+            self.tally.replace(dot, None);
             self.count_plain_message(position);
             return;
         }
         let failures = attempt.map_or(0, |it| it.failures(now_ms));
-        // Failures that the replica loads or learns through repair have been counted before.
-        let has_failed =
-            previous.is_some_and(|it| it.state == MessageState::Leased && it.failures < failures);
         let is_import = self.tally.imports.contains(dot);
         let has_age = match state {
             MessageState::Ready | MessageState::Blocked => true,
@@ -198,8 +243,12 @@ impl Reader {
             | MessageState::Failed => false,
         };
         let first_due_ms = (has_age && !is_import).then(|| first_due_ms(position, meta, attempt));
+        let previous =
+            self.tally.replace(dot, Some(Entry { state, failures, is_import, first_due_ms }));
+        // Failures that the replica loads or learns through repair have been counted before.
+        let has_failed =
+            previous.is_some_and(|it| it.state == MessageState::Leased && it.failures < failures);
         self.tally.failures += u64::from(has_failed);
-        self.tally.insert(dot, Entry { state, failures, is_import, first_due_ms });
     }
 
     /// Counts a ready message that has no delivery metadata and no lease state.
@@ -212,26 +261,27 @@ impl Reader {
         self.tally.added_plain = earliest(self.tally.added_plain, Some(position));
     }
 
-    /// Stops counting the messages that a purge has removed from `pending`.
-    pub(super) fn uncount_purged_messages(&mut self) {
-        let dots = self.tally.entries.keys().copied();
-        let purged: Vec<Dot> = dots.filter(|dot| !self.pending.contains(*dot)).collect();
-        for dot in purged {
-            self.tally.remove(dot);
-        }
-        self.tally.imports.recount(&self.pending);
+    /// Returns whether any pending message is [unindexed](Self::is_unindexed).
+    pub(super) fn has_unindexed(&self) -> bool {
+        self.pending.len() > self.tally.entries.len() as u64
+    }
+
+    /// Returns whether a message is ready, and in no index except perhaps the window.
+    pub(super) fn is_unindexed(&self, dot: Dot) -> bool {
+        // A scan meets keyed ids in random order, so each lookup could read a page.
+        let is_possible =
+            dot.key().is_none() || self.pending.keyed.len() as u64 > self.tally.keyed_entries;
+        is_possible && self.pending.contains(dot) && !self.tally.entries.contains_key(&dot)
     }
 
     fn plain_count(&self) -> u64 {
         let tally = &self.tally;
         let others = tally.entries.len() as u64 + tally.imports.count() - tally.import_entries;
-        self.pending_count.saturating_sub(others)
+        self.pending.len().saturating_sub(others)
     }
 
     fn is_plain(&self, dot: Dot) -> bool {
-        self.pending.contains(dot)
-            && !self.tally.entries.contains_key(&dot)
-            && !self.tally.imports.contains(dot)
+        self.is_unindexed(dot) && !self.tally.imports.contains(dot)
     }
 
     /// Returns the position of the oldest plain message, or a lower bound if that takes a disk scan.
@@ -255,7 +305,7 @@ impl Reader {
         let dead = self.dead.len() as u64;
         let failed = self.failed.len() as u64;
         let not_ready = leased + delayed + dead + failed + self.expired.len() as u64;
-        let ready = self.pending_count.saturating_sub(not_ready);
+        let ready = self.pending.len().saturating_sub(not_ready);
         Counts { ready, leased, delayed, dead, failed, bytes: self.bytes }
     }
 
@@ -271,7 +321,7 @@ impl Reader {
         let dead_in_place = counts.dead + counts.failed - deferred;
         let dead = dead_in_place + imported;
         let oldest_due_ms = earliest(
-            tally.by_first_due.first().map(|(due_ms, _)| *due_ms),
+            tally.by_first_due.first().map(|(due_ms, _)| due_ms),
             oldest_plain.map(|position| first_due_ms(position, None, None)),
         );
         Depth {

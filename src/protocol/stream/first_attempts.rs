@@ -72,7 +72,7 @@ impl Stream {
         let position = (retry.hlc, dot);
         for reader in self.readers.values_mut().filter(|reader| reader.pending.contains(dot)) {
             reader.unindex(position);
-            reader.stop_ttl_timer(dot, Some(&retry));
+            reader.stop_ttl_timer(dot);
             reader.start_ttl_timer(dot, &first);
         }
         self.replace_payload(position, &message, now_ms, changes);

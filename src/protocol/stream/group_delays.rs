@@ -5,12 +5,10 @@
 //! elapsed, from which a replica restores it when it loads the stream.
 
 use super::depth::first_due_ms;
-use super::groups::Group;
 use super::reader::{AttemptEntry, Reader};
 use super::{DeliveryMeta, Position, Stream};
 use crate::crdt::dot::Dot;
 use crate::lease::{Attempt, LeaseState, Schedule};
-use crate::message::envelope::GroupHash;
 use crate::op::Change;
 use tertulia_base::ids::{RequesterId, SubscriptionId};
 
@@ -38,12 +36,9 @@ impl Reader {
         meta: &DeliveryMeta,
         now_ms: u64,
     ) {
-        let is_head = |it: &GroupHash| self.groups.get(it).and_then(Group::head) == Some(position);
-        let Some(group) = meta.group.filter(is_head) else { return };
-        let until_ms = self.delayed_until_ms(position.1, meta, now_ms);
-        if let Some(group) = self.groups.get_mut(&group) {
-            // A reschedule or deletion may have ended the previous delay early.
-            group.delayed_until_ms = group.delayed_until_ms.map(|ms| ms.min(now_ms)).max(until_ms);
+        if let Some(group) = meta.group.filter(|it| self.groups.is_head(*it, position)) {
+            let until_ms = self.delayed_until_ms(position.1, meta, now_ms);
+            self.groups.record_delay(group, until_ms, now_ms);
         }
     }
 }
@@ -58,28 +53,20 @@ impl Stream {
     ) -> Option<Change> {
         let hash = self.delivery_meta.get(&dot)?.group?;
         let reader = self.readers.get_mut(&id)?;
-        let group = reader.groups.get(&hash)?;
-        let until_ms = group.delayed_until_ms?.min(now_ms);
-        let head = group.head()?;
+        let until_ms = reader.groups.delayed_until_ms(hash)?.min(now_ms);
+        let head = reader.groups.head(hash)?;
         let meta = self.delivery_meta.get(&head.1)?;
         let own_ms = reader.delayed_until_ms(head.1, meta, now_ms);
         let own_ms = own_ms.unwrap_or(meta.enqueued_at.elapsed_at_ms(0));
         if until_ms.saturating_sub(own_ms) <= reader.rules.retention_ms / NEGLIGIBLE_PARTS {
             return None;
         }
-        let entry = reader.attempts.entry(head.1).or_insert_with(|| AttemptEntry {
-            attempt: Attempt::new(
-                head,
-                RequesterId([0; 16]),
-                0,
-                LeaseState::Released { ready_ms: 0 },
-            ),
-            has_row: true,
-            is_extended: false,
-            has_reason: false,
-            grant: None,
-            displaced: None,
-        });
+        if !reader.attempts.contains_key(&head.1) {
+            let state = LeaseState::Released { ready_ms: 0 };
+            let attempt = Attempt::new(head, RequesterId([0; 16]), 0, state);
+            reader.attempts.insert(head.1, AttemptEntry::new(attempt));
+        }
+        let entry = reader.attempts.get_mut(&head.1)?;
         entry.has_row = true;
         let attempt = &mut entry.attempt;
         attempt.schedule = Some(Schedule {

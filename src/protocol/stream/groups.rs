@@ -8,14 +8,16 @@
 //! the message by the earliest timestamp that they know of [EarliestTimestampOrdersGroup]. Its rows
 //! keep their position, because picks, scans and leases refer to it.
 
+use super::MIN_POSITION;
+use super::load::for_each_meta;
 use super::reader::Reader;
 use super::{DeliveryMeta, KeyedSummary, MessageState, Position, Stream};
 use crate::crdt::dot::Dot;
 use crate::lease::{Attempt, LeaseState};
 use crate::message::envelope::GroupHash;
 use crate::op::Change;
+use crate::paging::{Paged, PagedMap, PagedSet, Pager};
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound::{Excluded, Unbounded};
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{RequesterId, SubscriptionId};
 use tertulia_base::rules::{Rule, rule_on};
@@ -23,41 +25,145 @@ use tertulia_base::rules::{Rule, rule_on};
 /// The sort key of a message within its group: its [`DeliveryMeta::order_hlc`], then its dot.
 pub type OrderKey = (Hlc, Dot);
 
-#[derive(Debug, Default)]
-pub(super) struct Group {
-    /// The messages in delivery order, each with the timestamp of its position.
-    members: BTreeMap<OrderKey, Hlc>,
-    /// The end of the last delay or backoff at the head, for which all messages have to wait, in ms
-    /// on the service clock. See `group_delays`.
-    pub(super) delayed_until_ms: Option<u64>,
+/// The ordered groups of a reader.
+#[derive(Debug)]
+pub(super) struct Groups {
+    /// The messages of each group in delivery order, each with the timestamp of its position.
+    members: PagedMap<(GroupHash, OrderKey), Hlc>,
+    /// The end of the last delay or backoff at the head of a group, for which all its messages have
+    /// to wait, in ms on the service clock. See `group_delays`.
+    delays: PagedMap<GroupHash, u64>,
+    /// The first message of each group while the reader is being loaded, and otherwise empty. A
+    /// load visits the messages in the order of their dots, and would read `members` at random.
+    heads: PagedSet<Dot>,
 }
 
-impl Group {
-    pub(super) fn first_key(&self) -> Option<OrderKey> {
-        self.members.keys().next().copied()
+impl Groups {
+    pub(super) fn new(pager: &Pager) -> Self {
+        Self {
+            members: PagedMap::new(pager),
+            delays: PagedMap::new(pager),
+            heads: PagedSet::new(pager),
+        }
     }
 
-    /// Returns the position of the first message.
-    pub(super) fn head(&self) -> Option<Position> {
-        self.members.first_key_value().map(|((_, dot), hlc)| (*hlc, *dot))
+    pub(super) fn maps(&mut self) -> [&mut dyn Paged; 3] {
+        [&mut self.members, &mut self.delays, &mut self.heads]
     }
 
-    pub(super) fn insert(&mut self, position: Position, meta: &DeliveryMeta) {
+    /// Prepares for inserting all members.
+    pub(super) fn start_load(&mut self) {
+        self.maps().into_iter().for_each(Paged::start_bulk_insert);
+    }
+
+    /// Prepares for indexing each member once, after all of them have been inserted.
+    pub(super) fn find_heads(&mut self) {
+        self.members.finish_bulk_insert();
+        let mut previous = None;
+        for (group, (_, dot)) in self.members.keys() {
+            if previous.replace(group) != Some(group) {
+                self.heads.insert(dot);
+            }
+        }
+        self.heads.finish_bulk_insert();
+    }
+
+    pub(super) fn finish_load(&mut self) {
+        self.heads.take();
+        self.delays.finish_bulk_insert();
+    }
+
+    fn first(&self, group: GroupHash) -> Option<(OrderKey, Hlc)> {
+        let ((found, key), hlc) = self.members.first_from(&(group, MIN_POSITION))?;
+        (*found == group).then_some((*key, *hlc))
+    }
+
+    /// Returns the position of a group's first message.
+    pub(super) fn head(&self, group: GroupHash) -> Option<Position> {
+        self.first(group).map(|((_, dot), hlc)| (hlc, dot))
+    }
+
+    pub(super) fn is_head(&self, group: GroupHash, position: Position) -> bool {
+        match self.heads.is_empty() {
+            true => self.head(group) == Some(position),
+            false => self.heads.contains(&position.1),
+        }
+    }
+
+    /// Returns whether a group has a message before `key`.
+    fn has_older(&self, group: GroupHash, key: OrderKey) -> bool {
+        match self.heads.is_empty() {
+            true => self.first(group).is_some_and(|(first, _)| first < key),
+            false => !self.heads.contains(&key.1),
+        }
+    }
+
+    pub(super) fn insert(&mut self, group: GroupHash, position: Position, meta: &DeliveryMeta) {
         let (hlc, dot) = position;
-        self.members.insert((meta.order_hlc, dot), hlc);
+        self.members.insert((group, (meta.order_hlc, dot)), hlc);
     }
 
-    /// Removes a message. Returns whether it was in the group.
-    pub(super) fn remove(&mut self, dot: Dot, meta: &DeliveryMeta) -> bool {
-        self.members.remove(&(meta.order_hlc, dot)).is_some()
+    /// Removes a message, and returns the head of the remaining group.
+    pub(super) fn remove(
+        &mut self,
+        group: GroupHash,
+        dot: Dot,
+        meta: &DeliveryMeta,
+    ) -> Option<Position> {
+        self.members.remove(&(group, (meta.order_hlc, dot)));
+        let head = self.head(group);
+        if head.is_none() {
+            self.delays.remove(&group);
+        }
+        head
     }
 
-    pub(super) fn retain(&mut self, keep: impl Fn(Dot) -> bool) {
-        self.members.retain(|(_, dot), _| keep(*dot));
+    pub(super) fn delayed_until_ms(&self, group: GroupHash) -> Option<u64> {
+        self.delays.get(&group).copied()
+    }
+
+    /// Records the end of the head's delay, if it has one.
+    pub(super) fn record_delay(&mut self, group: GroupHash, until_ms: Option<u64>, now_ms: u64) {
+        let previous_ms = if self.heads.is_empty() { self.delayed_until_ms(group) } else { None };
+        // A reschedule or deletion may have ended the previous delay early.
+        if let Some(until_ms) = previous_ms.map(|ms| ms.min(now_ms)).max(until_ms) {
+            self.delays.insert(group, until_ms);
+        }
     }
 }
 
 impl Reader {
+    /// Builds the groups and their locks from scratch. The caller must then index each message once,
+    /// and call [`Groups::finish_load`].
+    pub(super) fn load_groups(
+        &mut self,
+        delivery_meta: &mut PagedMap<Dot, DeliveryMeta>,
+        now_ms: u64,
+    ) {
+        self.groups = Groups::new(delivery_meta.pager());
+        self.group_locks.clear();
+        if !self.rules.is_ordered() {
+            return;
+        }
+        self.groups.start_load();
+        for_each_meta(delivery_meta, self, &mut |reader, position, meta| {
+            reader.restore_group(position, meta, now_ms)
+        });
+        self.groups.find_heads();
+    }
+
+    /// Adds a message that may have been leased or dead-lettered to its group.
+    pub(super) fn restore_group(&mut self, position: Position, meta: &DeliveryMeta, now_ms: u64) {
+        let attempt = self.attempts.get(&position.1).map(|entry| entry.attempt);
+        // A dead message blocks no other message, even while leased.
+        if attempt.is_none_or(|it| it.dead_letter.is_none()) {
+            self.join_group(position, meta);
+        }
+        if let Some(lease) = attempt.filter(|it| it.is_leased(now_ms)) {
+            self.lock_group(&lease, Some(meta));
+        }
+    }
+
     /// Returns whether the message's group has an older message, or another message under lease.
     pub(super) fn is_blocked(
         &self,
@@ -69,9 +175,8 @@ impl Reader {
         let Some(group) = meta.and_then(|meta| meta.group).filter(|_| is_grouped) else {
             return false;
         };
-        let head = self.groups.get(&group).and_then(Group::first_key);
         let key = (meta.map_or(position.0, |meta| meta.order_hlc), position.1);
-        head.is_some_and(|head| head < key)
+        self.groups.has_older(group, key)
             || self.blocking_leases(group, position.1, now_ms).next().is_some()
     }
 
@@ -122,8 +227,7 @@ impl Reader {
         if holders.is_empty() {
             self.group_locks.remove(&group);
         }
-        let head = self.groups.get(&group)?.head();
-        head.filter(|head| *head != position)
+        self.groups.head(group).filter(|head| *head != position)
     }
 }
 
@@ -151,7 +255,7 @@ impl Stream {
         let is_in_batch = |(_, previous): OrderKey| {
             let previous = match rule_on(Rule::BatchesSkipNoMessage) {
                 true => Some(previous),
-                false => reader.groups.get(&group).and_then(Group::head).map(|head| head.1),
+                false => reader.groups.head(group).map(|head| head.1),
             };
             previous.is_some_and(|it| is_accepted(it) || self.attempt(id, it).is_some_and(is_own))
         };
@@ -167,14 +271,15 @@ impl Stream {
         max: usize,
         now_ms: u64,
     ) -> Vec<Position> {
-        let Some(Group { members, .. }) = self.group_of(id, head) else { return Vec::new() };
+        let Some((groups, group)) = self.group_of(id, head) else { return Vec::new() };
         let Some(meta) = self.delivery_meta.get(&head) else { return Vec::new() };
-        let later = members.range((Excluded((meta.order_hlc, head)), Unbounded));
+        let later = groups.members.after(Some((group, (meta.order_hlc, head))));
+        let later = later.take_while(|((it, _), _)| *it == group);
         let is_waiting = |position: &Position| {
             self.message_state(id, *position, now_ms) == MessageState::Blocked
                 && !self.is_corrupt(*position)
         };
-        later.map(|((_, dot), hlc)| (*hlc, *dot)).take(max).take_while(is_waiting).collect()
+        later.map(|((_, (_, dot)), hlc)| (hlc, dot)).take(max).take_while(is_waiting).collect()
     }
 
     /// Returns, in order, the messages in `positions` that may be delivered together: those whose
@@ -240,16 +345,15 @@ impl Stream {
         meta.order_hlc = order_hlc;
         changes.push(Change::PutDeliveryMeta(dot, *meta));
         let position = (meta.hlc, dot);
+        let Some(group) = meta.group else { return };
         for reader in self.readers.values_mut() {
-            let Some(group) = meta.group.and_then(|it| reader.groups.get_mut(&it)) else {
-                continue;
-            };
-            let old_head = group.head();
-            if group.remove(dot, &old) {
-                group.insert(position, meta);
+            let groups = &mut reader.groups;
+            let old_head = groups.head(group);
+            if groups.members.remove(&(group, (old.order_hlc, dot))).is_some() {
+                groups.insert(group, position, meta);
             }
             // The old head may stay in the window, because `pick` checks its state again.
-            if group.head() != old_head {
+            if groups.head(group) != old_head {
                 reader.index(position, None, Some(meta), now_ms);
             }
         }
@@ -260,24 +364,14 @@ impl Stream {
     /// or of its target queue.
     pub(super) fn rebuild_groups(&mut self, id: SubscriptionId, now_ms: u64) {
         let Some(reader) = self.readers.get_mut(&id) else { return };
-        reader.groups.clear();
-        reader.group_locks.clear();
-        let grouped = self
-            .delivery_meta
-            .iter()
-            .filter(|(dot, meta)| meta.group.is_some() && reader.pending.contains(**dot));
-        let grouped: Vec<_> = grouped.map(|(dot, meta)| ((meta.hlc, *dot), meta)).collect();
-        for (position, meta) in &grouped {
-            let attempt = reader.attempts.get(&position.1).map(|entry| entry.attempt);
-            if attempt.is_none_or(|it| it.dead_letter.is_none()) {
-                reader.join_group(*position, meta);
+        reader.load_groups(&mut self.delivery_meta, now_ms);
+        for_each_meta(&mut self.delivery_meta, reader, &mut |reader, position, meta| {
+            if meta.group.is_some() {
+                let payload = reader.unindex(position);
+                reader.index(position, payload, Some(meta), now_ms);
             }
-            attempt.into_iter().for_each(|it| reader.lock_group(&it, Some(meta)));
-        }
-        for (position, meta) in grouped {
-            let payload = reader.unindex(position);
-            reader.index(position, payload, Some(meta), now_ms);
-        }
+        });
+        reader.groups.finish_load();
     }
 
     /// Returns whether the reader enforces group order and any of these messages belongs to a
@@ -314,12 +408,13 @@ impl Stream {
 
     /// Returns the pending message that directly precedes this one in its group.
     fn predecessor(&self, id: SubscriptionId, key: OrderKey) -> Option<OrderKey> {
-        let Group { members, .. } = self.group_of(id, key.1)?;
-        members.range(..key).next_back().map(|(key, _)| *key)
+        let (groups, group) = self.group_of(id, key.1)?;
+        let ((found, previous), _) = groups.members.last_before(&(group, key))?;
+        (*found == group).then_some(*previous)
     }
 
-    /// Returns a message's group, if it has one and the reader enforces group order.
-    fn group_of(&self, id: SubscriptionId, dot: Dot) -> Option<&Group> {
-        self.readers.get(&id)?.groups.get(&self.delivery_meta.get(&dot)?.group?)
+    /// Returns a reader's groups and the group of a message, if it has one.
+    fn group_of(&self, id: SubscriptionId, dot: Dot) -> Option<(&Groups, GroupHash)> {
+        Some((&self.readers.get(&id)?.groups, self.delivery_meta.get(&dot)?.group?))
     }
 }

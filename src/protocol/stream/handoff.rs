@@ -241,7 +241,9 @@ impl Stream {
         let next = current.with_counts_of(source, now_ms);
         let Some(reader) = self.readers.get_mut(&id).filter(|_| next != current) else { return };
         reader.unindex(next.position);
-        reader.attempts.entry(dot).and_modify(|entry| entry.attempt = next);
+        if let Some(entry) = reader.attempts.get_mut(&dot) {
+            entry.attempt = next;
+        }
         changed.insert(dot);
         self.reindex(id, next.position, now_ms);
     }
@@ -315,7 +317,7 @@ impl Reader {
     /// the messages of a grant takes a scan of all leases, so all grants share one scan.
     fn rewrite_attempts(&self, dots: &BTreeSet<Dot>, changes: &mut Vec<Change>) {
         let mut grants = BTreeMap::<RequesterId, Vec<Attempt>>::new();
-        for (dot, entry) in dots.iter().filter_map(|dot| self.attempts.get_key_value(dot)) {
+        for (dot, entry) in dots.iter().filter_map(|dot| Some((dot, self.attempts.get(dot)?))) {
             grants.extend(entry.grant.map(|requester| (requester, Vec::new())));
             if entry.has_row {
                 changes.push(Change::PutAttempt(self.id, *dot, entry.attempt));

@@ -1,22 +1,28 @@
 //! Counts the *imports* of a dead-letter queue: the dead letters that links have moved into it.
 
+use super::pending::PendingSet;
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::{Dot, KeyedId};
 use crate::message::envelope::Original;
+use crate::paging::{PagedMap, Pager};
 use std::collections::BTreeMap;
 use tertulia_base::ids::LinkId;
 
 /// A reader's pending imports.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Imports {
     /// The link of each import whose id is a hash. Other ids contain their link.
-    keyed: BTreeMap<KeyedId, LinkId>,
+    pub(super) keyed: PagedMap<KeyedId, LinkId>,
     /// The number of imports from each link. No entry is 0.
     by_link: BTreeMap<LinkId, u64>,
     count: u64,
 }
 
 impl Imports {
+    pub(super) fn new(pager: &Pager) -> Self {
+        Self { keyed: PagedMap::new(pager), by_link: BTreeMap::new(), count: 0 }
+    }
+
     fn link_of(&self, dot: Dot) -> Option<LinkId> {
         match dot {
             Dot::Sequenced { .. } => None,
@@ -55,26 +61,41 @@ impl Imports {
         if let Dot::Keyed(id) = dot {
             self.keyed.remove(&id);
         }
+        self.uncount(link, 1);
+    }
+
+    /// Stops counting messages that are no longer pending.
+    pub(super) fn subtract(&mut self, dots: &DotSet) {
+        for origin in dots.origins() {
+            if let Some(link) = self.link_of(origin.dot(1)) {
+                self.uncount(link, dots.len_of(origin));
+            }
+        }
+        for id in dots.keyed() {
+            if let Some(link) = self.keyed.remove(&id) {
+                self.uncount(link, 1);
+            }
+        }
+    }
+
+    fn uncount(&mut self, link: LinkId, removed: u64) {
         if let Some(count) = self.by_link.get_mut(&link) {
-            *count -= 1;
-            self.count -= 1;
+            *count -= removed;
+            self.count -= removed;
             if *count == 0 {
                 self.by_link.remove(&link);
             }
         }
     }
 
-    /// Counts the imports in `pending` from scratch. The keyed ones must have been inserted.
-    pub(super) fn recount(&mut self, pending: &DotSet) {
-        self.keyed.retain(|id, _| pending.contains(Dot::Keyed(*id)));
-        let derived = pending.origins().filter_map(|origin| {
-            let (link, _) = origin.route?;
-            link.may_carry_dead_letters().then(|| (link, pending.len_of(origin)))
-        });
-        self.by_link.clear();
-        for (link, count) in derived.chain(self.keyed.values().map(|link| (*link, 1))) {
+    /// Counts the imports among the numbered dots of a reader that is being loaded.
+    pub(super) fn count_numbered(&mut self, pending: &PendingSet) {
+        for origin in pending.origins() {
+            let Some(link) = self.link_of(origin.dot(1)) else { continue };
+            let intervals = pending.intervals_from(origin.dot(0)).take_while(|it| it.0 == origin);
+            let count: u64 = intervals.map(|(_, first, last)| last - first + 1).sum();
             *self.by_link.entry(link).or_default() += count;
+            self.count += count;
         }
-        self.count = self.by_link.values().sum();
     }
 }

@@ -3,6 +3,7 @@
 
 use crate::crdt::dot::{DedupKey, DedupWindow, KeyedId};
 use crate::message::envelope::{Envelope, Original};
+use crate::paging::{Paged, PagedMap, PagedSet, Pager};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -57,19 +58,37 @@ impl DedupEntry {
 /// The table of deduplication entries. An entry is dropped only when its window has expired *and*
 /// its message is settled. A full table rejects new keys and never evicts old ones
 /// [KeyGcRequiresAllReplicas].
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct DedupTable {
-    by_id: BTreeMap<KeyedId, DedupEntry>,
+    by_id: PagedMap<KeyedId, DedupEntry>,
     /// The entries that are not in `copies`, ordered by window expiry.
-    by_expiry: BTreeSet<(u64, KeyedId)>,
+    by_expiry: PagedSet<(u64, KeyedId)>,
     /// The entries that are not in `copies`, ordered by key and window expiry.
-    by_key: BTreeSet<(DedupKey, u64, KeyedId)>,
+    by_key: PagedSet<(DedupKey, u64, KeyedId)>,
     /// The forwarded and moved messages. Each maps to the time in ms at which its original was
     /// found to be settled, or to 0 if that has not happened yet.
-    pub(super) copies: BTreeMap<KeyedId, u64>,
+    pub(super) copies: PagedMap<KeyedId, u64>,
 }
 
 impl DedupTable {
+    pub(super) fn new(pager: &Pager) -> Self {
+        Self {
+            by_id: PagedMap::new(pager),
+            by_expiry: PagedSet::new(pager),
+            by_key: PagedSet::new(pager),
+            copies: PagedMap::new(pager),
+        }
+    }
+
+    pub(super) fn maps(&mut self) -> [&mut dyn Paged; 4] {
+        [&mut self.by_id, &mut self.by_expiry, &mut self.by_key, &mut self.copies]
+    }
+
+    /// Returns the indexes that are not in the order of ids.
+    pub(super) fn unordered_indexes(&mut self) -> [&mut dyn Paged; 2] {
+        [&mut self.by_expiry, &mut self.by_key]
+    }
+
     pub(super) fn insert(&mut self, id: KeyedId, entry: DedupEntry) {
         self.remove(id);
         if entry.original.is_some() {
@@ -94,8 +113,8 @@ impl DedupTable {
         self.by_id.len()
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (KeyedId, &DedupEntry)> + '_ {
-        self.by_id.iter().map(|(id, entry)| (*id, entry))
+    pub(super) fn iter(&self) -> impl Iterator<Item = (KeyedId, DedupEntry)> + '_ {
+        self.by_id.iter()
     }
 
     /// Returns the messages with the same key whose windows overlap `window`.
@@ -105,7 +124,7 @@ impl DedupTable {
     ) -> impl Iterator<Item = (KeyedId, &DedupEntry)> + '_ {
         let first = (window.key, window.from_ms, KeyedId([0; 16]));
         let same_key = self.by_key.range(first..).take_while(move |(key, ..)| *key == window.key);
-        let entries = same_key.filter_map(|(.., id)| Some((*id, self.get(*id)?)));
+        let entries = same_key.filter_map(|(.., id)| Some((id, self.get(id)?)));
         entries.filter(move |(_, entry)| entry.window.overlaps(&window))
     }
 
@@ -114,16 +133,16 @@ impl DedupTable {
         &self,
         prefix: u8,
         after: Option<KeyedId>,
-    ) -> impl Iterator<Item = (KeyedId, &DedupEntry)> + '_ {
+    ) -> impl Iterator<Item = (KeyedId, DedupEntry)> + '_ {
         let mut low = [0; 16];
         low[0] = prefix;
         let from = after.map_or(Bound::Included(KeyedId(low)), Bound::Excluded);
         let range = self.by_id.range((from, Bound::Unbounded));
-        range.take_while(move |(id, _)| id.0[0] == prefix).map(|(id, entry)| (*id, entry))
+        range.take_while(move |(id, _)| id.0[0] == prefix)
     }
 
     pub(super) fn ids(&self) -> impl Iterator<Item = KeyedId> + '_ {
-        self.by_id.keys().copied()
+        self.by_id.keys()
     }
 
     /// Returns the messages whose windows expired at least `grace_ms` before the cluster time
@@ -136,10 +155,12 @@ impl DedupTable {
         let has_expired = move |until_ms: u64| until_ms.saturating_add(grace_ms) <= wall_ms;
         let expired = self.by_expiry.iter().take_while(move |(until_ms, _)| has_expired(*until_ms));
         // Windows this far in the future exist only after the clock was set back.
-        let far_ahead = self.by_expiry.iter().rev().take_while(move |(until_ms, id)| {
+        let descending =
+            std::iter::successors(self.by_expiry.last(), |it| self.by_expiry.last_before(it));
+        let far_ahead = descending.take_while(move |(until_ms, id)| {
             *until_ms > wall_ms && self.get(*id).is_some_and(|it| it.window.is_expired(wall_ms))
         });
-        expired.chain(far_ahead).map(|(_, id)| *id)
+        expired.chain(far_ahead).map(|(_, id)| id)
     }
 
     pub(super) fn remove(&mut self, id: KeyedId) -> bool {

@@ -72,7 +72,7 @@ impl Stream {
         let comparable = if has_same_readers { self.backfilled_readers() } else { Vec::new() };
         baseline.readers.iter().any(|(id, (pending, states))| {
             let Some(reader) = self.readers.get(id) else { return false };
-            let still_pending = pending.intersection(&reader.pending);
+            let still_pending = reader.pending.intersection(pending);
             if !is_subset(still_pending.clone(), [&remote.context]) {
                 return true;
             }

@@ -36,15 +36,15 @@ impl Stream {
         for (id, settled_at_ms) in
             self.dedup_keys.copies.range((from, Bound::Unbounded)).take(SCAN_BATCH_SIZE)
         {
-            last = Some(*id);
+            last = Some(id);
             scanned += 1;
-            let Some(entry) = self.dedup_keys.get(*id) else { continue };
+            let Some(entry) = self.dedup_keys.get(id) else { continue };
             let is_due =
-                *settled_at_ms == 0 || settled_at_ms.saturating_add(RECHECK_DELAY_MS) <= now_ms;
+                settled_at_ms == 0 || settled_at_ms.saturating_add(RECHECK_DELAY_MS) <= now_ms;
             if let Some(original) = entry.original.as_ref().filter(|_| is_due)
-                && self.is_expired_and_settled(*id, entry, now_ms)
+                && self.is_expired_and_settled(id, entry, now_ms)
             {
-                due.push((*id, original.clone()));
+                due.push((id, original.clone()));
             }
         }
         (due, last.filter(|_| scanned == SCAN_BATCH_SIZE))

@@ -1,7 +1,12 @@
 //! Rebuilds the state of a stream from its stored rows.
+//!
+//! The rows may not fit in memory. A load therefore visits messages in the order of their dots, and
+//! builds the indexes that have another order by bulk insert.
 
 use super::context_log::ContextLog;
+use super::eviction::Hand;
 use super::known_keys::{DedupEntry, DedupTable, DenyList};
+use super::pending::PendingSet;
 use super::reader::{AttemptEntry, DeliveryMeta, GrantEntry, Reader};
 use super::sizes::Sizes;
 use super::token_bucket::TokenBucket;
@@ -10,15 +15,20 @@ use crate::admission::Overdraft;
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::{Dot, KeyedId};
 use crate::lease::{Attempt, DeliveryRules, GrantRow};
+use crate::paging::{Paged, PagedMap, Pager};
 use crate::time::ClockOffset;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tertulia_base::ids::{Incarnation, NodeId, RequesterId, SubscriptionId};
-use tertulia_base::invariant;
 use tertulia_base::rules::{Rule, rule_on};
 
-/// The stored state of a stream, as read from disk.
-#[derive(Debug, Default)]
+/// The number of messages that are visited between two trims of the cache.
+const CHUNK_LEN: usize = 256;
+
+/// The stored state of a stream, as read from disk. Set the metadata and the sizes before adding any
+/// leases, and call the `add` methods in the order in which they are declared. Each expects its rows
+/// in key order.
+#[derive(Debug)]
 pub struct LoadedStream {
     /// The replica's current clock offset.
     pub offset: ClockOffset,
@@ -31,229 +41,136 @@ pub struct LoadedStream {
     pub subscriptions: SubscriptionSet,
     /// The stored messages and their sizes.
     pub sizes: Sizes,
-    pub delivery_meta: Vec<(Dot, DeliveryMeta)>,
-    /// The keyed messages that the stream remembers.
-    pub dedup_keys: Vec<(KeyedId, DedupEntry)>,
+    delivery_meta: PagedMap<Dot, DeliveryMeta>,
+    dedup_keys: DedupTable,
     /// The readers, including removed ones whose rows have not been swept yet.
-    pub readers: BTreeMap<SubscriptionId, LoadedReader>,
+    readers: BTreeMap<SubscriptionId, LoadedReader>,
+    /// The reader whose rows are being added.
+    current: Option<SubscriptionId>,
+}
+
+/// The stored state of a reader, as read from disk.
+#[derive(Debug)]
+pub struct LoadedReader {
+    pub meta: ReaderMeta,
+    /// The positions of the reader's oldest messages on disk, in ascending order.
+    pub head: Vec<Position>,
+    /// The position at which the scan for `head` stopped, or `None` if it reached the end.
+    pub read_to: Option<Position>,
+    /// Unused for a queue, in which every stored message is pending.
+    pending: PendingSet,
+    attempts: PagedMap<Dot, AttemptEntry>,
+    grants: BTreeMap<RequesterId, GrantEntry>,
+    /// The last lease states of settled messages that may have been moved.
+    moves: Vec<Attempt>,
+    max_counter: u64,
+}
+
+impl LoadedReader {
+    fn new(pager: &Pager) -> Self {
+        Self {
+            meta: ReaderMeta::default(),
+            head: Vec::new(),
+            read_to: None,
+            pending: PendingSet::new(pager),
+            attempts: PagedMap::new(pager),
+            grants: BTreeMap::new(),
+            moves: Vec::new(),
+            max_counter: 0,
+        }
+    }
+}
+
+impl Default for LoadedStream {
+    fn default() -> Self {
+        Self::new(&Pager::default())
+    }
 }
 
 impl LoadedStream {
+    /// Returns the state of a stream without rows.
+    pub fn new(pager: &Pager) -> Self {
+        let mut dedup_keys = DedupTable::new(pager);
+        dedup_keys.unordered_indexes().into_iter().for_each(Paged::start_bulk_insert);
+        Self {
+            offset: ClockOffset::default(),
+            clock_resumed_ms: 0,
+            meta: StreamMeta::default(),
+            context_log_rows: 0,
+            subscriptions: SubscriptionSet::default(),
+            sizes: Sizes::new(pager),
+            delivery_meta: PagedMap::new(pager),
+            dedup_keys,
+            readers: BTreeMap::new(),
+            current: None,
+        }
+    }
+
+    /// Returns the number of positions that [`LoadedReader::head`] should have.
+    pub fn head_len(&self) -> usize {
+        self.delivery_meta.pager().window_len() / 8
+    }
+
+    /// Returns a reader, after creating it if necessary.
+    pub fn reader(&mut self, id: SubscriptionId) -> &mut LoadedReader {
+        let pager = self.delivery_meta.pager();
+        if let Some(previous) = self.current.replace(id).filter(|it| *it != id)
+            && let Some(previous) = self.readers.get_mut(&previous).filter(|_| pager.is_filling())
+        {
+            previous.pending.maps().into_iter().for_each(Paged::evict_all);
+            previous.attempts.evict_all();
+        }
+        self.readers.entry(id).or_insert_with(|| LoadedReader::new(pager))
+    }
+
     /// Adds a row of the context log. Call this after `meta` is set.
     pub fn add_context_log_row(&mut self, index: u32, dots: &DotSet) {
         self.meta.context.merge(dots);
         self.context_log_rows = self.context_log_rows.max(index + 1);
     }
-}
 
-/// The stored state of a reader, as read from disk.
-#[derive(Debug, Default)]
-pub struct LoadedReader {
-    pub meta: ReaderMeta,
-    /// The pending messages. Unused for a queue, in which every stored message is pending.
-    pub pending: DotSet,
-    /// The positions of the reader's oldest messages on disk, in ascending order.
-    pub head: Vec<Position>,
-    /// The position at which the scan for `head` stopped, or `None` if it reached the end.
-    pub read_to: Option<Position>,
-    pub grants: Vec<(RequesterId, GrantRow)>,
-    /// Lease states that have their own rows.
-    pub attempts: Vec<Attempt>,
-    /// Messages that have a stored reason for their last failure.
-    pub reasons: Vec<Dot>,
-}
-
-impl Stream {
-    /// Builds a stream from its stored state. `rules` returns the settings of each reader.
-    ///
-    /// # Panics
-    /// Panics if a stored message is missing from the context [ContextRequiresPayload].
-    pub fn load(
-        node_id: NodeId,
-        incarnation: Incarnation,
-        kind: StreamKind,
-        loaded: LoadedStream,
-        now_ms: u64,
-        rules: &dyn Fn(SubscriptionId) -> DeliveryRules,
-    ) -> Self {
-        let LoadedStream {
-            offset,
-            clock_resumed_ms,
-            meta,
-            context_log_rows,
-            subscriptions,
-            sizes,
-            delivery_meta,
-            dedup_keys,
-            mut readers,
-        } = loaded;
-        let mut stream = Self {
-            node_id,
-            incarnation,
-            kind,
-            context: meta.context,
-            context_log: ContextLog::with_rows(context_log_rows),
-            dedup_keys: DedupTable::default(),
-            deny_list: DenyList::default(),
-            seal: meta.seal,
-            subscriptions: Arc::new(subscriptions),
-            readers: BTreeMap::new(),
-            delivery_meta: delivery_meta.into_iter().collect(),
-            corrupt: BTreeSet::new(),
-            admitted: BTreeMap::new(),
-            offset,
-            timers_offset: offset,
-            max_allocated: 0,
-            overdraft: Overdraft::default(),
-            sizes,
-        };
-        for (id, entry) in dedup_keys {
-            stream.dedup_keys.insert(id, entry);
-        }
-
-        let present = stream.sizes.dots();
-        let mut unknown = present.clone();
-        unknown.subtract(&stream.context);
-        for dot in unknown.iter() {
-            invariant!(
-                stream.is_known(dot),
-                "R12",
-                "message {dot} is stored but missing from the causal context"
-            );
-        }
-        if kind == StreamKind::Queue {
-            readers.entry(SubscriptionId::QUEUE).or_default().pending = present;
-        }
-        let reader_ids: BTreeSet<SubscriptionId> =
-            readers.keys().chain(stream.subscriptions.filters.keys()).copied().collect();
-        for id in reader_ids {
-            let loaded = readers.remove(&id).unwrap_or_default();
-            let reader = stream.load_reader(id, loaded, clock_resumed_ms, now_ms, rules(id));
-            stream.readers.insert(id, reader);
-        }
-        stream
+    /// Adds a keyed message that the stream remembers.
+    pub fn add_dedup_entry(&mut self, id: KeyedId, entry: DedupEntry) {
+        self.dedup_keys.insert(id, entry);
     }
 
-    fn load_reader(
-        &self,
-        id: SubscriptionId,
-        loaded: LoadedReader,
-        clock_resumed_ms: u64,
-        now_ms: u64,
-        rules: DeliveryRules,
-    ) -> Reader {
-        let mut reader = Reader::new(id, rules, self.timers_offset);
-        reader.clock_resumed_ms = clock_resumed_ms;
-        let LoadedReader { meta, mut pending, head, read_to, grants, attempts, reasons } = loaded;
-        reader.floor = meta.floor;
-        reader.max_counter = meta.floor;
-        reader.purged = meta.purged;
-        reader.moves.max_forgotten = meta.max_forgotten_move;
-        pending.subtract(&reader.purged);
-        reader.pending_count = pending.len();
-        let has_all_messages =
-            id == SubscriptionId::QUEUE && reader.pending_count == self.sizes.len();
-        reader.bytes =
-            if has_all_messages { self.sizes.total() } else { self.sizes.total_of(&pending) };
-        reader.pending = pending;
-        for id in self.dedup_keys.copies.keys() {
-            let original = self.dedup_keys.get(*id).and_then(|entry| entry.original.as_deref());
-            reader.tally.imports.insert(Dot::Keyed(*id), original);
+    /// Adds the delivery metadata of a message.
+    pub fn add_delivery_meta(&mut self, dot: Dot, meta: DeliveryMeta) {
+        self.delivery_meta.insert(dot, meta);
+    }
+
+    /// Adds a message that is pending for a reader of a topic.
+    pub fn add_pending(&mut self, id: SubscriptionId, position: Position) {
+        let head_len = self.head_len();
+        let reader = self.reader(id);
+        reader.pending.keyed.start_bulk_insert();
+        reader.pending.insert(position.1);
+        if reader.head.len() < head_len {
+            reader.head.push(position);
+        } else {
+            reader.read_to = reader.head.last().copied();
         }
-        reader.tally.imports.recount(&reader.pending);
-        reader.tally.plain_from = read_to;
-        let with_meta = self.pending_delivery_meta(&reader);
-        for (dot, delivery) in &with_meta {
-            reader.join_group((delivery.hlc, *dot), delivery);
-            reader.start_ttl_timer(*dot, delivery);
-        }
-        // A keyed id can be reused after the clock was set back. Ignore the rows of the earlier
-        // message.
-        let is_current =
-            |attempt: &Attempt| self.local_position(attempt.position) == attempt.position;
-        for (requester, mut row) in grants {
-            row.attempts.retain(is_current);
-            load_grant(&mut reader, requester, &row, now_ms);
-        }
-        for attempt in attempts.into_iter().filter(is_current) {
-            let meta = self.delivery_meta.get(&attempt.position.1);
-            let attempt = reader.with_release_schedule(attempt, meta, now_ms);
-            load_attempt(&mut reader, attempt, now_ms);
-        }
-        // The level of the bucket is not stored, so assume that earlier deliveries have emptied it.
-        if reader.max_counter > 0 && rule_on(Rule::RestartsEmptyTokenBucket) {
-            reader.bucket = rules.rate_limit.map(|limit| TokenBucket::empty(limit, now_ms));
-        }
-        reader.window.finish_scan(read_to);
-        let with_meta = with_meta.into_iter().map(|(dot, delivery)| (delivery.hlc, dot));
-        let restored: Vec<Attempt> = reader.attempts.values().map(|entry| entry.attempt).collect();
-        for attempt in restored.iter().filter(|attempt| attempt.is_leased(now_ms)) {
-            reader.lock_group(attempt, self.delivery_meta.get(&attempt.position.1));
-        }
-        for dot in reasons {
-            if let Some(entry) = reader.attempts.get_mut(&dot) {
-                entry.has_reason = true;
+    }
+
+    /// Adds the row of a grant.
+    pub fn add_grant(&mut self, id: SubscriptionId, requester: RequesterId, mut row: GrantRow) {
+        row.attempts.retain(|it| self.is_current(it) && self.is_pending(id, it.position.1));
+        let reader = self.reader(id);
+        reader.max_counter = reader.max_counter.max(row.counter);
+        let displaced: BTreeMap<Dot, Attempt> =
+            row.previous.iter().map(|previous| (previous.position.1, *previous)).collect();
+        let mut message_count = 0;
+        for attempt in row.attempts {
+            let dot = attempt.position.1;
+            // The row's fencing token may belong to a later ballot for other messages.
+            if reader.attempts.get(&dot).is_some_and(|it| it.attempt.counter >= attempt.counter) {
+                continue;
             }
-        }
-        self.index_all(&mut reader, with_meta.chain(head), now_ms);
-        reader
-    }
-
-    /// Returns the delivery metadata of a reader's pending messages.
-    fn pending_delivery_meta(&self, reader: &Reader) -> Vec<(Dot, DeliveryMeta)> {
-        if reader.pending_count < self.delivery_meta.len() as u64 {
-            let lookup = |dot| self.delivery_meta.get(&dot).map(|meta| (dot, *meta));
-            return reader.pending.iter().filter_map(lookup).collect();
-        }
-        let is_pending = |(dot, _): &(&Dot, &DeliveryMeta)| reader.pending.contains(**dot);
-        self.delivery_meta.iter().filter(is_pending).map(|(dot, meta)| (*dot, *meta)).collect()
-    }
-
-    fn index_all(
-        &self,
-        reader: &mut Reader,
-        positions: impl Iterator<Item = Position>,
-        now_ms: u64,
-    ) {
-        // Remove dead messages from their groups first. They block no other message, even while
-        // leased.
-        let dead: Vec<Position> = reader
-            .attempts
-            .values()
-            .filter(|entry| entry.attempt.dead_letter.is_some())
-            .map(|entry| entry.attempt.position)
-            .collect();
-        for position in dead {
-            reader.leave_group(position, self.delivery_meta.get(&position.1));
-        }
-        // Every message that is not ready has delivery metadata or a lease state. Ready messages
-        // beyond the head are read from disk later.
-        let attempt_positions = reader.attempts.values().map(|entry| entry.attempt.position);
-        let attempt_positions: Vec<Position> = attempt_positions.collect();
-        for position in attempt_positions.into_iter().chain(positions) {
-            reader.index(position, None, self.delivery_meta.get(&position.1), now_ms);
-        }
-    }
-}
-
-fn load_grant(reader: &mut Reader, requester: RequesterId, row: &GrantRow, now_ms: u64) {
-    reader.max_counter = reader.max_counter.max(row.counter);
-    let mut message_count = 0;
-    let displaced: BTreeMap<Dot, Attempt> =
-        row.previous.iter().map(|previous| (previous.position.1, *previous)).collect();
-    for attempt in &row.attempts {
-        let dot = attempt.position.1;
-        // The row's fencing token may belong to a later ballot for other messages.
-        let is_newer =
-            reader.attempts.get(&dot).is_none_or(|entry| entry.attempt.counter < attempt.counter);
-        if reader.pending.contains(dot) && is_newer {
             let entry = AttemptEntry {
-                attempt: *attempt,
                 has_row: false,
-                is_extended: false,
-                has_reason: false,
                 grant: Some(requester),
                 displaced: displaced.get(&dot).map(|previous| Box::new(*previous)),
+                ..AttemptEntry::new(attempt)
             };
             let old = reader.attempts.insert(dot, entry).and_then(|old| old.grant);
             if let Some(old) = old.and_then(|grant_id| reader.grants.get_mut(&grant_id)) {
@@ -261,47 +178,265 @@ fn load_grant(reader: &mut Reader, requester: RequesterId, row: &GrantRow, now_m
             }
             message_count += 1;
         }
+        // A row with no remaining messages is left for the next settlement to overwrite. It has no
+        // effect, except that its fencing token is remembered.
+        let holder = row.holder.as_str().into();
+        let grant =
+            GrantEntry { counter: row.counter, message_count, holder, unchecked_since_ms: None };
+        reader.grants.insert(requester, grant);
     }
-    // A row with no remaining messages is left for the next settlement to overwrite. It has no
-    // effect, except that its fencing token is remembered.
-    let holder = row.holder.as_str().into();
-    let unchecked_since_ms = Some(now_ms);
-    reader.grants.insert(
-        requester,
-        GrantEntry { counter: row.counter, message_count, holder, unchecked_since_ms },
-    );
-}
 
-fn load_attempt(reader: &mut Reader, attempt: Attempt, now_ms: u64) {
-    let dot = attempt.position.1;
-    reader.max_counter = reader.max_counter.max(attempt.counter);
-    if !reader.pending.contains(dot) {
-        if attempt.may_be_moved() {
-            reader.moves.insert(&attempt, now_ms);
+    /// Adds a lease state that has its own row.
+    pub fn add_attempt(&mut self, id: SubscriptionId, attempt: Attempt) {
+        let dot = attempt.position.1;
+        let is_pending = self.is_pending(id, dot);
+        if !self.is_current(&attempt) {
+            return;
         }
-        return;
-    }
-    match reader.attempts.get_mut(&dot) {
+        let reader = self.reader(id);
+        reader.max_counter = reader.max_counter.max(attempt.counter);
+        if !is_pending {
+            reader.moves.extend(attempt.may_be_moved().then_some(attempt));
+            return;
+        }
         // A grant deletes any existing row for the message's lease state, so this row is newer than
         // the grant. Its fencing token can still be lower if a grant was withdrawn.
-        Some(entry) => {
-            if entry.attempt.counter != attempt.counter {
-                entry.displaced = None;
+        let granted = reader.attempts.get(&dot);
+        let same_ballot = granted.filter(|it| it.attempt.counter == attempt.counter);
+        let entry = AttemptEntry {
+            is_extended: true,
+            grant: granted.and_then(|it| it.grant),
+            displaced: same_ballot.and_then(|it| it.displaced.clone()),
+            ..AttemptEntry::new(attempt)
+        };
+        reader.attempts.insert(dot, entry);
+    }
+
+    /// Records that a reason is stored for the last failure of a message whose lease state has been
+    /// added.
+    pub fn add_reason(&mut self, id: SubscriptionId, dot: Dot) {
+        if let Some(entry) = self.reader(id).attempts.get_mut(&dot) {
+            entry.has_reason = true;
+        }
+    }
+
+    /// Returns whether every stored message is known [ContextRequiresPayload]. This fails only if a
+    /// write was lost between two others.
+    pub fn is_consistent(&self) -> bool {
+        let context = &self.meta.context;
+        let mut known = self.dedup_keys.ids();
+        self.sizes.intervals().all(|(origin, first, last)| context.has_range(origin, first, last))
+            && self.sizes.keyed_ids().all(|id| known.any(|it| it == id))
+    }
+
+    /// Returns `false` for the rows of an earlier message with the same keyed id. An id can be
+    /// reused after the clock was set back.
+    fn is_current(&mut self, attempt: &Attempt) -> bool {
+        let (hlc, Dot::Keyed(id)) = attempt.position else { return true };
+        self.dedup_keys.maps().into_iter().for_each(Paged::trim);
+        self.dedup_keys.get(id).is_none_or(|entry| entry.hlc == hlc)
+    }
+
+    fn is_pending(&mut self, id: SubscriptionId, dot: Dot) -> bool {
+        let reader = self.reader(id);
+        if reader.meta.purged.contains(dot) {
+            return false;
+        }
+        if id == SubscriptionId::QUEUE {
+            self.sizes.maps().into_iter().for_each(Paged::trim);
+            return self.sizes.contains(dot);
+        }
+        reader.pending.keyed.finish_bulk_insert();
+        reader.pending.maps().into_iter().for_each(Paged::trim);
+        reader.pending.contains(dot)
+    }
+}
+
+impl Stream {
+    /// Builds a stream from its stored state, which must be
+    /// [consistent](LoadedStream::is_consistent). `rules` returns the settings of each reader.
+    pub fn load(
+        node_id: NodeId,
+        incarnation: Incarnation,
+        kind: StreamKind,
+        mut loaded: LoadedStream,
+        now_ms: u64,
+        rules: &dyn Fn(SubscriptionId) -> DeliveryRules,
+    ) -> Self {
+        loaded.dedup_keys.unordered_indexes().into_iter().for_each(Paged::finish_bulk_insert);
+        let pager = loaded.delivery_meta.pager().clone();
+        let queue = (kind == StreamKind::Queue).then_some(&SubscriptionId::QUEUE);
+        for id in loaded.subscriptions.filters.keys().chain(queue) {
+            loaded.readers.entry(*id).or_insert_with(|| LoadedReader::new(&pager));
+        }
+        let mut stream = Self {
+            node_id,
+            incarnation,
+            kind,
+            context: loaded.meta.context,
+            context_log: ContextLog::with_rows(loaded.context_log_rows),
+            dedup_keys: loaded.dedup_keys,
+            deny_list: DenyList::default(),
+            seal: loaded.meta.seal,
+            subscriptions: Arc::new(loaded.subscriptions),
+            readers: BTreeMap::new(),
+            delivery_meta: loaded.delivery_meta,
+            corrupt: BTreeSet::new(),
+            admitted: BTreeMap::new(),
+            offset: loaded.offset,
+            timers_offset: loaded.offset,
+            max_allocated: 0,
+            overdraft: Overdraft::default(),
+            sizes: loaded.sizes,
+            hand: Hand::default(),
+        };
+        for (id, rows) in loaded.readers {
+            let mut reader = Reader::new(id, rules(id), loaded.offset, &pager);
+            reader.clock_resumed_ms = loaded.clock_resumed_ms;
+            stream.load_reader(&mut reader, rows, now_ms);
+            stream.readers.insert(id, reader);
+            stream.trim();
+        }
+        stream
+    }
+
+    fn load_reader(&mut self, reader: &mut Reader, loaded: LoadedReader, now_ms: u64) {
+        let LoadedReader { meta, head, read_to, pending, attempts, grants, moves, max_counter } =
+            loaded;
+        reader.floor = meta.floor;
+        reader.max_counter = meta.floor.max(max_counter);
+        reader.purged = meta.purged;
+        reader.moves.max_forgotten = meta.max_forgotten_move;
+        moves.iter().for_each(|attempt| reader.moves.insert(attempt, now_ms));
+        reader.attempts = attempts;
+        reader.grants = grants;
+        reader.grants.values_mut().for_each(|grant| grant.unchecked_since_ms = Some(now_ms));
+        // The level of the bucket is not stored, so assume that earlier deliveries have emptied it.
+        if reader.max_counter > 0 && rule_on(Rule::RestartsEmptyTokenBucket) {
+            reader.bucket = reader.rules.rate_limit.map(|limit| TokenBucket::empty(limit, now_ms));
+        }
+        self.load_pending(reader, pending);
+        reader.window.finish_scan(read_to);
+        reader.build_indexes(&mut self.delivery_meta, now_ms);
+        // Plain messages beyond the head are read from disk later.
+        reader.tally.plain_from = read_to;
+        if !reader.has_unindexed() {
+            reader.window.finish_scan(None);
+            return;
+        }
+        for position in head {
+            if reader.is_unindexed(position.1) {
+                reader.index(position, None, None, now_ms);
             }
-            entry.attempt = attempt;
-            entry.has_row = true;
-            entry.is_extended = true;
         }
-        None => {
-            let entry = AttemptEntry {
-                attempt,
-                has_row: true,
-                is_extended: true,
-                has_reason: false,
-                grant: None,
-                displaced: None,
-            };
-            reader.attempts.insert(dot, entry);
+    }
+
+    /// Sets a reader's pending messages, and counts their bytes and the imports among them.
+    fn load_pending(&mut self, reader: &mut Reader, mut pending: PendingSet) {
+        pending.keyed.finish_bulk_insert();
+        let is_queue = reader.id == SubscriptionId::QUEUE;
+        if is_queue {
+            for (origin, first, last) in self.sizes.intervals() {
+                pending.insert_interval(origin, first, last);
+            }
+            self.sizes.keyed_ids().for_each(|id| _ = pending.keyed.insert(id));
         }
+        let purged = pending.subtract(&reader.purged);
+        reader.bytes = match is_queue {
+            true => self.sizes.total() - self.sizes.total_of(purged.iter()),
+            false => self.sizes.total_of(pending.after(None)),
+        };
+        let imports = &mut reader.tally.imports;
+        imports.count_numbered(&pending);
+        if !self.dedup_keys.copies.is_empty() {
+            for id in pending.keyed.iter() {
+                let original = self.dedup_keys.get(id).and_then(|it| it.original.as_deref());
+                imports.insert(Dot::Keyed(id), original);
+                self.dedup_keys.maps().into_iter().for_each(Paged::trim);
+            }
+        }
+        reader.pending = pending;
+    }
+}
+
+impl Reader {
+    /// Indexes each message that has delivery metadata or a lease state.
+    fn build_indexes(&mut self, delivery_meta: &mut PagedMap<Dot, DeliveryMeta>, now_ms: u64) {
+        self.load_groups(delivery_meta, now_ms);
+        self.scheduler.start_load();
+        self.unordered_indexes().into_iter().for_each(Paged::start_bulk_insert);
+        for_each_meta(delivery_meta, self, &mut |reader, position, meta| {
+            reader.start_ttl_timer(position.1, meta);
+            reader.index_loaded(position, Some(meta), now_ms);
+        });
+        let mut cursor = None;
+        // Looking each entry up leaves its page in the cache, where indexing needs it next.
+        while let Some((dot, entry)) = { self.attempts.after(cursor).next() } {
+            if !delivery_meta.contains_key(&dot) {
+                self.index_loaded(entry.attempt.position, None, now_ms);
+            }
+            cursor = Some(dot);
+            delivery_meta.trim();
+            self.attempts.trim();
+            self.pending.maps().into_iter().for_each(Paged::trim);
+            self.tally.maps().into_iter().for_each(Paged::trim);
+        }
+        self.unordered_indexes().into_iter().for_each(Paged::finish_bulk_insert);
+        self.scheduler.finish_load();
+        self.groups.finish_load();
+    }
+
+    /// Returns the indexes that are not in the order of dots.
+    fn unordered_indexes(&mut self) -> Vec<&mut dyn Paged> {
+        let mut maps: Vec<&mut dyn Paged> = vec![
+            &mut self.dead,
+            &mut self.failed,
+            &mut self.expired,
+            self.tally.unordered_index(),
+            self.delays.unordered_index(),
+            self.expiries.unordered_index(),
+        ];
+        maps.extend(self.window.maps());
+        maps
+    }
+
+    fn index_loaded(&mut self, position: Position, meta: Option<&DeliveryMeta>, now_ms: u64) {
+        if let Some(stored) = self.attempts.get(&position.1).filter(|it| it.has_row) {
+            let attempt = self.with_release_schedule(stored.attempt, meta, now_ms);
+            if attempt.schedule != stored.attempt.schedule
+                && let Some(entry) = self.attempts.get_mut(&position.1)
+            {
+                entry.attempt = attempt;
+            }
+        }
+        self.index(position, None, meta, now_ms);
+    }
+}
+
+/// Visits a reader's pending messages that have delivery metadata, without overfilling the cache.
+pub(super) fn for_each_meta(
+    delivery_meta: &mut PagedMap<Dot, DeliveryMeta>,
+    reader: &mut Reader,
+    visit: &mut dyn FnMut(&mut Reader, Position, &DeliveryMeta),
+) {
+    let is_sparse = reader.pending.len() < delivery_meta.len() as u64;
+    let mut cursor = None;
+    loop {
+        let chunk: Vec<(Dot, Option<DeliveryMeta>)> = if is_sparse {
+            let dots = reader.pending.after(cursor).take(CHUNK_LEN);
+            dots.map(|dot| (dot, delivery_meta.get(&dot).copied())).collect()
+        } else {
+            let entries = delivery_meta.after(cursor).take(CHUNK_LEN);
+            entries.map(|(dot, meta)| (dot, reader.pending.contains(dot).then_some(meta))).collect()
+        };
+        let Some((last, _)) = chunk.last() else { return };
+        cursor = Some(*last);
+        for (dot, meta) in &chunk {
+            if let Some(meta) = meta {
+                visit(reader, (meta.hlc, *dot), meta);
+            }
+        }
+        delivery_meta.trim();
+        reader.trim();
     }
 }

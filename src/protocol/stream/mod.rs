@@ -15,6 +15,7 @@ mod deadlines;
 mod dedup;
 mod delay_queue;
 mod depth;
+mod eviction;
 mod first_attempts;
 mod gaps;
 mod group_delays;
@@ -32,6 +33,7 @@ mod load;
 mod message_id;
 mod message_state;
 mod orphan_leases;
+mod pending;
 mod pick;
 mod purge;
 mod reader;
@@ -80,6 +82,7 @@ use super::op::{Change, ReplicaError, Seal, SealScope};
 use crate::admission::Overdraft;
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::{Dot, KeyedId};
+use crate::paging::{Paged, PagedMap};
 use crate::time::ClockOffset;
 use context_log::ContextLog;
 use known_keys::{DedupTable, DenyList};
@@ -98,6 +101,8 @@ pub type Position = (Hlc, Dot);
 
 /// The smallest possible dot.
 pub const MIN_DOT: Dot = Dot::Sequenced { node: NodeId(0), incarnation: Incarnation(0), seq: 0 };
+
+const MIN_POSITION: Position = (Hlc { wall_ms: 0, logical: 0, node: NodeId(0) }, MIN_DOT);
 
 /// Whether a stream backs a queue or a topic. Backup files contain it as JSON.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -151,7 +156,7 @@ pub struct Stream {
     subscriptions: Arc<SubscriptionSet>,
     readers: BTreeMap<SubscriptionId, Reader>,
     /// Delivery metadata of the messages that have a delay, TTL, group or priority.
-    delivery_meta: BTreeMap<Dot, DeliveryMeta>,
+    delivery_meta: PagedMap<Dot, DeliveryMeta>,
     /// The size of each stored message.
     sizes: Sizes,
     /// Stored messages whose payload is unreadable. They stay pending until repair restores them
@@ -166,6 +171,7 @@ pub struct Stream {
     max_allocated: u64,
     /// Not persisted.
     overdraft: Overdraft,
+    hand: eviction::Hand,
 }
 
 /// The number of a reader's messages in each state.
@@ -223,7 +229,7 @@ impl Stream {
     /// Returns the number of stored messages, including leased ones.
     pub fn count(&self) -> u64 {
         match self.kind {
-            StreamKind::Queue => self.readers.values().map(|r| r.pending_count).sum(),
+            StreamKind::Queue => self.readers.values().map(|r| r.pending.len()).sum(),
             StreamKind::Topic => self.sizes.len(),
         }
     }
@@ -281,7 +287,7 @@ impl Stream {
     /// still stored.
     pub fn seen_dots(&self) -> DotSet {
         let mut seen_dots = self.context.clone();
-        for id in self.dedup_keys.ids().filter(|id| self.sizes.contains(Dot::Keyed(*id))) {
+        for id in self.sizes.keyed_ids() {
             seen_dots.insert(Dot::Keyed(id));
         }
         seen_dots
@@ -361,7 +367,9 @@ impl Stream {
         let Some(reader) = self.readers.get_mut(&id) else { return };
         let previous = std::mem::replace(&mut reader.rules, rules);
         if previous.max_failures != rules.max_failures {
-            for position in std::mem::take(&mut reader.failed) {
+            for position in reader.failed.take().iter() {
+                reader.trim();
+                self.delivery_meta.trim();
                 reader.index(position, None, self.delivery_meta.get(&position.1), now_ms);
             }
         }

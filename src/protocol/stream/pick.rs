@@ -7,6 +7,7 @@ use crate::crdt::dot::Dot;
 use crate::lease::Attempt;
 use crate::message::envelope::StoredMessage;
 use crate::op::{Failures, Purpose};
+use crate::paging::Paged;
 use tertulia_base::ids::SubscriptionId;
 
 /// A message taken for delivery, with its payload if that is cached.
@@ -14,7 +15,8 @@ pub type PickedMessage = (Position, Option<StoredMessage>);
 
 impl Stream {
     /// Processes a reader's expired leases, delays and TTLs. Returns the number of messages that
-    /// became ready, plus one if the rate limit allows a delivery again.
+    /// became ready, plus one if the rate limit allows a delivery again. If very many are due,
+    /// [`Stream::next_wake_ms`] stays in the past until further calls have processed them all.
     pub fn wake(&mut self, id: SubscriptionId, now_ms: u64) -> usize {
         let Some(reader) = self.readers.get_mut(&id) else { return 0 };
         let mut due = Vec::new();
@@ -24,28 +26,29 @@ impl Stream {
             reader.leases.pop_first();
             due.push(dot);
         }
-        while let Some(dot) = reader.delays.pop_due(now_ms) {
-            due.push(dot);
-        }
-        while let Some((expires_at_ms, dot)) = reader.expiries.first().copied()
-            && expires_at_ms <= now_ms
-        {
-            reader.expiries.pop_first();
-            due.push(dot);
+        let max = self.delivery_meta.pager().window_len();
+        reader.update_timers(&self.delivery_meta, max, now_ms);
+        due.extend(std::iter::from_fn(|| reader.delays.pop_due(now_ms)).take(max));
+        for _ in 0..max {
+            let Some(dot) = reader.expiries.pop_due(now_ms) else { break };
+            match reader.ttl_deadline_ms(dot, self.delivery_meta.get(&dot)) {
+                // The timer was outdated.
+                Some(at_ms) if at_ms > now_ms => reader.expiries.set(dot, at_ms),
+                _ => due.push(dot),
+            }
+            self.delivery_meta.trim();
         }
         let has_token = reader.bucket.as_mut().is_some_and(|bucket| bucket.wake(now_ms));
         reader.ready_transitions += u64::from(has_token);
         let mut ready = usize::from(has_token);
         for dot in due {
+            self.delivery_meta.trim();
+            reader.attempts.trim();
             let meta = self.delivery_meta.get(&dot);
             let from_attempt = reader.attempts.get(&dot).map(|entry| entry.attempt.position);
-            let from_dedup = match dot {
-                Dot::Keyed(key) => self.dedup_keys.get(key).map(|entry| (entry.hlc, dot)),
-                Dot::Sequenced { .. } | Dot::Derived { .. } => None,
-            };
             let from_meta = meta.map(|meta| (meta.hlc, dot));
             let from_deferral = reader.deferred.get(&dot).map(|it| it.position);
-            let Some(position) = from_attempt.or(from_meta).or(from_dedup).or(from_deferral) else {
+            let Some(position) = from_attempt.or(from_meta).or(from_deferral) else {
                 continue;
             };
             let state = reader.message_state(position, meta, now_ms);
@@ -131,7 +134,7 @@ impl Stream {
     /// dead, but other requests cannot get them until they are granted or unpicked.
     pub fn pick_dead_letters(&mut self, id: SubscriptionId, max: usize) -> Vec<PickedMessage> {
         let Some(reader) = self.readers.get_mut(&id) else { return Vec::new() };
-        let available = reader.dead.difference(&reader.picked_dead).take(max).copied();
+        let available = reader.dead.iter().filter(|it| !reader.picked_dead.contains(it)).take(max);
         let positions: Vec<Position> = available.collect();
         reader.picked_dead.extend(&positions);
         positions.into_iter().map(|position| (position, None)).collect()
@@ -172,8 +175,8 @@ impl Stream {
         let Some(reader) = self.readers.get(&id) else { return Vec::new() };
         let failed_max = if reader.rules.dead_letter_on_receive { 0 } else { max };
         let failed =
-            reader.failed.iter().take(failed_max).map(|position| (*position, Purpose::DeadLetter));
-        let expired = reader.expired.iter().map(|position| (*position, Purpose::Expire));
+            reader.failed.iter().take(failed_max).map(|position| (position, Purpose::DeadLetter));
+        let expired = reader.expired.iter().map(|position| (position, Purpose::Expire));
         failed.chain(expired).take(max).collect()
     }
 
@@ -186,7 +189,7 @@ impl Stream {
 
     /// Returns up to `max` messages that have reached the failure limit and are not dead yet.
     pub fn exhausted_positions(&self, id: SubscriptionId, max: usize) -> Vec<Position> {
-        self.readers.get(&id).into_iter().flat_map(|it| &it.failed).take(max).copied().collect()
+        self.readers.get(&id).into_iter().flat_map(|it| it.failed.iter()).take(max).collect()
     }
 
     /// Re-evaluates messages that the broker could neither drop nor dead-letter.
@@ -223,10 +226,8 @@ impl Stream {
         after: Option<Position>,
         max: usize,
     ) -> Vec<Position> {
-        use std::ops::Bound::{Excluded, Unbounded};
         let Some(reader) = self.readers.get(&id) else { return Vec::new() };
-        let from = after.map_or(Unbounded, Excluded);
-        reader.dead.range((from, Unbounded)).take(max).copied().collect()
+        reader.dead.after(after).take(max).collect()
     }
 
     /// Returns the position after which to scan the disk, if a reader's window has run empty.
@@ -250,20 +251,19 @@ impl Stream {
         id: SubscriptionId,
         positions: &[Position],
         scanned_to: Option<Position>,
-        now_ms: u64,
     ) -> usize {
         let Some(reader) = self.readers.get_mut(&id) else { return 0 };
+        let scanned_to = scanned_to.filter(|_| reader.has_unindexed());
         let missed = reader.window.finish_scan(scanned_to);
         let mut ready = 0;
         for position in positions.iter().chain(&missed) {
-            let meta = self.delivery_meta.get(&position.1);
-            if reader.class(meta).is_none()
-                && reader.message_state(*position, meta, now_ms) == MessageState::Ready
-            {
+            if reader.is_unindexed(position.1) {
                 reader.window.insert(*position, None);
                 ready += 1;
             }
         }
+        // An indexed message may have been waiting for the scan to reach it.
+        let ready = usize::max(ready, usize::from(!reader.window.is_empty()));
         reader.was_refill_empty = ready == 0;
         ready
     }

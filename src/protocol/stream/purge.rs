@@ -1,12 +1,13 @@
 //! Purging messages, and adding and removing readers.
 
-use super::groups::Group;
+use super::DeliveryMeta;
 use super::reader::Reader;
 use super::{Position, Stream, SubscriptionSet, push_unique};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::Dot;
 use crate::lease::DeliveryRules;
 use crate::op::{Change, ReplicaError, SealScope};
+use crate::paging::{Paged, PagedMap};
 use std::sync::Arc;
 use tertulia_base::ids::SubscriptionId;
 use tertulia_base::rules::{Rule, rule_on};
@@ -64,21 +65,15 @@ impl Stream {
         changes: &mut Vec<Change>,
     ) -> u64 {
         let Some(reader) = self.readers.get_mut(&id) else { return 0 };
-        let settled = reader.pending.intersection(dots);
-        let count = reader.pending.subtract(dots);
-        if count == 0 {
+        let settled = reader.pending.subtract(dots);
+        if settled.is_empty() {
             return 0;
         }
-        reader.pending_count -= count;
-        reader.bytes -= self.sizes.total_of(&settled);
+        reader.bytes -= self.sizes.total_of(settled.iter());
         reader.purged.merge(&settled);
-        reader.forget_settled_messages(changes);
+        reader.forget_purged(&settled, &mut self.delivery_meta, now_ms, changes);
         push_unique(changes, Change::PutReader(id));
-        let heads: Vec<Position> = reader.groups.values().filter_map(Group::head).collect();
-        for head in heads {
-            reader.index(head, None, self.delivery_meta.get(&head.1), now_ms);
-        }
-        count
+        settled.len()
     }
 
     /// Returns the readers that still have rows to sweep.
@@ -165,13 +160,14 @@ impl Stream {
             self.readers.keys().filter(|id| !set.filters.contains_key(id)).copied().collect();
         self.subscriptions = Arc::new(set.clone());
         let mut changes = vec![Change::PutSubscriptions];
+        let pager = self.pager().clone();
         for id in set.filters.keys() {
             self.readers
                 .entry(*id)
-                .or_insert_with(|| Reader::new(*id, rules(*id), self.timers_offset));
+                .or_insert_with(|| Reader::new(*id, rules(*id), self.timers_offset, &pager));
         }
         for id in removed {
-            let pending = self.readers[&id].pending.clone();
+            let pending = self.readers[&id].pending.to_dots();
             self.purge_pending(id, &pending, now_ms, &mut changes);
         }
         changes
@@ -226,38 +222,41 @@ impl Stream {
 }
 
 impl Reader {
-    /// Removes all state of messages that are no longer pending.
-    fn forget_settled_messages(&mut self, changes: &mut Vec<Change>) {
-        self.uncount_purged_messages();
-        let pending = &self.pending;
-        self.window.retain(|position| pending.contains(position.1));
-        self.scheduler.retain(|dot| pending.contains(dot));
-        self.delays.retain(|dot| pending.contains(dot));
-        self.leases.retain(|(_, dot)| pending.contains(*dot));
-        self.expiries.retain(|(_, dot)| pending.contains(*dot));
-        self.postponed.retain(|dot, _| pending.contains(*dot));
-        self.dead.retain(|position| pending.contains(position.1));
-        self.failed.retain(|position| pending.contains(position.1));
-        self.expired.retain(|position| pending.contains(position.1));
-        for group in self.groups.values_mut() {
-            group.retain(|dot| pending.contains(dot));
-        }
-        self.groups.retain(|_, group| group.head().is_some());
-        self.group_locks.retain(|_, holders| {
-            holders.retain(|dot| pending.contains(*dot));
-            !holders.is_empty()
+    /// Removes all state of messages that were just removed from `pending`. Does not visit the
+    /// plain ones among them, nor any other messages outside the window.
+    fn forget_purged(
+        &mut self,
+        purged: &DotSet,
+        delivery_meta: &mut PagedMap<Dot, DeliveryMeta>,
+        now_ms: u64,
+        changes: &mut Vec<Change>,
+    ) {
+        let intervals = purged.origins().flat_map(|origin| {
+            purged.intervals(origin).map(move |(first, last)| (origin.dot(first), origin.dot(last)))
         });
-        let settled: Vec<Dot> =
-            self.attempts.keys().copied().filter(|dot| !pending.contains(*dot)).collect();
-        for dot in settled {
-            if let Some(entry) = self.attempts.remove(&dot) {
-                if entry.has_row {
-                    changes.push(Change::DeleteAttempt(self.id, dot));
+        let mut has_plain_expired = false;
+        for (first, last) in
+            intervals.chain(purged.keyed().map(|id| (Dot::Keyed(id), Dot::Keyed(id))))
+        {
+            while let Some(dot) = self.tally.pop_between(first, last) {
+                let from_attempt = self.attempts.get(&dot).map(|entry| entry.attempt.position);
+                match from_attempt.or_else(|| Some((delivery_meta.get(&dot)?.hlc, dot))) {
+                    Some(position) => _ = self.forget(position, delivery_meta, now_ms, changes),
+                    None => has_plain_expired = true,
                 }
-                if entry.has_reason {
-                    changes.push(Change::DeleteReason(self.id, dot));
-                }
-                self.leave_grant(entry.grant, changes);
+                delivery_meta.trim();
+            }
+        }
+        self.tally.imports.subtract(purged);
+        self.window.retain_plain(|position| !purged.contains(position.1));
+        self.postponed.retain(|dot, _| !purged.contains(*dot));
+        for dot in self.deferred.keys().filter(|dot| purged.contains(**dot)) {
+            self.delays.remove(*dot);
+        }
+        // Their positions are not recorded anywhere else.
+        if has_plain_expired {
+            for position in self.expired.take().iter().filter(|it| !purged.contains(it.1)) {
+                self.expired.insert(position);
             }
         }
     }

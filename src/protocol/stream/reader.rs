@@ -2,7 +2,8 @@
 
 use super::delay_queue::{Deferral, DelayQueue};
 use super::depth::Tally;
-use super::groups::Group;
+use super::groups::Groups;
+use super::pending::PendingSet;
 use super::scheduler::{Class, Scheduler, State};
 use super::token_bucket::TokenBucket;
 use super::tombstones::{MoveTombstones, SettledLeases};
@@ -13,6 +14,7 @@ use crate::crdt::dot::Dot;
 use crate::lease::{Attempt, DeliveryRules, GrantRow, LeaseState};
 use crate::message::envelope::{GroupHash, StoredMessage};
 use crate::op::Change;
+use crate::paging::{PagedMap, PagedSet, Pager};
 use crate::settings::Ordering;
 use crate::time::{ClockOffset, Moment};
 use serde::{Deserialize, Serialize};
@@ -80,7 +82,7 @@ pub enum MessageState {
 }
 
 /// The in-memory state of a pending message that has been leased.
-#[derive(Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct AttemptEntry {
     pub(super) attempt: Attempt,
     /// Whether the lease state has its own row, which overrides the grant's row.
@@ -94,6 +96,20 @@ pub(super) struct AttemptEntry {
     /// The lease state that this grant displaced. That lease had ended on this replica but may
     /// still be active on others.
     pub(super) displaced: Option<Box<Attempt>>,
+}
+
+impl AttemptEntry {
+    /// Returns the entry of a lease state that has its own row and belongs to no grant.
+    pub(super) fn new(attempt: Attempt) -> Self {
+        Self {
+            attempt,
+            has_row: true,
+            is_extended: false,
+            has_reason: false,
+            grant: None,
+            displaced: None,
+        }
+    }
 }
 
 /// A stored grant row and the number of messages that still refer to it.
@@ -114,15 +130,15 @@ pub(super) struct GrantEntry {
 pub(super) struct Reader {
     pub(super) id: SubscriptionId,
     pub(super) rules: DeliveryRules,
-    /// The offset with which `delays` and `expiries` were computed.
+    /// The offset with which deadlines are computed.
     pub(super) offset: ClockOffset,
+    /// The timers of the messages from this dot onward were computed with an earlier offset.
+    pub(super) outdated_timers: Option<Dot>,
     /// See [`super::LoadedStream::clock_resumed_ms`].
     pub(super) clock_resumed_ms: u64,
     /// The unsettled messages. For a queue, these are the stored messages
     /// [SettledMessagesAreImplicit].
-    pub(super) pending: DotSet,
-    /// The size of `pending`, cached because counting the set visits all its intervals.
-    pub(super) pending_count: u64,
+    pub(super) pending: PendingSet,
     pub(super) bytes: u64,
     pub(super) tally: Tally,
     /// The number of messages stored for this reader, used for rates. Not persisted; see
@@ -134,7 +150,7 @@ pub(super) struct Reader {
     pub(super) floor: u64,
     /// The highest fencing token that this replica has granted or rejected.
     pub(super) max_counter: u64,
-    pub(super) attempts: BTreeMap<Dot, AttemptEntry>,
+    pub(super) attempts: PagedMap<Dot, AttemptEntry>,
     pub(super) grants: BTreeMap<RequesterId, GrantEntry>,
     pub(super) settled_leases: SettledLeases,
     pub(super) moves: MoveTombstones,
@@ -144,21 +160,21 @@ pub(super) struct Reader {
     pub(super) lease_check_cursor: Option<(u64, Dot)>,
     pub(super) delays: DelayQueue,
     /// Messages that have a TTL, ordered by expiry time.
-    pub(super) expiries: BTreeSet<(u64, Dot)>,
+    pub(super) expiries: DelayQueue,
     /// The earliest expiry time of messages that other replicas refused to expire, in ms on the
     /// service clock [RejectedExpiryIsPostponed]. Not persisted.
     pub(super) postponed: BTreeMap<Dot, u64>,
-    pub(super) dead: BTreeSet<Position>,
+    pub(super) dead: PagedSet<Position>,
     /// Dead messages that a request has picked. Other requests skip them until they are granted or
     /// unpicked.
     pub(super) picked_dead: BTreeSet<Position>,
     /// Messages that reached the failure limit. They are not delivered, and the broker dead-letters
     /// them.
-    pub(super) failed: BTreeSet<Position>,
+    pub(super) failed: PagedSet<Position>,
     /// Expired messages. They are not delivered, and the broker drops them.
-    pub(super) expired: BTreeSet<Position>,
+    pub(super) expired: PagedSet<Position>,
     /// Each group's messages, excluding dead ones. Used only if the reader enforces group order.
-    pub(super) groups: BTreeMap<GroupHash, Group>,
+    pub(super) groups: Groups,
     /// The leased messages of each group, except dead ones. Their active leases block the group,
     /// including an older message that was released or redriven
     /// [OldestInGroupFirst, EveryLeaseLocksItsGroup].
@@ -181,38 +197,43 @@ pub(super) struct Reader {
 }
 
 impl Reader {
-    pub(super) fn new(id: SubscriptionId, rules: DeliveryRules, offset: ClockOffset) -> Self {
+    pub(super) fn new(
+        id: SubscriptionId,
+        rules: DeliveryRules,
+        offset: ClockOffset,
+        pager: &Pager,
+    ) -> Self {
         Self {
             id,
             rules,
             offset,
+            outdated_timers: None,
             clock_resumed_ms: 0,
             moves: MoveTombstones::default(),
-            pending: DotSet::new(),
-            pending_count: 0,
+            pending: PendingSet::new(pager),
             bytes: 0,
-            tally: Tally::default(),
+            tally: Tally::new(pager),
             arrivals: 0,
             ready_transitions: 0,
             floor: 0,
             max_counter: 0,
-            attempts: BTreeMap::new(),
+            attempts: PagedMap::new(pager),
             grants: BTreeMap::new(),
             settled_leases: SettledLeases::default(),
             leases: BTreeSet::new(),
             lease_check_cursor: None,
-            delays: DelayQueue::default(),
-            expiries: BTreeSet::new(),
+            delays: DelayQueue::new(pager),
+            expiries: DelayQueue::new(pager),
             postponed: BTreeMap::new(),
-            dead: BTreeSet::new(),
+            dead: PagedSet::new(pager),
             picked_dead: BTreeSet::new(),
-            failed: BTreeSet::new(),
-            expired: BTreeSet::new(),
-            groups: BTreeMap::new(),
+            failed: PagedSet::new(pager),
+            expired: PagedSet::new(pager),
+            groups: Groups::new(pager),
             group_locks: BTreeMap::new(),
-            window: Window::default(),
+            window: Window::new(pager),
             was_refill_empty: false,
-            scheduler: Scheduler::default(),
+            scheduler: Scheduler::new(pager),
             bucket: rules.rate_limit.map(TokenBucket::full),
             deferred: BTreeMap::new(),
             purged: DotSet::new(),
@@ -224,7 +245,6 @@ impl Reader {
     pub(super) fn add_pending(&mut self, dot: Dot, bytes: u64) -> bool {
         let is_new = self.pending.insert(dot);
         if is_new {
-            self.pending_count += 1;
             self.bytes += bytes;
         }
         is_new
@@ -234,7 +254,6 @@ impl Reader {
     pub(super) fn remove_pending(&mut self, dot: Dot, bytes: u64) -> bool {
         let was_pending = self.pending.remove(dot);
         if was_pending {
-            self.pending_count -= 1;
             self.bytes -= bytes;
             self.tally.forget(dot);
         }
@@ -242,8 +261,11 @@ impl Reader {
     }
 
     pub(super) fn next_wake_ms(&self) -> Option<u64> {
+        if self.outdated_timers.is_some() {
+            return Some(0);
+        }
         let lease_expiry = self.leases.first().map(|(at, _)| *at);
-        let ttl_expiry = self.expiries.first().map(|(at, _)| *at);
+        let ttl_expiry = self.expiries.next_due_ms();
         let token = self.bucket.as_ref().and_then(TokenBucket::next_wake_ms);
         [lease_expiry, ttl_expiry, token, self.delays.next_due_ms()].into_iter().flatten().min()
     }
@@ -330,7 +352,10 @@ impl Reader {
                 self.scheduler.set(position, payload, class, State::Ready, requeue);
             }
             (None, Some(requeue)) => self.window.requeue(position, requeue),
-            (None, None) => self.window.insert(position, payload),
+            (None, None) if meta.is_none() && !self.attempts.contains_key(&dot) => {
+                self.window.insert(position, payload);
+            }
+            (None, None) => self.window.insert_indexed(position, payload),
         }
         self.ready_transitions += 1;
         true
@@ -352,6 +377,34 @@ impl Reader {
         self.window.remove(position).flatten().or(self.scheduler.remove(position))
     }
 
+    /// Removes a message that is no longer pending from all indexes, and unblocks its group. Returns
+    /// its last lease state.
+    pub(super) fn forget(
+        &mut self,
+        position: Position,
+        delivery_meta: &PagedMap<Dot, DeliveryMeta>,
+        now_ms: u64,
+        changes: &mut Vec<Change>,
+    ) -> Option<Attempt> {
+        let dot = position.1;
+        self.unindex(position);
+        self.stop_ttl_timer(dot);
+        let entry = self.attempts.remove(&dot);
+        if let Some(entry) = &entry {
+            if entry.has_row {
+                changes.push(Change::DeleteAttempt(self.id, dot));
+            }
+            if entry.has_reason {
+                changes.push(Change::DeleteReason(self.id, dot));
+            }
+            self.leave_grant(entry.grant, changes);
+        }
+        if let Some(next) = self.leave_group(position, delivery_meta.get(&dot)) {
+            self.index(next, None, delivery_meta.get(&next.1), now_ms);
+        }
+        entry.map(|entry| entry.attempt)
+    }
+
     /// Removes expired deferrals, except for messages in `delays`, whose positions are still
     /// needed.
     pub(super) fn prune_deferrals(&mut self, now_ms: u64) {
@@ -361,7 +414,7 @@ impl Reader {
 
     pub(super) fn join_group(&mut self, position: Position, meta: &DeliveryMeta) {
         if let Some(group) = meta.group.filter(|_| self.rules.is_ordered()) {
-            self.groups.entry(group).or_default().insert(position, meta);
+            self.groups.insert(group, position, meta);
         }
     }
 
@@ -374,13 +427,8 @@ impl Reader {
     ) -> Option<Position> {
         let unblocked = self.unlock_group(position, meta);
         let group = meta?.group?;
-        let members = self.groups.get_mut(&group)?;
-        let was_head = members.head() == Some(position);
-        members.remove(position.1, meta?);
-        let next = members.head();
-        if next.is_none() {
-            self.groups.remove(&group);
-        }
+        let was_head = self.groups.head(group)? == position;
+        let next = self.groups.remove(group, position.1, meta?);
         next.filter(|_| was_head || unblocked.is_some())
     }
 
@@ -400,7 +448,7 @@ impl Reader {
 
     /// Returns the lease states that belong to a grant's row.
     pub(super) fn granted_attempts(&self, requester: RequesterId) -> Vec<Attempt> {
-        let is_in_grant = |entry: &&AttemptEntry| entry.grant == Some(requester);
+        let is_in_grant = |entry: &AttemptEntry| entry.grant == Some(requester);
         self.attempts.values().filter(is_in_grant).map(|entry| entry.attempt).collect()
     }
 

@@ -8,12 +8,13 @@
 use super::reader::{DeliveryMeta, Reader};
 use crate::crdt::dot::Dot;
 use crate::lease::{Attempt, LeaseState};
+use serde::{Deserialize, Serialize};
 
 /// The number of failures after which a message still keeps its position, as in Amazon SQS.
 const RETRIES_IN_PLACE: u32 = 2;
 
 /// When a message went to the back of the queue.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Requeue {
     /// The due time, in ms on the service clock.
     pub(super) due_ms: u64,

@@ -460,10 +460,10 @@ impl Reader {
 
     pub(super) fn dead_letter_states(&self) -> DeadLetterStates {
         let mut states = DeadLetterStates::new();
-        for (dot, entry) in &self.attempts {
+        for (dot, entry) in self.attempts.iter() {
             let state = entry.attempt.dead_letter_state();
             if state != DeadLetterState::default() {
-                states.entry(state).or_default().insert(*dot);
+                states.entry(state).or_default().insert(dot);
             }
         }
         states

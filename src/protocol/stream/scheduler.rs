@@ -1,34 +1,31 @@
 //! Chooses the next message by priority and, with `ordering: fair`, by group
 //! [PriorityPrecedesFairness].
 //!
-//! The scheduler holds only messages that have a priority or belong to a fair group. Their delivery
-//! metadata is in memory anyway. All other messages stay in the disk-backed window, which competes
-//! as the ungrouped messages of priority 0. Nothing here is persisted.
+//! The scheduler holds only messages that have a priority or belong to a fair group. All other
+//! messages stay in the window, which competes as the ungrouped messages of priority 0. Nothing
+//! here is persisted.
 
 use super::redelivery::Requeue;
-use super::window::payload_bytes;
-use super::{MIN_DOT, PickedMessage, Position};
+use super::window::Payloads;
+use super::{MIN_POSITION, PickedMessage, Position};
 use crate::crdt::dot::Dot;
 use crate::message::envelope::{GroupHash, StoredMessage};
+use crate::paging::{Paged, PagedMap, PagedSet, Pager};
+use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
-use tertulia_base::hlc::Hlc;
-use tertulia_base::ids::NodeId;
-use tertulia_base::limits::WINDOW_MESSAGES_MAX;
 
 /// Leaves room for redeliveries between the messages of consecutive milliseconds.
 const ORDERS_PER_MS: u64 = 1 << 16;
-const MIN_POSITION: Position = (Hlc { wall_ms: 0, logical: 0, node: NodeId(0) }, MIN_DOT);
 
 /// The messages of one class are delivered oldest first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Class {
     /// `None` for an ungrouped message, and for every message of a reader that is not fair.
     pub(super) group: Option<GroupHash>,
     pub(super) priority: Reverse<u8>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum State {
     Ready,
     /// Picked by a receive, or deferred because of a lease on other replicas. The dispatcher
@@ -37,7 +34,7 @@ pub(super) enum State {
     Leased,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Entry {
     class: Class,
     /// Orders the message within its class: its scaled timestamp, or more for a redelivery.
@@ -46,7 +43,7 @@ struct Entry {
 }
 
 /// The group with the lowest rank is served next.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Rank {
     /// The highest priority among the group's ready messages.
     priority: Reverse<u8>,
@@ -54,7 +51,7 @@ struct Rank {
     turn: u64,
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 struct Group {
     /// The highest priority among the ready messages, if there are any.
     priority: Option<Reverse<u8>>,
@@ -71,32 +68,81 @@ impl Group {
     }
 }
 
-/// Every operation except [`Self::retain`] takes logarithmic time.
-#[derive(Debug, Default)]
+/// Every operation takes logarithmic time.
+#[derive(Debug)]
 pub(super) struct Scheduler {
-    entries: BTreeMap<Dot, Entry>,
-    /// The ready entries by class and order, with their payloads if these are cached.
-    ready: BTreeMap<(Class, u64, Position), Option<StoredMessage>>,
+    entries: PagedMap<Dot, Entry>,
+    /// The ready entries by class and order.
+    ready: PagedSet<(Class, u64, Position)>,
     /// The groups that have an entry.
-    groups: BTreeMap<GroupHash, Group>,
-    /// The groups that have a ready message. Turns are unique, and so are ranks.
-    ranking: BTreeMap<Rank, GroupHash>,
+    groups: PagedMap<GroupHash, Group>,
+    /// The groups that have a ready message.
+    ranking: PagedSet<(Rank, GroupHash)>,
     turns: u64,
     /// Like [`Group::turn`], for the ungrouped messages.
     ungrouped_turn: u64,
     /// The sum of [`Group::leased`].
     grouped_leases: usize,
-    /// The total encrypted size of the cached payloads.
-    bytes: usize,
+    pub(super) payloads: Payloads,
+    /// Set while the reader is being loaded. Groups are ranked at the end, in one pass.
+    is_loading: bool,
 }
 
 impl Scheduler {
+    pub(super) fn new(pager: &Pager) -> Self {
+        Self {
+            entries: PagedMap::new(pager),
+            ready: PagedSet::new(pager),
+            groups: PagedMap::new(pager),
+            ranking: PagedSet::new(pager),
+            turns: 0,
+            ungrouped_turn: 0,
+            grouped_leases: 0,
+            payloads: Payloads::new(pager),
+            is_loading: false,
+        }
+    }
+
+    pub(super) fn maps(&mut self) -> [&mut dyn Paged; 4] {
+        [&mut self.entries, &mut self.ready, &mut self.groups, &mut self.ranking]
+    }
+
+    /// Prepares for adding each message once, in the order of their dots.
+    pub(super) fn start_load(&mut self) {
+        self.is_loading = true;
+        self.ready.start_bulk_insert();
+    }
+
+    /// Ranks the groups. Those with older messages get the earlier turns.
+    pub(super) fn finish_load(&mut self) {
+        self.is_loading = false;
+        self.ready.finish_bulk_insert();
+        self.ranking.start_bulk_insert();
+        let first = Class { group: Some(GroupHash([0; 16])), priority: Reverse(u8::MAX) };
+        let mut previous = None;
+        for (class, order, (hlc, _)) in self.ready.range((first, 0, MIN_POSITION)..) {
+            let Some(hash) = class.group.filter(|it| previous.replace(*it) != Some(*it)) else {
+                continue;
+            };
+            let mut group = self.groups.get(&hash).copied().unwrap_or_default();
+            group.priority = Some(class.priority);
+            // Leave room for later turns, whatever the timestamp is.
+            group.turn = order.min(u64::MAX / 2) + u64::from(hlc.logical) + 1;
+            self.turns = self.turns.max(group.turn);
+            self.groups.insert(hash, group);
+            if let Some(rank) = group.rank() {
+                self.ranking.insert((rank, hash));
+            }
+        }
+        self.ranking.finish_bulk_insert();
+    }
+
     pub(super) fn ready_count(&self) -> usize {
         self.ready.len()
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.bytes
+        self.payloads.bytes()
     }
 
     pub(super) fn grouped_leases(&self) -> usize {
@@ -129,8 +175,8 @@ impl Scheduler {
         let order = match (self.entries.get(&position.1), requeue) {
             (Some(entry), _) if entry.state != State::Leased => entry.order,
             (_, Some(Requeue { is_now: true, .. })) => {
-                let all = (class, 0, MIN_POSITION)..(class, u64::MAX, MIN_POSITION);
-                self.ready.range(all).next_back().map_or(0, |((_, order, _), _)| order + 1)
+                let last = self.ready.last_before(&(class, u64::MAX, MIN_POSITION));
+                last.filter(|it| it.0 == class).map_or(0, |(_, order, _)| order + 1)
             }
             (_, Some(requeue)) => scale(requeue.wall_ms).saturating_add(1),
             (_, None) => scale(position.0.wall_ms),
@@ -141,16 +187,6 @@ impl Scheduler {
     /// Removes a message, and returns its payload if that is cached.
     pub(super) fn remove(&mut self, position: Position) -> Option<StoredMessage> {
         self.replace(position, None, None)
-    }
-
-    pub(super) fn retain(&mut self, keep: impl Fn(Dot) -> bool) {
-        let positions = self.ready.keys().map(|(.., position)| *position);
-        for position in positions.filter(|it| !keep(it.1)).collect::<Vec<_>>() {
-            self.remove(position);
-        }
-        for (_, entry) in self.entries.extract_if(.., |dot, _| !keep(*dot)).collect::<Vec<_>>() {
-            self.count(entry, -1);
-        }
     }
 
     /// Returns the group to serve next, or `None` for the ungrouped messages. `has_window` says
@@ -188,18 +224,19 @@ impl Scheduler {
 
     /// Returns the best-ranked group that is below `limit`.
     fn next_group(&self, limit: usize) -> Option<(Rank, GroupHash)> {
-        let (mut rank, mut group) = self.ranking.first_key_value()?;
+        let (mut rank, mut group) = self.ranking.first()?;
         while rank.in_flight >= limit {
             // The other groups of this priority have at least as many messages in flight.
-            (rank, group) = self.ranking.range(Rank { in_flight: usize::MAX, ..*rank }..).next()?;
+            (rank, group) =
+                self.ranking.first_from(&(Rank { in_flight: usize::MAX, ..rank }, group))?;
         }
-        Some((*rank, *group))
+        Some((rank, group))
     }
 
     fn head(&self, group: Option<GroupHash>) -> Option<(Class, Position)> {
         let first = (Class { group, priority: Reverse(u8::MAX) }, 0, MIN_POSITION);
-        let ((class, _, position), _) = self.ready.range(first..).next()?;
-        (class.group == group).then_some((*class, *position))
+        let (class, _, position) = self.ready.first_from(&first)?;
+        (class.group == group).then_some((class, position))
     }
 
     /// Replaces or removes a message's entry. Returns its payload, unless that stays cached.
@@ -214,14 +251,12 @@ impl Scheduler {
             None => self.entries.remove(&position.1),
         };
         if let Some(Entry { class, order, state: State::Ready }) = old {
-            let cached = self.ready.remove(&(class, order, position)).flatten();
-            self.bytes -= payload_bytes(cached.as_ref());
-            payload = payload.or(cached);
+            self.ready.remove(&(class, order, position));
+            payload = payload.or(self.payloads.remove(position));
         }
         if let Some(Entry { class, order, state: State::Ready }) = new {
-            let cached = payload.take_if(|_| self.ready.len() < WINDOW_MESSAGES_MAX);
-            self.bytes += payload_bytes(cached.as_ref());
-            self.ready.insert((class, order, position), cached);
+            self.ready.insert((class, order, position));
+            self.payloads.insert(position, payload.take());
         }
         // Count the new entry first, so that its group does not disappear in between.
         new.into_iter().for_each(|entry| self.count(entry, 1));
@@ -234,6 +269,7 @@ impl Scheduler {
         let Some(hash) = entry.class.group else { return };
         let add = |count: &mut usize| *count = count.saturating_add_signed(delta);
         match entry.state {
+            State::Ready if self.is_loading => {}
             State::Ready => {
                 let priority = self.head(Some(hash)).map(|(class, _)| class.priority);
                 self.update_group(hash, |group| group.priority = priority);
@@ -247,18 +283,24 @@ impl Scheduler {
     }
 
     fn update_group(&mut self, hash: GroupHash, update: impl FnOnce(&mut Group)) {
-        let group = self.groups.entry(hash).or_insert_with(|| {
+        let mut group = self.groups.get(&hash).copied().unwrap_or_else(|| {
             self.turns += 1;
             Group { turn: self.turns, ..Group::default() }
         });
-        if let Some(rank) = group.rank() {
-            self.ranking.remove(&rank);
+        let old_rank = group.rank();
+        update(&mut group);
+        if group.rank() != old_rank {
+            if let Some(rank) = group.rank() {
+                self.ranking.insert((rank, hash));
+            }
+            if let Some(rank) = old_rank {
+                self.ranking.remove(&(rank, hash));
+            }
         }
-        update(group);
-        if let Some(rank) = group.rank() {
-            self.ranking.insert(rank, hash);
-        } else if group.reserved + group.leased == 0 {
+        if group.priority.is_none() && group.reserved + group.leased == 0 {
             self.groups.remove(&hash);
+        } else {
+            self.groups.insert(hash, group);
         }
     }
 }

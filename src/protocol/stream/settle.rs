@@ -201,30 +201,16 @@ impl Stream {
         if !matches!(dot, Dot::Keyed(_)) && !self.context.contains(dot) {
             self.extend_context(|it| _ = it.insert(dot), ctx.changes);
         }
-        let meta = self.delivery_meta.get(&dot).copied();
         let Some(reader) = self.readers.get_mut(&id) else { return };
         if !reader.remove_pending(dot, u64::from(self.sizes.get(dot))) {
             return;
         }
-        reader.unindex(position);
-        reader.stop_ttl_timer(dot, meta.as_ref());
-        if let Some(entry) = reader.attempts.remove(&dot) {
-            if entry.has_row {
-                ctx.changes.push(Change::DeleteAttempt(id, dot));
+        let attempt = reader.forget(position, &self.delivery_meta, ctx.now_ms, ctx.changes);
+        if let Some(attempt) = attempt.filter(|_| ctx.is_repair) {
+            reader.settled_leases.insert(attempt, ctx.now_ms);
+            if attempt.may_be_moved() {
+                reader.record_move(attempt, ctx.now_ms, ctx.changes);
             }
-            if entry.has_reason {
-                ctx.changes.push(Change::DeleteReason(id, dot));
-            }
-            reader.leave_grant(entry.grant, ctx.changes);
-            if ctx.is_repair {
-                reader.settled_leases.insert(entry.attempt, ctx.now_ms);
-                if entry.attempt.may_be_moved() {
-                    reader.record_move(entry.attempt, ctx.now_ms, ctx.changes);
-                }
-            }
-        }
-        if let Some(next) = reader.leave_group(position, meta.as_ref()) {
-            reader.index(next, None, self.delivery_meta.get(&next.1), ctx.now_ms);
         }
         ctx.changes.extend(self.pass_on_group_delay(id, dot, ctx.now_ms));
         if id != SubscriptionId::QUEUE {

@@ -2,9 +2,11 @@
 //! instead of a map entry. The blocks are also stored as rows, so a long queue loads without
 //! reading its messages.
 
+use super::pending::Interval;
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::{Dot, KeyedId, Origin};
-use std::collections::BTreeMap;
+use crate::paging::{Paged, PagedMap, Pager};
+use serde::{Deserialize, Serialize};
 
 /// The number of bytes per size in a row.
 const SIZE_BYTES: usize = size_of::<u32>();
@@ -13,23 +15,49 @@ const SIZE_BYTES: usize = size_of::<u32>();
 const BLOCK_LEN: u64 = 256;
 
 /// A block of sizes. A size of 0 means that there is no message.
-#[derive(Debug)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Block {
     /// The number of non-zero entries in `sizes`.
     used: usize,
-    sizes: Box<[u32; BLOCK_LEN as usize]>,
+    /// Nested, because serde supports arrays of up to 32 elements.
+    sizes: [[u32; 32]; BLOCK_LEN as usize / 32],
+}
+
+impl Block {
+    fn sizes(&self) -> &[u32] {
+        self.sizes.as_flattened()
+    }
+
+    fn sizes_mut(&mut self) -> &mut [u32] {
+        self.sizes.as_flattened_mut()
+    }
 }
 
 /// A compact map from dots to message sizes.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Sizes {
-    blocks: BTreeMap<(Origin, u64), Block>,
-    keyed: BTreeMap<KeyedId, u32>,
+    blocks: PagedMap<(Origin, u64), Block>,
+    keyed: PagedMap<KeyedId, u32>,
     count: u64,
     total: u64,
 }
 
+impl Default for Sizes {
+    fn default() -> Self {
+        Self::new(&Pager::default())
+    }
+}
+
 impl Sizes {
+    /// Creates an empty map. Unlike the default, it can evict its pages.
+    pub fn new(pager: &Pager) -> Self {
+        Self { blocks: PagedMap::new(pager), keyed: PagedMap::new(pager), count: 0, total: 0 }
+    }
+
+    pub(super) fn maps(&mut self) -> [&mut dyn Paged; 2] {
+        [&mut self.blocks, &mut self.keyed]
+    }
+
     /// Returns the number of messages.
     pub(super) fn len(&self) -> u64 {
         self.count
@@ -49,7 +77,7 @@ impl Sizes {
     /// Returns the size of a message in bytes, or 0 if it is not stored.
     pub fn get(&self, dot: Dot) -> u32 {
         match (Self::slot(dot), dot) {
-            (Some((block, index)), _) => self.blocks.get(&block).map_or(0, |b| b.sizes[index]),
+            (Some((block, index)), _) => self.blocks.get(&block).map_or(0, |b| b.sizes()[index]),
             (None, Dot::Keyed(id)) => self.keyed.get(&id).copied().unwrap_or(0),
             (None, _) => 0,
         }
@@ -66,9 +94,11 @@ impl Sizes {
         let size = u32::try_from(bytes).unwrap_or(u32::MAX).max(1);
         match (Self::slot(dot), dot) {
             (Some((block, index)), _) => {
-                let new_block = || Block { used: 0, sizes: Box::new([0; BLOCK_LEN as usize]) };
-                let block = self.blocks.entry(block).or_insert_with(new_block);
-                block.sizes[index] = size;
+                if !self.blocks.contains_key(&block) {
+                    self.blocks.insert(block, Block::default());
+                }
+                let Some(block) = self.blocks.get_mut(&block) else { return };
+                block.sizes_mut()[index] = size;
                 block.used += 1;
             }
             (None, Dot::Keyed(id)) => {
@@ -89,7 +119,7 @@ impl Sizes {
         match (Self::slot(dot), dot) {
             (Some((key, index)), _) => {
                 if let Some(block) = self.blocks.get_mut(&key) {
-                    block.sizes[index] = 0;
+                    block.sizes_mut()[index] = 0;
                     block.used -= 1;
                     if block.used == 0 {
                         self.blocks.remove(&key);
@@ -106,26 +136,29 @@ impl Sizes {
         size
     }
 
-    /// Returns the dots of all messages.
-    pub fn dots(&self) -> DotSet {
-        let mut dots = DotSet::new();
-        for ((origin, number), block) in &self.blocks {
-            let mut first = None;
-            for (index, size) in (0..).zip(block.sizes.iter().chain([&0])) {
-                let seq = (number * BLOCK_LEN).wrapping_add(index);
-                match (*size > 0, first) {
-                    (true, None) => first = Some(seq),
-                    (false, Some(start)) => {
-                        dots.insert_range(*origin, start, seq.wrapping_sub(1));
-                        first = None;
-                    }
-                    _ => {}
-                }
+    /// Returns the numbered messages in ascending order. Intervals end at block boundaries.
+    pub(super) fn intervals(&self) -> impl Iterator<Item = Interval> + '_ {
+        self.blocks.iter().flat_map(|((origin, number), block)| {
+            let mut intervals = Vec::new();
+            let mut first = number * BLOCK_LEN;
+            for run in block.sizes().chunk_by(|a, b| (*a > 0) == (*b > 0)) {
+                let last = first + (run.len() as u64 - 1);
+                intervals.extend((run[0] > 0).then_some((origin, first, last)));
+                first = last.wrapping_add(1);
             }
-        }
-        for id in self.keyed.keys() {
-            dots.insert(Dot::Keyed(*id));
-        }
+            intervals
+        })
+    }
+
+    /// Returns the keyed messages in ascending order.
+    pub(super) fn keyed_ids(&self) -> impl Iterator<Item = KeyedId> + '_ {
+        self.keyed.keys()
+    }
+
+    /// Copies the dots of all messages into memory.
+    pub fn dots(&self) -> DotSet {
+        let mut dots: DotSet = self.keyed_ids().map(Dot::Keyed).collect();
+        self.intervals().for_each(|(origin, first, last)| dots.insert_range(origin, first, last));
         dots
     }
 
@@ -149,7 +182,7 @@ impl Sizes {
     /// stored one, with 0 for each gap.
     pub fn encode_row(&self, key: Dot) -> Option<Vec<u8>> {
         let sizes = match (key.origin(), key) {
-            (Some(block), _) => &self.blocks.get(&block)?.sizes[..],
+            (Some(block), _) => self.blocks.get(&block)?.sizes(),
             (None, Dot::Keyed(id)) => std::slice::from_ref(self.keyed.get(&id)?),
             (None, _) => return None,
         };
@@ -178,20 +211,29 @@ impl Sizes {
             return false;
         }
         // Insert the whole block in one step, because a queue may have millions of messages.
-        let mut block = Block { used: 0, sizes: Box::new([0; BLOCK_LEN as usize]) };
-        for (slot, size) in block.sizes[usize::from(*first)..].iter_mut().zip(sizes) {
+        let mut block = Block::default();
+        for (slot, size) in
+            block.sizes.as_flattened_mut()[usize::from(*first)..].iter_mut().zip(sizes)
+        {
             *slot = size;
             block.used += usize::from(size > 0);
             self.total += u64::from(size);
         }
         self.count += block.used as u64;
-        self.blocks.extend((block.used > 0).then_some((key, block)));
+        if block.used > 0 {
+            self.blocks.insert(key, block);
+        }
         true
     }
 
     /// Returns the total size of the stored messages among `dots`.
-    pub(super) fn total_of(&self, dots: &DotSet) -> u64 {
-        dots.iter().map(|dot| u64::from(self.get(dot))).sum()
+    pub(super) fn total_of(&mut self, dots: impl Iterator<Item = Dot>) -> u64 {
+        let mut total = 0;
+        for dot in dots {
+            total += u64::from(self.get(dot));
+            self.maps().into_iter().for_each(Paged::trim);
+        }
+        total
     }
 }
 
@@ -199,6 +241,7 @@ impl Sizes {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+    use std::collections::BTreeMap;
     use tertulia_base::ids::{Incarnation, NodeId};
 
     proptest! {

@@ -25,6 +25,7 @@ mod leases;
 mod lifecycle;
 mod link_copies;
 mod model;
+mod paging;
 mod redelivery;
 mod repairs;
 mod replicas;
@@ -246,7 +247,7 @@ fn long_queue_caches_head_and_reads_tail_in_order() {
     let head = replica.stream.pick(Q, usize::MAX, 0);
     assert_eq!(head.len(), limits::WINDOW_MESSAGES_MAX);
     let tail: Vec<Position> = replica.messages.keys().copied().filter(|p| *p > after).collect();
-    replica.stream.refill(Q, &tail, None, 0);
+    replica.stream.refill(Q, &tail, None);
     assert_eq!(replica.stream.pick(Q, usize::MAX, 0).len(), 10);
     assert_eq!(replica.stream.unread_after(Q), None);
     for (position, payload) in head {
@@ -275,7 +276,7 @@ fn message_stored_during_disk_read_is_not_skipped() {
     let late = after.0.wall_ms + 1_001;
     replica.send(early);
     replica.send(late);
-    replica.stream.refill(Q, &read_positions[..5], Some(read_positions[4]), 0);
+    replica.stream.refill(Q, &read_positions[..5], Some(read_positions[4]));
     let wall_times = |picked: Vec<PickedMessage>| {
         picked.iter().map(|(position, _)| position.0.wall_ms).collect()
     };

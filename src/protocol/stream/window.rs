@@ -4,17 +4,23 @@
 use super::Position;
 use super::redelivery::Requeue;
 use crate::message::envelope::StoredMessage;
+use crate::paging::{Paged, PagedMap, PagedSet, Pager};
 use std::collections::{BTreeMap, BTreeSet};
-use tertulia_base::limits;
 
 /// The ready messages at the head of a stream.
 ///
 /// Invariant: every stored, unleased message at or before `scanned` is in `ready` or `requeued`, or
 /// has just been taken from there. If `scanned` is `None`, this applies to the whole stream. The
-/// exceptions are the messages that the reader's scheduler holds.
-#[derive(Debug, Default)]
+/// exceptions are the messages in `indexed` and those that the reader's scheduler holds.
+#[derive(Debug)]
 pub struct Window {
-    /// Ready messages, with their payloads if these are cached.
+    /// All ready messages that have delivery metadata or a lease state and keep their position. They
+    /// may be scattered among millions that are not ready, so a disk scan would be slow to find them.
+    indexed: PagedSet<Position>,
+    pub(super) indexed_payloads: Payloads,
+    /// The maximum size of `ready`.
+    capacity: usize,
+    /// The other ready messages, with their payloads if these are cached.
     ready: BTreeMap<Position, Option<StoredMessage>>,
     /// The position up to which the disk has been read. `None` means to the end.
     scanned: Option<Position>,
@@ -25,18 +31,43 @@ pub struct Window {
     bytes: usize,
     /// Ready messages that went to the back of the queue, in redelivery order. Each waits for the
     /// messages with a timestamp up to the given one, in ms.
-    requeued: BTreeMap<(Requeue, Position), u64>,
+    requeued: PagedMap<(Requeue, Position), u64>,
     /// The key of each message in `requeued`.
-    requeue_positions: BTreeMap<Position, Requeue>,
+    requeue_positions: PagedMap<Position, Requeue>,
 }
 
 impl Window {
-    /// Returns the positions of the messages in the window.
-    pub(super) fn positions(&self) -> impl Iterator<Item = Position> + '_ {
-        self.ready.keys().chain(self.requeue_positions.keys()).copied()
+    /// Creates an empty window.
+    pub(super) fn new(pager: &Pager) -> Self {
+        Self {
+            indexed: PagedSet::new(pager),
+            indexed_payloads: Payloads::new(pager),
+            capacity: pager.window_len(),
+            ready: BTreeMap::new(),
+            scanned: None,
+            missed: None,
+            bytes: 0,
+            requeued: PagedMap::new(pager),
+            requeue_positions: PagedMap::new(pager),
+        }
     }
 
-    /// Returns the positions from `from` onward in ascending order, except requeued ones.
+    pub(super) fn maps(&mut self) -> [&mut dyn Paged; 3] {
+        [&mut self.indexed, &mut self.requeued, &mut self.requeue_positions]
+    }
+
+    /// Returns the positions of the plain messages in the window.
+    pub(super) fn positions(&self) -> impl Iterator<Item = Position> + '_ {
+        self.ready.keys().copied()
+    }
+
+    /// Returns the first message that is not requeued, unless one on disk may precede it.
+    fn first(&self) -> Option<Position> {
+        let indexed = self.indexed.first().filter(|it| self.scanned.is_none_or(|end| *it <= end));
+        self.positions().next().into_iter().chain(indexed).min()
+    }
+
+    /// Returns the positions of the plain messages from `from` onward, in ascending order.
     pub(super) fn ready_from(&self, from: Position) -> impl Iterator<Item = Position> + '_ {
         self.ready.range(from..).map(|(position, _)| *position)
     }
@@ -47,14 +78,14 @@ impl Window {
 
     /// Returns `true` if no message can be taken without reading the disk.
     pub fn is_empty(&self) -> bool {
-        self.ready.is_empty() && !self.is_next_message_requeued()
+        self.ready.is_empty() && self.first().is_none() && !self.is_next_message_requeued()
     }
 
     /// Returns whether a requeued message is next, because it has waited long enough or no other
     /// message is left.
     fn is_next_message_requeued(&self) -> bool {
-        let Some((_, after_ms)) = self.requeued.first_key_value() else { return false };
-        let next = self.ready.keys().next().or(self.scanned.as_ref());
+        let Some((_, after_ms)) = self.requeued.first() else { return false };
+        let next = self.first().or(self.scanned);
         next.is_none_or(|(hlc, _)| hlc.wall_ms > *after_ms)
     }
 
@@ -63,12 +94,12 @@ impl Window {
         if self.requeue_positions.contains_key(&position) {
             return;
         }
-        self.remove(position);
+        self.remove_unless_requeued(position);
         let after_ms = match self.scanned {
             _ if !requeue.is_now => requeue.wall_ms,
             // The last ready message is on disk.
             Some((scanned, _)) => requeue.wall_ms.max(scanned.wall_ms),
-            None => self.last().map_or(0, |(hlc, _)| hlc.wall_ms),
+            None => self.last().max(self.indexed.last()).map_or(0, |(hlc, _)| hlc.wall_ms),
         };
         self.requeue_positions.insert(position, requeue);
         self.requeued.insert((requeue, position), after_ms);
@@ -82,16 +113,15 @@ impl Window {
 
     /// Returns the total encrypted size of the cached payloads.
     pub fn bytes(&self) -> usize {
-        self.bytes
+        self.bytes + self.indexed_payloads.bytes()
     }
 
     /// Adds a new message.
     pub(super) fn push(&mut self, position: Position, payload: Option<StoredMessage>) {
-        let is_full = self.ready.len() >= limits::WINDOW_MESSAGES_MAX;
+        let is_full = self.ready.len() >= self.capacity;
         let last = self.last();
         if is_full && self.scanned.is_none() && last.is_some_and(|last| position > last) {
             self.scanned = last;
-            return self.insert(position, payload);
         }
         self.insert(position, payload);
     }
@@ -111,7 +141,7 @@ impl Window {
         self.remove(position);
         self.bytes += payload_bytes(payload.as_ref());
         self.ready.insert(position, payload);
-        if self.ready.len() > limits::WINDOW_MESSAGES_MAX
+        if self.ready.len() > self.capacity
             && let Some((position, payload)) = self.ready.pop_last()
         {
             // The evicted message is read from disk again later, but a scan in progress may already
@@ -124,11 +154,18 @@ impl Window {
         }
     }
 
-    /// Retains only the messages for which `keep` returns `true`.
-    pub(super) fn retain(&mut self, keep: impl Fn(Position) -> bool) {
+    /// Inserts a message that has delivery metadata or a lease state.
+    pub(super) fn insert_indexed(&mut self, position: Position, payload: Option<StoredMessage>) {
+        if !self.requeue_positions.contains_key(&position) {
+            let cached = self.remove_plain(position).flatten();
+            self.indexed.insert(position);
+            self.indexed_payloads.insert(position, payload.or(cached));
+        }
+    }
+
+    /// Retains only those plain messages for which `keep` returns `true`.
+    pub(super) fn retain_plain(&mut self, keep: impl Fn(Position) -> bool) {
         self.ready.retain(|position, _| keep(*position));
-        self.requeue_positions.retain(|position, _| keep(*position));
-        self.requeued.retain(|(_, position), _| keep(*position));
         self.bytes = self.ready.values().map(|payload| payload_bytes(payload.as_ref())).sum();
     }
 
@@ -136,6 +173,19 @@ impl Window {
         if let Some(requeue) = self.requeue_positions.remove(&position) {
             return self.requeued.remove(&(requeue, position)).map(|_| None);
         }
+        self.remove_unless_requeued(position)
+    }
+
+    fn remove_unless_requeued(&mut self, position: Position) -> Option<Option<StoredMessage>> {
+        // A load gets here during its bulk insert, but never with a message that it has inserted.
+        if self.indexed.contains(&position) {
+            self.indexed.remove(&position);
+            return Some(self.indexed_payloads.remove(position));
+        }
+        self.remove_plain(position)
+    }
+
+    fn remove_plain(&mut self, position: Position) -> Option<Option<StoredMessage>> {
         let payload = self.ready.remove(&position)?;
         self.bytes -= payload_bytes(payload.as_ref());
         Some(payload)
@@ -143,13 +193,11 @@ impl Window {
 
     /// Takes the message at the head.
     pub(super) fn take(&mut self) -> Option<(Position, Option<StoredMessage>)> {
-        let (position, payload) = match self.is_next_message_requeued() {
-            true => self.requeued.pop_first().map(|((_, position), _)| (position, None))?,
-            false => self.ready.pop_first()?,
+        let position = match self.is_next_message_requeued() {
+            true => self.requeued.first().map(|((_, position), _)| *position)?,
+            false => self.first()?,
         };
-        self.requeue_positions.remove(&position);
-        self.bytes -= payload_bytes(payload.as_ref());
-        Some((position, payload))
+        Some((position, self.remove(position)?))
     }
 
     /// Records that a disk scan after `unread_after` has started or was aborted.
@@ -169,7 +217,40 @@ impl Window {
     }
 }
 
-pub(super) fn payload_bytes(payload: Option<&StoredMessage>) -> usize {
+/// The cached payloads of some of the messages in a paged index.
+#[derive(Debug)]
+pub(super) struct Payloads {
+    messages: BTreeMap<Position, StoredMessage>,
+    capacity: usize,
+    bytes: usize,
+}
+
+impl Payloads {
+    pub(super) fn new(pager: &Pager) -> Self {
+        Self { messages: BTreeMap::new(), capacity: pager.window_len(), bytes: 0 }
+    }
+
+    /// Returns their total encrypted size.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Caches a payload if there is room.
+    pub(super) fn insert(&mut self, position: Position, payload: Option<StoredMessage>) {
+        if let Some(payload) = payload.filter(|_| self.messages.len() < self.capacity) {
+            self.bytes += payload_bytes(Some(&payload));
+            self.bytes -= payload_bytes(self.messages.insert(position, payload).as_ref());
+        }
+    }
+
+    pub(super) fn remove(&mut self, position: Position) -> Option<StoredMessage> {
+        let payload = self.messages.remove(&position);
+        self.bytes -= payload_bytes(payload.as_ref());
+        payload
+    }
+}
+
+fn payload_bytes(payload: Option<&StoredMessage>) -> usize {
     payload.map_or(0, |message| message.envelope.ciphertext.len())
 }
 
@@ -179,6 +260,7 @@ mod tests {
     use crate::crdt::dot::Dot;
     use tertulia_base::hlc::Hlc;
     use tertulia_base::ids::{Incarnation, NodeId};
+    use tertulia_base::limits;
 
     fn position(seq: u64) -> Position {
         let node = NodeId(1);
@@ -198,7 +280,7 @@ mod tests {
 
     #[test]
     fn requeued_message_waits_only_for_already_ready_messages() {
-        let mut window = Window::default();
+        let mut window = Window::new(&Pager::default());
         (2..4).for_each(|seq| window.push(position(seq), None));
         window.requeue(position(1), requeued_at(3));
         window.push(position(4), None);
@@ -209,7 +291,7 @@ mod tests {
 
     #[test]
     fn requeued_message_follows_messages_on_disk_and_is_not_duplicated() {
-        let mut window = Window::default();
+        let mut window = Window::new(&Pager::default());
         window.finish_scan(Some(position(0)));
         window.requeue(position(1), requeued_at(2));
         assert!(window.is_empty() && window.take().is_none());
@@ -222,7 +304,8 @@ mod tests {
     #[test]
     fn message_evicted_during_scan_is_not_lost() {
         let position = |seq: usize| position(seq as u64);
-        let mut window = Window { scanned: Some(position(1_000_000)), ..Window::default() };
+        let mut window =
+            Window { scanned: Some(position(1_000_000)), ..Window::new(&Pager::default()) };
         window.set_reading(true);
         (0..=limits::WINDOW_MESSAGES_MAX).for_each(|seq| window.insert(position(seq), None));
         window.take();

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::env::blocking;
 use tertulia_base::ids::SubscriptionId;
-use tertulia_base::limits;
 use tertulia_base::limits::{LARGE_READS_BYTES_MAX, SMALL_READ_BYTES_MAX, WINDOW_MESSAGES_MAX};
 use tertulia_protocol::crdt::dot::Dot;
 use tertulia_protocol::failure::{FailureKind, LastError};
@@ -18,8 +17,6 @@ use tertulia_protocol::stream::Position;
 use tertulia_security::encryption::decrypt_reason;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Number of positions read per refill.
-const POSITIONS_PER_REFILL: usize = limits::WINDOW_MESSAGES_MAX / 2;
 /// The time that a request may spend on disk to find the oldest message. A scan that takes longer
 /// continues with the next request.
 pub(super) const OLDEST_SCAN_TIMEOUT: Duration = Duration::from_millis(250);
@@ -77,10 +74,9 @@ impl DiskReader {
         let _lock = notifier.refill_lock.lock().await;
         let Some(after) = cell.decide(|state| state.refill_after(reader)) else { return Ok(()) };
         let _guard = DiskReadGuard::new(cell, reader);
-        let (positions, next) =
-            self.scan_positions(stream, reader, Some(after), POSITIONS_PER_REFILL).await?;
-        let now_ms = self.replica.service_clock().now_ms();
-        let ready_count = cell.decide(|state| state.refill(reader, &positions, next, now_ms));
+        let limit = cell.inspect(|state| state.pager().window_len() / 2);
+        let (positions, next) = self.scan_positions(stream, reader, Some(after), limit).await?;
+        let ready_count = cell.decide(|state| state.refill(reader, &positions, next));
         cell.notify(reader, Side::Ready, ready_count);
         Ok(())
     }

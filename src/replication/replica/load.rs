@@ -10,7 +10,6 @@ use tertulia_base::boxed;
 use tertulia_base::env::blocking;
 use tertulia_base::ids::Generation;
 use tertulia_protocol::op::ReplicaError;
-use tertulia_protocol::stream::LoadedStream;
 use tertulia_protocol::stream::Stream;
 
 impl Replica {
@@ -62,14 +61,14 @@ impl Replica {
         // is read.
         store.barrier().await.map_err(|_| ReplicaError::Stopping)?;
         let read = move || scan::load(&store, generation, kind);
-        let loaded = match blocking(&*self.deps.spawn, read).await {
+        let mut loaded = match blocking(&*self.deps.spawn, read).await {
             Ok(loaded) => loaded,
             Err(error) => return Err(self.handle_read_error(generation, &error)),
         };
         let (now_ms, offset) = self.clocks();
         let rules = |id| settings::reader_rules(&self.deps.catalog, generation, id);
-        let clock_resumed_ms = self.deps.service_clock.resumed_ms();
-        let loaded = LoadedStream { offset, clock_resumed_ms, ..loaded };
+        loaded.offset = offset;
+        loaded.clock_resumed_ms = self.deps.service_clock.resumed_ms();
         let mut stream =
             Stream::load(self.deps.node, self.deps.incarnation, kind, loaded, now_ms, &rules);
 

@@ -11,7 +11,6 @@ use std::ops::Bound;
 use std::time::Duration;
 use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, RequesterId, SubscriptionId};
-use tertulia_base::limits;
 use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_protocol::lease::{Attempt, GrantRow};
 use tertulia_protocol::message::envelope::StoredMessage;
@@ -22,8 +21,6 @@ use tertulia_protocol::stream::{
 use tertulia_store::{LostRange, ReadError, Row, RowOp, Store, StoreClosed, Table};
 
 pub(super) const ROWS_PER_READ: usize = 1_024;
-/// The number of positions read per reader when a stream is loaded.
-const HEAD_POSITIONS: usize = limits::WINDOW_MESSAGES_MAX / 8;
 
 /// The reason why a stream cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -86,7 +83,7 @@ pub fn load(
     kind: StreamKind,
 ) -> Result<LoadedStream, LoadError> {
     let loaded = read_rows(store, stream, kind)?;
-    check_context(&loaded).map(|()| loaded)
+    loaded.is_consistent().then_some(loaded).ok_or(LoadError::Corrupt(Table::Streams))
 }
 
 /// Reads and decodes a stream's rows. This is not a snapshot, so the rows may be inconsistent if
@@ -106,8 +103,7 @@ pub(super) fn read_rows(
             loaded.subscriptions = decode(Table::Streams, row)?;
         } else {
             let reader = parse_reader(key).ok_or(LoadError::Corrupt(Table::Streams))?;
-            loaded.readers.entry(reader).or_default().meta =
-                decode::<ReaderMeta>(Table::Streams, row)?;
+            loaded.reader(reader).meta = decode::<ReaderMeta>(Table::Streams, row)?;
         }
         Ok(())
     })?;
@@ -115,12 +111,12 @@ pub(super) fn read_rows(
         let id = key[16..].try_into().map_err(|_| LoadError::Corrupt(Table::DedupKeys))?;
         let entry = DedupEntry::from_bytes(&row.bytes);
         let entry = entry.ok_or(LoadError::Corrupt(Table::DedupKeys))?;
-        loaded.dedup_keys.push((KeyedId(id), entry));
+        loaded.add_dedup_entry(KeyedId(id), entry);
         Ok(())
     })?;
     for_each_row(store, Table::DeliveryMeta, stream, |key, row| {
         let dot = parse_meta_key(key).ok_or(LoadError::Corrupt(Table::DeliveryMeta))?;
-        loaded.delivery_meta.push((dot, decode::<DeliveryMeta>(Table::DeliveryMeta, row)?));
+        loaded.add_delivery_meta(dot, decode::<DeliveryMeta>(Table::DeliveryMeta, row)?);
         Ok(())
     })?;
     load_sizes(store, stream, &mut loaded)?;
@@ -132,19 +128,6 @@ pub(super) fn read_rows(
     Ok(loaded)
 }
 
-/// Checks that every stored message is in the context [ContextRequiresPayload]. This fails only if
-/// a write was lost between two others.
-fn check_context(loaded: &LoadedStream) -> Result<(), LoadError> {
-    let mut unknown = loaded.sizes.dots();
-    unknown.subtract(&loaded.meta.context);
-    let is_known =
-        |id: &KeyedId| loaded.dedup_keys.binary_search_by_key(id, |(known, _)| *known).is_ok();
-    match unknown.numbered().is_empty() && unknown.keyed().all(|id| is_known(&id)) {
-        true => Ok(()),
-        false => Err(LoadError::Corrupt(Table::Streams)),
-    }
-}
-
 fn load_leases(
     store: &Store,
     stream: Generation,
@@ -153,18 +136,17 @@ fn load_leases(
     for_each_row(store, Table::Grants, stream, |key, row| {
         let reader = parse_reader(key).ok_or(LoadError::Corrupt(Table::Grants))?;
         let id = key[32..].try_into().map_err(|_| LoadError::Corrupt(Table::Grants))?;
-        let grant = (RequesterId(id), decode::<GrantRow>(Table::Grants, row)?);
-        loaded.readers.entry(reader).or_default().grants.push(grant);
+        loaded.add_grant(reader, RequesterId(id), decode::<GrantRow>(Table::Grants, row)?);
         Ok(())
     })?;
     for_each_row(store, Table::Attempts, stream, |key, row| {
         if let Some((reader, dot)) = parse_reason_key(key) {
-            loaded.readers.entry(reader).or_default().reasons.push(dot);
+            loaded.add_reason(reader, dot);
             return Ok(());
         }
         let reader = parse_reader(key).ok_or(LoadError::Corrupt(Table::Attempts))?;
         let attempt = decode::<Attempt>(Table::Attempts, row)?;
-        loaded.readers.entry(reader).or_default().attempts.push(attempt);
+        loaded.add_attempt(reader, attempt);
         Ok(())
     })
 }
@@ -189,8 +171,9 @@ fn load_head(
     loaded: &mut LoadedStream,
 ) -> Result<(), LoadError> {
     let id = SubscriptionId::QUEUE;
-    let reader = loaded.readers.entry(id).or_default();
-    (reader.head, reader.read_to) = positions(store, stream, id, None, HEAD_POSITIONS)?;
+    let limit = loaded.head_len();
+    let reader = loaded.reader(id);
+    (reader.head, reader.read_to) = positions(store, stream, id, None, limit)?;
     Ok(())
 }
 
@@ -202,14 +185,7 @@ fn load_unsettled_messages(
     for_each_row(store, Table::Pending, stream, |key, _| {
         let (reader, position) =
             parse_unsettled_key(key).ok_or(LoadError::Corrupt(Table::Pending))?;
-        let reader = loaded.readers.entry(reader).or_default();
-        reader.pending.insert(position.1);
-        // Rows are sorted by position.
-        if reader.head.len() < HEAD_POSITIONS {
-            reader.head.push(position);
-        } else {
-            reader.read_to = reader.head.last().copied();
-        }
+        loaded.add_pending(reader, position);
         Ok(())
     })
 }
@@ -495,13 +471,11 @@ mod tests {
             ops.push(put(Table::Sizes, sizes_key(STREAM, block), sizes.encode_row(block).unwrap()));
         }
         write(&store, ops).await;
-        let intact = load(&store, STREAM, StreamKind::Queue).unwrap();
+        let mut intact = load(&store, STREAM, StreamKind::Queue).unwrap();
         assert_eq!(format!("{:?}", intact.sizes), format!("{sizes:?}"));
-        let reader = &intact.readers[&SubscriptionId::QUEUE];
-        assert_eq!(
-            (reader.head.len(), reader.read_to),
-            (HEAD_POSITIONS, reader.head.last().copied())
-        );
+        let head_len = intact.head_len();
+        let reader = intact.reader(SubscriptionId::QUEUE);
+        assert_eq!((reader.head.len(), reader.read_to), (head_len, reader.head.last().copied()));
         let key = sizes_key(STREAM, Sizes::row_key(dot(300)));
         write(&store, vec![put(Table::Sizes, key, vec![1, 2, 3])]).await;
         let reloaded = load(&store, STREAM, StreamKind::Queue);

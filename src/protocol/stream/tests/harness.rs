@@ -8,6 +8,7 @@ use crate::op::{
     LeaseDot, LeaseOp, LeaseVote, OpHeader, Purpose, ReleaseOutcome, SettleAction, SettleItem,
     SettleOp, SettleVote, StoreOp, StoreVote,
 };
+use crate::paging::Pager;
 pub(super) use crate::settings::Ordering;
 use crate::stream::*;
 use bytes::Bytes;
@@ -127,6 +128,7 @@ impl TestReplica {
     }
 
     pub(super) fn commit(&mut self, changes: Vec<Change>) {
+        self.stream.trim();
         for change in changes {
             match change {
                 Change::PutMessage(position, bytes) => drop(self.messages.insert(position, bytes)),
@@ -169,39 +171,36 @@ impl TestReplica {
     }
 
     pub(super) fn read_rows(&self) -> LoadedStream {
-        let mut readers: BTreeMap<SubscriptionId, LoadedReader> = BTreeMap::new();
-        for (id, meta) in &self.readers {
-            readers.entry(*id).or_default().meta = meta.clone();
-        }
-        for (id, position) in &self.pending {
-            let reader = readers.entry(*id).or_default();
-            reader.pending.insert(position.1);
-            reader.head.push(*position);
-        }
-        for ((id, requester), row) in &self.grants {
-            readers.entry(*id).or_default().grants.push((*requester, row.clone()));
-        }
-        for ((id, _), attempt) in &self.attempts {
-            readers.entry(*id).or_default().attempts.push(*attempt);
-        }
-        let mut sizes = Sizes::default();
-        self.messages.iter().for_each(|(position, bytes)| sizes.insert(position.1, bytes.len()));
-        if self.kind == StreamKind::Queue {
-            readers.entry(Q).or_default().head = self.messages.keys().copied().collect();
-        }
-        for (id, dot) in self.reasons.keys() {
-            readers.entry(*id).or_default().reasons.push(*dot);
-        }
-        let mut loaded = LoadedStream {
-            meta: self.meta.clone(),
-            subscriptions: self.subscriptions.clone(),
-            sizes,
-            delivery_meta: self.delivery_meta.iter().map(|(dot, meta)| (*dot, *meta)).collect(),
-            dedup_keys: self.dedup_keys.iter().map(|(id, it)| (*id, it.clone())).collect(),
-            readers,
-            ..LoadedStream::default()
-        };
+        self.read_rows_into(self.stream.pager())
+    }
+
+    /// Restarts the replica with another page cache.
+    pub(super) fn use_pager(&mut self, pager: &Pager) {
+        let loaded = self.read_rows_into(pager);
+        self.stream = Stream::load(self.node, INCARNATION, self.kind, loaded, 0, &|_| self.rules);
+    }
+
+    fn read_rows_into(&self, pager: &Pager) -> LoadedStream {
+        let mut loaded = LoadedStream::new(pager);
+        loaded.meta = self.meta.clone();
+        loaded.subscriptions = self.subscriptions.clone();
+        self.readers.iter().for_each(|(id, meta)| loaded.reader(*id).meta = meta.clone());
+        let sizes: BTreeMap<Dot, usize> =
+            self.messages.iter().map(|(position, bytes)| (position.1, bytes.len())).collect();
+        sizes.into_iter().for_each(|(dot, bytes)| loaded.sizes.insert(dot, bytes));
         self.context_log.iter().for_each(|(index, dots)| loaded.add_context_log_row(*index, dots));
+        self.dedup_keys.iter().for_each(|(id, entry)| loaded.add_dedup_entry(*id, entry.clone()));
+        self.delivery_meta.iter().for_each(|(dot, meta)| loaded.add_delivery_meta(*dot, *meta));
+        self.pending.iter().for_each(|(id, position)| loaded.add_pending(*id, *position));
+        for ((id, requester), row) in &self.grants {
+            loaded.add_grant(*id, *requester, row.clone());
+        }
+        self.attempts.iter().for_each(|((id, _), attempt)| loaded.add_attempt(*id, *attempt));
+        self.reasons.keys().for_each(|(id, dot)| loaded.add_reason(*id, *dot));
+        if self.kind == StreamKind::Queue {
+            loaded.reader(Q).head = self.messages.keys().copied().collect();
+        }
+        assert!(loaded.is_consistent(), "a stored message is missing from the causal context");
         loaded
     }
 

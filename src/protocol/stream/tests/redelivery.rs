@@ -86,7 +86,9 @@ fn f42_detached_lease_costs_no_turn() {
 fn reboot_costs_no_turn() {
     for mut replica in queues_after(&[REQUEUE]) {
         let offset = ClockOffset::between(NOW_MS, 3_600_000);
-        let loaded = LoadedStream { offset, clock_resumed_ms: 1_500, ..replica.read_rows() };
+        let mut loaded = replica.read_rows();
+        loaded.offset = offset;
+        loaded.clock_resumed_ms = 1_500;
         replica.stream =
             Stream::load(NODE_ID, Incarnation(2), replica.kind, loaded, NOW_MS, &|_| replica.rules);
         assert_eq!(order(&mut replica).last(), Some(&1_000));

@@ -70,7 +70,7 @@ fn ungrouped_messages_on_disk_get_their_turn() {
     send(&mut replica, &[(1, 0), (1, 0)]);
     assert!(replica.stream.pick(Q, 1, 0).is_empty() && replica.stream.refill_after(Q).is_some());
     let on_disk: Vec<Position> = replica.messages.keys().copied().collect();
-    assert_eq!(replica.stream.refill(Q, &on_disk, None, 0), 1);
+    assert_eq!(replica.stream.refill(Q, &on_disk, None), 1);
     let picked: Vec<Position> = replica.stream.pick(Q, 9, 0).into_iter().map(|it| it.0).collect();
     assert_eq!(picked, on_disk);
 }
@@ -157,6 +157,6 @@ fn groups_do_not_wait_for_a_scan_of_the_whole_backlog() {
     let mut replica = fair(usize::MAX);
     send(&mut replica, &[(1, 0), (1, 0)]);
     let first = *replica.messages.keys().next().unwrap();
-    replica.stream.refill(Q, &[first], Some(first), 0);
+    replica.stream.refill(Q, &[first], Some(first));
     assert_eq!(numbers(&replica.receive(2, LEASE_MS, 0)), [0, 1]);
 }

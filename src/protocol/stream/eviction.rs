@@ -1,0 +1,93 @@
+//! Keeps the pages of a stream's indexes within the node's cache.
+
+use super::Stream;
+use super::reader::Reader;
+use crate::paging::{Eviction, Paged, Pager};
+use std::ops::Bound::{Excluded, Unbounded};
+use tertulia_base::ids::SubscriptionId;
+
+/// The number of pages that a stream evicts before it checks the size of the cache again.
+const PAGES_PER_STEP: usize = 32;
+
+/// The map at which a stream's next eviction starts.
+#[derive(Debug, Default)]
+pub(super) struct Hand {
+    /// `None` for the maps that all readers share.
+    reader: Option<SubscriptionId>,
+    index: usize,
+}
+
+impl Stream {
+    /// Returns the stream's account with the page cache.
+    pub fn pager(&self) -> &Pager {
+        self.delivery_meta.pager()
+    }
+
+    /// Returns the size of the stream's pages that are in memory.
+    pub fn cached_bytes(&self) -> usize {
+        self.pager().cached_bytes()
+    }
+
+    /// Evicts pages if the cache is nearly full. Call this after each decision, and between the
+    /// steps of a long one.
+    pub fn trim(&mut self) {
+        // The first pass may start in the middle, and the second may only mark pages as unused.
+        let mut passes = 0;
+        while passes < 3 && self.pager().must_evict() {
+            passes += usize::from(self.evict());
+        }
+    }
+
+    /// Evicts a few pages that have not been used since the last pass over the stream. Returns
+    /// whether it has completed a pass.
+    pub fn evict(&mut self) -> bool {
+        let mut eviction = Eviction::new(PAGES_PER_STEP);
+        loop {
+            let Hand { reader, index } = self.hand;
+            let mut maps = match reader {
+                Some(id) => self.readers.get_mut(&id).map(Reader::maps).unwrap_or_default(),
+                None => self.shared_maps(),
+            };
+            let len = maps.len();
+            let is_unfinished = |it: &usize| eviction.is_done() || !maps[*it].evict(&mut eviction);
+            if let Some(index) = (index..len).find(is_unfinished) {
+                self.hand.index = index;
+                return false;
+            }
+            let next = self.readers.range((reader.map_or(Unbounded, Excluded), Unbounded)).next();
+            self.hand = Hand { reader: next.map(|(id, _)| *id), index: 0 };
+            if self.hand.reader.is_none() {
+                return true;
+            }
+        }
+    }
+
+    /// Lists every paged collection outside the readers.
+    pub(super) fn shared_maps(&mut self) -> Vec<&mut dyn Paged> {
+        let mut maps: Vec<&mut dyn Paged> = vec![&mut self.delivery_meta];
+        maps.extend(self.dedup_keys.maps());
+        maps.extend(self.sizes.maps());
+        maps
+    }
+}
+
+impl Reader {
+    /// Lists every paged collection of the reader.
+    pub(super) fn maps(&mut self) -> Vec<&mut dyn Paged> {
+        let mut maps: Vec<&mut dyn Paged> =
+            vec![&mut self.attempts, &mut self.dead, &mut self.failed, &mut self.expired];
+        maps.extend(self.pending.maps());
+        maps.extend(self.tally.maps());
+        maps.extend(self.delays.maps());
+        maps.extend(self.expiries.maps());
+        maps.extend(self.groups.maps());
+        maps.extend(self.window.maps());
+        maps.extend(self.scheduler.maps());
+        maps
+    }
+
+    /// See [`Paged::trim`].
+    pub(super) fn trim(&mut self) {
+        self.maps().into_iter().for_each(Paged::trim);
+    }
+}
