@@ -1,9 +1,10 @@
 #!/usr/bin/env python3
 """Measures the cost of a 1 KiB message on a local three-node cluster. The results are not checked against limits.
 
-    tests/bench/costs.py table BINARY [BINARY ...] [--rounds N] [--loads NAME,NAME]
+    tests/bench/costs.py table BINARY [BINARY ...] [--rounds N] [--loads NAME,NAME] [--generator BINARY]
         Runs each load with `tertulia bench`, alternating between the binaries. Prints medians and ratios to the first binary.
-    tests/bench/costs.py backlog BINARY [BINARY ...] [--rounds N] [--backlog N]
+        One binary generates all the load: the first, or --generator.
+    tests/bench/costs.py backlog BINARY [BINARY ...] [--rounds N] [--backlog N] [--generator BINARY]
         Fills a queue, then measures its throughput and the restart time of a killed node. Compares the binaries as `table` does.
     tests/bench/costs.py latency BINARY [--seconds N] [--backlog N]
         Measures send latency at 100 messages/s while another queue's backlog is checkpointed, repaired, deleted and compacted.
@@ -57,16 +58,17 @@ def resource_usage(cluster):
     return cpu_seconds(cluster) * 1e6, flushes, int(sectors) * 0.512 / 3
 
 
-def bench_command(cluster, flags, seconds, queue):
-    """Returns the command line and the environment for `tertulia bench`."""
+def bench_command(cluster, flags, seconds, queue, generator=None):
+    """Returns the command line and the environment for `tertulia bench`. `generator` defaults to the nodes' binary."""
     first, endpoints = cluster.nodes[0], [f"--endpoint={node.url}" for node in cluster.nodes]
-    command = [first.binary, "bench", *endpoints, f"--ca={first.ca_file}", f"--queue={queue}", "--json",
+    binary = Path(generator or first.binary).resolve()
+    command = [binary, "bench", *endpoints, f"--ca={first.ca_file}", f"--queue={queue}", "--json",
                f"--size={MESSAGE_BYTES}", f"--seconds={seconds}", *flags.split()]
     return command, {"TERTULIA_BENCH_TOKEN": cluster.tokens["alice"], "LLVM_PROFILE_FILE": os.devnull}
 
 
-def run_bench(cluster, flags, seconds, queue="q"):
-    command, env = bench_command(cluster, flags, seconds, queue)
+def run_bench(cluster, flags, seconds, queue="q", generator=None):
+    command, env = bench_command(cluster, flags, seconds, queue, generator)
     return json.loads(subprocess.run(command, env=env, stdout=subprocess.PIPE, check=True).stdout)
 
 
@@ -96,11 +98,11 @@ def consume(call, queue, count, wait_seconds=5, **options):
     return len(leased)
 
 
-def measure(binary, flags, seconds):
+def measure(binary, generator, flags, seconds):
     with running_cluster(binary) as cluster:
-        run_bench(cluster, flags, 1)
+        run_bench(cluster, flags, 1, generator=generator)
         before = resource_usage(cluster)
-        report = run_bench(cluster, flags, seconds)
+        report = run_bench(cluster, flags, seconds, generator=generator)
         cpu, flushes, written = ((end - start) / report["sent"] for end, start in zip(resource_usage(cluster), before))
     return {"CPU µs": cpu, "flushes": flushes, "KB/node": written, "sent/s": report["sends_per_second"],
             "p50 ms": report["send_p50_ms"], "p99 ms": report["send_p99_ms"]}
@@ -119,13 +121,14 @@ def compare(label, options, measure_binary):
 
 
 def table(options):
+    generator = options.generator or options.binaries[0]
     for load in options.loads.split(","):
-        compare(load, options, lambda binary: measure(binary, LOADS[load], options.seconds))
+        compare(load, options, lambda binary: measure(binary, generator, LOADS[load], options.seconds))
 
 
-def measure_throughput(cluster):
+def measure_throughput(cluster, generator):
     """Sends to `q`, then consumes as many messages, so that the backlog keeps its size."""
-    single, batched = (run_bench(cluster, LOADS[load], 1) for load in ("sends", "batches"))
+    single, batched = (run_bench(cluster, LOADS[load], 1, generator=generator) for load in ("sends", "batches"))
     batches, counts, started = (single["sent"] + batched["sent"]) // 100, [], time.monotonic()
     # `tertulia bench` does not acknowledge messages from earlier runs.
     for_each(cluster, lambda call, _: counts.append(consume(call, "q", 100)), range(batches), clients=6)
@@ -143,12 +146,13 @@ def measure_restart(node):
 
 
 def backlog(options):
+    generator = options.generator or options.binaries[0]
     batch = {"messages": [{"body": "x" * MESSAGE_BYTES}] * 100}
     with contextlib.ExitStack() as stack:
         clusters = {binary: stack.enter_context(running_cluster(binary)) for binary in options.binaries}
         for cluster in clusters.values():
             for_each(cluster, lambda call, _: call("POST", "q/messages", batch), range(options.backlog // 100), clients=6)
-        compare("throughput", options, lambda binary: measure_throughput(clusters[binary]))
+        compare("throughput", options, lambda binary: measure_throughput(clusters[binary], generator))
         compare("restart", options, lambda binary: measure_restart(clusters[binary].nodes[0]))
 
 
@@ -286,9 +290,9 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     subparsers = parser.add_subparsers(required=True)
     for run, arguments in {
-        table: {"binaries": {"nargs": "+"}, "--rounds": {"type": int, "default": 5},
+        table: {"binaries": {"nargs": "+"}, "--rounds": {"type": int, "default": 5}, "--generator": {},
                 "--seconds": {"type": int, "default": 5}, "--loads": {"default": ",".join(LOADS)}},
-        backlog: {"binaries": {"nargs": "+"}, "--rounds": {"type": int, "default": 15},
+        backlog: {"binaries": {"nargs": "+"}, "--rounds": {"type": int, "default": 15}, "--generator": {},
                   "--backlog": {"type": int, "default": 1_000_000}},
         latency: {"binary": {}, "--seconds": {"type": int, "default": 20}, "--backlog": {"type": int, "default": 100_000}},
         chart: {"binary": {}, "file": {"type": Path}},
