@@ -20,6 +20,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from harness import MIB, NETWORK_ERRORS, PASSWORD, ROOT, Client, basic_auth, wait_until
+from harness.load import memory_limit_wrapper
 
 RESTART_ROUNDS = 10
 CLONE_NEWNS = 0x20000
@@ -281,8 +282,7 @@ def test_a_node_runs_as_any_user_on_a_group_volume_with_a_read_only_root(sandbox
 @pytest.mark.exclusive
 def test_concurrent_logins_and_large_sends_fit_in_a_256_mb_container(sandbox):
     # The node reads its memory limit from the cgroup file. The limit is not enforced here, so the test checks the peak.
-    mounts = 'mount -t tmpfs tmpfs /sys/fs/cgroup && echo 256000000 >/sys/fs/cgroup/memory.max && exec "$@"'
-    node = add_admin_and_queue(sandbox.node().start(wrapper=["unshare", "--mount", "sh", "-c", mounts, "-"]))
+    node = add_admin_and_queue(sandbox.node().start(wrapper=memory_limit_wrapper(256_000_000)))
     post = lambda path, body: node.admin.request("POST", f"/v1/queues/q/{path}", body).status
     with ThreadPoolExecutor(40) as pool:
         produce = lambda: [post("messages", {"messages": [{"body": "x" * size}] * 100}) for size in [4_000, 10_000, 30_000] * 4]

@@ -13,6 +13,12 @@ def raise_open_file_limit():
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
+def memory_limit_wrapper(limit_bytes):
+    """Returns a `wrapper` for `Node.spawn` that makes the node see a cgroup memory limit. Nothing enforces it. Needs root."""
+    mounts = f'mount -t tmpfs tmpfs /sys/fs/cgroup && echo {limit_bytes} >/sys/fs/cgroup/memory.max && exec "$@"'
+    return ["unshare", "--mount", "sh", "-c", mounts, "-"]
+
+
 def add_victim_and_attacker(node):
     """Registers the users `victim` (the administrator) and `mallory`, each with a queue of the same name."""
     for user in ("victim", "mallory"):

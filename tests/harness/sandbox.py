@@ -21,12 +21,14 @@ PORTS_PER_NODE = 10
 class Sandbox:
     """A context manager. On exit it kills its processes, deletes its directory and releases its ports.
 
-    It reserves the first hundred consecutive ports in `ports` that are free.
+    It reserves the first hundred consecutive ports in `ports` that are free. For more than nine nodes, lower
+    `ports_per_node`: a node itself needs two.
     """
 
-    def __init__(self, binary, ports=PORTS):
+    def __init__(self, binary, ports=PORTS, ports_per_node=PORTS_PER_NODE):
         self.binary, self.ports, self.cleanup = Path(binary).resolve(), ports, contextlib.ExitStack()
         self._node_count = 0
+        self._ports_per_node = ports_per_node
 
     def __enter__(self):
         self.first_port, lock = _reserve_port_range(self.ports)
@@ -39,9 +41,9 @@ class Sandbox:
         self.cleanup.close()
 
     def allocate_ports(self, nodes=1):
-        """Allocates ten consecutive ports for each of `nodes` nodes, and returns the first port."""
+        """Allocates consecutive ports for each of `nodes` nodes, and returns the first port."""
         port = self._next_port
-        self._next_port += nodes * PORTS_PER_NODE
+        self._next_port += nodes * self._ports_per_node
         assert self._next_port < self.first_port + PORTS_PER_SANDBOX, "the sandbox has no ports left"
         return port
 

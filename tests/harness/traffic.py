@@ -29,15 +29,15 @@ class Message:
 class Traffic:
     """Runs two flows of each kind through `nodes`, each with one producer and one long-polling consumer.
 
-    `victim` dispatches one flow of each kind, and is another replica of the second. Clients never retry, so every
+    `victim`, if any, dispatches one flow of each kind, and is another replica of the second. Clients never retry, so every
     failed request appears in `failures`. Each producer pauses for `interval` seconds between sends.
     """
 
     def __init__(self, nodes, victim, interval):
         self.messages, self.failures = {}, []
         self._nodes, self._interval, self._names = nodes, interval, itertools.count()
-        self._user = next(iter(victim.tokens))
-        self._victim_id = victim.admin.expect(200, "GET", "/v1/cluster")["node"]
+        self._user = next(iter(nodes[0].tokens))
+        self._victim_id = victim and victim.admin.expect(200, "GET", "/v1/cluster")["node"]
         self._sends_stopped, self._closed = threading.Event(), threading.Event()
         self._flows = [self._create_flow(kind, is_dispatcher) for is_dispatcher in (True, False) for kind in KINDS]
         self._producers = []
@@ -88,7 +88,7 @@ class Traffic:
                 if subscription:
                     admin.expect(201, "PUT", source := f"{path}/subscriptions/link", subscription)
                 replicas = [replica["node"] for replica in admin.expect(200, "GET", source)["stats"]["replicas"]]
-                if self._victim_id in (replicas[:1] if is_dispatcher else replicas[1:]):
+                if not self._victim_id or self._victim_id in (replicas[:1] if is_dispatcher else replicas[1:]):
                     return path
                 admin.expect(204, "DELETE", path)
             raise AssertionError(f"node {self._victim_id} never had the required position among the replicas")

@@ -1,0 +1,1 @@
+"""The measurements and the chart of state.py."""
