@@ -102,12 +102,7 @@ impl Repairer {
         stream: &StreamRef,
         request: R,
     ) -> Responses<R::Response> {
-        let request = &request;
-        let query = |node| async move {
-            Some((node, self.call_replica(node, request.clone()).await.ok()?))
-        };
-        let responses = join_all(stream.view.replicas().into_iter().map(query)).await;
-        Responses { view: stream.view.clone(), values: responses.into_iter().flatten().collect() }
+        query_each(&stream.view, |node| self.call_replica(node, request.clone())).await
     }
 
     /// Like [`Self::query_all`], for a caller that also acts on the responses of a minority. Returns
@@ -117,16 +112,10 @@ impl Repairer {
         stream: &StreamRef,
         request: R,
     ) -> Option<Responses<R::Response>> {
-        let view = self.coordinator.with_current_view(stream).view.clone();
-        let request = &request;
-        let query = |node| async move {
-            Some((
-                node,
-                self.call_with_layout(node, stream.generation, request.clone()).await.ok()?,
-            ))
-        };
-        let responses = join_all(view.replicas().into_iter().map(query)).await;
-        let values = responses.into_iter().flatten().map(|(node, response)| {
+        let stream = self.coordinator.with_current_view(stream);
+        let query = |node| self.call_with_layout(node, stream.generation, request.clone());
+        let Responses { view, values } = query_each(&stream.view, query).await;
+        let values = values.into_iter().map(|(node, response)| {
             (!is_outdated(&view, response.layout_version)).then_some((node, response.value))
         });
         Some(Responses { values: values.collect::<Option<_>>()?, view })
@@ -198,6 +187,17 @@ impl Repairer {
             .ok()?;
         Some(self.coordinator.find_stream(stream)?.view)
     }
+}
+
+/// Runs `query` on every replica in a view, and waits until each has responded or failed.
+async fn query_each<T, F>(view: &View, query: impl Fn(NodeId) -> F) -> Responses<T>
+where
+    F: Future<Output = Result<T, RepairError>>,
+{
+    let nodes = view.replicas();
+    let results = join_all(view.replicas().into_iter().map(query)).await;
+    let values = nodes.into_iter().zip(results).filter_map(|(node, it)| Some((node, it.ok()?)));
+    Responses { view: view.clone(), values: values.collect() }
 }
 
 pub(super) fn is_outdated(view: &View, layout_version: u64) -> bool {
