@@ -270,7 +270,7 @@ mod tests {
                 prop_assert_eq!(u64::from(sizes.get(*dot)), *size);
                 dots.insert(*dot);
             }
-            prop_assert_eq!(sizes.total_of(&dots), sizes.total());
+            prop_assert_eq!(sizes.total_of(dots.iter()), sizes.total());
             prop_assert_eq!(&sizes.dots(), &dots);
             // The sizes survive a round trip through the rows.
             let mut decoded = Sizes::default();

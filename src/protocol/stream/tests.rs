@@ -71,8 +71,8 @@ fn r12_dot_enters_context_with_payload_and_outlives_it() {
 }
 
 #[test]
-#[should_panic(expected = "R12")]
-fn r12_load_panics_on_message_missing_from_context() {
+#[should_panic(expected = "missing from the causal context")]
+fn r12_load_detects_message_missing_from_context() {
     let mut replica = TestReplica::new();
     replica.send(1);
     replica.meta = StreamMeta::default();

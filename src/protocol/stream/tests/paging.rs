@@ -92,7 +92,7 @@ fn assert_bounded(ordering: Ordering, edit: fn(&mut Header, u64), failure: Optio
 #[test]
 fn delayed_backlog_is_bounded() {
     assert_bounded(
-        Ordering::None,
+        rules().ordering,
         |it, n| {
             it.delay_ms = 1 + u64::from(hash(n)[0]);
             it.ttl_ms = 9_000;
@@ -103,7 +103,7 @@ fn delayed_backlog_is_bounded() {
 
 #[test]
 fn prioritized_backlog_is_bounded() {
-    assert_bounded(Ordering::None, |it, n| it.priority = 1 + hash(n)[0] % 9, None);
+    assert_bounded(rules().ordering, |it, n| it.priority = 1 + hash(n)[0] % 9, None);
 }
 
 #[test]
@@ -125,17 +125,17 @@ fn fifo_backlog_is_bounded() {
 
 #[test]
 fn retrying_backlog_is_bounded() {
-    assert_bounded(Ordering::None, |_, _| {}, Some(RETRY_LATER));
+    assert_bounded(rules().ordering, |_, _| {}, Some(RETRY_LATER));
 }
 
 #[test]
 fn dead_backlog_is_bounded() {
-    assert_bounded(Ordering::None, |_, _| {}, Some(POISON));
+    assert_bounded(rules().ordering, |_, _| {}, Some(POISON));
 }
 
 #[test]
 fn clock_step_moves_more_timers_than_one_decision_handles() {
-    let mut replica = queue(Ordering::None);
+    let mut replica = queue(rules().ordering);
     replica.use_pager(&CountingStore::with_pager(0, 4).1);
     (0..100).for_each(|_| send(&mut replica, 0, |it, _| it.delay_ms = 60_000));
     replica.stream.set_clock(ClockOffset::between(0, 90_000), 0);
@@ -186,7 +186,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(12))]
     #[test]
     fn paging_changes_no_decision(
-        ordering in prop::sample::select(&[Ordering::None, Ordering::Group, Ordering::Fair][..]),
+        ordering in prop::sample::select(vec![rules().ordering, Ordering::Group, Ordering::Fair]),
         history in prop::collection::vec((0..20u8, any::<u8>()), 150..250),
     ) {
         let mut replicas = [0, usize::MAX].map(|cache_bytes| {

@@ -343,7 +343,7 @@ fn h12_sequence_number_reused() {
     cluster.store(0, dot, A | B | C);
     assert!(cluster.stored.contains(&dot), "the send was rejected");
     cluster.repair(0, 1);
-    assert!(cluster.pending.len()(dot) > 0, "G1: {dot} is lost");
+    assert!(cluster.pending_count(dot) > 0, "G1: {dot} is lost");
 }
 
 fn h12_late_store_from_old_incarnation() {
@@ -371,7 +371,7 @@ fn h12_late_store_from_old_incarnation() {
         }
     }
     cluster.repair(2, 1);
-    assert!(votes < MAJORITY || cluster.pending.len()(dot) > 0, "G1: {dot} is lost");
+    assert!(votes < MAJORITY || cluster.pending_count(dot) > 0, "G1: {dot} is lost");
 }
 
 fn h40_vote_for_different_content() {
