@@ -171,7 +171,7 @@ impl Links {
     }
 
     fn topic_links(&self, record: &Record, topic: &Topic) -> Vec<Link> {
-        let subscriptions = self.catalog.subscriptions_of(record.generation);
+        let subscriptions = self.catalog.forwarding_subscriptions_of(record.generation);
         let to_link =
             |(key, sub): &(RecordKey, Arc<Record>)| self.subscription_link(record, topic, key, sub);
         subscriptions.iter().filter_map(to_link).collect()
@@ -439,7 +439,7 @@ impl Links {
         record: &Record,
     ) -> Vec<(RecordKey, Arc<Record>)> {
         let mut readers = match record.topic() {
-            Some(_) => self.catalog.subscriptions_of(record.generation),
+            Some(_) => self.catalog.forwarding_subscriptions_of(record.generation),
             None => self.catalog.stream_by_generation(record.generation).into_iter().collect(),
         };
         readers.retain(|(_, reader)| {
@@ -497,16 +497,9 @@ impl Links {
     /// Returns whether a stream has links. Such streams are checked periodically, because their
     /// messages may be blocked by a missing permission or a full target.
     pub(crate) fn has_links(&self, record: &Record) -> bool {
-        let has_link = |(_, sub): &(RecordKey, Arc<Record>)| {
-            sub.subscription().is_some_and(|subscription| {
-                subscription.deliver_to.is_some() || subscription.config.dead_letter_queue.is_some()
-            })
-        };
         match &record.value {
             Value::Queue(queue) => queue.config.dead_letter_queue.is_some(),
-            Value::Topic(_) => {
-                self.catalog.subscriptions_of(record.generation).iter().any(has_link)
-            }
+            Value::Topic(_) => self.catalog.has_forwarding_subscriptions(record.generation),
             _ => false,
         }
     }

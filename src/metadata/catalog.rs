@@ -311,6 +311,18 @@ impl Catalog {
         records_of(&index, index.subscriptions_by_topic.get(&topic))
     }
 
+    /// Returns those of [`Self::subscriptions_of`] that deliver into a queue or have a dead-letter
+    /// queue.
+    pub fn forwarding_subscriptions_of(&self, topic: Generation) -> Vec<(RecordKey, Arc<Record>)> {
+        let index = self.read();
+        records_of(&index, index.forwarding_by_topic.get(&topic))
+    }
+
+    /// Returns whether a topic has any [`Self::forwarding_subscriptions_of`].
+    pub fn has_forwarding_subscriptions(&self, topic: Generation) -> bool {
+        self.read().forwarding_by_topic.contains_key(&topic)
+    }
+
     /// Counts the subscriptions of a topic generation, including sealed ones.
     pub fn count_subscriptions_of(&self, topic: Generation) -> usize {
         self.read().subscriptions_by_topic.get(&topic).map_or(0, BTreeSet::len)

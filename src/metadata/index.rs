@@ -48,6 +48,8 @@ pub(super) struct Index {
     pub(super) subscriptions_by_generation: BTreeMap<Generation, RecordKey>,
     /// Live and sealed subscriptions, by the generation of their topic.
     pub(super) subscriptions_by_topic: KeysBy<Generation>,
+    /// Those of `subscriptions_by_topic` that deliver into a queue or have a dead-letter queue.
+    pub(super) forwarding_by_topic: KeysBy<Generation>,
     /// Live and sealed subscriptions, by the generation of the queue that they deliver into.
     pub(super) subscriptions_by_target: KeysBy<Generation>,
     /// Live and sealed subscriptions, by the user who created them.
@@ -286,6 +288,9 @@ impl Index {
 
     fn add_subscription(&mut self, key: &RecordKey, subscription: &Subscription) {
         self.subscriptions_by_topic.entry(subscription.topic).or_default().insert(key.clone());
+        if subscription.deliver_to.is_some() || subscription.config.dead_letter_queue.is_some() {
+            self.forwarding_by_topic.entry(subscription.topic).or_default().insert(key.clone());
+        }
         self.subscriptions_by_owner.entry(subscription.owner).or_default().insert(key.clone());
         if let Some(target) = &subscription.deliver_to {
             self.subscriptions_by_target.entry(target.generation).or_default().insert(key.clone());
@@ -294,6 +299,7 @@ impl Index {
 
     fn remove_subscription(&mut self, key: &RecordKey, subscription: &Subscription) {
         remove_from_set(&mut self.subscriptions_by_topic, &subscription.topic, key);
+        remove_from_set(&mut self.forwarding_by_topic, &subscription.topic, key);
         remove_from_set(&mut self.subscriptions_by_owner, &subscription.owner, key);
         if let Some(target) = &subscription.deliver_to {
             remove_from_set(&mut self.subscriptions_by_target, &target.generation, key);

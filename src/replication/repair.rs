@@ -84,17 +84,17 @@ impl Replica {
             return Err(ReplicaError::Corrupt);
         }
         let admission = self.admit(class, bytes)?;
-        let (result, ticket, has_changed, now_ms) = self.with_state(cell, |stream, now_ms| {
-            let (result, changes) = merge(stream, now_ms);
-            let has_changed = !changes.is_empty();
-            (result, self.submit(admission, cell.generation, stream, changes), has_changed, now_ms)
+        let (result, ticket, changed, now_ms) = self.with_state(cell, |stream, now_ms| {
+            let ((result, changes), readers) = stream.track_readers(|it| merge(it, now_ms));
+            let changed = (!changes.is_empty()).then_some(readers);
+            (result, self.submit(admission, cell.generation, stream, changes), changed, now_ms)
         });
-        if has_changed {
+        if let Some(readers) = changed {
             if let Some(at_ms) = cell.wake(now_ms) {
                 self.timers().set(cell, at_ms);
             }
             cell.schedule_maintenance();
-            cell.notify_all();
+            cell.notify_readers(&readers);
         }
         ticket.await.map_err(|_| ReplicaError::Stopping)?;
         Ok(result)

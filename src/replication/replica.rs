@@ -286,6 +286,11 @@ impl Replica {
         result
     }
 
+    /// Applies a reader's current settings now, instead of at its next decision.
+    pub fn apply_settings(&self, cell: &Arc<StreamCell>, reader: SubscriptionId) {
+        self.decide(cell, reader, |_, _| ());
+    }
+
     /// Returns whether the memory budget allows caching more payloads.
     pub fn can_cache_payloads(&self) -> bool {
         self.budget.can_cache_payloads()
@@ -476,7 +481,7 @@ impl Replica {
         let now_ms = self.deps.service_clock.now_ms();
         let version = header.record_version;
         let rules = |id| settings::reader_rules(&self.deps.catalog, cell.generation, id);
-        let (ticket, response) = cell.decide(|stream| {
+        let apply = |stream: &mut Stream| {
             let (response, changes) = match op {
                 SubscriptionOp::Purge(id, scope) => {
                     let (count, changes) = stream.purge(version, *id, scope, now_ms)?;
@@ -490,8 +495,10 @@ impl Replica {
                 }
             };
             Ok((self.submit(admission, cell.generation, stream, changes), response))
-        })?;
-        cell.notify_all();
+        };
+        let (result, readers) = cell.decide(|stream| stream.track_readers(apply));
+        let (ticket, response) = result?;
+        cell.notify_readers(&readers);
         cell.schedule_maintenance();
         Ok((ticket, response))
     }

@@ -73,7 +73,7 @@ impl ForwardServer {
     /// [CoordinatorsRunLinks].
     fn schedule_links(&self, stream: &StreamRef) {
         let has_link = |it: &Record| it.subscription().is_some_and(|s| s.deliver_to.is_some());
-        let readers = self.replica.catalog().subscriptions_of(stream.generation);
+        let readers = self.replica.catalog().forwarding_subscriptions_of(stream.generation);
         if readers.iter().any(|(_, record)| has_link(record)) {
             self.replica.maintenance_queue().push_published(stream.generation);
         }

@@ -167,7 +167,8 @@ impl Maintainer {
             }
         };
         let cell = self.coordinator.replica().cell(generation).await.map_err(to_error)?;
-        for reader in cell.decide(|state| state.readers()) {
+        let now_ms = self.coordinator.replica().service_clock().now_ms();
+        for reader in cell.decide(|state| state.readers_to_maintain(now_ms)) {
             let report = self
                 .expiry
                 .maintain(&stream.with_new_deadline(), reader)
@@ -241,8 +242,8 @@ impl Maintainer {
             Value::Topic(topic) => {
                 let retention_ms =
                     u64::try_from(topic.config.retention_seconds).unwrap_or(0) * 1_000;
-                for (_, reader) in self.catalog.subscriptions_of(record.generation) {
-                    let id = SubscriptionId::from_generation(reader.generation);
+                let ids = self.expiry.subscriptions_to_expire(&stream, retention_ms).await;
+                for id in ids.unwrap_or_default() {
                     self.drop_expired_messages(&stream.with_new_deadline(), id, retention_ms).await;
                 }
                 if let Ok(keep_seconds @ 1..) = u64::try_from(topic.config.keep_seconds) {

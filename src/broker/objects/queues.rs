@@ -296,6 +296,7 @@ impl Objects {
     pub(crate) async fn wake_consumers(&self, stream: Generation, reader: SubscriptionId) {
         // A stream that cannot be loaded has no waiting consumers.
         if let Ok(cell) = self.coordinator.replica().cell(stream).await {
+            self.coordinator.replica().apply_settings(&cell, reader);
             cell.notify(reader, Side::Ready, usize::MAX);
             cell.schedule_maintenance();
         }

@@ -63,9 +63,7 @@ impl Stream {
     pub fn discard_corrupt_messages(&mut self, lost: &DotSet, now_ms: u64) -> (usize, Vec<Change>) {
         let mut changes = Vec::new();
         // The sweep after a purge must finish before a message is forgotten.
-        let is_lost = |(_, dot): &Position| {
-            lost.contains(*dot) && !self.readers.values().any(|it| it.purged.contains(*dot))
-        };
+        let is_lost = |(_, dot): &Position| lost.contains(*dot) && !self.is_unswept(*dot);
         let lost: Vec<_> = self.corrupt_positions().filter(is_lost).collect();
         for position in &lost {
             for id in self.pending_readers(position.1) {

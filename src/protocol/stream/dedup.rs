@@ -57,7 +57,7 @@ impl Stream {
     /// Returns whether a keyed message is pending for any reader.
     pub(super) fn is_keyed_id_pending(&self, id: KeyedId) -> bool {
         let dot = Dot::Keyed(id);
-        self.sizes.contains(dot) && self.readers.values().any(|reader| reader.pending.contains(dot))
+        self.sizes.contains(dot) && self.is_pending_for_any(dot)
     }
 
     /// Returns one digest per non-empty bucket. Omits settled messages whose window has expired,
@@ -278,8 +278,7 @@ impl Stream {
             // The sweep finds the rows of purged messages by timestamp, so it still needs their
             // deduplication entries.
             let dot = Dot::Keyed(*id);
-            let has_rows = self.sizes.contains(dot)
-                || self.readers.values().any(|reader| reader.purged.contains(dot));
+            let has_rows = self.sizes.contains(dot) || self.is_unswept(dot);
             let is_retirable =
                 |entry: &DedupEntry| !has_rows && self.is_expired_and_settled(*id, entry, now_ms);
             if self.dedup_keys.get(*id).is_some_and(is_retirable) && self.dedup_keys.remove(*id) {

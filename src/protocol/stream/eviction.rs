@@ -3,7 +3,6 @@
 use super::Stream;
 use super::reader::Reader;
 use crate::paging::{Eviction, Paged, Pager};
-use std::ops::Bound::{Excluded, Unbounded};
 use tertulia_base::ids::SubscriptionId;
 
 /// The number of pages that a stream evicts before it checks the size of the cache again.
@@ -45,7 +44,7 @@ impl Stream {
         loop {
             let Hand { reader, index } = self.hand;
             let mut maps = match reader {
-                Some(id) => self.readers.get_mut(&id).map(Reader::maps).unwrap_or_default(),
+                Some(id) => self.readers.maps(id),
                 None => self.shared_maps(),
             };
             let len = maps.len();
@@ -54,8 +53,7 @@ impl Stream {
                 self.hand.index = index;
                 return false;
             }
-            let next = self.readers.range((reader.map_or(Unbounded, Excluded), Unbounded)).next();
-            self.hand = Hand { reader: next.map(|(id, _)| *id), index: 0 };
+            self.hand = Hand { reader: self.readers.id_after(reader), index: 0 };
             if self.hand.reader.is_none() {
                 return true;
             }
@@ -67,6 +65,7 @@ impl Stream {
         let mut maps: Vec<&mut dyn Paged> = vec![&mut self.delivery_meta];
         maps.extend(self.dedup_keys.maps());
         maps.extend(self.sizes.maps());
+        maps.extend(self.pending_counts.maps());
         maps
     }
 }

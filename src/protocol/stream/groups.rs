@@ -305,7 +305,7 @@ impl Stream {
     /// no group or is not pending for any reader.
     pub fn order_hlc(&self, dot: Dot) -> Option<Hlc> {
         let meta = self.delivery_meta.get(&dot).filter(|meta| meta.group.is_some())?;
-        self.readers.values().any(|reader| reader.pending.contains(dot)).then_some(meta.order_hlc)
+        self.is_pending_for_any(dot).then_some(meta.order_hlc)
     }
 
     /// Returns the keys in `summaries` that are earlier than the local ones, and those of missing

@@ -226,7 +226,7 @@ impl Stream {
         let position = (entry.hlc, Dot::Keyed(id));
         // The sweep after a purge still needs the deduplication entry, so leave the conflict to the
         // next repair round.
-        if self.readers.values().any(|reader| reader.purged.contains(position.1)) {
+        if self.is_unswept(position.1) {
             return changes;
         }
         for reader in self.pending_readers(position.1) {

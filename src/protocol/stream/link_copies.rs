@@ -74,8 +74,8 @@ impl Stream {
 
     /// Returns whether a pending message may be a dead letter that a link moved into this stream.
     /// Does not read the payload.
-    pub fn may_be_dead_letter(&self, dot: Dot) -> bool {
-        self.readers.values().any(|reader| reader.tally.imports.contains(dot))
+    pub fn may_be_dead_letter(&self, id: SubscriptionId, dot: Dot) -> bool {
+        self.readers.get(&id).is_some_and(|reader| reader.tally.imports.contains(dot))
     }
 
     /// Returns whether [`Self::may_be_dead_letter`] is true for any of a reader's pending messages.

@@ -7,7 +7,9 @@ use super::context_log::ContextLog;
 use super::eviction::Hand;
 use super::known_keys::{DedupEntry, DedupTable, DenyList};
 use super::pending::PendingSet;
+use super::pending_counts::PendingCounts;
 use super::reader::{AttemptEntry, DeliveryMeta, GrantEntry, Reader};
+use super::readers::Readers;
 use super::sizes::Sizes;
 use super::token_bucket::TokenBucket;
 use super::{Position, ReaderMeta, Stream, StreamKind, StreamMeta, SubscriptionSet};
@@ -278,8 +280,9 @@ impl Stream {
             dedup_keys: loaded.dedup_keys,
             deny_list: DenyList::default(),
             seal: loaded.meta.seal,
-            subscriptions: Arc::new(loaded.subscriptions),
-            readers: BTreeMap::new(),
+            subscriptions: Arc::new(loaded.subscriptions.into()),
+            readers: Readers::default(),
+            pending_counts: PendingCounts::new(&pager),
             delivery_meta: loaded.delivery_meta,
             corrupt: BTreeSet::new(),
             admitted: BTreeMap::new(),
@@ -355,6 +358,7 @@ impl Stream {
                 self.dedup_keys.maps().into_iter().for_each(Paged::trim);
             }
         }
+        self.pending_counts.add(reader.id, pending.after(None));
         reader.pending = pending;
     }
 }

@@ -34,9 +34,11 @@ mod message_id;
 mod message_state;
 mod orphan_leases;
 mod pending;
+mod pending_counts;
 mod pick;
 mod purge;
 mod reader;
+mod readers;
 mod redelivery;
 mod repair;
 mod retrying;
@@ -72,10 +74,11 @@ pub use message_state::MergedState;
 pub use orphan_leases::UncheckedGrant;
 pub use pick::PickedMessage;
 pub use reader::{DeliveryMeta, MessageState};
+pub use readers::ReaderFlag;
 pub use repair::{RepairMessage, Summary};
 pub use sizes::Sizes;
 pub use store::StoreLimits;
-pub use subscriptions::{SetFingerprint, SubscriptionSet};
+pub use subscriptions::{ActiveSet, SetFingerprint, SubscriptionSet};
 
 use super::lease::{Attempt, DeliveryRules};
 use super::op::{Change, ReplicaError, Seal, SealScope};
@@ -86,7 +89,9 @@ use crate::paging::{Paged, PagedMap};
 use crate::time::ClockOffset;
 use context_log::ContextLog;
 use known_keys::{DedupTable, DenyList};
+use pending_counts::PendingCounts;
 use reader::Reader;
+use readers::Readers;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -153,8 +158,9 @@ pub struct Stream {
     /// it replaces, if any.
     admitted: BTreeMap<KeyedId, Option<KeyedId>>,
     seal: Option<Seal>,
-    subscriptions: Arc<SubscriptionSet>,
-    readers: BTreeMap<SubscriptionId, Reader>,
+    subscriptions: Arc<ActiveSet>,
+    readers: Readers,
+    pending_counts: PendingCounts,
     /// Delivery metadata of the messages that have a delay, TTL, group or priority.
     delivery_meta: PagedMap<Dot, DeliveryMeta>,
     /// The size of each stored message.
@@ -209,7 +215,7 @@ impl Stream {
     }
 
     /// Returns the current subscription set.
-    pub fn subscriptions(&self) -> &Arc<SubscriptionSet> {
+    pub fn subscriptions(&self) -> &Arc<ActiveSet> {
         &self.subscriptions
     }
 
@@ -318,12 +324,6 @@ impl Stream {
         self.readers.get(&id).map_or(0, |reader| reader.leases.len())
     }
 
-    /// Returns the time at which the next lease, delay or TTL expires or a rate limit allows another
-    /// delivery, in ms on the service clock.
-    pub fn next_wake_ms(&self) -> Option<u64> {
-        self.readers.values().filter_map(Reader::next_wake_ms).min()
-    }
-
     /// Returns the seal, if the stream is closed to sends or to all operations.
     pub fn seal(&self) -> Option<&Seal> {
         self.seal.as_ref()
@@ -346,18 +346,11 @@ impl Stream {
     /// change: messages to drop or dead-letter, leases or grants to check, keys or incarnations to
     /// forget, or corruption to repair.
     pub fn needs_maintenance(&self) -> bool {
-        let is_busy = |(id, reader): (&SubscriptionId, &Reader)| {
-            self.has_maintenance_due(*id) || !reader.leases.is_empty() || !reader.grants.is_empty()
-        };
-        self.readers.iter().any(is_busy)
+        self.has_reader_with(ReaderFlag::MaintenanceDue)
+            || self.has_reader_with(ReaderFlag::Leases)
             || self.dedup_key_count() > 0
             || !self.corrupt.is_empty()
             || self.count_retirable_incarnations() >= PAST_INCARNATIONS_MAX
-    }
-
-    /// Returns the total size of the payloads cached in memory.
-    pub fn payload_bytes(&self) -> usize {
-        self.readers.values().map(|reader| reader.window.bytes() + reader.scheduler.bytes()).sum()
     }
 
     /// Applies a reader's current settings. A message keeps its state until it is next evaluated.

@@ -8,7 +8,7 @@
 
 use super::reader::{AttemptEntry, GrantEntry, Reader};
 use super::settle::SettleContext;
-use super::{MIN_DOT, Position, Stream};
+use super::{MIN_DOT, Position, ReaderFlag, Stream};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::Dot;
 use crate::lease::{Attempt, LeaseState};
@@ -35,7 +35,7 @@ pub struct UncheckedGrant {
 impl Stream {
     /// Returns up to `max` active grants that have been unchecked since `before_ms` or earlier.
     pub fn unchecked_grants(&self, before_ms: u64, now_ms: u64, max: usize) -> Vec<UncheckedGrant> {
-        let reader_grants = |(id, reader): (&SubscriptionId, &Reader)| {
+        let reader_grants = |reader: &Reader| {
             let is_old = |grant: &GrantEntry| {
                 grant.unchecked_since_ms.is_some_and(|since| since <= before_ms)
             };
@@ -46,13 +46,13 @@ impl Stream {
                 old.retain(|(requester, _)| holders.contains(requester));
             }
             let unchecked = |(requester, grant): (&RequesterId, &GrantEntry)| UncheckedGrant {
-                reader: *id,
+                reader: reader.id,
                 requester: *requester,
                 counter: grant.counter,
             };
             old.into_iter().map(unchecked).collect::<Vec<_>>()
         };
-        self.readers.iter().flat_map(reader_grants).take(max).collect()
+        self.readers.with(ReaderFlag::Leases).flat_map(reader_grants).take(max).collect()
     }
 
     /// Permanently rejects a ballot, unless its request has an active lease on this replica.

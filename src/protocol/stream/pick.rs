@@ -212,11 +212,7 @@ impl Stream {
 
     /// Returns whether the broker has messages to drop or dead-letter.
     pub fn has_maintenance_due(&self, id: SubscriptionId) -> bool {
-        let has_due = |reader: &Reader| {
-            let has_failed = !reader.failed.is_empty() && !reader.rules.dead_letter_on_receive;
-            has_failed || !reader.expired.is_empty()
-        };
-        self.readers.get(&id).is_some_and(has_due)
+        self.readers.get(&id).is_some_and(Reader::has_maintenance_due)
     }
 
     /// Returns up to `max` dead messages after the given position, in ascending order.

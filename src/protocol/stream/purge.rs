@@ -2,6 +2,7 @@
 
 use super::DeliveryMeta;
 use super::reader::Reader;
+use super::readers::{ReaderFlag, sorted_ids};
 use super::{Position, Stream, SubscriptionSet, push_unique};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::Dot;
@@ -69,6 +70,7 @@ impl Stream {
         if settled.is_empty() {
             return 0;
         }
+        self.pending_counts.remove(id, settled.iter());
         reader.bytes -= self.sizes.total_of(settled.iter());
         reader.purged.merge(&settled);
         reader.forget_purged(&settled, &mut self.delivery_meta, now_ms, changes);
@@ -78,11 +80,17 @@ impl Stream {
 
     /// Returns the readers that still have rows to sweep.
     pub fn unswept_readers(&self) -> Vec<SubscriptionId> {
-        let needs_sweep = |(id, reader): (&SubscriptionId, &Reader)| {
-            let is_removed = self.is_topic() && !self.subscriptions.filters.contains_key(id);
-            (!reader.purged.is_empty() || is_removed).then_some(*id)
-        };
-        self.readers.iter().filter_map(needs_sweep).collect()
+        let filters = &self.subscriptions.filters;
+        let mut unswept: Vec<&Reader> = self.readers.with(ReaderFlag::Purged).collect();
+        if self.is_topic() && self.readers.len() > filters.len() {
+            unswept.extend(self.readers.values().filter(|it| !filters.contains_key(&it.id)));
+        }
+        sorted_ids(unswept.into_iter())
+    }
+
+    /// Returns whether a reader has purged a message but still has its rows.
+    pub(super) fn is_unswept(&self, dot: Dot) -> bool {
+        self.readers.with(ReaderFlag::Purged).any(|reader| reader.purged.contains(dot))
     }
 
     /// Deletes the rows of the purged messages among `positions`.
@@ -139,7 +147,7 @@ impl Stream {
         now_ms: u64,
     ) -> Result<Vec<Change>, ReplicaError> {
         self.check_seal(SealScope::All, record_version)?;
-        if set.version == self.subscriptions.version && *set != *self.subscriptions {
+        if set.version == self.subscriptions.version && *set != **self.subscriptions {
             return Err(ReplicaError::StaleSubscriptions);
         }
         Ok(self.merge_subscriptions(set, rules, now_ms))
@@ -158,13 +166,13 @@ impl Stream {
         }
         let removed: Vec<SubscriptionId> =
             self.readers.keys().filter(|id| !set.filters.contains_key(id)).copied().collect();
-        self.subscriptions = Arc::new(set.clone());
+        self.subscriptions = Arc::new(set.clone().into());
         let mut changes = vec![Change::PutSubscriptions];
         let pager = self.pager().clone();
         for id in set.filters.keys() {
-            self.readers
-                .entry(*id)
-                .or_insert_with(|| Reader::new(*id, rules(*id), self.timers_offset, &pager));
+            if !self.readers.contains_key(id) {
+                self.readers.insert(*id, Reader::new(*id, rules(*id), self.timers_offset, &pager));
+            }
         }
         for id in removed {
             let pending = self.readers[&id].pending.to_dots();
@@ -210,6 +218,7 @@ impl Stream {
             if reader.purged.contains(dot) || !reader.add_pending(dot, bytes) {
                 continue;
             }
+            self.pending_counts.add(id, [dot]);
             if let Some(meta) = meta {
                 reader.join_group(position, meta);
                 reader.start_ttl_timer(dot, meta);

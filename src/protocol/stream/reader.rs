@@ -270,6 +270,21 @@ impl Reader {
         [lease_expiry, ttl_expiry, token, self.delays.next_due_ms()].into_iter().flatten().min()
     }
 
+    /// Returns the total size of the cached payloads.
+    pub(super) fn payload_bytes(&self) -> usize {
+        self.window.bytes() + self.scheduler.bytes()
+    }
+
+    /// Returns the memory that the reader cannot release, in bytes. Must take constant time.
+    pub(super) fn resident_bytes(&self) -> usize {
+        size_of_val(self)
+    }
+
+    pub(super) fn has_maintenance_due(&self) -> bool {
+        let has_failed = !self.failed.is_empty() && !self.rules.dead_letter_on_receive;
+        has_failed || !self.expired.is_empty()
+    }
+
     /// Returns a message's class in the scheduler, or `None` if it belongs in the window.
     pub(super) fn class(&self, meta: Option<&DeliveryMeta>) -> Option<Class> {
         let group = meta?.group.filter(|_| self.rules.ordering == Ordering::Fair);

@@ -117,13 +117,6 @@ impl Stream {
         }
     }
 
-    /// Returns the readers for which a message is pending.
-    pub fn pending_readers(&self, dot: Dot) -> Vec<SubscriptionId> {
-        let id_if_pending =
-            |(id, reader): (&SubscriptionId, &Reader)| reader.pending.contains(dot).then_some(*id);
-        self.readers.iter().filter_map(id_if_pending).collect()
-    }
-
     /// Returns the messages to fetch from another replica: those that this replica is missing, and
     /// the corrupt ones that the other replica can supply.
     pub fn missing_messages(&self, remote: &Summary) -> DotSet {

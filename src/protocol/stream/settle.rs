@@ -205,6 +205,7 @@ impl Stream {
         if !reader.remove_pending(dot, u64::from(self.sizes.get(dot))) {
             return;
         }
+        self.pending_counts.remove(id, [dot]);
         let attempt = reader.forget(position, &self.delivery_meta, ctx.now_ms, ctx.changes);
         if let Some(attempt) = attempt.filter(|_| ctx.is_repair) {
             reader.settled_leases.insert(attempt, ctx.now_ms);
@@ -222,7 +223,7 @@ impl Stream {
     /// Deletes a message if it is not pending for any reader [SubscriptionSetsAreVersioned].
     pub(super) fn drop_if_settled(&mut self, position: Position, changes: &mut Vec<Change>) {
         let dot = position.1;
-        if self.readers.values().any(|reader| reader.pending.contains(dot)) {
+        if self.is_pending_for_any(dot) {
             return;
         }
         if self.sizes.remove(dot) > 0 {

@@ -354,6 +354,7 @@ impl Stream {
         for id in readers {
             let Some(reader) = self.readers.get_mut(id) else { continue };
             if reader.add_pending(position.1, bytes as u64) {
+                self.pending_counts.add(*id, [position.1]);
                 reader.arrivals += u64::from(is_fresh);
                 reader.tally.imports.insert(position.1, message.envelope.original.as_deref());
             }

@@ -39,3 +39,31 @@ impl SubscriptionSet {
         (self.version, fnv(self))
     }
 }
+
+/// The subscription set of a replica, with its fingerprint computed once.
+#[derive(Debug)]
+pub struct ActiveSet {
+    set: SubscriptionSet,
+    fingerprint: SetFingerprint,
+}
+
+impl ActiveSet {
+    /// Returns [`SubscriptionSet::fingerprint`].
+    pub fn fingerprint(&self) -> SetFingerprint {
+        self.fingerprint
+    }
+}
+
+impl From<SubscriptionSet> for ActiveSet {
+    fn from(set: SubscriptionSet) -> Self {
+        Self { fingerprint: set.fingerprint(), set }
+    }
+}
+
+impl std::ops::Deref for ActiveSet {
+    type Target = SubscriptionSet;
+
+    fn deref(&self) -> &SubscriptionSet {
+        &self.set
+    }
+}

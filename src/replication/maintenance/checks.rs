@@ -8,6 +8,7 @@ use crate::replica::stream_cell::StreamCell;
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::tasks::{Step, Task, TaskRunner, Wake, changed};
+use tertulia_protocol::stream::ReaderFlag;
 use tokio::sync::watch;
 
 const CHECKS_TASK: &str = "queue_checks";
@@ -66,7 +67,7 @@ impl StreamChecks {
         self.repairer.check_corrupt_messages(cell).await;
         // This is how a new dispatcher finds messages that its predecessor did not expire or
         // dead-letter.
-        if cell.decide(|stream| stream.readers().iter().any(|id| stream.has_maintenance_due(*id))) {
+        if cell.decide(|stream| stream.has_reader_with(ReaderFlag::MaintenanceDue)) {
             cell.schedule_maintenance();
         }
         cell.renotify();

@@ -17,10 +17,10 @@ use crate::replica::{Replica, scan, settings};
 use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::env::blocking;
-use tertulia_base::ids::SubscriptionId;
+use tertulia_base::ids::{Generation, SubscriptionId};
 use tertulia_base::limits::RECEIVE_BYTES_MAX;
 use tertulia_protocol::op::{Purpose, ReplicaError};
-use tertulia_protocol::stream::{MessageState, Position};
+use tertulia_protocol::stream::{MessageState, Position, ReaderFlag};
 use tertulia_store::WriteClass;
 
 /// The result of one maintenance pass over a reader.
@@ -258,6 +258,47 @@ impl Expiry {
         Ok(leasing.await?.len() as u64)
     }
 
+    /// Returns the subscriptions of a topic that may have expired messages. Visits none of them
+    /// while the topic is empty, or is loaded and has only recent messages.
+    ///
+    /// # Errors
+    /// Returns [`ReplicaError`] if the disk cannot be read.
+    #[boxed]
+    pub async fn subscriptions_to_expire(
+        &self,
+        stream: &StreamRef,
+        retention_ms: u64,
+    ) -> Result<Vec<SubscriptionId>, ReplicaError> {
+        // A topic stores each message once for all readers, under `SubscriptionId::QUEUE`.
+        let first = self.first_position(stream.generation, SubscriptionId::QUEUE).await?;
+        let Some((hlc, _)) = first else { return Ok(Vec::new()) };
+        // A restored message has an old timestamp, but may expire after those behind it.
+        let is_old = self.is_head_expired(stream, SubscriptionId::QUEUE, retention_ms).await?
+            || hlc.wall_ms.saturating_add(retention_ms) <= self.replica.now().wall_ms;
+        let Some(cell) = self.replica.loaded_cell(stream.generation) else {
+            // Only a loaded stream has timers for its TTLs.
+            let all = self.replica.catalog().subscriptions_of(stream.generation).into_iter();
+            return Ok(all.map(|(_, it)| SubscriptionId::from_generation(it.generation)).collect());
+        };
+        if !is_old {
+            return Ok(Vec::new());
+        }
+        let mut ids = cell.inspect(|state| state.readers_with(ReaderFlag::Pending));
+        ids.retain(|id| *id != SubscriptionId::HISTORY);
+        Ok(ids)
+    }
+
+    async fn first_position(
+        &self,
+        generation: Generation,
+        reader: SubscriptionId,
+    ) -> Result<Option<Position>, ReplicaError> {
+        let store = self.replica.store().clone();
+        let read = move || scan::positions(&store, generation, reader, None, 1);
+        let page = blocking(&**self.replica.spawn(), read).await;
+        Ok(page.map_err(|error| self.replica.handle_read_error(generation, &error))?.0.pop())
+    }
+
     /// Logs the recent expiries, unless that was done a short time ago. Call it periodically.
     pub fn log_expiries(&self) {
         self.expiry_log.flush_if_due();
@@ -308,13 +349,8 @@ impl Expiry {
         reader: SubscriptionId,
         retention_ms: u64,
     ) -> Result<bool, ReplicaError> {
-        let store = self.replica.store().clone();
         let generation = stream.generation;
-        let read = move || scan::positions(&store, generation, reader, None, 1);
-        let page = blocking(&**self.replica.spawn(), read).await;
-        let (mut positions, _) =
-            page.map_err(|error| self.replica.handle_read_error(generation, &error))?;
-        let Some(first) = positions.pop() else { return Ok(false) };
+        let Some(first) = self.first_position(generation, reader).await? else { return Ok(false) };
         let message = match self.replica.read_messages(generation, vec![first]).await?.pop() {
             Some(MessageRow::Intact(message)) => message,
             // A corrupt message may remain for a long time, and must not block expiry of the

@@ -17,7 +17,7 @@ use tertulia_base::tasks::{Step, TaskRunner, Wake};
 use tertulia_protocol::lease::LeaseState;
 use tertulia_protocol::op::{Request, Response};
 use tertulia_protocol::quorum::is_read_quorum;
-use tertulia_protocol::stream::Stream;
+use tertulia_protocol::stream::{ReaderFlag, Stream};
 use tertulia_store::WriteClass;
 
 const TASK: &str = "orphan_leases";
@@ -105,7 +105,7 @@ impl OrphanLeases {
         let replica = &self.replica;
         let local_node = replica.node();
         let threshold_ms = u64::try_from(threshold.as_millis()).unwrap_or(u64::MAX);
-        for reader in cell.decide(|state| state.readers()) {
+        for reader in cell.decide(|state| state.readers_with(ReaderFlag::Leases)) {
             let beyond_ms = replica.service_clock().now_ms().saturating_add(threshold_ms);
             let long_leases =
                 cell.decide(|state| state.next_long_leases(reader, beyond_ms, ATTEMPTS_MAX));

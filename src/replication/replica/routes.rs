@@ -4,7 +4,7 @@ use std::sync::Arc;
 use tertulia_base::ids::SubscriptionId;
 use tertulia_protocol::filter::{KeyCache, Matcher};
 use tertulia_protocol::message::envelope::Content;
-use tertulia_protocol::stream::SubscriptionSet;
+use tertulia_protocol::stream::ActiveSet;
 
 /// Maximum number of filters that are matched without yielding. With more filters, matching yields
 /// to other tasks after each message.
@@ -12,7 +12,7 @@ const FILTERS_WITHOUT_YIELD_MAX: usize = 100;
 
 /// A subscription set with its filters compiled.
 pub struct Routes {
-    set: Arc<SubscriptionSet>,
+    set: Arc<ActiveSet>,
     /// The readers in the order of the matcher's filters.
     readers: Vec<SubscriptionId>,
     matcher: Matcher,
@@ -20,14 +20,14 @@ pub struct Routes {
 
 impl Routes {
     /// Compiles the filters of a subscription set.
-    pub fn compile(set: Arc<SubscriptionSet>) -> Self {
+    pub fn compile(set: Arc<ActiveSet>) -> Self {
         let readers = set.filters.keys().copied();
         let matcher = Matcher::new(set.filters.values());
         Self { readers: readers.collect(), matcher, set }
     }
 
     /// Returns the subscription set from which the filters were compiled.
-    pub fn subscriptions(&self) -> &Arc<SubscriptionSet> {
+    pub fn subscriptions(&self) -> &Arc<ActiveSet> {
         &self.set
     }
 

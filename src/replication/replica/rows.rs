@@ -336,7 +336,7 @@ pub fn row_ops(generation: Generation, stream: &Stream, changes: Vec<Change>) ->
         }
         Change::DeleteReader(reader) => delete(Table::Streams, reader_key(generation, reader)),
         Change::PutSubscriptions => {
-            put(Table::Streams, subscriptions_key(generation), &**stream.subscriptions())
+            put(Table::Streams, subscriptions_key(generation), &***stream.subscriptions())
         }
     };
     changes.into_iter().map(op).chain(sizes.into_iter().map(size_op)).collect()

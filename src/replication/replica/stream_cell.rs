@@ -17,7 +17,7 @@ use tertulia_base::ids::{Generation, SubscriptionId, UserId};
 use tertulia_base::limits::{self, OPERATION_TIMEOUT};
 use tertulia_base::shares::Ledger;
 use tertulia_protocol::crdt::context::DotSet;
-use tertulia_protocol::stream::{Position, Stream};
+use tertulia_protocol::stream::{Position, ReaderFlag, Stream};
 use tokio::sync::Notify;
 
 const POISONED: &str = "an earlier panic invalidated this copy of the queue or topic";
@@ -429,7 +429,7 @@ impl StreamCell {
             let mut counts = Vec::new();
             let mut has_work = false;
             let is_topic = stream.is_topic();
-            for id in stream.readers() {
+            for id in stream.readers_to_wake(now_ms) {
                 let before = stream.counts(id);
                 let count = stream.wake(id, now_ms);
                 let after = stream.counts(id);
@@ -441,8 +441,9 @@ impl StreamCell {
                     counts.push((id, side, usize::try_from(wakeups).unwrap_or(usize::MAX)));
                 }
                 // Some readers of a topic are links, whose messages the broker must forward.
-                has_work |= stream.has_maintenance_due(id) || (is_topic && count > 0);
+                has_work |= is_topic && count > 0;
             }
+            has_work |= stream.has_reader_with(ReaderFlag::MaintenanceDue);
             (counts, has_work, stream.next_wake_ms())
         });
         for (id, side, count) in counts {
@@ -499,7 +500,16 @@ impl StreamCell {
         }
     }
 
-    /// Wakes all consumers, for example after the stream was sealed or its readers changed.
+    /// Wakes all consumers of some readers.
+    pub(crate) fn notify_readers(&self, ids: &[SubscriptionId]) {
+        let notifiers = self.notifiers.lock();
+        let keys = ids.iter().flat_map(|id| Side::ALL.map(|side| (*id, side)));
+        for notifier in keys.filter_map(|key| notifiers.get(&key)) {
+            notifier.signal.notify_waiters();
+        }
+    }
+
+    /// Wakes all consumers, for example after the stream was sealed.
     pub fn notify_all(&self) {
         let notifiers = self.notifiers.lock();
         for notifier in notifiers.values() {

@@ -128,6 +128,9 @@ impl TestReplica {
     }
 
     pub(super) fn commit(&mut self, changes: Vec<Change>) {
+        if self.stream.is_topic() {
+            self.stream.assert_readers_are_indexed();
+        }
         self.stream.trim();
         for change in changes {
             match change {

@@ -222,7 +222,7 @@ impl Browser {
             is_end = next.is_none();
             after = positions.last().copied().or(after);
             cell.decide(|state| {
-                positions.retain(|it| is_unfiltered || state.may_be_dead_letter(it.1))
+                positions.retain(|it| is_unfiltered || state.may_be_dead_letter(reader, it.1))
             });
             let started_at = tokio::time::Instant::now();
             let peers = self.peer_lease_states(stream, reader, &positions).await?;
