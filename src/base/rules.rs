@@ -232,7 +232,9 @@ rules! {
     }
     /// Rules for lookups. Tests hide a change from the queried node, and compare the result with
     /// and without the rule.
-    LOOKUPS: 2 = {
+    LOOKUPS: 3 = {
+        /// A publish skips a subscription without a record only after a quorum read.
+        MissingFiltersAreFetched = "F104",
         /// A name is reported as not found only after the acceptors of its record have been
         /// queried.
         NotFoundRequiresQuorum = "R41",

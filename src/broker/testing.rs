@@ -193,7 +193,16 @@ fn build_replication(
     let clock = ClusterClock::new(clock.clone());
     let peers = Peers::new();
     let members = watch::channel(Members::new()).1;
-    Replication::new(CoordinatorDeps { replica, peers, layouts, members, keys, clock, rng })
+    Replication::new(CoordinatorDeps {
+        registers: registers.clone(),
+        replica,
+        peers,
+        layouts,
+        members,
+        keys,
+        clock,
+        rng,
+    })
 }
 
 /// Registers a user. A broker's first user becomes its administrator.

@@ -296,6 +296,7 @@ fn connect_replication(
     });
     let registers = registers?;
     let replication = Replication::new(CoordinatorDeps {
+        registers: registers.clone(),
         replica,
         peers: Peers::with_clients(clients.clone()),
         layouts: peers.layouts.clone(),

@@ -154,7 +154,8 @@ impl Matcher {
         matcher
     }
 
-    fn add(&mut self, filter: &Filter) {
+    /// Appends a filter.
+    pub fn add(&mut self, filter: &Filter) {
         let index = self.filters.len();
         let mut compiled = CompiledFilter {
             attribute_count: filter.attributes.len(),

@@ -472,6 +472,7 @@ impl ReplicaCluster {
                 peers.insert(to, Arc::new(LinkPeer(links[index].clone())) as Arc<dyn Peer>);
             }
             let deps = CoordinatorDeps {
+                registers: registers.clone(),
                 replica: replica.clone(),
                 peers,
                 layouts,

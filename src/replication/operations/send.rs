@@ -10,6 +10,7 @@
 //!    counts the votes, if the layout changes.
 
 mod failover;
+mod filters;
 mod ids;
 mod keyed;
 pub mod throttling;
@@ -270,11 +271,12 @@ impl Sends {
         if is_topic && is_keyed && !self.confirm_subscriptions(stream, &cell).await {
             return Err(ReplicaError::Overloaded);
         }
-        let (set_version, matched) = match is_topic.then(|| cell.routes()) {
-            Some(routes) => {
+        let (set_version, matched) = match is_topic {
+            true => {
+                let routes = self.routes(stream, &cell).await?;
                 (routes.subscriptions().version, match_readers(&routes, &messages).await)
             }
-            None => (0, vec![Vec::new(); messages.len()]),
+            false => (0, vec![Vec::new(); messages.len()]),
         };
         let plaintexts: Vec<Vec<u8>> = messages.iter().map(|m| m.content.to_bytes()).collect();
         let bytes = plaintexts.iter().map(|p| p.len() + ROW_BYTES).sum();

@@ -23,7 +23,7 @@ use tertulia_base::env::run_cpu_bound;
 use tertulia_base::ids::{Generation, NodeId};
 use tertulia_base::limits::PEER_UNRESPONSIVE_AFTER;
 use tertulia_base::rng::Rng;
-use tertulia_metadata::Layouts;
+use tertulia_metadata::{Layouts, Registers};
 use tertulia_net::membership::Members;
 use tertulia_protocol::layout::view::View;
 use tertulia_protocol::message::envelope::{Content, Envelope};
@@ -104,6 +104,8 @@ pub struct CoordinatorDeps {
     pub peers: Peers,
     /// Determines which nodes replicate each stream.
     pub layouts: Arc<Layouts>,
+    /// Fetches the records that this node has missed.
+    pub registers: Arc<Registers>,
     /// The state that other nodes advertise through gossip.
     pub members: watch::Receiver<Members>,
     /// Unwraps the streams' encryption keys.

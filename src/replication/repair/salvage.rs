@@ -11,6 +11,7 @@ use crate::quorum::coordinator::StreamRef;
 use crate::replica::Replica;
 use crate::replica::corruption::{marked_loss, marker_op};
 use crate::replica::losses::Loss;
+use crate::replica::routes::with_filter;
 use crate::replica::rows::{
     self, TAG, dedup_entry_key, delete, message_key, meta_key, parse_message_key, parse_meta_key,
     parse_reason_key, parse_sizes_key, parse_unsettled_key, put, sizes_key, subscriptions_key,
@@ -28,7 +29,7 @@ use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_protocol::filter::{KeyCache, Matcher};
 use tertulia_protocol::lease::{Attempt, GrantRow};
 use tertulia_protocol::message::envelope::Envelope;
-use tertulia_protocol::record::Start;
+use tertulia_protocol::record::{Filter, Start};
 use tertulia_protocol::stream::{
     DedupEntry, DeliveryMeta, Position, ReaderMeta, Sizes, StreamKind, StreamMeta, SubscriptionSet,
 };
@@ -414,16 +415,20 @@ impl<'a> Inventory<'a> {
         // A subscription created after the publish may have been backfilled with the message.
         let is_older = envelope.header.set_version < set.version;
         let content = is_older.then(|| self.stream.decrypt(envelope)).flatten();
-        let matches_filter = |filter| {
+        let matches_filter = |id, entry| {
             content.as_ref().is_some_and(|it| {
                 let key = it.routing_key.as_deref();
                 let key_cache = &mut KeyCache::new();
-                !Matcher::new([filter]).matches(key, &it.attributes, key_cache).is_empty()
+                let is_match = |filter: &Filter| {
+                    !Matcher::new([filter]).matches(key, &it.attributes, key_cache).is_empty()
+                };
+                // A filter that this node does not know yet may match.
+                with_filter(self.catalog, id, entry, is_match).unwrap_or(true)
             })
         };
         let matching = filters.filter(|(id, filter)| {
             envelope.header.matched.contains(id)
-                || (self.may_have_backfilled(**id, envelope) && matches_filter(*filter))
+                || (self.may_have_backfilled(**id, envelope) && matches_filter(**id, *filter))
         });
         matching.map(|(id, _)| *id).collect()
     }

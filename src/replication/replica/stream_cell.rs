@@ -16,8 +16,9 @@ use std::sync::{Arc, PoisonError};
 use tertulia_base::ids::{Generation, SubscriptionId, UserId};
 use tertulia_base::limits::{self, OPERATION_TIMEOUT};
 use tertulia_base::shares::Ledger;
+use tertulia_metadata::Catalog;
 use tertulia_protocol::crdt::context::DotSet;
-use tertulia_protocol::stream::{Position, ReaderFlag, Stream};
+use tertulia_protocol::stream::{ActiveSet, Position, ReaderFlag, Stream};
 use tokio::sync::Notify;
 
 const POISONED: &str = "an earlier panic invalidated this copy of the queue or topic";
@@ -342,12 +343,20 @@ impl StreamCell {
         persistent
     }
 
-    /// Returns the topic's subscription filters, which are compiled once per subscription set.
-    pub fn routes(&self) -> Arc<Routes> {
-        let set = self.decide(|stream| stream.subscriptions().clone());
+    /// Returns the result of [`Self::compile_routes`], if it is cached.
+    pub(crate) fn cached_routes(
+        &self,
+        set: &Arc<ActiveSet>,
+        catalog: &Catalog,
+    ) -> Option<Arc<Routes>> {
+        self.routes.lock().clone().filter(|routes| routes.is_current(set, catalog))
+    }
+
+    /// Calls [`Routes::compile`] once per subscription set.
+    pub(crate) fn compile_routes(&self, set: Arc<ActiveSet>, catalog: &Catalog) -> Arc<Routes> {
         let mut routes = self.routes.lock();
-        routes.take_if(|routes| !Arc::ptr_eq(routes.subscriptions(), &set));
-        routes.get_or_insert_with(|| Arc::new(Routes::compile(set))).clone()
+        routes.take_if(|routes| !routes.is_current(&set, catalog));
+        routes.get_or_insert_with(|| Arc::new(Routes::compile(set, catalog))).clone()
     }
 
     /// Returns whether the owner's share allows storing delivery metadata for another message.

@@ -173,6 +173,7 @@ impl SubscriptionLifecycle {
                     limit,
                 });
             }
+            self.subscription_sets.replace_filters_with_references(&mut set);
             set.version += 1;
             let value = Value::SubscriptionSet(set);
             Ok(Step::Write(Draft { generation: topic, state: RecordState::Live, value }))
@@ -187,3 +188,6 @@ impl SubscriptionLifecycle {
         self.records.free(&subscription_set_key(topic)).await.map(|_| ())
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -13,6 +13,7 @@ use crate::replica::stream_cell::StreamCell;
 use futures_util::future::try_join_all;
 use std::sync::Arc;
 use tertulia_base::boxed;
+use tertulia_base::format::FormatLevel;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
 use tertulia_base::limits::RECEIVE_BYTES_MAX;
@@ -20,6 +21,7 @@ use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::filter::{KeyCache, Matcher};
 use tertulia_protocol::message::envelope::{Content, Header};
 use tertulia_protocol::op::{ReplicaError, Request, Response, SubscriptionOp};
+use tertulia_protocol::record::Filter;
 use tertulia_protocol::stream::{MIN_DOT, Position, SubscriptionSet};
 use tokio::time::Instant;
 
@@ -97,6 +99,24 @@ impl Subscriptions {
         match self.apply_on_all(stream, Request::Subscription(stream.header(), op)).await? {
             true => Ok(()),
             false => Err(ReplicaError::Overloaded),
+        }
+    }
+
+    /// Replaces the filters in a set with references to their records, if the format level allows
+    /// it. The set is written and sent as a whole, so it must stay small [MissingFiltersAreFetched].
+    pub fn replace_filters_with_references(&self, set: &mut SubscriptionSet) {
+        if self.replica.store().format().current() < FormatLevel::V0_3 {
+            return;
+        }
+        let catalog = self.replica.catalog();
+        for (id, entry) in &mut set.filters {
+            if *entry != Filter::default()
+                && entry.referenced_name().is_none()
+                && let Some((key, _)) = catalog.subscription_by_generation(Generation(id.0))
+                && let Some((_, name)) = String::from_utf8_lossy(&key.name).split_once('/')
+            {
+                *entry = Filter::reference(name);
+            }
         }
     }
 
