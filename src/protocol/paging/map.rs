@@ -18,6 +18,8 @@ pub struct PagedMap<K: Key, V: Value> {
     tree: Tree,
     /// The key at which the next eviction starts.
     hand: Option<Box<K>>,
+    /// The number of pages that the last trim failed to evict.
+    overdue: usize,
     /// During a bulk insert, the sorted runs that have been set aside.
     runs: Option<Vec<Self>>,
 }
@@ -25,7 +27,7 @@ pub struct PagedMap<K: Key, V: Value> {
 impl<K: Key, V: Value> PagedMap<K, V> {
     pub fn new(pager: &Pager) -> Self {
         let tree = Tree { pager: pager.clone(), gained: 0.into() };
-        Self { root: None, len: 0, tree, hand: None, runs: None }
+        Self { root: None, len: 0, tree, hand: None, overdue: 0, runs: None }
     }
 
     pub fn pager(&self) -> &Pager {
@@ -203,13 +205,12 @@ impl<K: Key, V: Value> Paged for PagedMap<K, V> {
         if *self.tree.gained.get_mut() < SLACK {
             return;
         }
-        let mut eviction = Eviction::new(std::mem::take(self.tree.gained.get_mut()) + 1);
+        let gained = std::mem::take(self.tree.gained.get_mut());
+        let mut eviction = Eviction::new(gained + std::mem::take(&mut self.overdue));
+        // A second pass would also evict the pages that are in constant use.
         if self.tree.pager.is_full() && !self.is_short_run() {
-            for _ in 0..3 {
-                if !eviction.is_done() && eviction.can_write {
-                    self.evict(&mut eviction);
-                }
-            }
+            self.evict(&mut eviction);
+            self.overdue = eviction.remaining;
         }
     }
 }

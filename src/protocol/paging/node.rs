@@ -35,6 +35,8 @@ pub(super) struct Node<K, V> {
     pub(super) entries: VecDeque<(K, V)>,
     /// Each child with a lower bound for its keys. The bound of the first child is not used.
     children: Vec<(K, Link<K, V>)>,
+    /// The result of the last search.
+    hint: AtomicUsize,
     is_used: AtomicBool,
     charge: Charge,
 }
@@ -53,11 +55,44 @@ fn split_point(len: usize, index: usize) -> usize {
     if index + 1 == len { len - len.div_ceil(16) } else { len / 2 }
 }
 
+/// A binary search that first tries the previous result and its neighbor. A decision looks up each
+/// message several times, and usually goes on to the next one.
+fn search_near(
+    hint: &AtomicUsize,
+    len: usize,
+    compare: impl Fn(usize) -> Ordering,
+) -> Result<usize, usize> {
+    let mut low = 0;
+    let mut high = len;
+    let start = hint.load(Relaxed).min(len.saturating_sub(1));
+    let mut probe = start;
+    while low < high {
+        match compare(probe) {
+            Ordering::Less => low = probe + 1,
+            Ordering::Greater => high = probe,
+            Ordering::Equal => {
+                hint.store(probe, Relaxed);
+                return Ok(probe);
+            }
+        }
+        probe = if probe != start {
+            (low + high) / 2
+        } else if low > start {
+            low
+        } else {
+            high.saturating_sub(1)
+        };
+    }
+    hint.store(low, Relaxed);
+    Err(low)
+}
+
 impl<K: Key, V: Value> Node<K, V> {
     fn new(pager: &Pager) -> Box<Self> {
         Box::new(Self {
             entries: VecDeque::new(),
             children: Vec::new(),
+            hint: AtomicUsize::new(0),
             is_used: AtomicBool::new(true),
             charge: Charge::new(pager),
         })
@@ -71,28 +106,16 @@ impl<K: Key, V: Value> Node<K, V> {
 
     /// Returns the index of a key in a leaf, or the index at which to insert it.
     pub(super) fn search(&self, key: &K) -> Result<usize, usize> {
-        let mut low = 0;
-        let mut high = self.entries.len();
-        // Many keys arrive in order, so start with the last one.
-        let mut probe = high.saturating_sub(1);
-        while low < high {
-            match self.entries[probe].0.cmp(key) {
-                Ordering::Less => low = probe + 1,
-                Ordering::Equal => return Ok(probe),
-                Ordering::Greater => high = probe,
-            }
-            probe = low.midpoint(high);
-        }
-        Err(low)
+        search_near(&self.hint, self.entries.len(), |index| self.entries[index].0.cmp(key))
     }
 
     /// Returns the index of the child that covers a key.
     fn child_index(&self, key: &K) -> usize {
-        let last = self.children.len() - 1;
-        if last == 0 || self.children[last].0 <= *key {
-            return last;
+        let bounds = &self.children[1..];
+        match search_near(&self.hint, bounds.len(), |index| bounds[index].0.cmp(key)) {
+            Ok(index) => index + 1,
+            Err(index) => index,
         }
-        self.children[1..last].partition_point(|(bound, _)| bound <= key)
     }
 
     fn insert_entry(&mut self, key: K, value: V, tree: &Tree) -> Inserted<K, V> {

@@ -130,6 +130,15 @@ fn bulk_insert_reads_each_page_once_and_stays_within_the_cache() {
 }
 
 #[test]
+fn full_cache_keeps_the_pages_that_are_in_constant_use() {
+    let (store, pager) = CountingStore::with_pager(0, PAGE_ENTRIES);
+    let mut set = PagedSet::new(&pager);
+    (0..20_000u64).for_each(|key| _ = set.insert(key));
+    assert_eq!(store.pages().reads, 0);
+    assert!(pager.cached_bytes() < 32 << 10, "{} bytes", pager.cached_bytes());
+}
+
+#[test]
 fn lost_page_is_never_mistaken_for_an_absent_key() {
     let (store, pager) = CountingStore::with_pager(0, 4);
     let mut set = PagedSet::new(&pager);

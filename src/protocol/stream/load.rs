@@ -24,8 +24,9 @@ use std::sync::Arc;
 use tertulia_base::ids::{Incarnation, NodeId, RequesterId, SubscriptionId};
 use tertulia_base::rules::{Rule, rule_on};
 
-/// The number of messages that are visited between two trims of the cache.
-const CHUNK_LEN: usize = 256;
+/// The number of messages that are visited between two trims of the cache. They span at most two
+/// full pages, which an iteration leaves in the cache, so that no page is decoded twice.
+const CHUNK_LEN: usize = 48;
 
 /// The stored state of a stream, as read from disk. Set the metadata and the sizes before adding any
 /// leases, and call the `add` methods in the order in which they are declared. Each expects its rows
@@ -374,16 +375,16 @@ impl Reader {
             reader.index_loaded(position, Some(meta), now_ms);
         });
         let mut cursor = None;
-        // Looking each entry up leaves its page in the cache, where indexing needs it next.
-        while let Some((dot, entry)) = { self.attempts.after(cursor).next() } {
-            if !delivery_meta.contains_key(&dot) {
-                self.index_loaded(entry.attempt.position, None, now_ms);
+        loop {
+            let entries = self.attempts.after(cursor).take(CHUNK_LEN);
+            let chunk: Vec<Position> = entries.map(|(_, entry)| entry.attempt.position).collect();
+            let Some((_, last)) = chunk.last() else { break };
+            cursor = Some(*last);
+            for position in chunk.iter().filter(|it| !delivery_meta.contains_key(&it.1)) {
+                self.index_loaded(*position, None, now_ms);
             }
-            cursor = Some(dot);
             delivery_meta.trim();
-            self.attempts.trim();
-            self.pending.maps().into_iter().for_each(Paged::trim);
-            self.tally.maps().into_iter().for_each(Paged::trim);
+            self.trim();
         }
         self.unordered_indexes().into_iter().for_each(Paged::finish_bulk_insert);
         self.scheduler.finish_load();
