@@ -20,6 +20,7 @@ class Kind:
 
     `fields(index)` returns the fields of a message in a batch, in which `#` stands for the number of the batch.
     `state` is the field of the stats that counts the backlog. With `release`, each message is received and released.
+    With `has_gaps`, every second message is ready, and is acknowledged.
     """
 
     label: str
@@ -27,11 +28,13 @@ class Kind:
     settings: dict = dataclasses.field(default_factory=dict)
     state: str = "ready"
     release: dict | None = None
+    has_gaps: bool = False
 
 
 KINDS = {
     "plain": Kind("Plain"),
     "delayed": Kind("Delayed", lambda index: {"delay_seconds": WEEK_SECONDS - 60 * index}, state="delayed"),
+    "scattered": Kind("Delayed, scattered", lambda index: {"delay_seconds": index % 2 * WEEK_SECONDS}, state="delayed", has_gaps=True),
     "grouped": Kind("100 groups", lambda index: {"group_id": str(index)}, {"ordering": "group"}),
     "own-group": Kind("One group per message", lambda index: {"group_id": f"{index}.#"}, {"ordering": "fair"}),
     "prioritized": Kind("Prioritized", lambda index: {"priority": 1 + index % 31}),
@@ -82,8 +85,8 @@ class Backlog:
         return wait_until(f"{self.target} has stats", stats)[self.kind.state]
 
     def fill(self, count):
-        self.send(count, self.kind.fields)
-        if self.kind.release:
+        self.send(2 * count if self.kind.has_gaps else count, self.kind.fields)
+        if self.kind.release or self.kind.has_gaps:
             self.settle(count, self.kind.release)
 
     def deliverable_fields(self, index):
