@@ -14,7 +14,8 @@ import threading
 import pytest
 
 from console.helpers import ApiClient, ConsoleTab
-from harness import NETWORK_ERRORS, wait_until
+from harness import MIB, NETWORK_ERRORS, wait_for_value, wait_until
+from harness.backlog import BATCH, KINDS, Backlog
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -177,6 +178,93 @@ def test_single_node_can_be_rolled_back_after_a_crash(sandbox, old, new):
         install(node, binary).start()
     messages = node.admin.expect(200, "POST", f"{LIVE}/leases", {"max_messages": 10})["messages"]
     assert [it["body"] for it in messages] == ["0", "1", "2", "3"]
+
+
+class TrackedBacklog(Backlog):
+    """`bodies` holds the messages that the backlog must contain, in the order of their sends."""
+
+    def __init__(self, name, node):
+        super().__init__(name, node)
+        self.name, self.bodies = name, []
+
+    def add(self, batches):
+        for _ in range(batches):
+            self.bodies += [f"{self.next_batch}.{index}" for index in range(BATCH)]
+            self.fill(BATCH)
+
+    def browse(self):
+        messages, cursor = [], ""
+        while True:
+            page = self.client.expect(200, "GET", f"{self.source}/messages?state={self.kind.state}&include=body&limit=500{cursor}")
+            messages += page["items"]
+            if not page.get("next_cursor"):
+                return messages
+            cursor = f"&cursor={page['next_cursor']}"
+
+    def replace_some(self):
+        """Deletes messages throughout the backlog, and adds as many, so that its size does not reveal the change."""
+        for message in [] if self.name == "kept" else self.browse()[::len(self.bodies) // BATCH]:
+            self.client.expect(204, "DELETE", f"{self.source}/messages/{message['id']}")
+            self.bodies.remove(message["body"])
+        self.add(1)
+
+    def drain(self):
+        source, messages = self.source, []
+        if self.name == "kept":
+            self.client.expect(201, "PUT", source := f"{self.target}/subscriptions/replay", {"start": "earliest"})
+        if self.name == "retrying":
+            wait_until("all are due", lambda: not self.client.expect(200, "POST", f"{source}/retries", {})["remaining_count"])
+        options = {"max_messages": BATCH, "auto_ack": True, "from": "dead" if self.name == "dead" else "ready"}
+
+        def receive():
+            wait_seconds = 20 if len(messages) < len(self.bodies) else 0
+            return self.client.expect(200, "POST", f"{source}/leases", options | {"wait_seconds": wait_seconds})["messages"]
+        while received := receive():
+            messages += received
+        return messages
+
+    def verify(self):
+        if "dedup_id" in self.kind.fields(0):
+            # Every key is remembered, even that of a deleted message.
+            batches, self.next_batch = self.next_batch, 0
+            self.fill(batches * BATCH)
+        wait_for_value(self.target, self.size, len(self.bodies))
+        if self.kind.state != "ready":
+            assert not self.client.expect(200, "POST", f"{self.source}/leases", {})["messages"], self.name
+        messages = self.browse() if self.name == "delayed" else self.drain()
+        assert sorted(it["body"] for it in messages) == sorted(self.bodies), self.name
+        priorities = [it.get("priority", 0) for it in messages]
+        assert priorities == sorted(priorities, reverse=True)
+        if self.name == "retrying":
+            assert {it["failure_count"] for it in messages} == {1}
+        if self.kind.settings.get("ordering") == "group":
+            def by_group(bodies):
+                return sorted(bodies, key=lambda body: body.partition(".")[2])
+            assert by_group(it["body"] for it in messages) == by_group(self.bodies), self.name
+
+
+def test_paged_backlogs_can_be_changed_during_a_rollback(sandbox, old, new):
+    """The old binary creates the node, which keeps that format level. It may therefore be any release from 0.2.0 on."""
+    node = install(sandbox.node(), old).start()
+    node.register("alice")
+    backlogs = [TrackedBacklog(name, node).create() for name, kind in KINDS.items() if not kind.has_gaps]
+
+    def run_with(binary, action, is_paged):
+        node.kill()
+        install(node, binary).start(env={"TERTULIA_STORE__INDEX_CACHE_BYTES": str(MIB)} if is_paged else {})
+        # Load all backlogs first, so that they compete for the cache.
+        for backlog in backlogs:
+            backlog.connect(node)
+            wait_for_value(backlog.target, backlog.size, len(backlog.bodies))
+        for backlog in backlogs:
+            action(backlog)
+        if is_paged:
+            node.wait_for_metric("tertulia_index_page_writes_total", 1)
+    run_with(new, lambda backlog: backlog.add(20), is_paged=True)
+    run_with(old, TrackedBacklog.replace_some, is_paged=False)
+    run_with(new, TrackedBacklog.verify, is_paged=True)
+    node.wait_for_metric("tertulia_index_page_reads_total", 1)
+    assert not node.metric_sum("tertulia_invariant_violations_total") and not sandbox.panics()
 
 
 def test_console_raises_the_level(pytestconfig, browser, node_modules, sandbox, old, new):
