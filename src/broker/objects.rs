@@ -37,6 +37,7 @@ use tertulia_base::env::{Clock, Rng};
 use tertulia_base::ids::UserId;
 use tertulia_metadata::{Catalog, Draft};
 use tertulia_protocol::record::{Kind, Permission, Record, RecordKey, RecordState};
+use tertulia_replication::operations::admin::stats::MessageCounter;
 use tertulia_replication::quorum::coordinator::Coordinator;
 use tertulia_security::Keys;
 
@@ -50,6 +51,7 @@ pub struct Objects {
     idle: Arc<IdleExpiry>,
     catalog: Arc<Catalog>,
     coordinator: Arc<Coordinator>,
+    counter: Arc<MessageCounter>,
     keys: Arc<Keys>,
     clock: Arc<dyn Clock>,
     rng: Arc<dyn Rng>,
@@ -74,6 +76,7 @@ impl Objects {
             idle: idle.clone(),
             catalog: deps.registers.catalog().clone(),
             coordinator: deps.replication.coordinator.clone(),
+            counter: deps.replication.operations.counter.clone(),
             keys: deps.keys.clone(),
             clock: deps.clock.clone(),
             rng: deps.rng.clone(),

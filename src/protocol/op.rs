@@ -2,7 +2,7 @@
 //! variants may only be appended and struct fields must not change.
 
 use super::lease::Attempt;
-use super::stream::{DedupEntry, DeliveryMeta, Position, SubscriptionSet};
+use super::stream::{DedupEntry, DeliveryMeta, Position, PurgeCursors, PurgePage, SubscriptionSet};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::{Dot, KeyedId};
 use crate::layout::view::ViewId;
@@ -290,6 +290,10 @@ pub enum Request {
     /// Returns the number of a reader's messages that have an active lease. Any such lease prevents
     /// idle expiry [LeasesBlockIdleExpiry].
     CountLeases(OpHeader, SubscriptionId),
+    /// Returns what a purge of the reader settles, with up to this many keyed messages. Each
+    /// replica continues at its cursor, or starts a listing if there are no cursors. Needs format
+    /// level 0.3.
+    ListForPurge(OpHeader, SubscriptionId, PurgeCursors, usize),
 }
 
 impl Request {
@@ -358,6 +362,11 @@ pub enum Response {
     /// Messages that are waiting for a retry, each with the fencing token of its last lease, and
     /// the total number of such messages.
     Retrying(Vec<(u64, Position)>, u64),
+    /// A page of the messages that a purge settles.
+    PurgePage(Box<PurgePage>),
+    /// The replica has durably settled some of the messages, and the purge must be repeated for the
+    /// rest. Needs format level 0.3.
+    PartlyPurged,
 }
 
 /// The reason why a replica rejects an entire operation.

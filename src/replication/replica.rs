@@ -16,6 +16,7 @@ mod lease;
 pub(super) mod load;
 pub mod losses;
 pub(super) mod missing;
+mod purge;
 pub(super) mod read;
 pub mod repair_queue;
 pub mod routes;
@@ -421,6 +422,9 @@ impl Replica {
             Request::Seal(header, seal) => self.handle_seal(header, seal).await,
             Request::Stats(header) => self.handle_count(header).await,
             Request::Context(header) => self.handle_context(header).await,
+            Request::ListForPurge(header, reader, cursors, max) => {
+                self.list_for_purge(header, *reader, cursors, *max).await
+            }
             Request::Subscription(header, op) => self.handle_subscription(header, op).await,
             Request::RejectBallots(header, reader, ballots) => {
                 self.reject_ballots(header, *reader, ballots).await
@@ -460,12 +464,6 @@ impl Replica {
         Ok((ticket, Response::Settled(votes)))
     }
 
-    async fn handle_context(&self, header: &OpHeader) -> Result<(Ticket, Response), ReplicaError> {
-        let cell = self.cell_for(header).await?;
-        let seen = cell.decide(|stream| stream.seen_dots());
-        Ok((self.deps.store.barrier(), Response::Context(seen)))
-    }
-
     async fn handle_subscription(
         &self,
         header: &OpHeader,
@@ -473,7 +471,7 @@ impl Replica {
     ) -> Result<(Ticket, Response), ReplicaError> {
         let cell = self.cell_for(header).await?;
         let rows = match op {
-            SubscriptionOp::Purge(..) => 4,
+            SubscriptionOp::Purge(id, dots) => return self.purge(&cell, header, *id, dots).await,
             SubscriptionOp::Put(set) => 4 + set.filters.len(),
             SubscriptionOp::Backfill(_, positions) => positions.len(),
         };
@@ -483,10 +481,7 @@ impl Replica {
         let rules = |id| settings::reader_rules(&self.deps.catalog, cell.generation, id);
         let apply = |stream: &mut Stream| {
             let (response, changes) = match op {
-                SubscriptionOp::Purge(id, scope) => {
-                    let (count, changes) = stream.purge(version, *id, scope, now_ms)?;
-                    (Response::Count(count), changes)
-                }
+                SubscriptionOp::Purge(..) => unreachable!("a purge has returned above"),
                 SubscriptionOp::Put(set) => {
                     (Response::Applied, stream.put_subscriptions(version, set, &rules, now_ms)?)
                 }

@@ -12,7 +12,7 @@ use tertulia_base::ids::Generation;
 use tertulia_base::limits::TOPICS_PER_USER_MAX;
 use tertulia_metadata::Draft;
 use tertulia_protocol::record::{
-    DeletionState, Grant, Grantee, Permission, Record, RecordState, Topic, Value,
+    DeletionState, Grant, Grantee, Permission, Record, RecordKey, RecordState, Topic, Value,
 };
 use tertulia_protocol::settings::{Change as _, TopicChange};
 use tertulia_security::DataKey;
@@ -109,6 +109,7 @@ impl Objects {
         caller.audit_attempt(&format_settings(&change));
         let key = covered_key::<Topic>(caller, name)?;
         change.validate()?;
+        let is_discarding = change.keep_seconds.is_some() && self.is_discarding_history(&key).await;
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, topic) = require_live::<Topic>(latest)?;
             self.access.require(caller, name, topic, Permission::Manage)?;
@@ -119,6 +120,10 @@ impl Objects {
             }
             caller.audit("update_topic", "topic", name, &format_update(&change, &topic.config));
             let is_switched = (config.keep_seconds > 0) != (topic.config.keep_seconds > 0);
+            if is_switched && is_discarding && config.keep_seconds > 0 {
+                let reason = "the topic is still discarding the messages that it kept; retry later";
+                return Err(BrokerError::Overloaded { reason });
+            }
             let keep_epoch = topic.keep_epoch + u64::from(is_switched);
             let next = Topic { config, keep_epoch, ..topic.clone() };
             Ok(Step::Write(next_version_draft(latest, next, self.clock.wall_ms())))
@@ -129,6 +134,18 @@ impl Objects {
             self.lifecycle.apply_keep_setting(&record).await?;
         }
         to_entry(&key, record)
+    }
+
+    /// Returns whether a topic has stopped keeping messages, but has not discarded all of them yet.
+    /// The rest would be replayed if it started again.
+    async fn is_discarding_history(&self, key: &RecordKey) -> bool {
+        let has_stopped = |it: &Topic| it.keep_epoch > 0 && it.config.keep_seconds == 0;
+        let record = self.catalog.get(key).filter(|it| it.topic().is_some_and(has_stopped));
+        let Some(stream) = record.and_then(|it| self.lookup.live_stream(&it)) else { return false };
+        self.counter
+            .totals(&stream)
+            .await
+            .is_ok_and(|it| it.is_being_purged && it.kept.messages > 0)
     }
 
     /// Returns the number of live subscriptions of a topic.

@@ -66,6 +66,9 @@ impl Stream {
         maps.extend(self.dedup_keys.maps());
         maps.extend(self.sizes.maps());
         maps.extend(self.pending_counts.maps());
+        if let Some(arrivals) = &mut self.arrivals {
+            maps.push(&mut arrivals.numbers);
+        }
         maps
     }
 }

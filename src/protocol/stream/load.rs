@@ -147,7 +147,9 @@ impl LoadedStream {
         let head_len = self.head_len();
         let reader = self.reader(id);
         reader.pending.keyed.start_bulk_insert();
-        reader.pending.insert(position.1);
+        if !reader.meta.purged.contains(position.1) {
+            reader.pending.insert(position.1);
+        }
         if reader.head.len() < head_len {
             reader.head.push(position);
         } else {
@@ -280,6 +282,7 @@ impl Stream {
             context_log: ContextLog::with_rows(loaded.context_log_rows),
             dedup_keys: loaded.dedup_keys,
             deny_list: DenyList::default(),
+            arrivals: None,
             seal: loaded.meta.seal,
             subscriptions: Arc::new(loaded.subscriptions.into()),
             readers: Readers::default(),

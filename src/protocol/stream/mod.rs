@@ -37,6 +37,7 @@ mod pending;
 mod pending_counts;
 mod pick;
 mod purge;
+mod purge_listing;
 mod reader;
 mod readers;
 mod redelivery;
@@ -73,6 +74,8 @@ pub use message_id::MessageId;
 pub use message_state::MergedState;
 pub use orphan_leases::UncheckedGrant;
 pub use pick::PickedMessage;
+pub use purge::{PURGE_STEP_MESSAGES, Sweep};
+pub use purge_listing::{PurgeCursor, PurgeCursors, PurgePage};
 pub use reader::{DeliveryMeta, MessageState};
 pub use readers::ReaderFlag;
 pub use repair::{RepairMessage, Summary};
@@ -154,6 +157,8 @@ pub struct Stream {
     dedup_keys: DedupTable,
     /// Keyed dots that repair and lease requests are temporarily not allowed to store.
     deny_list: DenyList,
+    /// Present while a purge lists keyed messages.
+    arrivals: Option<Box<purge_listing::Arrivals>>,
     /// Messages that repair may store despite a key conflict, each mapped to the local message that
     /// it replaces, if any.
     admitted: BTreeMap<KeyedId, Option<KeyedId>>,

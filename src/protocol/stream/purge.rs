@@ -13,21 +13,52 @@ use std::sync::Arc;
 use tertulia_base::ids::SubscriptionId;
 use tertulia_base::rules::{Rule, rule_on};
 
+/// The maximum number of keyed messages that one step of a purge settles. The same limit applies to
+/// intervals, and to messages with delivery metadata or a lease state.
+pub const PURGE_STEP_MESSAGES: usize = 1_024;
+/// How many plain messages a step may settle in place of one other message. They need no rows.
+const PLAIN_FACTOR: u64 = 256;
+
+/// A pass over a reader's rows that deletes those of purged messages.
+#[derive(Debug)]
+pub struct Sweep {
+    /// Messages that are purged during the pass are left to the next one.
+    dots: DotSet,
+    /// The last position visited.
+    pub after: Option<Position>,
+}
+
 impl Stream {
-    /// Settles exactly these dots for a reader in one change, regardless of any grants
-    /// [PurgeCoversMissingMessages, RemovalsIgnoreLeases]. [`Stream::sweep`] later deletes their
-    /// rows in batches. Returns the number of messages settled.
-    ///
-    /// # Errors
-    /// Returns [`ReplicaError::Sealed`] if the stream is being deleted, [`ReplicaError::NoReader`]
-    /// if the reader is unknown, and [`ReplicaError::Behind`] if a message is missing.
-    pub fn purge(
+    /// Runs all steps of a purge at once. Returns the number of messages settled.
+    #[cfg(test)]
+    pub(super) fn purge(
         &mut self,
         record_version: u64,
         id: SubscriptionId,
         dots: &DotSet,
         now_ms: u64,
     ) -> Result<(u64, Vec<Change>), ReplicaError> {
+        let mut changes = self.start_purge(record_version, id, dots)?;
+        let mut remaining = dots.clone();
+        let mut count = 0;
+        while !remaining.is_empty() {
+            count += self.purge_step(id, &mut remaining, now_ms, &mut changes);
+        }
+        Ok((count, changes))
+    }
+
+    /// Settles those of `dots` that this replica has not seen [PurgeCoversMissingMessages].
+    /// [`Self::purge_step`] must follow for the others.
+    ///
+    /// # Errors
+    /// Returns [`ReplicaError::Sealed`] if the stream is being deleted, [`ReplicaError::NoReader`]
+    /// if the reader is unknown, and [`ReplicaError::Behind`] if a message is missing.
+    pub fn start_purge(
+        &mut self,
+        record_version: u64,
+        id: SubscriptionId,
+        dots: &DotSet,
+    ) -> Result<Vec<Change>, ReplicaError> {
         self.check_seal(SealScope::All, record_version)?;
         if !self.readers.contains_key(&id) {
             return Err(ReplicaError::NoReader);
@@ -35,10 +66,11 @@ impl Stream {
         // An unknown keyed message cannot be recorded as settled, because its deduplication entry
         // requires its content [KeyGcRequiresAllReplicas, KeyedAckRequiresMessage]. Reject the
         // purge, or a replica that still has the message pending would resurrect it.
-        if rule_on(Rule::PurgeCoversMissingMessages)
-            && dots.keyed().any(|id| !self.is_known(Dot::Keyed(id)))
-        {
-            return Err(ReplicaError::Behind);
+        for key in dots.keyed() {
+            if !self.is_known(Dot::Keyed(key)) && rule_on(Rule::PurgeCoversMissingMessages) {
+                return Err(ReplicaError::Behind);
+            }
+            self.trim();
         }
         let mut changes = Vec::new();
         let mut unseen = dots.numbered();
@@ -52,8 +84,98 @@ impl Stream {
             self.context.merge(&unseen);
             changes.push(Change::PutMeta);
         }
-        let count = self.purge_pending(id, dots, now_ms, &mut changes);
-        Ok((count, changes))
+        Ok(changes)
+    }
+
+    /// Returns [`PURGE_STEP_MESSAGES`], or less in tests with a small window.
+    pub(super) fn purge_step_len(&self) -> usize {
+        self.pager().window_len().clamp(2, PURGE_STEP_MESSAGES)
+    }
+
+    /// Removes a bounded number of pending messages from `remaining`, which must be known, and
+    /// settles them regardless of any grants [RemovalsIgnoreLeases]. Returns their number. The rows
+    /// of the numbered ones are left to a [`Sweep`].
+    pub fn purge_step(
+        &mut self,
+        id: SubscriptionId,
+        remaining: &mut DotSet,
+        now_ms: u64,
+        changes: &mut Vec<Change>,
+    ) -> u64 {
+        let max = self.purge_step_len();
+        let Some(reader) = self.readers.get(&id) else {
+            *remaining = DotSet::new();
+            return 0;
+        };
+        let (covered, is_complete) = reader.first_intervals(remaining, max);
+        let keys: Vec<_> = remaining.keyed().take(max).collect();
+        let mut dots: DotSet = keys.iter().copied().map(Dot::Keyed).collect();
+        dots.merge(&covered);
+        remaining.subtract(&dots);
+        if is_complete {
+            remaining.subtract(&remaining.numbered());
+        }
+        let count = self.purge_pending(id, &dots, now_ms, changes);
+        // The reader's row must stay small. It needs no keyed messages, whose positions are known,
+        // and no gaps for the messages that were settled before.
+        changes.extend(self.sweep(id, &self.keyed_positions(&keys)));
+        if let Some(reader) = self.readers.get_mut(&id)
+            && reader.purged.interval_count() > max
+        {
+            reader.purged.merge(&covered);
+        }
+        if let Some(arrivals) = &mut self.arrivals {
+            arrivals.used_ms = now_ms;
+        }
+        count
+    }
+
+    /// Returns whether a reader's subscription was removed, and it still has pending messages.
+    pub fn is_draining(&self, id: SubscriptionId) -> bool {
+        self.readers.get(&id).is_some_and(|it| !it.pending.is_empty() && self.is_removed(id))
+    }
+
+    /// Returns whether a reader is one of the [`Self::unswept_readers`].
+    pub fn needs_sweep(&self, id: SubscriptionId) -> bool {
+        self.readers.get(&id).is_some_and(|it| !it.purged.is_empty() || self.is_removed(id))
+    }
+
+    fn is_removed(&self, id: SubscriptionId) -> bool {
+        self.is_topic() && !self.subscriptions.filters.contains_key(&id)
+    }
+
+    /// Takes one step in purging a reader that [is draining](Self::is_draining).
+    pub fn drain_step(&mut self, id: SubscriptionId, now_ms: u64) -> Vec<Change> {
+        let mut changes = Vec::new();
+        if self.is_draining(id) {
+            let keys = self.readers[&id].pending.keyed.iter().take(self.purge_step_len());
+            let mut dots: DotSet = keys.map(Dot::Keyed).collect();
+            dots.merge(&self.context);
+            self.purge_step(id, &mut dots, now_ms, &mut changes);
+        }
+        changes
+    }
+
+    /// Takes a reader's unfinished sweep, or starts one.
+    pub fn take_sweep(&mut self, id: SubscriptionId) -> Sweep {
+        let unfinished = self.readers.get_mut(&id).and_then(|reader| reader.sweep.take());
+        unfinished.map_or_else(|| Sweep { dots: self.dots_to_sweep(id), after: None }, |it| *it)
+    }
+
+    /// Sweeps the positions that follow [`Sweep::after`]. `next` is `None` if they are the last.
+    pub fn continue_sweep(
+        &mut self,
+        id: SubscriptionId,
+        sweep: Sweep,
+        positions: &[Position],
+        next: Option<Position>,
+    ) -> Vec<Change> {
+        let mut changes = self.sweep(id, positions);
+        match self.readers.get_mut(&id).filter(|it| next.is_some() && !it.purged.is_empty()) {
+            Some(reader) => reader.sweep = Some(Box::new(Sweep { after: next, ..sweep })),
+            None => changes.extend(self.finish_sweep(id, &sweep.dots)),
+        }
+        changes
     }
 
     /// Settles the dots in `dots` that are pending for a reader, in one change. Returns their
@@ -94,12 +216,17 @@ impl Stream {
     }
 
     /// Deletes the rows of the purged messages among `positions`.
-    pub fn sweep(&mut self, id: SubscriptionId, positions: &[Position]) -> Vec<Change> {
+    pub(super) fn sweep(&mut self, id: SubscriptionId, positions: &[Position]) -> Vec<Change> {
+        let intervals_max = self.purge_step_len();
         let mut changes = Vec::new();
         for position in positions {
             let Some(reader) = self.readers.get_mut(&id) else { break };
-            if !reader.purged.remove(position.1) {
+            if !reader.purged.contains(position.1) {
                 continue;
+            }
+            // A removal lets the sweep end early, but may split an interval.
+            if position.1.key().is_some() || reader.purged.interval_count() < intervals_max {
+                reader.purged.remove(position.1);
             }
 
             if id != SubscriptionId::QUEUE {
@@ -112,14 +239,14 @@ impl Stream {
 
     /// Returns the messages that a reader's next sweep deletes. Messages purged during that sweep
     /// are left to the following one.
-    pub fn dots_to_sweep(&self, id: SubscriptionId) -> DotSet {
+    pub(super) fn dots_to_sweep(&self, id: SubscriptionId) -> DotSet {
         self.readers.get(&id).map(|reader| reader.purged.clone()).unwrap_or_default()
     }
 
     /// Finishes a sweep that has visited all rows. Deletes the reader of a removed subscription
     /// once it has no messages left.
-    pub fn finish_sweep(&mut self, id: SubscriptionId, swept: &DotSet) -> Vec<Change> {
-        let is_removed = self.is_topic() && !self.subscriptions.filters.contains_key(&id);
+    pub(super) fn finish_sweep(&mut self, id: SubscriptionId, swept: &DotSet) -> Vec<Change> {
+        let is_removed = self.is_removed(id);
         let Some(reader) = self.readers.get_mut(&id) else { return Vec::new() };
         reader.purged.subtract(swept);
         if is_removed && reader.pending.is_empty() && reader.purged.is_empty() {
@@ -174,9 +301,9 @@ impl Stream {
                 self.readers.insert(*id, Reader::new(*id, rules(*id), self.timers_offset, &pager));
             }
         }
+        // Maintenance takes the remaining steps.
         for id in removed {
-            let pending = self.readers[&id].pending.to_dots();
-            self.purge_pending(id, &pending, now_ms, &mut changes);
+            changes.extend(self.drain_step(id, now_ms));
         }
         changes
     }
@@ -231,6 +358,44 @@ impl Stream {
 }
 
 impl Reader {
+    /// Returns as many of the numbered `dots` as one step of a purge can settle, and whether no
+    /// other one is pending.
+    fn first_intervals(&self, dots: &DotSet, max: usize) -> (DotSet, bool) {
+        let mut covered = DotSet::new();
+        let mut room = max as u64 * PLAIN_FACTOR;
+        for origin in self.pending.origins() {
+            let retired = dots.is_retired(origin).then_some((1, u64::MAX));
+            for (from, to) in
+                retired.into_iter().chain(dots.intervals(origin).filter(|_| retired.is_none()))
+            {
+                let later = self.pending.intervals_from(origin.dot(from));
+                for (_, first, last) in later.take_while(|it| it.0 == origin && it.1 <= to) {
+                    if room == 0 {
+                        return (covered, false);
+                    }
+                    let first = first.max(from);
+                    let last = last.min(to);
+                    let mut end = last.min(first + room - 1);
+                    let indexed = self.tally.dots_from(origin.dot(first)).map_while(Dot::origin);
+                    let limit = end;
+                    for (_, seq) in indexed.take_while(|it| it.0 == origin && it.1 <= limit) {
+                        room = room.saturating_sub(PLAIN_FACTOR);
+                        if room == 0 {
+                            end = seq;
+                            break;
+                        }
+                    }
+                    room = room.saturating_sub(PLAIN_FACTOR.max(end - first + 1));
+                    covered.insert_range(origin, from, end);
+                    if end < last {
+                        return (covered, false);
+                    }
+                }
+            }
+        }
+        (covered, true)
+    }
+
     /// Removes all state of messages that were just removed from `pending`. Does not visit the
     /// plain ones among them, nor any other messages outside the window.
     fn forget_purged(

@@ -4,6 +4,7 @@ use super::delay_queue::{Deferral, DelayQueue};
 use super::depth::Tally;
 use super::groups::Groups;
 use super::pending::PendingSet;
+use super::purge::Sweep;
 use super::scheduler::{Class, Scheduler, State};
 use super::token_bucket::TokenBucket;
 use super::tombstones::{MoveTombstones, SettledLeases};
@@ -189,7 +190,10 @@ pub(super) struct Reader {
     /// Ready messages whose delivery is deferred, because a lease request would fail. Not persisted.
     pub(super) deferred: BTreeMap<Dot, Deferral>,
     /// Purged messages whose rows have not been swept yet.
+    /// May include messages that were settled earlier, to save intervals.
     pub(super) purged: DotSet,
+    /// The sweep of `purged`, between two of its steps. Not persisted.
+    pub(super) sweep: Option<Box<Sweep>>,
     /// Withdrawn requests, which get no further grants until the given time, in ms on the service
     /// clock. By then all their in-flight operations have expired [OperationsHaveDeadlines]. Not
     /// persisted, because a restart closes the connections and so aborts those operations.
@@ -237,6 +241,7 @@ impl Reader {
             bucket: rules.rate_limit.map(TokenBucket::full),
             deferred: BTreeMap::new(),
             purged: DotSet::new(),
+            sweep: None,
             withdrawn: BTreeMap::new(),
         }
     }

@@ -298,6 +298,7 @@ impl Stream {
     ) {
         if let Dot::Keyed(id) = envelope.header.dot {
             self.put_dedup_entry(id, DedupEntry::from_envelope(id, envelope), changes);
+            self.record_arrival(id, now_ms);
         } else {
             self.extend_context(|it| _ = it.insert(envelope.header.dot), changes);
         }

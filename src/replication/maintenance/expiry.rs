@@ -23,6 +23,9 @@ use tertulia_protocol::op::{Purpose, ReplicaError};
 use tertulia_protocol::stream::{MessageState, Position, ReaderFlag};
 use tertulia_store::WriteClass;
 
+/// The number of batches after which a reader yields to other streams.
+const STEPS_PER_RUN: usize = 32;
+
 /// The result of one maintenance pass over a reader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MaintenanceReport {
@@ -76,6 +79,10 @@ impl Expiry {
         let replica = &self.replica;
         let cell = replica.cell(stream.generation).await?;
         let mut report = MaintenanceReport::default();
+        self.sweep_purged_rows(&cell, stream, reader).await?;
+        if cell.decide(|state| state.is_draining(reader)) {
+            return Ok(report);
+        }
         // Only the dispatcher does this. Concurrent requests from several replicas would split the
         // votes.
         while matches!(self.coordinator.route_to_dispatcher(stream), Route::Local) {
@@ -107,7 +114,7 @@ impl Expiry {
                 break;
             }
         }
-        self.sweep_purged_rows(&cell, stream).await?;
+
         Ok(report)
     }
 
@@ -309,30 +316,35 @@ impl Expiry {
         &self,
         cell: &Arc<StreamCell>,
         stream: &StreamRef,
+        reader: SubscriptionId,
     ) -> Result<(), ReplicaError> {
         let replica = &self.replica;
-        for reader in cell.decide(|state| state.unswept_readers()) {
-            let scope = cell.decide(|state| state.dots_to_sweep(reader));
-            let mut after = None;
-            loop {
-                let (positions, next) =
-                    self.disk_reader.scan_positions(stream, reader, after, BATCH_MESSAGES).await?;
-                after = next;
-                let admission =
-                    replica.admit(WriteClass::Reserve, 4 * BATCH_MESSAGES * ROW_BYTES)?;
-                let ticket = cell.decide(|state| {
-                    let mut changes = state.sweep(reader, &positions);
-                    if next.is_none() {
-                        changes.extend(state.finish_sweep(reader, &scope));
-                    }
-                    replica.submit(admission, cell.generation, state, changes)
-                });
-                ticket.await.map_err(|_| ReplicaError::Stopping)?;
-                if next.is_none() {
-                    break;
-                }
+        for _ in 0..STEPS_PER_RUN {
+            if !cell.decide(|state| state.needs_sweep(reader)) {
+                return Ok(());
             }
+            let admit = || replica.admit(WriteClass::Reserve, 4 * BATCH_MESSAGES * ROW_BYTES);
+            let ticket = if cell.decide(|state| state.is_draining(reader)) {
+                let admission = admit()?;
+                replica.with_state(cell, |state, now_ms| {
+                    let changes = state.drain_step(reader, now_ms);
+                    replica.submit(admission, cell.generation, state, changes)
+                })
+            } else {
+                let sweep = cell.decide(|state| state.take_sweep(reader));
+                let (positions, next) = self
+                    .disk_reader
+                    .scan_positions(stream, reader, sweep.after, BATCH_MESSAGES)
+                    .await?;
+                let admission = admit()?;
+                cell.decide(|state| {
+                    let changes = state.continue_sweep(reader, sweep, &positions, next);
+                    replica.submit(admission, cell.generation, state, changes)
+                })
+            };
+            ticket.await.map_err(|_| ReplicaError::Stopping)?;
         }
+        cell.schedule_maintenance();
         Ok(())
     }
 

@@ -90,7 +90,7 @@ impl Operations {
             ),
             listeners: Listeners::new(coordinator, &forwarder),
             leases: ActiveLeases::new(coordinator),
-            purger: Purger::new(coordinator, &settlements, &browser),
+            purger: Purger::new(coordinator, repairer, &settlements, &browser),
             redriver: Redriver::new(
                 coordinator,
                 repairer,

@@ -74,6 +74,17 @@ impl Repairer {
         self.filter_confirmed(stream, ids, request, |is_held| *is_held).await
     }
 
+    /// Returns the keyed messages among `ids` that a majority does not know. They were never
+    /// confirmed, or were settled everywhere and then forgotten [KeyGcRequiresAllReplicas].
+    pub(crate) async fn unknown_to_majority(
+        &self,
+        stream: &StreamRef,
+        ids: &[KeyedId],
+    ) -> BTreeSet<KeyedId> {
+        let request = requests::Holds { stream: stream.generation, ids: ids.to_vec() };
+        self.filter_confirmed(stream, ids, request, |is_held| !*is_held).await
+    }
+
     /// Returns the messages whose keys are taken on a majority during the window that each is
     /// paired with. A single replica may have started the window late [WindowsRequireMajority].
     pub(crate) async fn keys_taken_on_majority(

@@ -342,6 +342,10 @@ impl TestReplica {
             }
         }
         for id in self.stream.unswept_readers() {
+            while self.stream.is_draining(id) {
+                let changes = self.stream.drain_step(id, now_ms);
+                self.commit(changes);
+            }
             let positions: Vec<Position> = if id == Q {
                 self.messages.keys().copied().collect()
             } else {

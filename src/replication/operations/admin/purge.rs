@@ -3,28 +3,64 @@
 use super::browse::Browser;
 use crate::operations::settle::{SettleOutcome, Settlements, unleased_item};
 use crate::quorum::coordinator::{CATCH_UP_DELAY, Coordinator, StreamRef};
+use crate::repair::Repairer;
 use std::sync::Arc;
 use tertulia_base::boxed;
+use tertulia_base::format::FormatLevel;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{NodeId, SubscriptionId};
 use tertulia_base::rules::{Rule, rule_on};
+use tertulia_base::tasks::OnStop;
 use tertulia_protocol::crdt::context::DotSet;
+use tertulia_protocol::crdt::dot::Dot;
 use tertulia_protocol::op::{
     QuorumOutcome, Reasons, ReplicaError, Request, Response, SettleAction, SettleOp, SettleVote,
     SubscriptionOp,
 };
-use tertulia_protocol::stream::{MessageId, Position};
+use tertulia_protocol::quorum::is_quorum;
+use tertulia_protocol::stream::{MessageId, PURGE_STEP_MESSAGES, Position, PurgeCursors};
+use tokio::sync::{Semaphore, oneshot};
+
+/// The maximum number of purges on a node that continue if their clients stop waiting.
+const DETACHED_PURGES_MAX: usize = 16;
+
+/// The union of one page from each replica of a majority.
+#[derive(Default)]
+struct Listing {
+    dots: DotSet,
+    /// The highest number of pending messages that a replica reported.
+    pending_count: u64,
+    cursors: PurgeCursors,
+}
+
+impl Listing {
+    fn has_next_page(&self) -> bool {
+        self.cursors.values().any(Option::is_some)
+    }
+}
+
+/// The outcome of one step of a purge.
+enum Progress {
+    /// A majority has settled all the listed messages, this many of them in this step.
+    Done(u64),
+    /// A majority has settled some of them.
+    Partial,
+    Unknown,
+}
 
 /// Deletes messages, whether or not they are leased.
 pub struct Purger {
     coordinator: Arc<Coordinator>,
     settlements: Arc<Settlements>,
     browser: Arc<Browser>,
+    repairer: Arc<Repairer>,
+    detached_purges: Arc<Semaphore>,
 }
 
 impl Purger {
     pub(crate) fn new(
         coordinator: &Arc<Coordinator>,
+        repairer: &Arc<Repairer>,
         settlements: &Arc<Settlements>,
         browser: &Arc<Browser>,
     ) -> Arc<Self> {
@@ -32,6 +68,8 @@ impl Purger {
             coordinator: coordinator.clone(),
             settlements: settlements.clone(),
             browser: browser.clone(),
+            repairer: repairer.clone(),
+            detached_purges: Arc::new(Semaphore::new(DETACHED_PURGES_MAX)),
         })
     }
 
@@ -63,13 +101,15 @@ impl Purger {
         id: MessageId,
     ) -> SettleOutcome {
         let position = match id {
-            MessageId::At(position) => match self.quorum_context(stream).await {
-                Some(seen) if seen.contains(position.1) => position,
-                // The sequence number may not have been allocated, so it must not be recorded
-                // [IgnoreUnallocatedSequences].
-                Some(_) => return SettleOutcome::Done,
-                None => return SettleOutcome::Rejected(ReplicaError::Overloaded),
-            },
+            MessageId::At(position) => {
+                match self.list(stream, reader, PurgeCursors::new(), 0).await {
+                    Some(seen) if seen.dots.contains(position.1) => position,
+                    // The sequence number may not have been allocated, so it must not be recorded
+                    // [IgnoreUnallocatedSequences].
+                    Some(_) => return SettleOutcome::Done,
+                    None => return SettleOutcome::Rejected(ReplicaError::Overloaded),
+                }
+            }
             // Each replica substitutes its own timestamp for a keyed message.
             MessageId::Keyed(dot) => (Hlc { wall_ms: 0, logical: 0, node: NodeId(0) }, dot),
         };
@@ -116,57 +156,134 @@ impl Purger {
     /// Returns [`ReplicaError`] if the purge is rejected. No message was settled in that case.
     #[boxed]
     pub async fn purge(
-        &self,
+        self: &Arc<Self>,
         stream: &StreamRef,
         reader: SubscriptionId,
     ) -> Result<Option<u64>, ReplicaError> {
-        let mut seen = self.quorum_context(stream).await.ok_or(ReplicaError::Overloaded)?;
+        let listing = self.list(stream, reader, PurgeCursors::new(), PURGE_STEP_MESSAGES).await;
+        let mut listing = listing.ok_or(ReplicaError::Overloaded)?;
+        match self.step(stream, reader, &mut listing.dots).await? {
+            Progress::Done(count) if !listing.has_next_page() => return Ok(Some(count)),
+            Progress::Done(_) | Progress::Partial => {}
+            Progress::Unknown => return Ok(None),
+        }
+        // The remaining steps may take longer than the client waits.
+        let finishing = self.clone().finish(stream.clone(), reader, listing);
+        let Ok(permit) = self.detached_purges.clone().try_acquire_owned() else {
+            return Ok(finishing.await);
+        };
+        let (sender, receiver) = oneshot::channel();
+        let work = async move {
+            _ = sender.send(finishing.await);
+            drop(permit);
+        };
+        self.coordinator.replica().tasks().spawn(OnStop::Cancel, Box::pin(work));
+        Ok(receiver.await.ok().flatten())
+    }
+
+    /// Takes the remaining steps of a large purge, each with a deadline of its own. Returns the
+    /// number of messages that were pending at the start, or `None` if a step fails.
+    async fn finish(
+        self: Arc<Self>,
+        stream: StreamRef,
+        reader: SubscriptionId,
+        mut listing: Listing,
+    ) -> Option<u64> {
+        let count = listing.pending_count;
+        loop {
+            let current = self.coordinator.with_current_view(&stream).with_new_deadline();
+            match self.step(&current, reader, &mut listing.dots).await.ok()? {
+                Progress::Done(_) if !listing.has_next_page() => return Some(count),
+                Progress::Done(_) => {}
+                Progress::Partial => continue,
+                Progress::Unknown => return None,
+            }
+            listing = self.list(&current, reader, listing.cursors, PURGE_STEP_MESSAGES).await?;
+            // A majority of a later view may not have had the messages when the purge started.
+            if !is_quorum(&stream.view, &listing.cursors.keys().copied().collect()) {
+                return None;
+            }
+        }
+    }
+
+    /// Makes the replicas settle as many of `dots` as fit in one commit.
+    async fn step(
+        &self,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+        dots: &mut DotSet,
+    ) -> Result<Progress, ReplicaError> {
         // If even one replica has purged, repair settles the messages everywhere. From then on, the
         // purge must not be reported as rejected [RejectedMeansNotStored].
         let mut count = 0;
         let mut may_have_purged = false;
         loop {
-            let op = SubscriptionOp::Purge(reader, seen.clone());
+            let op = SubscriptionOp::Purge(reader, dots.clone());
             let request = Request::Subscription(stream.header(), op);
-            let accept = |response| match response {
-                Response::Count(purged) => {
-                    count = purged.max(count);
-                    true
+            let mut is_partial = false;
+            let accept = |response| {
+                match response {
+                    Response::Count(purged) => count = purged.max(count),
+                    Response::PartlyPurged => is_partial = true,
+                    _ => return false,
                 }
-                response => response == Response::Applied,
+                true
             };
             let (tally, error) = self.coordinator.poll(stream, request, accept).await;
             may_have_purged |= tally.outcome() != Some(QuorumOutcome::NotStored);
             match error {
-                _ if tally.has_quorum() => return Ok(Some(count)),
+                _ if tally.has_quorum() && is_partial => return Ok(Progress::Partial),
+                _ if tally.has_quorum() => return Ok(Progress::Done(count)),
                 // Repair brings the replica up to date within about a second, so wait and retry.
                 Some(ReplicaError::Behind) if stream.deadline.remaining() > CATCH_UP_DELAY => {
                     tokio::time::sleep(CATCH_UP_DELAY).await;
-                    let Some(current) = self.quorum_context(stream).await else { return Ok(None) };
-                    // Drop the keyed messages that have since been settled and forgotten
-                    // [KeyGcRequiresAllReplicas].
-                    let remembered = seen.intersection(&current);
-                    seen = seen.numbered();
-                    seen.merge(&remembered);
+                    self.drop_forgotten_messages(stream, dots).await;
                 }
                 Some(error) if !may_have_purged => return Err(error),
-                _ => return Ok(None),
+                _ => return Ok(Progress::Unknown),
             }
         }
     }
 
-    /// Returns the union of the contexts of a majority.
-    async fn quorum_context(&self, stream: &StreamRef) -> Option<DotSet> {
-        let mut seen = DotSet::new();
-        let accept = |response| match response {
-            Response::Context(scope) => {
-                seen.merge(&scope);
-                true
+    /// Removes the keyed messages that no majority can settle, because it does not know them.
+    async fn drop_forgotten_messages(&self, stream: &StreamRef, dots: &mut DotSet) {
+        let ids: Vec<_> = dots.keyed().collect();
+        // A replica that hangs must not use up the time for the next attempt.
+        let patience = stream.deadline.remaining() / 4;
+        let query = tokio::time::timeout(patience, self.repairer.unknown_to_majority(stream, &ids));
+        for id in query.await.unwrap_or_default() {
+            dots.remove(Dot::Keyed(id));
+        }
+    }
+
+    /// Lists what a majority has seen, with up to `max` keyed messages per replica. Below format
+    /// level 0.3, their number is limited and they all come in one page.
+    async fn list(
+        &self,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+        cursors: PurgeCursors,
+        max: usize,
+    ) -> Option<Listing> {
+        let mut listing = Listing::default();
+        let accept = |response| {
+            match response {
+                Response::Context(dots) => listing.dots.merge(&dots),
+                Response::PurgePage(page) => {
+                    listing.dots.merge(&page.dots);
+                    listing.pending_count = listing.pending_count.max(page.pending_count);
+                    listing.cursors.insert(page.node, page.next);
+                }
+                _ => return false,
             }
-            _ => false,
+            true
         };
-        let (tally, _) =
-            self.coordinator.poll(stream, Request::Context(stream.header()), accept).await;
-        tally.has_quorum().then_some(seen)
+        let request =
+            match self.coordinator.replica().store().format().current() >= FormatLevel::V0_3 {
+                true => Request::ListForPurge(stream.header(), reader, cursors, max),
+                false => Request::Context(stream.header()),
+            };
+        let (tally, _) = self.coordinator.poll(stream, request, accept).await;
+        tally.has_quorum().then_some(listing)
     }
 }
