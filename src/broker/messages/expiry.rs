@@ -183,6 +183,8 @@ impl Maintainer {
                 tracing::debug!(stream = %generation, ?report, "finished expiring and dead-lettering messages");
             }
         }
+        self.expiry.resume_scans(&stream, &cell).await.map_err(to_error)?;
+
         // Messages are normally moved only by the dispatcher. If the other replicas did it too, they
         // would keep competing for messages that the dispatcher is already moving.
         if self.coordinator.is_dispatcher(&stream) {

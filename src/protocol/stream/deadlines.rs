@@ -123,15 +123,15 @@ impl Stream {
         backoff_ms.max(attempt.detached_until_ms()).max(behind_delay_ms)
     }
 
-    /// Returns whether a message is retained for longer than its age suggests. Such a message says
-    /// nothing about the expiry of those behind it.
-    pub fn is_retained_longer(
+    /// Returns when a message expires, if it is retained for longer than its age suggests. Such a
+    /// message says nothing about the expiry of those behind it.
+    pub(super) fn extended_retention_ms(
         &self,
         id: SubscriptionId,
         dot: Dot,
         retention_ms: u64,
         now_ms: u64,
-    ) -> bool {
+    ) -> Option<u64> {
         let due_ms = || {
             let meta = self.delivery_meta.get(&dot)?;
             let is_old = meta.enqueued_at.elapsed_at_ms(retention_ms) <= now_ms;
@@ -140,7 +140,7 @@ impl Stream {
         let expiry = |from_ms: u64| from_ms.saturating_add(retention_ms);
         let until_ms =
             self.retained_until_ms(id, dot, retention_ms).or_else(|| due_ms().map(expiry));
-        until_ms.max(self.held_until_ms(id, dot).map(expiry)) > Some(now_ms)
+        until_ms.max(self.held_until_ms(id, dot).map(expiry)).filter(|ms| *ms > now_ms)
     }
 
     /// Returns whether a reader has any message whose retention is running.

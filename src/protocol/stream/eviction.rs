@@ -85,6 +85,7 @@ impl Reader {
         maps.extend(self.groups.maps());
         maps.extend(self.window.maps());
         maps.extend(self.scheduler.maps());
+        maps.extend(self.retention_scan.iter_mut().flat_map(|scan| scan.maps()));
         maps
     }
 

@@ -5,6 +5,7 @@ use super::depth::Tally;
 use super::groups::Groups;
 use super::pending::PendingSet;
 use super::purge::Sweep;
+use super::retention_scan::RetentionScan;
 use super::scheduler::{Class, Scheduler, State};
 use super::token_bucket::TokenBucket;
 use super::tombstones::{MoveTombstones, SettledLeases};
@@ -180,6 +181,8 @@ pub(super) struct Reader {
     /// including an older message that was released or redriven
     /// [OldestInGroupFirst, EveryLeaseLocksItsGroup].
     pub(super) group_locks: BTreeMap<GroupHash, BTreeSet<Dot>>,
+    /// Present once this replica has looked for expired messages.
+    pub(super) retention_scan: Option<Box<RetentionScan>>,
     pub(super) window: Window,
     /// Set if the last refill added nothing to the window. The next pick then does not wait for the
     /// disk, where a long run of scheduled messages may follow.
@@ -213,6 +216,7 @@ impl Reader {
             offset,
             outdated_timers: None,
             clock_resumed_ms: 0,
+            retention_scan: None,
             moves: MoveTombstones::default(),
             pending: PendingSet::new(pager),
             bytes: 0,
@@ -309,6 +313,9 @@ impl Reader {
         let dot = position.1;
         let state = self.message_state(position, meta, now_ms);
         self.count_message(position, meta, state, now_ms);
+        if state != MessageState::Settled {
+            self.recheck_retention(position);
+        }
         if let Some(meta) = meta {
             self.record_group_delay(position, meta, now_ms);
         }
@@ -392,6 +399,7 @@ impl Reader {
         self.delays.remove(dot);
         self.dead.remove(&position);
         self.picked_dead.remove(&position);
+        self.cancel_retention_check(position);
         self.failed.remove(&position);
         self.expired.remove(&position);
         self.window.remove(position).flatten().or(self.scheduler.remove(position))

@@ -366,6 +366,7 @@ impl Stream {
             match &meta {
                 None => {
                     reader.count_plain_message(position);
+                    reader.recheck_retention(position);
                     reader.window.push(position, payload);
                 }
                 Some(meta) => {

@@ -20,11 +20,14 @@ use tertulia_base::env::blocking;
 use tertulia_base::ids::{Generation, SubscriptionId};
 use tertulia_base::limits::RECEIVE_BYTES_MAX;
 use tertulia_protocol::op::{Purpose, ReplicaError};
-use tertulia_protocol::stream::{MessageState, Position, ReaderFlag};
+use tertulia_protocol::stream::{MessageState, Position, ReaderFlag, RetentionStep};
 use tertulia_store::WriteClass;
 
 /// The number of batches after which a reader yields to other streams.
 const STEPS_PER_RUN: usize = 32;
+
+/// The delay before a message that could not be read or dropped is checked again, in ms.
+const RECHECK_DELAY_MS: u64 = 4_000;
 
 /// The result of one maintenance pass over a reader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -86,6 +89,10 @@ impl Expiry {
         // Only the dispatcher does this. Concurrent requests from several replicas would split the
         // votes.
         while matches!(self.coordinator.route_to_dispatcher(stream), Route::Local) {
+            if report.expired + report.dead_lettered >= (STEPS_PER_RUN * BATCH_MESSAGES) as u64 {
+                cell.schedule_maintenance();
+                break;
+            }
             let stream = &stream.with_new_deadline();
             let rules = settings::reader_rules(replica.catalog(), stream.generation, reader);
             let dead_lettered = match rules.dead_letter_on_receive {
@@ -138,45 +145,73 @@ impl Expiry {
         if !replica.decide(&cell, reader, |state, _| state.has_expirable_messages(reader)) {
             return Ok(0);
         }
+        let started_ms = replica.service_clock().now_ms();
         let mut expired = 0;
-        let mut after = None;
-        let mut limit = 1;
-        loop {
+        let mut is_new_page = false;
+        for _ in 0..STEPS_PER_RUN {
             let stream = &stream.with_new_deadline();
-            let (mut positions, next) =
-                self.disk_reader.scan_positions(stream, reader, after, limit).await?;
-            // Skip the messages that cannot expire now although those behind them may.
-            replica.decide(&cell, reader, |state, now_ms| {
-                positions.retain(|at| {
-                    state.message_state(reader, *at, now_ms) != MessageState::Leased
-                        && !state.is_retained_longer(reader, at.1, retention_ms, now_ms)
-                });
+            let step = replica.decide(&cell, reader, |state, _| {
+                state.next_retention_step(reader, retention_ms, BATCH_MESSAGES, started_ms)
             });
-            let (expired_now, read_count) =
-                self.find_expired_messages(stream, &cell, &positions, reader, retention_ms).await;
-            // One unexpired message does not end the scan, because a link's copy entered later
-            // than those around it. The scan stops once a full chunk contains no expired message.
-            if expired_now.is_empty() && !positions.is_empty() && limit == BATCH_MESSAGES {
-                return Ok(expired);
+            match step {
+                RetentionStep::Done => return Ok(expired),
+                RetentionStep::Read(after) => {
+                    let page = self
+                        .disk_reader
+                        .scan_positions(stream, reader, after, BATCH_MESSAGES)
+                        .await;
+                    let positions = page.as_ref().map_or(&[][..], |(positions, _)| positions);
+                    cell.decide(|state| state.advance_retention_scan(reader, positions));
+                    if page?.0.is_empty() {
+                        return Ok(expired);
+                    }
+                    is_new_page = true;
+                }
+                RetentionStep::Check(positions) => {
+                    let (found, oldest_ms) = self
+                        .find_expired_messages(stream, &cell, &positions, reader, retention_ms)
+                        .await?;
+                    // One unexpired message does not end the scan, because a link's copy entered
+                    // later than those around it. It takes a page without any expired message.
+                    if std::mem::take(&mut is_new_page)
+                        && found.is_empty()
+                        && let Some(until_ms) = oldest_ms
+                    {
+                        cell.decide(|state| state.pause_retention_scan(reader, until_ms));
+                    }
+                    if !found.is_empty() {
+                        match self.expire(&cell, stream, reader, found).await? {
+                            0 => return Ok(expired),
+                            count => expired += count,
+                        }
+                    }
+                }
             }
-            if !expired_now.is_empty() {
-                expired += self.expire(&cell, stream, reader, expired_now).await?;
-            }
-            // The scan never moves backward. A message that is leased and released during the scan
-            // is handled in a later pass.
-            after = if read_count < positions.len() {
-                positions[..read_count].last().copied()
-            } else {
-                next
-            };
-            if after.is_none() {
-                return Ok(expired);
-            }
-            limit = BATCH_MESSAGES;
         }
+        cell.unfinished_scans.lock().insert(reader, retention_ms);
+        cell.schedule_maintenance();
+        Ok(expired)
     }
 
-    /// Returns the expired messages among `positions`, and the number of messages that were read.
+    /// Continues the calls of [`Self::expire_head`] that have yielded to other streams.
+    ///
+    /// # Errors
+    /// Returns [`ReplicaError`] if the stream is deleted or unreadable.
+    #[boxed]
+    pub async fn resume_scans(
+        &self,
+        stream: &StreamRef,
+        cell: &StreamCell,
+    ) -> Result<(), ReplicaError> {
+        let scans = std::mem::take(&mut *cell.unfinished_scans.lock());
+        for (reader, retention_ms) in scans {
+            self.expire_head(stream, reader, retention_ms).await?;
+        }
+        Ok(())
+    }
+
+    /// Reads as many of these messages as fit in memory, and schedules their next checks. Returns
+    /// the expired ones, and the time at which the oldest is as old as the retention.
     async fn find_expired_messages(
         &self,
         stream: &StreamRef,
@@ -184,21 +219,31 @@ impl Expiry {
         positions: &[Position],
         reader: SubscriptionId,
         retention_ms: u64,
-    ) -> (Vec<Position>, usize) {
+    ) -> Result<(Vec<Position>, Option<u64>), ReplicaError> {
         let payloads =
             self.disk_reader.read_payloads(stream, positions.to_vec(), RECEIVE_BYTES_MAX).await;
-        let position_if_expired = |(position, payload): (&Position, Payload)| match payload {
-            Payload::Found(message) => {
-                self.replica.has_expired(cell, reader, retention_ms, &message).then_some(*position)
-            }
-            Payload::Missing => {
+        if payloads.is_empty() && !positions.is_empty() {
+            return Err(ReplicaError::Overloaded);
+        }
+        let mut expired = Vec::new();
+        let mut aged_at_ms = Vec::new();
+        for (position, payload) in positions.iter().zip(payloads) {
+            if matches!(payload, Payload::Missing) {
                 self.replica.mark_message_corrupt(cell, *position);
-                None
             }
-            Payload::Skipped => None,
-        };
-        let read_count = payloads.len();
-        (positions.iter().zip(payloads).filter_map(position_if_expired).collect(), read_count)
+            self.replica.with_state(cell, |state, now_ms| {
+                let mut check_ms = now_ms + RECHECK_DELAY_MS;
+                if let Payload::Found(message) = &payload {
+                    aged_at_ms.push(message.entered_at().elapsed_at_ms(retention_ms));
+                    match state.expires_at_ms(reader, message, retention_ms) {
+                        at_ms if at_ms <= now_ms => expired.push(*position),
+                        at_ms => check_ms = at_ms,
+                    }
+                }
+                state.schedule_retention_check(reader, *position, check_ms);
+            });
+        }
+        Ok((expired, aged_at_ms.into_iter().min()))
     }
 
     /// Drops expired messages, or dead-letters them if the queue is configured to. Returns how many

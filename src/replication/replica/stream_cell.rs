@@ -277,6 +277,8 @@ pub struct StreamCell {
     pub(crate) missing: Mutex<MissingMessages>,
     /// Tracks when the stream's context was last compacted.
     pub(crate) compaction: CompactionSchedule,
+    /// The readers whose scan for expired messages has yielded, each with its retention in ms.
+    pub(crate) unfinished_scans: Mutex<BTreeMap<SubscriptionId, u64>>,
     /// The time of the last check by `check_persistent_corruption`, and the messages that were corrupt
     /// then.
     last_corrupt: Mutex<Option<(tokio::time::Instant, DotSet)>>,
@@ -322,6 +324,7 @@ impl StreamCell {
             routes: Mutex::default(),
             missing: Mutex::default(),
             compaction: CompactionSchedule::default(),
+            unfinished_scans: Mutex::default(),
             last_corrupt: Mutex::default(),
         }
     }
