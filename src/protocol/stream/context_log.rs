@@ -20,6 +20,9 @@ pub(super) struct ContextLog {
     row_count: u32,
     /// The content of the last row, or `None` if the next addition starts a row.
     open_row: Option<DotSet>,
+    /// Where the context was last written in a list of changes, which saves searching the list. It
+    /// may refer to an earlier list.
+    queued_at: usize,
 }
 
 impl ContextLog {
@@ -38,13 +41,12 @@ impl ContextLog {
         let index = self.row_count - 1;
         let mut row = self.open_row.take().unwrap_or_default();
         add(&mut row);
-        let queued = changes.iter_mut().find_map(|change| match change {
-            Change::PutContextLog(queued, dots) if *queued == index => Some(dots),
-            _ => None,
-        });
-        match queued {
-            Some(dots) => add(dots),
-            None => changes.push(Change::PutContextLog(index, row.clone())),
+        match changes.get_mut(self.queued_at) {
+            Some(Change::PutContextLog(queued, dots)) if *queued == index => add(dots),
+            _ => {
+                self.queued_at = changes.len();
+                changes.push(Change::PutContextLog(index, row.clone()));
+            }
         }
         self.open_row = (row.interval_count() < ROW_INTERVALS).then_some(row);
     }
@@ -59,7 +61,7 @@ impl Stream {
     /// Applies `add`, which must only add dots, to the context and to its stored form.
     pub(super) fn extend_context(&mut self, add: impl Fn(&mut DotSet), changes: &mut Vec<Change>) {
         add(&mut self.context);
-        if changes.contains(&Change::PutMeta) {
+        if matches!(changes.get(self.context_log.queued_at), Some(Change::PutMeta)) {
             return;
         }
         if self.context_log.should_append(&self.context) {
@@ -75,5 +77,7 @@ impl Stream {
         self.context_log.open_row = None;
         changes.extend((0..row_count).map(Change::DeleteContextLog));
         push_unique(changes, Change::PutMeta);
+        self.context_log.queued_at =
+            changes.iter().rposition(|it| *it == Change::PutMeta).unwrap_or(0);
     }
 }

@@ -98,6 +98,16 @@ struct Entry {
     is_import: bool,
     /// The key in [`Tally::by_first_due`], or `None` if the message has no age.
     first_due_ms: Option<u64>,
+    /// The fencing token of the last lease.
+    fence: u64,
+}
+
+impl Entry {
+    /// Returns the key in [`Tally::retrying`], if the message is retrying.
+    fn retry_fence(self) -> Option<u64> {
+        let status = MessageStatus::new(self.state, self.failures, self.is_import);
+        (status == Some(MessageStatus::Retrying)).then_some(self.fence)
+    }
 }
 
 /// The counters behind [`Depth`]. None of them is persisted.
@@ -109,7 +119,8 @@ pub(super) struct Tally {
     /// The number of keyed messages in `entries`.
     keyed_entries: u64,
     by_first_due: PagedSet<(u64, Dot)>,
-    retrying: u64,
+    /// The retrying messages, ordered by the fencing tokens of their last leases.
+    pub(super) retrying: PagedSet<(u64, Dot)>,
     blocked: u64,
     /// The number of imports in `entries`.
     import_entries: u64,
@@ -133,7 +144,7 @@ impl Tally {
             entries: PagedMap::new(pager),
             keyed_entries: 0,
             by_first_due: PagedSet::new(pager),
-            retrying: 0,
+            retrying: PagedSet::new(pager),
             blocked: 0,
             import_entries: 0,
             busy_imports: 0,
@@ -144,13 +155,13 @@ impl Tally {
         }
     }
 
-    pub(super) fn maps(&mut self) -> [&mut dyn Paged; 3] {
-        [&mut self.entries, &mut self.by_first_due, &mut self.imports.keyed]
+    pub(super) fn maps(&mut self) -> [&mut dyn Paged; 4] {
+        [&mut self.retrying, &mut self.entries, &mut self.by_first_due, &mut self.imports.keyed]
     }
 
-    /// Returns the index that is not in the order of dots.
-    pub(super) fn unordered_index(&mut self) -> &mut dyn Paged {
-        &mut self.by_first_due
+    /// Returns the indexes that are not in the order of dots.
+    pub(super) fn unordered_indexes(&mut self) -> [&mut dyn Paged; 2] {
+        [&mut self.by_first_due, &mut self.retrying]
     }
 
     /// Returns the messages that have an entry, from `from` onward.
@@ -182,17 +193,21 @@ impl Tally {
                 self.by_first_due.insert((due_ms, dot));
             }
         }
+        if let Some(fence) = old.and_then(Entry::retry_fence) {
+            self.retrying.remove(&(fence, dot));
+        }
+        if let Some(fence) = new.and_then(Entry::retry_fence) {
+            self.retrying.insert((fence, dot));
+        }
         old.into_iter().for_each(|entry| self.update_counters(dot, entry, -1));
         new.into_iter().for_each(|entry| self.update_counters(dot, entry, 1));
         old
     }
 
     fn update_counters(&mut self, dot: Dot, entry: Entry, delta: i64) {
-        let Entry { state, failures, is_import, .. } = entry;
-        let status = MessageStatus::new(state, failures, is_import);
+        let Entry { state, is_import, .. } = entry;
         let is_waiting = matches!(state, MessageState::Ready | MessageState::Blocked);
         for (counter, applies) in [
-            (&mut self.retrying, status == Some(MessageStatus::Retrying)),
             (&mut self.blocked, state == MessageState::Blocked && !is_import),
             (&mut self.keyed_entries, dot.key().is_some()),
             (&mut self.import_entries, is_import),
@@ -224,7 +239,12 @@ impl Reader {
             return;
         }
         let dot = position.1;
-        let attempt = self.attempts.get(&dot).map(|entry| &entry.attempt);
+        let entry = self.attempts.get(&dot);
+        let attempt = entry.map(|entry| &entry.attempt);
+        let holder = attempt.filter(|_| state == MessageState::Leased).map(|it| it.requester);
+        if let Some(grant) = entry.and_then(|it| it.grant).filter(|it| Some(*it) != holder) {
+            self.ended_leases.insert((grant, dot));
+        }
         if attempt.is_none() && meta.is_none() && state == MessageState::Ready {
             self.tally.replace(dot, None);
             self.count_plain_message(position);
@@ -243,8 +263,10 @@ impl Reader {
             | MessageState::Failed => false,
         };
         let first_due_ms = (has_age && !is_import).then(|| first_due_ms(position, meta, attempt));
-        let previous =
-            self.tally.replace(dot, Some(Entry { state, failures, is_import, first_due_ms }));
+        let fence = attempt.map_or(0, |it| it.counter);
+        let previous = self
+            .tally
+            .replace(dot, Some(Entry { state, failures, is_import, first_due_ms, fence }));
         // Failures that the replica loads or learns through repair have been counted before.
         let has_failed =
             previous.is_some_and(|it| it.state == MessageState::Leased && it.failures < failures);
@@ -317,7 +339,7 @@ impl Reader {
         // These wait for a receive, so an autoscaler must see that a consumer is needed.
         let deferred = if self.rules.dead_letter_on_receive { counts.failed } else { 0 };
         let ready = counts.ready - imported + deferred;
-        let retrying = tally.retrying.min(counts.delayed);
+        let retrying = (tally.retrying.len() as u64).min(counts.delayed);
         let dead_in_place = counts.dead + counts.failed - deferred;
         let dead = dead_in_place + imported;
         let oldest_due_ms = earliest(

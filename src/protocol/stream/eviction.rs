@@ -76,8 +76,14 @@ impl Stream {
 impl Reader {
     /// Lists every paged collection of the reader.
     pub(super) fn maps(&mut self) -> Vec<&mut dyn Paged> {
-        let mut maps: Vec<&mut dyn Paged> =
-            vec![&mut self.attempts, &mut self.dead, &mut self.failed, &mut self.expired];
+        let mut maps: Vec<&mut dyn Paged> = vec![
+            &mut self.attempts,
+            &mut self.grants,
+            &mut self.ended_leases,
+            &mut self.dead,
+            &mut self.failed,
+            &mut self.expired,
+        ];
         maps.extend(self.pending.maps());
         maps.extend(self.tally.maps());
         maps.extend(self.delays.maps());

@@ -301,10 +301,11 @@ impl Stream {
         };
         let blocked: Vec<Deferral> = blocked.map(deferral).collect();
         let Some(reader) = self.readers.get_mut(&id) else { return };
-        reader.prune_deferrals(now_ms);
+
         for deferral @ Deferral { position, .. } in blocked {
             let is_scheduled = reader.scheduler.state(position.1) == Some(State::Ready);
             if let Some(payload) = reader.window.remove(position).or(is_scheduled.then_some(None)) {
+                reader.prune_deferrals(now_ms);
                 reader.deferred.insert(position.1, deferral);
                 reader.index(position, payload, self.delivery_meta.get(&position.1), now_ms);
             }
@@ -313,26 +314,17 @@ impl Stream {
 }
 
 impl Reader {
-    /// Writes the rows that hold the lease states of messages that were updated in place. Finding
-    /// the messages of a grant takes a scan of all leases, so all grants share one scan.
+    /// Writes the rows that hold the lease states of messages that were updated in place.
     fn rewrite_attempts(&self, dots: &BTreeSet<Dot>, changes: &mut Vec<Change>) {
-        let mut grants = BTreeMap::<RequesterId, Vec<Attempt>>::new();
+        let mut grants = BTreeSet::<RequesterId>::new();
         for (dot, entry) in dots.iter().filter_map(|dot| Some((dot, self.attempts.get(dot)?))) {
-            grants.extend(entry.grant.map(|requester| (requester, Vec::new())));
+            grants.extend(entry.grant);
             if entry.has_row {
                 changes.push(Change::PutAttempt(self.id, *dot, entry.attempt));
             }
         }
-        if grants.is_empty() {
-            return;
-        }
-        for entry in self.attempts.values() {
-            if let Some(attempts) = entry.grant.and_then(|requester| grants.get_mut(&requester)) {
-                attempts.push(entry.attempt);
-            }
-        }
-        for (requester, attempts) in grants {
-            let row = self.grant_row(requester, attempts);
+        for requester in grants {
+            let row = self.grant_row(requester, self.granted_attempts(requester));
             changes.extend(row.map(|row| Change::PutGrant(self.id, requester, row)));
         }
     }

@@ -134,9 +134,9 @@ impl Stream {
     fn is_leased_to_other_attempt(&self, op: &LeaseOp, now_ms: u64) -> bool {
         let Some(reader) = self.readers.get(&op.reader) else { return false };
         let is_other = |id: &RequesterId| *id != op.requester;
-        // Look at the grants first, because `leased_to` scans all leases.
+
         rule_on(Rule::OneAttemptHoldsLeases)
-            && reader.grants.range(op.requester.attempts()).any(|(id, _)| is_other(id))
+            && reader.grants.range(op.requester.attempts()).any(|(id, _)| is_other(&id))
             && self
                 .leased_to(op.reader, op.requester, now_ms)
                 .iter()
@@ -317,10 +317,11 @@ impl Stream {
             holder: op.holder.as_str().into(),
             unchecked_since_ms: Some(now_ms),
         };
-        let grant = reader.grants.entry(op.requester).or_insert_with(new_grant);
+        let mut grant = reader.grants.get(&op.requester).cloned().unwrap_or_else(new_grant);
         // A receive with an idempotency key may be retried with a higher fencing token.
         grant.counter = grant.counter.max(counter);
         grant.message_count += count;
+        reader.grants.insert(op.requester, grant);
         let row = reader.grant_row(op.requester, attempts);
         changes.extend(row.map(|row| Change::PutGrant(op.reader, op.requester, row)));
     }
@@ -393,7 +394,6 @@ impl Stream {
         now_ms: u64,
     ) -> Vec<Attempt> {
         let Some(reader) = self.readers.get(&id) else { return Vec::new() };
-        let attempts = reader.attempts.values().map(|entry| entry.attempt);
-        attempts.filter(|a| a.requester.is_attempt_of(requester) && a.is_leased(now_ms)).collect()
+        reader.leases_of(requester.attempts(), now_ms).map(|entry| entry.attempt).collect()
     }
 }

@@ -63,7 +63,7 @@ pub struct LoadedReader {
     /// Unused for a queue, in which every stored message is pending.
     pending: PendingSet,
     attempts: PagedMap<Dot, AttemptEntry>,
-    grants: BTreeMap<RequesterId, GrantEntry>,
+    grants: PagedMap<RequesterId, GrantEntry>,
     /// The last lease states of settled messages that may have been moved.
     moves: Vec<Attempt>,
     max_counter: u64,
@@ -77,7 +77,7 @@ impl LoadedReader {
             read_to: None,
             pending: PendingSet::new(pager),
             attempts: PagedMap::new(pager),
-            grants: BTreeMap::new(),
+            grants: PagedMap::new(pager),
             moves: Vec::new(),
             max_counter: 0,
         }
@@ -122,6 +122,7 @@ impl LoadedStream {
         {
             previous.pending.maps().into_iter().for_each(Paged::evict_all);
             previous.attempts.evict_all();
+            previous.grants.evict_all();
         }
         self.readers.entry(id).or_insert_with(|| LoadedReader::new(pager))
     }
@@ -187,7 +188,7 @@ impl LoadedStream {
         // effect, except that its fencing token is remembered.
         let holder = row.holder.as_str().into();
         let grant =
-            GrantEntry { counter: row.counter, message_count, holder, unchecked_since_ms: None };
+            GrantEntry { counter: row.counter, message_count, holder, unchecked_since_ms: Some(0) };
         reader.grants.insert(requester, grant);
     }
 
@@ -317,7 +318,7 @@ impl Stream {
         moves.iter().for_each(|attempt| reader.moves.insert(attempt, now_ms));
         reader.attempts = attempts;
         reader.grants = grants;
-        reader.grants.values_mut().for_each(|grant| grant.unchecked_since_ms = Some(now_ms));
+        reader.loaded_ms = now_ms;
         // The level of the bucket is not stored, so assume that earlier deliveries have emptied it.
         if reader.max_counter > 0 && rule_on(Rule::RestartsEmptyTokenBucket) {
             reader.bucket = reader.rules.rate_limit.map(|limit| TokenBucket::empty(limit, now_ms));
@@ -400,10 +401,11 @@ impl Reader {
             &mut self.dead,
             &mut self.failed,
             &mut self.expired,
-            self.tally.unordered_index(),
+            &mut self.ended_leases,
             self.delays.unordered_index(),
             self.expiries.unordered_index(),
         ];
+        maps.extend(self.tally.unordered_indexes());
         maps.extend(self.window.maps());
         maps
     }

@@ -9,6 +9,7 @@
 //! subscription. A reader has settled a dot if the dot is in the context but not in the reader's
 //! `pending` set. A message is deleted once it is not pending for any reader.
 
+mod active_leases;
 mod context_log;
 mod corruption;
 mod deadlines;

@@ -6,14 +6,14 @@
 //! rejects its ballot and then reports that. The grant is dropped once so many replicas have
 //! rejected it that it cannot have a majority.
 
-use super::reader::{AttemptEntry, GrantEntry, Reader};
+use super::reader::{AttemptEntry, Reader};
 use super::settle::SettleContext;
 use super::{MIN_DOT, Position, ReaderFlag, Stream};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::Dot;
 use crate::lease::{Attempt, LeaseState};
 use crate::op::{Change, ReplicaError, SettleAction, SettleItem};
-use std::collections::BTreeSet;
+
 use std::ops::Bound;
 use tertulia_base::ids::{RequesterId, SubscriptionId};
 use tertulia_base::limits::{OPERATION_TIMEOUT, WITHDRAWN_REQUESTS_MAX};
@@ -36,21 +36,16 @@ impl Stream {
     /// Returns up to `max` active grants that have been unchecked since `before_ms` or earlier.
     pub fn unchecked_grants(&self, before_ms: u64, now_ms: u64, max: usize) -> Vec<UncheckedGrant> {
         let reader_grants = |reader: &Reader| {
-            let is_old = |grant: &GrantEntry| {
-                grant.unchecked_since_ms.is_some_and(|since| since <= before_ms)
+            let if_unchecked = |requester: RequesterId| {
+                let grant = reader.grants.get(&requester)?;
+                let is_old = grant.unchecked_since_ms?.max(reader.loaded_ms) <= before_ms;
+                is_old.then_some(UncheckedGrant {
+                    reader: reader.id,
+                    requester,
+                    counter: grant.counter,
+                })
             };
-            let mut old: Vec<_> = reader.grants.iter().filter(|(_, grant)| is_old(grant)).collect();
-            if !old.is_empty() {
-                // A single pass over the lease states serves all grants.
-                let holders = reader.lease_holders(now_ms);
-                old.retain(|(requester, _)| holders.contains(requester));
-            }
-            let unchecked = |(requester, grant): (&RequesterId, &GrantEntry)| UncheckedGrant {
-                reader: reader.id,
-                requester: *requester,
-                counter: grant.counter,
-            };
-            old.into_iter().map(unchecked).collect::<Vec<_>>()
+            reader.leases.holders(now_ms).filter_map(if_unchecked).take(max).collect::<Vec<_>>()
         };
         self.readers.with(ReaderFlag::Leases).flat_map(reader_grants).take(max).collect()
     }
@@ -65,7 +60,7 @@ impl Stream {
         now_ms: u64,
     ) -> (bool, Vec<Change>) {
         let Some(reader) = self.readers.get_mut(&id) else { return (false, Vec::new()) };
-        if reader.has_lease(requester, now_ms) {
+        if reader.leases_of(requester..=requester, now_ms).next().is_some() {
             return (false, Vec::new());
         }
         if reader.floor >= counter {
@@ -101,10 +96,7 @@ impl Stream {
         counter: u64,
         now_ms: u64,
     ) -> Vec<Change> {
-        self.undo_grants(id, now_ms, |entry| {
-            let attempt = &entry.attempt;
-            attempt.requester == requester && attempt.counter <= counter && !entry.has_row
-        })
+        self.undo_grants(id, requester, now_ms, |it| it.attempt.counter <= counter && !it.has_row)
     }
 
     /// Returns up to `max` messages whose leases expire after `beyond_ms`. Each call continues
@@ -113,7 +105,7 @@ impl Stream {
         let Some(reader) = self.readers.get_mut(&id) else { return DotSet::new() };
         let last = reader.lease_check_cursor.filter(|last| last.0 > beyond_ms);
         let from = last.map_or(Bound::Included((beyond_ms, MIN_DOT)), Bound::Excluded);
-        let next = reader.leases.range((from, Bound::Unbounded)).take(max);
+        let next = reader.leases.starting_at(from).take(max);
         let next: Vec<(u64, Dot)> = next.copied().collect();
         reader.lease_check_cursor = next.last().filter(|_| next.len() == max).copied();
         next.into_iter().map(|(_, dot)| dot).collect()
@@ -157,12 +149,13 @@ impl Stream {
     fn undo_grants(
         &mut self,
         id: SubscriptionId,
+        requester: RequesterId,
         now_ms: u64,
         should_undo: impl Fn(&AttemptEntry) -> bool,
     ) -> Vec<Change> {
         let mut changes = Vec::new();
         let Some(reader) = self.readers.get(&id) else { return changes };
-        let leased = reader.attempts.values().filter(|entry| entry.attempt.is_leased(now_ms));
+        let leased = reader.leases_of(requester..=requester, now_ms);
         let undone: Vec<Position> =
             leased.filter(|entry| should_undo(entry)).map(|entry| entry.attempt.position).collect();
         for position in undone {
@@ -188,7 +181,7 @@ impl Stream {
             return Err(ReplicaError::Overloaded);
         }
         reader.withdrawn.insert(requester, now_ms.saturating_add(WITHDRAWN_TTL_MS));
-        Ok(self.undo_grants(id, now_ms, |entry| entry.attempt.requester == requester))
+        Ok(self.undo_grants(id, requester, now_ms, |_| true))
     }
 
     pub(super) fn is_withdrawn(&self, id: SubscriptionId, requester: RequesterId) -> bool {
@@ -259,18 +252,5 @@ pub(super) fn restore_attempt(
             is_move: false,
             ..undone
         },
-    }
-}
-
-impl Reader {
-    fn lease_holders(&self, now_ms: u64) -> BTreeSet<RequesterId> {
-        let leased = self.attempts.values().filter(|entry| entry.attempt.is_leased(now_ms));
-        leased.map(|entry| entry.attempt.requester).collect()
-    }
-
-    fn has_lease(&self, requester: RequesterId, now_ms: u64) -> bool {
-        let is_match =
-            |attempt: &Attempt| attempt.requester == requester && attempt.is_leased(now_ms);
-        self.attempts.values().any(|entry| is_match(&entry.attempt))
     }
 }

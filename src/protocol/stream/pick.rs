@@ -23,7 +23,7 @@ impl Stream {
         while let Some((until_ms, dot)) = reader.leases.first().copied()
             && until_ms <= now_ms
         {
-            reader.leases.pop_first();
+            reader.leases.remove(&(until_ms, dot));
             due.push(dot);
         }
         let max = self.delivery_meta.pager().window_len();

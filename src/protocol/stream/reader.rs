@@ -1,5 +1,6 @@
 //! The state of one reader: its pending messages and their leases, timers and groups.
 
+use super::active_leases::ActiveLeases;
 use super::delay_queue::{Deferral, DelayQueue};
 use super::depth::Tally;
 use super::groups::Groups;
@@ -10,7 +11,7 @@ use super::scheduler::{Class, Scheduler, State};
 use super::token_bucket::TokenBucket;
 use super::tombstones::{MoveTombstones, SettledLeases};
 use super::window::Window;
-use super::{Position, push_unique};
+use super::{MIN_DOT, Position, push_unique};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::Dot;
 use crate::lease::{Attempt, DeliveryRules, GrantRow, LeaseState};
@@ -22,6 +23,7 @@ use crate::time::{ClockOffset, Moment};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{RequesterId, SubscriptionId};
@@ -115,7 +117,7 @@ impl AttemptEntry {
 }
 
 /// A stored grant row and the number of messages that still refer to it.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct GrantEntry {
     pub(super) counter: u64,
     pub(super) message_count: usize,
@@ -153,11 +155,16 @@ pub(super) struct Reader {
     /// The highest fencing token that this replica has granted or rejected.
     pub(super) max_counter: u64,
     pub(super) attempts: PagedMap<Dot, AttemptEntry>,
-    pub(super) grants: BTreeMap<RequesterId, GrantEntry>,
+    pub(super) grants: PagedMap<RequesterId, GrantEntry>,
+    /// The messages that stayed in a grant's row after their lease had ended. An entry is removed
+    /// only with its grant.
+    pub(super) ended_leases: PagedSet<(RequesterId, Dot)>,
+    /// When the stored grants were loaded, in ms on the service clock.
+    pub(super) loaded_ms: u64,
     pub(super) settled_leases: SettledLeases,
     pub(super) moves: MoveTombstones,
     /// Active leases, ordered by expiry time on the service clock.
-    pub(super) leases: BTreeSet<(u64, Dot)>,
+    pub(super) leases: ActiveLeases,
     /// The last lease that was checked against the other replicas for an early release.
     pub(super) lease_check_cursor: Option<(u64, Dot)>,
     pub(super) delays: DelayQueue,
@@ -192,6 +199,8 @@ pub(super) struct Reader {
     pub(super) bucket: Option<TokenBucket>,
     /// Ready messages whose delivery is deferred, because a lease request would fail. Not persisted.
     pub(super) deferred: BTreeMap<Dot, Deferral>,
+    /// The calls of [`Self::prune_deferrals`] to skip, so that their average cost is constant.
+    prunes_to_skip: usize,
     /// Purged messages whose rows have not been swept yet.
     /// May include messages that were settled earlier, to save intervals.
     pub(super) purged: DotSet,
@@ -226,9 +235,11 @@ impl Reader {
             floor: 0,
             max_counter: 0,
             attempts: PagedMap::new(pager),
-            grants: BTreeMap::new(),
+            grants: PagedMap::new(pager),
+            ended_leases: PagedSet::new(pager),
+            loaded_ms: 0,
             settled_leases: SettledLeases::default(),
-            leases: BTreeSet::new(),
+            leases: ActiveLeases::default(),
             lease_check_cursor: None,
             delays: DelayQueue::new(pager),
             expiries: DelayQueue::new(pager),
@@ -244,6 +255,7 @@ impl Reader {
             scheduler: Scheduler::new(pager),
             bucket: rules.rate_limit.map(TokenBucket::full),
             deferred: BTreeMap::new(),
+            prunes_to_skip: 0,
             purged: DotSet::new(),
             sweep: None,
             withdrawn: BTreeMap::new(),
@@ -330,10 +342,10 @@ impl Reader {
         match state {
             MessageState::Settled | MessageState::Blocked => false,
             MessageState::Leased => {
-                if let Some(LeaseState::Leased { until_ms }) =
-                    self.attempts.get(&dot).map(|entry| entry.attempt.state)
+                if let Some(AttemptEntry { attempt, .. }) = self.attempts.get(&dot)
+                    && let LeaseState::Leased { until_ms } = attempt.state
                 {
-                    self.leases.insert((until_ms, dot));
+                    self.leases.insert((until_ms, dot), attempt.requester);
                 }
                 false
             }
@@ -436,8 +448,13 @@ impl Reader {
     /// Removes expired deferrals, except for messages in `delays`, whose positions are still
     /// needed.
     pub(super) fn prune_deferrals(&mut self, now_ms: u64) {
+        if self.prunes_to_skip > 0 {
+            self.prunes_to_skip -= 1;
+            return;
+        }
         let delays = &self.delays;
         self.deferred.retain(|dot, it| it.until_ms > now_ms || delays.contains(*dot));
+        self.prunes_to_skip = self.deferred.len() / 8;
     }
 
     pub(super) fn join_group(&mut self, position: Position, meta: &DeliveryMeta) {
@@ -469,6 +486,11 @@ impl Reader {
         if entry.message_count == 0 {
             let counter = entry.counter;
             self.grants.remove(&requester);
+            while let Some(key) = self.ended_leases.first_from(&(requester, MIN_DOT))
+                && key.0 == requester
+            {
+                self.ended_leases.remove(&key);
+            }
             changes.push(Change::DeleteGrant(self.id, requester));
             self.raise_floor(counter, changes);
         }
@@ -476,8 +498,23 @@ impl Reader {
 
     /// Returns the lease states that belong to a grant's row.
     pub(super) fn granted_attempts(&self, requester: RequesterId) -> Vec<Attempt> {
-        let is_in_grant = |entry: &AttemptEntry| entry.grant == Some(requester);
-        self.attempts.values().filter(is_in_grant).map(|entry| entry.attempt).collect()
+        let ended =
+            self.ended_leases.range((requester, MIN_DOT)..).take_while(|it| it.0 == requester);
+        let mut dots: BTreeSet<Dot> = ended.map(|(_, dot)| dot).collect();
+        dots.extend(self.leases.held_by(requester..=requester));
+        let entries = dots.iter().filter_map(|dot| self.attempts.get(dot));
+        entries.filter(|it| it.grant == Some(requester)).map(|it| it.attempt).collect()
+    }
+
+    /// Returns the active leases of these requests.
+    pub(super) fn leases_of(
+        &self,
+        requesters: RangeInclusive<RequesterId>,
+        now_ms: u64,
+    ) -> impl Iterator<Item = &AttemptEntry> {
+        let dots = self.leases.held_by(requesters).into_iter();
+        dots.filter_map(|dot| self.attempts.get(&dot))
+            .filter(move |it| it.attempt.is_leased(now_ms))
     }
 
     /// Builds a grant's row from these lease states and the ones that they displaced.

@@ -29,18 +29,18 @@ impl Stream {
                 && reader.due_ms(dot, self.delivery_meta.get(&dot)) > now_ms;
             is_retrying.then_some((attempt.counter, attempt.position))
         };
-        let mut found: Vec<(u64, Position)> = match dots {
-            Some(dots) => {
-                dots.iter().filter_map(|dot| if_retrying(self.attempt(id, *dot)?)).collect()
-            }
-            None => reader.attempts.values().filter_map(|it| if_retrying(&it.attempt)).collect(),
+        let look_up = |dot: Dot| if_retrying(self.attempt(id, dot)?);
+        let Some(dots) = dots else {
+            let retrying = &reader.tally.retrying;
+            let found: Vec<_> =
+                retrying.iter().take(max).filter_map(|(_, dot)| look_up(dot)).collect();
+            let total = found.len() + retrying.len().saturating_sub(max);
+            return (found, total as u64);
         };
+        let mut found: Vec<_> = dots.iter().copied().filter_map(look_up).collect();
         let total = found.len() as u64;
-        if found.len() > max {
-            found.select_nth_unstable(max);
-            found.truncate(max);
-        }
         found.sort_unstable();
+        found.truncate(max);
         (found, total)
     }
 }

@@ -9,9 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tertulia_base::ids::{NodeId, SubscriptionId};
 use tertulia_base::rules::{Rule, rule_on};
+use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::Dot;
 use tertulia_protocol::op::{Failures, LeaseVote};
-use tertulia_protocol::stream::{Deferral, Position};
+use tertulia_protocol::stream::{Deferral, LeaseSnapshot, Position};
 use tokio::time::Instant;
 
 /// How long to skip a message that is leased, delayed or has different content on other replicas.
@@ -25,6 +26,8 @@ const GROUP_FULL_SKIP_MS: u64 = 250;
 const ARRIVAL_SKEW_MS: u64 = 500;
 /// Minimum interval between two queries for another replica's leases on a stream.
 const LEASE_QUERY_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of pages in one such query.
+const LEASE_QUERIES_MAX: usize = 128;
 
 /// What lease votes reveal about other replicas, beyond yes or no.
 #[derive(Default)]
@@ -144,19 +147,42 @@ impl Receives {
         }
         *last_query = Some(Instant::now());
         let replica = &self.replica;
-        let mut after = None;
-        loop {
-            let request = requests::Leases { stream: cell.generation, reader, after };
-            let Ok(leases) = self.repairer.call_peer(peer, request).await else {
-                return;
-            };
-            let now_ms = replica.service_clock().now_ms();
-            cell.decide(|s| s.defer_remote_leases(reader, &leases, now_ms + SKIP_MS, now_ms));
-            match leases.attempts.last() {
-                Some(last) if leases.attempts.len() >= ATTEMPTS_MAX => {
-                    after = Some(last.position.1)
+        let stream = cell.generation;
+        let request = requests::Leases { stream, reader, after: None };
+        let Ok(first_page) = self.repairer.call_peer(peer, request).await else { return };
+        let started_ms = replica.service_clock().now_ms();
+        cell.decide(|it| {
+            it.defer_remote_leases(reader, &first_page, started_ms + SKIP_MS, started_ms)
+        });
+        if first_page.attempts.len() < ATTEMPTS_MAX {
+            return;
+        }
+        // The peer may have millions of dead and retrying messages, so from here on, ask only about
+        // those that are next in line.
+        for _ in 0..LEASE_QUERIES_MAX {
+            let dots: DotSet = replica.with_state(cell, |state, now_ms| {
+                let picked = state.pick(reader, ATTEMPTS_MAX, now_ms);
+                let dots = picked.iter().map(|(position, _)| position.1).collect();
+                for (position, payload) in picked {
+                    state.unpick(reader, position, payload, now_ms);
                 }
-                _ => return,
+                dots
+            });
+            let request = requests::Attempts { stream, reader, dots };
+            let Ok(attempts) = self.repairer.call_peer(peer, request).await else { return };
+            let is_done = replica.with_state(cell, |state, now_ms| {
+                let elapsed_ms = now_ms.saturating_sub(started_ms);
+                let page = LeaseSnapshot {
+                    attempts,
+                    now_ms: first_page.now_ms + elapsed_ms,
+                    ..first_page
+                };
+                let before = state.counts(reader);
+                state.defer_remote_leases(reader, &page, now_ms + SKIP_MS, now_ms);
+                state.counts(reader) == before || elapsed_ms >= SKIP_MS
+            });
+            if is_done {
+                return;
             }
         }
     }
