@@ -198,6 +198,9 @@ impl Stream {
         changes: &mut Vec<Change>,
     ) {
         self.dedup_keys.insert(id, entry.clone());
+        if !self.sizes.contains(Dot::Keyed(id)) {
+            self.dedup_keys.release(id);
+        }
         changes.push(Change::PutDedupEntry(id, entry));
     }
 
@@ -208,9 +211,15 @@ impl Stream {
 
     /// Returns up to `max` keyed messages that can be forgotten unless another replica has them
     /// pending [KeyGcRequiresAllReplicas]. Their windows expired at least `grace_ms` ago.
-    pub fn retirable_keys(&self, now_ms: u64, grace_ms: u64, max: usize) -> Vec<KeyedId> {
-        let expired = self.dedup_keys.expired_at(self.offset.wall_ms(now_ms), grace_ms);
-        expired.filter(|id| !self.sizes.contains(Dot::Keyed(*id))).take(max).collect()
+    /// Each comes with the end of its window, and the last pair is the cursor for the next call.
+    pub fn retirable_keys(
+        &self,
+        now_ms: u64,
+        grace_ms: u64,
+        after: Option<(u64, KeyedId)>,
+        max: usize,
+    ) -> Vec<(u64, KeyedId)> {
+        self.dedup_keys.expired_at(self.offset.wall_ms(now_ms), grace_ms, after).take(max).collect()
     }
 
     /// Returns, for each keyed message, whether another replica may forget it. Unknown messages may

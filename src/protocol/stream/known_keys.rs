@@ -61,12 +61,12 @@ impl DedupEntry {
 #[derive(Debug)]
 pub(super) struct DedupTable {
     by_id: PagedMap<KeyedId, DedupEntry>,
-    /// The entries that are not in `copies`, ordered by window expiry.
+    /// The [released](Self::release) entries of sent messages, ordered by window expiry.
     by_expiry: PagedSet<(u64, KeyedId)>,
-    /// The entries that are not in `copies`, ordered by key and window expiry.
+    /// The entries of sent messages, ordered by key and window expiry.
     by_key: PagedSet<(DedupKey, u64, KeyedId)>,
-    /// The forwarded and moved messages. Each maps to the time in ms at which its original was
-    /// found to be settled, or to 0 if that has not happened yet.
+    /// The released entries of forwarded and moved messages. Each maps to the time in ms at which
+    /// its original was found to be settled, or to 0 if that has not happened yet.
     pub(super) copies: PagedMap<KeyedId, u64>,
 }
 
@@ -91,14 +91,28 @@ impl DedupTable {
 
     pub(super) fn insert(&mut self, id: KeyedId, entry: DedupEntry) {
         self.remove(id);
-        if entry.original.is_some() {
-            self.copies.insert(id, 0);
-        } else {
+        if entry.original.is_none() {
             let DedupWindow { key, until_ms, .. } = entry.window;
-            self.by_expiry.insert((until_ms, id));
+
             self.by_key.insert((key, until_ms, id));
         }
         self.by_id.insert(id, entry);
+    }
+
+    /// Makes an entry a candidate for garbage collection, because its message is not stored. This
+    /// must be repeated if the entry is replaced.
+    pub(super) fn release(&mut self, id: KeyedId) {
+        match self.by_id.get(&id) {
+            Some(DedupEntry { original: Some(_), .. }) => _ = self.copies.insert(id, 0),
+            Some(entry) => _ = self.by_expiry.insert((entry.window.until_ms, id)),
+            None => {}
+        }
+        self.by_id.trim();
+    }
+
+    /// Returns whether any entry belongs to a forwarded or moved message.
+    pub(super) fn has_copies(&self) -> bool {
+        self.by_id.len() > self.by_key.len()
     }
 
     pub(super) fn get(&self, id: KeyedId) -> Option<&DedupEntry> {
@@ -146,21 +160,23 @@ impl DedupTable {
     }
 
     /// Returns the messages whose windows expired at least `grace_ms` before the cluster time
-    /// `wall_ms`. Forwarded and moved messages are not included.
+    /// `wall_ms`. Forwarded and moved messages are not included, nor are stored ones.
     pub(super) fn expired_at(
         &self,
         wall_ms: u64,
         grace_ms: u64,
-    ) -> impl Iterator<Item = KeyedId> + '_ {
+        after: Option<(u64, KeyedId)>,
+    ) -> impl Iterator<Item = (u64, KeyedId)> + '_ {
         let has_expired = move |until_ms: u64| until_ms.saturating_add(grace_ms) <= wall_ms;
-        let expired = self.by_expiry.iter().take_while(move |(until_ms, _)| has_expired(*until_ms));
+        let expired =
+            self.by_expiry.after(after).take_while(move |(until_ms, _)| has_expired(*until_ms));
         // Windows this far in the future exist only after the clock was set back.
         let descending =
             std::iter::successors(self.by_expiry.last(), |it| self.by_expiry.last_before(it));
         let far_ahead = descending.take_while(move |(until_ms, id)| {
             *until_ms > wall_ms && self.get(*id).is_some_and(|it| it.window.is_expired(wall_ms))
         });
-        expired.chain(far_ahead).map(|(_, id)| id)
+        expired.chain(far_ahead)
     }
 
     pub(super) fn remove(&mut self, id: KeyedId) -> bool {

@@ -133,9 +133,13 @@ impl LoadedStream {
         self.context_log_rows = self.context_log_rows.max(index + 1);
     }
 
-    /// Adds a keyed message that the stream remembers.
+    /// Adds a keyed message that the stream remembers. Call this after `sizes` is complete.
     pub fn add_dedup_entry(&mut self, id: KeyedId, entry: DedupEntry) {
         self.dedup_keys.insert(id, entry);
+        if !self.sizes.contains(Dot::Keyed(id)) {
+            self.dedup_keys.release(id);
+        }
+        self.sizes.maps().into_iter().for_each(Paged::trim);
     }
 
     /// Adds the delivery metadata of a message.
@@ -356,7 +360,7 @@ impl Stream {
         };
         let imports = &mut reader.tally.imports;
         imports.count_numbered(&pending);
-        if !self.dedup_keys.copies.is_empty() {
+        if self.dedup_keys.has_copies() {
             for id in pending.keyed.iter() {
                 let original = self.dedup_keys.get(id).and_then(|it| it.original.as_deref());
                 imports.insert(Dot::Keyed(id), original);

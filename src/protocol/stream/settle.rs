@@ -229,6 +229,9 @@ impl Stream {
         if self.sizes.remove(dot) > 0 {
             self.corrupt.remove(&position);
             changes.push(Change::DeleteMessage(position));
+            if let Dot::Keyed(id) = dot {
+                self.dedup_keys.release(id);
+            }
         }
         if self.delivery_meta.remove(&dot).is_some() {
             changes.push(Change::DeleteDeliveryMeta(dot));

@@ -296,10 +296,7 @@ impl Stream {
         should_cache: bool,
         changes: &mut Vec<Change>,
     ) {
-        if let Dot::Keyed(id) = envelope.header.dot {
-            self.put_dedup_entry(id, DedupEntry::from_envelope(id, envelope), changes);
-            self.record_arrival(id, now_ms);
-        } else {
+        if envelope.header.dot.key().is_none() {
             self.extend_context(|it| _ = it.insert(envelope.header.dot), changes);
         }
         let message =
@@ -308,6 +305,11 @@ impl Stream {
         // A message that matches no reader is settled immediately, and only its id is remembered.
         if !readers.is_empty() {
             self.store_for_readers(&readers, message, now_ms, should_cache, changes);
+        }
+        // This comes last, because the entry of a message that is not stored can be collected.
+        if let Dot::Keyed(id) = envelope.header.dot {
+            self.put_dedup_entry(id, DedupEntry::from_envelope(id, envelope), changes);
+            self.record_arrival(id, now_ms);
         }
     }
 

@@ -22,8 +22,10 @@ use tertulia_store::WriteClass;
 const TASK: &str = "dedup_key_gc";
 /// Number of keyed messages checked per request.
 const KEYS_PER_REQUEST: usize = 2_048;
-/// Maximum number of keyed messages checked in one stream before moving on to the next stream.
-const KEYS_PER_STREAM_MAX: usize = 100 * KEYS_PER_REQUEST;
+/// Maximum number of requests for one stream before moving on to the next stream.
+const REQUESTS_PER_STREAM_MAX: usize = 1_000;
+/// The number of pages of forwarded messages after which a round ends if no source responds.
+const UNANSWERED_PAGES_MAX: usize = 4;
 /// How long a message is remembered after its deduplication window expires. A retry sent at the
 /// very end of the window can be in flight for this long, and would store the message again on a
 /// replica that had forgotten it.
@@ -75,14 +77,19 @@ impl KeyGc {
 
     /// Returns whether it succeeded.
     async fn gc_sender_keys(&self, stream: &StreamRef, cell: &Arc<StreamCell>) -> bool {
-        // Scan only once per round. Many of the messages may still be unsettled, so a second scan
-        // would return them again.
-        let ids = self.replica.with_state(cell, |state, now_ms| {
-            state.retirable_keys(now_ms, GRACE_MS, KEYS_PER_STREAM_MAX)
-        });
-        for chunk in ids.chunks(KEYS_PER_REQUEST) {
-            if self.forget_expired_keys(stream, cell, chunk).await.is_none() {
+        let mut after = None;
+        for _ in 0..REQUESTS_PER_STREAM_MAX {
+            let page = self.replica.with_state(cell, |state, now_ms| {
+                state.retirable_keys(now_ms, GRACE_MS, after, KEYS_PER_REQUEST)
+            });
+            let Some(last) = page.last().filter(|it| Some(**it) != after) else { break };
+            after = Some(*last);
+            let ids: Vec<KeyedId> = page.iter().map(|(_, id)| *id).collect();
+            if self.forget_expired_keys(stream, cell, &ids).await.is_none() {
                 return false;
+            }
+            if page.len() < KEYS_PER_REQUEST {
+                break;
             }
         }
         true
@@ -92,9 +99,10 @@ impl KeyGc {
     /// [ForwardedIdsDeriveFromSource]. Returns whether it succeeded.
     async fn gc_forwarded_message_keys(&self, stream: &StreamRef, cell: &Arc<StreamCell>) -> bool {
         let replica = &self.replica;
+        let mut after = cell.copies_cursor.lock().take();
+        let mut unanswered_pages = 0;
         // Skip an unresponsive source until the next round, so that it does not delay the other
         // sources.
-        let mut after = None;
         let mut unresponsive = BTreeSet::new();
         loop {
             let (copies, next) =
@@ -106,6 +114,7 @@ impl KeyGc {
                     .or_default()
                     .push((id, original.dot));
             }
+            unanswered_pages += usize::from(!sources.is_empty());
             for ((source, reader), copies) in sources {
                 for chunk in copies.chunks(KEYS_PER_REQUEST) {
                     if unresponsive.contains(&source) {
@@ -115,6 +124,7 @@ impl KeyGc {
                         unresponsive.insert(source);
                         break;
                     };
+                    unanswered_pages = 0;
                     let expired = replica.with_state(cell, |state, now_ms| {
                         state.record_original_checks(&reports, now_ms)
                     });
@@ -126,7 +136,8 @@ impl KeyGc {
                 }
             }
             after = next;
-            if after.is_none() {
+            if after.is_none() || unanswered_pages == UNANSWERED_PAGES_MAX {
+                *cell.copies_cursor.lock() = after;
                 return unresponsive.is_empty();
             }
         }

@@ -18,6 +18,7 @@ use tertulia_base::limits::{self, OPERATION_TIMEOUT};
 use tertulia_base::shares::Ledger;
 use tertulia_metadata::Catalog;
 use tertulia_protocol::crdt::context::DotSet;
+use tertulia_protocol::crdt::dot::KeyedId;
 use tertulia_protocol::stream::{ActiveSet, Position, ReaderFlag, Stream};
 use tokio::sync::Notify;
 
@@ -277,6 +278,8 @@ pub struct StreamCell {
     pub(crate) missing: Mutex<MissingMessages>,
     /// Tracks when the stream's context was last compacted.
     pub(crate) compaction: CompactionSchedule,
+    /// Where the garbage collection of forwarded messages stopped, if their source was unavailable.
+    pub(crate) copies_cursor: Mutex<Option<KeyedId>>,
     /// The readers whose scan for expired messages has yielded, each with its retention in ms.
     pub(crate) unfinished_scans: Mutex<BTreeMap<SubscriptionId, u64>>,
     /// The time of the last check by `check_persistent_corruption`, and the messages that were corrupt
@@ -324,6 +327,7 @@ impl StreamCell {
             routes: Mutex::default(),
             missing: Mutex::default(),
             compaction: CompactionSchedule::default(),
+            copies_cursor: Mutex::default(),
             unfinished_scans: Mutex::default(),
             last_corrupt: Mutex::default(),
         }

@@ -371,4 +371,8 @@ impl TestReplica {
             && self.delivery_meta.is_empty()
             && self.reasons.is_empty()
     }
+
+    pub(super) fn retirable_keys(&self, now_ms: u64, grace_ms: u64, max: usize) -> Vec<KeyedId> {
+        self.stream.retirable_keys(now_ms, grace_ms, None, max).into_iter().map(|it| it.1).collect()
+    }
 }

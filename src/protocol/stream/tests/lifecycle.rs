@@ -210,7 +210,7 @@ fn backoff_grows_and_explicit_delay_overrides_it() {
 
 /// Forgets expired keys without consulting other replicas.
 fn retire_keys(replica: &mut TestReplica, now_ms: u64) {
-    let retirable = replica.stream.retirable_keys(now_ms, 0, 9);
+    let retirable = replica.retirable_keys(now_ms, 0, 9);
     let changes = replica.stream.retire_keys(&retirable, now_ms);
     replica.commit(changes);
 }

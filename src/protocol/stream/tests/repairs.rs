@@ -360,8 +360,8 @@ fn f1_late_repair_does_not_resurrect_forgotten_message() {
     };
     let items = a.receive(1, 1_000, 1);
     a.settle(items[0], SettleAction::Ack, 2);
-    assert_eq!(a.stream.retirable_keys(now_ms, 0, 9), [id]);
-    assert_eq!(a.stream.retirable_keys(now_ms, now_ms, 9), [], "a request may still be in flight");
+    assert_eq!(a.retirable_keys(now_ms, 0, 9), [id]);
+    assert_eq!(a.retirable_keys(now_ms, now_ms, 9), [], "a request may still be in flight");
     assert_eq!(c.stream.vote_on_retirement(&[(id, window)], now_ms), [true]);
     let changes = a.stream.retire_keys(&[id], now_ms);
     a.commit(changes);

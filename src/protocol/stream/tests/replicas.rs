@@ -136,7 +136,7 @@ impl Cluster {
     /// have expired.
     fn retire_keys(&mut self, node: usize) {
         let now_ms = self.now_ms;
-        let mut ids = self.replicas[node].stream.retirable_keys(now_ms, 0, 100);
+        let mut ids = self.replicas[node].retirable_keys(now_ms, 0, 100);
         for n in select_nodes(None, 7).filter(|n| *n != node) {
             let windows = self.replicas[node].stream.dedup_windows(&ids);
             let mut votes =
