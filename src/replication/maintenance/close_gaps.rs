@@ -142,7 +142,7 @@ impl ContextCompactor {
             .into_iter()
             .map(|(node, it)| (node, SourceReport::from_progress(&it)))
             .collect();
-        let open = self.close_settled_gaps(link, reports).await?;
+        let mut open = self.close_settled_gaps(link, reports).await?;
         if open > OPEN_GAPS_MAX {
             // The progress ends at the first pending message, which may be delayed, leased or dead
             // for days.
@@ -152,7 +152,10 @@ impl ContextCompactor {
             for (node, summary) in summaries.require_all()? {
                 reports.insert(node, SourceReport::from_summary(summary.value, reader)?);
             }
-            self.close_settled_gaps(link, reports).await?;
+            open = self.close_settled_gaps(link, reports).await?;
+        }
+        if let Some(cell) = self.replica.loaded_cell(stream) {
+            cell.compaction.record_open_gaps(link.id, open);
         }
         Some(())
     }

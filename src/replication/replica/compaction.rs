@@ -10,6 +10,9 @@ use tertulia_base::limits::{
 };
 use tokio::time::Instant;
 
+/// The number of open gaps that may be visited for each forwarded message.
+const OPEN_GAPS_PER_MESSAGE: usize = 8;
+
 /// Tracks when the context was last compacted, both for the stream itself and for the messages
 /// forwarded over each of its links.
 #[derive(Debug, Default)]
@@ -23,6 +26,8 @@ pub(crate) struct CompactionSchedule {
 #[derive(Debug, Default)]
 struct LinkSchedule {
     count: usize,
+    /// The number of gaps that the last attempt could not close, and that the next one visits again.
+    open_gaps: usize,
     gaps_closed_at: Option<Instant>,
     incarnations_pruned_at: Option<Instant>,
 }
@@ -43,7 +48,8 @@ impl CompactionSchedule {
         let mut links = self.links.lock();
         let schedule = links.entry(link).or_default();
         schedule.count += copies;
-        if schedule.count < CLOSE_GAPS_AFTER_MESSAGES
+        if schedule.count
+            < CLOSE_GAPS_AFTER_MESSAGES.max(schedule.open_gaps / OPEN_GAPS_PER_MESSAGE)
             || !start_period_if_due(&mut schedule.gaps_closed_at, CLOSE_GAPS_INTERVAL)
         {
             return (false, false);
@@ -53,6 +59,10 @@ impl CompactionSchedule {
             true,
             start_period_if_due(&mut schedule.incarnations_pruned_at, FOLD_INCARNATIONS_INTERVAL),
         )
+    }
+
+    pub(crate) fn record_open_gaps(&self, link: LinkId, count: usize) {
+        self.links.lock().entry(link).or_default().open_gaps = count;
     }
 
     /// Starts a new pruning period for the stream itself if the previous one has elapsed. Returns
