@@ -172,13 +172,6 @@ impl PendingSet {
         }
         dots
     }
-
-    /// Copies all dots into memory.
-    pub(super) fn to_dots(&self) -> DotSet {
-        let mut dots = self.numbered();
-        self.keyed.iter().for_each(|id| _ = dots.insert(Dot::Keyed(id)));
-        dots
-    }
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ use tertulia_base::ids::RequesterId;
 use tertulia_base::limits;
 
 mod backfill;
+mod backlogs;
 mod context_log;
 mod deadlines;
 mod depth;

@@ -7,20 +7,20 @@ use crate::paging::tests::CountingStore;
 
 const POISON: SettleAction =
     SettleAction::Release { outcome: ReleaseOutcome::Poison, delay_ms: None };
-const RETRY_LATER: SettleAction =
+pub(super) const RETRY_LATER: SettleAction =
     SettleAction::Release { outcome: ReleaseOutcome::Failed, delay_ms: Some(5_000) };
 
 fn hash(n: u64) -> [u8; 16] {
     u128::from(n + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835).to_be_bytes()
 }
 
-fn add_key(header: &mut Header, n: u64) {
+pub(super) fn add_key(header: &mut Header, n: u64) {
     let window = DedupWindow::new(DedupKey(hash(n)), n, LIMITS.dedup_window_ms);
     header.dot = Dot::Keyed(window.message_id(&header.content_mac));
     header.dedup = Some(window);
 }
 
-fn send(replica: &mut TestReplica, now_ms: u64, edit: impl FnOnce(&mut Header, u64)) {
+pub(super) fn send(replica: &mut TestReplica, now_ms: u64, edit: impl FnOnce(&mut Header, u64)) {
     replica.sent_count += 1;
     let mut header = Header {
         sent_ms: now_ms,

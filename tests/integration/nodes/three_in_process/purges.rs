@@ -2,6 +2,7 @@
 //! continue.
 
 use super::*;
+use tertulia_base::format::FormatLevel;
 
 /// A message is settled and garbage-collected after the purge has listed it. The purge can no
 /// longer settle it, and must not wait for that.
@@ -87,4 +88,22 @@ async fn f84_replica_that_missed_keyed_message_does_not_confirm_its_deletion() {
     assert_eq!(cluster.remove_at(0, id).await, SettleOutcome::Unknown);
     cluster.catch_up(1, 0).await;
     assert_eq!(cluster.remove_at(0, id).await, SettleOutcome::Done);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r32_purge_of_several_pages_is_complete_at_each_format_level() {
+    for level in [FormatLevel::FIRST, FormatLevel::LATEST] {
+        let cluster = ReplicaCluster::start().await;
+        for node in 0..3 {
+            cluster.components(node).replica.store().format().raise(level).unwrap();
+        }
+        cluster.disconnect(2);
+        let batches = tertulia_protocol::stream::PURGE_STEP_MESSAGES as u64 / 100 + 1;
+        for batch in 0..batches {
+            let messages = (0..100).map(|n| keyed(&format!("{batch}-{n}"), "one"));
+            cluster.send_batch_at(0, messages.collect()).await;
+        }
+        assert_eq!(cluster.purge_at(0).await, Ok(Some(batches * 100)));
+        assert_eq!([cluster.count(0).await, cluster.count(1).await], [0, 0]);
+    }
 }

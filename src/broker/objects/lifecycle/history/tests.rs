@@ -312,3 +312,35 @@ async fn start_at_is_validated_and_repeatable() {
     let conflict = format!("{:?}", it.subscribe("s", &start_at(6)).await.unwrap_err());
     assert!(conflict.contains("start_at") && conflict.contains("00:00:00.005Z"), "{conflict}");
 }
+
+async fn publish_hundreds(it: &Fixture, hundreds: usize, due: Due) {
+    for _ in 0..hundreds {
+        let batch = (0..100).map(|_| OutgoingMessage { due, ..message("a") }).collect();
+        it.broker
+            .producer
+            .publish(&it.ana, TOPIC, batch, Durability::Quorum, false, None)
+            .await
+            .unwrap();
+    }
+}
+
+#[tokio::test]
+async fn kept_messages_expire_behind_pages_of_delayed_ones() {
+    let it = Fixture::new(keep(2)).await;
+    publish_hundreds(&it, 6, Due::After(100)).await;
+    for _ in 0..2 {
+        publish_hundreds(&it, 1, Due::Default).await;
+        assert_eq!(it.count_after(5).await, (600, 600));
+    }
+    assert_eq!(it.count_after(100).await, (0, 0));
+}
+
+#[tokio::test]
+async fn keeping_does_not_resume_until_a_long_history_is_discarded() {
+    let it = Fixture::new(keep(600)).await;
+    publish_hundreds(&it, 11, Due::After(100)).await;
+    it.update(keep(0)).await.unwrap();
+    assert!(matches!(it.update(keep(600)).await, Err(BrokerError::Overloaded { .. })));
+    assert_eq!(it.count_after(0).await, (0, 0));
+    it.update(keep(600)).await.unwrap();
+}
