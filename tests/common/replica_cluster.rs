@@ -1093,12 +1093,21 @@ impl ReplicaCluster {
         (acks.into_outcomes(), received.map(LeasedBatch::into_deliveries))
     }
 
+    /// Receives one message on the first node. A coalesced batch is limited to `bytes_max`.
+    pub async fn receive_with_byte_limit(&self, bytes_max: usize) -> Vec<Delivery> {
+        let options = receive_options(SubscriptionId::QUEUE, None, 1, 60_000);
+        self.receive_with(0, ReceiveOptions { bytes_max, ..options }).await
+    }
+
     /// Receives one message, skipping those that are older than `retention_ms`.
     pub async fn receive_retained_at(&self, node: usize, retention_ms: u64) -> Vec<Delivery> {
-        let Member { operations, stream, .. } = &self.0.members[node];
         let options = receive_options(SubscriptionId::QUEUE, None, 1, 30_000);
+        self.receive_with(node, ReceiveOptions { retention_ms, ..options }).await
+    }
+
+    async fn receive_with(&self, node: usize, options: ReceiveOptions) -> Vec<Delivery> {
+        let Member { operations, stream, .. } = &self.0.members[node];
         let stream = stream.with_new_deadline();
-        let options = ReceiveOptions { retention_ms, ..options };
         let acks = &mut CarriedAcks::default();
         let batch =
             self.run_and_wait_idle(operations.receives.receive(&stream, &options, acks)).await;

@@ -132,10 +132,10 @@ async fn g3_concurrent_receives_share_a_round_but_not_messages() {
 async fn r26_receive_left_out_of_batch_does_not_return_empty() {
     let cluster = ReplicaCluster::start().await;
     for _ in 0..14 {
-        cluster.send(&"x".repeat(900_000), true).await;
+        cluster.send(&"x".repeat(1_000), true).await;
     }
-    let deliveries = join_all((0..14).map(|_| cluster.receive(1, LEASE_MS))).await;
-    assert_eq!(deliveries.into_iter().map(|it| it.unwrap().len()).collect::<Vec<_>>(), [1; 14]);
+    let deliveries = join_all((0..14).map(|_| cluster.receive_with_byte_limit(3_000))).await;
+    assert_eq!(deliveries.iter().map(Vec::len).collect::<Vec<_>>(), [1; 14]);
 }
 
 /// The third receive has to queue behind the other two, and its client leaves before it starts.
