@@ -4,6 +4,8 @@ use crate::corrupt_pages::{PAGE_BYTES, key, with_changed_tables, write};
 use crate::{Model, apply, contents, open, put};
 use common::fault_disk::{FaultDisk, SMALL_STORE, split_image};
 use std::sync::Arc;
+use tertulia_node::StreamIndexes;
+use tertulia_protocol::stream::SubscriptionSet;
 use tertulia_store::{
     IndexRules, Lookup, OpenError, OpenStore, RowOp, Store, SurvivingRows, Table,
 };
@@ -78,4 +80,35 @@ async fn g18_power_loss_during_a_rebuild_loses_no_payload() {
     }
     let journal_bytes = split_image(&disk.image())[1].len() as u64;
     assert!(journal_bytes <= 2 * (SMALL_STORE.segment_bytes + PAGE_BYTES as u64));
+}
+
+/// The store verifies the restored rows by their number, so they must include those of a removed
+/// subscription that have not been swept yet. Otherwise these could hide a superfluous row.
+#[tokio::test]
+async fn rebuild_counts_the_unswept_rows_of_a_removed_subscription() {
+    let stream = &b"the topic's id.."[..];
+    let reader = &[stream, b"a removed reader"].concat()[..];
+    // A timestamp and a sequenced dot.
+    let position = &[0; 45][..];
+    let unswept = [reader, position].concat();
+    let no_subscriptions = postcard::to_stdvec(&SubscriptionSet::default()).unwrap();
+    let rows = vec![
+        put(Table::Streams, &[stream, b"set"].concat(), &no_subscriptions),
+        put(Table::Streams, reader, b""),
+        put(Table::Messages, &[stream, position].concat(), b"no header"),
+        put(Table::Pending, &unswept, b""),
+    ];
+    let disk = FaultDisk::new();
+    assert!(write(open(&disk).unwrap(), rows).await);
+    let disk = with_changed_tables(&disk.image(), |file| {
+        let has_row = |page: &&mut [u8]| page.windows(unswept.len()).any(|it| it == unswept);
+        file.chunks_mut(PAGE_BYTES).filter(has_row).for_each(|page| page.fill(0));
+    });
+    let read = || {
+        let store = Store::open_with(Arc::new(disk.clone()), &SMALL_STORE, &StreamIndexes);
+        store.unwrap().get(Table::Pending, &unswept)
+    };
+    assert!(read().is_err());
+    let restored = read().unwrap().expect("the row should be restored");
+    assert!(restored.bytes.is_empty(), "the row should be verified");
 }
