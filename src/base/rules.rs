@@ -261,7 +261,7 @@ rules! {
         SkippedMessagesCountAsInFlight = "F56",
     }
     /// Rules for links and moves. A simulated cluster runs with and without the rule.
-    TRANSFERS: 6 = {
+    TRANSFERS: 7 = {
         /// A move task waits for leased messages, which a failed dispatcher may have left behind.
         MoveTasksWaitForLeases = "F55",
         /// A link pins a keyed message on a majority before it copies the message.
@@ -272,6 +272,8 @@ rules! {
         HeldMessagesAreRetained = "F94",
         /// A move stops between two messages when it runs out of time, never during a copy.
         MovesStopBetweenMessages = "F46",
+        /// A node that a move needs for a quorum delays an orderly stop until the batch is done.
+        MovesDelayShutdown = "F108",
         /// The replica that stores a forwarded publish also delivers it to linked queues.
         CoordinatorsRunLinks = "F45",
     }

@@ -1,7 +1,7 @@
 //! Tests links and moves on a degraded network. Each scenario also runs without its rule, and must
 //! then fail.
 
-use super::{MONITOR_INTERVAL, WARM_UP, check_rule, set_latency};
+use super::{MONITOR_INTERVAL, RECOVERY_TIMEOUT, WARM_UP, check_rule, set_latency};
 use crate::clock::SimClock;
 use crate::cluster::Cluster;
 use crate::directed::{self, Script, TestResult, UNTIL_HEALED_MS, eventually, slow_tests};
@@ -20,6 +20,8 @@ slow_tests! {
         check_rule(5, publish_behind_cut, Rule::CoordinatorsRunLinks, "did not reach the linked queue");
     h78_slow_move_leaves_no_message_in_both_queues:
         check_rule(3, move_large_groups, Rule::MovesStopBetweenMessages, "in both queues");
+    h152_restart_during_a_move_leaves_no_message_in_both_queues:
+        check_rule(3, restart_source_during_move, Rule::MovesDelayShutdown, "in both queues");
     h79_link_copies_one_attempt_of_a_keyed_publish:
         check_rule(3, retry_across_two_failovers, Rule::LinksPinKeyedMessages, "arrived 2 times");
     h87_move_task_survives_its_dispatcher:
@@ -92,6 +94,35 @@ async fn move_large_groups(script: Rc<Script>) -> TestResult {
         assert_eq!(moved, bodies[..moved.len()]);
         assert_eq!(moved.len() + left_count, bodies.len());
     }
+    Ok(())
+}
+
+/// Restarts the only replica of a queue while another node moves its messages.
+async fn restart_source_during_move(script: Rc<Script>) -> TestResult {
+    const MESSAGES: usize = 20;
+    script.put(0, "/queues/from", json!({ "replicas": 1 })).await?;
+    script.put(0, "/queues/to", json!({})).await?;
+    let messages = vec![json!({ "body": "x", "group_id": "g" }); MESSAGES];
+    script.post(0, "/queues/from/messages", json!({ "messages": messages })).await?;
+    let source = script.replicas("/queues/from").await?[0];
+    let mover = (source + 1) % script.nodes;
+    let count = async |queue: &str| -> TestResult<usize> {
+        let page = script.get(mover, &format!("/queues/{queue}/messages?limit=100")).await?;
+        Ok(page["items"].as_array().unwrap().len())
+    };
+    set_latency(&script, Duration::from_millis(50)).await;
+    let restart = async {
+        sleep(Duration::from_secs(1)).await;
+        script.inject(vec![Fault::Restart { node: source }]).await;
+    };
+    let moving = script.post(mover, "/queues/from/moves", json!({ "to": "to" }));
+    let (report, ()) = join(moving, restart).await;
+    let left = eventually(RECOVERY_TIMEOUT, async || count("from").await).await?;
+    let moved = count("to").await?;
+    if left + moved > MESSAGES {
+        return Err(format!("a message is in both queues after {report:?}"));
+    }
+    assert!(moved > 0 && left + moved == MESSAGES, "{moved} moved and {left} left");
     Ok(())
 }
 

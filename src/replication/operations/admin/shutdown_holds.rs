@@ -1,5 +1,5 @@
 //! Keeps the nodes that a move depends on from shutting down in the middle of it, which would leave
-//! a message in both queues.
+//! a message in both queues [MovesDelayShutdown].
 //!
 //! With one or two replicas, a queue has no quorum without each of them. A move asks those nodes to
 //! delay an orderly stop until its batch is done. The grace period still bounds that delay.
@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::ids::{NodeId, RequesterId};
 use tertulia_base::limits::OPERATION_TIMEOUT;
+use tertulia_base::rules::{Rule, rule_on};
 use tertulia_base::tasks::OnStop;
 use tertulia_protocol::quorum::is_quorum;
 use tokio::sync::oneshot;
@@ -56,7 +57,8 @@ impl ShutdownHolds {
     /// Requests a hold from every other node without which one of `streams` has no quorum.
     pub(super) async fn acquire(&self, streams: Vec<&StreamRef>) -> Hold {
         let mut nodes: BTreeSet<_> = streams.into_iter().flat_map(required_replicas).collect();
-        nodes.remove(&self.coordinator.replica().node());
+        let local_node = self.coordinator.replica().node();
+        nodes.retain(|node| *node != local_node && rule_on(Rule::MovesDelayShutdown));
         let id = RequesterId::random(self.coordinator.rng());
         let request = |node: &NodeId| self.forwarder.call_node(*node, calls::hold_shutdown(id));
         let responses = join_all(nodes.iter().map(request)).await;
