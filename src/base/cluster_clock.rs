@@ -164,6 +164,14 @@ impl ClusterClock {
         }
     }
 
+    /// Returns whether [`Self::observe_indirect`] could use a relayed vote of one of `members`.
+    pub fn needs_relayed_votes(&self, members: &BTreeSet<NodeId>) -> bool {
+        let now_ms = self.boottime_ms().cast_signed();
+        let state = self.state.lock();
+        let is_outdated = |known: &PeerVote| known.reported_at_ms + RELAY_LEAD_MS <= now_ms;
+        members.iter().any(|member| state.peers.get(member).is_none_or(is_outdated))
+    }
+
     fn record(
         &self,
         member: NodeId,
@@ -477,5 +485,20 @@ mod tests {
         assert_eq!(first.peer_reports()[0].wall_ms, NOW + 5_000, "an older vote is ignored");
         relay(&first, &second, NodeId(3));
         assert_eq!(second.wall_ms(), NOW + 5_000);
+    }
+
+    #[test]
+    fn votes_are_relayed_only_while_one_is_missing_or_old() {
+        let local = ManualClock::new(NOW);
+        let clock = ClusterClock::new(local.clone());
+        let members = BTreeSet::from([NodeId(1), NodeId(2)]);
+        for member in &members {
+            assert!(clock.needs_relayed_votes(&members));
+            clock.observe(*member, NOW, &(1_000..=1_000));
+        }
+        local.advance(1_999);
+        assert!(!clock.needs_relayed_votes(&members));
+        local.advance(1);
+        assert!(clock.needs_relayed_votes(&members));
     }
 }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tertulia_base::clock::Clock;
 use tertulia_base::cluster_clock::ClockReport;
+use tertulia_base::format::FormatLevel;
 use tertulia_base::ids::NodeId;
 use tertulia_base::limits::{
     BROADCAST_TIMEOUT, CHANGES_BATCH_MAX, CHANGES_POLL_INTERVAL, COMPARE_RECORDS_INTERVAL,
@@ -108,7 +109,7 @@ struct PeerSync {
 impl Task for PeerSync {
     async fn step(&mut self) -> Step {
         let client = &self.client;
-        if !client.deps.layouts.peers().contains(&self.node) {
+        if !client.deps.layouts.current().peers.contains(&self.node) {
             return Step::DONE;
         }
         let is_due = self.compared_at.is_none_or(|at| at.elapsed() >= COMPARE_RECORDS_INTERVAL)
@@ -232,7 +233,7 @@ impl AcceptorClient {
         let sync_started_ms = self.deps.clock.boottime_ms();
         let mut has_compared = false;
         loop {
-            let request = Request::Changes { log_id: cursor.log_id, after: cursor.after };
+            let request = self.changes_request(*cursor);
             let sent_ms = self.deps.clock.boottime_ms();
             let Response::Changes { log_id, next_position, changed, clocks } =
                 self.call(node, &request).await?
@@ -265,6 +266,17 @@ impl AcceptorClient {
         Some(has_compared)
     }
 
+    /// Builds a poll. It asks for the other members' clocks only if this node has a use for them.
+    fn changes_request(&self, ChangelogCursor { log_id, after }: ChangelogCursor) -> Request {
+        if self.deps.store.format().current() < FormatLevel::V0_3
+            || self.deps.clock.needs_relayed_votes(&self.deps.layouts.current().peers)
+        {
+            Request::Changes { log_id, after }
+        } else {
+            Request::ChangesWithOwnClock { log_id, after }
+        }
+    }
+
     /// Records the clock readings from a peer's response to a request sent at `sent_ms` (boottime).
     fn record_clocks(&self, peer: NodeId, clocks: &[ClockReport], sent_ms: u64) {
         let clock = &self.deps.clock;
@@ -276,7 +288,7 @@ impl AcceptorClient {
             }
         }
         // A member may have left while the request was in flight.
-        clock.retain_members(&self.deps.layouts.peers());
+        clock.retain_members(&self.deps.layouts.current().peers);
     }
 
     /// Compares all records by digest, and pulls those that are newer on the peer.

@@ -48,16 +48,10 @@ impl AcceptorClient {
                 Err(_) => Response::Rejected,
             },
             Request::Changes { log_id, after } => {
-                let batch = self.changelog.read_after(log_id, after, CHANGES_BATCH_MAX);
-                let mut clocks = self.deps.clock.peer_reports();
-                let wall_ms = self.deps.clock.vote_ms();
-                clocks.push(ClockReport { member: self.deps.node, wall_ms, age_ms: 0 });
-                Response::Changes {
-                    log_id: self.changelog.id,
-                    next_position: batch.next_position,
-                    changed: batch.changed,
-                    clocks,
-                }
+                self.changes(log_id, after, self.deps.clock.peer_reports())
+            }
+            Request::ChangesWithOwnClock { log_id, after } => {
+                self.changes(log_id, after, Vec::new())
             }
             Request::Digests => Response::Digests(self.deps.catalog.digests()),
             Request::Versions(bucket) => Response::Versions(self.deps.catalog.versions(bucket)),
@@ -74,6 +68,19 @@ impl AcceptorClient {
                 self.notice_listener.get().into_iter().for_each(|listener| listener(&notice));
                 Response::NoticeReceived
             }
+        }
+    }
+
+    /// Reads the changelog, and adds this node's clock to the relayed `clocks`.
+    fn changes(&self, log_id: u64, after: u64, mut clocks: Vec<ClockReport>) -> Response {
+        let batch = self.changelog.read_after(log_id, after, CHANGES_BATCH_MAX);
+        let wall_ms = self.deps.clock.vote_ms();
+        clocks.push(ClockReport { member: self.deps.node, wall_ms, age_ms: 0 });
+        Response::Changes {
+            log_id: self.changelog.id,
+            next_position: batch.next_position,
+            changed: batch.changed,
+            clocks,
         }
     }
 

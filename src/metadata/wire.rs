@@ -47,6 +47,9 @@ pub(super) enum Request {
     Acceptors { view: ViewId, to: NodeId, after: Option<RecordKey> },
     /// Delivers a notice to the receiver's listener.
     Notice(Vec<u8>),
+    /// Like `Changes`, but the response has only the receiver's own clock, so its size does not
+    /// depend on the number of members. Requires format level 0.3.
+    ChangesWithOwnClock { log_id: u64, after: u64 },
 }
 
 /// Whether a name is free on a node. Across several nodes, the greatest status wins.
