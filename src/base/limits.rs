@@ -438,6 +438,9 @@ pub const EXCLUDE_AFTER: Duration = Duration::from_secs(15 * 60);
 pub const EXCLUSION_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// Minimum delay before a node retries a failed handoff during a layout change.
 pub const HANDOFF_BACKOFF: Duration = Duration::from_millis(500);
+/// How long a new layout may take to reach all healthy nodes. One that misses the broadcast learns
+/// it from its next poll [OperationsFollowTheLayout].
+pub const LAYOUT_PROPAGATION_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a layout change may block a quorum by waiting for a member that only the change needs.
 /// After that, the change is rolled back to its first phase.
 pub const ROLLBACK_AFTER: Duration = Duration::from_secs(2);

@@ -277,6 +277,11 @@ rules! {
         /// The replica that stores a forwarded publish also delivers it to linked queues.
         CoordinatorsRunLinks = "F45",
     }
+    /// Rules for layout changes. A simulated cluster runs with and without the rule.
+    LAYOUTS: 1 = {
+        /// An operation that fails while the layout changes is repeated in the current view.
+        OperationsFollowTheLayout = "F107",
+    }
     /// Rules for syncing records. Its unit tests run with the rule disabled.
     SYNC: 1 = {
         /// A node learns a newer layout without confirming it, or any other record, first.

@@ -11,7 +11,9 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use tertulia_base::boxed;
 use tertulia_base::ids::NodeId;
+use tertulia_base::limits::LAYOUT_PROPAGATION_TIMEOUT;
 use tertulia_base::tasks::fail_if_poisoned;
+use tertulia_protocol::layout::changes::ChangePhase;
 use tertulia_protocol::layout::members::InitialLayout;
 use tertulia_protocol::layout::placement::Placement;
 use tertulia_protocol::layout::versions::Layout;
@@ -19,6 +21,7 @@ use tertulia_protocol::layout::view::{View, ViewId};
 use tertulia_protocol::record::{Kind, Record, RecordKey, Value};
 use tertulia_store::{RowOp, Store, Table, WriteClass};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 /// Key in [`Table::Node`] of the last layout version for which this node finished copying.
 const COPIED_KEY: &[u8] = b"copied";
@@ -89,6 +92,8 @@ pub struct Layouts {
     current: watch::Sender<LayoutVersion>,
     /// The guards of requests admitted under earlier versions.
     old_guards: Mutex<Vec<Weak<()>>>,
+    /// When this node last activated a version, or found a peer in another one.
+    last_transition: Mutex<Option<Instant>>,
 }
 
 impl Layouts {
@@ -134,7 +139,14 @@ impl Layouts {
         let active = Arc::new(build_active_layout(node, layout, is_initial_member, progress));
         let current = watch::Sender::new(LayoutVersion { active, guard: Arc::default() });
         let progress = Mutex::new(progress);
-        Arc::new(Self { node, is_initial_member, progress, current, old_guards: Mutex::default() })
+        Arc::new(Self {
+            node,
+            is_initial_member,
+            progress,
+            current,
+            old_guards: Mutex::default(),
+            last_transition: Mutex::default(),
+        })
     }
 
     fn progress(&self) -> MutexGuard<'_, CopyProgress> {
@@ -144,6 +156,20 @@ impl Layouts {
     /// Returns the active layout.
     pub fn current(&self) -> Arc<ActiveLayout> {
         self.current.borrow().active.clone()
+    }
+
+    /// Notes that the nodes are not all in the same layout version.
+    pub fn record_transition(&self) {
+        *self.last_transition.lock().unwrap_or_else(fail_if_poisoned) = Some(Instant::now());
+    }
+
+    /// Returns whether other nodes may be in another layout version. That includes the whole joint
+    /// phase, because a node that has seen it end just denies being a replica.
+    pub fn is_in_transition(&self) -> bool {
+        let is_joint =
+            self.current().layout.change.as_ref().is_some_and(|it| it.phase == ChangePhase::Joint);
+        let last_transition = *self.last_transition.lock().unwrap_or_else(fail_if_poisoned);
+        is_joint || last_transition.is_some_and(|at| at.elapsed() < LAYOUT_PROPAGATION_TIMEOUT)
     }
 
     /// Admits a request. The caller must check the request's view after this call, not before.
@@ -233,6 +259,7 @@ impl Layouts {
             );
             let mut old_guards = self.old_guards.lock().unwrap_or_else(fail_if_poisoned);
             old_guards.push(Arc::downgrade(&current.guard));
+            self.record_transition();
             *current = LayoutVersion { active: Arc::new(next), guard: Arc::default() };
             true
         });

@@ -387,9 +387,10 @@ impl AcceptorClient {
                 return Ok(read);
             }
         }
-        // A non-member does not receive new layouts, so waiting would not help it.
+        // Only members and joining nodes receive new layouts, so waiting would help no other node.
         Err(NoMajority {
-            is_layout_changing: self.is_member() && is_quorum(view, &(&voters | &in_other_view)),
+            is_layout_changing: self.deps.layouts.is_voter()
+                && is_quorum(view, &(&voters | &in_other_view)),
         })
     }
 

@@ -297,6 +297,27 @@ pub enum Request {
 }
 
 impl Request {
+    /// Addresses the request to the replicas in another view.
+    pub fn set_view(&mut self, view: ViewId) {
+        match self {
+            Self::Store(StoreOp { header, .. })
+            | Self::Lease(LeaseOp { header, .. })
+            | Self::Settle(SettleOp { header, .. })
+            | Self::Seal(header, _)
+            | Self::Stats(header)
+            | Self::Context(header)
+            | Self::Subscription(header, _)
+            | Self::RejectBallots(header, ..)
+            | Self::Withdraw(header, ..)
+            | Self::ListLeases(header, ..)
+            | Self::FindLease(header, ..)
+            | Self::ListRetrying(header, ..)
+            | Self::ListForPurge(header, ..)
+            | Self::CountLeases(header, _) => header.view = view,
+            Self::Batch(requests) => requests.iter_mut().for_each(|it| it.set_view(view)),
+        }
+    }
+
     /// Returns the approximate encoded size, in bytes.
     pub fn size_hint(&self) -> usize {
         /// The overhead per request and per message, excluding payloads.

@@ -97,6 +97,11 @@ impl Tally {
         self.votes.iter().filter(|(_, vote)| *vote == Vote::Yes).count()
     }
 
+    /// Returns the replicas that have applied the operation so far.
+    pub fn yes_voters(&self) -> BTreeSet<NodeId> {
+        self.votes.iter().filter(|(_, vote)| *vote == Vote::Yes).map(|(node, _)| *node).collect()
+    }
+
     /// Returns whether a majority has applied the operation.
     pub fn has_quorum(&self) -> bool {
         is_majority(&self.view, |node| self.vote_of(node) == Some(Vote::Yes))

@@ -165,6 +165,17 @@ pub fn run_with_joiners<F: Future<Output = TestResult> + 'static>(
     monitor_interval: Duration,
     scenario: impl FnOnce(Rc<Script>) -> F,
 ) -> TestResult {
+    run_seed(SEED, nodes, initial_members, monitor_interval, scenario)
+}
+
+/// Like [`run_with_joiners`], with the node ids, placement and timing that `seed` selects.
+pub fn run_seed<F: Future<Output = TestResult> + 'static>(
+    seed: u64,
+    nodes: usize,
+    initial_members: usize,
+    monitor_interval: Duration,
+    scenario: impl FnOnce(Rc<Script>) -> F,
+) -> TestResult {
     let shared = Rc::new(Shared {
         prints_trace: env_number("SIM_LIVE").is_some(),
         has_accurate_clocks: true.into(),
@@ -172,9 +183,9 @@ pub fn run_with_joiners<F: Future<Output = TestResult> + 'static>(
         monitor_interval: Some(monitor_interval),
         ..Shared::default()
     });
-    let mut sim = crate::build_sim(SEED);
+    let mut sim = crate::build_sim(seed);
     sim.set_max_message_latency(Duration::from_millis(1));
-    let cluster = Cluster::new(SEED, nodes, initial_members, shared.clone());
+    let cluster = Cluster::new(seed, nodes, initial_members, shared.clone());
     cluster.add_hosts(&mut sim);
     for node in initial_members..nodes {
         cluster.inject(&mut sim, &Fault::Kill { node, down_ms: UNTIL_HEALED_MS });
@@ -182,7 +193,7 @@ pub fn run_with_joiners<F: Future<Output = TestResult> + 'static>(
     let script = Script::new(shared.clone(), nodes);
     let scenario = scenario(script.clone());
     sim.client(CLIENTS, async move {
-        Client::new(&shared, SEED, 0, initial_members).register().await;
+        Client::new(&shared, seed, 0, initial_members).register().await;
         // Wait until every node has been in contact with its peers.
         sleep(RECORD_CACHE_TTL).await;
         scenario.await?;

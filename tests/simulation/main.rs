@@ -25,6 +25,7 @@ mod directed;
 mod disk;
 mod endpoint;
 mod faults;
+mod growth;
 mod joins;
 mod latent_corruption;
 mod ledger;

@@ -106,7 +106,7 @@ impl ErrorTranslator {
                 reason: "the node is shutting down; retry on another node",
             },
             op::ReplicaError::Sealed => CHANGED_CONCURRENTLY,
-            // These are expected while the layout changes.
+            // A new layout has not reached enough replicas in time [OperationsFollowTheLayout].
             op::ReplicaError::ViewChanged | op::ReplicaError::NotMember => {
                 tracing::debug!(%error, "replica rejected a request from this node");
                 BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored }

@@ -33,6 +33,7 @@ use carried_acks::CarriedAcks;
 use failover::final_result;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join_all};
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::backoff::Backoff;
@@ -144,8 +145,24 @@ impl Receives {
         options: &ReceiveOptions,
         acks: &mut CarriedAcks,
     ) -> Result<LeasedBatch, ReceiveError> {
-        let current = self.coordinator.with_current_view(stream);
-        let stream = &*current;
+        let mut retry = self.coordinator.layout_retry();
+        let mut stream = self.coordinator.with_current_view(stream);
+        loop {
+            let error = match self.route_in_view(&stream, options, acks).await {
+                Err(error) if error.may_be_layout_error() => error,
+                received => return received,
+            };
+            // The stream may have a new dispatcher [OperationsFollowTheLayout].
+            stream = Cow::Owned(retry.next_route(&stream).await.ok_or(error)?);
+        }
+    }
+
+    async fn route_in_view(
+        &self,
+        stream: &StreamRef,
+        options: &ReceiveOptions,
+        acks: &mut CarriedAcks,
+    ) -> Result<LeasedBatch, ReceiveError> {
         self.coordinator.preload(stream).await;
         if let Route::Remote(nodes) = self.coordinator.route_to_dispatcher(stream) {
             match self.forward_receive(nodes, stream, options, acks).await {
@@ -259,6 +276,7 @@ impl Receives {
         let mut checked_at = Instant::now();
         let mut is_confirmed = false;
         let mut lost_attempts = 0;
+        let mut retry = self.coordinator.layout_retry();
         if options.max == 0 {
             // Delivery is paused, so skip the search.
             let resumed = Box::pin(self.resume_receive(cell, stream, options, attempt)).await?;
@@ -270,13 +288,23 @@ impl Receives {
             }
             let current = self.coordinator.with_current_view(stream);
             let stream = &*current;
+            if !stream.view.contains(self.replica.node()) {
+                return Err(ReceiveError::Rejected(ReplicaError::NotMember));
+            }
             let resume = || Box::pin(self.resume_receive(cell, stream, options, attempt));
             let picked = self.pick(cell, stream, options).await?;
             let has_picked = !picked.messages.is_empty();
             let decrypted = self.decrypt_batch(picked, stream, options).await;
             let is_stuck = decrypted.is_stuck;
             if !decrypted.messages.is_empty() {
-                let batch = self.grant(decrypted, stream, options, attempt).await?;
+                let batch = match self.grant(decrypted, stream, options, attempt).await {
+                    // The node that forwarded the receive may not know that the layout is changing.
+                    Err(error) if error.may_be_layout_error() && stream.deadline.is_forwarded() => {
+                        retry.next_route(stream).await.ok_or(error)?;
+                        continue;
+                    }
+                    granted => granted?,
+                };
                 if !batch.deliveries.is_empty() {
                     return Ok(batch);
                 }

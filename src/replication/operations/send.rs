@@ -103,6 +103,22 @@ impl Sends {
         messages: Vec<NewMessage>,
         all_replicas: bool,
     ) -> Vec<StoreOutcome> {
+        // A retry needs a copy of the messages. Replicas are replaced only at the end of a joint
+        // phase, so other sends can do without.
+        if self.coordinator.is_layout_changing(stream) {
+            return Box::pin(self.route_across_views(stream, sender, messages, all_replicas)).await;
+        }
+        self.route(stream, sender, messages, all_replicas).await
+    }
+
+    /// Runs a send on this node or forwards it.
+    async fn route(
+        self: &Arc<Self>,
+        stream: &StreamRef,
+        sender: &Sender,
+        messages: Vec<NewMessage>,
+        all_replicas: bool,
+    ) -> Vec<StoreOutcome> {
         self.coordinator.preload(stream).await;
         let needs_space = |it: &NewMessage| it.ingress().policy().disk == AtLimit::Reject;
         if messages.iter().any(needs_space) && !self.coordinator.has_space_for(stream) {
@@ -143,7 +159,6 @@ impl Sends {
         // A tick that is out of time would fail all sends that it is coalesced with.
         let has_tick = send.messages.iter().any(|it| matches!(it.dedup, Some(Dedup::Tick(_))));
         if all_replicas || has_tick || self.is_near_size_limit(stream) || !is_small(&send) {
-            let stream = &*send.current_stream();
             // Boxed so that this large future does not increase the size of every send's future.
             return Box::pin(self.commit_alone(stream, sender, &send.messages, all_replicas)).await;
         }
@@ -208,9 +223,13 @@ impl Sends {
             Box::pin(self.await_cluster_time(stream)).await?;
         }
         for _ in 0..FILTER_ATTEMPTS_MAX {
+            // The layout may have changed while the send was queued.
+            let stream = &*self.coordinator.with_current_view(stream);
             match self.write_locally(stream, messages).await {
                 // The subscriptions have changed, so evaluate the filters again.
                 Err(ReplicaError::StaleSubscriptions) => {}
+                Err(ReplicaError::ViewChanged)
+                    if self.coordinator.has_record(stream.generation) => {}
                 Err(error) => return Err(error),
                 Ok(mut write) => {
                     for (vote, (_, message)) in write.votes.iter_mut().zip(messages) {
@@ -409,10 +428,8 @@ impl Sends {
         let (mut stored, mut is_stale) =
             self.run_round(stream, request.clone(), tallies, local, all_replicas, on_early).await;
         let mut stream = Cow::Borrowed(stream);
-        while is_stale && !stream.deadline.remaining().is_zero() {
-            let Some(new_stream) = self.coordinator.wait_for_next_view(&stream).await else {
-                break;
-            };
+        let mut retry = self.coordinator.layout_retry();
+        while is_stale && let Some(new_stream) = retry.next_round(&stream).await {
             stream = Cow::Owned(new_stream);
             let op = StoreOp { header: stream.header(), ..op.clone() };
             let tallies = new_tallies(&stream, &op, &votes, false);
@@ -438,7 +455,6 @@ impl Sends {
         all_replicas: bool,
         on_early: &mut EarlyOutcomes<'_, StoreOutcome>,
     ) -> (Vec<StoreOutcome>, bool) {
-        let mut is_stale = false;
         // If a replica has seen sequence numbers that this node never allocated, it would mistake
         // the next messages for duplicates. Such numbers are skipped [IgnoreUnallocatedSequences].
         let mut max_unallocated = 0;
@@ -458,10 +474,7 @@ impl Sends {
                         }
                         vote => tally.record_vote(node, vote),
                     },
-                    Ok(Response::Rejected(error)) => {
-                        is_stale |= *error == ReplicaError::ViewChanged;
-                        tally.reject(node, *error);
-                    }
+                    Ok(Response::Rejected(error)) => tally.reject(node, *error),
                     Err(CallError::NotSent) => {
                         tally.reject(node, ReplicaError::Overloaded);
                     }
@@ -476,11 +489,11 @@ impl Sends {
             }
             is_final && (!all_replicas || tallies.iter().all(|it| it.tally.is_complete()))
         });
-        tokio::select! {
+        let is_stale = tokio::select! {
             biased;
-            () = counting => {}
-            () = all_replicas_timeout(&decided), if all_replicas => {}
-        }
+            has_view_mismatch = counting => has_view_mismatch,
+            () = all_replicas_timeout(&decided), if all_replicas => false,
+        };
         if max_unallocated > 0 {
             self.skip_sequences(stream, max_unallocated).await;
         }
@@ -514,15 +527,6 @@ struct CoalescedSend {
 }
 
 impl CoalescedSend {
-    /// Returns the stream under the current layout, which may have changed while the send was
-    /// queued. A node that is no longer a replica keeps the old view, which its local replica then
-    /// rejects.
-    fn current_stream(&self) -> Cow<'_, StreamRef> {
-        let coordinator = &self.sends.coordinator;
-        let current = Some(coordinator.with_current_view(&self.stream));
-        current.filter(|it| coordinator.is_replica(it)).unwrap_or(Cow::Borrowed(&self.stream))
-    }
-
     /// Stores all sends as one batch. Returns `None` if there are several, and this replica accepts
     /// none of their messages.
     async fn run_together(
@@ -534,11 +538,11 @@ impl CoalescedSend {
         for send in sends {
             messages.extend(send.messages.iter().map(|message| (&send.sender, message)));
         }
-        first.sends.commit(&first.current_stream(), &messages, false, on_early).await.ok()
+        first.sends.commit(&first.stream, &messages, false, on_early).await.ok()
     }
 
     async fn run_alone(&self) -> Vec<StoreOutcome> {
-        self.sends.commit_alone(&self.current_stream(), &self.sender, &self.messages, false).await
+        self.sends.commit_alone(&self.stream, &self.sender, &self.messages, false).await
     }
 }
 

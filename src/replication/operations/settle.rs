@@ -1,6 +1,7 @@
 //! Settlement: records the outcome of leased messages on a majority.
 
 pub(crate) mod internal_leases;
+mod votes;
 pub(super) mod withdraw;
 
 use super::coalescer::{
@@ -8,25 +9,22 @@ use super::coalescer::{
 };
 use super::disk_reader::reason_associated_data;
 use crate::quorum::coordinator::{CATCH_UP_DELAY, Coordinator, QuorumRequest, StreamRef};
-use crate::quorum::peers::CallError;
 use crate::repair::Repairer;
 use crate::replica::Replica;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use std::borrow::Cow;
 use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::cluster_clock::ClusterClock;
 use tertulia_base::ids::{Generation, RequesterId, SubscriptionId};
 use tertulia_protocol::crdt::dot::Dot;
 use tertulia_protocol::message::envelope::Reason;
-use tertulia_protocol::op::{
-    QuorumOutcome, Reasons, ReplicaError, Request, Response, SettleAction, SettleItem, SettleOp,
-    SettleVote,
-};
-use tertulia_protocol::quorum::Tally;
+use tertulia_protocol::op::{Reasons, ReplicaError, Request, SettleAction, SettleItem, SettleOp};
 use tertulia_protocol::stream::Position;
 use tertulia_security::encryption::encrypt_reason;
 use tokio::time::{Instant, timeout};
+use votes::SettleTally;
 
 pub use super::wire::receive::SettleOutcome;
 
@@ -195,7 +193,8 @@ impl Settlements {
         checked.into_iter().map(merge).collect()
     }
 
-    /// Runs one round on the replicas.
+    /// Runs a round on the replicas, and repeats it for the items that a layout change made fail
+    /// [OperationsFollowTheLayout].
     pub(super) async fn settle_round(
         &self,
         stream: &StreamRef,
@@ -208,57 +207,71 @@ impl Settlements {
         if items.is_empty() {
             return Vec::new();
         }
-        let mut tallies: Vec<Tally> =
-            items.iter().map(|_| Tally::new(stream.view.clone())).collect();
-        // Counts the replicas that report the lease as lost, because another lease was granted or
-        // the message is settled.
-        let mut loss_reports = tallies.clone();
-        let mut error = None;
+        let mut tallies: Vec<_> =
+            items.iter().map(|_| SettleTally::new(&stream.view, check_only)).collect();
         let request = round.into_request(stream, reader, items);
+        self.count_votes(stream, request.clone(), &mut tallies, on_early).await;
+        let mut outcomes: Vec<_> = tallies.iter().map(SettleTally::outcome).collect();
+        if tallies.iter().any(|it| it.needs_retry(&stream.view)) {
+            Box::pin(self.repeat_round(stream, request, tallies, &mut outcomes)).await;
+        }
+        outcomes
+    }
+
+    async fn repeat_round(
+        &self,
+        stream: &StreamRef,
+        first: QuorumRequest,
+        mut tallies: Vec<SettleTally>,
+        outcomes: &mut [SettleOutcome],
+    ) {
+        let Request::Settle(op) = &*first.request else { return };
+        let mut indexes: Vec<usize> = (0..tallies.len()).collect();
+        let mut retry = self.coordinator.layout_retry();
+        let mut stream = Cow::Borrowed(stream);
+        loop {
+            let voted = indexes.into_iter().zip(tallies);
+            (indexes, tallies) = voted.filter(|(_, it)| it.needs_retry(&stream.view)).unzip();
+            if indexes.is_empty() {
+                return;
+            }
+            let Some(next) = retry.next_round(&stream).await else { return };
+            let items: Vec<_> = indexes.iter().map(|i| op.items[*i]).collect();
+            for (tally, item) in tallies.iter_mut().zip(&items) {
+                tally.restart(&next.view, item.action);
+            }
+            let op = SettleOp { header: next.header(), items, reasons: op.reasons.clone(), ..*op };
+            let request = QuorumRequest { request: Arc::new(Request::Settle(op)), ..first.clone() };
+            self.count_votes(&next, request, &mut tallies, &mut |_| {}).await;
+            for (i, tally) in indexes.iter().zip(&tallies) {
+                outcomes[*i] = tally.outcome();
+            }
+            stream = Cow::Owned(next);
+        }
+    }
+
+    async fn count_votes(
+        &self,
+        stream: &StreamRef,
+        request: QuorumRequest,
+        tallies: &mut [SettleTally],
+        on_early: &mut EarlyOutcomes<'_, SettleOutcome>,
+    ) {
+        let view = &stream.view;
+        let is_final = |it: &SettleTally| it.is_round_over(view) && !it.needs_retry(view);
         let local = self.coordinator.local_vote(request.request.clone());
         self.coordinator
             .broadcast(stream, request, local, |node, response| {
                 for (i, tally) in tallies.iter_mut().enumerate() {
-                    match &response {
-                        Ok(Response::Settled(votes)) => match votes.get(i) {
-                            Some(SettleVote::Accepted) => tally.record_yes(node),
-                            Some(SettleVote::LeaseLost) => {
-                                tally.record_no(node);
-                                loss_reports[i].record_yes(node);
-                            }
-                            // The replica abstains because it is missing the message. It may have
-                            // the message by the time of a retry.
-                            Some(SettleVote::Abstained) | None => tally.record_lost(node),
-                        },
-                        // A replica that rejected the request or was not called gives no evidence
-                        // about the lease.
-                        Ok(Response::Rejected(_)) | Err(CallError::NotSent) if check_only => {
-                            tally.record_lost(node);
-                        }
-                        Ok(Response::Rejected(rejection)) => {
-                            error = Some(*rejection);
-                            tally.record_no(node);
-                        }
-                        Err(CallError::NotSent) => tally.record_no(node),
-                        Ok(_) | Err(CallError::Lost) => tally.record_lost(node),
-                    }
+                    tally.record(node, &response, i);
                 }
-                let is_final = |t: &Tally| t.outcome().is_some() || (check_only && t.is_rejected());
-                let is_done = tallies.iter().all(is_final);
-                if !is_done {
-                    on_early(&|i| {
-                        let settled = || {
-                            classify(&tallies[i], loss_reports[i].has_quorum(), error, check_only)
-                        };
-                        is_final(&tallies[i]).then(settled)
-                    });
+                let is_over = tallies.iter().all(|it| it.is_round_over(view));
+                if !is_over {
+                    on_early(&|i| is_final(&tallies[i]).then(|| tallies[i].outcome()));
                 }
-                is_done
+                is_over
             })
             .await;
-        let outcome =
-            |(tally, lost): (&Tally, &Tally)| classify(tally, lost.has_quorum(), error, check_only);
-        tallies.iter().zip(&loss_reports).map(outcome).collect()
     }
 
     /// Encrypts a failure reason for a settlement, so that no replica stores it as plaintext.
@@ -277,27 +290,6 @@ impl Settlements {
     /// Returns the clock on which holders time their leases.
     pub(super) fn clock(&self) -> &ClusterClock {
         self.coordinator.clock()
-    }
-}
-
-/// Derives the outcome from a tally. [`SettleOutcome::Lost`] requires a majority that reports the
-/// loss, because a replica that was not called or cannot write gives no evidence about the lease.
-fn classify(
-    tally: &Tally,
-    is_lost: bool,
-    error: Option<ReplicaError>,
-    check_only: bool,
-) -> SettleOutcome {
-    if check_only && tally.is_rejected() {
-        return SettleOutcome::Lost;
-    }
-    match tally.outcome() {
-        Some(QuorumOutcome::Done) => SettleOutcome::Done,
-        Some(QuorumOutcome::NotStored) if is_lost => SettleOutcome::Lost,
-        Some(QuorumOutcome::NotStored) => {
-            SettleOutcome::Rejected(error.unwrap_or(ReplicaError::Overloaded))
-        }
-        Some(QuorumOutcome::Unknown) | None => SettleOutcome::Unknown,
     }
 }
 
@@ -358,25 +350,5 @@ impl Coalesce for CoalescedSettlement {
                 .await;
             respond(&|i| settled.get(i).copied());
         })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use tertulia_base::ids::NodeId;
-    use tertulia_protocol::layout::view::{View, ViewId};
-
-    /// G3: a lease that is wrongly reported as lost would make the consumer abandon its work.
-    #[test]
-    fn r30_lease_is_lost_only_if_a_majority_reports_it() {
-        let mut tally = Tally::new(View::new(ViewId::NONE, vec![vec![NodeId(1)]]));
-        tally.record_no(NodeId(1));
-        let overloaded = SettleOutcome::Rejected(ReplicaError::Overloaded);
-        assert_eq!(classify(&tally, false, None, false), overloaded);
-        assert_eq!(
-            classify(&tally, true, Some(ReplicaError::Stopping), false),
-            SettleOutcome::Lost
-        );
     }
 }

@@ -26,7 +26,7 @@ impl Coordinator {
         mut round: Option<SpareRound>,
         stream: &StreamRef,
         patience: Option<Duration>,
-        mut on_response: impl FnMut(NodeId, Result<Response, CallError>) -> bool + Send,
+        on_response: &mut (dyn FnMut(NodeId, Result<Response, CallError>) -> bool + Send),
     ) {
         let expires_at = Instant::now() + stream.deadline.remaining();
         let mut pending = replicas.to_vec();

@@ -36,8 +36,6 @@ use tertulia_security::encryption::decrypt_envelope;
 use tertulia_security::keys::{DataKey, Keys};
 use tokio::sync::watch;
 
-/// The typical time for a layout change to reach another node.
-const LAYOUT_PROPAGATION_TIME: Duration = Duration::from_millis(100);
 /// Maximum number of attempts to count messages when replicas disagree on whether a stream is
 /// empty. The attempts are [`CATCH_UP_DELAY`] apart.
 const COUNT_ATTEMPTS_MAX: usize = 10;
@@ -75,6 +73,7 @@ impl StreamRef {
 }
 
 /// A request to all replicas of a stream.
+#[derive(Clone)]
 pub(crate) struct QuorumRequest {
     pub(crate) request: Arc<Request>,
     /// The same request with payloads, sent to a replica that lacks one [GrantsRequirePayload].
@@ -94,6 +93,14 @@ impl QuorumRequest {
         let is_urgent = matches!(*request, Request::Lease(_));
         Self { request, fallback: None, needs_all: false, is_urgent }
     }
+}
+
+/// The result of polling the replicas in one view.
+struct PollRound {
+    tally: Tally,
+    /// The last rejection.
+    error: Option<ReplicaError>,
+    has_view_mismatch: bool,
 }
 
 /// The dependencies of a [`Coordinator`].
@@ -216,23 +223,6 @@ impl Coordinator {
         }
     }
 
-    /// Returns the stream under the next layout, after a replica has reported a different view.
-    /// Waits briefly, because the change may not have reached this node yet. Returns `None` if the
-    /// stream was deleted.
-    ///
-    /// A caller that retries must pass in the previous result. An older view already has a
-    /// successor, so the retry loop would spin.
-    pub(crate) async fn wait_for_next_view(&self, stream: &StreamRef) -> Option<StreamRef> {
-        let next_layout = self.deps.layouts.wait_for_newer(stream.view.id().version);
-        let _ = tokio::time::timeout(
-            LAYOUT_PROPAGATION_TIME.min(stream.deadline.remaining()),
-            next_layout,
-        )
-        .await;
-        let view = self.find_stream(stream.generation)?.view;
-        Some(StreamRef { view, ..stream.clone() })
-    }
-
     /// Drops the cached key and the in-memory state of a deleted stream.
     pub fn forget(&self, generation: Generation) {
         self.streams.write().remove(&generation);
@@ -246,13 +236,20 @@ impl Coordinator {
     ///
     /// If this node is a replica, it has voted on or rejected the request by the time this returns,
     /// unless it needs a disk read first. Its commit may not be durable yet.
+    ///
+    /// Returns whether a replica rejected the request because it is not in the stream's view.
     pub(crate) async fn broadcast(
         &self,
         stream: &StreamRef,
         QuorumRequest { request, fallback, needs_all, is_urgent }: QuorumRequest,
         local: impl Future<Output = Result<VoterResponse, StoreFailed>> + Send + 'static,
         mut on_response: impl FnMut(NodeId, Result<Response, CallError>) -> bool + Send,
-    ) {
+    ) -> bool {
+        let mut has_view_mismatch = false;
+        let mut on_response = |node, response: Result<Response, CallError>| {
+            has_view_mismatch |= response.as_ref().is_ok_and(|it| self.detect_view_mismatch(it));
+            on_response(node, response)
+        };
         let local_node = self.deps.replica.node();
         let replicas = stream.view.replicas();
         let deadline = stream.deadline;
@@ -263,7 +260,7 @@ impl Coordinator {
         if replicas == [local_node] {
             let reply = tokio::time::timeout(deadline.remaining(), local).await;
             on_response(local_node, reply.map_or(Err(CallError::Lost), to_response));
-            return;
+            return has_view_mismatch;
         }
         if replicas.contains(&local_node)
             && let Err(error) = self.deps.replica.check_member()
@@ -273,7 +270,7 @@ impl Coordinator {
             for node in replicas {
                 on_response(node, Ok(Response::Rejected(error)));
             }
-            return;
+            return has_view_mismatch;
         }
         let (sender, receiver) = response_channel(min_responses(&stream.view));
         let patience = if is_urgent { Duration::ZERO } else { PEER_UNRESPONSIVE_AFTER };
@@ -305,7 +302,8 @@ impl Coordinator {
         }
         drop(sender);
         let patience = (!needs_all).then_some(patience);
-        self.collect(receiver, &replicas, round, stream, patience, on_response).await;
+        self.collect(receiver, &replicas, round, stream, patience, &mut on_response).await;
+        has_view_mismatch
     }
 
     /// Sends a request to one replica in the background.
@@ -339,53 +337,86 @@ impl Coordinator {
     /// Sends a request to the replicas of a stream and waits until the outcome is certain. A
     /// response counts as a yes vote if `accept` returns true. Returns the tally and the last
     /// rejection, if any.
+    ///
+    /// The request is repeated if the layout changes [OperationsFollowTheLayout], so `accept` may
+    /// see several responses from one replica.
     pub(crate) async fn poll(
         &self,
         stream: &StreamRef,
         request: Request,
-        accept: impl FnMut(Response) -> bool + Send,
+        mut accept: impl FnMut(Response) -> bool + Send,
     ) -> (Tally, Option<ReplicaError>) {
-        self.poll_until(stream, request, accept, |tally| tally.outcome().is_some()).await
+        self.poll_across_views(stream, Arc::new(request), &mut accept).await
     }
 
-    /// Like [`Self::poll`], but waits until every replica has responded or failed.
+    async fn poll_across_views(
+        &self,
+        stream: &StreamRef,
+        mut request: Arc<Request>,
+        accept: &mut (dyn FnMut(Response) -> bool + Send),
+    ) -> (Tally, Option<ReplicaError>) {
+        let mut retry = self.layout_retry();
+        let mut stream = Cow::Borrowed(stream);
+        let mut earlier = None;
+        loop {
+            let is_certain = |tally: &Tally| tally.outcome().is_some();
+            let PollRound { tally, error, has_view_mismatch } =
+                self.poll_until(&stream, request.clone(), accept, is_certain).await;
+            // A rejection does not undo an earlier round [RejectedMeansNotStored].
+            let is_rejected = |it: &Tally| it.outcome() == Some(QuorumOutcome::NotStored);
+            let tally =
+                earlier.filter(|it| is_rejected(&tally) && !is_rejected(it)).unwrap_or(tally);
+            if tally.has_quorum() || !has_view_mismatch {
+                return (tally, error);
+            }
+            let Some(next) = retry.next_round(&stream).await else { return (tally, error) };
+            Arc::make_mut(&mut request).set_view(next.view.id());
+            stream = Cow::Owned(next);
+            earlier = Some(tally);
+        }
+    }
+
+    /// Like [`Self::poll`], but waits until every replica has responded or failed. The request is
+    /// not repeated, because it may rest on what exactly these replicas have reported.
     pub(crate) async fn poll_all(
         &self,
         stream: &StreamRef,
         request: Request,
-        accept: impl FnMut(Response) -> bool + Send,
+        mut accept: impl FnMut(Response) -> bool + Send,
     ) -> (Tally, Option<ReplicaError>) {
-        self.poll_until(stream, request, accept, Tally::is_complete).await
+        let round =
+            self.poll_until(stream, Arc::new(request), &mut accept, Tally::is_complete).await;
+        (round.tally, round.error)
     }
 
     async fn poll_until(
         &self,
         stream: &StreamRef,
-        request: Request,
-        mut accept: impl FnMut(Response) -> bool + Send,
-        is_enough: impl Fn(&Tally) -> bool + Send + Sync,
-    ) -> (Tally, Option<ReplicaError>) {
+        request: Arc<Request>,
+        accept: &mut (dyn FnMut(Response) -> bool + Send),
+        is_enough: fn(&Tally) -> bool,
+    ) -> PollRound {
         let mut tally = Tally::new(stream.view.clone());
         let mut error = None;
-        let request = Arc::new(request);
         let local = self.local_vote(request.clone());
-        self.broadcast(stream, QuorumRequest::new(request), local, |node, response| {
-            match response {
-                Ok(Response::Rejected(reason)) => {
-                    error = Some(reason);
-                    tally.record_no(node);
+        let voting =
+            self.broadcast(stream, QuorumRequest::new(request), local, |node, response| {
+                match response {
+                    Ok(Response::Rejected(reason)) => {
+                        error = Some(reason);
+                        tally.record_no(node);
+                    }
+                    Err(CallError::NotSent) => tally.record_no(node),
+                    Ok(response) => match accept(response) {
+                        true => tally.record_yes(node),
+                        false => tally.record_lost(node),
+                    },
+                    Err(CallError::Lost) => tally.record_lost(node),
                 }
-                Err(CallError::NotSent) => tally.record_no(node),
-                Ok(response) => match accept(response) {
-                    true => tally.record_yes(node),
-                    false => tally.record_lost(node),
-                },
-                Err(CallError::Lost) => tally.record_lost(node),
-            }
-            is_enough(&tally)
-        })
-        .await;
-        (tally, error)
+                is_enough(&tally)
+            });
+        let has_view_mismatch = voting.await;
+        PollRound { tally, error, has_view_mismatch }
     }
 
     /// Seals a stream at a majority of its replicas, so that no later send can succeed

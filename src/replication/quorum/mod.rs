@@ -10,6 +10,7 @@ pub(super) mod batching;
 mod collect;
 pub mod coordinator;
 pub mod deadline;
+pub(super) mod layout_retry;
 pub mod peers;
 pub(super) mod responses;
 pub mod routing;

@@ -73,7 +73,12 @@ impl Replica {
         let layout = self.deps.layouts.current();
         let view = view_in(&self.deps.catalog, &layout, op.header.stream);
         let is_replica = |node: NodeId| match &view {
-            Some(view) => view.contains(node),
+            // A send may have started on a node that the latest layout has replaced
+            // [OperationsFollowTheLayout].
+            Some(view) => {
+                view.contains(node)
+                    || (layout.layout.is_member(node) && self.deps.layouts.is_in_transition())
+            }
             None => layout.layout.is_member(node),
         };
         let are_replicas = op.envelopes.iter().filter_map(origin).all(is_replica);

@@ -3,6 +3,7 @@
 //! any [LeasesBlockIdleExpiry].
 
 use crate::quorum::coordinator::{Coordinator, QuorumRequest, StreamRef};
+use crate::quorum::layout_retry::may_be_layout_error;
 use crate::replica::Replica;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -56,7 +57,23 @@ impl ActiveLeases {
         reader: SubscriptionId,
         dot: Dot,
     ) -> Result<Vec<Attempt>, Option<ReplicaError>> {
-        let stream = &*self.coordinator.with_current_view(stream);
+        let mut retry = self.coordinator.layout_retry();
+        let mut stream = self.coordinator.with_current_view(stream).into_owned();
+        loop {
+            let error = match self.active_leases_in_view(&stream, reader, dot).await {
+                Err(Some(error)) if may_be_layout_error(error) => error,
+                result => return result,
+            };
+            stream = retry.next_round(&stream).await.ok_or(error)?;
+        }
+    }
+
+    async fn active_leases_in_view(
+        &self,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+        dot: Dot,
+    ) -> Result<Vec<Attempt>, Option<ReplicaError>> {
         if !rule_on(Rule::ForceReleaseRequiresMajority) {
             let (_, response) = self.replica.active_lease(&stream.header(), reader, dot).await?;
             return Ok(if let Response::Leases(leases) = response { leases } else { Vec::new() });
@@ -96,7 +113,7 @@ impl ActiveLeases {
         };
         tokio::select! {
             biased;
-            () = query => {}
+            _ = query => {}
             () = grace_period => {}
         }
         if reports.has_majority(view, |_| true) { Ok(reports.candidates(view)) } else { Err(error) }

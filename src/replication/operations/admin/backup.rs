@@ -111,6 +111,15 @@ impl MessageBackup {
         stream: &StreamRef,
         options: ExportOptions,
     ) -> Result<ExportPage, ReplicaError> {
+        let attempt = |stream| async move { self.export_in_view(&stream, options).await };
+        self.coordinator.follow_layout(stream, attempt).await
+    }
+
+    async fn export_in_view(
+        &self,
+        stream: &StreamRef,
+        options: ExportOptions,
+    ) -> Result<ExportPage, ReplicaError> {
         self.coordinator.preload(stream).await;
         let call = || calls::export(stream, options);
         if let Route::Remote(nodes) = self.coordinator.route_to_dispatcher(stream)

@@ -173,6 +173,19 @@ impl Browser {
         options: BrowseOptions,
         retention_ms: u64,
     ) -> Result<BrowsePage, ReplicaError> {
+        let attempt = |stream| async move {
+            self.browse_in_view(&stream, reader, options, retention_ms).await
+        };
+        self.coordinator.follow_layout(stream, attempt).await
+    }
+
+    async fn browse_in_view(
+        &self,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+        options: BrowseOptions,
+        retention_ms: u64,
+    ) -> Result<BrowsePage, ReplicaError> {
         self.coordinator.preload(stream).await;
         let call = || calls::browse(stream, reader, options, retention_ms);
         if let Route::Remote(nodes) = self.coordinator.route_to_replica(stream)
@@ -189,7 +202,8 @@ impl Browser {
             }
             match self.read_page(stream, &cell, reader, options, retention_ms).await {
                 Err(ReplicaError::Behind) => {}
-                page => return page,
+                // A former replica may have deleted its messages during the read.
+                page => return self.replica.check_replica(stream.generation).and(page),
             }
         }
         Err(ReplicaError::Behind)
@@ -332,6 +346,18 @@ impl Browser {
         id: MessageId,
         retention_ms: u64,
     ) -> Result<Option<MessageSnapshot>, ReplicaError> {
+        let attempt =
+            |stream| async move { self.find_in_view(&stream, reader, id, retention_ms).await };
+        self.coordinator.follow_layout(stream, attempt).await
+    }
+
+    async fn find_in_view(
+        &self,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+        id: MessageId,
+        retention_ms: u64,
+    ) -> Result<Option<MessageSnapshot>, ReplicaError> {
         self.coordinator.preload(stream).await;
         let call = || calls::find(stream, reader, id, retention_ms);
         if let Route::Remote(nodes) = self.coordinator.route_to_replica(stream)
@@ -348,7 +374,7 @@ impl Browser {
         let is_current =
             !may_lag || self.repairer.sync_settlement(stream, reader, position.1).await;
         if !replica.decide(&cell, reader, |state, _| state.is_pending(reader, position.1)) {
-            return Ok(None);
+            return replica.check_replica(stream.generation).map(|()| None);
         }
         if !is_current {
             return Err(ReplicaError::Behind);
@@ -376,6 +402,7 @@ impl Browser {
                 replica.decide(&cell, reader, |state, _| state.is_pending(reader, position.1));
             let is_only_copy = is_read && stream.view.replicas().len() == 1;
             let error = if is_only_copy { ReplicaError::Corrupt } else { ReplicaError::Behind };
+            replica.check_replica(stream.generation)?;
             return if is_unsettled { Err(error) } else { Ok(None) };
         };
         let expires_at_ms = cell.decide(|state| state.expires_at_ms(reader, &stored, retention_ms));
@@ -434,11 +461,22 @@ impl Browser {
         reader: SubscriptionId,
         id: MessageId,
     ) -> Result<Option<Position>, ReplicaError> {
+        let attempt =
+            |stream| async move { self.locate_anywhere_in_view(&stream, reader, id).await };
+        self.coordinator.follow_layout(stream, attempt).await
+    }
+
+    async fn locate_anywhere_in_view(
+        &self,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+        id: MessageId,
+    ) -> Result<Option<Position>, ReplicaError> {
         if self.coordinator.is_replica(stream) {
             let cell = self.replica.cell(stream.generation).await?;
             return self.locate(&cell, stream, reader, id).await;
         }
-        match self.find(stream, reader, id, u64::MAX).await {
+        match self.find_in_view(stream, reader, id, u64::MAX).await {
             // A message whose only copy is corrupt blocks its group until it is removed.
             Err(ReplicaError::Corrupt) if stream.view.replicas().len() == 1 => Ok(None),
             found => Ok(found?.map(|message| message.position)),

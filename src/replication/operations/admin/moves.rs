@@ -177,9 +177,11 @@ impl Mover {
         leases: &[SettleItem],
         moves: &mut [Move],
     ) -> Result<(), ReplicaError> {
-        let positions: Vec<_> = leases.iter().map(|it| it.position).collect();
-        let reading = self.repairer.read_lease_states(source, SubscriptionId::QUEUE, &positions);
-        let Ok(states) = reading.await else {
+        let positions: &Vec<_> = &leases.iter().map(|it| it.position).collect();
+        let read = |source| async move {
+            self.repairer.read_lease_states(&source, SubscriptionId::QUEUE, positions).await
+        };
+        let Ok(states) = self.coordinator.follow_layout(source, read).await else {
             self.withdraw_unused(source, leases.to_vec()).await;
             return Err(ReplicaError::Overloaded);
         };

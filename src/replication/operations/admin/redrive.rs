@@ -60,6 +60,16 @@ impl Redriver {
         reader: SubscriptionId,
         max: usize,
     ) -> Result<RedriveResult, ReplicaError> {
+        let attempt = |stream| async move { self.redrive_in_view(&stream, reader, max).await };
+        self.coordinator.follow_layout(stream, attempt).await
+    }
+
+    async fn redrive_in_view(
+        &self,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+        max: usize,
+    ) -> Result<RedriveResult, ReplicaError> {
         self.coordinator.preload(stream).await;
         let call = || calls::redrive(stream, reader, max);
         if let Route::Remote(nodes) = self.coordinator.route_to_dispatcher(stream)

@@ -69,6 +69,11 @@ impl MessageCounter {
     /// Returns [`ReplicaError`] if the stream is deleted or unreadable.
     #[boxed]
     pub async fn totals(&self, stream: &StreamRef) -> Result<Totals, ReplicaError> {
+        let attempt = |stream| async move { self.totals_in_view(&stream).await };
+        self.coordinator.follow_layout(stream, attempt).await
+    }
+
+    async fn totals_in_view(&self, stream: &StreamRef) -> Result<Totals, ReplicaError> {
         let call = || calls::totals(stream);
         if let Route::Remote(nodes) = self.coordinator.route_to_replica(stream)
             && let Some(result) = self.forwarder.forward(nodes, stream, call).await.into_result()
@@ -95,6 +100,15 @@ impl MessageCounter {
     /// Returns [`ReplicaError`] if no replica returns counts.
     #[boxed]
     pub async fn stats(
+        &self,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+    ) -> Result<QuorumStats, ReplicaError> {
+        let attempt = |stream| async move { self.stats_in_view(&stream, reader).await };
+        self.coordinator.follow_layout(stream, attempt).await
+    }
+
+    async fn stats_in_view(
         &self,
         stream: &StreamRef,
         reader: SubscriptionId,

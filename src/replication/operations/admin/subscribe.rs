@@ -95,11 +95,11 @@ impl Subscriptions {
         stream: &StreamRef,
         set: &SubscriptionSet,
     ) -> Result<(), ReplicaError> {
-        let op = SubscriptionOp::Put(set.clone());
-        match self.apply_on_all(stream, Request::Subscription(stream.header(), op)).await? {
-            true => Ok(()),
-            false => Err(ReplicaError::Overloaded),
-        }
+        let attempt = |stream: StreamRef| async move {
+            let request = Request::Subscription(stream.header(), SubscriptionOp::Put(set.clone()));
+            self.apply_on_all(&stream, request).await?.then_some(()).ok_or(ReplicaError::Overloaded)
+        };
+        self.coordinator.follow_layout(stream, attempt).await
     }
 
     /// Replaces the filters in a set with references to their records, if the format level allows
@@ -136,6 +136,15 @@ impl Subscriptions {
     /// backlog may need more than one operation.
     #[boxed]
     pub async fn backfill_reader(
+        &self,
+        stream: &StreamRef,
+        backfill: &Backfill,
+    ) -> Result<bool, ReplicaError> {
+        let attempt = |stream| async move { self.backfill_reader_in_view(&stream, backfill).await };
+        self.coordinator.follow_layout(stream, attempt).await
+    }
+
+    async fn backfill_reader_in_view(
         &self,
         stream: &StreamRef,
         backfill: &Backfill,

@@ -8,6 +8,7 @@ use crate::operations::forward::policy::Failure;
 use crate::operations::forward::{Forwarded, Operation, calls};
 use crate::operations::settle::withdraw::WithdrawGuard;
 use crate::quorum::coordinator::StreamRef;
+use crate::quorum::layout_retry::may_be_layout_error;
 use tertulia_base::clock::Clock as _;
 use tertulia_base::ids::NodeId;
 
@@ -39,6 +40,17 @@ impl Receives {
             batch.retain_active();
             Ok(batch)
         })
+    }
+}
+
+impl ReceiveError {
+    /// Returns whether a layout change can cause the error. The old and the new dispatcher may
+    /// compete for a moment.
+    pub(super) fn may_be_layout_error(self) -> bool {
+        match self {
+            Self::Rejected(error) => may_be_layout_error(error),
+            Self::NoQuorum | Self::Contended => true,
+        }
     }
 }
 

@@ -11,7 +11,7 @@ use tertulia_base::clock::Clock as _;
 use tertulia_base::ids::{RequesterId, SubscriptionId};
 use tertulia_protocol::lease::DeadLetterRecord;
 use tertulia_protocol::op::{
-    LeaseDot, LeaseOp, LeaseVote, Purpose, Request, Response, VoterResponse,
+    LeaseDot, LeaseOp, LeaseVote, Purpose, Request, Response, SettleAction, VoterResponse,
 };
 use tertulia_protocol::quorum::Tally;
 
@@ -103,7 +103,8 @@ impl Receives {
             batch.deliveries.iter().map(|_| Tally::new(view.clone())).collect();
         let mut voters = Tally::new(view.clone());
         let mut hints = VoteHints::default();
-        self.coordinator
+        let has_view_mismatch = self
+            .coordinator
             .broadcast(&stream_ref, request, local, |node, response| {
                 match response {
                     Ok(Response::Leased(votes)) => {
@@ -147,6 +148,12 @@ impl Receives {
             is_repeat: false,
         };
         self.apply_hints(&batch, hints).await;
+        if has_view_mismatch && batch.deliveries.is_empty() {
+            // The next attempt must find these messages again [OperationsFollowTheLayout].
+            let withdraw = |it: &Delivery| it.lease.to_settle_item(SettleAction::Withdraw);
+            let items = lost.deliveries.iter().map(withdraw).collect();
+            self.settlements.settle(&lost.stream, lost.reader, items, false).await;
+        }
         drop(lost);
         let prioritized = batch.deliveries.iter().filter(|it| it.header.priority > 0).count();
         if prioritized > 0 {

@@ -5,11 +5,37 @@ use crate::operations::forward::calls::Call;
 use crate::operations::forward::policy::Failure;
 use crate::operations::forward::{Forwarded, Operation, calls};
 use crate::quorum::coordinator::StreamRef;
+use crate::quorum::layout_retry::may_be_layout_error;
 use std::sync::Arc;
 use tertulia_base::ids::NodeId;
 use tertulia_protocol::op::ReplicaError;
 
 impl Sends {
+    /// Routes a send again if a layout change kept all of its messages from being stored
+    /// [OperationsFollowTheLayout].
+    pub(super) async fn route_across_views(
+        self: &Arc<Self>,
+        stream: &StreamRef,
+        sender: &Sender,
+        messages: Vec<NewMessage>,
+        all_replicas: bool,
+    ) -> Vec<StoreOutcome> {
+        let may_retry = |outcome: &StoreOutcome| match outcome {
+            StoreOutcome::NotStored(error) => may_be_layout_error(*error),
+            _ => false,
+        };
+        let mut retry = self.coordinator.layout_retry();
+        let mut stream = stream.clone();
+        loop {
+            let outcomes = self.route(&stream, sender, messages.clone(), all_replicas).await;
+            if outcomes.is_empty() || !outcomes.iter().all(may_retry) {
+                return outcomes;
+            }
+            let Some(next) = retry.next_route(&stream).await else { return outcomes };
+            stream = next;
+        }
+    }
+
     /// Stores messages through the first of `nodes` that can run the send, or else through this
     /// node's replica.
     pub(super) async fn forward_send(

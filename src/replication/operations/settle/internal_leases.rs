@@ -153,6 +153,19 @@ impl InternalLeases {
         reader: SubscriptionId,
         positions: Vec<Position>,
     ) -> Result<Vec<SettleItem>, ReplicaError> {
+        let positions = &positions;
+        let attempt = |stream| async move {
+            self.lease_for_move_in_view(&stream, reader, positions.clone()).await
+        };
+        self.coordinator.follow_layout(stream, attempt).await
+    }
+
+    async fn lease_for_move_in_view(
+        &self,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+        positions: Vec<Position>,
+    ) -> Result<Vec<SettleItem>, ReplicaError> {
         let call = || calls::lease_for_move(stream, reader, positions.clone());
         if let Route::Remote(nodes) = self.coordinator.route_to_dispatcher(stream)
             && let Some(result) = self.forwarder.forward(nodes, stream, call).await.into_result()
@@ -165,6 +178,10 @@ impl InternalLeases {
             // again.
             self.settlements.settle(stream, reader, round.lost, false).await;
             round = self.lease_round(stream, reader, &positions, Purpose::Move).await?;
+        }
+        if !round.has_quorum && self.coordinator.is_layout_changing(stream) {
+            // The next attempt must not find the messages leased [OperationsFollowTheLayout].
+            self.settlements.settle(stream, reader, round.lost.clone(), false).await;
         }
         self.settlements.withdraw_items(stream, reader, round.lost);
         match round.has_quorum {

@@ -1,0 +1,179 @@
+//! Counts the replicas' votes on settling one message.
+
+use super::SettleOutcome;
+use crate::quorum::peers::CallError;
+use tertulia_base::ids::NodeId;
+use tertulia_protocol::layout::view::View;
+use tertulia_protocol::op::{QuorumOutcome, ReplicaError, Response, SettleAction, SettleVote};
+use tertulia_protocol::quorum::{Tally, is_quorum};
+
+/// The votes on one settlement. A layout change can make it take several rounds.
+pub(super) struct SettleTally {
+    tally: Tally,
+    /// Counts the replicas that report the lease as lost, because another lease was granted or the
+    /// message is settled.
+    loss_reports: Tally,
+    error: Option<ReplicaError>,
+    check_only: bool,
+    /// Whether a replica is not in the view of this round.
+    has_view_mismatch: bool,
+    /// Whether an earlier round may have recorded the settlement.
+    is_in_doubt: bool,
+    /// The replicas on which an earlier round has ended the lease.
+    ended_on: Vec<NodeId>,
+}
+
+impl SettleTally {
+    pub(super) fn new(view: &View, check_only: bool) -> Self {
+        Self {
+            tally: Tally::new(view.clone()),
+            loss_reports: Tally::new(view.clone()),
+            error: None,
+            check_only,
+            has_view_mismatch: false,
+            is_in_doubt: false,
+            ended_on: Vec::new(),
+        }
+    }
+
+    /// Records the vote at `index` in a replica's response.
+    pub(super) fn record(
+        &mut self,
+        node: NodeId,
+        response: &Result<Response, CallError>,
+        index: usize,
+    ) {
+        if let Ok(Response::Rejected(error)) = response {
+            self.error = Some(*error);
+            self.has_view_mismatch |=
+                matches!(error, ReplicaError::ViewChanged | ReplicaError::NotMember);
+        }
+        match response {
+            Ok(Response::Settled(votes)) => match votes.get(index) {
+                Some(SettleVote::Accepted) => self.tally.record_yes(node),
+                // The replica votes in this view, and has moved on since it recorded the settlement.
+                Some(SettleVote::LeaseLost) if self.ended_on.contains(&node) => {
+                    self.tally.record_yes(node);
+                }
+                Some(SettleVote::LeaseLost) => {
+                    self.tally.record_no(node);
+                    self.loss_reports.record_yes(node);
+                }
+                // The replica abstains because it is missing the message. It may have the message
+                // by the time of a retry.
+                Some(SettleVote::Abstained) | None => self.tally.record_lost(node),
+            },
+            // In a check, such a replica gives no evidence about the lease.
+            Ok(Response::Rejected(_)) | Err(CallError::NotSent) if !self.check_only => {
+                self.tally.record_no(node);
+            }
+            _ => self.tally.record_lost(node),
+        }
+    }
+
+    /// Returns whether the round needs no further response. One that may be repeated waits to learn
+    /// which replicas have recorded the settlement.
+    pub(super) fn is_round_over(&self, view: &View) -> bool {
+        let may_repeat = self.has_view_mismatch || view.deciding_sets().len() > 1;
+        self.is_decided()
+            || self.tally.is_complete()
+            || (self.tally.outcome().is_some() && !may_repeat)
+    }
+
+    fn is_decided(&self) -> bool {
+        matches!(self.round_outcome(), SettleOutcome::Done | SettleOutcome::Lost)
+    }
+
+    /// Returns whether the round failed because a replica is in another view, or because the new
+    /// replicas have not copied the lease yet [OperationsFollowTheLayout].
+    pub(super) fn needs_retry(&self, view: &View) -> bool {
+        let has_old_majority = || is_quorum(&view.old_set_only(), &self.tally.yes_voters());
+        !self.is_decided() && (self.has_view_mismatch || has_old_majority())
+    }
+
+    /// Discards the votes, which do not count in another round [VotesBelongToOneView].
+    pub(super) fn restart(&mut self, view: &View, action: SettleAction) {
+        use SettleAction::{Interrupt, Redrive, Release, Reschedule};
+        let is_in_doubt = !self.check_only && self.outcome() == SettleOutcome::Unknown;
+        let mut ended_on = std::mem::take(&mut self.ended_on);
+        if is_in_doubt && matches!(action, Release { .. } | Interrupt | Reschedule { .. } | Redrive)
+        {
+            ended_on.extend(self.tally.yes_voters());
+        }
+        *self = Self { is_in_doubt, ended_on, ..Self::new(view, self.check_only) };
+    }
+
+    /// Returns the outcome of all rounds. If one may have been recorded, only a success changes the
+    /// outcome [G7].
+    pub(super) fn outcome(&self) -> SettleOutcome {
+        match self.round_outcome() {
+            outcome if outcome == SettleOutcome::Done || !self.is_in_doubt => outcome,
+            _ => SettleOutcome::Unknown,
+        }
+    }
+
+    /// [`SettleOutcome::Lost`] requires a majority that reports the loss, because a replica that was
+    /// not called or cannot write gives no evidence about the lease.
+    fn round_outcome(&self) -> SettleOutcome {
+        if self.check_only && self.tally.is_rejected() {
+            return SettleOutcome::Lost;
+        }
+        match self.tally.outcome() {
+            Some(QuorumOutcome::Done) => SettleOutcome::Done,
+            Some(QuorumOutcome::NotStored) if self.loss_reports.has_quorum() => SettleOutcome::Lost,
+            Some(QuorumOutcome::NotStored) => {
+                SettleOutcome::Rejected(self.error.unwrap_or(ReplicaError::Overloaded))
+            }
+            Some(QuorumOutcome::Unknown) | None => SettleOutcome::Unknown,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use SettleVote::{Accepted, LeaseLost};
+    use tertulia_protocol::layout::view::ViewId;
+
+    /// Returns the outcome of rounds on three replicas. One without a vote is in another view.
+    fn outcome(action: SettleAction, rounds: &[[Option<SettleVote>; 3]]) -> SettleOutcome {
+        let view = View::new(ViewId::NONE, vec![(0..3).map(NodeId).collect()]);
+        let mut tally = SettleTally::new(&view, false);
+        for (round, votes) in rounds.iter().enumerate() {
+            if round > 0 {
+                assert!(tally.needs_retry(&view));
+                tally.restart(&view, action);
+            }
+            for (node, vote) in view.replicas().into_iter().zip(votes) {
+                let rejected = Response::Rejected(ReplicaError::ViewChanged);
+                tally.record(node, &Ok(vote.map_or(rejected, |it| Response::Settled(vec![it]))), 0);
+            }
+        }
+        tally.outcome()
+    }
+
+    /// G3: a lease that is wrongly reported as lost would make the consumer abandon its work.
+    #[test]
+    fn r30_lease_is_lost_only_if_a_majority_reports_it() {
+        let ack = |votes| outcome(SettleAction::Ack, &[votes]);
+        let rejected = SettleOutcome::Rejected(ReplicaError::ViewChanged);
+        assert_eq!(ack([Some(LeaseLost), None, None]), rejected);
+        assert_eq!(ack([Some(LeaseLost), Some(LeaseLost), None]), SettleOutcome::Lost);
+    }
+
+    #[test]
+    fn r3_g7_earlier_round_neither_counts_nor_is_denied() {
+        for second in [[None, Some(Accepted), None], [Some(LeaseLost); 3], [None; 3]] {
+            let rounds = [[Some(Accepted), None, None], second];
+            assert_eq!(outcome(SettleAction::Interrupt, &rounds), SettleOutcome::Unknown);
+        }
+    }
+
+    #[test]
+    fn replica_that_has_moved_on_confirms_a_redrive_but_no_extension() {
+        let rounds = [[Some(Accepted), None, None], [Some(LeaseLost), Some(Accepted), None]];
+        assert_eq!(outcome(SettleAction::Redrive, &rounds), SettleOutcome::Done);
+        let extend = SettleAction::Extend { duration_ms: 1 };
+        assert_eq!(outcome(extend, &rounds), SettleOutcome::Unknown);
+    }
+}
