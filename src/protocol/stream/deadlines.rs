@@ -30,7 +30,6 @@ impl Stream {
         for reader in self.readers.values_mut() {
             reader.update_timers(&self.delivery_meta, share, now_ms);
         }
-        self.readers.index_borrowed();
     }
 
     /// Returns the time at which a message's TTL or retention expires for a reader, in ms on the

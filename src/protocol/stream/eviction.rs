@@ -30,6 +30,7 @@ impl Stream {
     /// Evicts pages if the cache is nearly full. Call this after each decision, and between the
     /// steps of a long one.
     pub fn trim(&mut self) {
+        self.readers.end_decision();
         // The first pass may start in the middle, and the second may only mark pages as unused.
         let mut passes = 0;
         while passes < 3 && self.pager().must_evict() {

@@ -99,17 +99,10 @@ impl Stream {
                 IncarnationRange { first: incarnation, last: incarnation, first_pending: None };
             ranges.entry(node).or_insert(initial).last = incarnation;
         }
-        for reader in self.readers.values() {
-            for Origin { node, incarnation, .. } in
-                reader.pending.origins().filter(|it| it.route == route)
-            {
-                if let Some(range) = ranges.get_mut(&node) {
-                    range.first_pending = Some(
-                        range
-                            .first_pending
-                            .map_or(incarnation, |first_pending| first_pending.min(incarnation)),
-                    );
-                }
+        for origin in self.pending_origins().into_iter().filter(|it| it.route == route) {
+            if let Some(range) = ranges.get_mut(&origin.node) {
+                let first = range.first_pending.unwrap_or(origin.incarnation);
+                range.first_pending = Some(first.min(origin.incarnation));
             }
         }
         ranges

@@ -99,6 +99,19 @@ impl Stream {
         self.count_pending_readers(dot) > 0
     }
 
+    /// Returns the origins of the messages that are pending for any reader, in ascending order.
+    pub(super) fn pending_origins(&self) -> Vec<Origin> {
+        if !self.is_topic() {
+            return self.readers[&SubscriptionId::QUEUE].pending.origins().collect();
+        }
+        let blocks = &self.pending_counts.blocks;
+        let firsts = std::iter::successors(blocks.first(), |entry| {
+            let (origin, _) = entry.0;
+            blocks.first_from(&(origin, u64::MAX))
+        });
+        firsts.map(|((origin, _), _)| *origin).collect()
+    }
+
     /// Returns the readers for which a message is pending. May visit all that have a backlog.
     pub fn pending_readers(&self, dot: Dot) -> Vec<SubscriptionId> {
         let readers = self.readers.with(ReaderFlag::Pending).filter(|it| it.pending.contains(dot));

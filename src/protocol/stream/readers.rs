@@ -138,7 +138,7 @@ impl Readers {
         self.iter().map(|(_, reader)| reader)
     }
 
-    /// Borrows every reader. Queries then visit all of them, until one is borrowed again.
+    /// Borrows every reader. Queries then visit all of them, until [`Self::end_decision`].
     pub(super) fn values_mut(&mut self) -> impl Iterator<Item = &mut Reader> {
         self.borrowed = self.keys().copied().collect();
         self.index = Index::default();
@@ -178,8 +178,15 @@ impl Readers {
         }
     }
 
+    /// Leaves at most one reader outside the index.
+    pub(super) fn end_decision(&mut self) {
+        if self.borrowed.len() > 1 {
+            self.index_borrowed();
+        }
+    }
+
     /// Returns the borrowed readers to the index.
-    pub(super) fn index_borrowed(&mut self) {
+    fn index_borrowed(&mut self) {
         for id in std::mem::take(&mut self.borrowed) {
             self.index.insert(&self.by_id[&id]);
         }
@@ -291,6 +298,8 @@ impl Stream {
         for flag in ReaderFlag::ALL {
             assert_eq!(self.readers_with(flag), sorted_ids(all().filter(|it| flag.is_set(it))));
         }
+        let origins: BTreeSet<_> = all().flat_map(|it| it.pending.origins()).collect();
+        assert_eq!(self.pending_origins(), Vec::from_iter(origins));
         for dot in self.sizes.dots().iter() {
             let count = all().filter(|reader| reader.pending.contains(dot)).count();
             assert_eq!(self.count_pending_readers(dot), count, "{dot}");
