@@ -10,6 +10,7 @@ use futures_util::future::BoxFuture;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::ops::Range;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncWrite};
 
@@ -78,6 +79,27 @@ pub trait Disk: Send + Sync + std::fmt::Debug {
     fn journal(&self) -> Arc<dyn BlockFile>;
     /// Returns the file that reserves disk space for the other two.
     fn ballast(&self) -> Arc<dyn BallastFile>;
+    /// Returns a new, empty scratch file.
+    fn scratch(&self) -> Arc<dyn ScratchFile>;
+}
+
+/// A random-access file that is never synced, and disappears with the process.
+pub trait ScratchFile: Send + Sync + std::fmt::Debug {
+    /// Fills `out` with the bytes at `offset`.
+    ///
+    /// # Errors
+    /// Returns any I/O error.
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()>;
+    /// Writes `bytes` at `offset`.
+    ///
+    /// # Errors
+    /// Returns any I/O error.
+    fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
+    /// Frees the disk space of a range.
+    ///
+    /// # Errors
+    /// Returns any I/O error, including lack of file system support.
+    fn discard(&self, offset: u64, len: u64) -> io::Result<()>;
 }
 
 /// A file that only reserves disk space, so that other programs cannot use it.
@@ -141,6 +163,8 @@ pub trait BlockFile: Send + Sync + std::fmt::Debug {
     /// # Errors
     /// Returns any I/O error.
     fn drop_cache(&self, range: Range<u64>) -> io::Result<()>;
+    /// Hints that a range will be read soon. The default implementation does nothing.
+    fn prefetch(&self, _offset: u64, _len: u64) {}
     /// Returns the free space on the disk that holds the file.
     ///
     /// # Errors
@@ -173,9 +197,9 @@ pub async fn blocking<T: Send + 'static>(
 ) -> T {
     let (sender, receiver) = tokio::sync::oneshot::channel();
     spawn.blocking(Box::new(move || {
-        let _ = sender.send(work());
+        let _ = sender.send(catch_unwind(AssertUnwindSafe(work)));
     }));
-    receiver.await.expect("blocking task panicked or was dropped")
+    receiver.await.expect("blocking task was dropped").unwrap_or_else(|panic| resume_unwind(panic))
 }
 
 /// Spawns a task from a destructor. If the runtime has already shut down, the task is dropped

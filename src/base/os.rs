@@ -59,6 +59,8 @@ pub trait Os: Sync {
     /// Evicts a synced range from the page cache, which may hold pages that a failed fsync never
     /// wrote [StartupDropsPageCache]. Does nothing on a system that cannot.
     fn drop_cache(&self, file: &File, offset: u64, len: NonZeroU64) -> io::Result<()>;
+    /// Starts reading a range into the page cache. Does nothing on a system that cannot.
+    fn prefetch(&self, file: &File, offset: u64, len: u64);
     /// Creates an empty file that has no name, and disappears when it is closed.
     fn anonymous_file(&self) -> io::Result<File>;
     /// Returns whether a pipe holds unread data, given its writing end.

@@ -104,5 +104,6 @@ impl DiskMonitor {
         };
         self.health.set(HealthIssue::SlowDisk, self.slow_at.is_some());
         self.health.set(HealthIssue::StalledDisk, latency >= stalled_after);
+        self.store.index_file().set_stalled(latency >= stalled_after);
     }
 }

@@ -11,6 +11,7 @@ use super::mirror::{self, MIRRORED, RowCopy};
 use super::paged_file::{CorruptPage, PagedFile};
 use super::rebuild;
 use super::search::{self, FoundRow, KeyRange, RowView, Snapshot, TableSearch};
+use super::visit::RowBatch;
 use super::{CorruptRow, IndexRules, OpenError, ReadError, ScannedRow, Table};
 use redb::{
     Database, Durability, ReadTransaction, ReadableDatabase, TableDefinition, WriteTransaction,
@@ -163,6 +164,31 @@ impl Rows {
             let scanned = scanned.into_iter().map(|(key, row)| (key, row.map(restore))).collect();
             Ok((search::merge(journal, table, scanned, recent, limit)?, last))
         })
+    }
+
+    /// Fills an empty batch with the first rows of a range in the tables. Returns the memtable's
+    /// changes to the part of the range that the batch covers.
+    pub(super) fn fill_batch(
+        &self,
+        table: Table,
+        range: KeyRange,
+        batch: &mut RowBatch,
+    ) -> Result<TableChanges, ReadError> {
+        let (from, to) = range;
+        let fill = |transaction: &ReadTransaction, ()| {
+            let rows = open_table(transaction, RowCopy::Table, table)?;
+            for entry in rows.range::<&[u8]>(range).map_err(|e| read_error(table, e))? {
+                let (key, stored) = entry.map_err(|e| read_error(table, e))?;
+                batch.push(key.value(), stored.value());
+                if batch.cutoff().is_some() {
+                    break;
+                }
+            }
+            // No change leaves the memtable during a read, so it has all that the snapshot lacks.
+            let covered = (from, batch.cutoff().map_or(to, Bound::Included));
+            Ok(self.memtable.read().range(table, covered, usize::MAX))
+        };
+        self.read(table, |_| (), fill)
     }
 
     /// Returns the messages whose rows in the tables still point to the given extents. Corrupt rows

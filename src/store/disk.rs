@@ -12,7 +12,7 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use tertulia_base::env::{BallastFile, BlockFile, Disk};
+use tertulia_base::env::{BallastFile, BlockFile, Disk, ScratchFile};
 use tertulia_base::os;
 use tertulia_base::rules::{Rule, rule_on};
 use thiserror::Error;
@@ -25,6 +25,15 @@ pub struct FileDisk {
     tables: Arc<SystemFile>,
     journal: Arc<SystemFile>,
     ballast: Arc<SystemBallast>,
+    scratch_path: PathBuf,
+}
+
+/// A file that is created on first use. It is unlinked at once, so that it cannot outlive the
+/// process, end up in a backup, or be seen by another version.
+#[derive(Debug)]
+struct SystemScratch {
+    path: PathBuf,
+    file: Mutex<Option<Arc<File>>>,
 }
 
 /// The unit in which the operating system reports a file's allocated size.
@@ -67,6 +76,8 @@ impl FileDisk {
     pub const FILES: [&str; 2] = ["tables.redb", "journal"];
     /// The name of the file that only reserves disk space. A store is complete without it.
     pub const BALLAST: &str = "ballast";
+    /// The name that a scratch file has while it is being created.
+    pub(super) const SCRATCH: &str = "scratch";
 
     /// Opens and locks the files in `dir`. Creates the directory and files if they are missing,
     /// accessible only to their owner.
@@ -102,7 +113,10 @@ impl FileDisk {
         let tables = tables?;
         let journal = journal?;
         let ballast = Arc::new(SystemBallast(options.open(path.join(Self::BALLAST)).ok()));
-        Ok(Self { tables, journal, ballast })
+        let scratch_path = path.join(Self::SCRATCH);
+        // The file exists only if a process ended while creating it.
+        let _ = std::fs::remove_file(&scratch_path);
+        Ok(Self { tables, journal, ballast, scratch_path })
     }
 
     /// Returns the disk space used by the store in `dir`, excluding the ballast. The files are
@@ -126,6 +140,38 @@ impl Disk for FileDisk {
 
     fn ballast(&self) -> Arc<dyn BallastFile> {
         self.ballast.clone()
+    }
+
+    fn scratch(&self) -> Arc<dyn ScratchFile> {
+        Arc::new(SystemScratch { path: self.scratch_path.clone(), file: Mutex::default() })
+    }
+}
+
+impl SystemScratch {
+    fn file(&self) -> io::Result<Arc<File>> {
+        let mut file = self.file.lock();
+        if let Some(file) = &*file {
+            return Ok(file.clone());
+        }
+        let mut options = OpenOptions::new();
+        options.read(true).write(true).create(true).truncate(true).mode(0o600);
+        let created = options.open(&self.path)?;
+        std::fs::remove_file(&self.path)?;
+        Ok(file.insert(Arc::new(created)).clone())
+    }
+}
+
+impl ScratchFile for SystemScratch {
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        self.file()?.read_exact_at(out, offset)
+    }
+
+    fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.file()?.write_all_at(bytes, offset)
+    }
+
+    fn discard(&self, offset: u64, len: u64) -> io::Result<()> {
+        os::current().punch_hole(&*self.file()?, offset, len)
     }
 }
 
@@ -179,6 +225,10 @@ impl BlockFile for SystemFile {
             return Ok(());
         };
         os::current().drop_cache(&self.file, range.start, len)
+    }
+
+    fn prefetch(&self, offset: u64, len: u64) {
+        os::current().prefetch(&self.file, offset, len);
     }
 
     fn free_bytes(&self) -> io::Result<u64> {
@@ -237,6 +287,10 @@ impl GuardedFile {
 
     pub(super) fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         self.file.read(offset, out)
+    }
+
+    pub(super) fn prefetch(&self, offset: u64, len: u64) {
+        self.file.prefetch(offset, len);
     }
 
     pub(super) fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {

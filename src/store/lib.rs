@@ -22,6 +22,7 @@ mod codec;
 mod database;
 mod disk;
 mod header;
+mod index_file;
 mod journal;
 mod memtable;
 mod mirror;
@@ -42,18 +43,22 @@ mod search;
 mod space;
 #[cfg(any(test, feature = "checks"))]
 mod testing;
+mod visit;
 mod writer;
 
 pub use ballast::is_out_of_space;
 pub use codec::Row;
 pub use disk::{DiskOpenError, FileDisk};
+pub use index_file::IndexFile;
 pub use online_rebuild::{CacheCheck, LossReport};
+pub use paged_file::ReadAhead;
 pub use queue::{Flush, Ticket};
 pub use rebuild::LostRange;
 pub use reindex::{IndexRules, Lookup, SurvivingRows, UNVERIFIED_PENDING};
 pub use space::{Admission, CHECKPOINT_BYTES_MAX, NoSpace, WriteClass};
 #[cfg(any(test, feature = "checks"))]
 pub use testing::{NoIndexes, scratch, scratch_at, small_settings};
+pub use visit::RowVisitor;
 
 use checkpoint::Checkpointer;
 use database::Rows;
@@ -65,7 +70,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tertulia_base::boxed;
-use tertulia_base::env::{Disk, Spawn};
+use tertulia_base::env::{Disk, ScratchFile, Spawn};
 use tertulia_base::format::{FormatLevel, FormatReport, FormatTracker, UnsupportedLevel};
 use thiserror::Error;
 use tokio::sync::{oneshot, watch};
@@ -278,6 +283,7 @@ pub struct OpenStore {
     rows: Rows,
     checkpointer: Checkpointer,
     format: FormatReport,
+    scratch: Arc<dyn ScratchFile>,
 }
 
 impl OpenStore {
@@ -331,7 +337,7 @@ impl OpenStore {
     pub fn start(self, spawn: &dyn Spawn, options: StoreOptions, last_commit: u64) -> Store {
         let ballast = self.rows.journal.file.ballast.clone();
         let query_free = Box::new(move || ballast.usable_bytes());
-        let shared = Arc::new(StoreState {
+        let shared = Arc::new_cyclic(|shared| StoreState {
             rows: self.rows,
             format: FormatTracker::new(self.format),
             space: Arc::new(Space::new(query_free, options.reserve_bytes)),
@@ -339,6 +345,7 @@ impl OpenStore {
             last_external_commit: AtomicU64::new(last_commit),
             failed: watch::Sender::new(false),
             reads: reads::ActiveReads::default(),
+            index_file: Arc::new(IndexFile::new(self.scratch, shared.clone())),
         });
         let (queue, stopped) =
             Writer::start(spawn, shared.clone(), self.checkpointer, options.stamp);
@@ -382,6 +389,11 @@ impl Store {
     /// Returns the node's format level. A raised level is durable after the next commit or barrier.
     pub fn format(&self) -> &FormatTracker {
         &self.shared.format
+    }
+
+    /// Returns the scratch file for the index pages that do not fit in memory.
+    pub fn index_file(&self) -> &Arc<IndexFile> {
+        &self.shared.index_file
     }
 
     /// Releases all unused disk space of a store that is not running. May block for a long time.

@@ -94,7 +94,7 @@ fn open_tables(
     checkpointer.trim(&rows.journal)?;
     rows.journal.file.ballast.refill(STARTUP_HEADROOM_BYTES);
     let format = FormatReport { current: header.level, max: settings.format_level_max };
-    Ok(OpenStore { rows, checkpointer, format })
+    Ok(OpenStore { rows, checkpointer, format, scratch: disk.scratch() })
 }
 
 /// Applies the unapplied journal records to the tables.

@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::{Bound, Range};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use thiserror::Error;
 
 pub(super) const BLOCK_BYTES: u64 = 4_096;
@@ -114,6 +114,17 @@ pub(super) struct PagedFile {
     /// The pages that redb may have cached. This is also locked during a write, so that a
     /// half-written page is never verified.
     cached: Arc<Mutex<PageMap>>,
+    prefetched: Arc<Mutex<Weak<PrefetchedGroups>>>,
+}
+
+/// The positions of the groups that have been prefetched. Each is prefetched only once, which
+/// bounds the extra reads if the operating system cannot cache the file.
+type PrefetchedGroups = Mutex<BTreeSet<u64>>;
+
+/// While this exists, reading a page of the tables prefetches the pages around it.
+#[must_use]
+pub struct ReadAhead {
+    _groups: Arc<PrefetchedGroups>,
 }
 
 /// Maps a redb offset to the file position of its group and its block index within that group.
@@ -196,7 +207,23 @@ impl PagedFile {
             header_writes: Arc::default(),
             pages: Arc::default(),
             cached: Arc::default(),
+            prefetched: Arc::default(),
         })
+    }
+
+    pub(super) fn read_ahead(&self) -> ReadAhead {
+        let mut prefetched = self.prefetched.lock();
+        let groups = prefetched.upgrade().unwrap_or_default();
+        *prefetched = Arc::downgrade(&groups);
+        ReadAhead { _groups: groups }
+    }
+
+    fn prefetch_group(&self, offset: u64) {
+        let (group, _) = locate(offset);
+        let prefetched = self.prefetched.lock().upgrade();
+        if prefetched.is_some_and(|groups| groups.lock().insert(group)) {
+            self.file.prefetch(group, (COPIES + GROUP_BLOCKS) * BLOCK_BYTES);
+        }
     }
 
     /// Returns whether this or an earlier process has found a corrupt page since the tables were
@@ -375,6 +402,7 @@ impl redb::StorageBackend for PagedFile {
             out.copy_from_slice(bytes.ok_or(io::ErrorKind::InvalidInput)?);
             return Ok(());
         }
+        self.prefetch_group(offset);
         let Err(corrupt_page) = self.read_page(offset, out) else {
             self.cached.lock().insert(blocks(offset, out.len()));
             return Ok(());

@@ -17,7 +17,7 @@ struct ReadNumbers {
 }
 
 /// Marks a read as finished when dropped.
-struct ReadGuard<'a> {
+pub(super) struct ReadGuard<'a> {
     reads: &'a ActiveReads,
     number: u64,
 }
@@ -29,7 +29,7 @@ impl Drop for ReadGuard<'_> {
 }
 
 impl ActiveReads {
-    fn start(&self) -> ReadGuard<'_> {
+    pub(super) fn start(&self) -> ReadGuard<'_> {
         let ReadNumbers { last, active } = &mut *self.0.lock();
         *last += 1;
         active.insert(*last);

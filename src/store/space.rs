@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tertulia_base::limits::{
-    COMMIT_BYTES_MAX, COMMIT_ROWS_MAX, DISK_LOW_FACTOR, MEMTABLE_ROWS_MAX, STORE_WAITING_BYTES_MAX,
-    STORE_WAITING_BYTES_RESERVE,
+    BALLAST_BYTES_MAX, COMMIT_BYTES_MAX, COMMIT_ROWS_MAX, DISK_LOW_FACTOR, MEMTABLE_ROWS_MAX,
+    STORE_WAITING_BYTES_MAX, STORE_WAITING_BYTES_RESERVE,
 };
 use thiserror::Error;
 use tokio::time::Instant;
@@ -56,6 +56,8 @@ type FreeBytesFn = Box<dyn Fn() -> io::Result<u64> + Send + Sync>;
 pub(super) struct Space {
     query_free: FreeBytesFn,
     reserve_bytes: u64,
+    /// The space in use in the index file.
+    index_bytes: AtomicU64,
     /// The total size of all outstanding admissions, at most `STORE_WAITING_BYTES_MAX`.
     waiting: AtomicUsize,
     /// The last reading of the free space, or 0 if the query failed.
@@ -102,7 +104,36 @@ impl Space {
         let read_at = Mutex::new(created_at);
         let waiting = AtomicUsize::new(0);
         let full_until_ms = AtomicU64::new(0);
-        Self { query_free, reserve_bytes, waiting, free, full_until_ms, created_at, read_at }
+        let index_bytes = AtomicU64::new(0);
+        Self {
+            query_free,
+            reserve_bytes,
+            index_bytes,
+            waiting,
+            free,
+            full_until_ms,
+            created_at,
+            read_at,
+        }
+    }
+
+    /// Returns the space that sends must leave free, apart from a checkpoint. Rebuilding an index
+    /// sorts it on disk, which takes up to its size again, and must work on a full disk.
+    fn reserved_bytes(&self) -> u64 {
+        self.reserve_bytes.saturating_add(self.index_bytes.load(Ordering::Relaxed))
+    }
+
+    pub(super) fn set_index_bytes(&self, bytes: u64) {
+        self.index_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Returns whether the index file may grow by `bytes`, and counts them as used if so. It may
+    /// use the space that sends leave free, except for the part that settlements need.
+    pub(super) fn take_for_indexes(&self, bytes: u64) -> bool {
+        self.refresh(WRITER_REFRESH_INTERVAL);
+        let min_free = self.reserve_bytes.min(BALLAST_BYTES_MAX);
+        let take = |free: u64| free.checked_sub(bytes).filter(|rest| *rest >= min_free);
+        self.free.fetch_update(Ordering::AcqRel, Ordering::Acquire, take).is_ok()
     }
 
     pub(super) fn admit(
@@ -126,7 +157,7 @@ impl Space {
         let required_bytes = match class {
             // Account for the queued bytes and for the batch that is being written.
             WriteClass::Growth => {
-                self.reserve_bytes.saturating_add(queued_bytes + CHECKPOINT_BYTES_MAX)
+                self.reserved_bytes().saturating_add(queued_bytes + CHECKPOINT_BYTES_MAX)
             }
             // Other programs may have taken all but the ballast. Half of that remains for
             // settlements, even if a checkpoint relocates the queued payloads.
@@ -144,7 +175,7 @@ impl Space {
     /// nodes act on this flag and it should not flap with every message.
     pub(super) fn is_full(&self) -> bool {
         self.refresh(IDLE_REFRESH_INTERVAL);
-        let min_free = self.reserve_bytes.saturating_add(CHECKPOINT_BYTES_MAX);
+        let min_free = self.reserved_bytes().saturating_add(CHECKPOINT_BYTES_MAX);
         let free = self.free_bytes();
         if free >= min_free.saturating_add(CHECKPOINT_BYTES_MAX) {
             return false;
@@ -163,13 +194,13 @@ impl Space {
             < self
                 .reserve_bytes
                 .saturating_mul(DISK_LOW_FACTOR)
-                .saturating_add(CHECKPOINT_BYTES_MAX)
+                .saturating_add(CHECKPOINT_BYTES_MAX + self.index_bytes.load(Ordering::Relaxed))
     }
 
     /// Returns whether the disk is full or nearly full, so that the space of removed messages is
     /// needed immediately.
     pub(super) fn is_nearly_full(&self) -> bool {
-        self.free_bytes() < self.reserve_bytes.saturating_add(2 * CHECKPOINT_BYTES_MAX)
+        self.free_bytes() < self.reserved_bytes().saturating_add(2 * CHECKPOINT_BYTES_MAX)
     }
 
     /// Queries the free space if the last reading is older than `max_age`.
@@ -268,6 +299,22 @@ mod tests {
         let (_, space) = space(u64::MAX, 0);
         assert_eq!(space.admit(WriteClass::Growth, 1).unwrap_err(), NoSpace::DiskFull);
         let _settlement = space.admit(WriteClass::Reserve, 1).unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn indexes_grow_on_a_full_disk_but_leave_the_ballast() {
+        let (_, space) = space(BALLAST_BYTES_MAX + 20, 256 << 20);
+        assert!(space.is_full());
+        assert_eq!([10, 10, 1].map(|bytes| space.take_for_indexes(bytes)), [true, true, false]);
+    }
+
+    #[test]
+    fn growth_writes_leave_room_to_rebuild_the_indexes() {
+        let (_, space) = space(CHECKPOINT_BYTES_MAX + 2_000, 1_000);
+        drop(space.admit(WriteClass::Growth, 1).unwrap());
+        space.set_index_bytes(1_001);
+        assert_eq!(space.admit(WriteClass::Growth, 1).unwrap_err(), NoSpace::DiskFull);
+        assert!(space.is_full());
     }
 
     #[test]

@@ -415,3 +415,32 @@ async fn reclaim_shrinks_the_tables_once_they_are_small() {
     assert!(dir.allocated_bytes() < 4 << 20, "{}", dir.allocated_bytes());
     assert!(value(&store, Table::Grants, &[1, 49]) == Some(vec![49; 1_000_000]));
 }
+
+#[tokio::test]
+async fn visit_merges_the_tables_with_recent_changes_across_batches() {
+    let dir = TestDir::new();
+    let tables = [Table::Attempts, Table::Messages];
+    let store = dir.start(0);
+    for table in tables {
+        let ops = (5..400_u16).map(|n| put(table, &(2 * n).to_be_bytes(), &[1; 1_000]));
+        submit(&store, ops.collect()).await.unwrap();
+    }
+    store.close().await;
+    let store = dir.start(2);
+    for table in tables {
+        let puts = (0..300_u16).map(|n| put(table, &(3 * n).to_be_bytes(), b"new"));
+        let deletes = (0..180_u16).map(|n| delete(table, &(5 * n).to_be_bytes()));
+        submit(&store, puts.chain(deletes).collect()).await.unwrap();
+        let [first, last] = [6_u16, 888].map(u16::to_be_bytes);
+        let mut visited = Vec::new();
+        let _read_ahead = store.read_ahead();
+        let result = store.visit::<ReadError>(table, &first, &last, &mut |key, bytes| {
+            visited.push((key.to_vec(), bytes.to_vec()));
+            Ok(())
+        });
+        result.unwrap();
+        let rows = store.scan(table, Bound::Included(&first), Bound::Included(&last), 1_000);
+        let rows = rows.unwrap().into_iter().map(|(key, row)| (key, row.unwrap().bytes.to_vec()));
+        assert!(rows.eq(visited));
+    }
+}

@@ -9,6 +9,7 @@
 use super::checkpoint::{Checkpoint, Checkpointer};
 use super::database::{Rows, catch_panic};
 use super::header::Header;
+use super::index_file::IndexFile;
 use super::journal::Appender;
 use super::memtable::{Changes, RowValue};
 use super::online_rebuild::RebuildJob;
@@ -76,6 +77,7 @@ pub(super) struct StoreState {
     /// Set before any ticket of a failed batch resolves.
     pub(super) failed: watch::Sender<bool>,
     pub(super) reads: ActiveReads,
+    pub(super) index_file: Arc<IndexFile>,
 }
 
 impl StoreState {

@@ -5,11 +5,12 @@
 //! (eight bytes), followed by the contents of both files.
 #![allow(dead_code)]
 
+use crate::fault_scratch::Scratch;
 use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard};
-use tertulia_base::env::{BallastFile, BlockFile, Disk};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, mpsc};
+use tertulia_base::env::{BallastFile, BlockFile, Disk, ScratchFile};
 use tertulia_base::format::FormatLevel;
 use tertulia_store::StoreSettings;
 
@@ -88,6 +89,8 @@ pub struct FailedReads {
 struct State {
     /// The tables and the journal.
     files: [FileState; 2],
+    scratch: Scratch,
+    scratch_hold: Option<mpsc::Receiver<()>>,
     is_power_off: bool,
     fail_sync: bool,
     fail_writes: bool,
@@ -204,6 +207,18 @@ impl FaultDisk {
     /// Sets whether writes fail with EIO.
     pub fn fail_writes(&self, fail: bool) {
         self.lock().fail_writes = fail;
+    }
+
+    /// Inspects or damages the scratch file.
+    pub fn with_scratch<T>(&self, f: impl FnOnce(&mut Scratch) -> T) -> T {
+        f(&mut self.lock().scratch)
+    }
+
+    /// Blocks the next write to a scratch file until the result is dropped.
+    pub fn hold_next_scratch_write(&self) -> mpsc::Sender<()> {
+        let (sender, receiver) = mpsc::channel();
+        self.lock().scratch_hold = Some(receiver);
+        sender
     }
 
     /// Sets whether journal reads fail with EIO.
@@ -365,7 +380,9 @@ impl State {
     }
 
     fn allocated_bytes(&self) -> u64 {
-        self.ballast_bytes + self.files.iter().map(FileState::allocated_bytes).sum::<u64>()
+        self.ballast_bytes
+            + self.scratch.allocated_bytes
+            + self.files.iter().map(FileState::allocated_bytes).sum::<u64>()
     }
 
     /// Applies a change that may free blocks, and updates `largest_release_bytes`.
@@ -464,6 +481,32 @@ impl Disk for FaultDisk {
 
     fn ballast(&self) -> Arc<dyn BallastFile> {
         Arc::new(self.clone())
+    }
+
+    fn scratch(&self) -> Arc<dyn ScratchFile> {
+        self.lock().scratch = Scratch::default();
+        Arc::new(self.clone())
+    }
+}
+
+impl ScratchFile for FaultDisk {
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        self.lock().scratch.read(offset, out)
+    }
+
+    fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        let hold = self.lock().scratch_hold.take();
+        _ = hold.map(|it| it.recv());
+        let mut state = self.lock();
+        if state.capacity.is_some_and(|max| state.allocated_bytes() + bytes.len() as u64 > max) {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        state.scratch.write(offset, bytes)
+    }
+
+    fn discard(&self, offset: u64, len: u64) -> io::Result<()> {
+        self.lock().scratch.discard(offset, len);
+        Ok(())
     }
 }
 

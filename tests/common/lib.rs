@@ -6,6 +6,7 @@
 pub mod check;
 pub mod eventually;
 pub mod fault_disk;
+pub mod fault_scratch;
 pub mod gate;
 pub mod in_flight;
 pub mod memory_net;

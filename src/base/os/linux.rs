@@ -69,6 +69,15 @@ impl Os for Linux {
         Ok(fadvise(file, offset, Some(len), Advice::DontNeed)?)
     }
 
+    fn prefetch(&self, file: &File, offset: u64, len: u64) {
+        // The kernel cuts each request short at the device's limit, which is rarely below this.
+        const STEP_BYTES: u64 = 256 << 10;
+        for start in (0..len.div_ceil(STEP_BYTES)).map(|step| step * STEP_BYTES) {
+            let step_len = NonZeroU64::new(STEP_BYTES.min(len - start));
+            let _ = fadvise(file, offset + start, step_len, Advice::WillNeed);
+        }
+    }
+
     fn anonymous_file(&self) -> io::Result<File> {
         Ok(File::from(memfd_create("tertulia", MemfdFlags::CLOEXEC)?))
     }

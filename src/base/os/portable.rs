@@ -69,6 +69,8 @@ impl Os for Portable {
         Ok(())
     }
 
+    fn prefetch(&self, _file: &File, _offset: u64, _len: u64) {}
+
     fn anonymous_file(&self) -> io::Result<File> {
         let rng: &dyn Rng = &SystemRng;
         let name = format!("tertulia-{:032x}", u128::from_le_bytes(rng.bytes()));
