@@ -25,6 +25,7 @@ use tertulia_base::env::Rng;
 use tertulia_base::ids::RequesterId;
 use tertulia_base::limits::{OPERATION_TIMEOUT, PARAMETERS_MAX};
 use tertulia_base::memory::{Account, Reservation};
+use tertulia_base::tasks::is_interruption;
 use tertulia_broker::error::Outcome;
 use tertulia_dto::problem::{self, Problem};
 use tertulia_httpd::body::discard;
@@ -207,6 +208,7 @@ impl ApiEndpoint {
                 }
                 respond_checked(problem, ctx, route)
             }
+            Err(panic) if is_interruption(&*panic) => respond(timeout_problem(ctx), ctx, route),
             Err(panic) => {
                 ctx.app.broker.cluster.tasks().report_panic(&*panic);
                 tracing::error!(request_id = ctx.request_id, "request handler panicked");

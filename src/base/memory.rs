@@ -37,6 +37,42 @@ pub struct MemoryPlan {
     connections: usize,
     /// Maximum number of concurrent password hashes.
     pub hash_concurrency: usize,
+    pub indexes: IndexLimits,
+}
+
+/// Bounds the memory of the indexes over stored messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct IndexLimits {
+    /// The size of the cache of index pages. Setting `store.index_cache_bytes`.
+    pub cache_bytes: usize,
+    /// How far a load may fill the cache while pages cannot be written.
+    pub overflow_bytes: usize,
+    /// A stream with more bytes of rows, apart from payloads, takes long to load.
+    pub small_load_bytes: usize,
+    /// Maximum number of entries in a page.
+    pub page_entries: usize,
+}
+
+impl IndexLimits {
+    /// Makes a few messages behave like a long backlog.
+    #[cfg(any(test, feature = "checks"))]
+    pub const TINY: Self = Self {
+        cache_bytes: 1 << 10,
+        overflow_bytes: usize::MAX,
+        small_load_bytes: 1 << 10,
+        page_entries: 4,
+    };
+
+    /// Returns the limits for a process with a memory limit of `limit` bytes.
+    pub fn for_limit(limit: Option<usize>) -> Self {
+        let limit = limit.unwrap_or(usize::MAX).max(256 << 20);
+        Self {
+            cache_bytes: (limit / 10).min(128 << 20),
+            overflow_bytes: limit / 4,
+            small_load_bytes: 1 << 20,
+            page_entries: 64,
+        }
+    }
 }
 
 impl MemoryPlan {
@@ -51,6 +87,7 @@ impl MemoryPlan {
             errors: ERROR_POOL_BYTES_MAX.min(available / 32),
             connections: CONNECTION_POOL_BYTES_MAX.min(available / 4),
             hash_concurrency: if available < 256 << 20 { 1 } else { PASSWORD_HASH_CONCURRENCY },
+            indexes: IndexLimits::for_limit(limit),
         }
     }
 

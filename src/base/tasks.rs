@@ -17,7 +17,9 @@ mod step;
 #[cfg(test)]
 mod tests;
 
-pub use panics::{PANIC_REPORT_TIME, Panicked, fail_if_poisoned};
+pub use panics::{
+    PANIC_REPORT_TIME, Panicked, catch_interruption, fail_if_poisoned, interrupt, is_interruption,
+};
 pub use spawner::OnStop;
 pub use status::TaskState;
 pub use step::{Step, Task, Wake, changed};

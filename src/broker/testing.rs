@@ -11,6 +11,7 @@ use tertulia_base::cluster_clock::ClusterClock;
 use tertulia_base::env::{Clock, Rng, Spawn, SystemSpawn};
 use tertulia_base::hlc::HlcClock;
 use tertulia_base::ids::{Incarnation, NodeId};
+use tertulia_base::memory::IndexLimits;
 use tertulia_base::rng::SystemRng;
 use tertulia_base::tasks::TaskRunner;
 use tertulia_metadata::testing::{TestCluster, single_node_registers};
@@ -187,6 +188,7 @@ fn build_replication(
         layouts: layouts.clone(),
         // A low limit makes tests exercise stream eviction and reloading.
         streams_max: 2,
+        indexes: IndexLimits::for_limit(None),
         corruption: Arc::default(),
     });
     let keys = keys.clone();

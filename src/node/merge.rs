@@ -26,6 +26,8 @@ use tertulia_base::env::{Clock, Disk, Spawn};
 use tertulia_base::hlc::HlcClock;
 use tertulia_base::ids::{Generation, NodeId};
 use tertulia_base::limits;
+use tertulia_base::memory::IndexLimits;
+use tertulia_base::os;
 use tertulia_base::tasks::TaskRunner;
 use tertulia_broker::RegistrationPolicy;
 use tertulia_metadata::{Catalog, Draft, Layouts, Registers, recovery};
@@ -207,6 +209,7 @@ impl StoreOpener<'_> {
             // Use a single-node layout, so that the replica responds for every stream in the store.
             layouts: Layouts::initial(node, &InitialLayout::single_node(node), true),
             streams_max: limits::STREAMS_LOADED_MAX,
+            indexes: IndexLimits::for_limit(os::current().memory_limit()),
             corruption: CorruptionTracker::open(&store)?,
         });
         Ok(SourceStore { node, store, records, source: RepairSource { replica, has_data_loss } })
@@ -419,7 +422,7 @@ async fn salvage_both_replicas(
     other: &SourceStore,
 ) -> Result<(), &'static str> {
     let RepairSource { replica, has_data_loss } = &other.source;
-    if *has_data_loss || replica.cell(stream.generation).await.is_err() {
+    if *has_data_loss || replica.wait_for_cell(stream.generation).await.is_err() {
         repairer.salvage_source(stream, replica).await?;
     }
     repairer.salvage_target(stream, other.node).await
@@ -430,7 +433,7 @@ async fn merge_messages(replication: &Replication, other: &SourceStore, report: 
     let Replication { coordinator, repairer, .. } = replication;
     coordinator.peers().clone().insert(other.node, Arc::new(other.source.clone()));
     let replica = coordinator.replica();
-    let count = async |stream: Generation| match replica.cell(stream).await {
+    let count = async |stream: Generation| match replica.wait_for_cell(stream).await {
         Ok(cell) => cell.decide(|state| state.count()),
         Err(_) => 0,
     };
@@ -452,7 +455,7 @@ async fn merge_messages(replication: &Replication, other: &SourceStore, report: 
             (_, Err(RepairError::NoResponse)) => None,
             _ => repairer.count_missing(stream, other.node).await.ok(),
         };
-        let corrupt = match replica.cell(stream).await {
+        let corrupt = match replica.wait_for_cell(stream).await {
             Ok(cell) => cell.decide(|state| state.corrupt_count()),
             Err(_) => 0,
         };

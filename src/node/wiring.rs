@@ -88,7 +88,7 @@ pub(super) fn assemble(
 ) -> Result<Node, StartError> {
     let timers = Timers::new(startup.service_clock.clone());
     let tasks = listener.tasks.clone();
-    let replica = build_replica(deps, &startup, &peers, timers.clone(), tasks.clone());
+    let replica = build_replica(deps, settings, &startup, &peers, timers.clone(), tasks.clone());
     let superseded = CancellationToken::new();
     let reporter = StartReporter::new(&startup, superseded.clone());
     let StartupState { identity, incarnation, store, clock, .. } = startup;
@@ -120,6 +120,7 @@ pub(super) fn assemble(
         settings: broker_settings(settings),
     }));
     timers.start(&tasks);
+    replication.coordinator.replica().clone().start_eviction();
     start_broker_tasks(&tasks, broker.clone());
     registers.clone().start_tombstone_gc(&tasks);
     replication.repairer.clone().start_scrubber(&tasks, settings.scrub);
@@ -187,11 +188,14 @@ fn start_webhook_client(
 
 fn build_replica(
     deps: &NodeDeps,
+    settings: &Settings,
     startup: &StartupState,
     peers: &PeerNetwork,
     timers: Arc<Timers>,
     tasks: Arc<TaskRunner>,
 ) -> Arc<Replica> {
+    let mut indexes = deps.memory.indexes;
+    indexes.cache_bytes = settings.index_cache_bytes.unwrap_or(indexes.cache_bytes);
     Replica::new(ReplicaDeps {
         node: startup.identity.node,
         incarnation: startup.incarnation,
@@ -204,6 +208,7 @@ fn build_replica(
         timers,
         layouts: peers.layouts.clone(),
         streams_max: limits::STREAMS_LOADED_MAX,
+        indexes,
         corruption: startup.corruption.clone(),
     })
 }

@@ -14,8 +14,10 @@ pub mod indexes;
 mod keyed_receives;
 mod lease;
 pub(super) mod load;
+mod load_slot;
 pub mod losses;
 pub(super) mod missing;
+mod paging;
 mod purge;
 pub(super) mod read;
 pub mod repair_queue;
@@ -32,11 +34,12 @@ pub mod timers;
 
 use cache::LoadedStreams;
 use corruption::CorruptionTracker;
+use load::LoadPermits;
 use parking_lot::Mutex;
 use repair_queue::RepairQueue;
 use rows::{ROW_BYTES, row_ops};
 use slot_digests::SlotDigests;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use stream_cell::{ActiveCells, MaintenanceQueue, MemoryBudget, Side, StreamCell};
 use tertulia_base::boxed;
 use tertulia_base::clock::ServiceClock;
@@ -44,6 +47,7 @@ use tertulia_base::env::Spawn;
 use tertulia_base::format::FormatLevel;
 use tertulia_base::hlc::HlcClock;
 use tertulia_base::ids::{Generation, Incarnation, NodeId, SubscriptionId};
+use tertulia_base::memory::IndexLimits;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_base::tasks::{self, TaskRunner};
 use tertulia_metadata::{Catalog, Layouts};
@@ -51,15 +55,16 @@ use tertulia_protocol::op::{
     Change, OpHeader, ReplicaError, Request, Response, Seal, SettleOp, SubscriptionOp, Voter,
     VoterResponse,
 };
+use tertulia_protocol::paging::PageCache;
 use tertulia_protocol::stream::{StoreLimits, Stream, StreamKind};
 use tertulia_protocol::time::{ClockOffset, Moment};
 use tertulia_store::{Admission, Flush, NoSpace, Store, StoreClosed, Ticket, WriteClass};
 use timers::Timers;
 
-/// The store has failed and the process is about to exit, so the outcome of the request is unknown
-/// [FailedWritesAreFatal].
+/// The outcome of the request is unknown, because the store has failed [FailedWritesAreFatal] or a
+/// decision was interrupted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the outcome of the request is unknown: the replica's store has stopped")]
+#[error("the outcome of the request is unknown: the replica's storage has failed")]
 pub struct StoreFailed;
 
 /// The dependencies of a [`Replica`].
@@ -86,6 +91,8 @@ pub struct ReplicaDeps {
     /// Maximum number of streams in memory (`limits::STREAMS_LOADED_MAX`). It is exceeded if more
     /// are in use.
     pub streams_max: usize,
+    /// Bounds the memory of the streams' indexes.
+    pub indexes: IndexLimits,
     /// Tracks the streams whose rows are corrupt on this node's disk.
     pub corruption: Arc<CorruptionTracker>,
 }
@@ -94,6 +101,10 @@ pub struct ReplicaDeps {
 pub struct Replica {
     pub(super) deps: ReplicaDeps,
     pub(super) loaded: LoadedStreams,
+    /// Lets a load outlive its caller.
+    this: Weak<Self>,
+    load_permits: LoadPermits,
+    pages: Arc<PageCache>,
     pub(super) budget: Arc<MemoryBudget>,
     maintenance_queue: Arc<MaintenanceQueue>,
     active: Arc<ActiveCells>,
@@ -109,7 +120,11 @@ impl Replica {
             let name = settings::name(&deps.catalog, stream);
             tracing::warn!(name, %stream, "found a queue or topic marked as corrupt on this disk; resuming its repair");
         }
-        Arc::new(Self {
+        let IndexLimits { cache_bytes, page_entries, .. } = deps.indexes;
+        Arc::new_cyclic(|this| Self {
+            this: this.clone(),
+            load_permits: LoadPermits::default(),
+            pages: PageCache::new(deps.store.index_file().clone(), cache_bytes, page_entries),
             deps,
             loaded,
             budget: Arc::default(),
@@ -371,7 +386,8 @@ impl Replica {
     /// Returns [`StoreFailed`] if the outcome of the request is unknown.
     #[boxed]
     pub async fn handle(&self, request: &Request) -> Result<VoterResponse, StoreFailed> {
-        self.handle_with_flush(request, Flush::Now).await
+        let vote = self.handle_with_flush(request, Flush::Now);
+        tasks::catch_interruption(vote).await.unwrap_or(Err(StoreFailed))
     }
 
     /// Like [`Self::handle`], but `flush` controls when a single Store, Lease or Settle is synced,

@@ -14,6 +14,7 @@ use std::time::Duration;
 use tertulia_base::clock::{Clock, SystemClock};
 use tertulia_base::env::{Spawn, SystemSpawn};
 use tertulia_base::ids::NodeId;
+use tertulia_base::memory::IndexLimits;
 use tertulia_base::rng::SystemRng;
 use tertulia_node::config::Settings;
 use tertulia_node::{Node, NodeDeps, StartError};
@@ -59,6 +60,8 @@ pub struct Cluster {
     pub clocks: Vec<Arc<OffsetClock>>,
     pub nodes: Vec<Option<Node>>,
     pub ids: Vec<NodeId>,
+    /// Applies to the nodes that start from now on.
+    pub indexes: IndexLimits,
     /// The nodes' RPC addresses.
     peers: Vec<SocketAddr>,
     /// Prevents other tests and outgoing connections from using the ports of stopped nodes.
@@ -108,6 +111,7 @@ impl Cluster {
             clocks: (0..count).map(|_| Arc::default()).collect(),
             nodes: (0..count).map(|_| None).collect(),
             ids: Vec::new(),
+            indexes: IndexLimits::for_limit(None),
             peers: (0..count).map(|index| ports.address(index)).collect(),
             ports,
             spawn,
@@ -148,12 +152,13 @@ impl Cluster {
         disk: &FaultDisk,
         clock: Arc<OffsetClock>,
     ) -> Result<Node, StartError> {
-        let deps = NodeDeps {
+        let mut deps = NodeDeps {
             clock,
             spawn: self.spawn.clone(),
             password_cost_log2: 4,
             ..NodeDeps::system(Arc::new(disk.clone()), self.secret(), Arc::new(String::new))
         };
+        deps.memory.indexes = self.indexes;
         let addr = self
             .ports
             .address(index.unwrap_or_else(|| self.ports_used.fetch_add(1, Ordering::SeqCst)));

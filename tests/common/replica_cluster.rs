@@ -23,6 +23,7 @@ use tertulia_base::hlc::{Hlc, HlcClock};
 use tertulia_base::ids::{
     Generation, Incarnation, LinkId, NodeId, RequesterId, SubscriptionId, UserId,
 };
+use tertulia_base::memory::IndexLimits;
 use tertulia_base::rng::{Rng, SystemRng};
 use tertulia_base::tasks::TaskRunner;
 use tertulia_metadata::layouts::ActiveLayout;
@@ -462,6 +463,7 @@ impl ReplicaCluster {
                 timers,
                 layouts: layouts.clone(),
                 streams_max: 2,
+                indexes: IndexLimits::for_limit(None),
                 corruption: CorruptionTracker::open(&store_clone).unwrap(),
             };
             let replica = Replica::new(deps);

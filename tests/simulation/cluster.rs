@@ -18,6 +18,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::ids::NodeId;
+use tertulia_base::memory::{IndexLimits, MemoryPlan};
 use tertulia_base::names::Zone;
 use tertulia_broker::RegistrationPolicy;
 use tertulia_node::config::{HostPort, Settings};
@@ -192,6 +193,13 @@ impl Cluster {
         let start_count = machine.start_count.get() + 1;
         machine.start_count.set(start_count);
         self.starts.set(self.starts.get() + 1);
+        let mut memory = MemoryPlan::for_limit(None);
+        // Four seeds in five page their indexes. The seed of the directed tests does not.
+        if self.seed % 5 != 1 {
+            let cache_bytes =
+                IndexLimits::TINY.cache_bytes << (3 * ((self.seed / 5 + index as u64) % 3));
+            memory.indexes = IndexLimits { cache_bytes, ..IndexLimits::TINY };
+        }
         NodeDeps {
             net: Arc::new(SimNet { node: index, failures: self.partial_failures.clone() }),
             disk: Arc::new(machine.disk.borrow().current().clone()),
@@ -210,7 +218,7 @@ impl Cluster {
             password_cost_log2: 1,
             cpu_utilization: Arc::new(|| 1.0),
             metrics: Arc::new(String::new),
-            memory: tertulia_base::memory::MemoryPlan::for_limit(None),
+            memory,
             // `aws-lc` takes its entropy from the kernel, and a handshake costs more than the rest
             // of a request. Everything above TLS is production code.
             uses_tls: false,
@@ -487,6 +495,14 @@ impl Cluster {
                 self.corrupt_row(node, self.table_for(selector), selector, corruption)
             }
             Fault::FailReads { node, count } if may_lose_one_member => self.fail_reads(node, count),
+            Fault::CorruptPages { node, stride } => {
+                self.with_scratch(node, |it| it.corrupt(stride))
+            }
+            Fault::StalePage { node } => self.with_scratch(node, |it| it.loses_next_write = true),
+            Fault::UnwritablePages { node, ms } => {
+                self.with_scratch(node, |it| it.fails_writes = true);
+                clear_after(ms);
+            }
             Fault::ClockStep { node, by_ms } if self.may_skew_clock(node) => {
                 self.machines[node].clock.step(by_ms)
             }
@@ -552,6 +568,9 @@ impl Cluster {
                     self.shared.hit(sometimes::FULL_DISK_WRITE, 1);
                 }
                 disk.current().set_capacity(None);
+            }
+            Fault::UnwritablePages { node, .. } => {
+                self.with_scratch(node, |it| it.fails_writes = false)
             }
             Fault::SlowSync { node, .. } => self.machines[node].latency.set(None),
             Fault::Pause { node, .. } => {

@@ -48,6 +48,12 @@ pub enum Fault {
     CorruptRow { node: usize, selector: u64, corruption: Corruption, is_offline: bool },
     /// The next `count` reads fail.
     FailReads { node: usize, count: u64 },
+    /// A bit flips in every `stride`th page of the index file.
+    CorruptPages { node: usize, stride: usize },
+    /// The next write to the index file is lost, which leaves a stale page.
+    StalePage { node: usize },
+    /// Writes to the index file fail.
+    UnwritablePages { node: usize, ms: u64 },
     /// The node restarts with an empty disk.
     Wipe { node: usize, down_ms: u64 },
     /// The disk is restored from an older backup.
@@ -111,6 +117,8 @@ pub const PARTIAL_KINDS: [&str; 7] = [
     "hung_disk",
     "slow_commits",
 ];
+/// The faults of the index file, which every node must survive on its own.
+pub const PAGE_KINDS: [&str; 3] = ["corrupt_pages", "stale_page", "unwritable_pages"];
 const SINGLE_NODE_KIND_COUNT: usize = 15;
 const THREE_NODE_KIND_COUNT: usize = 18;
 /// The minimum mean interval between `kill_two` faults.
@@ -248,6 +256,7 @@ pub fn generate(seed: u64, nodes: usize, until_ms: u64) -> Schedule {
         if schedule.len() >= 3 {
             schedule.extend(partial_failure(seed, nodes, until_ms));
             schedule.extend(structural_corruption(seed, nodes, until_ms));
+            schedule.extend(page_faults(seed, nodes, until_ms));
             schedule.sort_by_key(|(at_ms, _)| *at_ms);
             return schedule;
         }
@@ -295,6 +304,24 @@ fn structural_corruption(seed: u64, nodes: usize, until_ms: u64) -> Schedule {
         (at_ms, Fault::CorruptRow { node, selector, corruption, is_offline })
     };
     (FIRST_FAULT_MS..=until_ms - INTERVAL_MS).step_by(INTERVAL_MS as usize).map(fault).collect()
+}
+
+/// Returns faults of the index file for half of the seeds. It does not affect their other faults.
+fn page_faults(seed: u64, nodes: usize, until_ms: u64) -> Schedule {
+    let mut rng = Xorshift::new(seed ^ 0x1de_f11e);
+    let count = rng.below(2) * (1 + rng.below(8));
+    let fault =
+        |_| (FIRST_FAULT_MS + rng.below(until_ms - FIRST_FAULT_MS), page_fault(&mut rng, nodes));
+    (0..count).map(fault).collect()
+}
+
+pub fn page_fault(rng: &mut Xorshift, nodes: usize) -> Fault {
+    let node = rng.below(nodes as u64) as usize;
+    match rng.below(3) {
+        0 => Fault::CorruptPages { node, stride: 1 << rng.below(5) },
+        1 => Fault::StalePage { node },
+        _ => Fault::UnwritablePages { node, ms: 50 + rng.below(6_000) },
+    }
 }
 
 /// Returns the machine that all faults which destroy a single disk hit throughout a run. Node 0 is
@@ -378,7 +405,7 @@ pub fn count_by_kind(schedule: &Schedule) -> BTreeMap<String, u64> {
 /// halves, quarters and so on of the remaining faults.
 pub fn shrink(schedule: Schedule, fails: impl Fn(&Schedule) -> bool) -> Schedule {
     let mut smallest = schedule;
-    for kind in KINDS.into_iter().chain(PARTIAL_KINDS) {
+    for kind in KINDS.into_iter().chain(PARTIAL_KINDS).chain(PAGE_KINDS) {
         let candidate: Schedule =
             smallest.iter().filter(|(_, f)| f.kind() != kind).cloned().collect();
         if candidate.len() < smallest.len() && fails(&candidate) {

@@ -444,6 +444,7 @@ fn seeds() {
     let mut kinds: BTreeMap<String, u64> = faults::kinds(5)
         .into_iter()
         .chain(faults::PARTIAL_KINDS)
+        .chain(faults::PAGE_KINDS)
         .map(|kind| (kind.to_owned(), 0))
         .collect();
     for (kind, hits) in reports.iter().flat_map(|report| &report.faults) {

@@ -27,6 +27,8 @@ pub const STALE_PAGE_CACHE: &str =
     "a node started on a page cache that showed writes lost by a failed fsync";
 pub const READ_FAILED: &str = "a read failed with a transient error";
 pub const BAD_SECTOR_READ: &str = "a read hit a bad sector";
+pub const INDEX_PAGE_READ: &str = "an index page was read back from the disk";
+pub const INDEX_PAGE_LOST: &str = "an index page was corrupt or stale when it was read";
 pub const PAGE_ZEROED: &str = "an entire page was zeroed";
 pub const KEY_FLIPPED: &str = "a bit flipped in a row's key";
 pub const PAGE_HEADER_FLIPPED: &str = "a bit flipped in a page header";
@@ -148,6 +150,8 @@ const POINTS: &[&str] = &[
     STALE_PAGE_CACHE,
     READ_FAILED,
     BAD_SECTOR_READ,
+    INDEX_PAGE_READ,
+    INDEX_PAGE_LOST,
     PAGE_ZEROED,
     KEY_FLIPPED,
     PAGE_HEADER_FLIPPED,

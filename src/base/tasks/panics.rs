@@ -20,6 +20,28 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_sec
 #[error("an internal error interrupted the work, which will be retried; see the node's log")]
 pub struct Panicked;
 
+/// The payload with which [`interrupt`] unwinds.
+struct Interrupted;
+
+/// Abandons the current work, because the queue's state in memory was discarded and will be loaded
+/// again. The cause has been reported, so this does not count as a panic.
+pub fn interrupt() -> ! {
+    resume_unwind(Box::new(Interrupted))
+}
+
+/// Returns whether an unwind began in [`interrupt`].
+pub fn is_interruption(payload: &(dyn Any + Send)) -> bool {
+    payload.is::<Interrupted>()
+}
+
+/// Runs `work`, and returns `None` if it is [interrupted](interrupt). It may have taken effect.
+pub fn catch_interruption<T>(work: impl Future<Output = T>) -> impl Future<Output = Option<T>> {
+    AssertUnwindSafe(work).catch_unwind().map(|result| match result {
+        Err(panic) if !is_interruption(&*panic) => resume_unwind(panic),
+        result => result.ok(),
+    })
+}
+
 /// The payload with which [`fail_if_poisoned`] unwinds.
 struct PoisonedState;
 
@@ -142,6 +164,9 @@ impl TaskRunner {
         object: Option<Generation>,
         panic: &(dyn Any + Send),
     ) -> Duration {
+        if is_interruption(panic) {
+            return BACKOFF.clone().next_delay(&*self.rng);
+        }
         let reason = describe(panic);
         let stream = object.map(tracing::field::display);
         tracing::error!(task, stream, reason, "a task panicked; report this as a bug");

@@ -17,6 +17,7 @@ use tertulia_base::encode::encode;
 use tertulia_base::env::{ByteStream, Spawn};
 use tertulia_base::format::FormatTracker;
 use tertulia_base::limits;
+use tertulia_base::tasks::catch_interruption;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::Instant;
 use tokio_util::codec::Framed;
@@ -217,11 +218,12 @@ struct Job {
 
 impl Job {
     async fn run(self, work: BoxFuture<'static, Option<Bytes>>, deadline: Duration) {
+        let work = catch_interruption(work);
         let response = tokio::select! {
             // After a pause, a call is often read together with its cancellation.
             biased;
             () = self.cancel.cancelled() => None,
-            response = tokio::time::timeout(deadline, work) => response.ok().flatten(),
+            response = tokio::time::timeout(deadline, work) => response.ok().flatten().flatten(),
         };
         drop(self.permit);
         {

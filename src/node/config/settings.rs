@@ -3,7 +3,7 @@
 use super::cluster::{self, ClusterSettings};
 use super::oidc::{self, OidcSettings};
 use super::sources::{RawAuth, RawHttp, RawLog, RawSettings};
-use super::store::{check_scrub, check_store};
+use super::store::{check_index_cache, check_scrub, check_store};
 use super::webhooks::{self, WebhookSettings};
 use ipnet::IpNet;
 use std::fmt;
@@ -32,6 +32,8 @@ pub struct Settings {
     /// `None` if webhooks are disabled.
     pub webhooks: Option<WebhookSettings>,
     pub store: StoreSettings,
+    /// `store.index_cache_bytes`, which by default follows the memory limit.
+    pub index_cache_bytes: Option<usize>,
     /// The `store.scrub_*` settings.
     pub scrub: ScrubSettings,
     /// `send_throttle.cpu_percent`: from 0 to 100, of which 100 disables throttling.
@@ -205,6 +207,7 @@ impl Default for Settings {
                 segment_bytes: limits::SEGMENT_BYTES,
                 reserve_bytes: limits::DISK_RESERVE_BYTES,
             },
+            index_cache_bytes: None,
             scrub: ScrubSettings::default(),
             send_throttle_cpu_percent: 70,
             shutdown: ShutdownSettings { delay: None, grace: Duration::from_secs(10) },
@@ -258,6 +261,7 @@ impl Settings {
             auth: check_auth(&raw.auth)?,
             webhooks: webhooks::check(&raw.webhooks)?,
             store: check_store(&raw.store)?,
+            index_cache_bytes: check_index_cache(&raw.store)?,
             scrub: check_scrub(&raw.store)?,
             send_throttle_cpu_percent: check_range(
                 "send_throttle.cpu_percent",

@@ -68,6 +68,7 @@ const KEYS: &[(&str, ValueType)] = &[
     ("webhooks.allow", ValueType::List),
     ("webhooks.ca_file", ValueType::String),
     ("store.cache_bytes", ValueType::Number),
+    ("store.index_cache_bytes", ValueType::Number),
     ("store.segment_bytes", ValueType::Number),
     ("store.reserve_bytes", ValueType::Number),
     ("store.scrub_interval_seconds", ValueType::Number),
@@ -154,6 +155,7 @@ raw! {
     /// The `store.*` settings before validation.
     RawStore {
         cache_bytes: u64,
+        index_cache_bytes: Option<u64>,
         segment_bytes: u64,
         reserve_bytes: u64,
         scrub_interval_seconds: u64,

@@ -28,3 +28,8 @@ pub(super) fn check_scrub(raw: &RawStore) -> Result<ScrubSettings, InvalidSettin
         check_range("store.scrub_bytes_per_second", raw.scrub_bytes_per_second, 1 << 16, 1 << 40)?;
     Ok(ScrubSettings { interval: Duration::from_secs(seconds), bytes_per_second: rate })
 }
+
+pub(super) fn check_index_cache(raw: &RawStore) -> Result<Option<usize>, InvalidSetting> {
+    let check = |bytes| check_byte_range("store.index_cache_bytes", bytes, 1 << 20, 1 << 40);
+    raw.index_cache_bytes.map(check).transpose()
+}

@@ -293,6 +293,7 @@ fn invalid_values_report_key_and_fix() {
         ("cluster.seeds = [\"broker1\"]", "cluster.seeds", "broker1.example.com:7421"),
         ("cluster.seeds = [\"a:1\", \"A:1\"]", "cluster.seeds", "list each node once"),
         ("cluster.listen = \"0.0.0.0:7421\"", "cluster.advertise", "that other nodes use"),
+        ("store.index_cache_bytes = 1", "store.index_cache_bytes", "1048576 to"),
         ("store.cache_bytes = 1", "store.cache_bytes", "1048576 to"),
         ("store.scrub_interval_seconds = 0", "store.scrub_interval_seconds", "1 to 31536000"),
         ("store.scrub_bytes_per_second = 0", "store.scrub_bytes_per_second", "65536 to"),

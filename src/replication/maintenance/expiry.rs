@@ -417,8 +417,8 @@ impl Expiry {
         };
         // Load the stream if memory allows, so that a client does not have to wait for it later.
         // Metrics also cover only loaded streams.
-        if self.replica.loaded.has_capacity() {
-            self.coordinator.preload(stream).await;
+        if self.replica.loaded.has_capacity() && self.coordinator.is_replica(stream) {
+            _ = self.replica.cell(generation).await;
         }
         let ttl_ms = Some(message.envelope.header.ttl_ms).filter(|ms| *ms > 0);
         let age_ms = message.age_ms(self.replica.service_clock().now_ms());

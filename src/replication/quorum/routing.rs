@@ -89,11 +89,12 @@ impl Coordinator {
         }
     }
 
-    /// Returns whether this node has a replica of the stream that is neither stale nor corrupt.
+    /// Returns whether this node has a replica of the stream that is not stale, corrupt or loading.
     pub fn is_replica(&self, stream: &StreamRef) -> bool {
         let replica = &self.deps.replica;
         self.deps.layouts.current().can_vote_in(&stream.view, replica.node())
             && replica.is_healthy(stream.generation)
+            && !replica.is_loading(stream.generation)
     }
 
     /// Returns whether a node is expected to respond.
@@ -172,12 +173,17 @@ impl Coordinator {
         full.is_empty() || is_quorum(&stream.view, &with_space().collect())
     }
 
-    /// Loads the local replica of a stream, if there is one. If loading detects corruption, later
-    /// routing avoids this node.
+    /// Loads the local replica of a stream, if there is one. If loading detects corruption or is
+    /// slow, later routing avoids this node.
     pub(crate) async fn preload(&self, stream: &StreamRef) {
+        let replica = &self.deps.replica;
+        // Ignore errors, because the operation that needs the replica will get them too.
         if self.is_replica(stream) {
-            // Ignore the error, because the operation that needs the replica will get it too.
-            let _ = self.deps.replica.cell(stream.generation).await;
+            let _ = replica.cell(stream.generation).await;
+        }
+        if replica.is_loading(stream.generation) && replica.is_only_replica(stream.generation) {
+            let patience = stream.deadline.remaining() / 2;
+            let _ = tokio::time::timeout(patience, replica.wait_for_cell(stream.generation)).await;
         }
     }
 

@@ -104,7 +104,7 @@ impl Repairer {
         tracing::warn!(stream = %generation, intact, unreadable, lost = loss.messages, "rebuilt a corrupt queue or topic from its intact messages");
         replica.corruption().mark_salvaged(generation, self.coordinator.clock());
         let cell = replica
-            .cell(generation)
+            .wait_for_cell(generation)
             .await
             .map_err(|_| "failed to load the queue or topic after rebuilding it")?;
         let mut readable = inventory.present;

@@ -82,7 +82,7 @@ impl Repairer {
     /// Returns [`ReplicaError`] if the stream was deleted or cannot be read.
     #[boxed]
     pub async fn scrub(&self, stream: Generation) -> Result<usize, ReplicaError> {
-        let cell = self.replica.cell(stream).await?;
+        let cell = self.replica.wait_for_cell(stream).await?;
         let mut after = None;
         loop {
             after = self.replica.verify_batch(stream, after).await?.next;
@@ -115,7 +115,7 @@ impl Repairer {
                 break;
             }
         }
-        Ok(self.replica.cell(stream).await?.decide(|state| {
+        Ok(self.replica.wait_for_cell(stream).await?.decide(|state| {
             peer_corrupt.subtract(&state.corrupt_dots());
             !peer_corrupt.iter().any(|dot| state.is_present(dot))
         }))
@@ -147,7 +147,7 @@ impl Repairer {
         peer: NodeId,
     ) -> Result<usize, RepairError> {
         let replica = &self.replica;
-        let cell = replica.cell(stream).await?;
+        let cell = replica.wait_for_cell(stream).await?;
         let summary = self.call_peer(peer, requests::Summary { stream }).await?.value;
         let (missing, local_digests) = replica.with_state(&cell, |state, now_ms| {
             let corrupt = summary.corrupt.iter().filter(|dot| !state.is_known(*dot)).count();

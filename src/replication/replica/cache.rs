@@ -6,6 +6,7 @@
 //! nothing else references its cell, so it has no waiting consumers and no operations in progress.
 //! A poisoned cell makes no further decisions, so it is replaced even if it is referenced.
 
+use super::load_slot::LoadSlot;
 use super::stream_cell::StreamCell;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -13,13 +14,15 @@ use std::ops::Bound;
 use std::sync::Arc;
 use tertulia_base::ids::Generation;
 use tertulia_protocol::stream::TokenBuckets;
-use tokio::sync::OnceCell;
 
 /// Maximum number of streams that one eviction pass examines.
 const EVICTION_SCAN_MAX: usize = 8;
 
-/// Holds a stream once it is loaded.
-pub(crate) type CacheSlot = Arc<OnceCell<Arc<StreamCell>>>;
+/// A stream with more messages and keys is never evicted. Loading it again would be slow, and its
+/// pages leave the memory anyway.
+const EVICTED_ENTRIES_MAX: u64 = 20_000;
+
+pub(crate) type CacheSlot = Arc<LoadSlot>;
 
 struct CachedStream {
     slot: CacheSlot,
@@ -30,6 +33,11 @@ struct CachedStream {
 impl CachedStream {
     fn cell(&self) -> Option<Arc<StreamCell>> {
         self.slot.get().filter(|cell| !cell.is_poisoned()).cloned()
+    }
+
+    fn is_large_or_busy(&self) -> bool {
+        let is_large = |count| count > EVICTED_ENTRIES_MAX;
+        self.cell().is_some_and(|cell| cell.try_entry_count().is_none_or(is_large))
     }
 }
 
@@ -84,7 +92,6 @@ impl LoadedStreams {
         let evicted = entries.evict(self.max);
         update_gauge(entries.streams.len());
         drop(entries);
-        // Drop outside the lock, because freeing a long queue is slow.
         drop(evicted);
         Some(slot)
     }
@@ -115,6 +122,10 @@ impl LoadedStreams {
     pub(crate) fn get(&self, generation: Generation) -> Option<Arc<StreamCell>> {
         let entries = self.entries.lock();
         entries.streams.get(&generation)?.cell()
+    }
+
+    pub(super) fn is_loading_slowly(&self, generation: Generation) -> bool {
+        self.entries.lock().streams.get(&generation).is_some_and(|entry| entry.slot.is_slow())
     }
 
     /// Returns whether another stream can be loaded without an eviction.
@@ -166,7 +177,7 @@ impl CachedStreams {
             };
             self.cursor = Some(generation);
             let Some(mut entry) = self.streams.remove(&generation) else { break };
-            if std::mem::take(&mut entry.is_used) {
+            if std::mem::take(&mut entry.is_used) || entry.is_large_or_busy() {
                 self.streams.insert(generation, entry);
                 continue;
             }
@@ -174,8 +185,7 @@ impl CachedStreams {
                 Ok(cell) => {
                     metrics::counter!("tertulia_stream_evictions_total").increment(1);
                     cell.iter().for_each(|cell| self.record_sequence(cell));
-                    let intact = cell.as_ref().filter(|it| !it.is_poisoned());
-                    let buckets = intact.and_then(|it| it.inspect(|it| it.token_buckets()));
+                    let buckets = cell.as_ref().and_then(StreamCell::token_buckets);
                     self.token_buckets.extend(buckets.map(|it| (generation, it)));
                     evicted.extend(cell);
                 }
@@ -191,6 +201,6 @@ impl CachedStreams {
 /// Takes the cell out of a slot if neither is referenced elsewhere, and otherwise returns the slot
 /// unchanged. Taking the cell invalidates the weak references that timers hold.
 fn take_cell_if_idle(slot: CacheSlot) -> Result<Option<StreamCell>, CacheSlot> {
-    let Some(cell) = Arc::try_unwrap(slot)?.into_inner() else { return Ok(None) };
-    Arc::try_unwrap(cell).map(Some).map_err(|cell| Arc::new(OnceCell::from(cell)))
+    let Some(cell) = Arc::try_unwrap(slot)?.cell.into_inner() else { return Ok(None) };
+    Arc::try_unwrap(cell).map(Some).map_err(|cell| Arc::new(LoadSlot::with_cell(cell)))
 }

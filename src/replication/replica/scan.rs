@@ -11,12 +11,15 @@ use std::ops::Bound;
 use std::time::Duration;
 use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, RequesterId, SubscriptionId};
+use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_protocol::lease::{Attempt, GrantRow};
 use tertulia_protocol::message::envelope::StoredMessage;
 use tertulia_protocol::message::format::DecodeError;
+use tertulia_protocol::paging::Pager;
 use tertulia_protocol::stream::{
-    DedupEntry, DeliveryMeta, LoadedStream, Position, ReaderMeta, StreamKind, StreamMeta,
+    DedupEntry, DeliveryMeta, LoadedStream, Position, ReaderMeta, Sizes, StreamKind, StreamMeta,
+    SubscriptionSet,
 };
 use tertulia_store::{LostRange, ReadError, Row, RowOp, Store, StoreClosed, Table};
 
@@ -44,123 +47,145 @@ impl LoadError {
     }
 }
 
-fn decode<T: DeserializeOwned>(table: Table, row: &Row) -> Result<T, LoadError> {
-    postcard::from_bytes(&row.bytes).map_err(|_| LoadError::Corrupt(table))
+fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    postcard::from_bytes(bytes).ok()
 }
 
 /// Calls `visit` with every row of a stream in a table. Fails if any row is corrupt.
-fn for_each_row(
+fn for_each_row<E: From<ReadError>>(
     store: &Store,
     table: Table,
     stream: Generation,
-    mut visit: impl FnMut(&[u8], &Row) -> Result<(), LoadError>,
-) -> Result<(), LoadError> {
+    mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), E>,
+) -> Result<(), E> {
     let (first, last) = stream_range(stream);
-    let mut from = Bound::Included(first);
-    loop {
-        let as_slice = from.as_ref().map(Vec::as_slice);
-        let rows = store.scan(table, as_slice, Bound::Included(&last), ROWS_PER_READ)?;
-        let is_last = rows.len() < ROWS_PER_READ;
-        for (key, row) in rows {
-            visit(&key, &row.map_err(|_| LoadError::Corrupt(table))?)?;
-            from = Bound::Excluded(key);
+    store.visit(table, &first, &last, &mut visit)
+}
+
+/// The tables from which a stream's state is built, in the order in which they are read.
+const STATE_TABLES: [Table; 7] = [
+    Table::Streams,
+    Table::DedupKeys,
+    Table::DeliveryMeta,
+    Table::Sizes,
+    Table::Pending,
+    Table::Grants,
+    Table::Attempts,
+];
+
+/// A decoded row of one of the [`STATE_TABLES`].
+enum StateRow<'a> {
+    Meta(StreamMeta),
+    ContextLog(u32, DotSet),
+    Subscriptions(SubscriptionSet),
+    Reader(SubscriptionId, ReaderMeta),
+    DedupKey(KeyedId, DedupEntry),
+    DeliveryMeta(Dot, DeliveryMeta),
+    Sizes(Dot, &'a [u8]),
+    Pending(SubscriptionId, Position),
+    Grant(SubscriptionId, RequesterId, GrantRow),
+    Reason(SubscriptionId, Dot),
+    Attempt(SubscriptionId, Attempt),
+}
+
+impl<'a> StateRow<'a> {
+    /// Returns `None` if the row is malformed.
+    fn parse(table: Table, stream: Generation, key: &[u8], bytes: &'a [u8]) -> Option<Self> {
+        Some(match table {
+            Table::Streams if key.len() == 16 => Self::Meta(decode(bytes)?),
+            Table::Streams if key == subscriptions_key(stream) => {
+                Self::Subscriptions(decode(bytes)?)
+            }
+            Table::Streams => match parse_context_log_key(key) {
+                Some(index) => Self::ContextLog(index, decode(bytes)?),
+                None => Self::Reader(parse_reader(key)?, decode(bytes)?),
+            },
+            Table::DedupKeys => {
+                Self::DedupKey(KeyedId(key[16..].try_into().ok()?), DedupEntry::from_bytes(bytes)?)
+            }
+            Table::DeliveryMeta => Self::DeliveryMeta(parse_meta_key(key)?, decode(bytes)?),
+            Table::Sizes => Self::Sizes(parse_sizes_key(key)?, bytes),
+            Table::Pending => {
+                let (reader, position) = parse_unsettled_key(key)?;
+                Self::Pending(reader, position)
+            }
+            Table::Grants => {
+                let requester = RequesterId(key.get(32..)?.try_into().ok()?);
+                Self::Grant(parse_reader(key)?, requester, decode(bytes)?)
+            }
+            Table::Attempts => match parse_reason_key(key) {
+                Some((reader, dot)) => Self::Reason(reader, dot),
+                None => Self::Attempt(parse_reader(key)?, decode(bytes)?),
+            },
+            _ => return None,
+        })
+    }
+
+    /// Returns `false` if the row is malformed.
+    fn add_to(self, loaded: &mut LoadedStream) -> bool {
+        match self {
+            Self::Meta(meta) => loaded.meta = meta,
+            Self::ContextLog(index, dots) => loaded.add_context_log_row(index, &dots),
+            Self::Subscriptions(set) => loaded.subscriptions = set,
+            Self::Reader(id, meta) => loaded.reader(id).meta = meta,
+            Self::DedupKey(id, entry) => loaded.add_dedup_entry(id, entry),
+            Self::DeliveryMeta(dot, meta) => loaded.add_delivery_meta(dot, meta),
+            Self::Sizes(dot, bytes) => return loaded.sizes.decode_row(dot, bytes),
+            Self::Pending(id, position) => loaded.add_pending(id, position),
+            Self::Grant(id, requester, row) => loaded.add_grant(id, requester, row),
+            Self::Reason(id, dot) => loaded.add_reason(id, dot),
+            Self::Attempt(id, attempt) => loaded.add_attempt(id, attempt),
         }
-        if is_last {
-            return Ok(());
-        }
+        true
     }
 }
 
 /// Reads everything needed to build a stream's in-memory state. The stream must not be written
-/// concurrently.
+/// concurrently. After each row, `check` gets the number of bytes read so far, and may end the load.
 ///
 /// # Errors
 /// Returns [`LoadError`] if a required row cannot be read. Payloads are not required: a corrupt
 /// message is marked as such when it is read.
-pub fn load(
+pub(super) fn load<E: From<ReadError> + From<LoadError>>(
     store: &Store,
     stream: Generation,
     kind: StreamKind,
-) -> Result<LoadedStream, LoadError> {
-    let loaded = read_rows(store, stream, kind)?;
-    loaded.is_consistent().then_some(loaded).ok_or(LoadError::Corrupt(Table::Streams))
-}
-
-/// Reads and decodes a stream's rows. This is not a snapshot, so the rows may be inconsistent if
-/// the stream is in use.
-pub(super) fn read_rows(
-    store: &Store,
-    stream: Generation,
-    kind: StreamKind,
-) -> Result<LoadedStream, LoadError> {
-    let mut loaded = LoadedStream::default();
-    for_each_row(store, Table::Streams, stream, |key, row| {
-        if key.len() == 16 {
-            loaded.meta = decode::<StreamMeta>(Table::Streams, row)?;
-        } else if let Some(index) = parse_context_log_key(key) {
-            loaded.add_context_log_row(index, &decode(Table::Streams, row)?);
-        } else if key == subscriptions_key(stream) {
-            loaded.subscriptions = decode(Table::Streams, row)?;
-        } else {
-            let reader = parse_reader(key).ok_or(LoadError::Corrupt(Table::Streams))?;
-            loaded.reader(reader).meta = decode::<ReaderMeta>(Table::Streams, row)?;
-        }
-        Ok(())
-    })?;
-    for_each_row(store, Table::DedupKeys, stream, |key, row| {
-        let id = key[16..].try_into().map_err(|_| LoadError::Corrupt(Table::DedupKeys))?;
-        let entry = DedupEntry::from_bytes(&row.bytes);
-        let entry = entry.ok_or(LoadError::Corrupt(Table::DedupKeys))?;
-        loaded.add_dedup_entry(KeyedId(id), entry);
-        Ok(())
-    })?;
-    for_each_row(store, Table::DeliveryMeta, stream, |key, row| {
-        let dot = parse_meta_key(key).ok_or(LoadError::Corrupt(Table::DeliveryMeta))?;
-        loaded.add_delivery_meta(dot, decode::<DeliveryMeta>(Table::DeliveryMeta, row)?);
-        Ok(())
-    })?;
-    load_sizes(store, stream, &mut loaded)?;
-    load_unsettled_messages(store, stream, &mut loaded)?;
-    load_leases(store, stream, &mut loaded)?;
+    pager: &Pager,
+    check: impl Fn(usize) -> Result<(), E>,
+) -> Result<LoadedStream, E> {
+    let mut loaded = LoadedStream::new(pager);
+    let mut row_bytes = 0;
+    for table in STATE_TABLES {
+        for_each_row(store, table, stream, |key, bytes| {
+            if !StateRow::parse(table, stream, key, bytes).is_some_and(|it| it.add_to(&mut loaded))
+            {
+                return Err(E::from(LoadError::Corrupt(table)));
+            }
+            row_bytes += key.len() + bytes.len();
+            check(row_bytes)
+        })?;
+    }
     if kind == StreamKind::Queue {
         load_head(store, stream, &mut loaded)?;
     }
-    Ok(loaded)
+    Ok(loaded.is_consistent().then_some(loaded).ok_or(LoadError::Corrupt(Table::Streams))?)
 }
 
-fn load_leases(
-    store: &Store,
-    stream: Generation,
-    loaded: &mut LoadedStream,
-) -> Result<(), LoadError> {
-    for_each_row(store, Table::Grants, stream, |key, row| {
-        let reader = parse_reader(key).ok_or(LoadError::Corrupt(Table::Grants))?;
-        let id = key[32..].try_into().map_err(|_| LoadError::Corrupt(Table::Grants))?;
-        loaded.add_grant(reader, RequesterId(id), decode::<GrantRow>(Table::Grants, row)?);
-        Ok(())
-    })?;
-    for_each_row(store, Table::Attempts, stream, |key, row| {
-        if let Some((reader, dot)) = parse_reason_key(key) {
-            loaded.add_reason(reader, dot);
-            return Ok(());
-        }
-        let reader = parse_reader(key).ok_or(LoadError::Corrupt(Table::Attempts))?;
-        let attempt = decode::<Attempt>(Table::Attempts, row)?;
-        loaded.add_attempt(reader, attempt);
-        Ok(())
-    })
-}
-
-fn load_sizes(
-    store: &Store,
-    stream: Generation,
-    loaded: &mut LoadedStream,
-) -> Result<(), LoadError> {
-    for_each_row(store, Table::Sizes, stream, |key, row| {
-        let is_decoded =
-            parse_sizes_key(key).is_some_and(|dot| loaded.sizes.decode_row(dot, &row.bytes));
-        is_decoded.then_some(()).ok_or(LoadError::Corrupt(Table::Sizes))
-    })
+/// Checks that each row that [`load`] reads is intact, without keeping any. The stream may be in use.
+pub(super) fn verify(store: &Store, stream: Generation, kind: StreamKind) -> Result<(), LoadError> {
+    for table in STATE_TABLES {
+        for_each_row(store, table, stream, |key, bytes| {
+            let is_intact = match StateRow::parse(table, stream, key, bytes) {
+                Some(StateRow::Sizes(dot, bytes)) => Sizes::default().decode_row(dot, bytes),
+                row => row.is_some(),
+            };
+            is_intact.then_some(()).ok_or(LoadError::Corrupt(table))
+        })?;
+    }
+    if kind == StreamKind::Queue {
+        positions(store, stream, SubscriptionId::QUEUE, None, LoadedStream::default().head_len())?;
+    }
+    Ok(())
 }
 
 /// Loads the first positions of a queue. Payloads stay on disk, because they may far exceed the
@@ -175,19 +200,6 @@ fn load_head(
     let reader = loaded.reader(id);
     (reader.head, reader.read_to) = positions(store, stream, id, None, limit)?;
     Ok(())
-}
-
-fn load_unsettled_messages(
-    store: &Store,
-    stream: Generation,
-    loaded: &mut LoadedStream,
-) -> Result<(), LoadError> {
-    for_each_row(store, Table::Pending, stream, |key, _| {
-        let (reader, position) =
-            parse_unsettled_key(key).ok_or(LoadError::Corrupt(Table::Pending))?;
-        loaded.add_pending(reader, position);
-        Ok(())
-    })
 }
 
 /// Positions in ascending order, and the cursor for the next page, which is `None` on the last
@@ -365,9 +377,10 @@ pub fn short_lived_deletions(
     limit: usize,
 ) -> Result<(Vec<RowOp>, Option<ScanCursor>), LoadError> {
     if cursor == ScanCursor::default() {
-        for_each_row(store, Table::Streams, stream, |key, row| {
+        for_each_row(store, Table::Streams, stream, |key, bytes| {
             let is_reader = parse_reader(key).is_some();
-            match is_reader && decode::<ReaderMeta>(Table::Streams, row)?.purged.keyed().count() > 0
+            match is_reader
+                && decode::<ReaderMeta>(bytes).is_none_or(|it| it.purged.keyed().count() > 0)
             {
                 true => Err(LoadError::Corrupt(Table::Streams)),
                 false => Ok(()),
@@ -416,7 +429,7 @@ pub fn streams(
         let read = |(key, row): (Vec<u8>, Result<Row, _>)| {
             // Longer keys belong to readers and subscription sets.
             let generation = Generation(key.try_into().ok()?);
-            let meta = row.ok().and_then(|row| decode(Table::Streams, &row).ok());
+            let meta = row.ok().and_then(|row| decode(&row.bytes));
             if meta.is_none() {
                 tracing::error!("skipped a queue or topic whose metadata row is corrupt");
             }
@@ -438,7 +451,6 @@ mod tests {
     use tertulia_base::hlc::Hlc;
     use tertulia_base::ids::{Incarnation, NodeId};
     use tertulia_protocol::crdt::dot::Dot;
-    use tertulia_protocol::stream::Sizes;
     use tertulia_store::{FileDisk, WriteClass, scratch, scratch_at};
 
     const STREAM: Generation = Generation([7; 16]);
@@ -450,6 +462,10 @@ mod tests {
     async fn write(store: &Store, ops: Vec<RowOp>) {
         let admission = store.admit(WriteClass::Growth, 1 << 20).unwrap();
         store.submit(admission, ops).await.unwrap();
+    }
+
+    fn load_queue(store: &Store) -> Result<LoadedStream, LoadError> {
+        load(store, STREAM, StreamKind::Queue, &Pager::default(), |_| Ok(()))
     }
 
     #[tokio::test]
@@ -471,15 +487,16 @@ mod tests {
             ops.push(put(Table::Sizes, sizes_key(STREAM, block), sizes.encode_row(block).unwrap()));
         }
         write(&store, ops).await;
-        let mut intact = load(&store, STREAM, StreamKind::Queue).unwrap();
+        let mut intact = load_queue(&store).unwrap();
         assert_eq!(format!("{:?}", intact.sizes), format!("{sizes:?}"));
         let head_len = intact.head_len();
         let reader = intact.reader(SubscriptionId::QUEUE);
         assert_eq!((reader.head.len(), reader.read_to), (head_len, reader.head.last().copied()));
         let key = sizes_key(STREAM, Sizes::row_key(dot(300)));
         write(&store, vec![put(Table::Sizes, key, vec![1, 2, 3])]).await;
-        let reloaded = load(&store, STREAM, StreamKind::Queue);
+        let reloaded = load_queue(&store);
         assert!(matches!(reloaded, Err(LoadError::Corrupt(Table::Sizes))));
+        assert!(verify(&store, STREAM, StreamKind::Queue).is_err());
     }
 
     const BODY: &[u8] = b"what is in a message";
@@ -550,6 +567,6 @@ mod tests {
         let RowOp::Put { key, .. } = put_message(2) else { unreachable!() };
         let (_dir, store) = corrupt_store(&key, 7).await;
         let result = for_each_row(&store, Table::Messages, STREAM, |_, _| Ok(()));
-        assert!(result.is_err_and(|error| error.is_corruption()));
+        assert!(result.is_err_and(|error: LoadError| error.is_corruption()));
     }
 }

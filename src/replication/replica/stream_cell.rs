@@ -4,6 +4,7 @@
 use super::compaction::CompactionSchedule;
 use super::keyed_receives::KeyedReceives;
 use super::missing::MissingMessages;
+use super::paging::{OwnedStream, report_lost_page};
 use super::routes::Routes;
 use super::send_throttle::SendThrottle;
 use super::shared_read::SharedRead;
@@ -11,18 +12,18 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, PoisonError};
 use tertulia_base::ids::{Generation, SubscriptionId, UserId};
 use tertulia_base::limits::{self, OPERATION_TIMEOUT};
 use tertulia_base::shares::Ledger;
+use tertulia_base::tasks::interrupt;
 use tertulia_metadata::Catalog;
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::KeyedId;
-use tertulia_protocol::stream::{ActiveSet, Position, ReaderFlag, Stream};
+use tertulia_protocol::stream::{ActiveSet, Position, ReaderFlag, Stream, TokenBuckets};
 use tokio::sync::Notify;
-
-const POISONED: &str = "an earlier panic invalidated this copy of the queue or topic";
 
 /// Tracks the memory use of all streams, for limits and metrics.
 #[derive(Debug)]
@@ -224,26 +225,15 @@ impl Notifier {
 
 /// A stream's state, and the memory use that the budget has recorded for it.
 struct State {
-    stream: Stream,
+    stream: OwnedStream,
     accounted: MemoryUse,
-}
-
-/// Has a cell replaced if a panic poisons it. Must be dropped after the cell's lock is released.
-struct ReloadOnPanic<'a>(&'a StreamCell);
-
-impl Drop for ReloadOnPanic<'_> {
-    fn drop(&mut self) {
-        if self.0.is_poisoned() {
-            self.0.schedule_maintenance();
-            self.0.notify_all();
-        }
-    }
 }
 
 /// A loaded stream.
 ///
-/// A panic during a decision poisons the cell, because the state may no longer match the disk. Every
-/// operation that still holds the cell then fails, and the next one loads the stream again.
+/// A panic or a lost index page during a decision poisons the cell, because the state may no longer
+/// match the disk. Every operation that still holds the cell is then [interrupted](interrupt), and
+/// the next one loads the stream again.
 pub struct StreamCell {
     pub generation: Generation,
     /// The stream's owner at load time. The stream's delivery metadata counts against this user's
@@ -251,7 +241,9 @@ pub struct StreamCell {
     owner: UserId,
     /// Held for one decision and never across an await. Commits are queued under this lock, so they
     /// are in decision order.
-    state: std::sync::Mutex<State>,
+    state: Mutex<State>,
+    /// Set while `state` is locked, so that no commit follows it.
+    is_poisoned: AtomicBool,
     /// Whether the cell is listed in `active`. Both change only while `state` is locked.
     is_active: AtomicBool,
     active: Arc<ActiveCells>,
@@ -295,10 +287,10 @@ impl StreamCell {
     }
 
     /// Creates the cell for a loaded stream.
-    pub fn new(
+    pub(super) fn new(
         generation: Generation,
         owner: UserId,
-        stream: Stream,
+        stream: OwnedStream,
         budget: Arc<MemoryBudget>,
         maintenance_queue: Arc<MaintenanceQueue>,
         active: Arc<ActiveCells>,
@@ -310,7 +302,8 @@ impl StreamCell {
         Self {
             generation,
             owner,
-            state: std::sync::Mutex::new(State { stream, accounted }),
+            state: Mutex::new(State { stream, accounted }),
+            is_poisoned: AtomicBool::new(false),
             is_active: AtomicBool::new(true),
             active,
             id,
@@ -384,58 +377,110 @@ impl StreamCell {
         reader_notifiers.map(|notifier| notifier.waiters.load(Relaxed)).sum()
     }
 
-    /// Returns whether a panic may have left the state half changed.
+    /// Returns whether the state may no longer match the disk.
     pub(crate) fn is_poisoned(&self) -> bool {
-        self.state.is_poisoned()
+        self.is_poisoned.load(Relaxed)
+    }
+
+    /// Has the cell replaced by one that is loaded from the disk.
+    pub(super) fn poison(&self) {
+        self.poison_locked(self.state.lock());
+    }
+
+    fn poison_locked(&self, state: MutexGuard<'_, State>) {
+        self.is_poisoned.store(true, Relaxed);
+        drop(state);
+        self.schedule_maintenance();
+        self.notify_all();
+    }
+
+    /// Calls `f` under the stream's lock, and then evicts pages if the cache is full. Returns `None`
+    /// if the cell is poisoned or loses a page.
+    fn with_lock<T>(&self, f: impl FnOnce(&mut State) -> T) -> Option<T> {
+        let mut f = Some(f);
+        let mut result = None;
+        self.run_locked(&mut |state| result = f.take().map(|f| f(state)));
+        result
+    }
+
+    /// The part of [`Self::with_lock`] that is compiled only once.
+    fn run_locked(&self, f: &mut dyn FnMut(&mut State)) {
+        let mut state = self.state.lock();
+        if self.is_poisoned() {
+            return;
+        }
+        let result = catch_unwind(AssertUnwindSafe(|| {
+            f(&mut state);
+            state.stream.trim();
+        }));
+        if let Err(payload) = result {
+            self.poison_locked(state);
+            report_lost_page(self.generation, payload);
+        }
     }
 
     /// Runs one decision under the stream's lock, and accounts for any change in memory use.
-    ///
-    /// # Panics
-    /// Panics if the cell is poisoned.
+    /// [Interrupts](interrupt) the caller if the cell is poisoned or loses a page.
     pub fn decide<T>(&self, f: impl FnOnce(&mut Stream) -> T) -> T {
-        self.try_decide(f).expect(POISONED)
+        self.try_decide(f).unwrap_or_else(|| interrupt())
     }
 
-    /// Like [`Self::decide`], but does nothing if the cell is poisoned. Destructors must use this.
+    /// Like [`Self::decide`], but returns `None` instead of interrupting. Destructors must use this.
     pub(crate) fn try_decide<T>(&self, f: impl FnOnce(&mut Stream) -> T) -> Option<T> {
-        let _reload = ReloadOnPanic(self);
-        let mut state = self.state.lock().ok()?;
-        if !self.is_active.swap(true, Relaxed) {
-            self.active.cells.lock().insert(self.id);
-        }
-        let result = f(&mut state.stream);
-        let usage = memory_use(&state.stream);
-        if state.accounted != usage {
-            self.budget.account(self.owner, std::mem::replace(&mut state.accounted, usage), usage);
-        }
-        Some(result)
+        self.with_lock(|state| {
+            if !self.is_active.swap(true, Relaxed) {
+                self.active.cells.lock().insert(self.id);
+            }
+            let result = f(&mut state.stream);
+            let usage = memory_use(&state.stream);
+            if state.accounted != usage {
+                self.budget.account(
+                    self.owner,
+                    std::mem::replace(&mut state.accounted, usage),
+                    usage,
+                );
+            }
+            result
+        })
     }
 
     /// Returns the highest sequence number that this node has allocated. It only ever rises, so it is
     /// valid even if the cell is poisoned.
     pub(super) fn last_sequence(&self) -> u64 {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner).stream.last_sequence()
+        self.state.lock().stream.last_sequence()
+    }
+
+    /// Returns the token buckets, unless the cell is poisoned. Causes no disk I/O.
+    pub(super) fn token_buckets(&self) -> Option<TokenBuckets> {
+        if self.is_poisoned() { None } else { self.state.lock().stream.token_buckets() }
+    }
+
+    /// Returns about how many rows a load would read at most, or `None` if the stream is locked.
+    pub(super) fn try_entry_count(&self) -> Option<u64> {
+        let stream = &self.state.try_lock()?.stream;
+        Some(
+            stream.count() * stream.readers().len().max(1) as u64 + stream.dedup_key_count() as u64,
+        )
     }
 
     /// Reads the state for statistics without marking the cell as active. The closure must not
     /// change anything except statistics.
     pub(crate) fn inspect<T>(&self, f: impl FnOnce(&mut Stream) -> T) -> T {
-        let _reload = ReloadOnPanic(self);
-        f(&mut self.state.lock().expect(POISONED).stream)
+        self.with_lock(|state| f(&mut state.stream)).unwrap_or_else(|| interrupt())
     }
 
     /// Removes the cell from [`ActiveCells`] until its next decision, unless the stream may need
     /// maintenance or has a waiting consumer. Returns whether the cell stays active.
     pub(super) fn recheck_active(&self) -> bool {
         let had_corrupt = self.last_corrupt.lock().is_some();
-        let _reload = ReloadOnPanic(self);
-        let Ok(state) = self.state.lock() else { return false };
-        let is_needed = had_corrupt || state.stream.needs_maintenance() || self.has_waiters();
-        if !is_needed && self.is_active.swap(false, Relaxed) {
-            self.active.cells.lock().remove(&self.id);
-        }
-        is_needed
+        let is_needed = self.with_lock(|state| {
+            let is_needed = had_corrupt || state.stream.needs_maintenance() || self.has_waiters();
+            if !is_needed && self.is_active.swap(false, Relaxed) {
+                self.active.cells.lock().remove(&self.id);
+            }
+            is_needed
+        });
+        is_needed.unwrap_or(false)
     }
 
     /// Processes everything that has become due for any reader, and wakes consumers. Returns the
@@ -536,7 +581,7 @@ impl StreamCell {
 
 impl Drop for StreamCell {
     fn drop(&mut self) {
-        let usage = self.state.get_mut().unwrap_or_else(PoisonError::into_inner).accounted;
+        let usage = self.state.get_mut().accounted;
         self.budget.account(self.owner, usage, MemoryUse::default());
         self.active.cells.lock().remove(&self.id);
     }

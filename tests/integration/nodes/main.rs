@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod bootstrap;
+mod index_pages;
 mod metadata;
 mod slow_start;
 mod tasks;

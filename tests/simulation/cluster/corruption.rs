@@ -5,6 +5,8 @@ use super::Cluster;
 use crate::disk::{Corruption, METADATA_TABLES, select_table};
 use crate::sometimes;
 use common::fault_disk::READ_ERROR;
+use common::fault_scratch::Scratch;
+use std::mem::take;
 use tertulia_store::Table;
 
 impl Cluster {
@@ -63,11 +65,20 @@ impl Cluster {
         }
     }
 
+    pub(super) fn with_scratch<T>(&self, index: usize, f: impl FnOnce(&mut Scratch) -> T) -> T {
+        self.machines[index].disk.borrow().current().with_scratch(f)
+    }
+
     pub(super) fn count_failed_reads(&self, index: usize) {
         let failed = self.machines[index].disk.borrow().current().take_failed_reads();
         for (point, count) in [
             (sometimes::READ_FAILED, failed.transient),
             (sometimes::BAD_SECTOR_READ, failed.bad_sector),
+            (sometimes::INDEX_PAGE_READ, self.with_scratch(index, |it| take(&mut it.reads))),
+            (
+                sometimes::INDEX_PAGE_LOST,
+                self.with_scratch(index, |it| take(&mut it.damaged_reads)),
+            ),
         ] {
             if count > 0 {
                 self.shared.hit(point, count);

@@ -10,7 +10,7 @@ mod sqs;
 use super::step::{Call, Protocol, Step, USERS};
 use super::topology::{Place, queue};
 use crate::directed::UNTIL_HEALED_MS;
-use crate::faults::Fault;
+use crate::faults::{Fault, page_fault};
 use common::fault_disk::Xorshift;
 use serde_json::Value;
 
@@ -45,6 +45,7 @@ enum Feature {
     FullDisks,
     Restarts,
     Crashes,
+    PageFaults,
 }
 
 /// Appends a few related steps.
@@ -85,6 +86,7 @@ const FEATURES: &[(Feature, u64, &[Action])] = &[
     (Feature::FullDisks, 25, &[Generator::fill_disk]),
     (Feature::Restarts, 20, &[Generator::restart, Generator::move_task]),
     (Feature::Crashes, 15, &[Generator::crash]),
+    (Feature::PageFaults, 20, &[Generator::damage_pages]),
 ];
 
 struct Generator {
@@ -241,6 +243,10 @@ impl Generator {
         let fill = |node| Fault::DiskFull { node, free_bytes: 240 << 20, ms };
         let faults = (self.node()..self.nodes).map(fill).collect();
         self.steps.push(Step::Inject(faults));
+    }
+
+    fn damage_pages(&mut self) {
+        self.steps.push(Step::Inject(vec![page_fault(&mut self.rng, self.nodes)]));
     }
 
     fn restart(&mut self) {

@@ -92,7 +92,11 @@ impl Driver {
         self.note_crashes();
         // A process can stop between an expiry and its count.
         let counted = self.expiries.get() - self.last_audit.expired_count;
-        self.ledger.check(if self.has_restarted() { u64::MAX } else { counted })?;
+        self.ledger.check(if self.has_restarted() || self.may_lose_pages() {
+            u64::MAX
+        } else {
+            counted
+        })?;
         let check = |it: &Stored| self.finality.check(&it.label, &it.location.place, None);
         snapshot.stored.iter().try_for_each(check)
     }
@@ -103,9 +107,16 @@ impl Driver {
             || !self.script.shared.restarting.borrow().is_empty()
     }
 
+    /// A lost index page interrupts the work on its queue, as a crash would.
+    fn may_lose_pages(&self) -> bool {
+        self.faults
+            .iter()
+            .any(|it| matches!(it, Fault::CorruptPages { .. } | Fault::StalePage { .. }))
+    }
+
     pub(super) fn note_crashes(&mut self) {
         let is_crash = |it: &Fault| matches!(it, Fault::Kill { .. } | Fault::PowerLoss { .. });
-        if self.faults.iter().any(is_crash) && self.has_restarted() {
+        if (self.faults.iter().any(is_crash) && self.has_restarted()) || self.may_lose_pages() {
             self.finality.record_failure();
         }
     }

@@ -1,0 +1,167 @@
+//! Tests full nodes whose indexes do not fit in memory: lost pages, full disks and slow loads.
+
+use common::node_cluster::Cluster;
+use std::sync::Arc;
+use tertulia_base::ids::Generation;
+use tertulia_base::memory::IndexLimits;
+use tertulia_base::names::QueueName;
+use tertulia_base::tasks::catch_interruption;
+use tertulia_broker::{
+    Body, Broker, Caller, Durability, OutgoingMessage, QueueChange, ReceiveRequest, Source,
+};
+use tertulia_protocol::op::ReplicaError;
+use tertulia_replication::replica::Replica;
+
+const MESSAGES: usize = 100;
+const CACHE_BYTES: usize = 16 << 10;
+
+/// A cluster with a backlog in the queue `jobs`, whose dispatcher is stopped and will start with a
+/// tiny cache. The queue `other` is empty.
+struct Backlog {
+    cluster: Cluster,
+    ana: Caller,
+    stream: Generation,
+    node: usize,
+}
+
+impl Backlog {
+    async fn new(nodes: usize) -> Self {
+        let mut cluster = Cluster::with_nodes(nodes).await;
+        cluster.register(0, "ana").await;
+        let ana = cluster.authenticate(0, &cluster.log_in(0, "ana").await).await.unwrap();
+        let broker = cluster.broker(0);
+        for queue in ["other", "jobs"] {
+            broker.objects.put_queue(&ana, queue, QueueChange::default()).await.unwrap();
+        }
+        let name = QueueName::parse("jobs").unwrap();
+        let coordinator = |node| &cluster.node(node).replication().coordinator;
+        let record = |node| coordinator(node).replica().catalog().queue(&name);
+        cluster.eventually(0, async |_: &Broker| (0..nodes).all(|it| record(it).is_some())).await;
+        let message = |n| {
+            let mut message = OutgoingMessage::from_body(Body::Text("x".into()));
+            message.content.group = Some(format!("g{n}"));
+            message
+        };
+        let messages = (0..MESSAGES).map(message).collect();
+        broker.producer.send(&ana, "jobs", messages, Durability::All, None).await.unwrap();
+        let stream = record(0).unwrap().generation;
+        let dispatcher = coordinator(0).find_stream(stream).unwrap().view.replicas()[0];
+        let node = cluster.ids.iter().position(|id| *id == dispatcher).unwrap();
+        cluster.stop_node(node).await;
+        cluster.indexes =
+            IndexLimits { cache_bytes: CACHE_BYTES, small_load_bytes: 100, ..IndexLimits::TINY };
+        Self { cluster, ana, stream, node }
+    }
+
+    async fn start(&mut self) -> Arc<Replica> {
+        self.cluster.start_and_connect(self.node).await;
+        self.cluster.wait_for_peers(self.cluster.node(self.node)).await;
+        self.cluster.node(self.node).replication().coordinator.replica().clone()
+    }
+
+    /// Receives and acknowledges `count` messages through a node.
+    async fn consume(&self, node: usize, count: usize) {
+        let receiver = &self.cluster.broker(node).receiver;
+        let mut remaining = count;
+        while remaining > 0 {
+            let max_messages = remaining.try_into().unwrap();
+            let request = ReceiveRequest {
+                max_messages,
+                auto_ack: true,
+                wait_seconds: 20,
+                ..ReceiveRequest::default()
+            };
+            let received = receiver.receive(&self.ana, Source::Queue("jobs"), request, || ()).await;
+            let received = received.unwrap().len();
+            assert_ne!(received, 0, "{remaining} messages are missing");
+            remaining -= received;
+        }
+    }
+}
+
+#[tokio::test]
+async fn lost_page_interrupts_a_request_and_reloads_only_its_stream() {
+    let mut backlog = Backlog::new(1).await;
+    let replica = backlog.start().await;
+    let Backlog { cluster, ana, stream, .. } = &backlog;
+    let cell = replica.wait_for_cell(*stream).await.unwrap();
+    cell.decide(|state| {
+        while state.cached_bytes() > 0 {
+            state.evict();
+        }
+    });
+    cluster.disks[0].with_scratch(|it| it.corrupt(1));
+    assert!(catch_interruption(backlog.consume(0, 1)).await.is_none());
+    assert!(catch_interruption(async { cell.decide(|it| it.count()) }).await.is_none());
+    drop(cell);
+
+    cluster.send_as(0, ana, "other").await.unwrap();
+    backlog.consume(0, MESSAGES).await;
+    assert_eq!(replica.loaded_message_count(*stream), Some(0));
+    assert!(!replica.tasks().has_recent_panic());
+    assert!(replica.corruption().streams().is_empty());
+}
+
+#[tokio::test]
+async fn full_disk_has_room_to_rebuild_the_indexes_and_gets_it_back() {
+    let mut backlog = Backlog::new(1).await;
+    let disk = backlog.cluster.disks[0].clone();
+    disk.set_capacity(Some(disk.allocated_bytes() + (64 << 20)));
+    let replica = backlog.start().await;
+    replica.wait_for_cell(backlog.stream).await.unwrap();
+    assert!(replica.store().is_full());
+    let file = replica.store().index_file();
+    assert_ne!(file.allocated_bytes(), 0);
+    let has_room = async |_: &Broker| replica.index_cache_bytes() <= CACHE_BYTES / 4 * 3;
+    backlog.cluster.eventually(0, has_room).await;
+    backlog.consume(0, MESSAGES).await;
+    backlog.cluster.eventually(0, async |_: &Broker| file.allocated_bytes() == 0).await;
+}
+
+#[tokio::test]
+async fn disk_without_any_space_keeps_pages_in_memory_up_to_a_limit() {
+    let mut backlog = Backlog::new(1).await;
+    backlog.cluster.disks[0].fill_up();
+    backlog.cluster.indexes.cache_bytes = 1_000;
+    backlog.cluster.indexes.overflow_bytes = 2_000;
+    let result = backlog.start().await.wait_for_cell(backlog.stream).await;
+    assert_eq!(result.err(), Some(ReplicaError::DiskFull));
+    backlog.cluster.stop_node(0).await;
+
+    backlog.cluster.indexes.overflow_bytes = usize::MAX;
+    backlog.start().await;
+    backlog.consume(0, MESSAGES).await;
+}
+
+#[tokio::test]
+async fn slow_load_outlives_its_requests_which_go_to_other_replicas() {
+    let mut backlog = Backlog::new(3).await;
+    let hold = backlog.cluster.disks[backlog.node].hold_next_scratch_write();
+    let replica = backlog.start().await;
+    let Backlog { cluster, ana, stream, node } = &backlog;
+    // A second load would not be held, and would succeed.
+    for _ in 0..2 {
+        assert_eq!(replica.cell(*stream).await.err(), Some(ReplicaError::Overloaded));
+    }
+    cluster.send_as(*node, ana, "other").await.unwrap();
+    cluster.send_as(*node, ana, "jobs").await.unwrap();
+    for node in 0..3 {
+        backlog.consume(node, 1).await;
+    }
+    assert!(replica.is_loading(*stream));
+    drop(hold);
+    let expected = Some(MESSAGES as u64 - 2);
+    cluster
+        .eventually(0, async |_: &Broker| replica.loaded_message_count(*stream) == expected)
+        .await;
+}
+
+#[tokio::test]
+async fn slow_load_does_not_delay_a_stop() {
+    let mut backlog = Backlog::new(1).await;
+    let _hold = backlog.cluster.disks[0].hold_next_scratch_write();
+    let replica = backlog.start().await;
+    let (result, ()) =
+        tokio::join!(replica.wait_for_cell(backlog.stream), backlog.cluster.stop_node(0));
+    assert_eq!(result.err(), Some(ReplicaError::Stopping));
+}
