@@ -97,28 +97,41 @@ async fn move_large_groups(script: Rc<Script>) -> TestResult {
     Ok(())
 }
 
-/// Restarts the only replica of a queue while another node moves its messages.
+/// Restarts the only replica of a queue while another node moves its messages. The delay varies, so
+/// that the restart falls on different steps of a move.
 async fn restart_source_during_move(script: Rc<Script>) -> TestResult {
-    const MESSAGES: usize = 20;
-    script.put(0, "/queues/from", json!({ "replicas": 1 })).await?;
-    script.put(0, "/queues/to", json!({})).await?;
+    set_latency(&script, Duration::from_millis(50)).await;
+    for delay_ms in [850, 920, 990] {
+        sleep(2 * WARM_UP).await;
+        restart_source_after(&script, delay_ms).await?;
+    }
+    Ok(())
+}
+
+async fn restart_source_after(script: &Script, delay_ms: u64) -> TestResult {
+    const MESSAGES: usize = 8;
+    let from = format!("/queues/from-{delay_ms}");
+    let target_name = format!("to-{delay_ms}");
+    let to = format!("/queues/{target_name}");
+    script.put(0, &from, json!({ "replicas": 1 })).await?;
+    script.put(0, &to, json!({})).await?;
     let messages = vec![json!({ "body": "x", "group_id": "g" }); MESSAGES];
-    script.post(0, "/queues/from/messages", json!({ "messages": messages })).await?;
-    let source = script.replicas("/queues/from").await?[0];
-    let mover = (source + 1) % script.nodes;
+    script.post(0, &format!("{from}/messages"), json!({ "messages": messages })).await?;
+    let source = script.replicas(&from).await?[0];
+    let mover = script.replicas(&to).await?.into_iter().find(|node| *node != source).unwrap();
     let count = async |queue: &str| -> TestResult<usize> {
-        let page = script.get(mover, &format!("/queues/{queue}/messages?limit=100")).await?;
+        let page = script.get(mover, &format!("{queue}/messages")).await?;
         Ok(page["items"].as_array().unwrap().len())
     };
-    set_latency(&script, Duration::from_millis(50)).await;
     let restart = async {
-        sleep(Duration::from_secs(1)).await;
+        sleep(Duration::from_millis(delay_ms)).await;
         script.inject(vec![Fault::Restart { node: source }]).await;
     };
-    let moving = script.post(mover, "/queues/from/moves", json!({ "to": "to" }));
-    let (report, ()) = join(moving, restart).await;
-    let left = eventually(RECOVERY_TIMEOUT, async || count("from").await).await?;
-    let moved = count("to").await?;
+    let moves = format!("{from}/moves");
+    let (report, ()) =
+        join(script.post(mover, &moves, json!({ "to": target_name })), restart).await;
+    let left = eventually(RECOVERY_TIMEOUT, async || count(&from).await).await?;
+    let moved = count(&to).await?;
     if left + moved > MESSAGES {
         return Err(format!("a message is in both queues after {report:?}"));
     }
