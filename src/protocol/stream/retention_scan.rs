@@ -6,7 +6,7 @@
 //! each replica still verifies an expiry for itself [MaintenanceRequiresLease].
 use super::reader::Reader;
 use super::{MessageState, Position, Stream};
-use crate::lease::DeliveryRules;
+use crate::lease::{DeliveryRules, LeaseState};
 use crate::paging::{Paged, PagedMap, PagedSet, Pager};
 use tertulia_base::ids::SubscriptionId;
 
@@ -114,7 +114,12 @@ impl Stream {
         }
         due.retain(|position| {
             let held_until_ms = match self.message_state(id, *position, started_ms) {
-                MessageState::Settled | MessageState::Leased => Some(u64::MAX),
+                MessageState::Settled => Some(u64::MAX),
+                // The lease may have ended since the pass started, so no further change is certain.
+                MessageState::Leased => match self.attempt(id, position.1).map(|it| it.state) {
+                    Some(LeaseState::Leased { until_ms }) => Some(until_ms),
+                    _ => None,
+                },
                 _ => self.extended_retention_ms(id, position.1, retention_ms, started_ms),
             };
             if let Some(at_ms) = held_until_ms {

@@ -148,6 +148,7 @@ impl Expiry {
         let started_ms = replica.service_clock().now_ms();
         let mut expired = 0;
         let mut is_new_page = false;
+        let mut has_failed = false;
         for _ in 0..STEPS_PER_RUN {
             let stream = &stream.with_new_deadline();
             let step = replica.decide(&cell, reader, |state, _| {
@@ -181,15 +182,18 @@ impl Expiry {
                     }
                     if !found.is_empty() {
                         match self.expire(&cell, stream, reader, found).await? {
-                            0 => return Ok(expired),
+                            0 => has_failed = true,
                             count => expired += count,
                         }
                     }
                 }
             }
         }
-        cell.unfinished_scans.lock().insert(reader, retention_ms);
-        cell.schedule_maintenance();
+        // Without any success, wait for the next periodic scan.
+        if expired > 0 || !has_failed {
+            cell.unfinished_scans.lock().insert(reader, retention_ms);
+            cell.schedule_maintenance();
+        }
         Ok(expired)
     }
 

@@ -197,3 +197,13 @@ fn retention_scan_passes_delayed_messages_once() {
     assert_eq!(scan(&mut replica, RETENTION_MS, 101_000), BACKLOG - 1);
     assert_eq!(scan(&mut replica, 1, 101_000), BACKLOG + 2, "the retention has changed");
 }
+
+#[test]
+fn retention_scan_returns_to_a_lease_that_ended_during_the_pass() {
+    let mut replica = new_replica(StreamKind::Queue);
+    replica.send(1);
+    replica.receive(1, 3_000, 0);
+    replica.stream.wake(Q, 4_000);
+    assert_eq!(scan(&mut replica, RETENTION_MS, 2_000), 0);
+    assert_eq!(scan(&mut replica, RETENTION_MS, 5_000), 1);
+}
