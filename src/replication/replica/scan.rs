@@ -65,9 +65,9 @@ fn for_each_row<E: From<ReadError>>(
 /// The tables from which a stream's state is built, in the order in which they are read.
 const STATE_TABLES: [Table; 7] = [
     Table::Streams,
+    Table::Sizes,
     Table::DedupKeys,
     Table::DeliveryMeta,
-    Table::Sizes,
     Table::Pending,
     Table::Grants,
     Table::Attempts,
