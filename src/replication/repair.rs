@@ -14,6 +14,7 @@ pub(super) mod handoff;
 pub(super) mod key_conflicts;
 pub(super) mod lag;
 mod majority_reads;
+mod paged_dots;
 pub(super) mod pull;
 pub(super) mod requests;
 mod resync;

@@ -104,7 +104,7 @@ pub struct Replica {
     /// Lets a load outlive its caller.
     this: Weak<Self>,
     load_permits: LoadPermits,
-    pages: Arc<PageCache>,
+    pub(super) pages: Arc<PageCache>,
     pub(super) budget: Arc<MemoryBudget>,
     maintenance_queue: Arc<MaintenanceQueue>,
     active: Arc<ActiveCells>,

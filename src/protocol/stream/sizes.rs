@@ -58,6 +58,19 @@ impl Sizes {
         [&mut self.blocks, &mut self.keyed]
     }
 
+    /// See [`Paged::trim`].
+    pub fn trim(&mut self) {
+        self.maps().into_iter().for_each(Paged::trim);
+    }
+
+    /// Returns the [keys](Self::row_key) of the rows after a cursor, those of keyed messages last.
+    pub fn row_keys(&self, after: Option<Dot>) -> impl Iterator<Item = Dot> + '_ {
+        let key = after.and_then(Dot::key);
+        let blocks = key.is_none().then(|| self.blocks.after(after.and_then(Dot::origin)));
+        let numbered = blocks.into_iter().flatten().map(|((origin, number), _)| origin.dot(number));
+        numbered.chain(self.keyed.after(key).map(|(id, _)| Dot::Keyed(id)))
+    }
+
     /// Returns the number of messages.
     pub(super) fn len(&self) -> u64 {
         self.count

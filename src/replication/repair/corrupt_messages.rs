@@ -86,7 +86,7 @@ impl Repairer {
             let mut intact: DotSet = messages.iter().map(|it| it.envelope.header.dot).collect();
             let stored = self.store_messages(stream, cell, messages).await;
             intact.subtract(&cell.decide(|state| state.corrupt_dots()));
-            self.replica.report_intact_messages(cell.generation, &intact);
+            self.replica.report_intact_messages(cell.generation, |dot| intact.contains(dot));
             if stored.is_err() || next.is_none() {
                 return;
             }

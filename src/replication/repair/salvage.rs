@@ -7,6 +7,7 @@
 //! corrupt until the last one, so a crash only restarts the work.
 
 use super::Repairer;
+use super::paged_dots::PagedDots;
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::Replica;
 use crate::replica::corruption::{marked_loss, marker_op};
@@ -19,7 +20,7 @@ use crate::replica::rows::{
 };
 use crate::replica::scan::decode_message;
 use serde::de::DeserializeOwned;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Bound;
 use tertulia_base::env::blocking;
 use tertulia_base::ids::{Generation, SubscriptionId};
@@ -29,6 +30,7 @@ use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_protocol::filter::{KeyCache, Matcher};
 use tertulia_protocol::lease::{Attempt, GrantRow};
 use tertulia_protocol::message::envelope::Envelope;
+use tertulia_protocol::paging::Pager;
 use tertulia_protocol::record::{Filter, Start};
 use tertulia_protocol::stream::{
     DedupEntry, DeliveryMeta, Position, ReaderMeta, Sizes, StreamKind, StreamMeta, SubscriptionSet,
@@ -74,14 +76,15 @@ impl Repairer {
         replica.loaded.save_last_sequence(generation);
         let mut rows = Rewriter { replica, stream: generation, pending: Vec::new() };
         rows.commit().await?;
-        let listed = rows.survey(&mut loss).await?;
+        let pager = Pager::new(&replica.pages);
+        let listed = rows.survey(&mut loss, &pager).await?;
         replica.write_marker(marker_op(generation, loss)).await?;
         let set = match kind {
             StreamKind::Queue => None,
             StreamKind::Topic => Some(rows.restore_subscriptions(set).await?),
         };
         let mut inventory =
-            Inventory { redundancy, set, ..Inventory::new(stream, replica.catalog()) };
+            Inventory { redundancy, set, ..Inventory::new(stream, replica.catalog(), &pager) };
         inventory.read_indexes(&mut rows).await?;
         rows.for_each(Table::Messages, |key, row, ops| inventory.add_message(key, row, ops))
             .await?;
@@ -90,7 +93,7 @@ impl Repairer {
                 "failed to recover data: a later version wrote some messages; upgrade this node",
             );
         }
-        inventory.count_loss(listed, &mut loss);
+        inventory.count_loss(&listed, &mut loss);
         replica.write_marker(marker_op(generation, loss)).await?;
         inventory.write_sizes(&mut rows).await?;
         inventory.drop_stale_rows(&mut rows).await?;
@@ -99,7 +102,7 @@ impl Repairer {
             .reload(generation)
             .await
             .map_err(|_| "failed to reload the queue or topic after rebuilding it")?;
-        let intact = inventory.present.len();
+        let intact = inventory.present.count_except(&[]);
         let unreadable = inventory.corrupt.len();
         tracing::warn!(stream = %generation, intact, unreadable, lost = loss.messages, "rebuilt a corrupt queue or topic from its intact messages");
         replica.corruption().mark_salvaged(generation, self.coordinator.clock());
@@ -107,9 +110,10 @@ impl Repairer {
             .wait_for_cell(generation)
             .await
             .map_err(|_| "failed to load the queue or topic after rebuilding it")?;
-        let mut readable = inventory.present;
-        readable.subtract(&inventory.corrupt.iter().map(|(_, dot)| *dot).collect());
-        replica.report_intact_messages(generation, &readable);
+        let corrupt: DotSet = inventory.corrupt.iter().map(|(_, dot)| *dot).collect();
+        replica.report_intact_messages(generation, |dot| {
+            inventory.present.contains(dot) && !corrupt.contains(dot)
+        });
         inventory
             .corrupt
             .into_iter()
@@ -187,7 +191,7 @@ impl Rewriter<'_> {
     }
 
     /// Notes the corrupt rows in `loss`, and returns the messages that should be stored.
-    async fn survey(&mut self, loss: &mut Loss) -> SalvageResult<DotSet> {
+    async fn survey(&mut self, loss: &mut Loss, pager: &Pager) -> SalvageResult<PagedDots> {
         for table in [Table::Streams, Table::Grants, Table::Attempts, Table::DedupKeys] {
             self.for_each(table, |_, row, _| {
                 if row.is_none() {
@@ -196,15 +200,17 @@ impl Rewriter<'_> {
             })
             .await?;
         }
-        let mut sizes = Sizes::default();
+        let mut listed = PagedDots::new(pager);
         self.for_each(Table::Sizes, |key, row, _| {
             if let Some((row_id, row)) = parse_sizes_key(key).zip(row) {
+                let mut sizes = Sizes::default();
                 // A malformed row lists nothing, and is rewritten later.
                 let _ = sizes.decode_row(row_id, &row.bytes);
+                sizes.dots().iter().for_each(|dot| listed.insert(dot));
             }
         })
         .await?;
-        Ok(sizes.dots())
+        Ok(listed)
     }
 
     /// Returns the topic's stored subscription set. If that is lost, stores and returns `fallback`.
@@ -262,23 +268,24 @@ fn parse_dedup_entry_key(key: &[u8]) -> Option<Dot> {
 struct Inventory<'a> {
     stream: &'a StreamRef,
     catalog: &'a Catalog,
+    pager: &'a Pager,
     redundancy: Redundancy,
     /// The subscriptions of a topic, or `None` for a queue.
     set: Option<SubscriptionSet>,
     /// Keyed messages whose deduplication entry is intact.
-    dedup_entries: DotSet,
+    dedup_entries: PagedDots,
     /// Messages that are unsettled for at least one subscription.
-    unsettled: DotSet,
+    unsettled: PagedDots,
     /// Messages with a pending row for a subscription that was removed or never had them.
-    abandoned: DotSet,
+    abandoned: PagedDots,
     /// Messages that the store has marked as unsettled because it could not rule that out.
-    unverified: BTreeMap<SubscriptionId, DotSet>,
+    unverified: BTreeMap<SubscriptionId, PagedDots>,
     /// How often a message is unsettled for a subscription that may have settled it.
     reopened_count: u64,
     /// Messages that were deleted because no subscription needs them.
-    unneeded: DotSet,
+    unneeded: PagedDots,
     /// The messages that are retained, including corrupt ones.
-    present: DotSet,
+    present: PagedDots,
     sizes: Sizes,
     corrupt: Vec<Position>,
     /// Whether a message has an unknown format, in which case the inventory is incomplete.
@@ -286,20 +293,21 @@ struct Inventory<'a> {
 }
 
 impl<'a> Inventory<'a> {
-    fn new(stream: &'a StreamRef, catalog: &'a Catalog) -> Self {
+    fn new(stream: &'a StreamRef, catalog: &'a Catalog, pager: &'a Pager) -> Self {
         Self {
             stream,
             redundancy: Redundancy::Replicated,
             set: None,
-            dedup_entries: DotSet::new(),
-            unsettled: DotSet::new(),
+            dedup_entries: PagedDots::new(pager),
+            unsettled: PagedDots::new(pager),
             catalog,
-            abandoned: DotSet::new(),
+            abandoned: PagedDots::new(pager),
             unverified: BTreeMap::new(),
             reopened_count: 0,
-            unneeded: DotSet::new(),
-            present: DotSet::new(),
-            sizes: Sizes::default(),
+            unneeded: PagedDots::new(pager),
+            present: PagedDots::new(pager),
+            sizes: Sizes::new(pager),
+            pager,
             corrupt: Vec::new(),
             has_unknown_format: false,
         }
@@ -323,7 +331,10 @@ impl<'a> Inventory<'a> {
                 return;
             }
             if row.is_some_and(is_unverified) {
-                self.unverified.entry(id).or_default().insert(position.1);
+                self.unverified
+                    .entry(id)
+                    .or_insert_with(|| PagedDots::new(self.pager))
+                    .insert(position.1);
             } else {
                 self.unsettled.insert(position.1);
             }
@@ -446,28 +457,33 @@ impl<'a> Inventory<'a> {
     }
 
     /// Adds the counts to `loss`, which may already have those of an interrupted salvage.
-    fn count_loss(&self, mut listed: DotSet, loss: &mut Loss) {
-        listed.subtract(&self.present);
-        listed.subtract(&self.unneeded);
-        loss.messages = loss.messages.max(listed.len());
+    fn count_loss(&self, listed: &PagedDots, loss: &mut Loss) {
+        loss.messages = loss.messages.max(listed.count_except(&[&self.present, &self.unneeded]));
         loss.acknowledgments = loss.acknowledgments.max(self.reopened_count);
         loss.has_lost_delivery_state &= !self.present.is_empty();
     }
 
     /// Rewrites the rows of message sizes.
-    async fn write_sizes(&self, rows: &mut Rewriter<'_>) -> SalvageResult {
+    async fn write_sizes(&mut self, rows: &mut Rewriter<'_>) -> SalvageResult {
         rows.retain(Table::Sizes, |key, _| {
+            self.sizes.trim();
             parse_sizes_key(key).is_some_and(|row_id| self.sizes.encode_row(row_id).is_some())
         })
         .await?;
-        let row_ids: BTreeSet<Dot> = self.present.iter().map(Sizes::row_key).collect();
-        for (row_id, bytes) in
-            row_ids.into_iter().filter_map(|it| Some((it, self.sizes.encode_row(it)?)))
-        {
-            let key = sizes_key(rows.stream, row_id);
-            rows.pending.push(RowOp::Put { table: Table::Sizes, key, tag: TAG, bytes });
+        let mut after = None;
+        loop {
+            let row_ids: Vec<Dot> = self.sizes.row_keys(after).take(ROWS_PER_STEP).collect();
+            let Some(last) = row_ids.last() else { return Ok(()) };
+            after = Some(*last);
+            for (row_id, bytes) in
+                row_ids.into_iter().filter_map(|it| Some((it, self.sizes.encode_row(it)?)))
+            {
+                let key = sizes_key(rows.stream, row_id);
+                rows.pending.push(RowOp::Put { table: Table::Sizes, key, tag: TAG, bytes });
+            }
+            rows.commit().await?;
+            self.sizes.trim();
         }
-        rows.commit().await
     }
 
     /// Deletes corrupt rows, and rows that describe a missing message.
@@ -505,6 +521,7 @@ impl<'a> Inventory<'a> {
         let keeps_context =
             self.redundancy == Redundancy::Single && loss.messages == 0 && !loss.has_unknown_extent;
         let stream = rows.stream;
+        let numbered = self.present.numbered();
         let mut meta = StreamMeta::default();
         rows.for_each(Table::Streams, |key, row, ops| {
             if key == stream.0 {
@@ -515,7 +532,10 @@ impl<'a> Inventory<'a> {
             } else if key != subscriptions_key(stream) {
                 ops.push(match row.and_then(decode::<ReaderMeta>) {
                     Some(reader) => {
-                        let purged = reader.purged.intersection(&self.present);
+                        let keyed = reader.purged.keyed().map(Dot::Keyed);
+                        let mut purged: DotSet =
+                            keyed.filter(|dot| self.present.contains(*dot)).collect();
+                        purged.merge(&reader.purged.intersection(&numbered));
                         put(Table::Streams, key.to_vec(), &ReaderMeta { purged, ..reader })
                     }
                     None => delete(Table::Streams, key.to_vec()),
@@ -524,9 +544,9 @@ impl<'a> Inventory<'a> {
         })
         .await?;
         if keeps_context {
-            meta.context.merge(&self.present.numbered());
+            meta.context.merge(&numbered);
         } else {
-            meta = meta.after_corruption(&self.present);
+            meta = meta.after_corruption(&numbered);
         }
         rows.pending.push(put(Table::Streams, stream.0.to_vec(), &meta));
         rows.commit().await

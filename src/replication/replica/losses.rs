@@ -154,9 +154,16 @@ impl super::Replica {
     }
 
     /// Removes messages that have turned out to be intact from their stream's report.
-    pub(crate) fn report_intact_messages(&self, stream: Generation, dots: &DotSet) {
+    pub(crate) fn report_intact_messages(
+        &self,
+        stream: Generation,
+        is_intact: impl Fn(Dot) -> bool,
+    ) {
+        let update = |report: &mut LossReport| {
+            report.corrupt = report.corrupt.iter().filter(|dot| !is_intact(*dot)).collect();
+        };
         // If too many writes are waiting, the report stays until an operator clears it.
-        drop(self.update_report(stream, Vec::new(), |report| _ = report.corrupt.subtract(dots)));
+        drop(self.update_report(stream, Vec::new(), update));
     }
 
     fn update_report(
