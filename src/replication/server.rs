@@ -3,6 +3,7 @@
 use super::operations::Operations;
 use super::operations::receive::carried_acks::CarriedAcks;
 use super::operations::receive::{LeasedBatch, ReceiveError, ReceiveOptions};
+use super::operations::send::{NewMessage, Sender};
 use super::operations::wire::{ForwardRequest, ForwardResult, StreamVersion};
 use super::quorum::coordinator::{Coordinator, StreamRef};
 use super::quorum::deadline::Deadline;
@@ -10,11 +11,12 @@ use super::quorum::peers::{REPLICA_CALL, SPARE_CALL};
 use super::quorum::spares::SPARE_SYNC_DELAY;
 use super::repair::{RepairRequest, RepairResponse};
 use super::replica::Replica;
+use super::replica::stream_cell::Side;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::encode::{encode, encode_exact};
-use tertulia_base::ids::RequesterId;
+use tertulia_base::ids::{RequesterId, SubscriptionId};
 use tertulia_base::limits::WATCH_TIMEOUT;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_net::rpc::Handler;
@@ -79,6 +81,34 @@ impl ForwardServer {
         }
     }
 
+    async fn serve_send(
+        &self,
+        target: StreamVersion,
+        deadline: Deadline,
+        sender: &Sender,
+        messages: Vec<NewMessage>,
+        all_replicas: bool,
+    ) -> Result<ForwardResult, ReplicaError> {
+        // The send may be the copy of a move, whose original stays unless it is confirmed.
+        let _token = self.replica.tasks().delay_stop().ok_or(ReplicaError::Behind)?;
+        let stream = self.resolve_target(target, deadline).await?;
+        let stored = self.operations.sends.admit(&stream, sender, messages, all_replicas).await;
+        self.schedule_links(&stream);
+        Ok(ForwardResult::Stored(stored))
+    }
+
+    /// Waits on behalf of one consumer on a node with version 0.2.
+    async fn serve_watch(
+        &self,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+        side: Side,
+    ) -> Result<ForwardResult, ReplicaError> {
+        let listener = self.operations.listeners.listen(stream, reader, side).await?;
+        let _ = tokio::time::timeout(WATCH_TIMEOUT, listener.signal().notified()).await;
+        Ok(ForwardResult::Watched)
+    }
+
     /// Runs a forwarded receive. Fails with `Behind` if another replica may do better.
     async fn serve_receive(
         &self,
@@ -105,26 +135,26 @@ impl ForwardServer {
         deadline: Deadline,
     ) -> Result<ForwardResult, ReplicaError> {
         let operations = &self.operations;
+        let listeners = &operations.listeners;
         let resolve = |target| self.resolve_target(target, deadline);
         Ok(match operation {
             ForwardRequest::Store(target, sender, messages, all_replicas) => {
-                // The send may be the copy of a move, whose original stays unless it is confirmed.
-                let _token = self.replica.tasks().delay_stop().ok_or(ReplicaError::Behind)?;
-                let stream = resolve(target).await?;
-                let stored = operations.sends.admit(&stream, &sender, messages, all_replicas).await;
-                self.schedule_links(&stream);
-                ForwardResult::Stored(stored)
+                self.serve_send(target, deadline, &sender, messages, all_replicas).await?
             }
             ForwardRequest::Receive(target, options, requester, acks) => {
                 let stream = resolve(target).await?;
                 self.serve_receive(&stream, &options, requester, CarriedAcks::new(acks)).await?
             }
             ForwardRequest::Watch(target, reader, side) => {
-                let stream = resolve(target).await?;
-                let listener = operations.listeners.listen(&stream, reader, side).await?;
-                let _ = tokio::time::timeout(WATCH_TIMEOUT, listener.signal().notified()).await;
-                ForwardResult::Watched
+                self.serve_watch(&resolve(target).await?, reader, side).await?
             }
+            ForwardRequest::UpdateWatches(id, changes) => {
+                ForwardResult::WatchesUpdated(listeners.server.update(id, changes))
+            }
+            ForwardRequest::PollWatches(id) => ForwardResult::WatchEvents(
+                listeners.server.poll(id).await.ok_or(ReplicaError::Behind)?,
+            ),
+            ForwardRequest::Probe(it) => ForwardResult::Probed(listeners.prober.answer(it).await),
             ForwardRequest::Browse(target, reader, options, retention_ms) => {
                 let stream = resolve(target).await?;
                 ForwardResult::Browsed(

@@ -15,6 +15,7 @@ pub mod admin;
 pub mod browse;
 pub mod consumers;
 pub(super) mod expiry;
+mod long_poll;
 #[cfg(test)]
 mod maintenance_tests;
 pub mod moves;

@@ -2,6 +2,7 @@
 //! authorized before each attempt, and again before messages are returned
 //! [LongPollsAreReauthorized].
 
+use super::long_poll::LongPoll;
 use super::receipts::{Receipt, fingerprint};
 use super::replica_errors::ErrorTranslator;
 use super::sources::{Source, SourceInfo, Sources};
@@ -230,62 +231,81 @@ impl Receiver {
         metrics::counter!("tertulia_receives_total").increment(1);
         let wait = Duration::from_secs(u64::try_from(request.wait_seconds).unwrap_or(0));
         let until = Instant::now() + wait;
-        let info = self.sources.authorize_consumer(caller, source).await?;
+        let mut info = self.sources.authorize_consumer(caller, source).await?;
         request.check_auto_ack()?;
-        let side = if request.from_dead { Side::Dead } else { Side::Ready };
-        let mut stream = info.stream.generation;
-        let mut reader = info.reader;
-        let listen = self.listeners.listen(&info.stream, info.reader, side).await;
-        let mut listener = self.errors.translate_result(&info.address, listen).await?;
-        // A paused source may have resumed before the listener existed, so resolve it again.
-        let mut cached = (!info.is_paused)
-            .then(|| SourceInfo { stream: info.stream.with_new_deadline(), ..info });
-        if self.delay_first_attempt(&request, &listener).await {
-            cached = None;
-        }
-        let mut permit = None;
-        loop {
-            let key = request.key.as_deref();
-            let wakeup = listener.wakeup(key.map(|key| {
-                idempotent_requester_id(stream, reader, caller, key, request.from_dead)
-            }));
-            let info = match cached.take() {
-                Some(info) => info,
-                None => self.sources.authorize_consumer(caller, source).await?,
-            };
-            let is_recreated = (info.stream.generation, info.reader) != (stream, reader);
-            if is_recreated || listener.is_stale(&info.stream) {
-                // The source was recreated or its replicas changed, so the listener is obsolete.
-                stream = info.stream.generation;
-                reader = info.reader;
-                let listen = self.listeners.listen(&info.stream, info.reader, side).await;
-                drop(wakeup);
-                listener = self.errors.translate_result(&info.address, listen).await?;
-                continue;
-            }
+        if wait.is_zero() {
             let no_acks = &mut CarriedAcks::default();
-            let batch = match self.try_lease(caller, &info, &request, mode, no_acks).await {
-                // Retry without waiting, because messages that are already stored trigger no
-                // notification. The failed attempt took long enough to serve as a backoff.
-                Err(error) if error == CONTENDED && Instant::now() < until => continue,
-                result => result?,
-            };
-            if !batch.deliveries.is_empty() {
-                let handover = request.handover(&info, mode);
-                return self.deliver(caller, source, &info, batch, handover).await;
-            }
-            if request.wait_seconds == 0 || self.stopping.is_cancelled() {
+            let batch = self.try_lease(caller, &info, &request, mode, no_acks).await?;
+            if batch.deliveries.is_empty() {
                 return Ok(Vec::new());
             }
-            if permit.is_none() {
-                permit = Some(self.wait_permits.try_acquire(caller.user).ok_or(TOO_MANY_WAITERS)?);
+            return self.deliver(caller, source, &info, batch, request.handover(&info, mode)).await;
+        }
+        let side = if request.from_dead { Side::Dead } else { Side::Ready };
+        let mut permit = None;
+        // Starts over whenever the source is recreated or its replicas change.
+        loop {
+            let listen = self.listeners.listen(&info.stream, info.reader, side).await;
+            let listener = self.errors.translate_result(&info.address, listen).await?;
+            if permit.is_none() && listener.is_idle() {
+                permit = self.wait_permits.try_acquire(caller.user);
             }
-            on_idle();
-            tokio::select! {
-                () = wakeup => {}
-                () = self.wait_in_use(source, until) => return self.finish_wait(caller),
-                () = self.stopping.cancelled() => return Ok(Vec::new()),
-            }
+            // Either this receive or the one before it has already waited in vain.
+            let expects_nothing = permit.is_some();
+            let id = request.key.as_deref().map(|key| {
+                let stream = info.stream.generation;
+                idempotent_requester_id(stream, info.reader, caller, key, request.from_dead)
+            });
+            let lease_seconds = info.lease_seconds(request.lease_seconds).unsigned_abs();
+            let lease = Duration::from_secs(lease_seconds.into());
+            let remaining = until.saturating_duration_since(Instant::now());
+            let mut poll = LongPoll::new(&listener, id, remaining, lease, expects_nothing);
+            let has_waited =
+                !expects_nothing && self.delay_first_attempt(&request, &listener).await;
+            // A paused source may have resumed before the listener existed, so resolve it again.
+            let mut cached = (!info.is_paused && !has_waited)
+                .then(|| SourceInfo { stream: info.stream.with_new_deadline(), ..info });
+            info = loop {
+                let mut wakeup = std::pin::pin!(listener.signal().notified());
+                wakeup.as_mut().enable();
+                let info = match cached.take() {
+                    Some(info) => info,
+                    None => self.sources.authorize_consumer(caller, source).await?,
+                };
+                if listener.is_stale(&info.stream, info.reader) {
+                    break self.sources.recheck_consumer(caller, source)?;
+                }
+                if poll.needs_attempt(info.is_paused && !request.from_dead) {
+                    let no_acks = &mut CarriedAcks::default();
+                    let batch = match self.try_lease(caller, &info, &request, mode, no_acks).await {
+                        // Retry without waiting, because stored messages trigger no notification.
+                        // The failed attempt took long enough to serve as a backoff.
+                        Err(error) if error == CONTENDED && Instant::now() < until => continue,
+                        result => result?,
+                    };
+                    if !batch.deliveries.is_empty() {
+                        listener.record_delivery(id);
+                        let handover = request.handover(&info, mode);
+                        return self.deliver(caller, source, &info, batch, handover).await;
+                    }
+                    poll.record_empty();
+                }
+                if self.stopping.is_cancelled() {
+                    return Ok(Vec::new());
+                }
+                if permit.is_none() {
+                    permit =
+                        Some(self.wait_permits.try_acquire(caller.user).ok_or(TOO_MANY_WAITERS)?);
+                }
+                on_idle();
+                tokio::select! {
+                    () = poll.wait(wakeup) => {}
+                    () = self.wait_in_use(source, until) => if poll.time_out() {
+                        return self.finish_wait(caller);
+                    },
+                    () = self.stopping.cancelled() => return Ok(Vec::new()),
+                }
+            };
         }
     }
 
@@ -313,8 +333,7 @@ impl Receiver {
     ) -> bool {
         let mut wakeup = std::pin::pin!(listener.signal().notified());
         wakeup.as_mut().enable();
-        let can_wait = request.wait_seconds > 0 && request.key.is_none();
-        if !can_wait || !listener.is_locally_empty() {
+        if request.key.is_some() || !listener.is_locally_empty() {
             return false;
         }
         let Ok(_permit) = self.delay_permits.try_acquire() else { return false };

@@ -43,6 +43,14 @@ impl Stream {
         self.readers.get(&id).is_some_and(|it| it.scheduler.is_limited(it.rules.group_limit))
     }
 
+    /// Returns an upper bound on the messages that [`Stream::pick`] can take without a refill. Groups
+    /// count only if one of them is below its limit.
+    pub fn pickable_max(&self, id: SubscriptionId) -> usize {
+        let Some(reader) = self.readers.get(&id) else { return 0 };
+        let can_schedule = reader.scheduler.has_next(reader.rules.group_limit);
+        reader.window.len() + if can_schedule { reader.scheduler.ready_count() } else { 0 }
+    }
+
     /// Returns whether a new lease on a message would exceed the limit of its group, as of the last
     /// [`Stream::wake`]. `granted` holds the current request's grants, which may not be recorded yet.
     pub(super) fn exceeds_group_limit(

@@ -162,6 +162,11 @@ impl Scheduler {
         !self.ranking.is_empty() && self.next_group(limit).is_none()
     }
 
+    /// Returns whether a message is ready that has no group, or whose group is below `limit`.
+    pub(super) fn has_next(&self, limit: usize) -> bool {
+        self.next_group(limit).is_some() || self.head(None).is_some()
+    }
+
     /// Adds a message or changes its state. A requeued message waits only for its own class.
     pub(super) fn set(
         &mut self,

@@ -76,6 +76,11 @@ impl Window {
         self.ready.last_key_value().map(|(position, _)| *position)
     }
 
+    /// Returns the number of messages in the window, including indexed and requeued ones.
+    pub(super) fn len(&self) -> usize {
+        self.ready.len() + self.indexed.len() + self.requeued.len()
+    }
+
     /// Returns `true` if no message can be taken without reading the disk.
     pub fn is_empty(&self) -> bool {
         self.ready.is_empty() && self.first().is_none() && !self.is_next_message_requeued()

@@ -17,12 +17,16 @@ use crate::quorum::coordinator::{Coordinator, StreamRef};
 use crate::quorum::peers::CallError;
 use crate::replica::Replica;
 use calls::Call;
+use parking_lot::Mutex;
 use policy::{Failure, Policy};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::encode::encode_exact;
 use tertulia_base::ids::NodeId;
+use tertulia_base::limits::CONSUMER_CALLS_MAX;
 use tertulia_protocol::op::ReplicaError;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// An operation that may be tried on several nodes. A closure that returns a [`Call`] is enough,
 /// unless the operation has to keep track of its attempts.
@@ -79,15 +83,27 @@ impl<T> Forwarded<T> {
     }
 }
 
+/// The calls whose number grows with that of the consumers.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum ConsumerCall {
+    Receive,
+    Watch,
+}
+
 /// Runs operations on other nodes.
 pub(crate) struct Forwarder {
     coordinator: Arc<Coordinator>,
     replica: Arc<Replica>,
+    permits: Mutex<BTreeMap<(NodeId, ConsumerCall), Arc<Semaphore>>>,
 }
 
 impl Forwarder {
     pub(super) fn new(coordinator: &Arc<Coordinator>) -> Arc<Self> {
-        Arc::new(Self { coordinator: coordinator.clone(), replica: coordinator.replica().clone() })
+        Arc::new(Self {
+            coordinator: coordinator.clone(),
+            replica: coordinator.replica().clone(),
+            permits: Mutex::default(),
+        })
     }
 
     /// Tries an operation on each of `nodes` in turn, for as long as its policy allows.
@@ -162,13 +178,17 @@ impl Forwarder {
         if self.coordinator.should_avoid(node, stream) {
             return Err(Failure::NotSent);
         }
-        let timeout = match policy.has_deadline {
+        let timeout = || match policy.has_deadline {
             true => policy.timeout.min(stream.deadline.remaining()),
             false => policy.timeout,
         };
+        let exchange = async {
+            let _permit = self.acquire_permit(node, request, timeout()).await?;
+            self.exchange(node, request, timeout()).await
+        };
         let response = tokio::select! {
             biased;
-            response = self.exchange(node, request, timeout) => response?,
+            response = exchange => response?,
             () = self.coordinator.wait_for_failure(node, stream, policy.patience()) => {
                 metrics::counter!("tertulia_failovers_total").increment(1);
                 return Err(Failure::InDoubt);
@@ -176,6 +196,27 @@ impl Forwarder {
         };
         policy.check(request, &response)?;
         Ok(response)
+    }
+
+    /// Waits for a consumer's turn to call a node, so that consumers cannot take all calls of the
+    /// connection. Other requests need no permit.
+    async fn acquire_permit(
+        &self,
+        node: NodeId,
+        request: &ForwardRequest,
+        timeout: Duration,
+    ) -> Result<Option<OwnedSemaphorePermit>, Failure> {
+        let kind = match request {
+            ForwardRequest::Receive(..) => ConsumerCall::Receive,
+            ForwardRequest::Watch(..) => ConsumerCall::Watch,
+            _ => return Ok(None),
+        };
+        let new_permits = || Arc::new(Semaphore::new(CONSUMER_CALLS_MAX));
+        let permits = self.permits.lock().entry((node, kind)).or_insert_with(new_permits).clone();
+        match tokio::time::timeout(timeout, permits.acquire_owned()).await {
+            Ok(Ok(permit)) => Ok(Some(permit)),
+            _ => Err(Failure::NotSent),
+        }
     }
 
     async fn exchange(

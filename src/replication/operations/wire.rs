@@ -4,6 +4,7 @@
 pub(super) mod admin;
 pub(super) mod receive;
 pub(super) mod send;
+pub(super) mod wait;
 
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::losses::LossReport;
@@ -17,9 +18,10 @@ use send::{NewMessage, Sender, StoreOutcome};
 use serde::{Deserialize, Serialize};
 use tertulia_base::format::FormatReport;
 use tertulia_base::ids::{Generation, RequesterId, SubscriptionId, UserId};
-use tertulia_protocol::op::{ReplicaError, SettleItem};
+use tertulia_protocol::op::{OpHeader, ReplicaError, SettleItem};
 use tertulia_protocol::record::NameLimits;
 use tertulia_protocol::stream::{MessageId, Position};
+use wait::{Probe, WatchChange, WatchEvent, WatchSessionId};
 
 /// The RPC kind for forwarded operations.
 pub const FORWARD_CALL: u16 = 3;
@@ -39,7 +41,8 @@ pub enum ForwardRequest {
     /// Record these acknowledgments, and lease the available messages to this request. The caller
     /// withdraws the leases if it gets no response [ReleaseUndeliveredLeases].
     Receive(StreamVersion, ReceiveOptions, RequesterId, Vec<SettleItem>),
-    /// Respond when a message may have become ready, or after [`WATCH_TIMEOUT`].
+    /// Respond when a message may have become ready, or after [`WATCH_TIMEOUT`]. Only used with
+    /// version 0.2.
     Watch(StreamVersion, SubscriptionId, Side),
     /// Return a page of messages. The last field is the retention period in ms.
     Browse(StreamVersion, SubscriptionId, BrowseOptions, u64),
@@ -76,6 +79,12 @@ pub enum ForwardRequest {
     HoldShutdown(RequesterId),
     /// End that hold.
     ReleaseShutdown(RequesterId),
+    /// Change the caller's watches. Version 0.2 rejects this request and the next two.
+    UpdateWatches(WatchSessionId, Vec<WatchChange>),
+    /// Respond when any of those watches has an event.
+    PollWatches(WatchSessionId),
+    /// Report which of these receives would return nothing.
+    Probe(Vec<(OpHeader, Probe)>),
 }
 
 /// The result of a forwarded operation.
@@ -113,6 +122,11 @@ pub enum ForwardResult {
     /// The flag is set unless the node is already stopping.
     ShutdownHeld(bool),
     ShutdownReleased,
+    /// The flag is set unless the session has ended.
+    WatchesUpdated(bool),
+    WatchEvents(Vec<WatchEvent>),
+    /// For each probe, whether the replica has nothing, or `None` if it may not vote.
+    Probed(Vec<Option<bool>>),
 }
 
 impl StreamRef {

@@ -38,15 +38,13 @@ impl Task for Comparisons {
             queue.remove_peer(self.peer);
             return Step::DONE;
         }
-        // Streams with waiting consumers are compared even if they have not changed
-        // [EmptyRequiresMajority].
-        for generation in repairer.replica.awaited_streams() {
-            queue.mark_changed(generation);
+        let is_due = self.slots_compared_at.is_none_or(|at| at.elapsed() >= COMPARE_SLOTS_INTERVAL);
+        if is_due {
+            repairer.queue_awaited_streams(self.peer);
         }
         repairer.queue_changed_streams();
         let error = repairer.compare_with(self.peer).await;
         queue.finish_round(self.peer);
-        let is_due = self.slots_compared_at.is_none_or(|at| at.elapsed() >= COMPARE_SLOTS_INTERVAL);
         // If the peer does not respond, the slot comparison stays due and runs as soon as the peer
         // is back.
         if is_due && error.is_none() && repairer.compare_slots(self.peer).await {
@@ -70,6 +68,16 @@ impl Repairer {
             signal: self.replica.repair_queue().signal_for(peer),
             slots_compared_at: None,
         });
+    }
+
+    /// Queues the streams with waiting consumers, which are compared even if they have not changed
+    /// [EmptyRequiresMajority].
+    fn queue_awaited_streams(&self, peer: NodeId) {
+        let mut streams = self.replica.awaited_streams();
+        streams
+            .retain(|it| self.coordinator.find_stream(*it).is_some_and(|s| s.view.contains(peer)));
+        let now = Instant::now();
+        self.replica.repair_queue().requeue(peer, streams.into_iter().map(|it| (it, now)));
     }
 
     pub(super) fn queue_changed_streams(&self) {

@@ -160,6 +160,19 @@ pub(crate) fn replication_factor(catalog: &Catalog, generation: Generation) -> O
     Some(usize::try_from(replicas).unwrap_or(1).max(1))
 }
 
+/// Returns the delivery settings of a queue or subscription, or `None` if it has no record.
+pub(crate) fn delivery(
+    catalog: &Catalog,
+    generation: Generation,
+    id: SubscriptionId,
+) -> Option<SubscriptionConfig> {
+    if id == SubscriptionId::QUEUE {
+        return Some(catalog.stream_record(generation)?.queue()?.config.delivery());
+    }
+    let (_, record) = catalog.subscription_by_generation(Generation(id.0))?;
+    Some(record.subscription()?.config.clone())
+}
+
 /// Returns the rules from a reader's record.
 pub fn reader_rules(
     catalog: &Catalog,

@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
 use tertulia_base::ids::{Generation, SubscriptionId, UserId};
 use tertulia_base::limits::{self, OPERATION_TIMEOUT};
 use tertulia_base::shares::Ledger;
@@ -22,6 +23,7 @@ use tertulia_base::tasks::interrupt;
 use tertulia_metadata::Catalog;
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::KeyedId;
+use tertulia_protocol::op::SealScope;
 use tertulia_protocol::stream::{ActiveSet, Position, ReaderFlag, Stream, TokenBuckets};
 use tokio::sync::Notify;
 
@@ -187,6 +189,8 @@ impl Side {
     /// Returns whether a reader may have a message on this side, in memory or on disk.
     pub(crate) fn may_have_messages(self, stream: &Stream, id: SubscriptionId) -> bool {
         match self {
+            // A waiting receive must find out.
+            _ if is_deleted(stream, id) => true,
             // A waiting receive dead-letters them, which may also unblock their groups.
             _ if stream.has_deferred_dead_letters(id) => true,
             Self::Ready => {
@@ -204,19 +208,40 @@ impl Side {
     }
 }
 
+/// Returns whether a reader is gone, or about to go with its stream.
+pub(super) fn is_deleted(stream: &Stream, id: SubscriptionId) -> bool {
+    !stream.has_reader(id) || stream.seal().is_some_and(|seal| seal.scope == SealScope::All)
+}
+
+/// How long a reader counts as idle after a long poll has timed out. The client's next one is
+/// expected within this time.
+const IDLE_DURATION: Duration = Duration::from_secs(5);
+
 /// Wakes the consumers waiting on one side of a reader.
 #[derive(Debug, Default)]
 pub struct Notifier {
     /// Notified once for each message that becomes available on this side.
     pub signal: Notify,
-    /// The number of consumers that may be waiting.
+    /// The number of local consumers and of other nodes that may be waiting for `signal`.
     pub waiters: AtomicUsize,
+    /// The number of consumers that the waiters on a replica stand for.
+    pub(crate) consumers: AtomicUsize,
+    /// When a long poll last timed out, unless there has been a message since.
+    idle_at: Mutex<Option<tokio::time::Instant>>,
     /// Held while one consumer reads messages from disk. Other consumers wait for its result.
     pub refill_lock: tokio::sync::Mutex<()>,
 }
 
 impl Notifier {
-    fn notify(&self, messages: usize) {
+    pub(crate) fn set_idle(&self, is_idle: bool) {
+        *self.idle_at.lock() = is_idle.then(tokio::time::Instant::now);
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        self.idle_at.lock().is_some_and(|at| at.elapsed() < IDLE_DURATION)
+    }
+
+    pub(crate) fn notify(&self, messages: usize) {
         for _ in 0..messages.min(self.waiters.load(Relaxed)) {
             self.signal.notify_one();
         }
@@ -374,7 +399,7 @@ impl StreamCell {
     pub fn waiter_count(&self, id: SubscriptionId) -> usize {
         let notifiers = self.notifiers.lock();
         let reader_notifiers = Side::ALL.into_iter().filter_map(|side| notifiers.get(&(id, side)));
-        reader_notifiers.map(|notifier| notifier.waiters.load(Relaxed)).sum()
+        reader_notifiers.map(|notifier| notifier.consumers.load(Relaxed)).sum()
     }
 
     /// Returns whether the state may no longer match the disk.
@@ -561,12 +586,12 @@ impl StreamCell {
         }
     }
 
-    /// Wakes all consumers of some readers.
+    /// Wakes one consumer on each side of some readers. It wakes the next if messages are left.
     pub(crate) fn notify_readers(&self, ids: &[SubscriptionId]) {
         let notifiers = self.notifiers.lock();
         let keys = ids.iter().flat_map(|id| Side::ALL.map(|side| (*id, side)));
         for notifier in keys.filter_map(|key| notifiers.get(&key)) {
-            notifier.signal.notify_waiters();
+            notifier.notify(1);
         }
     }
 

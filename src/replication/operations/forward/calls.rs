@@ -6,13 +6,14 @@ use crate::operations::wire::admin::{
 };
 use crate::operations::wire::receive::{Delivery, ReceiveError, ReceiveOptions, SettleOutcome};
 use crate::operations::wire::send::{NewMessage, Sender, StoreOutcome};
+use crate::operations::wire::wait::{Probe, WatchChange, WatchEvent, WatchSessionId};
 use crate::operations::wire::{ForwardRequest, ForwardResult};
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::losses::LossReport;
 use crate::replica::stream_cell::Side;
 use tertulia_base::format::FormatReport;
 use tertulia_base::ids::{Generation, RequesterId, SubscriptionId, UserId};
-use tertulia_protocol::op::SettleItem;
+use tertulia_protocol::op::{OpHeader, SettleItem};
 use tertulia_protocol::record::NameLimits;
 use tertulia_protocol::stream::{MessageId, Position};
 
@@ -65,6 +66,24 @@ pub(crate) fn receive(
 pub(crate) fn watch(stream: &StreamRef, reader: SubscriptionId, side: Side) -> Call<()> {
     let request = ForwardRequest::Watch(stream.version(), reader, side);
     call!(request, ForwardResult::Watched => ())
+}
+
+/// The response says whether the session is open, or is `None` if the node runs version 0.2.
+pub(crate) fn update_watches(id: WatchSessionId, changes: Vec<WatchChange>) -> Call<Option<bool>> {
+    let parse = |result| match result {
+        ForwardResult::WatchesUpdated(is_open) => Some(Some(is_open)),
+        ForwardResult::Rejected(_) => Some(None),
+        _ => None,
+    };
+    Call { request: ForwardRequest::UpdateWatches(id, changes), parse }
+}
+
+pub(crate) fn poll_watches(id: WatchSessionId) -> Call<Vec<WatchEvent>> {
+    call!(ForwardRequest::PollWatches(id), WatchEvents)
+}
+
+pub(crate) fn probe(probes: Vec<(OpHeader, Probe)>) -> Call<Vec<Option<bool>>> {
+    call!(ForwardRequest::Probe(probes), Probed)
 }
 
 pub(crate) fn browse(

@@ -8,14 +8,15 @@ use crate::replica::Replica;
 use std::time::Duration;
 use tertulia_base::ids::Generation;
 use tertulia_base::limits::{
-    COUNT_TIMEOUT, OPERATION_TIMEOUT, PEER_STATS_TIMEOUT, PEER_UNRESPONSIVE_AFTER, WATCH_TIMEOUT,
+    COUNT_TIMEOUT, OPERATION_TIMEOUT, PEER_STATS_TIMEOUT, PEER_UNRESPONSIVE_AFTER,
+    WATCH_POLL_TIMEOUT, WATCH_TIMEOUT,
 };
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::op::ReplicaError;
 
 /// How long a dispatcher has to serve an operation before the next node is tried.
 const DISPATCH_TIMEOUT: Duration = Duration::from_secs(2);
-/// Extra time allowed for the response to a watch, in addition to [`WATCH_TIMEOUT`].
+/// Extra time allowed for the response to a watch, after the replica has stopped waiting.
 const WATCH_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a member has to send its report.
 pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -96,7 +97,10 @@ impl Policy {
             // The remaining requests are about one particular node, so they go to no other.
             ForwardRequest::Stats(..) | ForwardRequest::BlockedLinks(_) => query(COUNT_TIMEOUT),
             ForwardRequest::ClusterStats => query(PEER_STATS_TIMEOUT),
+            ForwardRequest::PollWatches(_) => query(WATCH_POLL_TIMEOUT + WATCH_RESPONSE_TIMEOUT),
             ForwardRequest::CancelConsumer(..)
+            | ForwardRequest::UpdateWatches(..)
+            | ForwardRequest::Probe(_)
             | ForwardRequest::HoldShutdown(_)
             | ForwardRequest::ReleaseShutdown(_) => query(DISPATCH_TIMEOUT),
             ForwardRequest::NodeReport

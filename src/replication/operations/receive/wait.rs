@@ -1,83 +1,172 @@
 //! Waits for messages on the local replica or on a remote one.
+//!
+//! - `local` registers a waiter with this node's replica.
+//! - `remote` lets all consumers of a reader share one watch on another node.
+//! - `sessions` carries all watches on one peer in a single call, which `server` answers there.
+//! - `probes` confirms for many long polls at once that there is nothing to receive.
 
-use crate::operations::forward::{Forwarder, calls};
+mod local;
+mod probes;
+mod remote;
+mod server;
+mod sessions;
+
+use crate::operations::forward::Forwarder;
+use crate::operations::wire::wait::{Probe, WatchTarget};
 use crate::quorum::coordinator::{Coordinator, StreamRef};
 use crate::quorum::routing::Route;
-use crate::replica::Replica;
-use crate::replica::stream_cell::{Notifier, Side, StreamCell};
+use crate::replica::keyed_receives::KeyedReceive;
+use crate::replica::readiness::Readiness;
+use crate::replica::stream_cell::{Notifier, Side};
+use futures_util::future::BoxFuture;
+use local::LocalWaiter;
+use probes::Prober;
+use remote::{RemoteWaiter, RemoteWatches};
+use server::WatchServer;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tertulia_base::boxed;
-use tertulia_base::ids::{NodeId, RequesterId, SubscriptionId};
+use tertulia_base::ids::{RequesterId, SubscriptionId};
 use tertulia_protocol::op::ReplicaError;
 use tertulia_protocol::stream::Stream;
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio::sync::watch;
 
-/// Minimum delay before the next attempt, after the watch has failed on every replica.
-const RETRY_DELAY: Duration = Duration::from_millis(500);
+enum Waiter {
+    Local(LocalWaiter),
+    Remote(RemoteWaiter),
+}
 
 /// A consumer waiting for messages from a stream.
 pub struct MessageListener {
-    /// The stream, if this node replicates it.
-    cell: Option<Arc<StreamCell>>,
-    reader: SubscriptionId,
-    side: Side,
-    notifier: Arc<Notifier>,
-    coordinator: Arc<Coordinator>,
-    /// Cancels the remote watch on drop.
-    _watch: Option<DropGuard>,
+    listeners: Arc<Listeners>,
+    target: WatchTarget,
+    waiter: Waiter,
+}
+
+/// Reports the leases that are granted to the attempts of a keyed receive
+/// [KeyedReceivesAreSerialized].
+pub struct Grants {
+    granted: watch::Receiver<()>,
+    _receive: Arc<KeyedReceive>,
+}
+
+impl Grants {
+    /// Waits for a grant that has not been reported yet.
+    #[inline]
+    pub async fn next(&mut self) {
+        // This cannot fail, because `_receive` keeps the channel open.
+        let _ = self.granted.changed().await;
+    }
 }
 
 impl MessageListener {
-    /// Returns the `Notify` that is signaled when messages become ready.
-    pub fn signal(&self) -> &tokio::sync::Notify {
-        &self.notifier.signal
+    fn notifier(&self) -> &Notifier {
+        match &self.waiter {
+            Waiter::Local(local) => &local.notifier,
+            Waiter::Remote(remote) => remote.notifier(),
+        }
     }
 
-    /// Returns a future that completes when a message may be available. It misses no notification
-    /// from this call on, even before it is polled. A receive with an idempotency key passes its
-    /// `request` id, and is also woken when another of its attempts leases messages
-    /// [KeyedReceivesAreSerialized].
-    pub fn wakeup(&self, request: Option<RequesterId>) -> impl Future<Output = ()> + Send + '_ {
-        let mut ready = Box::pin(self.signal().notified());
-        ready.as_mut().enable();
-        let keyed = self.cell.as_ref().zip(request).map(|(cell, id)| cell.keyed_receives.join(id));
-        let granted = keyed.map(|keyed| (keyed.granted.subscribe(), keyed));
-        async move {
-            let Some((mut granted, _keyed)) = granted else { return ready.await };
-            tokio::select! {
-                biased;
-                () = ready => {}
-                _ = granted.changed() => {}
+    /// Returns the `Notify` that is signaled when messages become ready.
+    pub fn signal(&self) -> &tokio::sync::Notify {
+        &self.notifier().signal
+    }
+
+    /// Returns whether the notifications come from another node.
+    pub fn is_remote(&self) -> bool {
+        matches!(self.waiter, Waiter::Remote(_))
+    }
+
+    /// Starts to report the grants to a keyed receive. A [remote](Self::is_remote) listener sees only
+    /// those of attempts on this node.
+    pub fn grants(&self, request: RequesterId) -> Grants {
+        let receive = match &self.waiter {
+            Waiter::Local(local) => local.cell.keyed_receives.join(request),
+            Waiter::Remote(remote) => remote.keyed_receives().join(request),
+        };
+        Grants { granted: receive.granted.subscribe(), _receive: receive }
+    }
+
+    /// Returns what a receive would find, as far as this node knows.
+    pub fn readiness(&self) -> Readiness {
+        let WatchTarget { reader, side, .. } = self.target;
+        match &self.waiter {
+            Waiter::Local(local) => {
+                self.listeners.coordinator.replica().readiness(&local.cell, reader, side)
             }
+            Waiter::Remote(remote) if remote.has_wakeup() => Readiness::Unknown,
+            Waiter::Remote(_) => Readiness::Empty,
         }
+    }
+
+    /// Records whether the consumer holds a notification that it has not acted on. If it leaves
+    /// with one, another consumer is woken.
+    pub fn set_woken(&self, is_woken: bool) {
+        if let Waiter::Remote(remote) = &self.waiter {
+            remote.set_wakeup(is_woken);
+        }
+    }
+
+    /// Records that the consumer has leased messages, under the id `request` if it has a key.
+    pub fn record_delivery(&self, request: Option<RequesterId>) {
+        self.notifier().set_idle(false);
+        if let Waiter::Remote(remote) = &self.waiter {
+            remote.record_delivery(request);
+        }
+    }
+
+    /// Records that the consumer's long poll has ended without a message.
+    pub fn record_timeout(&self) {
+        self.notifier().set_idle(true);
+    }
+
+    /// Returns whether a long poll on this node has just ended without a message, so that the next
+    /// one is unlikely to find any.
+    pub fn is_idle(&self) -> bool {
+        self.notifier().is_idle()
+    }
+
+    /// Asks the replicas whether a receive would return nothing: no new message if `wants_new` is
+    /// set, and no lease of `request`. The question waits for up to `delay` to share its calls with
+    /// others. The answer is `false` if in doubt.
+    pub fn probe(
+        &self,
+        wants_new: bool,
+        request: Option<RequesterId>,
+        delay: Duration,
+    ) -> BoxFuture<'static, bool> {
+        let WatchTarget { stream, reader, side } = self.target;
+        let probe = Probe { reader, side: wants_new.then_some(side), request };
+        Box::pin(self.listeners.prober.clone().is_empty(stream, probe, delay))
     }
 
     /// Returns whether the local replica has no message for the consumer. Other replicas may have
     /// one.
     pub fn is_locally_empty(&self) -> bool {
+        let WatchTarget { reader, side, .. } = self.target;
+        let Waiter::Local(local) = &self.waiter else { return false };
         let is_empty = |stream: &mut Stream| {
-            !stream.has_ready(self.reader) && stream.unread_after(self.reader).is_none()
+            !stream.has_ready(reader) && stream.unread_after(reader).is_none()
         };
-        self.side == Side::Ready && self.cell.as_ref().is_some_and(|cell| cell.decide(is_empty))
+        side == Side::Ready && local.cell.decide(is_empty)
     }
 
-    /// Returns whether notifications may have stopped, because they come from the local replica and
-    /// new messages now go to other replicas.
-    pub fn is_stale(&self, stream: &StreamRef) -> bool {
-        self.cell.is_some() && matches!(self.coordinator.route_to_replica(stream), Route::Remote(_))
+    /// Returns whether notifications may have stopped, because the reader was recreated or its
+    /// replicas have changed.
+    pub fn is_stale(&self, stream: &StreamRef, reader: SubscriptionId) -> bool {
+        let has_moved = match &self.waiter {
+            Waiter::Local(local) => {
+                let route = self.listeners.coordinator.route_to_replica(stream);
+                local.cell.is_poisoned() || matches!(route, Route::Remote(_))
+            }
+            Waiter::Remote(remote) => remote.has_ended(),
+        };
+        has_moved || (stream.generation, reader) != (self.target.stream, self.target.reader)
     }
 }
 
 impl Drop for MessageListener {
     fn drop(&mut self) {
-        self.notifier.waiters.fetch_sub(1, Ordering::Relaxed);
-        // This consumer may have taken a notification without acting on it, so pass it on to
-        // another waiting consumer.
-        if let Some(cell) = &self.cell {
-            cell.notify(self.reader, self.side, 1);
-        }
         metrics::gauge!("tertulia_consumers_waiting").decrement(1.0);
     }
 }
@@ -85,16 +174,18 @@ impl Drop for MessageListener {
 /// Notifies waiting consumers of new messages.
 pub struct Listeners {
     coordinator: Arc<Coordinator>,
-    replica: Arc<Replica>,
-    forwarder: Arc<Forwarder>,
+    remote_watches: Arc<RemoteWatches>,
+    pub(crate) prober: Arc<Prober>,
+    pub(crate) server: WatchServer,
 }
 
 impl Listeners {
     pub(crate) fn new(coordinator: &Arc<Coordinator>, forwarder: &Arc<Forwarder>) -> Arc<Self> {
         Arc::new(Self {
             coordinator: coordinator.clone(),
-            replica: coordinator.replica().clone(),
-            forwarder: forwarder.clone(),
+            remote_watches: RemoteWatches::new(coordinator, forwarder),
+            prober: Prober::new(coordinator, forwarder),
+            server: WatchServer::new(coordinator),
         })
     }
 
@@ -110,64 +201,16 @@ impl Listeners {
         reader: SubscriptionId,
         side: Side,
     ) -> Result<MessageListener, ReplicaError> {
+        let target = WatchTarget { stream: stream.generation, reader, side };
         self.coordinator.preload(stream).await;
-        let (cell, notifier, watch) = match self.coordinator.route_to_replica(stream) {
+        let waiter = match self.coordinator.route_to_replica(stream) {
             Route::Local => {
-                let cell = self.replica.cell(stream.generation).await?;
-                let notifier = cell.notifier(reader, side);
-                (Some(cell), notifier, None)
+                let cell = self.coordinator.replica().cell(stream.generation).await?;
+                Waiter::Local(LocalWaiter::new(cell, target, 1))
             }
-            Route::Remote(nodes) => {
-                let notifier = Arc::<Notifier>::default();
-                let cancel = CancellationToken::new();
-                self.watch(nodes, stream.clone(), reader, side, notifier.clone(), cancel.clone());
-                (None, notifier, Some(cancel.drop_guard()))
-            }
+            Route::Remote(_) => Waiter::Remote(self.remote_watches.join(target)),
         };
-        notifier.waiters.fetch_add(1, Ordering::Relaxed);
-        // Lock the state without changing it. This marks the cell as active, so that maintenance
-        // sees the waiting consumer.
-        cell.iter().for_each(|cell| cell.decide(|_| ()));
         metrics::gauge!("tertulia_consumers_waiting").increment(1.0);
-        let coordinator = self.coordinator.clone();
-        Ok(MessageListener { cell, reader, side, notifier, coordinator, _watch: watch })
-    }
-
-    /// Signals the local notifier whenever a message may have become ready on a remote replica. The
-    /// watch is renewed every few seconds, and fails over to another replica if its replica
-    /// cannot serve the stream.
-    fn watch(
-        self: &Arc<Self>,
-        nodes: Vec<NodeId>,
-        stream: StreamRef,
-        reader: SubscriptionId,
-        side: Side,
-        notifier: Arc<Notifier>,
-        cancel: CancellationToken,
-    ) {
-        let listeners = self.clone();
-        let watching = async move {
-            loop {
-                for node in &nodes {
-                    loop {
-                        let call = calls::watch(&stream, reader, side);
-                        let result = listeners.forwarder.call_replica(*node, &stream, call).await;
-                        // After a failure, a message may have arrived unnoticed.
-                        notifier.signal.notify_one();
-                        if result.is_err() {
-                            break;
-                        }
-                    }
-                }
-                let jitter = listeners.coordinator.rng().duration_below(RETRY_DELAY);
-                tokio::time::sleep(RETRY_DELAY + jitter).await;
-            }
-        };
-        self.replica.spawn().task(Box::pin(async move {
-            tokio::select! {
-                () = watching => {}
-                () = cancel.cancelled() => {}
-            }
-        }));
+        Ok(MessageListener { listeners: self.clone(), target, waiter })
     }
 }
