@@ -499,13 +499,22 @@ impl StreamCell {
     pub(super) fn recheck_active(&self) -> bool {
         let had_corrupt = self.last_corrupt.lock().is_some();
         let is_needed = self.with_lock(|state| {
-            let is_needed = had_corrupt || state.stream.needs_maintenance() || self.has_waiters();
+            self.prune_notifiers(&state.stream);
+        let is_needed = had_corrupt || state.stream.needs_maintenance() || self.has_waiters();
             if !is_needed && self.is_active.swap(false, Relaxed) {
                 self.active.cells.lock().remove(&self.id);
             }
             is_needed
         });
         is_needed.unwrap_or(false)
+    }
+
+    /// Drops the unused notifiers of deleted subscriptions, which would otherwise accumulate.
+    fn prune_notifiers(&self, stream: &Stream) {
+        let mut notifiers = self.notifiers.lock();
+        if notifiers.len() > Side::ALL.len() * stream.subscriptions().filters.len().max(1) {
+            notifiers.retain(|(id, _), it| stream.has_reader(*id) || Arc::strong_count(it) > 1);
+        }
     }
 
     /// Processes everything that has become due for any reader, and wakes consumers. Returns the
