@@ -303,6 +303,8 @@ impl Stream {
         }
         // Maintenance takes the remaining steps.
         for id in removed {
+            // Its waiting consumers must be woken, even if it has nothing to drain.
+            self.readers.track(id);
             changes.extend(self.drain_step(id, now_ms));
         }
         changes

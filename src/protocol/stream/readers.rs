@@ -173,6 +173,11 @@ impl Readers {
     fn mark_borrowed(&mut self, id: SubscriptionId) {
         self.index.remove(id);
         self.borrowed.push(id);
+        self.track(id);
+    }
+
+    /// Adds a reader to the result of [`Stream::track_readers`].
+    pub(super) fn track(&mut self, id: SubscriptionId) {
         if let Some(tracked) = &mut self.tracked {
             tracked.insert(id);
         }

@@ -140,3 +140,16 @@ fn f1_backfill_uses_local_timestamp_of_keyed_message() {
     let changes = a.stream.backfill(1, SUB, &[remote_position], 0).unwrap();
     assert_eq!(changes, [Change::PutPending(SUB, local_position)]);
 }
+
+#[test]
+fn new_set_affects_only_added_and_removed_readers() {
+    let mut replica = TestReplica::with_rules(StreamKind::Topic, rules());
+    let [kept, removed, added] = [1, 2, 3].map(|n| SubscriptionId([n; 16]));
+    let mut put = |version: u64, ids: [SubscriptionId; 2]| {
+        let filters = ids.map(|id| (id, Filter::default())).into();
+        let set = SubscriptionSet { version, filters, ..SubscriptionSet::default() };
+        replica.stream.track_readers(|it| it.merge_subscriptions(&set, &|_| rules(), 0)).1
+    };
+    put(1, [kept, removed]);
+    assert_eq!(put(2, [kept, added]), [removed, added]);
+}
