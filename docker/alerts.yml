@@ -86,6 +86,15 @@ groups:
           next_step: Add disk space, or consume or purge messages. Both operations still work on a full disk.
           runbook: docs/alerts.md#tertuliadiskfull
 
+      - alert: TertuliaMemoryBudgetLow
+        expr: tertulia_memory_budget_low == 1
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "A user has nearly or fully used its share of the memory budget of {{ $labels.instance }}."
+          next_step: Check tertulia_memory_budget_used_bytes. Delete unused subscriptions, or raise the memory limit.
+          runbook: docs/alerts.md#tertuliamemorybudgetlow
+
       - alert: TertuliaDiskStalled
         expr: tertulia_disk_stalled == 1
         for: 1m

@@ -164,14 +164,29 @@ pub const REASON_CHARS_MAX: usize = 1_024;
 pub const REDRIVE_BATCH_MAX: usize = 1_000;
 /// Default number of dead letters in one redrive.
 pub const REDRIVE_BATCH_DEFAULT: i32 = 100;
-/// Maximum number of deduplication keys per queue or topic. Further keyed sends get 429
-/// `quota-exceeded`. No key is removed while a replica is offline. Metric `tertulia_dedup_keys`,
-/// summed over all queues and topics.
+/// Maximum number of deduplication keys per queue or topic below format level 0.3, because version
+/// 0.2 keeps them all in memory. Further keyed sends get 429 `quota-exceeded`. Metric
+/// `tertulia_dedup_keys`, summed over all queues and topics.
 pub const DEDUP_KEYS_MAX: usize = 1_000_000;
-/// Maximum number of messages with a delay, TTL, group or priority that are tracked in memory
-/// across all queues, divided fairly among queue owners. Further sends get 503 `overloaded`. Metric
+/// Number of deduplication keys that an owner may have on a node, however small its quotas are.
+pub const DEDUP_KEYS_PER_OWNER_MIN: usize = 50_000;
+/// The part of a byte quota that allows one more deduplication key: about the size of its row.
+pub const DEDUP_KEY_BYTES: u64 = 128;
+/// Maximum number of messages with a delay, TTL, group or priority on a node below format level
+/// 0.3, divided fairly among queue owners. Further sends get 503 `overloaded`. Metric
 /// `tertulia_delivery_metadata_entries`.
 pub const DELIVERY_META_ENTRIES_MAX: usize = 1_000_000;
+/// Memory for the state of queues, topics and subscriptions, divided fairly among their owners.
+/// Further messages and subscriptions get 503 `overloaded`. Metric `tertulia_memory_budget_bytes`.
+pub const MEMORY_BUDGET_BYTES_MAX: usize = 1 << 30;
+/// The part of [`MEMORY_BUDGET_BYTES_MAX`] that caches the positions of ready messages.
+pub const WINDOW_BYTES_MAX: usize = 32 << 20;
+/// Fixed memory charge for a loaded queue or topic.
+pub const STREAM_OVERHEAD_BYTES: usize = 8 << 10;
+/// Fixed memory charge for a subscription's record and reader, in addition to its filter.
+pub const SUBSCRIPTION_OVERHEAD_BYTES: usize = 8 << 10;
+/// A publish or a pull is split into parts that add about this many messages to subscriptions.
+pub const FAN_OUT_ROWS_MAX: usize = 8_192;
 /// The highest priority of a message. The lowest, and the default, is 0.
 pub const PRIORITY_MAX: u8 = 31;
 /// Maximum number of links that a message may traverse. Beyond that, the message is assumed to be

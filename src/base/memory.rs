@@ -5,7 +5,9 @@
 use super::ids::UserId;
 use super::limits::{
     ANONYMOUS_POOL_BYTES_MAX, BODY_COST_FACTOR, CONNECTION_POOL_BYTES_MAX, ERROR_POOL_BYTES_MAX,
-    PASSWORD_HASH_CONCURRENCY, RECEIVE_BYTES_MAX, USER_POOL_BYTES_MAX,
+    LARGE_READS_BYTES_MAX, MEMORY_BUDGET_BYTES_MAX, PASSWORD_HASH_CONCURRENCY,
+    PAYLOAD_CACHE_BYTES_MAX, RECEIVE_BYTES_MAX, SEND_QUEUE_BYTES_MAX, STORE_WAITING_BYTES_MAX,
+    USER_POOL_BYTES_MAX, WINDOW_BYTES_MAX,
 };
 use super::shares::{Ledger, network_of};
 use bytes::Bytes;
@@ -24,9 +26,10 @@ impl MemoryFull {
         "your pending requests and unread responses exceed your share of this node's memory";
 }
 
-/// Memory that a node needs outside the client pools: the binary, caches, password hashing and
-/// journal rows.
-const BASELINE_BYTES: usize = 192 << 20;
+/// The lowest memory limit that a node is sized for.
+const LIMIT_BYTES_MIN: usize = 256 << 20;
+/// The client pools divide five eighths of what the memory limit leaves beyond this.
+const BASELINE_BYTES: usize = 160 << 20;
 
 /// The pool sizes in bytes, and other parameters that depend on the node's memory limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,6 +40,19 @@ pub struct MemoryPlan {
     connections: usize,
     /// Maximum number of concurrent password hashes.
     pub hash_concurrency: usize,
+    /// The budget for the state of queues, topics and subscriptions.
+    pub budget_bytes: usize,
+    /// The part of the budget that caches the positions of ready messages.
+    pub window_bytes: usize,
+    pub payload_cache_bytes: usize,
+    /// The upper bound for `store.cache_bytes`.
+    pub store_cache_bytes_max: usize,
+    /// New messages are rejected while more than this is waiting for the disk.
+    pub write_queue_bytes: usize,
+    /// The requests that are waiting to be sent to one other replica.
+    pub send_queue_bytes: usize,
+    /// The concurrent reads of large messages.
+    pub large_reads_bytes: usize,
     pub indexes: IndexLimits,
 }
 
@@ -65,7 +81,7 @@ impl IndexLimits {
 
     /// Returns the limits for a process with a memory limit of `limit` bytes.
     pub fn for_limit(limit: Option<usize>) -> Self {
-        let limit = limit.unwrap_or(usize::MAX).max(256 << 20);
+        let limit = limit.unwrap_or(usize::MAX).max(LIMIT_BYTES_MIN);
         Self {
             cache_bytes: (limit / 10).min(128 << 20),
             overflow_bytes: limit / 4,
@@ -77,17 +93,26 @@ impl IndexLimits {
 
 impl MemoryPlan {
     /// Returns the plan for a process with a memory limit of `limit` bytes. Limits below 256 MiB
-    /// are treated as 256 MiB. With 2,240 MiB or more, or without a limit, every pool has its full
+    /// are treated as 256 MiB. With 8 GiB or more, or without a limit, every pool has its full
     /// size.
     pub fn for_limit(limit: Option<usize>) -> Self {
-        let available = limit.unwrap_or(usize::MAX).saturating_sub(BASELINE_BYTES).max(64 << 20);
+        let limit = limit.unwrap_or(usize::MAX).max(LIMIT_BYTES_MIN);
+        let available = ((limit - BASELINE_BYTES) / 8 * 5).max(64 << 20);
+        let budget_bytes = MEMORY_BUDGET_BYTES_MAX.min(limit / 8);
         Self {
             users: USER_POOL_BYTES_MAX.min(available / 2),
             anonymous: ANONYMOUS_POOL_BYTES_MAX.min(available / 16),
             errors: ERROR_POOL_BYTES_MAX.min(available / 32),
             connections: CONNECTION_POOL_BYTES_MAX.min(available / 4),
-            hash_concurrency: if available < 256 << 20 { 1 } else { PASSWORD_HASH_CONCURRENCY },
-            indexes: IndexLimits::for_limit(limit),
+            hash_concurrency: if limit < 1 << 30 { 1 } else { PASSWORD_HASH_CONCURRENCY },
+            budget_bytes,
+            window_bytes: WINDOW_BYTES_MAX.min(budget_bytes / 8),
+            payload_cache_bytes: PAYLOAD_CACHE_BYTES_MAX.min(limit / 32),
+            store_cache_bytes_max: limit / 16,
+            write_queue_bytes: STORE_WAITING_BYTES_MAX.min(limit / 16),
+            send_queue_bytes: SEND_QUEUE_BYTES_MAX.min(limit / 32),
+            large_reads_bytes: LARGE_READS_BYTES_MAX.min(limit / 32),
+            indexes: IndexLimits::for_limit(Some(limit)),
         }
     }
 
@@ -365,15 +390,29 @@ mod tests {
 
     #[test]
     fn pools_fit_memory_limit_and_default_to_full_size() {
-        for limit in [256 << 20, 512 << 20, 1 << 30, 2 << 30] {
+        use crate::limits::{BODY_BYTES_MAX, CACHE_BYTES, MEMTABLE_ROWS_MAX};
+        const PROGRAM_BYTES: usize = 32 << 20;
+        const MEMTABLE_BYTES: usize = 2 * MEMTABLE_ROWS_MAX * 256;
+        for limit in (256..9_000).map(|mib| mib << 20) {
             let plan = MemoryPlan::for_limit(Some(limit));
-            let pools = plan.users + plan.anonymous + plan.errors + plan.connections;
-            assert!(BASELINE_BYTES + pools <= limit, "{plan:?}");
+            let fixed = PROGRAM_BYTES + MEMTABLE_BYTES + plan.hash_concurrency * (32 << 20);
+            let clients = plan.users + plan.anonymous + plan.errors + plan.connections;
+            let store_cache = plan.store_cache_bytes_max.min(CACHE_BYTES);
+            let caches = store_cache + plan.payload_cache_bytes + plan.indexes.cache_bytes;
+            let queues =
+                plan.write_queue_bytes + 2 * plan.send_queue_bytes + plan.large_reads_bytes;
+            assert!(fixed + clients + caches + queues + plan.budget_bytes <= limit, "{plan:?}");
+            assert!(fixed + caches + plan.window_bytes <= 350 << 20, "a backlog fills {plan:?}");
             let account =
                 Memory::with_plan(plan).user_account(UserId([1; 16]), [192, 0, 2, 1].into());
             assert!(account.reserve(BODY_COST_FACTOR * plan.body_bytes_max() + (1 << 20)).is_ok());
         }
-        assert_eq!(MemoryPlan::for_limit(Some(2_240 << 20)), MemoryPlan::for_limit(None));
+        let full = MemoryPlan { store_cache_bytes_max: 512 << 20, ..MemoryPlan::for_limit(None) };
+        assert_eq!(
+            MemoryPlan { indexes: full.indexes, ..MemoryPlan::for_limit(Some(8 << 30)) },
+            full
+        );
+        assert!(MemoryPlan::for_limit(Some(1 << 30)).body_bytes_max() >= BODY_BYTES_MAX);
         assert!(MemoryPlan::for_limit(None).body_bytes_max() >= crate::limits::BODY_BYTES_HARD_MAX);
     }
 }

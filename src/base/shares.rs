@@ -37,6 +37,13 @@ pub struct Ledger<K> {
     allocated: BTreeMap<K, usize>,
 }
 
+impl<K: Ord + Copy> Default for Ledger<K> {
+    /// Creates a ledger for a pool whose capacity varies, and is passed to each check.
+    fn default() -> Self {
+        Self::new(0)
+    }
+}
+
 impl<K: Ord + Copy> Ledger<K> {
     /// Creates a ledger for an unused pool.
     pub fn new(capacity: usize) -> Self {
@@ -50,12 +57,23 @@ impl<K: Ord + Copy> Ledger<K> {
 
     /// Returns whether `holder` may allocate `additional` units.
     pub fn allows(&self, holder: K, additional: usize) -> bool {
-        is_fair(
-            self.capacity,
-            self.total,
-            self.allocated.get(&holder).copied().unwrap_or(0),
-            additional,
-        )
+        self.allows_within(self.capacity, holder, additional)
+    }
+
+    /// Like [`Self::allows`], for a pool of the given capacity.
+    pub fn allows_within(&self, capacity: usize, holder: K, additional: usize) -> bool {
+        is_fair(capacity, self.total, self.allocated(holder), additional)
+    }
+
+    /// Returns the amount allocated to one holder.
+    pub fn allocated(&self, holder: K) -> usize {
+        self.allocated.get(&holder).copied().unwrap_or(0)
+    }
+
+    /// Returns whether some holder could not grow by a quarter in a pool of the given capacity.
+    pub fn is_low(&self, capacity: usize) -> bool {
+        let can_grow = |allocated: &usize| is_fair(capacity, self.total, *allocated, allocated / 4);
+        !can_grow(&self.total) && !self.allocated.values().all(can_grow)
     }
 
     /// Records that one of the holder's allocations changed size. Does not check the holder's

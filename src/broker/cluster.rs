@@ -378,8 +378,14 @@ pub fn health_problems(health: Health) -> Vec<String> {
             PANIC_REPORT_TIME.as_secs() / 60
         )
     });
+    let memory = health.is_memory_low.then(|| {
+        "a user has nearly or fully used its share of the memory budget, beyond which its sends or \
+         new subscriptions are rejected; delete unused subscriptions, raise the memory limit, or \
+         finish a pending upgrade with `tertulia cluster upgrade`"
+            .to_owned()
+    });
     let losses = losses::summarize(health);
-    [disk.map(str::to_owned), losses, metadata, streams, messages, clock, panic]
+    [disk.map(str::to_owned), memory, losses, metadata, streams, messages, clock, panic]
         .into_iter()
         .flatten()
         .collect()

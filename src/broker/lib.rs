@@ -28,6 +28,8 @@ pub mod links;
 mod loading_tests;
 #[cfg(test)]
 mod lookup_tests;
+#[cfg(test)]
+mod memory_tests;
 pub mod messages;
 pub mod move_tasks;
 pub mod object;

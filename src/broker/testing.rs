@@ -11,7 +11,7 @@ use tertulia_base::cluster_clock::ClusterClock;
 use tertulia_base::env::{Clock, Rng, Spawn, SystemSpawn};
 use tertulia_base::hlc::HlcClock;
 use tertulia_base::ids::{Incarnation, NodeId};
-use tertulia_base::memory::IndexLimits;
+use tertulia_base::memory::MemoryPlan;
 use tertulia_base::rng::SystemRng;
 use tertulia_base::tasks::TaskRunner;
 use tertulia_metadata::testing::{TestCluster, single_node_registers};
@@ -22,6 +22,7 @@ use tertulia_protocol::record::{Kind, Record, RecordKey};
 use tertulia_replication::Replication;
 use tertulia_replication::quorum::coordinator::CoordinatorDeps;
 use tertulia_replication::quorum::peers::Peers;
+use tertulia_replication::replica::budget::MemoryBudget;
 use tertulia_replication::replica::timers::Timers;
 use tertulia_replication::replica::{Replica, ReplicaDeps};
 use tertulia_security::{ClusterSecret, Keys, Passwords, ReceiptCipher};
@@ -82,7 +83,13 @@ pub fn broker_and_clock() -> (Arc<Broker>, Arc<TestClock>) {
 /// Creates a broker with an empty store and the given settings, and also returns its clock.
 pub fn broker_with(settings: BrokerSettings) -> (Arc<Broker>, Arc<TestClock>) {
     let store = scratch();
-    build_broker(store.clone(), single_node_registers(LOCAL_NODE, store), settings, None)
+    build_broker(
+        store.clone(),
+        single_node_registers(LOCAL_NODE, store),
+        settings,
+        None,
+        MemoryPlan::for_limit(None),
+    )
 }
 
 /// Creates a broker like `broker` does, with webhooks enabled.
@@ -92,7 +99,24 @@ pub fn broker_with_webhooks(client: Arc<dyn crate::webhooks::WebhookClient>) -> 
         registration: crate::RegistrationPolicy::Open,
         has_configured_admin: false,
     };
-    build_broker(store.clone(), single_node_registers(LOCAL_NODE, store), settings, Some(client)).0
+    build_broker(
+        store.clone(),
+        single_node_registers(LOCAL_NODE, store),
+        settings,
+        Some(client),
+        MemoryPlan::for_limit(None),
+    )
+    .0
+}
+
+/// Creates a broker like `broker` does, with the given division of its memory.
+pub fn broker_with_plan(plan: MemoryPlan) -> Arc<Broker> {
+    let store = scratch();
+    let settings = BrokerSettings {
+        registration: crate::RegistrationPolicy::Open,
+        has_configured_admin: false,
+    };
+    build_broker(store.clone(), single_node_registers(LOCAL_NODE, store), settings, None, plan).0
 }
 
 /// Creates a broker on the first node of a test cluster.
@@ -112,6 +136,7 @@ pub fn broker_at(nodes: &TestCluster, node: NodeId) -> Arc<Broker> {
             has_configured_admin: false,
         },
         None,
+        MemoryPlan::for_limit(None),
     )
     .0
 }
@@ -121,12 +146,13 @@ fn build_broker(
     registers: Arc<Registers>,
     settings: BrokerSettings,
     webhook_client: Option<Arc<dyn crate::webhooks::WebhookClient>>,
+    plan: MemoryPlan,
 ) -> (Arc<Broker>, Arc<TestClock>) {
     let clock = Arc::new(TestClock { boottime_ms: 1_000_000.into(), ..TestClock::default() });
     let rng = Arc::new(SystemRng);
     let keys = Arc::new(Keys::derive(&ClusterSecret::parse(&"A".repeat(44)).unwrap(), "test"));
     let replication =
-        build_replication(store, &registers, &keys, &(clock.clone() as Arc<dyn Clock>));
+        build_replication(store, &registers, &keys, &(clock.clone() as Arc<dyn Clock>), plan);
     let tasks = replication.coordinator.replica().tasks().clone();
     let broker = Broker::new(&BrokerDeps {
         registers,
@@ -169,6 +195,7 @@ fn build_replication(
     registers: &Arc<Registers>,
     keys: &Arc<Keys>,
     clock: &Arc<dyn Clock>,
+    plan: MemoryPlan,
 ) -> Replication {
     let spawn: Arc<dyn Spawn> = Arc::new(SystemSpawn);
     let rng: Arc<dyn Rng> = Arc::new(SystemRng);
@@ -188,7 +215,8 @@ fn build_replication(
         layouts: layouts.clone(),
         // A low limit makes tests exercise stream eviction and reloading.
         streams_max: 2,
-        indexes: IndexLimits::for_limit(None),
+        indexes: plan.indexes,
+        budget: MemoryBudget::new(plan, registers.catalog().clone()),
         corruption: Arc::default(),
     });
     let keys = keys.clone();

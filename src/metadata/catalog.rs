@@ -15,6 +15,7 @@ use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, UserId};
 use tertulia_base::limits::{CREDENTIAL_GC_BATCH_MAX, TOMBSTONE_TTL_MS};
 use tertulia_base::names::{QueueName, SubscriptionName, TopicName, UserName};
+use tertulia_base::shares::Ledger;
 use tertulia_base::tasks::fail_if_poisoned;
 use tertulia_protocol::crdt::versioned::Versioned;
 use tertulia_protocol::record::{Kind, Record, RecordKey, RecordState, Value};
@@ -353,6 +354,11 @@ impl Catalog {
     /// Counts the live and sealed subscriptions that a user created.
     pub fn count_subscriptions_owned_by(&self, user: UserId) -> usize {
         self.read().subscriptions_by_owner.get(&user).map_or(0, BTreeSet::len)
+    }
+
+    /// Calls `read` with the memory that each user's subscriptions take, while the catalog is locked.
+    pub fn with_subscription_bytes<T>(&self, read: impl FnOnce(&Ledger<UserId>) -> T) -> T {
+        read(&self.read().subscription_bytes)
     }
 
     /// Returns the live subscriptions that are not yet in their topic's subscription set.

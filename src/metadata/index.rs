@@ -18,6 +18,7 @@ use std::sync::Arc;
 use tertulia_base::ids::{Generation, UserId};
 use tertulia_base::limits::TOMBSTONE_TTL_MS;
 use tertulia_base::names::{QueueName, TopicName, UserName};
+use tertulia_base::shares::Ledger;
 use tertulia_protocol::crdt::versioned::{VersionConflict, Versioned};
 use tertulia_protocol::record::{Kind, Phase, Record, RecordKey, RecordState, Subscription, Value};
 
@@ -54,6 +55,8 @@ pub(super) struct Index {
     pub(super) subscriptions_by_target: KeysBy<Generation>,
     /// Live and sealed subscriptions, by the user who created them.
     pub(super) subscriptions_by_owner: KeysBy<UserId>,
+    /// The memory that the subscriptions in `subscriptions_by_owner` take.
+    pub(super) subscription_bytes: Ledger<UserId>,
     /// Live subscriptions that are not yet in their topic's subscription set.
     pub(super) starting_subscriptions: BTreeSet<RecordKey>,
     /// Live subscriptions whose topic or target queue is deleted or not known yet.
@@ -291,7 +294,10 @@ impl Index {
         if subscription.deliver_to.is_some() || subscription.config.dead_letter_queue.is_some() {
             self.forwarding_by_topic.entry(subscription.topic).or_default().insert(key.clone());
         }
-        self.subscriptions_by_owner.entry(subscription.owner).or_default().insert(key.clone());
+        let Subscription { owner, filter, .. } = subscription;
+        if self.subscriptions_by_owner.entry(*owner).or_default().insert(key.clone()) {
+            self.subscription_bytes.resize(*owner, 0, filter.subscription_bytes());
+        }
         if let Some(target) = &subscription.deliver_to {
             self.subscriptions_by_target.entry(target.generation).or_default().insert(key.clone());
         }
@@ -300,7 +306,11 @@ impl Index {
     fn remove_subscription(&mut self, key: &RecordKey, subscription: &Subscription) {
         remove_from_set(&mut self.subscriptions_by_topic, &subscription.topic, key);
         remove_from_set(&mut self.forwarding_by_topic, &subscription.topic, key);
-        remove_from_set(&mut self.subscriptions_by_owner, &subscription.owner, key);
+        let Subscription { owner, filter, .. } = subscription;
+        if self.subscriptions_by_owner.get(owner).is_some_and(|keys| keys.contains(key)) {
+            self.subscription_bytes.resize(*owner, filter.subscription_bytes(), 0);
+        }
+        remove_from_set(&mut self.subscriptions_by_owner, owner, key);
         if let Some(target) = &subscription.deliver_to {
             remove_from_set(&mut self.subscriptions_by_target, &target.generation, key);
         }

@@ -85,6 +85,7 @@ impl HealthMonitor {
     fn check(&mut self) {
         self.check_gossip();
         export_health(self.coordinator.health());
+        self.coordinator.replica().budget().export_metrics();
         let format = self.coordinator.replica().store().format().report();
         metrics::gauge!("tertulia_format_level").set(format.current.gauge_value());
         metrics::gauge!("tertulia_format_level_max").set(format.max.gauge_value());
@@ -224,6 +225,7 @@ fn export_issues(issues: &BTreeSet<HealthIssue>) {
 fn export_health(health: Health) {
     metrics::gauge!("tertulia_store_full").set(u8::from(health.is_disk_full));
     metrics::gauge!("tertulia_store_low").set(u8::from(health.is_disk_low));
+    metrics::gauge!("tertulia_memory_budget_low").set(u8::from(health.is_memory_low));
     metrics::gauge!("tertulia_metadata_corrupt").set(u8::from(health.has_corrupt_metadata));
     metrics::gauge!("tertulia_loss_reports").set(health.loss_reports as f64);
     metrics::gauge!("tertulia_lost_messages").set(health.lost_messages as f64);

@@ -26,7 +26,7 @@ use tertulia_base::env::{Clock, Disk, Spawn};
 use tertulia_base::hlc::HlcClock;
 use tertulia_base::ids::{Generation, NodeId};
 use tertulia_base::limits;
-use tertulia_base::memory::IndexLimits;
+use tertulia_base::memory::{IndexLimits, MemoryPlan};
 use tertulia_base::os;
 use tertulia_base::tasks::TaskRunner;
 use tertulia_broker::RegistrationPolicy;
@@ -39,6 +39,7 @@ use tertulia_replication::Replication;
 use tertulia_replication::quorum::coordinator::StreamRef;
 use tertulia_replication::quorum::peers::{CallError, Peer, REPAIR_CALL};
 use tertulia_replication::repair::{RepairError, RepairResponse, Repairer};
+use tertulia_replication::replica::budget::MemoryBudget;
 use tertulia_replication::replica::corruption::CorruptionTracker;
 use tertulia_replication::replica::indexes::StreamIndexes;
 use tertulia_replication::replica::timers::Timers;
@@ -200,6 +201,10 @@ impl StoreOpener<'_> {
             node,
             incarnation: stamp.incarnation,
             store: store.clone(),
+            budget: MemoryBudget::new(
+                MemoryPlan::for_limit(os::current().memory_limit()),
+                target_catalog.clone(),
+            ),
             catalog: target_catalog,
             service_clock: service_clock.clone(),
             hlc: Arc::new(HlcClock::new(clock.clone(), node, Some(stamp.hlc))),

@@ -201,6 +201,7 @@ impl PeerNetwork {
             secrets: Default::default(),
             is_alive: true,
         };
+        let budget = startup.budget.clone();
         Box::new(move |socket, advertised| MembershipDeps {
             node,
             local: Member { rpc: Some(advertised), ..member },
@@ -214,6 +215,7 @@ impl PeerNetwork {
                 health: Health {
                     clock_offset_seconds: clock.offset_seconds(),
                     has_recent_panic: tasks.has_recent_panic(),
+                    is_memory_low: budget.is_low(store.format().current()),
                     ..corruption.health(&store)
                 },
                 secrets: secrets.borrow().clone(),

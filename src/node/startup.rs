@@ -15,6 +15,7 @@ use tertulia_metadata::Catalog;
 use tertulia_net::membership::SecretReport;
 use tertulia_protocol::layout::bootstrap::BootstrapState;
 use tertulia_protocol::layout::starts::{NodeStart, StartHistory};
+use tertulia_replication::replica::budget::MemoryBudget;
 use tertulia_replication::replica::corruption::CorruptionTracker;
 use tertulia_security::Keys;
 use tertulia_store::{OpenStore, RowOp, Store, StoreOptions, Table, WriteClass};
@@ -48,6 +49,7 @@ pub(super) struct StartupState {
     pub hlc: Arc<HlcClock>,
     /// Tracks the streams that are corrupt on this node's disk.
     pub corruption: Arc<CorruptionTracker>,
+    pub budget: Arc<MemoryBudget>,
 }
 
 impl StartupState {
@@ -124,6 +126,7 @@ impl StartupState {
             bootstrap_state,
             incarnation,
             store,
+            budget: MemoryBudget::new(deps.memory, catalog.clone()),
             catalog,
             service_clock,
             clock,

@@ -32,7 +32,15 @@ pub(super) async fn open_store(
     settings: &Settings,
 ) -> Result<(OpenStore, Arc<Catalog>), StartError> {
     let disk = deps.disk.clone();
-    let settings = settings.store.clone();
+    let mut settings = settings.store.clone();
+    let cache_bytes = deps.memory.store_cache_bytes_max;
+    if cache_bytes < settings.cache_bytes {
+        tracing::info!(
+            cache_bytes,
+            "lowered store.cache_bytes to fit the container's memory limit"
+        );
+        settings.cache_bytes = cache_bytes;
+    }
     let readiness = deps.readiness.clone();
     let open = move || {
         let report_step = |step: &str| readiness.send_replace(Readiness::Starting(step.to_owned()));

@@ -207,6 +207,7 @@ fn build_replica(
         tasks,
         timers,
         layouts: peers.layouts.clone(),
+        budget: startup.budget.clone(),
         streams_max: limits::STREAMS_LOADED_MAX,
         indexes,
         corruption: startup.corruption.clone(),

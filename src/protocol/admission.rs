@@ -50,8 +50,8 @@ pub struct Policy {
     pub stream_bytes: AtLimit,
     /// The owner's message and byte quotas.
     pub quotas: AtLimit,
-    /// The owner's share of the delivery metadata in a node's memory.
-    pub metadata: AtLimit,
+    /// The owner's share of a node's memory budget.
+    pub memory: AtLimit,
     /// The disk space outside the reserve.
     pub disk: AtLimit,
 }
@@ -60,16 +60,16 @@ impl Ingress {
     pub const fn policy(self) -> Policy {
         use AtLimit::{Admit, Exchange, Overdraw, Reject};
         #[rustfmt::skip]
-        let (limits_size, adds_delay, stream_bytes, quotas, metadata, disk) = match self {
-            //                   size   delay  max_bytes quotas    metadata  disk
+        let (limits_size, adds_delay, stream_bytes, quotas, memory, disk) = match self {
+            //                   size   delay  max_bytes quotas    memory    disk
             Self::Send       => (true,  true,  Reject,   Reject,   Reject,   Reject),
             Self::Link       => (true,  true,  Overdraw, Overdraw, Overdraw, Overdraw),
             Self::DeadLetter => (false, false, Overdraw, Overdraw, Overdraw, Overdraw),
-            Self::Move       => (true,  false, Reject,   Admit,    Admit,    Exchange),
-            Self::Redrive    => (false, false, Reject,   Admit,    Admit,    Exchange),
-            Self::Restore    => (false, false, Admit,    Admit,    Admit,    Reject),
+            Self::Move       => (true,  false, Reject,   Admit,    Overdraw, Exchange),
+            Self::Redrive    => (false, false, Reject,   Admit,    Overdraw, Exchange),
+            Self::Restore    => (false, false, Admit,    Admit,    Reject,   Reject),
         };
-        Policy { limits_size, adds_delay, stream_bytes, quotas, metadata, disk }
+        Policy { limits_size, adds_delay, stream_bytes, quotas, memory, disk }
     }
 
     /// Returns the ingress of a batch, as a replica sees it. A redrive looks like a move, and a

@@ -9,7 +9,7 @@ use crate::message::attributes::is_attribute_key;
 use std::collections::BTreeMap;
 use tertulia_base::limits::{
     ATTRIBUTE_KEY_BYTES_MAX, ATTRIBUTES_MAX, FILTER_VALUE_BYTES_MAX, PATTERN_SEGMENTS_MAX,
-    ROUTING_KEY_CHARS_MAX,
+    ROUTING_KEY_CHARS_MAX, SUBSCRIPTION_OVERHEAD_BYTES,
 };
 
 /// The reason why a filter is invalid.
@@ -63,6 +63,17 @@ impl FilterError {
 }
 
 impl Filter {
+    /// Returns an estimate of the memory that a subscription with this filter takes on a node.
+    pub fn subscription_bytes(&self) -> usize {
+        /// The subscription's record, the topic's subscription set, the stream and its matcher.
+        const COPIES: usize = 4;
+        let entry_bytes = 2 * size_of::<(String, String)>();
+        let attributes =
+            self.attributes.iter().map(|(key, value)| entry_bytes + key.len() + value.len());
+        let bytes = self.routing_key.as_ref().map_or(0, String::len) + attributes.sum::<usize>();
+        SUBSCRIPTION_OVERHEAD_BYTES + COPIES * bytes
+    }
+
     /// Validates the pattern and the attributes. Attributes have the same limits as in messages.
     ///
     /// # Errors

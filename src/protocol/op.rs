@@ -429,9 +429,10 @@ pub enum ReplicaError {
     /// [KeyGcRequiresAllReplicas].
     #[error("the queue or topic has too many deduplication keys")]
     TooManyKeys,
-    /// The limit on messages with a delay, TTL, group or priority is reached.
-    #[error("too many pending messages have a delay, TTL, group id or priority")]
-    DeliveryMetaLimit,
+    /// The stream's owner has used up its share of the memory budget or, below format level 0.3, of
+    /// the messages with a delay, TTL, group or priority.
+    #[error("the owner of the queue or topic has used up its share of the node's memory")]
+    MemoryLimit,
     #[error("the subscription does not exist on this replica")]
     NoReader,
     /// The request refers to messages that have not reached this replica yet.

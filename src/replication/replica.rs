@@ -4,6 +4,8 @@
 //! reserve space, decide under the stream's lock, queue the commit under the same lock, and respond
 //! only after the fsync [VotesBelongToOneView, FsyncPrecedesResponse, DiskSpaceIsReservedFirst].
 
+mod admission;
+pub mod budget;
 pub(super) mod cache;
 pub(super) mod compaction;
 pub mod corruption;
@@ -33,6 +35,7 @@ pub(super) mod store;
 pub mod stream_cell;
 pub mod timers;
 
+use budget::MemoryBudget;
 use cache::LoadedStreams;
 use corruption::CorruptionTracker;
 use load::LoadPermits;
@@ -41,7 +44,7 @@ use repair_queue::RepairQueue;
 use rows::{ROW_BYTES, row_ops};
 use slot_digests::SlotDigests;
 use std::sync::{Arc, Weak};
-use stream_cell::{ActiveCells, MaintenanceQueue, MemoryBudget, Side, StreamCell};
+use stream_cell::{ActiveCells, MaintenanceQueue, Side, StreamCell};
 use tertulia_base::boxed;
 use tertulia_base::clock::ServiceClock;
 use tertulia_base::env::Spawn;
@@ -94,6 +97,8 @@ pub struct ReplicaDeps {
     pub streams_max: usize,
     /// Bounds the memory of the streams' indexes.
     pub indexes: IndexLimits,
+    /// Limits the memory of the streams and subscriptions in `catalog`.
+    pub budget: Arc<MemoryBudget>,
     /// Tracks the streams whose rows are corrupt on this node's disk.
     pub corruption: Arc<CorruptionTracker>,
 }
@@ -106,7 +111,6 @@ pub struct Replica {
     this: Weak<Self>,
     load_permits: LoadPermits,
     pub(super) pages: Arc<PageCache>,
-    pub(super) budget: Arc<MemoryBudget>,
     maintenance_queue: Arc<MaintenanceQueue>,
     active: Arc<ActiveCells>,
     repair_queue: RepairQueue,
@@ -116,19 +120,20 @@ pub struct Replica {
 impl Replica {
     /// Creates a replica on a running store.
     pub fn new(deps: ReplicaDeps) -> Arc<Self> {
-        let loaded = LoadedStreams::new(deps.streams_max);
+        let loaded = LoadedStreams::new(deps.streams_max, deps.budget.clone());
         for stream in deps.corruption.streams() {
             let name = settings::name(&deps.catalog, stream);
             tracing::warn!(name, %stream, "found a queue or topic marked as corrupt on this disk; resuming its repair");
         }
         let IndexLimits { cache_bytes, page_entries, .. } = deps.indexes;
+        let pages = PageCache::new(deps.store.index_file().clone(), cache_bytes, page_entries);
+        deps.budget.include_pages(&pages);
         Arc::new_cyclic(|this| Self {
             this: this.clone(),
             load_permits: LoadPermits::default(),
-            pages: PageCache::new(deps.store.index_file().clone(), cache_bytes, page_entries),
+            pages,
             deps,
             loaded,
-            budget: Arc::default(),
             maintenance_queue: Arc::default(),
             active: Arc::default(),
             repair_queue: RepairQueue::default(),
@@ -261,7 +266,11 @@ impl Replica {
 
     /// Returns a stream's kind and limits, or `None` if it has no metadata record.
     pub(super) fn bounds(&self, generation: Generation) -> Option<(StreamKind, StoreLimits)> {
-        settings::kind_and_bounds(&self.deps.catalog, generation)
+        let (kind, mut limits) = settings::kind_and_bounds(&self.deps.catalog, generation)?;
+        if self.store().format().current() >= FormatLevel::V0_3 {
+            limits.keys_max = usize::MAX;
+        }
+        Some((kind, limits))
     }
 
     /// Makes one decision for a reader under its current settings, after processing anything that
@@ -308,9 +317,9 @@ impl Replica {
         self.decide(cell, reader, |_, _| ());
     }
 
-    /// Returns whether the memory budget allows caching more payloads.
-    pub fn can_cache_payloads(&self) -> bool {
-        self.budget.can_cache_payloads()
+    /// Returns the node's memory budget.
+    pub fn budget(&self) -> &Arc<MemoryBudget> {
+        &self.deps.budget
     }
 
     /// Returns the number of messages in a stream, or `None` if the stream is not in memory.
@@ -331,6 +340,10 @@ impl Replica {
     /// Returns [`ReplicaError::Overloaded`] if too many writes are pending, or
     /// [`ReplicaError::DiskFull`].
     pub fn admit(&self, class: WriteClass, bytes: usize) -> Result<Admission, ReplicaError> {
+        let is_busy = || self.store().waiting_bytes() > self.budget().plan().write_queue_bytes;
+        if class != WriteClass::Reserve && is_busy() {
+            return Err(ReplicaError::Overloaded);
+        }
         self.deps.store.admit(class, bytes).map_err(|error| match error {
             NoSpace::DiskFull => ReplicaError::DiskFull,
             NoSpace::QueueFull => ReplicaError::Overloaded,
@@ -503,6 +516,7 @@ impl Replica {
                     (Response::Applied, stream.put_subscriptions(version, set, &rules, now_ms)?)
                 }
                 SubscriptionOp::Backfill(id, positions) => {
+                    self.admit_backfill(&cell, stream)?;
                     (Response::Applied, stream.backfill(version, *id, positions, now_ms)?)
                 }
             };

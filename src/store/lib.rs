@@ -422,6 +422,11 @@ impl Store {
         self.shared.space.admit(class, bytes)
     }
 
+    /// Returns the total size of the writes that are admitted but not committed yet.
+    pub fn waiting_bytes(&self) -> usize {
+        self.shared.space.waiting_bytes()
+    }
+
     /// Returns whether free disk space has dropped to the reserve (`store.reserve_bytes`), in which
     /// case `Growth` writes are rejected.
     pub fn is_full(&self) -> bool {

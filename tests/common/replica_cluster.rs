@@ -23,7 +23,7 @@ use tertulia_base::hlc::{Hlc, HlcClock};
 use tertulia_base::ids::{
     Generation, Incarnation, LinkId, NodeId, RequesterId, SubscriptionId, UserId,
 };
-use tertulia_base::memory::IndexLimits;
+use tertulia_base::memory::{IndexLimits, MemoryPlan};
 use tertulia_base::rng::{Rng, SystemRng};
 use tertulia_base::tasks::TaskRunner;
 use tertulia_metadata::layouts::ActiveLayout;
@@ -71,6 +71,7 @@ use tertulia_replication::quorum::peers::{CallError, Peer, Peers, REPAIR_CALL, R
 use tertulia_replication::repair::{
     RepairError, RepairRequest, RepairResponse, Repairer, SourceCompleteness,
 };
+use tertulia_replication::replica::budget::MemoryBudget;
 use tertulia_replication::replica::corruption::CorruptionTracker;
 use tertulia_replication::replica::stream_cell::Side;
 use tertulia_replication::replica::timers::Timers;
@@ -455,6 +456,7 @@ impl ReplicaCluster {
                 node,
                 incarnation,
                 store,
+                budget: MemoryBudget::new(MemoryPlan::for_limit(None), catalog.clone()),
                 catalog,
                 service_clock,
                 hlc,

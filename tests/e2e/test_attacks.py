@@ -175,9 +175,9 @@ def test_costly_filters(node):
 
 def test_delayed_messages(node):
     batch = json.dumps({"messages": [{"body": "", "delay_seconds": 86_400}] * 100})
-    with expect_bounded_impact(node, max_growth=CACHE_BYTES + 500_000 * 300):
+    with expect_bounded_impact(node, max_growth=CACHE_BYTES + 128 * MIB):
         client = node.client("mallory").connect()
-        for _ in range(10_100):
+        for _ in range(5_100):
             if client.request("POST", "/v1/queues/mallory/messages", batch).status != 201:
                 break
         node.client("victim").expect(201, "POST", "/v1/queues/victim/messages", batch)

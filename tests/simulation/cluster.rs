@@ -200,6 +200,11 @@ impl Cluster {
                 IndexLimits::TINY.cache_bytes << (3 * ((self.seed / 5 + index as u64) % 3));
             memory.indexes = IndexLimits { cache_bytes, ..IndexLimits::TINY };
         }
+        if self.seed % 5 == 2 {
+            // Windows shrink at every opportunity.
+            memory.window_bytes = 0;
+        }
+        memory.budget_bytes = self.shared.memory_budget_bytes.unwrap_or(memory.budget_bytes);
         NodeDeps {
             net: Arc::new(SimNet { node: index, failures: self.partial_failures.clone() }),
             disk: Arc::new(machine.disk.borrow().current().clone()),

@@ -42,10 +42,10 @@ impl From<ReplicaError> for BlockCause {
 impl BlockCause {
     /// Returns whether the target refuses more messages, as opposed to having failed.
     pub(crate) fn is_limit(self) -> bool {
-        use ReplicaError::{DeliveryMetaLimit, DiskFull, Full, Sealed, TooManyKeys};
+        use ReplicaError::{DiskFull, Full, MemoryLimit, Sealed, TooManyKeys};
         matches!(
             self,
-            Self::Quota | Self::Replica(DeliveryMetaLimit | DiskFull | Full | Sealed | TooManyKeys)
+            Self::Quota | Self::Replica(MemoryLimit | DiskFull | Full | Sealed | TooManyKeys)
         )
     }
 
@@ -65,10 +65,9 @@ impl BlockCause {
             Self::Replica(ReplicaError::DiskFull) => {
                 format!("the disk that stores {queue} is full; {consume}, or add disk space")
             }
-            Self::Replica(ReplicaError::DeliveryMetaLimit) => format!(
-                "the owner of {queue} has too many messages with a delay, time to live, priority \
-                 or group id; {consume}"
-            ),
+            Self::Replica(ReplicaError::MemoryLimit) => {
+                format!("the owner of {queue} has used up its share of a node's memory; {consume}")
+            }
             Self::Replica(ReplicaError::TooManyKeys) => {
                 format!("{queue} has too many deduplication keys; {consume}")
             }

@@ -81,13 +81,20 @@ impl ErrorTranslator {
                     limit,
                 }
             }
-            op::ReplicaError::TooManyKeys => BrokerError::QuotaExceeded {
-                resource: "deduplication keys in this queue or topic",
-                limit: limits::DEDUP_KEYS_MAX,
+            op::ReplicaError::TooManyKeys => match self.owner_keys_max(address) {
+                Some(limit) => BrokerError::QuotaExceeded {
+                    resource: "deduplication keys per owner, which rises with the byte quota,",
+                    limit,
+                },
+                None => BrokerError::QuotaExceeded {
+                    resource: "deduplication keys in this queue or topic",
+                    limit: limits::DEDUP_KEYS_MAX,
+                },
             },
-            op::ReplicaError::DeliveryMetaLimit => BrokerError::Overloaded {
-                reason: "the owner of this queue or topic has too many messages with a delay, \
-                      time to live, priority or group id; retry after some of them are consumed",
+            op::ReplicaError::MemoryLimit => BrokerError::Overloaded {
+                reason: "the owner of this queue or topic has used up its share of a node's memory; \
+                      consume or purge the owner's messages, starting with delayed and grouped \
+                      ones, or ask an administrator to check the cluster status",
             },
             op::ReplicaError::StaleSubscriptions => BrokerError::Overloaded {
                 reason: "the topic's subscriptions kept changing during the request; retry later",
@@ -125,6 +132,15 @@ impl ErrorTranslator {
             (Ok(topic), Ok(name)) => self.catalog.subscription(&topic, &name).is_some(),
             _ => false,
         }
+    }
+
+    fn owner_keys_max(&self, address: &Address) -> Option<usize> {
+        let owner = match address {
+            Address::Queue(name) => self.catalog.queue(name)?.queue()?.owner,
+            Address::Topic(name) => self.catalog.topic(name)?.topic()?.owner,
+            Address::Subscription(_) => return None,
+        };
+        self.catalog.user_by_id(owner)?.1.user()?.quotas.dedup_keys_max()
     }
 
     fn bytes_max(&self, address: &Address) -> i64 {

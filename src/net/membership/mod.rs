@@ -57,6 +57,8 @@ pub struct Health {
     pub is_disk_full: bool,
     /// The disk is full or nearly full.
     pub is_disk_low: bool,
+    /// A user has used up its share of the node's memory budget, or nearly so.
+    pub is_memory_low: bool,
     /// A corrupt page, or a corrupt row about users, names or the node itself, awaits repair.
     pub has_corrupt_metadata: bool,
     /// Number of queues and topics that are corrupt on this node's disk.
@@ -350,10 +352,11 @@ fn format_health(health: Health) -> String {
     let full = u8::from(is_disk_full);
     let metadata = u8::from(health.has_corrupt_metadata);
     let low = u8::from(health.is_disk_low);
+    let memory = u8::from(health.is_memory_low);
     let losses = format!("{}/{}", health.loss_reports, health.lost_messages);
     let scrub = format!("{}/{}", health.scrub_remaining, health.last_scrub_ms);
     format!(
-        "{full}/{low}/{metadata}/{corrupt_streams}/{replicas_pending}/{scrub}/{clock_offset_seconds}/{losses}"
+        "{full}/{low}/{metadata}/{corrupt_streams}/{replicas_pending}/{scrub}/{clock_offset_seconds}/{losses}/{memory}"
     )
 }
 
@@ -371,10 +374,12 @@ fn parse_health(text: &str) -> Option<Health> {
     // Version 0.2 does not send these.
     let loss_reports = fields.next().unwrap_or("0").parse().ok()?;
     let lost_messages = fields.next().unwrap_or("0").parse().ok()?;
+    let is_memory_low = fields.next() == Some("1");
     let corrupt_messages = 0;
     Some(Health {
         is_disk_full,
         is_disk_low,
+        is_memory_low,
         has_corrupt_metadata,
         corrupt_streams,
         corrupt_messages,

@@ -92,6 +92,7 @@ async fn start(
             let health = Health {
                 is_disk_full,
                 is_disk_low: true,
+                is_memory_low: true,
                 corrupt_streams,
                 replicas_pending: 7,
                 clock_offset_seconds,
@@ -134,6 +135,7 @@ async fn nodes_discover_each_other_and_recognize_restarts() {
     assert_eq!(third.records, Some(3));
     let expected = Health {
         is_disk_low: true,
+        is_memory_low: true,
         corrupt_streams: 3,
         replicas_pending: 7,
         clock_offset_seconds: -9,

@@ -92,6 +92,14 @@ impl DotSet {
         self.numbered.insert(origin, IntervalSet::all());
     }
 
+    /// Returns an estimate of the memory that the set takes. Visits each origin.
+    pub fn memory_bytes(&self) -> usize {
+        const ORIGIN_BYTES: usize = 320;
+        const ENTRY_BYTES: usize = 32;
+        let intervals: usize = self.numbered.values().map(IntervalSet::interval_count).sum();
+        self.numbered.len() * ORIGIN_BYTES + (intervals + self.keyed.len()) * ENTRY_BYTES
+    }
+
     /// Returns whether any origin is retired.
     pub fn has_retired(&self) -> bool {
         self.numbered.values().any(IntervalSet::is_all)

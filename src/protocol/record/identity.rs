@@ -4,6 +4,7 @@ use super::{Grant, Grantee, Kind, Permission};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tertulia_base::ids::{ApiKeyId, SessionId, UserId};
+use tertulia_base::limits::{DEDUP_KEY_BYTES, DEDUP_KEYS_MAX, DEDUP_KEYS_PER_OWNER_MIN};
 use tertulia_base::names::NamePattern;
 
 /// A user.
@@ -51,6 +52,20 @@ pub struct Quotas {
     pub queues: u64,
     /// The maximum request rate at each node.
     pub requests_per_second: u64,
+}
+
+impl Quotas {
+    /// Returns how many deduplication keys the user may have on one node, or `None` if its storage is
+    /// unlimited. Keys outlive their messages, so they have an allowance of their own: counted with
+    /// the messages, they could block a user whose queues are empty.
+    pub fn dedup_keys_max(&self) -> Option<usize> {
+        let (base, additional) = match (self.messages, self.bytes) {
+            (0, 0) => return None,
+            (messages, 0) => (DEDUP_KEYS_MAX, messages),
+            (_, bytes) => (DEDUP_KEYS_PER_OWNER_MIN, bytes / DEDUP_KEY_BYTES),
+        };
+        usize::try_from(additional).ok()?.checked_add(base)
+    }
 }
 
 impl User {

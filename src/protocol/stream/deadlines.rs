@@ -16,6 +16,7 @@ impl Stream {
     /// the offset has changed significantly, for example after a step of the cluster clock. If
     /// there are many, [`Stream::wake`] continues the work.
     pub fn set_clock(&mut self, offset: ClockOffset, now_ms: u64) {
+        self.deny_list.clear_if_expired(now_ms);
         self.offset = offset;
         if offset.is_close_to(self.timers_offset) {
             return;

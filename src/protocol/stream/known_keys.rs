@@ -1,6 +1,7 @@
 //! The keyed messages that a stream remembers, indexed by id, by key and by window expiry
 //! [KeyGcRequiresAllReplicas].
 
+use super::memory::tree_bytes;
 use crate::crdt::dot::{DedupKey, DedupWindow, KeyedId};
 use crate::message::envelope::{Envelope, Original};
 use crate::paging::{Paged, PagedMap, PagedSet, Pager};
@@ -206,6 +207,19 @@ pub(super) struct DenyList {
 }
 
 impl DenyList {
+    pub(super) fn memory_bytes(&self) -> usize {
+        tree_bytes::<KeyedId>(self.current.len() + self.previous.len() + self.pulls.len())
+    }
+
+    /// Frees the ids once none of them is denied any longer.
+    pub(super) fn clear_if_expired(&mut self, now_ms: u64) {
+        if now_ms.saturating_sub(self.since_ms) >= 2 * MAX_IN_FLIGHT_MS && !self.current.is_empty()
+        {
+            self.current.clear();
+            self.previous.clear();
+        }
+    }
+
     pub(super) fn insert(&mut self, id: KeyedId, now_ms: u64) {
         let age_ms = now_ms.saturating_sub(self.since_ms);
         if age_ms >= MAX_IN_FLIGHT_MS {

@@ -6,6 +6,7 @@
 use super::context_log::ContextLog;
 use super::eviction::Hand;
 use super::known_keys::{DedupEntry, DedupTable, DenyList};
+use super::memory::ContextSize;
 use super::pending::PendingSet;
 use super::pending_counts::PendingCounts;
 use super::reader::{AttemptEntry, DeliveryMeta, GrantEntry, Reader};
@@ -109,9 +110,10 @@ impl LoadedStream {
         }
     }
 
-    /// Returns the number of positions that [`LoadedReader::head`] should have.
+    /// Returns the number of positions that [`LoadedReader::head`] should have. The readers of a
+    /// topic share them.
     pub fn head_len(&self) -> usize {
-        self.delivery_meta.pager().window_len() / 8
+        (self.delivery_meta.pager().window_len() / self.subscriptions.filters.len().max(8)).max(1)
     }
 
     /// Returns a reader, after creating it if necessary.
@@ -286,6 +288,7 @@ impl Stream {
             context: loaded.meta.context,
             context_log: ContextLog::with_rows(loaded.context_log_rows),
             dedup_keys: loaded.dedup_keys,
+            context_size: ContextSize::default(),
             deny_list: DenyList::default(),
             arrivals: None,
             seal: loaded.meta.seal,

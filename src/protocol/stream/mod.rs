@@ -31,6 +31,7 @@ mod lease;
 mod limits;
 mod link_copies;
 mod load;
+mod memory;
 mod message_id;
 mod message_state;
 mod orphan_leases;
@@ -72,6 +73,7 @@ pub use lag::Baseline;
 pub use lease::replica_lease_ms;
 pub use limits::TokenBuckets;
 pub use load::{LoadedReader, LoadedStream};
+pub use memory::MemoryUse;
 pub use message_id::MessageId;
 pub use message_state::MergedState;
 pub use orphan_leases::UncheckedGrant;
@@ -156,6 +158,7 @@ pub struct Stream {
     /// settles its message [ContextRequiresPayload].
     context: DotSet,
     context_log: ContextLog,
+    context_size: memory::ContextSize,
     /// The keyed messages that this replica remembers.
     dedup_keys: DedupTable,
     /// Keyed dots that repair and lease requests are temporarily not allowed to store.

@@ -296,11 +296,6 @@ impl Reader {
         self.window.bytes() + self.scheduler.bytes()
     }
 
-    /// Returns the memory that the reader cannot release, in bytes. Must take constant time.
-    pub(super) fn resident_bytes(&self) -> usize {
-        size_of_val(self)
-    }
-
     pub(super) fn has_maintenance_due(&self) -> bool {
         let has_failed = !self.failed.is_empty() && !self.rules.dead_letter_on_receive;
         has_failed || !self.expired.is_empty()

@@ -46,6 +46,7 @@ struct IndexEntry {
     wake_ms: Option<u64>,
     payload_bytes: usize,
     resident_bytes: usize,
+    window_bytes: usize,
 }
 
 #[derive(Debug, Default)]
@@ -55,6 +56,7 @@ struct Index {
     flagged: [BTreeSet<SubscriptionId>; ReaderFlag::ALL.len()],
     payload_bytes: usize,
     resident_bytes: usize,
+    window_bytes: usize,
 }
 
 impl Index {
@@ -63,6 +65,7 @@ impl Index {
             wake_ms: reader.next_wake_ms(),
             payload_bytes: reader.payload_bytes(),
             resident_bytes: reader.resident_bytes(),
+            window_bytes: reader.window.shrinkable_bytes(),
         };
         self.timers.extend(entry.wake_ms.map(|at_ms| (at_ms, reader.id)));
         for flag in ReaderFlag::ALL.into_iter().filter(|flag| flag.is_set(reader)) {
@@ -70,6 +73,7 @@ impl Index {
         }
         self.payload_bytes += entry.payload_bytes;
         self.resident_bytes += entry.resident_bytes;
+        self.window_bytes += entry.window_bytes;
         self.entries.insert(reader.id, entry);
     }
 
@@ -83,6 +87,7 @@ impl Index {
         }
         self.payload_bytes -= entry.payload_bytes;
         self.resident_bytes -= entry.resident_bytes;
+        self.window_bytes -= entry.window_bytes;
     }
 }
 
@@ -268,6 +273,12 @@ impl Stream {
     pub fn reader_resident_bytes(&self) -> usize {
         let borrowed: usize = self.readers.borrowed().map(Reader::resident_bytes).sum();
         self.readers.index.resident_bytes + borrowed
+    }
+
+    /// Returns the memory that shrinking the windows would free, apart from payloads.
+    pub(super) fn window_bytes(&self) -> usize {
+        let borrowed: usize = self.readers.borrowed().map(|it| it.window.shrinkable_bytes()).sum();
+        self.readers.index.window_bytes + borrowed
     }
 
     /// Runs `change`, and also returns the readers that it may have affected.

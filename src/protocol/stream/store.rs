@@ -15,6 +15,9 @@ use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{Incarnation, NodeId, SubscriptionId};
 use tertulia_base::rules::{Rule, rule_on};
 
+/// A payload is counted once for each reader, so one with more readers would crowd out the others.
+const CACHING_READERS_MAX: usize = 128;
+
 /// The limits and the deduplication window of a stream, taken from its current settings.
 #[derive(Clone, Copy, Debug)]
 pub struct StoreLimits {
@@ -354,6 +357,7 @@ impl Stream {
             self.delivery_meta.insert(position.1, meta);
             changes.push(Change::PutDeliveryMeta(position.1, meta));
         }
+        let should_cache = should_cache && readers.len() <= CACHING_READERS_MAX;
         for id in readers {
             let Some(reader) = self.readers.get_mut(id) else { continue };
             if reader.add_pending(position.1, bytes as u64) {

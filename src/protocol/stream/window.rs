@@ -2,10 +2,14 @@
 //! and the rest is on disk.
 
 use super::Position;
+use super::memory::tree_bytes;
 use super::redelivery::Requeue;
-use crate::message::envelope::StoredMessage;
+use crate::message::envelope::{Envelope, StoredMessage};
 use crate::paging::{Paged, PagedMap, PagedSet, Pager};
 use std::collections::{BTreeMap, BTreeSet};
+
+/// The number of positions that a window keeps when it shrinks. They fit in one node of its tree.
+const POSITIONS_MIN: usize = 4;
 
 /// The ready messages at the head of a stream.
 ///
@@ -27,7 +31,7 @@ pub struct Window {
     /// Positions after `scanned` that arrived during the current disk scan. The scan may already
     /// have passed the position of a message that repair added.
     missed: Option<BTreeSet<Position>>,
-    /// The total encrypted size of the cached payloads.
+    /// The total size of the cached payloads.
     bytes: usize,
     /// Ready messages that went to the back of the queue, in redelivery order. Each waits for the
     /// messages with a timestamp up to the given one, in ms.
@@ -116,9 +120,27 @@ impl Window {
         self.scanned
     }
 
-    /// Returns the total encrypted size of the cached payloads.
+    /// Returns the total size of the cached payloads.
     pub fn bytes(&self) -> usize {
         self.bytes + self.indexed_payloads.bytes()
+    }
+
+    /// Returns the memory that [`Self::shrink`] would free, apart from payloads.
+    pub(super) fn shrinkable_bytes(&self) -> usize {
+        tree_bytes::<(Position, Option<StoredMessage>)>(
+            self.ready.len().saturating_sub(POSITIONS_MIN),
+        )
+    }
+
+    /// Leaves all but the first few plain messages to the next disk scan. Does nothing during a
+    /// scan, because that started behind them.
+    pub(super) fn shrink(&mut self) {
+        let first_dropped = self.positions().nth(POSITIONS_MIN);
+        if let Some(position) = first_dropped.filter(|_| self.missed.is_none()) {
+            let dropped = self.ready.split_off(&position);
+            self.bytes -= dropped.values().map(|it| payload_bytes(it.as_ref())).sum::<usize>();
+            self.scanned = self.last();
+        }
     }
 
     /// Adds a new message.
@@ -235,7 +257,7 @@ impl Payloads {
         Self { messages: BTreeMap::new(), capacity: pager.window_len(), bytes: 0 }
     }
 
-    /// Returns their total encrypted size.
+    /// Returns their total size.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -256,7 +278,10 @@ impl Payloads {
 }
 
 fn payload_bytes(payload: Option<&StoredMessage>) -> usize {
-    payload.map_or(0, |message| message.envelope.ciphertext.len())
+    payload.map_or(0, |message| {
+        let Envelope { header, ciphertext, .. } = &*message.envelope;
+        size_of::<Envelope>() + size_of_val(&header.matched[..]) + ciphertext.len()
+    })
 }
 
 #[cfg(test)]
@@ -303,6 +328,20 @@ mod tests {
         window.finish_scan(None);
         (1..3).for_each(|seq| window.insert(position(seq), None));
         assert_eq!(drain(&mut window), [2, 1]);
+    }
+
+    #[test]
+    fn window_shrinks_only_between_scans() {
+        let mut window = Window::new(&Pager::default());
+        (1..=9).for_each(|seq| window.push(position(seq), None));
+        window.set_reading(true);
+        window.shrink();
+        assert_eq!(window.positions().count(), 9);
+        window.set_reading(false);
+        window.shrink();
+        assert_eq!(window.shrinkable_bytes(), 0);
+        assert_eq!(window.unread_after(), Some(position(4)));
+        assert_eq!(drain(&mut window), [1, 2, 3, 4]);
     }
 
     /// If the message were dropped, it would count as ready but not be delivered until a restart.

@@ -51,6 +51,7 @@ impl StreamChecks {
 
     /// Looks for unfinished work in the active streams.
     async fn check_streams(self: Arc<Self>) -> Step {
+        self.replica.reclaim_memory();
         let mut pruned = 0;
         for cell in self.replica.cells_needing_maintenance() {
             let check = self.check_stream(&cell, pruned < PRUNED_STREAMS_MAX);

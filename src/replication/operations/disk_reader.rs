@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::env::blocking;
 use tertulia_base::ids::SubscriptionId;
-use tertulia_base::limits::{LARGE_READS_BYTES_MAX, SMALL_READ_BYTES_MAX, WINDOW_MESSAGES_MAX};
+use tertulia_base::limits::{SMALL_READ_BYTES_MAX, WINDOW_MESSAGES_MAX};
 use tertulia_protocol::crdt::dot::Dot;
 use tertulia_protocol::failure::{FailureKind, LastError};
 use tertulia_protocol::message::envelope::{Reason, StoredMessage};
@@ -41,7 +41,7 @@ impl DiskReader {
     pub(super) fn new(replica: &Arc<Replica>) -> Arc<Self> {
         Arc::new(Self {
             replica: replica.clone(),
-            large_reads: Arc::new(Semaphore::new(LARGE_READS_BYTES_MAX)),
+            large_reads: Arc::new(Semaphore::new(replica.budget().plan().large_reads_bytes)),
         })
     }
 
@@ -72,10 +72,12 @@ impl DiskReader {
     ) -> Result<(), ReplicaError> {
         let notifier = cell.notifier(reader, Side::Ready);
         let _lock = notifier.refill_lock.lock().await;
-        let Some(after) = cell.decide(|state| state.refill_after(reader)) else { return Ok(()) };
+        // The guard comes first, because the window must not shrink once the scan has its start.
         let _guard = DiskReadGuard::new(cell, reader);
+        let Some(after) = cell.decide(|state| state.refill_after(reader)) else { return Ok(()) };
         let limit = cell.inspect(|state| state.pager().window_len() / 2);
         let (positions, next) = self.scan_positions(stream, reader, Some(after), limit).await?;
+        self.replica.shrink_windows();
         let ready_count = cell.decide(|state| state.refill(reader, &positions, next));
         cell.notify(reader, Side::Ready, ready_count);
         Ok(())
@@ -176,7 +178,8 @@ impl DiskReader {
         if bytes <= SMALL_READ_BYTES_MAX {
             return None;
         }
-        let permits = u32::try_from(bytes.min(LARGE_READS_BYTES_MAX)).ok()?;
+        let capacity = self.replica.budget().plan().large_reads_bytes;
+        let permits = u32::try_from(bytes.min(capacity)).ok()?;
         self.large_reads.clone().acquire_many_owned(permits).await.ok()
     }
 

@@ -4,7 +4,7 @@
 //!
 //! 1. `send` picks the replica that runs it, and forwards it if that is another node.
 //! 2. `admit` throttles it, and coalesces it with concurrent sends if it is small.
-//! 3. `commit` runs the next two steps for a whole batch.
+//! 3. `commit` runs the next two steps for a whole batch, or in parts if it has many subscribers.
 //! 4. `write_locally` assigns the ids, encrypts the messages and submits them to the local replica.
 //! 5. `replicate` passes them to the other replicas. `reach_majority` repeats `run_round`, which
 //!    counts the votes, if the layout changes.
@@ -39,7 +39,7 @@ use tertulia_base::boxed;
 use tertulia_base::clock::Clock as _;
 use tertulia_base::env::run_cpu_bound;
 use tertulia_base::ids::{Generation, SubscriptionId};
-use tertulia_base::limits::INLINE_WORK_BYTES_MAX;
+use tertulia_base::limits::{FAN_OUT_ROWS_MAX, INLINE_WORK_BYTES_MAX};
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::admission::AtLimit;
 use tertulia_protocol::crdt::dot::DedupWindow;
@@ -51,7 +51,7 @@ use tertulia_protocol::stream::StreamKind;
 use tertulia_security::encryption::{encrypt_envelope, group_hash, send_mac};
 use tertulia_store::WriteClass;
 use throttling::SaturationProbe;
-use tokio::sync::Notify;
+use tokio::sync::{Mutex, MutexGuard, Notify};
 use votes::{StoreTally, new_tallies};
 
 pub use super::wire::send::{Dedup, NewMessage, Sender, StoreOutcome};
@@ -72,6 +72,8 @@ pub struct Sends {
     forwarder: Arc<Forwarder>,
     coalescer: Arc<Coalescer<CoalescedSend>>,
     send_ids: SendIdBudget,
+    /// Held while a publish with many subscribers waits for the disk and is submitted.
+    fan_out_lock: Mutex<()>,
     saturation_probe: OnceLock<SaturationProbe>,
 }
 
@@ -88,6 +90,7 @@ impl Sends {
             forwarder: forwarder.clone(),
             coalescer: Coalescer::new(coordinator.replica().spawn().clone()),
             send_ids: SendIdBudget::default(),
+            fan_out_lock: Mutex::default(),
             saturation_probe: OnceLock::new(),
         })
     }
@@ -222,6 +225,47 @@ impl Sends {
         if !self.coordinator.clock().is_synchronized() {
             Box::pin(self.await_cluster_time(stream)).await?;
         }
+        let mut outcomes = Vec::new();
+        let mut failure = ReplicaError::Overloaded;
+        loop {
+            let done = outcomes.len();
+            let on_early = &mut |outcome_at: &dyn Fn(usize) -> Option<StoreOutcome>| {
+                on_early(&|i| outcome_at(i.checked_sub(done)?));
+            };
+            match self.commit_part(stream, &messages[done..], all_replicas, on_early).await {
+                Ok(part) if done == 0 => outcomes = part,
+                Ok(part) => outcomes.extend(part),
+                Err(error) if done == 0 => return Err(error),
+                Err(error) => {
+                    failure = error;
+                    break;
+                }
+            }
+            // Later messages must not overtake those that the client has to send again.
+            let needs_retry = |it: &StoreOutcome| match it {
+                StoreOutcome::Done { .. } => false,
+                StoreOutcome::NotStored(error) => *error != ReplicaError::ContentConflict,
+                StoreOutcome::Unknown => true,
+            };
+            if outcomes.len() == messages.len()
+                || outcomes.iter().any(needs_retry)
+                || stream.deadline.remaining().is_zero()
+            {
+                break;
+            }
+        }
+        outcomes.resize(messages.len(), StoreOutcome::NotStored(failure));
+        Ok(outcomes)
+    }
+
+    /// Stores as many of the first messages as fit in one decision, and returns their outcomes.
+    async fn commit_part(
+        &self,
+        stream: &StreamRef,
+        messages: &[(&Sender, &NewMessage)],
+        all_replicas: bool,
+        on_early: &mut EarlyOutcomes<'_, StoreOutcome>,
+    ) -> Result<Vec<StoreOutcome>, ReplicaError> {
         for _ in 0..FILTER_ATTEMPTS_MAX {
             // The layout may have changed while the send was queued.
             let stream = &*self.coordinator.with_current_view(stream);
@@ -275,7 +319,23 @@ impl Sends {
         }
     }
 
+    /// Waits until the earlier publishes with many subscribers are on disk. Their rows are far larger
+    /// than the requests that their clients are charged for, and would fill the write queue.
+    async fn await_fan_out_turn(
+        &self,
+        stream: &StreamRef,
+    ) -> Result<MutexGuard<'_, ()>, ReplicaError> {
+        let turn = async {
+            let guard = self.fan_out_lock.lock().await;
+            self.replica.store().barrier().await.map_err(|_| ReplicaError::Stopping)?;
+            Ok(guard)
+        };
+        let result = tokio::time::timeout(stream.deadline.remaining(), turn).await;
+        result.unwrap_or(Err(ReplicaError::Overloaded))
+    }
+
     /// Builds the envelopes and submits them to the local replica, without waiting for the disk.
+    /// Leaves out the messages beyond [`FAN_OUT_ROWS_MAX`].
     async fn write_locally(
         &self,
         stream: &StreamRef,
@@ -296,6 +356,11 @@ impl Sends {
                 (routes.subscriptions().version, match_readers(&routes, &messages).await)
             }
             false => (0, vec![Vec::new(); messages.len()]),
+        };
+        let messages = &messages[..matched.len()];
+        let _turn = match matched.iter().map(Vec::len).sum::<usize>() > FAN_OUT_ROWS_MAX / 4 {
+            true => Some(Box::pin(self.await_fan_out_turn(stream)).await?),
+            false => None,
         };
         let plaintexts: Vec<Vec<u8>> = messages.iter().map(|m| m.content.to_bytes()).collect();
         let bytes = plaintexts.iter().map(|p| p.len() + ROW_BYTES).sum();
@@ -455,6 +520,7 @@ impl Sends {
         all_replicas: bool,
         on_early: &mut EarlyOutcomes<'_, StoreOutcome>,
     ) -> (Vec<StoreOutcome>, bool) {
+        let mut lacks_memory = false;
         // If a replica has seen sequence numbers that this node never allocated, it would mistake
         // the next messages for duplicates. Such numbers are skipped [IgnoreUnallocatedSequences].
         let mut max_unallocated = 0;
@@ -474,7 +540,10 @@ impl Sends {
                         }
                         vote => tally.record_vote(node, vote),
                     },
-                    Ok(Response::Rejected(error)) => tally.reject(node, *error),
+                    Ok(Response::Rejected(error)) => {
+                        lacks_memory |= *error == ReplicaError::MemoryLimit;
+                        tally.reject(node, *error);
+                    }
                     Err(CallError::NotSent) => {
                         tally.reject(node, ReplicaError::Overloaded);
                     }
@@ -483,7 +552,7 @@ impl Sends {
             }
             let is_final = tallies.iter().all(StoreTally::is_final);
             if !is_final {
-                on_early(&|i| tallies[i].early_outcome());
+                on_early(&|i| tallies.get(i)?.early_outcome());
             } else if all_replicas {
                 decided.notify_one();
             }
@@ -499,6 +568,9 @@ impl Sends {
         }
         let outcomes: Vec<StoreOutcome> = tallies.iter().map(StoreTally::outcome).collect();
         let is_done = outcomes.iter().all(|it| matches!(it, StoreOutcome::Done { .. }));
+        if lacks_memory && outcomes.contains(&StoreOutcome::Unknown) {
+            self.replica.pause_sends(stream.generation);
+        }
         (outcomes, is_stale && !is_done)
     }
 

@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use tertulia_base::env::Spawn;
 use tertulia_base::ids::{Generation, NodeId};
 use tertulia_base::limits::{
-    DATA_CALLS_MAX, PEER_BATCH_BYTES_MAX, PEER_BATCH_MESSAGES_MAX, SEND_QUEUE_BYTES_MAX,
+    DATA_CALLS_MAX, FAN_OUT_ROWS_MAX, PEER_BATCH_BYTES_MAX, PEER_BATCH_MESSAGES_MAX,
 };
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_base::tasks::fail_if_poisoned;
@@ -135,8 +135,11 @@ struct SendQueue {
 type QueueKey = (NodeId, Generation, bool);
 
 /// Holds all send queues. A queue is removed when it is empty and has no sender task.
-#[derive(Default)]
-pub(crate) struct Batcher(Mutex<BatcherState>);
+pub(crate) struct Batcher {
+    state: Mutex<BatcherState>,
+    /// Maximum number of bytes queued for one replica.
+    bytes_max: usize,
+}
 
 #[derive(Default)]
 struct BatcherState {
@@ -148,15 +151,19 @@ struct BatcherState {
 impl BatcherState {
     /// Returns whether a queue can take another request. The byte limit does not apply if no bytes
     /// are queued for that replica.
-    fn has_capacity(&self, key: QueueKey, bytes: usize) -> bool {
+    fn has_capacity(&self, key: QueueKey, bytes: usize, bytes_max: usize) -> bool {
         let waiting = self.waiting_bytes.get(&key.0).copied().unwrap_or(0);
         let is_full =
             self.queues.get(&key).is_some_and(|queue| queue.waiting.len() >= DATA_CALLS_MAX);
-        !is_full && (waiting == 0 || waiting + bytes <= SEND_QUEUE_BYTES_MAX)
+        !is_full && (waiting == 0 || waiting + bytes <= bytes_max)
     }
 }
 
 impl Batcher {
+    pub(crate) fn new(bytes_max: usize) -> Self {
+        Self { state: Mutex::default(), bytes_max }
+    }
+
     /// Sends a [batchable](PeerCall::is_batchable) request to a replica in the background, alone or
     /// in a batch.
     pub(crate) fn submit(
@@ -184,14 +191,14 @@ impl Batcher {
     }
 
     fn lock(&self) -> MutexGuard<'_, BatcherState> {
-        self.0.lock().unwrap_or_else(fail_if_poisoned)
+        self.state.lock().unwrap_or_else(fail_if_poisoned)
     }
 
     /// Queues a request. Returns whether the caller must spawn another sender task for this queue.
     fn enqueue(&self, key: QueueKey, call: PeerCall) -> bool {
         let mut state = self.lock();
         let bytes = call.size().1;
-        if !state.has_capacity(key, bytes) {
+        if !state.has_capacity(key, bytes, self.bytes_max) {
             drop(state);
             call.respond(key.0, Err(CallError::NotSent));
             return false;
@@ -213,11 +220,16 @@ impl Batcher {
         let mut batch: Vec<PeerCall> = Vec::new();
         let mut messages = 0;
         let mut bytes = 0;
+        let mut fan_out = 0;
         while let Some(next) = queue.waiting.front() {
             let (count, call_bytes) = next.size();
             messages += count;
             bytes += call_bytes;
-            let is_full = messages > PEER_BATCH_MESSAGES_MAX || bytes > PEER_BATCH_BYTES_MAX;
+            let envelopes = next.as_store().into_iter().flat_map(|op| &op.envelopes);
+            fan_out += envelopes.map(|it| it.header.matched.len()).sum::<usize>();
+            let is_full = fan_out > FAN_OUT_ROWS_MAX
+                || messages > PEER_BATCH_MESSAGES_MAX
+                || bytes > PEER_BATCH_BYTES_MAX;
             if !batch.first().is_none_or(|first| !is_full && first.can_share_call(next)) {
                 break;
             }
@@ -333,6 +345,7 @@ mod tests {
     use tertulia_base::env::SystemSpawn;
     use tertulia_base::hlc::Hlc;
     use tertulia_base::ids::{Incarnation, UserId};
+    use tertulia_base::limits::SEND_QUEUE_BYTES_MAX;
     use tertulia_protocol::crdt::dot::Dot;
     use tertulia_protocol::layout::view::ViewId;
     use tertulia_protocol::message::envelope::{Envelope, Header};
@@ -403,7 +416,7 @@ mod tests {
         requests: Vec<Arc<Request>>,
     ) -> (Vec<Response>, Vec<usize>) {
         let peer = Arc::new(peer);
-        let batcher = Arc::new(Batcher::default());
+        let batcher = Arc::new(Batcher::new(SEND_QUEUE_BYTES_MAX));
         let mut receivers = Vec::new();
         for request in requests {
             let (responses, receiver) = response_channel(1);
@@ -467,7 +480,7 @@ mod tests {
     #[tokio::test]
     async fn g20_queue_for_unresponsive_replica_is_bounded() {
         let peer = Arc::new(SilentPeer);
-        let batcher = Arc::new(Batcher::default());
+        let batcher = Arc::new(Batcher::new(SEND_QUEUE_BYTES_MAX));
         let ciphertext = Bytes::from(vec![0; 8 << 20]);
         let mut receivers = Vec::new();
         for seq in 0..20 {

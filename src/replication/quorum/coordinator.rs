@@ -137,9 +137,9 @@ impl Coordinator {
     /// Creates a coordinator for this node's replica.
     pub fn new(deps: CoordinatorDeps) -> Arc<Self> {
         Arc::new(Self {
+            batcher: Arc::new(Batcher::new(deps.replica.budget().plan().send_queue_bytes)),
             deps,
             streams: RwLock::default(),
-            batcher: Arc::default(),
             spares: Spares::default(),
         })
     }

@@ -190,11 +190,18 @@ impl Coordinator {
     /// Returns this node's health.
     pub fn health(&self) -> Health {
         let replica = &self.deps.replica;
-        let corrupt_messages = replica.budget.corrupt_messages() as u64;
+        let corrupt_messages = replica.budget().corrupt_messages() as u64;
         let clock_offset_seconds = self.deps.clock.offset_seconds();
         let disk_health = replica.corruption().health(replica.store());
         let has_recent_panic = replica.tasks().has_recent_panic();
-        Health { corrupt_messages, clock_offset_seconds, has_recent_panic, ..disk_health }
+        let is_memory_low = replica.budget().is_low(replica.store().format().current());
+        Health {
+            is_memory_low,
+            corrupt_messages,
+            clock_offset_seconds,
+            has_recent_panic,
+            ..disk_health
+        }
     }
 
     /// Returns the layouts, which determine the replicas of each stream.

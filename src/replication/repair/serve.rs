@@ -8,7 +8,7 @@ use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::env::blocking;
 use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
-use tertulia_base::limits::{PULL_BYTES_MAX, PULL_MESSAGES_MAX};
+use tertulia_base::limits::{FAN_OUT_ROWS_MAX, PULL_BYTES_MAX, PULL_MESSAGES_MAX};
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_protocol::op::ReplicaError;
@@ -237,7 +237,7 @@ impl Replica {
             Ok::<_, scan::LoadError>((stored, corrupt, next))
         };
         let result = blocking(&**self.spawn(), read).await;
-        let (stored, corrupt, next) =
+        let (stored, corrupt, mut next) =
             result.map_err(|error| self.handle_read_error(stream, &error))?;
         // The next summary lists these messages as corrupt, so the peer knows to pull them from
         // other replicas.
@@ -250,12 +250,22 @@ impl Replica {
                     is_pinned: state.is_pinned(stored.envelope.header.dot),
                     envelope: stored.envelope,
                 };
+            let mut messages = Vec::new();
+            let mut fan_out = 0;
             // Skip messages that were settled during the read.
-            stored
-                .into_iter()
-                .map(to_repair_message)
-                .filter(|message| !message.pending.is_empty())
-                .collect()
+            for message in
+                stored.into_iter().map(to_repair_message).filter(|it| !it.pending.is_empty())
+            {
+                let header = &message.envelope.header;
+                let position = (header.hlc, header.dot);
+                fan_out += message.pending.len().max(header.matched.len());
+                messages.push(message);
+                if fan_out >= FAN_OUT_ROWS_MAX {
+                    next = Some(position);
+                    break;
+                }
+            }
+            messages
         });
         Ok((messages, next))
     }

@@ -1,11 +1,12 @@
 //! The stream cache. Streams are loaded on first use, and idle ones are evicted when the cache is
-//! full.
+//! full or the memory budget runs short.
 //!
 //! Evicting a stream is like recovering it after a crash: all of its decisions are already queued
 //! for the disk in order, and a reload waits for those commits first. A stream is evicted only if
 //! nothing else references its cell, so it has no waiting consumers and no operations in progress.
 //! A poisoned cell makes no further decisions, so it is replaced even if it is referenced.
 
+use super::budget::MemoryBudget;
 use super::load_slot::LoadSlot;
 use super::stream_cell::StreamCell;
 use parking_lot::Mutex;
@@ -15,7 +16,7 @@ use std::sync::Arc;
 use tertulia_base::ids::Generation;
 use tertulia_protocol::stream::TokenBuckets;
 
-/// Maximum number of streams that one eviction pass examines.
+/// Maximum number of streams that are examined for eviction when another one is loaded.
 const EVICTION_SCAN_MAX: usize = 8;
 
 /// A stream with more messages and keys is never evicted. Loading it again would be slow, and its
@@ -58,11 +59,12 @@ struct CachedStreams {
 pub(crate) struct LoadedStreams {
     entries: Mutex<CachedStreams>,
     max: usize,
+    budget: Arc<MemoryBudget>,
 }
 
 impl LoadedStreams {
-    pub(crate) fn new(max: usize) -> Self {
-        Self { entries: Mutex::default(), max }
+    pub(crate) fn new(max: usize, budget: Arc<MemoryBudget>) -> Self {
+        Self { entries: Mutex::default(), max, budget }
     }
 
     /// Returns the slot of a stream, creating it if `may_create` allows. A stream is not evicted
@@ -89,11 +91,25 @@ impl LoadedStreams {
         }
         let slot = CacheSlot::default();
         entries.streams.insert(generation, CachedStream { slot: slot.clone(), is_used: true });
-        let evicted = entries.evict(self.max);
+        let evicted = entries.evict(self.max, self.budget.surplus_state_bytes(), EVICTION_SCAN_MAX);
         update_gauge(entries.streams.len());
         drop(entries);
         drop(evicted);
         Some(slot)
+    }
+
+    /// Evicts the idle streams for which the memory budget has no room.
+    pub(crate) fn evict_surplus(&self) {
+        let surplus_bytes = self.budget.surplus_state_bytes();
+        if surplus_bytes == 0 {
+            return;
+        }
+        let mut entries = self.entries.lock();
+        let count = entries.streams.len();
+        let evicted = entries.evict(usize::MAX, surplus_bytes, count);
+        update_gauge(entries.streams.len());
+        drop(entries);
+        drop(evicted);
     }
 
     /// Returns the highest sequence number allocated in this incarnation for a stream that was
@@ -130,7 +146,7 @@ impl LoadedStreams {
 
     /// Returns whether another stream can be loaded without an eviction.
     pub(crate) fn has_capacity(&self) -> bool {
-        self.entries.lock().streams.len() < self.max
+        self.entries.lock().streams.len() < self.max && self.budget.surplus_state_bytes() == 0
     }
 
     /// Returns the cells of all loaded streams.
@@ -163,11 +179,11 @@ impl CachedStreams {
     }
 
     /// Evicts idle streams that have not been used since they were last considered. Stops when at
-    /// most `max` remain, or after examining [`EVICTION_SCAN_MAX`] streams.
-    fn evict(&mut self, max: usize) -> Vec<StreamCell> {
+    /// most `max` remain and `surplus_bytes` are freed, or after examining `scan_max` streams.
+    fn evict(&mut self, max: usize, mut surplus_bytes: usize, scan_max: usize) -> Vec<StreamCell> {
         let mut evicted = Vec::new();
-        for _ in 0..EVICTION_SCAN_MAX {
-            if self.streams.len() <= max {
+        for _ in 0..scan_max {
+            if self.streams.len() <= max && surplus_bytes == 0 {
                 break;
             }
             let start = self.cursor.map_or(Bound::Unbounded, Bound::Excluded);
@@ -187,6 +203,8 @@ impl CachedStreams {
                     cell.iter().for_each(|cell| self.record_sequence(cell));
                     let buckets = cell.as_ref().and_then(StreamCell::token_buckets);
                     self.token_buckets.extend(buckets.map(|it| (generation, it)));
+                    let bytes = cell.as_ref().map_or(0, |it| it.charge.usage().state_bytes);
+                    surplus_bytes = surplus_bytes.saturating_sub(bytes);
                     evicted.extend(cell);
                 }
                 Err(slot) => {

@@ -81,6 +81,7 @@ impl Replica {
     /// while its load is slow.
     #[inline]
     pub async fn cell(&self, generation: Generation) -> Result<Arc<StreamCell>, ReplicaError> {
+        self.shrink_windows();
         let slot = self.slot(generation)?;
         if let Some(cell) = slot.get() {
             return Ok(cell.clone());
@@ -297,14 +298,13 @@ impl Replica {
 
     fn new_cell(&self, generation: Generation, stream: OwnedStream) -> Arc<StreamCell> {
         let has_unswept = !stream.unswept_readers().is_empty();
-        let budget = self.budget.clone();
         let maintenance_queue = self.maintenance_queue().clone();
         let owner = settings::owner(self.catalog(), generation);
         let cell = Arc::new(StreamCell::new(
             generation,
             owner,
             stream,
-            budget,
+            self.budget(),
             maintenance_queue,
             self.active.clone(),
         ));

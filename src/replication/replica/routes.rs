@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use tertulia_base::ids::{Generation, SubscriptionId};
+use tertulia_base::limits::FAN_OUT_ROWS_MAX;
 use tertulia_metadata::Catalog;
 use tertulia_protocol::filter::{KeyCache, Matcher};
 use tertulia_protocol::message::envelope::Content;
@@ -69,13 +70,19 @@ impl Routes {
         &self.set
     }
 
-    /// Returns the matching readers for each message.
+    /// Returns the matching readers for the first messages, until there are [`FAN_OUT_ROWS_MAX`] in
+    /// total.
     pub(crate) async fn match_readers(&self, messages: Vec<&Content>) -> Vec<Vec<SubscriptionId>> {
         let mut matched = Vec::with_capacity(messages.len());
         let mut key_cache = KeyCache::new();
+        let mut fan_out = 0;
         for Content { routing_key, attributes, .. } in messages {
             let indexes = self.matcher.matches(routing_key.as_deref(), attributes, &mut key_cache);
+            fan_out += indexes.len();
             matched.push(indexes.into_iter().map(|index| self.readers[index]).collect());
+            if fan_out >= FAN_OUT_ROWS_MAX {
+                break;
+            }
             if self.readers.len() > FILTERS_WITHOUT_YIELD_MAX {
                 tokio::task::yield_now().await;
             }

@@ -7,6 +7,7 @@ use tertulia_base::encode::encode;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{Generation, Incarnation, LinkId, NodeId, RequesterId, SubscriptionId};
 use tertulia_protocol::crdt::dot::{Dot, KeyedId};
+use tertulia_protocol::message::envelope::Envelope;
 use tertulia_protocol::op::Change;
 use tertulia_protocol::stream::{Position, Sizes, Stream};
 use tertulia_store::{RowOp, Table};
@@ -15,6 +16,11 @@ use tertulia_store::{RowOp, Table};
 pub const TAG: u8 = 1;
 /// The overhead per row in bytes, counted against the limit on pending writes.
 pub const ROW_BYTES: usize = 160;
+
+/// Returns the size of the rows that storing a message writes, one of them for each subscription.
+pub fn stored_bytes(envelope: &Envelope) -> usize {
+    envelope.ciphertext.len() + (1 + envelope.header.matched.len()) * ROW_BYTES
+}
 /// The maximum key length in bytes.
 const KEY_BYTES_MAX: usize = 112;
 /// The buffer size for the small rows that accompany a message, such as its delivery metadata and

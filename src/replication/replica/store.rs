@@ -1,21 +1,20 @@
 //! Stores messages, both those that this node sequences as the coordinator and those that other
 //! nodes send.
 
+use super::admission::Role;
 use super::read::MessageRow;
-use super::rows::ROW_BYTES;
 use super::stream_cell::{Side, StreamCell};
 use super::{Replica, StoreFailed};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tertulia_base::ids::SubscriptionId;
 use tertulia_base::rules::{Rule, rule_on};
-use tertulia_protocol::admission::{AtLimit, Ingress};
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow, Dot, KeyedId};
 use tertulia_protocol::message::envelope::Envelope;
 use tertulia_protocol::op::{OpHeader, ReplicaError, Response, StoreOp, StoreVote, VoterResponse};
-use tertulia_protocol::stream::{DeliveryMeta, Position, Stream};
-use tertulia_store::{Admission, Flush, Ticket, WriteClass};
+use tertulia_protocol::stream::{DeliveryMeta, Position};
+use tertulia_store::{Flush, Ticket};
 
 /// How a new message gets its id.
 #[derive(Clone, Copy, Debug)]
@@ -57,51 +56,7 @@ pub struct LocalWrite {
     pub ticket: Ticket,
 }
 
-/// This replica's part in storing a batch.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Role {
-    /// It stores the batch before any other replica does.
-    Coordinator,
-    Voter,
-}
-
 impl Replica {
-    /// Applies this node's limits to a batch, and reserves its disk space
-    /// [DiskSpaceIsReservedFirst, StarvedQueuesAcceptTransfers].
-    fn admit_messages(
-        &self,
-        cell: &StreamCell,
-        stream: &mut Stream,
-        op: &StoreOp,
-        role: Role,
-    ) -> Result<Admission, ReplicaError> {
-        let policy = Ingress::of_batch(&op.envelopes).policy();
-        let mut check = |at_limit, error| match at_limit {
-            AtLimit::Reject => Err(error),
-            AtLimit::Overdraw if !stream.may_overdraw(op) => Err(error),
-            AtLimit::Overdraw | AtLimit::Exchange | AtLimit::Admit => Ok(()),
-        };
-        // Rejecting a send that its coordinator has stored would only make its outcome unknown.
-        let exceeds_metadata = (role == Role::Coordinator || policy.metadata != AtLimit::Reject)
-            && op.envelopes.iter().any(|it| it.header.needs_delivery_meta())
-            && !cell.can_store_delivery_meta();
-        if exceeds_metadata {
-            check(policy.metadata, ReplicaError::DeliveryMetaLimit)?;
-        }
-        let bytes = op.envelopes.iter().map(|it| it.ciphertext.len() + ROW_BYTES).sum();
-        match self.admit(WriteClass::Growth, bytes) {
-            Err(error @ ReplicaError::DiskFull) => {
-                check(policy.disk, error)?;
-                self.admit(WriteClass::Transfer, bytes)
-            }
-            Ok(admission) if !exceeds_metadata => {
-                stream.reset_overdraft();
-                Ok(admission)
-            }
-            result => result,
-        }
-    }
-
     /// Assigns ids to messages, encrypts them and stores them in one decision. This is the
     /// coordinator's own vote. The flag beside each id source is true if the message has a group.
     ///
@@ -118,7 +73,7 @@ impl Replica {
         let _request_guard = self.deps.layouts.start_request();
         self.check_view(&header)?;
         let (_, bounds) = self.bounds(cell.generation).ok_or(ReplicaError::Sealed)?;
-        let cache_payloads = self.budget.can_cache_payloads();
+        let cache_payloads = self.budget().can_cache_payloads();
         // Only a single node uses monotonic timestamps. In a cluster, timestamps must follow the
         // median clock, because a node that takes over a group may have missed the group's last
         // message [ClusterTimeIsTheMedian, FutureTimestampsAreRejected].
@@ -222,7 +177,7 @@ impl Replica {
         let cell = self.cell(op.header.stream).await?;
         let (_, bounds) = self.bounds(cell.generation).ok_or(ReplicaError::Sealed)?;
         self.check_same_content(&cell, op).await?;
-        let cache_payloads = self.budget.can_cache_payloads();
+        let cache_payloads = self.budget().can_cache_payloads();
         let (votes, ticket, next) = self.with_state(&cell, |stream, now_ms| {
             let admission = self.admit_messages(&cell, stream, op, Role::Voter)?.with_flush(flush);
             let (votes, changes) = stream.store(op, bounds, now_ms, cache_payloads)?;

@@ -1,6 +1,7 @@
 //! A stream in memory: its state behind a briefly held lock, and the consumers waiting for its
 //! messages.
 
+use super::budget::{Charge, MemoryBudget};
 use super::compaction::CompactionSchedule;
 use super::keyed_receives::KeyedReceives;
 use super::missing::MissingMessages;
@@ -10,15 +11,14 @@ use super::send_throttle::SendThrottle;
 use super::shared_read::SharedRead;
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
-use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
+use tertulia_base::clock::ServiceClock;
 use tertulia_base::ids::{Generation, SubscriptionId, UserId};
-use tertulia_base::limits::{self, OPERATION_TIMEOUT};
-use tertulia_base::shares::Ledger;
+use tertulia_base::limits::OPERATION_TIMEOUT;
 use tertulia_base::tasks::interrupt;
 use tertulia_metadata::Catalog;
 use tertulia_protocol::crdt::context::DotSet;
@@ -26,85 +26,6 @@ use tertulia_protocol::crdt::dot::KeyedId;
 use tertulia_protocol::op::SealScope;
 use tertulia_protocol::stream::{ActiveSet, Position, ReaderFlag, Stream, TokenBuckets};
 use tokio::sync::Notify;
-
-/// Tracks the memory use of all streams, for limits and metrics.
-#[derive(Debug)]
-pub struct MemoryBudget {
-    payload_bytes: AtomicUsize,
-    /// Delivery metadata entries, counted per stream owner.
-    delivery_meta: Mutex<Ledger<UserId>>,
-    corrupt_messages: AtomicUsize,
-    dedup_keys: AtomicUsize,
-}
-
-impl Default for MemoryBudget {
-    fn default() -> Self {
-        let [payload_bytes, corrupt_messages, dedup_keys] = Default::default();
-        Self {
-            payload_bytes,
-            delivery_meta: Mutex::new(Ledger::new(limits::DELIVERY_META_ENTRIES_MAX)),
-            corrupt_messages,
-            dedup_keys,
-        }
-    }
-}
-
-/// One stream's usage: payload bytes, delivery metadata entries, corrupt messages and deduplication
-/// keys.
-type MemoryUse = (usize, usize, usize, usize);
-
-fn memory_use(stream: &Stream) -> MemoryUse {
-    (
-        stream.payload_bytes(),
-        stream.delivery_meta_count(),
-        stream.corrupt_count(),
-        stream.dedup_key_count(),
-    )
-}
-
-impl MemoryBudget {
-    /// Returns whether the payload cache is below its limit.
-    pub fn can_cache_payloads(&self) -> bool {
-        self.payload_bytes.load(Relaxed) < limits::PAYLOAD_CACHE_BYTES_MAX
-    }
-
-    /// Returns the number of stored messages that are corrupt.
-    pub(crate) fn corrupt_messages(&self) -> usize {
-        self.corrupt_messages.load(Relaxed)
-    }
-
-    fn account(&self, owner: UserId, before: MemoryUse, after: MemoryUse) {
-        if let Some(total) = adjust_total(&self.payload_bytes, before.0, after.0) {
-            metrics::gauge!("tertulia_payload_cache_bytes").set(total);
-        }
-        if before.1 != after.1 {
-            let mut delivery_meta = self.delivery_meta.lock();
-            delivery_meta.resize(owner, before.1, after.1);
-            metrics::gauge!("tertulia_delivery_metadata_entries").set(delivery_meta.total() as f64);
-        }
-        if let Some(total) = adjust_total(&self.corrupt_messages, before.2, after.2) {
-            metrics::gauge!("tertulia_corrupt_messages").set(total);
-        }
-        if let Some(total) = adjust_total(&self.dedup_keys, before.3, after.3) {
-            metrics::gauge!("tertulia_dedup_keys").set(total);
-        }
-    }
-}
-
-/// Updates a total after one of its terms changed from `before` to `after`. Returns the new total
-/// if it changed.
-#[allow(clippy::cast_precision_loss, reason = "only used for a gauge")]
-fn adjust_total(total: &AtomicUsize, before: usize, after: usize) -> Option<f64> {
-    match after.cmp(&before) {
-        Ordering::Equal => None,
-        Ordering::Greater => {
-            Some((total.fetch_add(after - before, Relaxed) + (after - before)) as f64)
-        }
-        Ordering::Less => {
-            Some((total.fetch_sub(before - after, Relaxed) - (before - after)) as f64)
-        }
-    }
-}
 
 /// The streams with pending maintenance: messages to drop or dead-letter, or purged rows to delete.
 /// Bounded by the number of streams.
@@ -248,12 +169,6 @@ impl Notifier {
     }
 }
 
-/// A stream's state, and the memory use that the budget has recorded for it.
-struct State {
-    stream: OwnedStream,
-    accounted: MemoryUse,
-}
-
 /// A loaded stream.
 ///
 /// A panic or a lost index page during a decision poisons the cell, because the state may no longer
@@ -261,19 +176,19 @@ struct State {
 /// the next one loads the stream again.
 pub struct StreamCell {
     pub generation: Generation,
-    /// The stream's owner at load time. The stream's delivery metadata counts against this user's
-    /// share.
-    owner: UserId,
+    /// The stream's memory use as of its last decision.
+    pub(super) charge: Charge,
+    /// Until when this node rejects the sends that it would coordinate, in ms on the service clock.
+    sends_paused_until_ms: AtomicU64,
     /// Held for one decision and never across an await. Commits are queued under this lock, so they
     /// are in decision order.
-    state: Mutex<State>,
+    state: Mutex<OwnedStream>,
     /// Set while `state` is locked, so that no commit follows it.
     is_poisoned: AtomicBool,
     /// Whether the cell is listed in `active`. Both change only while `state` is locked.
     is_active: AtomicBool,
     active: Arc<ActiveCells>,
     id: CellId,
-    budget: Arc<MemoryBudget>,
     maintenance_queue: Arc<MaintenanceQueue>,
     notifiers: Mutex<BTreeMap<(SubscriptionId, Side), Arc<Notifier>>>,
     pub(crate) keyed_receives: KeyedReceives,
@@ -315,24 +230,22 @@ impl StreamCell {
     pub(super) fn new(
         generation: Generation,
         owner: UserId,
-        stream: OwnedStream,
-        budget: Arc<MemoryBudget>,
+        mut stream: OwnedStream,
+        budget: &Arc<MemoryBudget>,
         maintenance_queue: Arc<MaintenanceQueue>,
         active: Arc<ActiveCells>,
     ) -> Self {
-        let accounted = memory_use(&stream);
-        budget.account(owner, MemoryUse::default(), accounted);
         let id = (generation, active.next_id.fetch_add(1, Relaxed));
         active.cells.lock().insert(id);
         Self {
             generation,
-            owner,
-            state: Mutex::new(State { stream, accounted }),
+            charge: budget.charge(owner, stream.memory_use()),
+            sends_paused_until_ms: AtomicU64::new(0),
+            state: Mutex::new(stream),
             is_poisoned: AtomicBool::new(false),
             is_active: AtomicBool::new(true),
             active,
             id,
-            budget,
             maintenance_queue,
             notifiers: Mutex::default(),
             keyed_receives: KeyedReceives::default(),
@@ -384,9 +297,12 @@ impl StreamCell {
         routes.get_or_insert_with(|| Arc::new(Routes::compile(set, catalog))).clone()
     }
 
-    /// Returns whether the owner's share allows storing delivery metadata for another message.
-    pub fn can_store_delivery_meta(&self) -> bool {
-        self.budget.delivery_meta.lock().allows(self.owner, 1)
+    pub(super) fn pause_sends_until(&self, until_ms: u64) {
+        self.sends_paused_until_ms.store(until_ms, Relaxed);
+    }
+
+    pub(super) fn are_sends_paused(&self, clock: &ServiceClock) -> bool {
+        clock.now_ms() < self.sends_paused_until_ms.load(Relaxed)
     }
 
     /// Returns whether any consumer is waiting on this cell.
@@ -412,7 +328,7 @@ impl StreamCell {
         self.poison_locked(self.state.lock());
     }
 
-    fn poison_locked(&self, state: MutexGuard<'_, State>) {
+    fn poison_locked(&self, state: MutexGuard<'_, OwnedStream>) {
         self.is_poisoned.store(true, Relaxed);
         drop(state);
         self.schedule_maintenance();
@@ -421,7 +337,7 @@ impl StreamCell {
 
     /// Calls `f` under the stream's lock, and then evicts pages if the cache is full. Returns `None`
     /// if the cell is poisoned or loses a page.
-    fn with_lock<T>(&self, f: impl FnOnce(&mut State) -> T) -> Option<T> {
+    fn with_lock<T>(&self, f: impl FnOnce(&mut OwnedStream) -> T) -> Option<T> {
         let mut f = Some(f);
         let mut result = None;
         self.run_locked(&mut |state| result = f.take().map(|f| f(state)));
@@ -429,14 +345,14 @@ impl StreamCell {
     }
 
     /// The part of [`Self::with_lock`] that is compiled only once.
-    fn run_locked(&self, f: &mut dyn FnMut(&mut State)) {
+    fn run_locked(&self, f: &mut dyn FnMut(&mut OwnedStream)) {
         let mut state = self.state.lock();
         if self.is_poisoned() {
             return;
         }
         let result = catch_unwind(AssertUnwindSafe(|| {
             f(&mut state);
-            state.stream.trim();
+            state.trim();
         }));
         if let Err(payload) = result {
             self.poison_locked(state);
@@ -456,15 +372,8 @@ impl StreamCell {
             if !self.is_active.swap(true, Relaxed) {
                 self.active.cells.lock().insert(self.id);
             }
-            let result = f(&mut state.stream);
-            let usage = memory_use(&state.stream);
-            if state.accounted != usage {
-                self.budget.account(
-                    self.owner,
-                    std::mem::replace(&mut state.accounted, usage),
-                    usage,
-                );
-            }
+            let result = f(state);
+            self.charge.set_usage(state.memory_use());
             result
         })
     }
@@ -472,17 +381,17 @@ impl StreamCell {
     /// Returns the highest sequence number that this node has allocated. It only ever rises, so it is
     /// valid even if the cell is poisoned.
     pub(super) fn last_sequence(&self) -> u64 {
-        self.state.lock().stream.last_sequence()
+        self.state.lock().last_sequence()
     }
 
     /// Returns the token buckets, unless the cell is poisoned. Causes no disk I/O.
     pub(super) fn token_buckets(&self) -> Option<TokenBuckets> {
-        if self.is_poisoned() { None } else { self.state.lock().stream.token_buckets() }
+        if self.is_poisoned() { None } else { self.state.lock().token_buckets() }
     }
 
     /// Returns about how many rows a load would read at most, or `None` if the stream is locked.
     pub(super) fn try_entry_count(&self) -> Option<u64> {
-        let stream = &self.state.try_lock()?.stream;
+        let stream = self.state.try_lock()?;
         Some(
             stream.count() * stream.readers().len().max(1) as u64 + stream.dedup_key_count() as u64,
         )
@@ -491,7 +400,7 @@ impl StreamCell {
     /// Reads the state for statistics without marking the cell as active. The closure must not
     /// change anything except statistics.
     pub(crate) fn inspect<T>(&self, f: impl FnOnce(&mut Stream) -> T) -> T {
-        self.with_lock(|state| f(&mut state.stream)).unwrap_or_else(|| interrupt())
+        self.with_lock(|state| f(state)).unwrap_or_else(|| interrupt())
     }
 
     /// Removes the cell from [`ActiveCells`] until its next decision, unless the stream may need
@@ -499,8 +408,8 @@ impl StreamCell {
     pub(super) fn recheck_active(&self) -> bool {
         let had_corrupt = self.last_corrupt.lock().is_some();
         let is_needed = self.with_lock(|state| {
-            self.prune_notifiers(&state.stream);
-        let is_needed = had_corrupt || state.stream.needs_maintenance() || self.has_waiters();
+            self.prune_notifiers(state);
+            let is_needed = had_corrupt || state.needs_maintenance() || self.has_waiters();
             if !is_needed && self.is_active.swap(false, Relaxed) {
                 self.active.cells.lock().remove(&self.id);
             }
@@ -615,8 +524,6 @@ impl StreamCell {
 
 impl Drop for StreamCell {
     fn drop(&mut self) {
-        let usage = self.state.get_mut().accounted;
-        self.budget.account(self.owner, usage, MemoryUse::default());
         self.active.cells.lock().remove(&self.id);
     }
 }

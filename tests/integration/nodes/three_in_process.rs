@@ -15,6 +15,7 @@ mod key_conflicts;
 mod keyed_receives;
 mod lag;
 mod membership;
+mod memory;
 mod moves;
 mod offline;
 mod purges;

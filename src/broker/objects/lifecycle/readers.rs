@@ -24,6 +24,11 @@ const STILL_BACKFILLING: BrokerError = BrokerError::Overloaded {
              every replica of the topic; it continues in the background, so retry later",
 };
 
+const BACKFILL_LACKS_MEMORY: BrokerError = BrokerError::Overloaded {
+    reason: "the subscription is still starting, because the topic's owner has used up its share of a \
+             node's memory; consume or purge the owner's messages, or delete the subscription",
+};
+
 /// Returns the record key of a topic's subscription set.
 pub(crate) fn subscription_set_key(topic: Generation) -> RecordKey {
     RecordKey::new(Kind::SubscriptionSet, topic.0)
@@ -49,6 +54,7 @@ impl SubscriptionLifecycle {
                 has_backlog = match self.subscription_sets.backfill_reader(&stream, &backfill).await
                 {
                     Err(op::ReplicaError::Overloaded) => return Err(STILL_BACKFILLING),
+                    Err(op::ReplicaError::MemoryLimit) => return Err(BACKFILL_LACKS_MEMORY),
                     result => self.lookup.map_topic_error(value.topic, result).await?,
                 };
             }

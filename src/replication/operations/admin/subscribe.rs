@@ -179,10 +179,13 @@ impl Subscriptions {
                 .disk_reader
                 .scan_positions(stream, source, after, BACKFILL_BATCH_MESSAGES)
                 .await?;
-            let payloads =
-                self.disk_reader.read_payloads(stream, positions.clone(), RECEIVE_BYTES_MAX).await;
+            let (payloads, permit) = self
+                .disk_reader
+                .read_with_permit(stream, positions.clone(), RECEIVE_BYTES_MAX)
+                .await;
             let (matching, read_count) =
                 self.select_matching_messages(stream, &cell, backfill, &positions, payloads)?;
+            drop(permit);
             // The scan of a corrupt replica skips the messages that it has lost
             // [CorruptIsNotAbsent].
             self.replica.check_healthy(stream.generation)?;

@@ -33,7 +33,7 @@ impl Drop for PickedBatch {
         let now_ms = self.replica.service_clock().now_ms();
         let messages = std::mem::take(&mut self.messages);
         let count = messages.len();
-        let keep_payload = self.replica.can_cache_payloads();
+        let keep_payload = self.replica.budget().can_cache_payloads();
         let reader = self.reader;
         self.cell.try_decide(|stream| {
             for (position, payload) in messages {

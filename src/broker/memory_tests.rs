@@ -1,0 +1,201 @@
+//! Tests of the memory budget on one node.
+#![allow(clippy::unwrap_used)]
+
+use super::testing::{broker_with_plan, user};
+use super::{
+    Body, Broker, BrokerError, BrokerResult, Caller, Durability, OutgoingMessage, QueueChange,
+    Quota, QuotaChange, ReceiveRequest, Source, SubscriptionChange, TopicChange, UserPatch,
+};
+use std::sync::Arc;
+use tertulia_base::format::FormatLevel;
+use tertulia_base::limits::{DELIVERY_META_ENTRIES_MAX, STREAM_OVERHEAD_BYTES};
+use tertulia_base::memory::MemoryPlan;
+use tertulia_protocol::record::{Filter, Start};
+use tertulia_protocol::stream::MemoryUse;
+use tertulia_replication::replica::Replica;
+
+const BUDGET_BYTES: usize = 1 << 20;
+const WINDOW_BYTES: usize = 16 << 10;
+
+/// Returns a broker and two users, each with a queue and a topic that are named after it.
+async fn setup() -> (Arc<Broker>, Caller, Caller) {
+    let mut plan = MemoryPlan::for_limit(None);
+    plan.budget_bytes = BUDGET_BYTES;
+    plan.window_bytes = WINDOW_BYTES;
+    let broker = broker_with_plan(plan);
+    let ana = user(&broker, "ana").await;
+    let bob = user(&broker, "bob").await;
+    for caller in [&ana, &bob] {
+        let name = caller.name.as_str();
+        broker.objects.put_queue(caller, name, QueueChange::default()).await.unwrap();
+        broker.objects.put_topic(caller, name, TopicChange::default()).await.unwrap();
+    }
+    (broker, ana, bob)
+}
+
+fn replica(broker: &Broker) -> &Replica {
+    broker.deps.replication.coordinator.replica()
+}
+
+fn message(number: usize) -> OutgoingMessage {
+    OutgoingMessage::from_body(Body::Text(number.to_string()))
+}
+
+async fn send(broker: &Broker, caller: &Caller, message: OutgoingMessage) -> BrokerResult<()> {
+    let queue = caller.name.as_str();
+    broker.producer.send(caller, queue, vec![message], Durability::Quorum, None).await.map(drop)
+}
+
+async fn publish(broker: &Broker, caller: &Caller, count: usize) -> BrokerResult<()> {
+    let topic = caller.name.as_str();
+    let messages = (0..count).map(message).collect();
+    broker
+        .producer
+        .publish(caller, topic, messages, Durability::Quorum, false, None)
+        .await
+        .map(drop)
+}
+
+async fn subscribe(
+    broker: &Broker,
+    caller: &Caller,
+    number: usize,
+    change: &SubscriptionChange,
+) -> BrokerResult<()> {
+    let name = format!("s{number}");
+    broker
+        .subscriptions
+        .put_subscription(caller, caller.name.as_str(), &name, change)
+        .await
+        .map(drop)
+}
+
+/// Receives and acknowledges all messages, and returns their bodies.
+async fn drain(broker: &Broker, caller: &Caller, source: Source<'_>) -> Vec<Body> {
+    let mut bodies = Vec::new();
+    loop {
+        let request =
+            ReceiveRequest { max_messages: 100, auto_ack: true, ..ReceiveRequest::default() };
+        let messages = broker.receiver.receive(caller, source, request, || {}).await.unwrap();
+        if messages.is_empty() {
+            return bodies;
+        }
+        bodies.extend(messages.iter().map(|it| it.content.body.clone()));
+    }
+}
+
+fn lacks_memory(result: &BrokerResult<()>) -> bool {
+    matches!(result, Err(BrokerError::Overloaded { reason }) if reason.contains("memory"))
+}
+
+fn has_warning(broker: &Broker) -> bool {
+    broker.cluster.local_problems().iter().any(|it| it.contains("memory budget"))
+}
+
+#[tokio::test]
+async fn exhausted_share_stops_only_the_new_messages_of_its_owner() {
+    let (broker, ana, bob) = setup().await;
+    subscribe(&broker, &ana, 0, &SubscriptionChange::default()).await.unwrap();
+    publish(&broker, &ana, 1).await.unwrap();
+    send(&broker, &ana, message(0)).await.unwrap();
+    let usage = MemoryUse { state_bytes: BUDGET_BYTES / 2, ..MemoryUse::default() };
+    let charge = replica(&broker).budget().charge(ana.user, usage);
+    let replay = SubscriptionChange { start: Some(Start::Earliest), ..Default::default() };
+    assert!(lacks_memory(&send(&broker, &ana, message(1)).await));
+    assert!(lacks_memory(&publish(&broker, &ana, 1).await));
+    assert!(lacks_memory(&subscribe(&broker, &ana, 1, &replay).await));
+    assert!(has_warning(&broker));
+    send(&broker, &bob, message(0)).await.unwrap();
+    assert_eq!(drain(&broker, &ana, Source::Queue("ana")).await.len(), 1);
+    drop(charge);
+    subscribe(&broker, &ana, 1, &replay).await.unwrap();
+    let source = Source::Subscription { topic: "ana", name: "s1" };
+    assert_eq!(drain(&broker, &ana, source).await.len(), 1);
+    assert!(!has_warning(&broker));
+}
+
+#[tokio::test]
+async fn filters_count_against_the_share_of_their_creator() {
+    let (broker, ana, bob) = setup().await;
+    let attributes = (0..8).map(|n| (format!("k{n}"), "v".repeat(1_000))).collect();
+    let filter = Filter { routing_key: None, attributes };
+    let count = BUDGET_BYTES / 4 / filter.subscription_bytes();
+    let change = SubscriptionChange { filter: Some(filter), ..Default::default() };
+    for number in 0..count {
+        subscribe(&broker, &ana, number, &change).await.unwrap();
+    }
+    assert!(has_warning(&broker));
+    assert!(lacks_memory(&subscribe(&broker, &ana, count, &change).await));
+    assert_eq!(broker.records.catalog.count_subscriptions_owned_by(ana.user), count);
+    publish(&broker, &ana, 1).await.unwrap();
+    broker.subscriptions.delete_subscription(&ana, "ana", "s0", None).await.unwrap();
+    subscribe(&broker, &ana, count, &change).await.unwrap();
+    subscribe(&broker, &bob, 0, &change).await.unwrap();
+}
+
+#[tokio::test]
+async fn windows_shrink_without_losing_or_reordering_messages() {
+    let (broker, ana, _) = setup().await;
+    for number in 0..4 {
+        subscribe(&broker, &ana, number, &SubscriptionChange::default()).await.unwrap();
+    }
+    publish(&broker, &ana, 100).await.unwrap();
+    publish(&broker, &ana, 1).await.unwrap();
+    assert!(replica(&broker).budget().window_bytes() <= WINDOW_BYTES);
+    let expected: Vec<Body> = (0..100).chain([0]).map(|n| message(n).content.body).collect();
+    let source = Source::Subscription { topic: "ana", name: "s0" };
+    assert!(drain(&broker, &ana, source).await == expected);
+}
+
+#[tokio::test]
+async fn idle_streams_are_evicted_when_the_budget_runs_short() {
+    let (broker, ana, bob) = setup().await;
+    let budget = replica(&broker).budget();
+    send(&broker, &ana, message(0)).await.unwrap();
+    assert!(budget.state_bytes() >= STREAM_OVERHEAD_BYTES);
+    let usage = MemoryUse { state_bytes: BUDGET_BYTES / 2, ..MemoryUse::default() };
+    let _charge = budget.charge(bob.user, usage);
+    // The first pass only notes which streams are unused from now on.
+    (0..2).for_each(|_| replica(&broker).reclaim_memory());
+    assert_eq!(budget.state_bytes(), usage.state_bytes);
+    assert_eq!(drain(&broker, &ana, Source::Queue("ana")).await.len(), 1);
+}
+
+#[tokio::test]
+async fn delivery_metadata_is_capped_only_below_level_0_3() {
+    let (broker, ana, bob) = setup().await;
+    let usage = MemoryUse { delivery_meta: DELIVERY_META_ENTRIES_MAX / 2, ..MemoryUse::default() };
+    let _charge = replica(&broker).budget().charge(ana.user, usage);
+    let urgent = || {
+        let mut message = message(0);
+        message.content.priority = 1;
+        message
+    };
+    assert!(lacks_memory(&send(&broker, &ana, urgent()).await) && has_warning(&broker));
+    send(&broker, &ana, message(0)).await.unwrap();
+    send(&broker, &bob, urgent()).await.unwrap();
+    replica(&broker).store().format().raise(FormatLevel::V0_3).unwrap();
+    send(&broker, &ana, urgent()).await.unwrap();
+    assert!(!has_warning(&broker));
+}
+
+#[tokio::test]
+async fn byte_quota_limits_new_deduplication_keys() {
+    let (broker, ana, bob) = setup().await;
+    let quotas = Some(QuotaChange(Quota::ALL.map(|it| (it == Quota::Bytes).then_some(128_000))));
+    let patch = UserPatch { quotas, ..UserPatch::default() };
+    broker.users.update_user(&ana, "bob", patch, None).await.unwrap();
+    let usage = MemoryUse { dedup_keys: 50_999, ..MemoryUse::default() };
+    let _charge = replica(&broker).budget().charge(bob.user, usage);
+    let send_keyed = async |key| {
+        broker
+            .producer
+            .send(&bob, "bob", vec![message(0)], Durability::Quorum, Some(key))
+            .await
+            .map(drop)
+    };
+    send_keyed("a").await.unwrap();
+    assert!(matches!(send_keyed("b").await, Err(BrokerError::QuotaExceeded { limit: 51_000, .. })));
+    send_keyed("a").await.unwrap();
+    send(&broker, &bob, message(0)).await.unwrap();
+}
