@@ -90,6 +90,10 @@ impl Reader {
         maps.extend(self.delays.maps());
         maps.extend(self.expiries.maps());
         maps.extend(self.groups.maps());
+        maps.extend(self.leases.maps());
+        maps.push(&mut self.group_locks);
+        maps.extend(self.settled_leases.maps());
+        maps.extend(self.moves.maps());
         maps.extend(self.window.maps());
         maps.extend(self.scheduler.maps());
         maps.extend(self.retention_scan.iter_mut().flat_map(|scan| scan.maps()));

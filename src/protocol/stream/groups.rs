@@ -8,10 +8,10 @@
 //! the message by the earliest timestamp that they know of [EarliestTimestampOrdersGroup]. Its rows
 //! keep their position, because picks, scans and leases refer to it.
 
-use super::MIN_POSITION;
 use super::load::for_each_meta;
 use super::reader::Reader;
 use super::{DeliveryMeta, KeyedSummary, MessageState, Position, Stream};
+use super::{MIN_DOT, MIN_POSITION};
 use crate::crdt::dot::Dot;
 use crate::lease::{Attempt, LeaseState};
 use crate::message::envelope::GroupHash;
@@ -141,7 +141,7 @@ impl Reader {
         now_ms: u64,
     ) {
         self.groups = Groups::new(delivery_meta.pager());
-        self.group_locks.clear();
+        self.group_locks = PagedSet::new(delivery_meta.pager());
         if !self.rules.is_ordered() {
             return;
         }
@@ -150,6 +150,11 @@ impl Reader {
             reader.restore_group(position, meta, now_ms)
         });
         self.groups.find_heads();
+    }
+
+    fn lock_holders(&self, group: GroupHash) -> impl Iterator<Item = Dot> + '_ {
+        let locks = self.group_locks.range((group, MIN_DOT)..);
+        locks.take_while(move |(locked, _)| *locked == group).map(|(_, dot)| dot)
     }
 
     /// Adds a message that may have been leased or dead-lettered to its group.
@@ -192,8 +197,7 @@ impl Reader {
         let last = self.attempts.get(&dot).map(|entry| &entry.attempt);
         let unreleased = last.filter(|it| matches!(it.state, LeaseState::Leased { .. }));
         let batch = unreleased.map(|it| (it.requester, it.counter));
-        let holders = self.group_locks.get(&group).into_iter().flatten();
-        let entries = holders.filter_map(move |holder| self.attempts.get(holder));
+        let entries = self.lock_holders(group).filter_map(move |holder| self.attempts.get(&holder));
         entries
             .map(|entry| &entry.attempt)
             .filter(move |it| it.is_leased(now_ms) && Some((it.requester, it.counter)) != batch)
@@ -204,11 +208,9 @@ impl Reader {
         let group = meta.and_then(|meta| meta.group).filter(|_| self.rules.is_ordered());
         if let (Some(group), LeaseState::Leased { .. }, None) =
             (group, attempt.state, attempt.dead_letter)
+            && (rule_on(Rule::EveryLeaseLocksItsGroup) || self.lock_holders(group).next().is_none())
         {
-            let holders = self.group_locks.entry(group).or_default();
-            if holders.is_empty() || rule_on(Rule::EveryLeaseLocksItsGroup) {
-                holders.insert(attempt.position.1);
-            }
+            self.group_locks.insert((group, attempt.position.1));
         }
     }
 
@@ -220,12 +222,8 @@ impl Reader {
         meta: Option<&DeliveryMeta>,
     ) -> Option<Position> {
         let group = meta?.group?;
-        let holders = self.group_locks.get_mut(&group)?;
-        if !holders.remove(&position.1) {
+        if !self.group_locks.remove(&(group, position.1)) {
             return None;
-        }
-        if holders.is_empty() {
-            self.group_locks.remove(&group);
         }
         self.groups.head(group).filter(|head| *head != position)
     }

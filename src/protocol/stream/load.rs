@@ -65,8 +65,8 @@ pub struct LoadedReader {
     pending: PendingSet,
     attempts: PagedMap<Dot, AttemptEntry>,
     grants: PagedMap<RequesterId, GrantEntry>,
-    /// The last lease states of settled messages that may have been moved.
-    moves: Vec<Attempt>,
+    /// The last fencing tokens of settled messages that may have been moved.
+    moves: PagedMap<Dot, u64>,
     max_counter: u64,
 }
 
@@ -79,7 +79,7 @@ impl LoadedReader {
             pending: PendingSet::new(pager),
             attempts: PagedMap::new(pager),
             grants: PagedMap::new(pager),
-            moves: Vec::new(),
+            moves: PagedMap::new(pager),
             max_counter: 0,
         }
     }
@@ -122,6 +122,7 @@ impl LoadedStream {
         if let Some(previous) = self.current.replace(id).filter(|it| *it != id)
             && let Some(previous) = self.readers.get_mut(&previous).filter(|_| pager.is_filling())
         {
+            previous.moves.evict_all();
             previous.pending.maps().into_iter().for_each(Paged::evict_all);
             previous.attempts.evict_all();
             previous.grants.evict_all();
@@ -208,7 +209,9 @@ impl LoadedStream {
         let reader = self.reader(id);
         reader.max_counter = reader.max_counter.max(attempt.counter);
         if !is_pending {
-            reader.moves.extend(attempt.may_be_moved().then_some(attempt));
+            if attempt.may_be_moved() {
+                reader.moves.insert(dot, attempt.counter);
+            }
             return;
         }
         // A grant deletes any existing row for the message's lease state, so this row is newer than
@@ -322,7 +325,7 @@ impl Stream {
         reader.max_counter = meta.floor.max(max_counter);
         reader.purged = meta.purged;
         reader.moves.max_forgotten = meta.max_forgotten_move;
-        moves.iter().for_each(|attempt| reader.moves.insert(attempt, now_ms));
+        moves.iter().for_each(|(dot, fence)| reader.moves.insert(dot, fence, now_ms));
         reader.attempts = attempts;
         reader.grants = grants;
         reader.loaded_ms = now_ms;

@@ -106,7 +106,7 @@ impl Stream {
         let last = reader.lease_check_cursor.filter(|last| last.0 > beyond_ms);
         let from = last.map_or(Bound::Included((beyond_ms, MIN_DOT)), Bound::Excluded);
         let next = reader.leases.starting_at(from).take(max);
-        let next: Vec<(u64, Dot)> = next.copied().collect();
+        let next: Vec<(u64, Dot)> = next.collect();
         reader.lease_check_cursor = next.last().filter(|_| next.len() == max).copied();
         next.into_iter().map(|(_, dot)| dot).collect()
     }

@@ -187,7 +187,7 @@ pub(super) struct Reader {
     /// The leased messages of each group, except dead ones. Their active leases block the group,
     /// including an older message that was released or redriven
     /// [OldestInGroupFirst, EveryLeaseLocksItsGroup].
-    pub(super) group_locks: BTreeMap<GroupHash, BTreeSet<Dot>>,
+    pub(super) group_locks: PagedSet<(GroupHash, Dot)>,
     /// Present once this replica has looked for expired messages.
     pub(super) retention_scan: Option<Box<RetentionScan>>,
     pub(super) window: Window,
@@ -226,7 +226,7 @@ impl Reader {
             outdated_timers: None,
             clock_resumed_ms: 0,
             retention_scan: None,
-            moves: MoveTombstones::default(),
+            moves: MoveTombstones::new(pager),
             pending: PendingSet::new(pager),
             bytes: 0,
             tally: Tally::new(pager),
@@ -238,8 +238,8 @@ impl Reader {
             grants: PagedMap::new(pager),
             ended_leases: PagedSet::new(pager),
             loaded_ms: 0,
-            settled_leases: SettledLeases::default(),
-            leases: ActiveLeases::default(),
+            settled_leases: SettledLeases::new(pager),
+            leases: ActiveLeases::new(pager),
             lease_check_cursor: None,
             delays: DelayQueue::new(pager),
             expiries: DelayQueue::new(pager),
@@ -249,7 +249,7 @@ impl Reader {
             failed: PagedSet::new(pager),
             expired: PagedSet::new(pager),
             groups: Groups::new(pager),
-            group_locks: BTreeMap::new(),
+            group_locks: PagedSet::new(pager),
             window: Window::new(pager),
             was_refill_empty: false,
             scheduler: Scheduler::new(pager),

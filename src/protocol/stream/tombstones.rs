@@ -5,7 +5,7 @@ use super::reader::Reader;
 use crate::crdt::dot::Dot;
 use crate::lease::{Attempt, LeaseState};
 use crate::op::{Change, SettleItem};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use crate::paging::{Paged, PagedMap, PagedSet, Pager};
 use tertulia_base::limits::{MOVE_TOMBSTONES_MAX, OPERATION_TIMEOUT, PREFETCH_AGE_MS_MAX};
 use tertulia_base::rules::{Rule, rule_on};
 
@@ -19,19 +19,27 @@ const DELIVERY_MS_MAX: u64 = OPERATION_TIMEOUT.as_secs() * 1_000 + PREFETCH_AGE_
 /// holder may still receive the message, so this replica abstains on acks under earlier leases
 /// [AckRequiresCurrentLease], for at most [`DELIVERY_MS_MAX`] [UndeliverableLeasesDoNotBlockAcks].
 /// Not persisted.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct SettledLeases {
-    by_expiry: BTreeSet<(u64, Dot)>,
-    by_dot: BTreeMap<Dot, (u64, Attempt)>,
+    by_expiry: PagedSet<(u64, Dot)>,
+    by_dot: PagedMap<Dot, (u64, Attempt)>,
 }
 
 impl SettledLeases {
+    pub(super) fn new(pager: &Pager) -> Self {
+        Self { by_expiry: PagedSet::new(pager), by_dot: PagedMap::new(pager) }
+    }
+
+    pub(super) fn maps(&mut self) -> [&mut dyn Paged; 2] {
+        [&mut self.by_expiry, &mut self.by_dot]
+    }
+
     /// Records a lease if it is still active, and removes expired ones.
     pub(super) fn insert(&mut self, mut attempt: Attempt, now_ms: u64) {
-        while let Some((until_ms, dot)) = self.by_expiry.first().copied()
+        while let Some((until_ms, dot)) = self.by_expiry.first()
             && until_ms <= now_ms
         {
-            self.by_expiry.pop_first();
+            self.by_expiry.remove(&(until_ms, dot));
             self.by_dot.remove(&dot);
         }
         let until_ms = match attempt.state {
@@ -59,31 +67,39 @@ impl SettledLeases {
 /// earlier lease is rejected, because accepting it would tell the consumer that the message is gone
 /// for good [MovesInvalidateOldLeases]. A tombstone is stored as the row of the message's last
 /// lease state.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct MoveTombstones {
     /// The fencing token of the lease under which each message was moved.
-    fences: BTreeMap<Dot, u64>,
-    /// The same messages, oldest first, each with the time at which its tombstone expires.
-    order: VecDeque<(u64, Dot)>,
+    fences: PagedMap<Dot, u64>,
+    /// The same messages, ordered by the expiry time of their tombstones, and then by token.
+    order: PagedSet<(u64, u64, Dot)>,
     /// The highest fencing token among tombstones that were dropped or that only a former replica
     /// had.
     pub(super) max_forgotten: u64,
 }
 
 impl MoveTombstones {
-    pub(super) fn insert(&mut self, attempt: &Attempt, now_ms: u64) {
-        if self.fences.insert(attempt.position.1, attempt.counter).is_none() {
-            self.order.push_back((now_ms.saturating_add(TOMBSTONE_TTL_MS), attempt.position.1));
+    pub(super) fn new(pager: &Pager) -> Self {
+        Self { fences: PagedMap::new(pager), order: PagedSet::new(pager), max_forgotten: 0 }
+    }
+
+    pub(super) fn maps(&mut self) -> [&mut dyn Paged; 2] {
+        [&mut self.fences, &mut self.order]
+    }
+
+    pub(super) fn insert(&mut self, dot: Dot, fence: u64, now_ms: u64) {
+        if self.fences.insert(dot, fence).is_none() {
+            self.order.insert((now_ms.saturating_add(TOMBSTONE_TTL_MS), fence, dot));
         }
     }
 
     pub(super) fn dots(&self) -> impl Iterator<Item = Dot> + '_ {
-        self.fences.keys().copied()
+        self.fences.keys()
     }
 
     /// Returns the highest fencing token under which any message was moved.
     pub(super) fn max_fence(&self) -> u64 {
-        self.fences.values().copied().fold(self.max_forgotten, u64::max)
+        self.fences.values().fold(self.max_forgotten, u64::max)
     }
 }
 
@@ -91,17 +107,17 @@ impl Reader {
     /// Writes the tombstone of a message that was settled under this lease, and drops old
     /// tombstones.
     pub(super) fn record_move(&mut self, attempt: Attempt, now_ms: u64, changes: &mut Vec<Change>) {
-        while let Some((until_ms, dot)) = self.moves.order.front().copied()
+        while let Some(oldest @ (until_ms, _, dot)) = self.moves.order.first()
             && (until_ms <= now_ms || self.moves.order.len() >= MOVE_TOMBSTONES_MAX)
         {
-            self.moves.order.pop_front();
+            self.moves.order.remove(&oldest);
             let fence = self.moves.fences.remove(&dot).unwrap_or(0);
             self.forget_moves_up_to(fence, changes);
             if !self.attempts.contains_key(&dot) {
                 changes.push(Change::DeleteAttempt(self.id, dot));
             }
         }
-        self.moves.insert(&attempt, now_ms);
+        self.moves.insert(attempt.position.1, attempt.counter, now_ms);
         changes.push(Change::PutAttempt(self.id, attempt.position.1, attempt));
     }
 
