@@ -588,6 +588,8 @@ pub const REPLICA_LAG_THRESHOLD: Duration = Duration::from_secs(10);
 pub const COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of streams compared in one call.
 pub const COMPARE_STREAMS_MAX: usize = 1_024;
+/// Maximum number of entries in a stream's change log. The logs share the node's page cache.
+pub const CHANGE_LOG_ENTRIES_MAX: usize = 1 << 18;
 /// How often replicas compare the digests of all their slots.
 pub const COMPARE_SLOTS_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of stream digests in one response. One full slot is always allowed.

@@ -123,7 +123,7 @@ rules! {
     }
     /// Rules that coordinators enforce. Tests disable one of them in a process that runs complete
     /// replicas.
-    COORDINATION: 41 = {
+    COORDINATION: 43 = {
         /// A coordinator stores a tick only during the tick's deduplication window.
         TicksAreStoredInTheirWindow = "F61",
         /// A vote counts only if it comes from the node that the request was sent to.
@@ -140,6 +140,10 @@ rules! {
         ReleaseUndeliveredLeases = "R25",
         /// A queue is reported as empty only after a majority has been queried.
         EmptyRequiresMajority = "R26",
+        /// A change log answers a cursor only if it has every change since then.
+        CursorsRequireCompleteLogs = "F98",
+        /// A change that a replica cannot merge yet is requested again.
+        UnmergedChunksAreRetried = "F99",
         /// A read fails if a replica reports a layout that the coordinator does not have.
         ReadsRequireCurrentLayout = "F27",
         /// A restarted node timestamps no message before it has read another member's clock.

@@ -2,10 +2,13 @@
 //!
 //! Because repair is pull-based, the lagging replica sets the pace, and an interrupted pull resumes
 //! from what was already stored. Replicas first compare one digest per stream. Only if the digests
-//! differ do they exchange intervals of sequence numbers, and only missing messages are
-//! transferred. All calls use the `Repair` class, so they do not delay client requests.
+//! differ do they exchange their changes (summaries below format level 0.3), and only missing
+//! messages are transferred.
+//!
+//! All calls use the `Repair` class, so they do not delay client requests.
 
 mod calls;
+mod chunk_sync;
 pub(super) mod compare_all;
 mod corrupt_messages;
 mod corrupt_pages;
@@ -36,19 +39,20 @@ use pull::{KeyedPull, defer_rejection};
 pub(crate) use schedule::{NEXT_ROUND, REPAIR_TASK};
 pub use scrubber::ScrubSettings;
 use std::sync::Arc;
+use tertulia_base::boxed;
 use tertulia_base::ids::{NodeId, SubscriptionId};
 use tertulia_base::limits::{PULL_BYTES_MAX, PULL_MESSAGES_MAX};
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_protocol::op::{Change, ReplicaError};
-use tertulia_protocol::stream::{OrderKey, RepairMessage, Stream};
+use tertulia_protocol::stream::{KeyedSummary, OrderKey, RepairMessage, SetFingerprint, Stream};
 use tertulia_store::WriteClass;
 use tokio::sync::{Mutex, Semaphore};
 pub use wire::{RepairRequest, RepairResponse};
 
 /// Maximum number of keyed message summaries per response.
 const KEYED_SUMMARIES_MAX: usize = 2_048;
-/// Maximum number of keyed messages that a call may request, or that wait to be pulled.
+/// Maximum number of keyed messages that a call may request.
 const PULL_IDS_MAX: usize = 2_048;
 /// Maximum number of lease states per response.
 pub(super) const ATTEMPTS_MAX: usize = 1_024;
@@ -149,51 +153,32 @@ impl Repairer {
         Ok(())
     }
 
-    /// Fetches and merges a peer's state for one bucket of keyed messages. Adds missing messages to
-    /// `missing_ids`, and pulls them whenever there are enough to fill a call. Adds the keys for
-    /// [`Self::merge_order_keys`] to `order_keys`.
-    pub(super) async fn fetch_keyed_summaries(
+    /// Merges a peer's state of some keyed messages, except their order, and pulls the missing ones.
+    #[boxed]
+    async fn merge_keyed(
         &self,
         stream: &StreamRef,
         cell: &Arc<StreamCell>,
         peer: NodeId,
-        bucket: u8,
-        missing_ids: &mut Vec<KeyedId>,
-        order_keys: &mut Vec<OrderKey>,
+        fingerprint: SetFingerprint,
+        summaries: &[KeyedSummary],
     ) -> Result<(), RepairError> {
-        let mut after = None;
-        let mut deferred_error = None;
-        loop {
-            let request = requests::Keyed { stream: cell.generation, bucket, after };
-            let (fingerprint, summaries) = self.call_peer(peer, request).await?;
-            let Some(last) = summaries.last() else { return deferred_error.map_or(Ok(()), Err) };
-            after = Some(last.id);
-            let is_end = summaries.len() < KEYED_SUMMARIES_MAX;
-            self.resolve_conflicts(stream, cell, &summaries).await?;
-            let earlier = cell.decide(|state| state.earlier_attempts(&summaries));
-            let pulled = self.pull_keyed_messages(stream, cell, peer, &earlier).await;
-            defer_rejection(pulled, &mut deferred_error)?;
-            let bytes = summaries.len() * ROW_BYTES;
-            let missing = self
-                .replica
-                .apply_repair(cell, WriteClass::Reserve, bytes, |state, now_ms| {
-                    let changes = state.merge_keyed_summaries(fingerprint, &summaries, now_ms);
-                    order_keys.extend(state.earlier_order_keys(&summaries));
-                    (state.missing_keyed_ids(&summaries), changes)
-                })
-                .await?;
-            missing_ids.extend(missing);
-            if missing_ids.len() >= PULL_IDS_MAX {
-                defer_rejection(
-                    self.pull_keyed_messages(stream, cell, peer, missing_ids).await,
-                    &mut deferred_error,
-                )?;
-                missing_ids.clear();
-            }
-            if is_end {
-                return deferred_error.map_or(Ok(()), Err);
-            }
-        }
+        let mut deferred = None;
+        self.resolve_conflicts(stream, cell, summaries).await?;
+        let earlier = cell.decide(|state| state.earlier_attempts(summaries));
+        defer_rejection(
+            self.pull_keyed_messages(stream, cell, peer, &earlier).await,
+            &mut deferred,
+        )?;
+        let bytes = summaries.len() * ROW_BYTES;
+        self.replica
+            .apply_repair(cell, WriteClass::Reserve, bytes, |state, now_ms| {
+                ((), state.merge_keyed_summaries(fingerprint, summaries, now_ms))
+            })
+            .await?;
+        let missing = cell.decide(|state| state.missing_keyed_ids(summaries));
+        self.pull_keyed_messages(stream, cell, peer, &missing).await?;
+        deferred.map_or(Ok(()), Err)
     }
 
     /// Adopts a peer's order of grouped messages, in one commit for all buckets. A partial update

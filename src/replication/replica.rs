@@ -9,6 +9,7 @@ pub mod budget;
 pub(super) mod cache;
 pub(super) mod compaction;
 pub mod corruption;
+mod digests;
 pub mod downtime;
 pub mod eligibility;
 mod expiry;
@@ -33,6 +34,7 @@ mod shared_read;
 pub mod slot_digests;
 pub(super) mod store;
 pub mod stream_cell;
+mod sync_schedule;
 pub mod timers;
 
 use budget::MemoryBudget;
@@ -43,6 +45,7 @@ use parking_lot::Mutex;
 use repair_queue::RepairQueue;
 use rows::{ROW_BYTES, row_ops};
 use slot_digests::SlotDigests;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Weak};
 use stream_cell::{ActiveCells, MaintenanceQueue, Side, StreamCell};
 use tertulia_base::boxed;
@@ -51,6 +54,7 @@ use tertulia_base::env::Spawn;
 use tertulia_base::format::FormatLevel;
 use tertulia_base::hlc::HlcClock;
 use tertulia_base::ids::{Generation, Incarnation, NodeId, SubscriptionId};
+use tertulia_base::limits::CHANGE_LOG_ENTRIES_MAX;
 use tertulia_base::memory::IndexLimits;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_base::tasks::{self, TaskRunner};
@@ -115,6 +119,11 @@ pub struct Replica {
     active: Arc<ActiveCells>,
     repair_queue: RepairQueue,
     pub(super) slots: Mutex<SlotDigests>,
+    /// The number of change logs started so far.
+    log_count: AtomicU64,
+    log_entries_max: AtomicUsize,
+    /// See [`Self::compare_by_chunks`].
+    is_compared_by_chunks: AtomicBool,
 }
 
 impl Replica {
@@ -138,6 +147,9 @@ impl Replica {
             active: Arc::default(),
             repair_queue: RepairQueue::default(),
             slots: Mutex::default(),
+            log_count: AtomicU64::new(0),
+            log_entries_max: AtomicUsize::new(CHANGE_LOG_ENTRIES_MAX),
+            is_compared_by_chunks: AtomicBool::new(false),
         })
     }
 
@@ -249,19 +261,12 @@ impl Replica {
         let (now_ms, offset) = self.clocks();
         cell.decide(|stream| {
             stream.set_clock(offset, now_ms);
+            stream.limit_unhashed_changes(now_ms);
             if self.store().format().current() >= FormatLevel::V0_3 {
                 stream.enable_context_log();
             }
             f(stream, now_ms)
         })
-    }
-
-    /// Computes the digest of the state on which a stream's replicas must agree. Also updates the
-    /// digest of the stream's slot.
-    pub fn digest(&self, cell: &StreamCell) -> u64 {
-        let digest = self.with_state(cell, |stream, now_ms| stream.summary(now_ms)).digest();
-        self.record_digest(cell.generation, digest);
-        digest
     }
 
     /// Returns a stream's kind and limits, or `None` if it has no metadata record.

@@ -19,6 +19,7 @@ use std::time::Duration;
 use tertulia_base::clock::{Clock, ServiceClock, SystemClock};
 use tertulia_base::cluster_clock::ClusterClock;
 use tertulia_base::env::{Net, Spawn, SystemSpawn};
+use tertulia_base::format::FormatLevel;
 use tertulia_base::hlc::{Hlc, HlcClock};
 use tertulia_base::ids::{
     Generation, Incarnation, LinkId, NodeId, RequesterId, SubscriptionId, UserId,
@@ -109,6 +110,9 @@ pub struct Link {
     response_count: AtomicUsize,
     /// The size of the largest repair request so far, in bytes.
     max_repair_bytes: AtomicUsize,
+    /// The size of each completed repair call, including its response.
+    repair_calls: Mutex<Vec<usize>>,
+    is_repair_held: AtomicBool,
     changed: Notify,
     in_flight: InFlight,
 }
@@ -124,6 +128,8 @@ impl Link {
             drops_next_response: AtomicBool::new(false),
             response_count: AtomicUsize::new(0),
             max_repair_bytes: AtomicUsize::new(0),
+            repair_calls: Mutex::default(),
+            is_repair_held: AtomicBool::new(false),
             changed: Notify::new(),
             in_flight: in_flight.clone(),
         })
@@ -199,7 +205,13 @@ impl Peer for LinkPeer {
                 link.max_repair_bytes.fetch_max(body.len(), Ordering::SeqCst);
                 link.changed.notify_waiters();
             }
+            let request_bytes = body.len();
             let result = peer.call_raw(kind, body, deadline).await;
+            if kind == REPAIR_CALL {
+                let bytes = request_bytes + result.as_ref().map_or(0, Bytes::len);
+                link.repair_calls.lock().unwrap().push(bytes);
+                link.wait_until(|| !link.is_repair_held.load(Ordering::SeqCst)).await;
+            }
             if kind == FORWARD_CALL {
                 link.response_count.fetch_add(1, Ordering::SeqCst);
                 link.changed.notify_waiters();
@@ -420,7 +432,28 @@ impl ReplicaCluster {
         Self::build(3, async |registers, key| put_topic(registers, key).await).await
     }
 
+    /// Starts three nodes at a format level. All other clusters have the latest one, or the first if
+    /// `TERTULIA_TEST_FIRST_LEVEL` is set.
+    pub async fn at_level(level: FormatLevel) -> Self {
+        let put_record =
+            async |registers: &Registers, key: &[u8]| put_queue(registers, STREAM, key, 600).await;
+        Self::build_at_first_level(3, put_record).await.raise_level(level)
+    }
+
+    fn raise_level(self, level: FormatLevel) -> Self {
+        for member in &self.0.members {
+            member.replica.store().format().raise(level).unwrap();
+        }
+        self
+    }
+
     async fn build(count: u64, put_record: impl AsyncFn(&Registers, &[u8])) -> Self {
+        let is_old = std::env::var_os("TERTULIA_TEST_FIRST_LEVEL").is_some();
+        let level = if is_old { FormatLevel::FIRST } else { FormatLevel::LATEST };
+        Self::build_at_first_level(count, put_record).await.raise_level(level)
+    }
+
+    async fn build_at_first_level(count: u64, put_record: impl AsyncFn(&Registers, &[u8])) -> Self {
         let offset_clock = Arc::new(OffsetClock::default());
         let in_flight = InFlight::default();
         let clock: Arc<dyn Clock> = offset_clock.clone();
@@ -991,12 +1024,26 @@ impl ReplicaCluster {
         self.run_and_wait_idle(operations.purger.purge(&stream.with_new_deadline(), reader)).await
     }
 
+    /// Returns the number of repair calls on a link since this was last called, and their bytes.
+    pub fn take_repair_traffic(&self, from: usize, to: usize) -> (usize, usize) {
+        let calls =
+            std::mem::take(&mut *self.0.members[from].links[to].repair_calls.lock().unwrap());
+        (calls.len(), calls.iter().sum())
+    }
+
+    /// Holds back the responses to a node's repair calls forever.
+    pub fn hold_repair_from(&self, node: usize) {
+        for link in &self.0.members[node].links {
+            link.is_repair_held.store(true, Ordering::SeqCst);
+        }
+    }
+
     /// Returns the stream's digest on each node.
     pub async fn digests(&self) -> Vec<u64> {
         let mut digests = Vec::new();
         for member in &self.0.members {
             let cell = member.replica.cell(STREAM).await.unwrap();
-            digests.push(member.replica.digest(&cell));
+            digests.push(member.replica.digest(&cell).await);
         }
         digests
     }

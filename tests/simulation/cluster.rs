@@ -302,6 +302,12 @@ impl Cluster {
         match Node::start(self.prepare_start(index), self.settings(index)).await {
             Ok(node) => {
                 self.shared.nodes.borrow_mut()[index] = Some(node.id().0);
+                // In most seeds, the change logs are so short that they overflow.
+                if let Some(entries) =
+                    [Some(0), None, Some(3), Some(8), Some(32)][self.seed as usize % 5]
+                {
+                    node.replication().coordinator.replica().limit_change_logs(entries);
+                }
                 self.shared.restarting.borrow_mut().remove(&index);
                 self.machines[index].disk.borrow_mut().mark_used();
                 self.machines[index].up_since_ms.set(Some(sim_now().as_millis() as u64));

@@ -202,6 +202,8 @@ pub const METRICS: &[Metric] = &[
         "Number of messages with an unreadable payload that are awaiting repair."),
     metric("tertulia_messages_repaired_total", Counter, Count, &[],
         "Total number of missing messages that this node fetched from other replicas."),
+    metric("tertulia_full_comparisons_total", Counter, Count, &[],
+        "Total number of times that this node compared a whole queue or topic with another replica."),
     metric("tertulia_tombstones_collected_total", Counter, Count, &[],
         "Total number of tombstones of deleted metadata records that this node garbage-collected."),
     metric("tertulia_invariant_violations_total", Counter, Count, &["kind"],

@@ -148,6 +148,28 @@ impl DotSet {
         self.numbered.get(&origin).into_iter().flat_map(IntervalSet::intervals)
     }
 
+    /// Returns the whole intervals of `origin` that contain a number in `first..=last`.
+    pub fn overlapping(
+        &self,
+        origin: Origin,
+        first: u64,
+        last: u64,
+    ) -> impl Iterator<Item = (u64, u64)> + '_ {
+        self.numbered.get(&origin).into_iter().flat_map(move |set| set.overlapping(first, last))
+    }
+
+    /// Returns the intervals of all origins. That of a retired origin starts at 0.
+    pub fn ranges(&self) -> impl Iterator<Item = (Origin, u64, u64)> + '_ {
+        self.numbered
+            .iter()
+            .flat_map(|(origin, set)| set.intervals().map(|it| (*origin, it.0, it.1)))
+    }
+
+    /// Returns the highest sequence number of each origin that is not retired.
+    pub fn maxima(&self) -> impl Iterator<Item = (Origin, u64)> + '_ {
+        self.origins().filter_map(|origin| Some((origin, self.numbered[&origin].max()?)))
+    }
+
     /// Returns the number of intervals of all origins, which determines the encoded size.
     pub fn interval_count(&self) -> usize {
         self.numbered.values().map(IntervalSet::interval_count).sum()

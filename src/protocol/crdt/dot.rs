@@ -78,7 +78,7 @@ impl DedupWindow {
         Self { key, from_ms, until_ms: from_ms.saturating_add(duration_ms.max(1)) }
     }
 
-    fn duration_ms(&self) -> u64 {
+    pub(crate) fn duration_ms(&self) -> u64 {
         self.until_ms.saturating_sub(self.from_ms).max(1)
     }
 

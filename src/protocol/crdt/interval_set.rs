@@ -104,6 +104,13 @@ impl IntervalSet {
         self.intervals.range(..=first).next_back().is_some_and(|(_, &end)| end >= last)
     }
 
+    /// Returns the whole intervals that contain a number in `first..=last`, in ascending order.
+    pub fn overlapping(&self, first: u64, last: u64) -> impl Iterator<Item = (u64, u64)> + '_ {
+        let before = self.intervals.range(..first).next_back().filter(|it| *it.1 >= first);
+        let within = self.intervals.range(first..).take_while(move |it| *it.0 <= last);
+        before.into_iter().chain(within).map(|it| (*it.0, *it.1))
+    }
+
     /// Returns the number of intervals.
     pub fn interval_count(&self) -> usize {
         self.intervals.len()

@@ -122,6 +122,11 @@ impl<K: Key, V: Value> PagedMap<K, V> {
         Some(value)
     }
 
+    pub fn pop_first(&mut self) -> Option<(K, V)> {
+        let key = self.first()?.0;
+        Some((key, self.remove(&key)?))
+    }
+
     /// Returns copies of the entries in a range, in ascending order.
     pub fn range(&self, range: impl RangeBounds<K>) -> Iter<'_, K, V> {
         Iter {

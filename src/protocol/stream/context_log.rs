@@ -61,6 +61,7 @@ impl Stream {
     /// Applies `add`, which must only add dots, to the context and to its stored form.
     pub(super) fn extend_context(&mut self, add: impl Fn(&mut DotSet), changes: &mut Vec<Change>) {
         add(&mut self.context);
+        self.hashes.mark_seen(&add);
         if matches!(changes.get(self.context_log.queued_at), Some(Change::PutMeta)) {
             return;
         }
@@ -68,6 +69,21 @@ impl Stream {
             self.context_log.append(add, changes);
         } else {
             self.rewrite_context(changes);
+        }
+    }
+
+    /// Adds sequenced and derived dots to the context without their messages, which settles those
+    /// that were not seen before.
+    pub(super) fn skip_dots(&mut self, dots: &DotSet, changes: &mut Vec<Change>) {
+        let unseen = self.unseen(dots);
+        if !unseen.is_empty() {
+            self.extend_context(|it| it.merge(&unseen), changes);
+            self.hashes.mark_skipped(&unseen);
+        }
+        let retired = self.newly_retired(dots);
+        if !retired.is_empty() {
+            self.extend_context(|it| it.merge(&retired), changes);
+            self.hashes.reset_context(&self.context);
         }
     }
 

@@ -50,6 +50,7 @@ impl Stream {
         // A keyed message keeps the timestamp that this replica saw first.
         let meta = DeliveryMeta { hlc, ..meta };
         self.delivery_meta.insert(dot, meta);
+        self.hashes.mark_key(dot);
         changes.push(Change::PutDeliveryMeta(dot, meta));
         for reader in self.readers.values_mut().filter(|reader| reader.pending.contains(dot)) {
             reader.unindex(position);
@@ -80,6 +81,7 @@ impl Stream {
                 Dot::Keyed(id) => changes.extend(self.discard(id, now_ms)),
                 Dot::Derived { .. } => {
                     self.context.remove(position.1);
+                    self.hashes.reset_context(&self.context);
                     self.rewrite_context(&mut changes);
                 }
             }

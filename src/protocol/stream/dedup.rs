@@ -2,8 +2,9 @@
 //! deduplication window has expired and it is not pending on any replica
 //! [KeyGcRequiresAllReplicas]. Its key is free as soon as the window expires.
 
+use super::chunk_hashes::Report;
 use super::known_keys::DedupEntry;
-use super::{Position, SetFingerprint, Stream};
+use super::{Chunk, Position, SetFingerprint, Stream};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::{DedupWindow, Dot, KeyedId};
 use crate::op::Change;
@@ -61,21 +62,27 @@ impl Stream {
     }
 
     /// Returns one digest per non-empty bucket. Omits settled messages whose window has expired,
-    /// because replicas forget them at different times.
+    /// because replicas forget them at different times. Visits every key.
     pub fn keyed_digests(&self, now_ms: u64) -> BTreeMap<u8, u64> {
         let mut buckets: BTreeMap<u8, u64> = BTreeMap::new();
         for (id, entry) in self.dedup_keys.iter() {
             if !self.is_expired_and_settled(id, &entry, now_ms) {
                 let bucket = buckets.entry(id.0[0]).or_default();
-                *bucket = bucket.wrapping_add(self.keyed_digest(id, &entry));
+                let readers = self.pending_readers(Dot::Keyed(id));
+                *bucket = bucket.wrapping_add(self.keyed_digest(id, &entry, &readers));
             }
         }
         buckets
     }
 
-    /// Hashes one keyed message. It runs for up to a million keys, so it does not allocate. A
-    /// non-cryptographic hash is enough, because clients cannot choose the input.
-    fn keyed_digest(&self, id: KeyedId, entry: &DedupEntry) -> u64 {
+    /// Hashes one keyed message that is pending for `readers`. A non-cryptographic hash is enough,
+    /// because clients cannot choose the input.
+    pub(super) fn keyed_digest(
+        &self,
+        id: KeyedId,
+        entry: &DedupEntry,
+        readers: &[SubscriptionId],
+    ) -> u64 {
         let mut digest = 0xcbf2_9ce4_8422_2325;
         let mut mix = |bytes: &[u8]| {
             for word in bytes.chunks_exact(8) {
@@ -95,10 +102,7 @@ impl Stream {
         if entry.is_pinned && self.is_keyed_id_pending(id) {
             mix(&1u64.to_le_bytes());
         }
-        let readers = self.readers.iter();
-        readers
-            .filter(|(_, it)| it.pending.contains(Dot::Keyed(id)))
-            .for_each(|(id, _)| mix(&id.0));
+        readers.iter().for_each(|id| mix(&id.0));
         digest
     }
 
@@ -117,14 +121,18 @@ impl Stream {
         after: Option<KeyedId>,
         max: usize,
     ) -> Vec<KeyedSummary> {
-        let summarize = |(id, entry): (KeyedId, DedupEntry)| KeyedSummary {
+        let entries = self.dedup_keys.bucket(bucket, after);
+        entries.map(|(id, entry)| self.keyed_summary(id, entry)).take(max).collect()
+    }
+
+    pub(super) fn keyed_summary(&self, id: KeyedId, entry: DedupEntry) -> KeyedSummary {
+        KeyedSummary {
             id,
             entry,
             pending: self.pending_readers(Dot::Keyed(id)),
             is_delivered: self.is_delivered(id),
             order_hlc: self.order_hlc(Dot::Keyed(id)),
-        };
-        self.dedup_keys.bucket(bucket, after).map(summarize).take(max).collect()
+        }
     }
 
     /// Returns the keyed messages in `summaries` that this replica is missing and may store.
@@ -160,7 +168,6 @@ impl Stream {
         if fingerprint != self.subscriptions.fingerprint() {
             return changes;
         }
-        let readers = self.backfilled_readers();
         for KeyedSummary { id, entry: remote, pending, .. } in summaries {
             let Some(local) = self.dedup_keys.get(*id) else {
                 // A pending message is fetched later with its payload. An expired one is skipped,
@@ -183,7 +190,9 @@ impl Stream {
             if remote.is_pinned && !pending.is_empty() {
                 self.pin(Dot::Keyed(*id), &mut changes);
             }
-            for reader in readers.iter().filter(|reader| !pending.contains(reader)) {
+            let mut readers = self.pending_readers(Dot::Keyed(*id));
+            readers.retain(|it| !pending.contains(it) && !self.is_backfilling(*it));
+            for reader in &readers {
                 let dots = DotSet::from_iter([Dot::Keyed(*id)]);
                 self.settle_dots(*reader, &dots, now_ms, &mut changes);
             }
@@ -198,6 +207,7 @@ impl Stream {
         changes: &mut Vec<Change>,
     ) {
         self.dedup_keys.insert(id, entry.clone());
+        self.hashes.mark_key(Dot::Keyed(id));
         if !self.sizes.contains(Dot::Keyed(id)) {
             self.dedup_keys.release(id);
         }
@@ -291,6 +301,7 @@ impl Stream {
             let is_retirable =
                 |entry: &DedupEntry| !has_rows && self.is_expired_and_settled(*id, entry, now_ms);
             if self.dedup_keys.get(*id).is_some_and(is_retirable) && self.dedup_keys.remove(*id) {
+                self.hashes.mark(Chunk::Key(*id), Report::No);
                 changes.push(Change::DeleteDedupEntry(*id));
             }
         }

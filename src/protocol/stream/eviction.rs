@@ -66,6 +66,8 @@ impl Stream {
         let mut maps: Vec<&mut dyn Paged> = vec![&mut self.delivery_meta];
         maps.extend(self.dedup_keys.maps());
         maps.extend(self.sizes.maps());
+        maps.extend(self.hashes.maps());
+        maps.push(&mut self.locator.spans);
         maps.extend(self.pending_counts.maps());
         if let Some(arrivals) = &mut self.arrivals {
             maps.push(&mut arrivals.numbers);

@@ -133,6 +133,27 @@ impl Stream {
         Some(sequenced.map(progress).collect())
     }
 
+    /// Returns just enough of a summary for [`SourceReport::from_summary`]. After the first `max`
+    /// intervals of pending messages, all messages count as pending.
+    pub fn pending_summary(&self, id: SubscriptionId, mut max: usize) -> Summary {
+        let mut summary = Summary::default();
+        let Some(reader) = self.readers.get(&id) else { return summary };
+        let pending = summary.pending.entry(id).or_default();
+        for (origin, max_seen) in self.context.maxima() {
+            summary.context.insert(origin.dot(max_seen));
+            let intervals = reader.pending.intervals_from(origin.dot(0));
+            for (_, first, last) in intervals.take_while(|it| it.0 == origin) {
+                if max == 0 {
+                    pending.insert_range(origin, first, max_seen);
+                    break;
+                }
+                pending.insert_range(origin, first, last);
+                max -= 1;
+            }
+        }
+        summary
+    }
+
     /// Returns the first `max` intervals of sequence numbers that this replica has not seen.
     /// `limits` gives the highest sequence number to consider for each origin.
     pub fn gaps(&self, limits: &[(Origin, u64)], max: usize) -> DotSet {

@@ -341,6 +341,7 @@ impl Stream {
         let Some(meta) = self.delivery_meta.get_mut(&dot) else { return };
         let old = *meta;
         meta.order_hlc = order_hlc;
+        self.hashes.mark_key(dot);
         changes.push(Change::PutDeliveryMeta(dot, *meta));
         let position = (meta.hlc, dot);
         let Some(group) = meta.group else { return };

@@ -236,6 +236,7 @@ impl Stream {
             );
         }
         self.dedup_keys.remove(id);
+        self.hashes.mark_key(position.1);
         changes.push(Change::DeleteDedupEntry(id));
         changes
     }

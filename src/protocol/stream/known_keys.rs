@@ -160,6 +160,18 @@ impl DedupTable {
         self.by_id.keys()
     }
 
+    pub(super) fn ids_from(&self, from: Bound<KeyedId>) -> impl Iterator<Item = KeyedId> + '_ {
+        self.by_id.range((from, Bound::Unbounded)).map(|(id, _)| id)
+    }
+
+    /// Returns the ends of the windows after a cursor, for the released entries of sent messages.
+    pub(super) fn expiries_after(
+        &self,
+        cursor: Option<(u64, KeyedId)>,
+    ) -> impl Iterator<Item = (u64, KeyedId)> + '_ {
+        self.by_expiry.after(cursor)
+    }
+
     /// Returns the messages whose windows expired at least `grace_ms` before the cluster time
     /// `wall_ms`. Forwarded and moved messages are not included, nor are stored ones.
     pub(super) fn expired_at(

@@ -3,100 +3,96 @@
 //! Digests cannot tell, because those of a busy stream never match. The results are for display
 //! only, and no protocol decision depends on them.
 
-use super::repair::DeadLetterStates;
-use super::{SetFingerprint, Stream, Summary};
+use super::{Chunk, Description, ReaderExcerpt, Stream, Summary};
 use crate::crdt::context::DotSet;
-use crate::crdt::dot::KeyedId;
-use std::collections::{BTreeMap, BTreeSet};
-use tertulia_base::ids::SubscriptionId;
+use crate::crdt::dot::{KeyedId, Origin};
+use std::collections::BTreeSet;
 
-/// The size of each of the two samples of keyed messages. A stream can have a million of them.
-const KEYED_SAMPLE_SIZE: usize = 128;
+/// The number of chunks in each sample.
+const SAMPLE_SIZE: usize = 32;
 
-/// What a replica had at one point in time. Settlements and dead-letter states of keyed messages
-/// are not included.
+/// What a replica had at one point in time: all sequenced and derived messages, and samples of its
+/// keyed messages, settlements and dead-letter states.
 #[derive(Clone, Debug, Default)]
 pub struct Baseline {
-    context: DotSet,
-    /// The pending sequenced and derived messages of each reader, and their dead-letter states.
-    readers: BTreeMap<SubscriptionId, (DotSet, DeadLetterStates)>,
-    /// A sample of the pending keyed messages.
-    keyed: BTreeSet<KeyedId>,
-    subscriptions: SetFingerprint,
+    /// The highest sequence number of each origin.
+    pub limits: Vec<(Origin, u64)>,
+    /// A sample of the readers' chunks.
+    pub chunks: Vec<Chunk>,
+    description: Description,
+    keyed: Vec<KeyedId>,
+}
+
+impl Summary {
+    /// Returns the readers' pending messages and dead-letter states, for [`Stream::is_ahead_of`].
+    pub fn into_description(mut self) -> Description {
+        let mut description =
+            Description { subscriptions: self.subscriptions, ..Description::default() };
+        for (id, pending) in self.pending {
+            let states = self.dead_letter_states.remove(&id).unwrap_or_default();
+            description
+                .readers
+                .insert(id, ReaderExcerpt { settled: DotSet::new(), pending, states });
+        }
+        description
+    }
 }
 
 impl Stream {
-    /// Records what this replica has now, for a later comparison with another replica.
+    /// Records what this replica has now, for a later comparison with another replica. Requires
+    /// [`Self::update_hashes`].
     pub fn baseline(&self) -> Baseline {
-        let readers = self.readers.iter();
-        Baseline {
-            context: self.context.clone(),
-            readers: readers
-                .map(|(id, reader)| (*id, (reader.pending.numbered(), reader.dead_letter_states())))
-                .collect(),
-            keyed: self.sample_keyed_messages(),
-            subscriptions: self.subscriptions.fingerprint(),
+        // A lagging replica most likely lacks the latest changes, and the chunks that repair reaches
+        // last.
+        let mut sample: BTreeSet<Chunk> = self.hashes.recent.iter().copied().collect();
+        for end in [Chunk::FIRST_READER, Chunk::End] {
+            let before = |chunk: &Chunk| self.hashes.by_chunk.last_before(chunk).map(|it| it.0);
+            sample.extend(std::iter::successors(before(&end), before).take(SAMPLE_SIZE));
         }
-    }
-
-    /// Returns the pending keyed messages that a lagging replica is most likely to lack: the newest
-    /// ones, and those with the highest ids, which repair pulls last.
-    fn sample_keyed_messages(&self) -> BTreeSet<KeyedId> {
-        let pending = self.dedup_keys.iter().filter(|(id, _)| self.is_keyed_id_pending(*id));
-        let mut pending: Vec<_> = pending.map(|(id, entry)| (entry.hlc.wall_ms, id)).collect();
-        let start = pending.len().saturating_sub(KEYED_SAMPLE_SIZE);
-        let mut sample: BTreeSet<KeyedId> = pending[start..].iter().map(|(_, id)| *id).collect();
-        if start > 0 {
-            pending.select_nth_unstable(start);
-            sample.extend(pending[start..].iter().map(|(_, id)| *id));
+        let mut baseline = Baseline::default();
+        for chunk in sample {
+            match chunk {
+                Chunk::Key(id) => baseline.keyed.push(id),
+                Chunk::Reader(..) => baseline.chunks.push(chunk),
+                Chunk::Context(..) | Chunk::End => {}
+            }
         }
-        sample
+        baseline.limits = self.context.maxima().collect();
+        baseline.description = self.describe(&baseline.chunks, &[]);
+        baseline
     }
 
     /// Returns the keyed messages of `baseline` that are still pending, and that every replica must
-    /// therefore know. A summary does not list them, so the caller has to ask for them by id.
+    /// therefore know.
     pub fn expected_keyed_ids(&self, baseline: &Baseline) -> Vec<KeyedId> {
         baseline.keyed.iter().copied().filter(|id| self.is_keyed_id_pending(*id)).collect()
     }
 
-    /// Returns whether `remote` lacks a message, settlement, dead-letter state or subscription of
-    /// `baseline`. A message that has been settled since then is no longer needed.
-    pub fn is_ahead_of(&self, remote: &Summary, baseline: &Baseline) -> bool {
-        if remote.subscriptions.0 < baseline.subscriptions.0 {
+    /// Returns whether another replica lacks a message, settlement, dead-letter state or subscription
+    /// of `baseline`, given its `gaps` up to the baseline's limits and its state of the baseline's
+    /// chunks. A message that has been settled since then is no longer needed.
+    pub fn is_ahead_of(&self, gaps: &DotSet, remote: &Description, baseline: &Baseline) -> bool {
+        let local = &baseline.description;
+        if remote.subscriptions.0 < local.subscriptions.0
+            || !self.availability(gaps).pending.is_empty()
+        {
             return true;
         }
         // Replicas with different subscription sets cannot compare settlements
         // [SubscriptionSetsAreVersioned].
-        let has_same_readers = remote.subscriptions == baseline.subscriptions
-            && remote.subscriptions == self.subscriptions.fingerprint();
-        let comparable = if has_same_readers { self.backfilled_readers() } else { Vec::new() };
-        baseline.readers.iter().any(|(id, (pending, states))| {
-            let Some(reader) = self.readers.get(id) else { return false };
-            let still_pending = reader.pending.intersection(pending);
-            if !is_subset(still_pending.clone(), [&remote.context]) {
-                return true;
-            }
-            let Some(remote_pending) = remote.pending.get(id).filter(|_| comparable.contains(id))
-            else {
+        if [local.subscriptions, self.subscriptions.fingerprint()] != [remote.subscriptions; 2] {
+            return false;
+        }
+        local.readers.iter().any(|(id, local)| {
+            let Some(remote) = remote.readers.get(id).filter(|_| !self.is_backfilling(*id)) else {
                 return false;
             };
-            let lacks_settlement =
-                !is_subset(remote_pending.intersection(&baseline.context), [pending]);
-            let pending_on_both = still_pending.intersection(remote_pending);
-            lacks_settlement
-                || states.iter().any(|(state, dots)| {
-                    let remote_states = remote.dead_letter_states.get(id).into_iter();
-                    let up_to_date = remote_states.flat_map(|it| it.range(*state..));
-                    !is_subset(dots.intersection(&pending_on_both), up_to_date.map(|(_, it)| it))
+            !local.settled.intersection(&remote.pending).is_empty()
+                || local.states.iter().any(|(state, dots)| {
+                    let mut outdated = dots.intersection(&remote.pending);
+                    remote.states.range(*state..).for_each(|it| _ = outdated.subtract(it.1));
+                    outdated.iter().any(|dot| self.is_pending(*id, dot))
                 })
         })
     }
-}
-
-/// Returns whether each of `dots` is in at least one of `sets`.
-fn is_subset<'a>(mut dots: DotSet, sets: impl IntoIterator<Item = &'a DotSet>) -> bool {
-    for set in sets {
-        dots.subtract(set);
-    }
-    dots.is_empty()
 }

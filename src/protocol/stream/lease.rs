@@ -371,6 +371,9 @@ impl Stream {
     pub(super) fn reindex(&mut self, id: SubscriptionId, position: Position, now_ms: u64) {
         let meta = self.delivery_meta.get(&position.1);
         let Some(reader) = self.readers.get_mut(&id) else { return };
+        let entry = reader.attempts.get(&position.1);
+        let is_default = entry.is_none_or(|it| it.attempt.dead_letter_state() == (0, false, 0));
+        self.hashes.mark_state(id, position.1, is_default);
         reader.index(position, None, meta, now_ms);
         let state = reader.message_state(position, meta, now_ms);
         if state != MessageState::Leased

@@ -3,9 +3,11 @@
 //! The rows may not fit in memory. A load therefore visits messages in the order of their dots, and
 //! builds the indexes that have another order by bulk insert.
 
+use super::chunk_hashes::ChunkHashes;
 use super::context_log::ContextLog;
 use super::eviction::Hand;
 use super::known_keys::{DedupEntry, DedupTable, DenyList};
+use super::locator::Locator;
 use super::memory::ContextSize;
 use super::pending::PendingSet;
 use super::pending_counts::PendingCounts;
@@ -285,6 +287,8 @@ impl Stream {
             loaded.readers.entry(*id).or_insert_with(|| LoadedReader::new(&pager));
         }
         let mut stream = Self {
+            hashes: Box::new(ChunkHashes::new(loaded.delivery_meta.pager())),
+            locator: Locator::new(loaded.delivery_meta.pager()),
             node_id,
             incarnation,
             kind,

@@ -10,6 +10,10 @@
 //! `pending` set. A message is deleted once it is not pending for any reader.
 
 mod active_leases;
+mod change_log;
+mod chunk_hashes;
+mod chunk_ranges;
+mod chunks;
 mod context_log;
 mod corruption;
 mod deadlines;
@@ -31,6 +35,7 @@ mod lease;
 mod limits;
 mod link_copies;
 mod load;
+mod locator;
 mod memory;
 mod message_id;
 mod message_state;
@@ -57,6 +62,12 @@ mod token_bucket;
 mod tombstones;
 mod window;
 
+pub use change_log::{
+    CORRUPT_LISTED_MAX, ChangePage, Changes, ChangesQuery, LogCursor, SyncProgress,
+};
+pub use chunk_hashes::Comparison;
+pub use chunk_ranges::{ChunkRange, RangeListing, RangeSums};
+pub use chunks::{Availability, CHUNKS_PER_CALL_MAX, Chunk, Description, ReaderExcerpt};
 pub use dedup::KeyedSummary;
 pub use delay_queue::Deferral;
 pub use depth::{Depth, MessageStatus};
@@ -73,6 +84,7 @@ pub use lag::Baseline;
 pub use lease::replica_lease_ms;
 pub use limits::TokenBuckets;
 pub use load::{LoadedReader, LoadedStream};
+pub use locator::Location;
 pub use memory::MemoryUse;
 pub use message_id::MessageId;
 pub use message_state::MergedState;
@@ -95,8 +107,10 @@ use crate::crdt::context::DotSet;
 use crate::crdt::dot::{Dot, KeyedId};
 use crate::paging::{Paged, PagedMap};
 use crate::time::ClockOffset;
+use chunk_hashes::ChunkHashes;
 use context_log::ContextLog;
 use known_keys::{DedupTable, DenyList};
+use locator::Locator;
 use pending_counts::PendingCounts;
 use reader::Reader;
 use readers::Readers;
@@ -158,6 +172,9 @@ pub struct Stream {
     /// settles its message [ContextRequiresPayload].
     context: DotSet,
     context_log: ContextLog,
+    /// Must be told of every change to the state on which replicas must agree.
+    hashes: Box<ChunkHashes>,
+    locator: Locator,
     context_size: memory::ContextSize,
     /// The keyed messages that this replica remembers.
     dedup_keys: DedupTable,

@@ -1,6 +1,7 @@
 //! Purging messages, and adding and removing readers.
 
 use super::DeliveryMeta;
+use super::chunk_hashes::Report;
 use super::reader::Reader;
 use super::readers::{ReaderFlag, sorted_ids};
 use super::{Position, Stream, SubscriptionSet, push_unique};
@@ -81,8 +82,7 @@ impl Stream {
             if self.is_topic() {
                 return Err(ReplicaError::Behind);
             }
-            self.context.merge(&unseen);
-            changes.push(Change::PutMeta);
+            self.skip_dots(&unseen, &mut changes);
         }
         Ok(changes)
     }
@@ -195,6 +195,7 @@ impl Stream {
         self.pending_counts.remove(id, settled.iter());
         reader.bytes -= self.sizes.total_of(settled.iter());
         reader.purged.merge(&settled);
+        self.hashes.mark_settled(id, &settled);
         reader.forget_purged(&settled, &mut self.delivery_meta, now_ms, changes);
         push_unique(changes, Change::PutReader(id));
         settled.len()
@@ -291,6 +292,10 @@ impl Stream {
         if set.version <= self.subscriptions.version {
             return Vec::new();
         }
+        if !self.subscriptions.backfilling.is_subset(&set.backfilling) {
+            // Repair has ignored the settlements of that reader so far.
+            self.hashes.log.restart();
+        }
         let removed: Vec<SubscriptionId> =
             self.readers.keys().filter(|id| !set.filters.contains_key(id)).copied().collect();
         self.subscriptions = Arc::new(set.clone().into());
@@ -353,6 +358,7 @@ impl Stream {
                 reader.start_ttl_timer(dot, meta);
             }
             reader.index(position, None, meta, now_ms);
+            self.hashes.mark_pending(id, dot, Report::No);
             changes.push(Change::PutPending(id, position));
         }
         Ok(changes)

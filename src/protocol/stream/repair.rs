@@ -86,22 +86,53 @@ impl Summary {
     /// Returns a digest of everything except the corrupt messages. Two replicas that are in sync
     /// have equal digests.
     pub fn digest(mut self) -> u64 {
+        self.remove_empty_readers();
+        fnv(&self)
+    }
+
+    /// Returns the state of [`Self::digest`] before it hashes `keyed`.
+    pub(super) fn digest_prefix(mut self) -> u64 {
+        self.remove_empty_readers();
+        fnv(&(self.context, self.pending, self.dead_letter_states))
+    }
+
+    fn remove_empty_readers(&mut self) {
         // A reader without pending messages is equivalent to an unknown reader.
         self.pending.retain(|_, pending| !pending.is_empty());
         self.dead_letter_states.retain(|_, states| !states.is_empty());
-        fnv(&self)
     }
 }
 
 /// Computes FNV-1a of a value's encoding, which is sufficient to detect accidental differences.
 pub(super) fn fnv(value: &dyn Encode) -> u64 {
+    fnv_continue(0xcbf2_9ce4_8422_2325, &[value])
+}
+
+/// Extends a hash from [`fnv`] with more values.
+pub(super) fn fnv_continue(hash: u64, values: &[&dyn Encode]) -> u64 {
     let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
-    encode(&[value], 256).iter().fold(0xcbf2_9ce4_8422_2325, step)
+    encode(values, 256).iter().fold(hash, step)
 }
 
 impl Stream {
-    /// Returns a summary of this replica's state.
+    /// Returns a summary of this replica's state, by visiting all of it.
     pub fn summary(&self, now_ms: u64) -> Summary {
+        self.summary_with(self.keyed_digests(now_ms))
+    }
+
+    /// Returns a reader's dead letters, or `None` if more than `max` of them are not leased.
+    pub fn dead_dots(&self, id: SubscriptionId, max: usize) -> Option<DotSet> {
+        let Some(reader) = self.readers.get(&id) else { return Some(DotSet::new()) };
+        let waiting = reader.dead.iter().chain(reader.picked_dead.iter().copied()).map(|it| it.1);
+        let leased = reader
+            .leases
+            .starting_at(std::ops::Bound::Unbounded)
+            .map(|it| it.1)
+            .filter(|dot| reader.dead_letter_state(*dot).1);
+        (reader.dead.len() <= max).then(|| waiting.chain(leased).collect())
+    }
+
+    pub(super) fn summary_with(&self, keyed: BTreeMap<u8, u64>) -> Summary {
         let reader_pending =
             |(id, reader): (&SubscriptionId, &Reader)| (*id, reader.pending.numbered());
         let reader_states =
@@ -111,7 +142,7 @@ impl Stream {
             pending: self.readers.iter().map(reader_pending).collect(),
             corrupt: self.corrupt.iter().map(|(_, dot)| *dot).collect(),
             dead_letter_states: self.readers.iter().map(reader_states).collect(),
-            keyed: self.keyed_digests(now_ms),
+            keyed,
             subscriptions: self.subscriptions.fingerprint(),
             seal: self.seal.clone(),
         }
@@ -155,20 +186,18 @@ impl Stream {
         if rule_on(Rule::ContextRequiresPayload) {
             new_dots.subtract(&remote.all_pending());
         }
-        new_dots.subtract(&self.context);
-        if !new_dots.is_empty() {
-            self.extend_context(|it| it.merge(&new_dots), &mut changes);
-        }
+        self.skip_dots(&new_dots, &mut changes);
         changes
     }
 
     /// Returns the readers that are not being backfilled. Only for these does a replica with the
     /// same subscription set provide evidence of settlements.
     pub(super) fn backfilled_readers(&self) -> Vec<SubscriptionId> {
-        let is_backfilling = |id: &&SubscriptionId| {
-            rule_on(Rule::KeyedPublishSeesAllReaders) && self.subscriptions.backfilling.contains(id)
-        };
-        self.readers.keys().filter(|id| !is_backfilling(id)).copied().collect()
+        self.readers.keys().copied().filter(|id| !self.is_backfilling(*id)).collect()
+    }
+
+    pub(super) fn is_backfilling(&self, id: SubscriptionId) -> bool {
+        rule_on(Rule::KeyedPublishSeesAllReaders) && self.subscriptions.backfilling.contains(&id)
     }
 
     pub(super) fn settle_dots(
@@ -178,13 +207,13 @@ impl Stream {
         now_ms: u64,
         changes: &mut Vec<Change>,
     ) {
-        if dots.is_empty() {
-            return;
-        }
         let Some(reader) = self.readers.get(&id) else { return };
         // Messages whose positions are in memory are settled individually. The rows of the rest are
         // deleted by a sweep, as after a purge.
         let mut pending = reader.pending.intersection(dots);
+        if pending.is_empty() {
+            return;
+        }
         let waiting = reader.window.positions().filter(|position| pending.contains(position.1));
         let mut positions: BTreeMap<Dot, Position> =
             waiting.map(|position| (position.1, position)).collect();
@@ -315,14 +344,19 @@ impl Stream {
         &self,
         remote: &Summary,
     ) -> BTreeMap<SubscriptionId, DotSet> {
-        let mut outdated: BTreeMap<SubscriptionId, DotSet> = BTreeMap::new();
-        for (id, states) in &remote.dead_letter_states {
-            let Some(reader) = self.readers.get(id) else { continue };
-            for (state, dots) in states {
-                for dot in dots.iter().filter(|dot| reader.pending.contains(*dot)) {
-                    if reader.dead_letter_state(dot) < *state {
-                        outdated.entry(*id).or_default().insert(dot);
-                    }
+        let readers = remote.dead_letter_states.iter();
+        let outdated = readers.map(|(id, states)| (*id, self.outdated_states(*id, states)));
+        outdated.filter(|(_, dots)| !dots.is_empty()).collect()
+    }
+
+    /// Like [`Self::outdated_dead_letter_states`], for one reader.
+    pub fn outdated_states(&self, id: SubscriptionId, remote: &DeadLetterStates) -> DotSet {
+        let mut outdated = DotSet::new();
+        let Some(reader) = self.readers.get(&id) else { return outdated };
+        for (state, dots) in remote {
+            for dot in dots.iter().filter(|dot| reader.pending.contains(*dot)) {
+                if reader.dead_letter_state(dot) < *state {
+                    outdated.insert(dot);
                 }
             }
         }

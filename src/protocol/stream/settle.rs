@@ -1,5 +1,6 @@
 //! Settlement: a lease holder acks or releases a message, or extends its lease.
 
+use super::chunk_hashes::Report;
 use super::depth::first_due_ms;
 use super::reader::Reader;
 use super::{Position, Stream};
@@ -199,13 +200,14 @@ impl Stream {
         let id = ctx.id;
         let dot = position.1;
         if !matches!(dot, Dot::Keyed(_)) && !self.context.contains(dot) {
-            self.extend_context(|it| _ = it.insert(dot), ctx.changes);
+            self.skip_dots(&[dot].into_iter().collect(), ctx.changes);
         }
         let Some(reader) = self.readers.get_mut(&id) else { return };
         if !reader.remove_pending(dot, u64::from(self.sizes.get(dot))) {
             return;
         }
         self.pending_counts.remove(id, [dot]);
+        self.hashes.mark_pending(id, dot, Report::Yes);
         let attempt = reader.forget(position, &self.delivery_meta, ctx.now_ms, ctx.changes);
         if let Some(attempt) = attempt.filter(|_| ctx.is_repair) {
             reader.settled_leases.insert(attempt, ctx.now_ms);
@@ -228,6 +230,7 @@ impl Stream {
         }
         if self.sizes.remove(dot) > 0 {
             self.corrupt.remove(&position);
+            self.locator.remove(position);
             changes.push(Change::DeleteMessage(position));
             if let Dot::Keyed(id) = dot {
                 self.dedup_keys.release(id);

@@ -163,6 +163,20 @@ impl Sizes {
         })
     }
 
+    /// Returns the sequence numbers in `first..=last` of an origin's messages, in ascending order.
+    pub(super) fn stored_between(
+        &self,
+        origin: Origin,
+        first: u64,
+        last: u64,
+    ) -> impl Iterator<Item = u64> + '_ {
+        let blocks = self.blocks.range((origin, first / BLOCK_LEN)..=(origin, last / BLOCK_LEN));
+        blocks.flat_map(move |((_, number), block)| {
+            let sizes = (number * BLOCK_LEN..).zip(block.sizes.into_iter().flatten());
+            sizes.filter(move |it| it.1 > 0 && (first..=last).contains(&it.0)).map(|it| it.0)
+        })
+    }
+
     /// Returns the keyed messages in ascending order.
     pub(super) fn keyed_ids(&self) -> impl Iterator<Item = KeyedId> + '_ {
         self.keyed.keys()

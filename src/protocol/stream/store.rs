@@ -1,6 +1,7 @@
 //! Storing messages. A message enters the context in the same batch as its payload
 //! [ContextRequiresPayload].
 
+use super::chunk_hashes::Report;
 use super::known_keys::DedupEntry;
 use super::reader::DeliveryMeta;
 use super::{Position, Stream, StreamKind};
@@ -65,6 +66,7 @@ impl Stream {
     pub fn skip_sequence(&mut self, seq: u64) -> Vec<Change> {
         let origin = Origin { route: None, node: self.node_id, incarnation: self.incarnation };
         self.context.insert_range(origin, self.last_sequence() + 1, seq);
+        self.hashes.reset_context(&self.context);
         vec![Change::PutMeta]
     }
 
@@ -90,7 +92,7 @@ impl Stream {
             votes.push(self.store_one(envelope, now_ms, should_cache, &mut changes));
         }
         if !op.closed.is_empty() {
-            self.extend_context(|it| it.merge(&op.closed), &mut changes);
+            self.skip_dots(&op.closed, &mut changes);
         }
         Ok((votes, changes))
     }
@@ -353,6 +355,7 @@ impl Stream {
         let is_fresh = message.age_ms(now_ms) == 0;
         let meta = DeliveryMeta::from_message(&message);
         self.sizes.insert(position.1, bytes);
+        self.locator.insert(position);
         if let Some(meta) = meta {
             self.delivery_meta.insert(position.1, meta);
             changes.push(Change::PutDeliveryMeta(position.1, meta));
@@ -362,6 +365,7 @@ impl Stream {
             let Some(reader) = self.readers.get_mut(id) else { continue };
             if reader.add_pending(position.1, bytes as u64) {
                 self.pending_counts.add(*id, [position.1]);
+                self.hashes.mark_pending(*id, position.1, Report::No);
                 reader.arrivals += u64::from(is_fresh);
                 reader.tally.imports.insert(position.1, message.envelope.original.as_deref());
             }

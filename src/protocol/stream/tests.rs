@@ -21,6 +21,7 @@ mod depth;
 mod failures;
 mod groups;
 mod harness;
+mod hashes;
 mod lag;
 mod leases;
 mod lifecycle;

@@ -17,7 +17,7 @@ use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::op::{Request, Response, StoreOp};
 use tertulia_protocol::stream::{
-    CopyPath, IncarnationRanges, SourceReport, SourceState, incarnations_to_forget,
+    Comparison, CopyPath, IncarnationRanges, SourceReport, SourceState, incarnations_to_forget,
     retirable_copy_incarnations, retirable_incarnations,
 };
 
@@ -146,8 +146,15 @@ impl ContextCompactor {
         if open > OPEN_GAPS_MAX {
             // The progress ends at the first pending message, which may be delayed, leased or dead
             // for days.
-            let summaries =
-                self.repairer.query_all(&link.source, requests::Summary { stream }).await;
+            let summaries = match self.coordinator.replica().comparison() {
+                Comparison::Summaries => {
+                    self.repairer.query_all(&link.source, requests::Summary { stream }).await
+                }
+                Comparison::Chunks => {
+                    let request = requests::PendingSummary { stream, reader };
+                    self.repairer.query_all(&link.source, request).await
+                }
+            };
             let mut reports = BTreeMap::new();
             for (node, summary) in summaries.require_all()? {
                 reports.insert(node, SourceReport::from_summary(summary.value, reader)?);

@@ -275,6 +275,7 @@ impl Receives {
     ) -> Result<LeasedBatch, ReceiveError> {
         let mut checked_at = Instant::now();
         let mut is_confirmed = false;
+        let mut was_interrupted = false;
         let mut lost_attempts = 0;
         let mut retry = self.coordinator.layout_retry();
         if options.max == 0 {
@@ -333,10 +334,20 @@ impl Receives {
                     limit.into_iter().for_each(Limit::record);
                     return Ok(self.empty_batch(stream, options));
                 }
-                if !self.repairer.sync_with_quorum(stream, oldest_sync(limit, checked_at)).await {
-                    return Err(ReceiveError::NoQuorum);
+                let sync = self.repairer.sync_with_quorum(stream, oldest_sync(limit, checked_at));
+                tokio::select! {
+                    biased;
+                    // Only once, because other receives may keep taking the new messages.
+                    () = local_arrival(cell, options), if limit.is_none() && !was_interrupted => {
+                        was_interrupted = true;
+                    }
+                    is_synced = sync => {
+                        if !is_synced {
+                            return Err(ReceiveError::NoQuorum);
+                        }
+                        is_confirmed = true;
+                    }
                 }
-                is_confirmed = true;
             } else if is_stuck {
                 // The disk is failing, and an immediate retry would pick the same messages.
                 return Err(ReceiveError::Rejected(ReplicaError::Overloaded));
@@ -527,6 +538,18 @@ impl Limit {
             Self::Group => metrics::counter!("tertulia_group_limited_total"),
         };
         counter.increment(1);
+    }
+}
+
+/// Completes when the local replica has a ready message for a receive.
+async fn local_arrival(cell: &StreamCell, options: &ReceiveOptions) {
+    let notifier = cell.notifier(options.reader, Side::Ready);
+    loop {
+        let arrival = notifier.arrival.notified();
+        if !options.from_dead && cell.decide(|state| state.has_ready(options.reader)) {
+            return;
+        }
+        arrival.await;
     }
 }
 

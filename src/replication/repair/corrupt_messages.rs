@@ -11,6 +11,7 @@ use tertulia_base::limits::OPERATION_TIMEOUT;
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_protocol::op::ReplicaError;
+use tertulia_protocol::stream::Comparison;
 use tertulia_store::WriteClass;
 
 /// Maximum number of messages checked per call.
@@ -103,12 +104,7 @@ impl Repairer {
         dots: &DotSet,
     ) -> Option<DotSet> {
         let generation = cell.generation;
-        let request = requests::Summary { stream: generation };
-        let peer_summary = self.call_peer(node, request).await.ok()?.value;
-        if peer_summary.subscriptions != cell.decide(|state| state.subscriptions().fingerprint()) {
-            return None;
-        }
-        let mut unsettled = peer_summary.all_pending().intersection(dots);
+        let mut unsettled = self.numbered_pending_on(node, cell, dots.numbered()).await?;
         let keyed: Vec<KeyedId> = dots.keyed().collect();
         for ids in keyed.chunks(MESSAGES_PER_CALL_MAX) {
             let request = requests::Settled { stream: generation, ids: ids.to_vec() };
@@ -120,5 +116,34 @@ impl Repairer {
             }
         }
         Some(unsettled)
+    }
+
+    /// Like [`Self::unsettled_on`], for sequenced and derived dots.
+    async fn numbered_pending_on(
+        &self,
+        node: NodeId,
+        cell: &StreamCell,
+        mut dots: DotSet,
+    ) -> Option<DotSet> {
+        let stream = cell.generation;
+        let is_local_set = |set| set == cell.decide(|state| state.subscriptions().fingerprint());
+        if self.replica.comparison() == Comparison::Summaries {
+            let summary = self.call_peer(node, requests::Summary { stream }).await.ok()?.value;
+            return is_local_set(summary.subscriptions)
+                .then(|| summary.all_pending().intersection(&dots));
+        }
+        let mut pending = DotSet::new();
+        loop {
+            let request = requests::Availability { stream, dots: dots.clone() };
+            let found = self
+                .call_peer(node, request)
+                .await
+                .ok()
+                .filter(|it| is_local_set(it.subscriptions))?;
+            pending.merge(&found.pending);
+            if dots.subtract(&found.pending) + dots.subtract(&found.settled) == 0 {
+                return Some(pending);
+            }
+        }
     }
 }

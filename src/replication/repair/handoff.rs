@@ -2,6 +2,7 @@
 //! [HandoffRequiresReadQuorum, HandoffPreservesLeases].
 
 use super::Repairer;
+use super::pull::SyncMode;
 use super::{ATTEMPTS_MAX, RepairError, RepairResponse, SourceCompleteness, requests};
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::Replica;
@@ -33,7 +34,7 @@ impl Replica {
             self.check_healthy(stream).ok()?;
             let cell = self.cell(stream).await.ok()?;
             let idle = self.with_state(&cell, |state, now_ms| state.idle_snapshot(now_ms))?;
-            self.record_digest(stream, idle.summary.clone().digest());
+            self.record_idle_digest(stream, &idle);
             Some(idle)
         });
         // Streams that are not in memory are loaded from disk.
@@ -101,7 +102,7 @@ impl Repairer {
         from: NodeId,
     ) -> Result<SourceCompleteness, RepairError> {
         let cell = self.replica.cell(stream.generation).await?;
-        let report = self.sync_from(stream, from, false).await?;
+        let report = self.sync_from(stream, from, SyncMode::Handoff).await?;
         if !report.has_same_subscriptions {
             // Settlements cannot be compared across different subscription sets
             // [SubscriptionSetsAreVersioned]. Repair will soon bring the newer set to the peer.
@@ -142,7 +143,7 @@ impl Repairer {
         if idle.is_unused() && matches!(replica.cell_if_loaded(stream).await, Ok(None)) {
             // Neither side needs to compare a stream that was never used.
             if !replica.has_digest(stream) {
-                replica.record_digest(stream, idle.summary.clone().digest());
+                replica.record_idle_digest(stream, idle);
             }
             return true;
         }
@@ -155,7 +156,7 @@ impl Repairer {
         let is_applied =
             replica.apply_repair(&cell, WriteClass::Reserve, bytes, merge).await.unwrap_or(false);
         if is_applied {
-            replica.digest(&cell);
+            replica.digest(&cell).await;
         }
         is_applied
     }

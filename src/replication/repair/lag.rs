@@ -8,6 +8,7 @@
 use super::{NEXT_ROUND, REPAIR_TASK, RepairError, Repairer, requests};
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::stream_cell::StreamCell;
+use futures_util::future::try_join;
 use futures_util::stream::{self, StreamExt as _};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
@@ -18,7 +19,7 @@ use tertulia_base::ids::{Generation, NodeId};
 use tertulia_base::limits::REPLICA_LAG_THRESHOLD;
 use tertulia_base::tasks::{Step, Task, TaskRunner, Wake};
 use tertulia_protocol::crdt::dot::KeyedId;
-use tertulia_protocol::stream::Baseline;
+use tertulia_protocol::stream::{Baseline, Comparison};
 use tokio::time::Instant;
 
 /// How long a stream must be due before it gets a baseline, and how old the baseline must be before
@@ -170,8 +171,11 @@ impl Repairer {
         has_timed_out: &AtomicBool,
     ) -> Option<(StreamRef, Tracker)> {
         let cell = self.replica.cell(stream.generation).await.ok()?;
-        let baseline = || cell.inspect(|state| state.baseline());
-        let mut tracker = tracker.unwrap_or_else(|| Tracker::new(baseline(), Instant::now()));
+        let baseline = || self.replica.with_hashes(&cell, |state| state.baseline());
+        let mut tracker = match tracker {
+            Some(tracker) => tracker,
+            None => Tracker::new(baseline().await, Instant::now()),
+        };
         let started_at = Instant::now();
         if !self.coordinator.is_up(peer) {
             // When the peer returns, it counts as behind until it has shown that it is not.
@@ -186,7 +190,7 @@ impl Repairer {
                 has_timed_out.fetch_or(result.is_none(), Ordering::Relaxed);
             }
             match result {
-                Some(Ok(true)) => tracker.advance(baseline(), Instant::now()),
+                Some(Ok(true)) => tracker.advance(baseline().await, Instant::now()),
                 Some(Ok(false)) => tracker.record_miss(started_at),
                 // The response may be queued behind the pulled messages, on this node's slow link.
                 _ if was_pulling || self.lag.is_pulling() => {}
@@ -205,8 +209,17 @@ impl Repairer {
         baseline: &Baseline,
     ) -> Result<bool, RepairError> {
         let stream = cell.generation;
-        let summary = self.call_peer(peer, requests::Summary { stream }).await?.value;
-        if cell.inspect(|state| state.is_ahead_of(&summary, baseline)) {
+        let describe = async {
+            if self.replica.comparison() == Comparison::Summaries {
+                let summary = self.call_peer(peer, requests::Summary { stream }).await?;
+                return Ok(summary.value.into_description());
+            }
+            let chunks = baseline.chunks.clone();
+            self.call_peer(peer, requests::Describe { stream, chunks, windows: Vec::new() }).await
+        };
+        let gaps = self.call_peer(peer, requests::Gaps { stream, limits: baseline.limits.clone() });
+        let (gaps, description) = try_join(gaps, describe).await?;
+        if cell.inspect(|state| state.is_ahead_of(&gaps, &description, baseline)) {
             return Ok(false);
         }
         let ids: Vec<KeyedId> = cell.inspect(|state| state.expected_keyed_ids(baseline));

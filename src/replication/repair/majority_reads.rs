@@ -2,6 +2,7 @@
 //! may have missed a change, or may have one that no other replica has.
 
 use super::calls::{Responses, is_outdated};
+use super::pull::SyncMode;
 use super::requests::{self, Request, WithLayout};
 use super::{ATTEMPTS_MAX, RepairError, Repairer, SourceCompleteness};
 use crate::quorum::coordinator::StreamRef;
@@ -15,7 +16,7 @@ use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{DedupWindow, Dot, KeyedId};
 use tertulia_protocol::lease::Attempt;
 use tertulia_protocol::op::ReplicaError;
-use tertulia_protocol::stream::{Conflict, KeyOccupant, LeaseSnapshot, Position};
+use tertulia_protocol::stream::{Comparison, Conflict, KeyOccupant, LeaseSnapshot, Position};
 use tokio::time::{Instant, timeout_at};
 
 /// Sorts after the dot of every message.
@@ -137,7 +138,7 @@ impl Repairer {
         }
         let Ok(cell) = self.replica.cell(stream.generation).await else { return false };
         let pull = |peer| async move {
-            let report = self.sync_from(stream, peer, false).await?;
+            let report = self.sync_from(stream, peer, SyncMode::Foreground).await?;
             let is_complete = report.completeness == SourceCompleteness::Complete;
             Ok(WithLayout { value: is_complete, layout_version: report.layout_version })
         };
@@ -209,13 +210,12 @@ impl Repairer {
         reader: SubscriptionId,
     ) -> bool {
         let has_none = |peer| async move {
-            let WithLayout { value: mut summary, layout_version } =
-                self.call_peer(peer, requests::Summary { stream: stream.generation }).await?;
-            let mut states = summary.dead_letter_states.remove(&reader).unwrap_or_default();
-            states.retain(|(_, is_dead, _), _| *is_dead);
+            let WithLayout { value: dead, layout_version } =
+                self.dead_letters_on(peer, cell, reader).await?;
+            let Some(dead) = dead else { return Ok(WithLayout { value: false, layout_version }) };
             let agrees = self.replica.with_state(cell, |state, now_ms| {
                 let is_in_use = |it: &Attempt| it.dead_letter.is_some() && it.is_leased(now_ms);
-                states.values().flat_map(DotSet::iter).all(|dot| {
+                dead.iter().all(|dot| {
                     state.is_settled(reader, dot)
                         || state.attempt(reader, dot).is_some_and(is_in_use)
                 })
@@ -229,6 +229,25 @@ impl Repairer {
         // This replica is part of the majority, so its state must be durable too.
         responses.is_some_and(|it| majority_agrees(&it))
             && matches!(timeout_at(deadline, self.replica.store().barrier()).await, Ok(Ok(_)))
+    }
+
+    /// Returns a reader's dead letters on a peer, or `None` if there are too many.
+    async fn dead_letters_on(
+        &self,
+        peer: NodeId,
+        cell: &StreamCell,
+        reader: SubscriptionId,
+    ) -> Result<WithLayout<Option<DotSet>>, RepairError> {
+        let stream = cell.generation;
+        if self.replica.comparison() == Comparison::Chunks {
+            return self.call_peer(peer, requests::DeadLetters { stream, reader }).await;
+        }
+        let WithLayout { value: mut summary, layout_version } =
+            self.call_peer(peer, requests::Summary { stream }).await?;
+        let mut states = summary.dead_letter_states.remove(&reader).unwrap_or_default();
+        states.retain(|(_, is_dead, _), _| *is_dead);
+        let dead = states.values().flat_map(DotSet::iter).collect();
+        Ok(WithLayout { value: Some(dead), layout_version })
     }
 
     /// A majority read for a caller that goes on to use this replica's state. `agrees` returns

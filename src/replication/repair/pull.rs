@@ -1,31 +1,46 @@
 //! Catch-up: a replica pulls the state that a peer has and it lacks.
 
 use super::requests::{self, WithLayout};
-use super::{RepairError, Repairer};
+use super::{KEYED_SUMMARIES_MAX, RepairError, Repairer};
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::Replica;
 use crate::replica::rows::ROW_BYTES;
 use crate::replica::stream_cell::StreamCell;
-use std::collections::BTreeSet;
+use futures_util::future::try_join_all;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::ids::NodeId;
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::KeyedId;
-use tertulia_protocol::stream::{SetFingerprint, Stream, Summary};
+use tertulia_protocol::stream::{Comparison, KeyedSummary, SetFingerprint, Stream, Summary};
 use tertulia_store::WriteClass;
 use tokio::time::Instant;
 
+/// Maximum number of buckets of keyed messages that are fetched at a time.
+const CONCURRENT_BUCKETS_MAX: usize = 12;
+
+/// The purpose of a sync.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SyncMode {
+    /// An operation needs everything that the peer has.
+    Foreground,
+    /// The sync repeats until the digests match, so it may leave work for later.
+    Background,
+    /// This node is about to replace the peer, so it does not rely on earlier syncs.
+    Handoff,
+}
+
 /// Reserves messages while they are pulled from one peer, so that they are not also pulled from
 /// another.
-struct Claim {
+pub(super) struct Claim {
     cell: Arc<StreamCell>,
-    messages: DotSet,
+    pub(super) messages: DotSet,
 }
 
 impl Claim {
     /// Claims those `messages` that are not already being pulled from another peer.
-    fn acquire(cell: &Arc<StreamCell>, mut messages: DotSet) -> Self {
+    pub(super) fn acquire(cell: &Arc<StreamCell>, mut messages: DotSet) -> Self {
         let mut missing = cell.missing.lock();
         messages.subtract(&missing.being_pulled);
         missing.being_pulled.merge(&messages);
@@ -64,12 +79,11 @@ impl Drop for KeyedPull<'_> {
 struct PullPlan {
     messages: DotSet,
     buckets: Vec<u8>,
-    has_same_subscriptions: bool,
 }
 
 impl PullPlan {
-    fn new(state: &Stream, summary: &Summary, now_ms: u64) -> Self {
-        let local_digests = state.keyed_digests(now_ms);
+    fn new(state: &Stream, summary: &Summary) -> Self {
+        let local_digests = state.bucket_digests();
         // Also request buckets that only this replica has, because a message that is settled on the
         // peer may still be unsettled locally.
         let all_buckets: BTreeSet<u8> =
@@ -78,7 +92,6 @@ impl PullPlan {
         Self {
             messages: state.missing_messages(summary),
             buckets: all_buckets.into_iter().filter(differs).collect(),
-            has_same_subscriptions: summary.subscriptions == state.subscriptions().fingerprint(),
         }
     }
 }
@@ -109,7 +122,7 @@ impl Repairer {
     /// Returns [`RepairError`] if the pull is interrupted. Data pulled so far is retained.
     #[boxed]
     pub async fn catch_up(&self, stream: &StreamRef, peer: NodeId) -> Result<(), RepairError> {
-        self.sync_from(stream, peer, false).await.map(drop)
+        self.sync_from(stream, peer, SyncMode::Foreground).await.map(drop)
     }
 
     /// Like [`Repairer::catch_up`], but skips messages that are in flight to this node or being
@@ -123,7 +136,7 @@ impl Repairer {
         stream: &StreamRef,
         peer: NodeId,
     ) -> Result<(), RepairError> {
-        self.sync_from(stream, peer, true).await.map(drop)
+        self.sync_from(stream, peer, SyncMode::Background).await.map(drop)
     }
 
     /// Merges a peer's state into this replica.
@@ -131,21 +144,71 @@ impl Repairer {
         &self,
         stream: &StreamRef,
         peer: NodeId,
+        mode: SyncMode,
+    ) -> Result<SyncReport, RepairError> {
+        let cell = self.replica.cell(stream.generation).await?;
+        if self.replica.comparison() == Comparison::Chunks {
+            return self.sync_chunks(stream, &cell, peer, mode).await;
+        }
+        if mode == SyncMode::Foreground
+            && let Some(report) = self.confirm_same_digest(&cell, peer).await?
+        {
+            return Ok(report);
+        }
+        self.sync_summary(stream, cell, peer, mode == SyncMode::Background).await
+    }
+
+    /// Avoids a large summary. Returns a report if the peer has the same digest.
+    #[boxed]
+    async fn confirm_same_digest(
+        &self,
+        cell: &Arc<StreamCell>,
+        peer: NodeId,
+    ) -> Result<Option<SyncReport>, RepairError> {
+        let replica = &self.replica;
+        let stream = cell.generation;
+        let digest_if_useful = |state: &mut Stream| {
+            (!state.has_small_summary() && state.corrupt_count() == 0).then(|| state.digest())
+        };
+        let Some(digest) = replica.with_hashes(cell, digest_if_useful).await else {
+            return Ok(None);
+        };
+        // A peer also reports no difference if it has no healthy replica, so it must show that it
+        // has one before and after the comparison [OnlyReplicasGiveEvidence].
+        let probe = || self.call_peer(peer, requests::SubscriptionsVersion { stream });
+        probe().await?;
+        let request = requests::Compare { sender: replica.node(), digests: vec![(stream, digest)] };
+        if !self.call_peer(peer, request).await?.is_empty() {
+            return Ok(None);
+        }
+        let layout_version = probe().await?.layout_version;
+        replica.apply_repair(cell, WriteClass::Reserve, ROW_BYTES, |_, _| ((), Vec::new())).await?;
+        let completeness = SourceCompleteness::Complete;
+        Ok(Some(SyncReport { completeness, has_same_subscriptions: true, layout_version }))
+    }
+
+    /// Merges a peer's state below format level 0.3.
+    #[boxed]
+    async fn sync_summary(
+        &self,
+        stream: &StreamRef,
+        cell: Arc<StreamCell>,
+        peer: NodeId,
         skip_in_flight: bool,
     ) -> Result<SyncReport, RepairError> {
         let replica = &self.replica;
         let generation = stream.generation;
-        let cell = replica.cell(generation).await?;
         let fetch_summary = || self.call_peer(peer, requests::Summary { stream: generation });
         let WithLayout { value: mut summary, mut layout_version } = fetch_summary().await?;
         self.sync_subscriptions(&cell, peer, summary.subscriptions).await?;
         let bytes = 16 * ROW_BYTES;
-        let plan = replica
+        let has_same_subscriptions = replica
             .apply_repair(&cell, WriteClass::Reserve, bytes, |state, now_ms| {
-                let changes = state.merge_settlements(&summary, now_ms);
-                (PullPlan::new(state, &summary, now_ms), changes)
+                let is_same = summary.subscriptions == state.subscriptions().fingerprint();
+                (is_same, state.merge_settlements(&summary, now_ms))
             })
             .await?;
+        let plan = replica.with_hashes(&cell, |state| PullPlan::new(state, &summary)).await;
         let has_pulled = !(plan.messages.is_empty() && plan.buckets.is_empty());
         // A replica with a full disk cannot store messages, but it continues to merge settlements,
         // which free space.
@@ -178,11 +241,7 @@ impl Repairer {
             cell.decide(|state| summary.corrupt.iter().all(|dot| state.is_known(dot)));
         let completeness =
             if is_complete { SourceCompleteness::Complete } else { SourceCompleteness::Partial };
-        Ok(SyncReport {
-            completeness,
-            has_same_subscriptions: plan.has_same_subscriptions,
-            layout_version,
-        })
+        Ok(SyncReport { completeness, has_same_subscriptions, layout_version })
     }
 
     /// Merges the peer's keyed messages in the buckets that differ.
@@ -193,25 +252,40 @@ impl Repairer {
         peer: NodeId,
         plan: &PullPlan,
     ) -> Result<(), RepairError> {
-        // Start with the corrupt keyed messages, then add those from the peer's buckets. They are
-        // pulled whenever there are enough to fill a call.
-        let mut missing_ids: Vec<KeyedId> = plan.messages.keyed().collect();
+        let mut cursors: Vec<_> = plan.buckets.iter().rev().map(|bucket| (*bucket, None)).collect();
         let mut order_keys = Vec::new();
         let mut deferred = None;
-        for bucket in &plan.buckets {
-            let result = self
-                .fetch_keyed_summaries(
-                    stream,
-                    cell,
-                    peer,
-                    *bucket,
-                    &mut missing_ids,
-                    &mut order_keys,
-                )
-                .await;
-            defer_rejection(result, &mut deferred)?;
+        while !cursors.is_empty() {
+            let batch = cursors.split_off(cursors.len().saturating_sub(CONCURRENT_BUCKETS_MAX));
+            let mut calls = Vec::new();
+            for (bucket, after) in batch {
+                calls.push(
+                    self.call_peer(
+                        peer,
+                        requests::Keyed { stream: cell.generation, bucket, after },
+                    ),
+                );
+            }
+            let mut news: BTreeMap<SetFingerprint, Vec<KeyedSummary>> = BTreeMap::new();
+            for (set, mut page) in try_join_all(calls).await? {
+                let last_if_full = page.last().filter(|_| page.len() >= KEYED_SUMMARIES_MAX);
+                cursors.extend(last_if_full.map(|last| (last.id.0[0], Some(last.id))));
+                self.replica.with_state(cell, |state, now_ms| {
+                    order_keys.extend(state.earlier_order_keys(&page));
+                    page.retain(|summary| state.lacks_keyed(summary, now_ms));
+                });
+                news.entry(set).or_default().extend(page);
+            }
+            for (set, summaries) in &news {
+                for page in summaries.chunks(KEYED_SUMMARIES_MAX) {
+                    let merged = self.merge_keyed(stream, cell, peer, *set, page).await;
+                    defer_rejection(merged, &mut deferred)?;
+                }
+            }
+            cell.decide(|state| order_keys.retain(|key| state.is_earlier_order_key(*key)));
         }
-        self.pull_keyed_messages(stream, cell, peer, &missing_ids).await?;
+        let corrupt_ids: Vec<KeyedId> = plan.messages.keyed().collect();
+        self.pull_keyed_messages(stream, cell, peer, &corrupt_ids).await?;
         match deferred {
             // Adopting only some of the keys could reorder the messages of a batch.
             Some(error) => Err(error),
@@ -220,7 +294,7 @@ impl Repairer {
     }
 
     /// Adopts a peer's subscription set if it is newer.
-    async fn sync_subscriptions(
+    pub(super) async fn sync_subscriptions(
         &self,
         cell: &Arc<StreamCell>,
         peer: NodeId,

@@ -8,8 +8,9 @@ use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{DedupWindow, Dot, KeyedId, Origin};
 use tertulia_protocol::lease::Attempt;
 use tertulia_protocol::stream::{
-    self, Conflict, CopyPath, IdleSnapshot, IncarnationRanges, KeyOccupant, KeyedSummary,
-    LeaseSnapshot, Position, ReaderProgress, RepairMessage, SetFingerprint, SubscriptionSet,
+    self, ChangesQuery, Chunk, Conflict, CopyPath, Description, IdleSnapshot, IncarnationRanges,
+    KeyOccupant, KeyedSummary, LeaseSnapshot, Position, RangeListing, RangeSums, ReaderProgress,
+    RepairMessage, SetFingerprint, SubscriptionSet,
 };
 
 /// A repair request with a known response type.
@@ -124,5 +125,26 @@ requests! {
     }
     Verify { stream: Generation, after: Option<Position> } -> (DotSet, Option<Position>) {
         Verify(corrupt, next) => (corrupt, next)
+    }
+    Changes { stream: Generation, query: ChangesQuery } -> WithLayout<stream::Changes> {
+        Changes(changes, layout_version) => WithLayout { value: *changes, layout_version }
+    }
+    DifferingRanges { stream: Generation, ranges: Vec<RangeSums> } -> Vec<bool> {
+        Settled(flags) => flags
+    }
+    ListRanges { stream: Generation, ranges: Vec<RangeSums> } -> Vec<RangeListing> {
+        Listings(listings) => listings
+    }
+    Describe { stream: Generation, chunks: Vec<Chunk>, windows: Vec<DedupWindow> } -> Description {
+        Description(description) => *description
+    }
+    Availability { stream: Generation, dots: DotSet } -> stream::Availability {
+        Availability(availability) => availability
+    }
+    PendingSummary { stream: Generation, reader: SubscriptionId } -> WithLayout<stream::Summary> {
+        Summary(summary, layout_version) => WithLayout { value: *summary, layout_version }
+    }
+    DeadLetters { stream: Generation, reader: SubscriptionId } -> WithLayout<Option<DotSet>> {
+        DeadLetters(value, layout_version) => WithLayout { value, layout_version }
     }
 }

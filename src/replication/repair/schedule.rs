@@ -116,7 +116,7 @@ impl Repairer {
         for (generation, since) in &due.clone() {
             let inspect = async {
                 let cell = replica.cell(*generation).await?;
-                Ok((replica.digest(&cell), cell.decide(|stream| stream.corrupt_count())))
+                Ok((replica.digest(&cell).await, cell.decide(|stream| stream.corrupt_count())))
             };
             match replica.tasks().isolate(REPAIR_TASK, *generation, inspect).await {
                 Ok(Ok((digest, corrupt_count))) => {

@@ -7,12 +7,13 @@ use crate::replica::{Replica, scan};
 use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::env::blocking;
+use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
 use tertulia_base::limits::{FAN_OUT_ROWS_MAX, PULL_BYTES_MAX, PULL_MESSAGES_MAX};
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_protocol::op::ReplicaError;
-use tertulia_protocol::stream::{Position, RepairMessage, Stream};
+use tertulia_protocol::stream::{Location, MIN_DOT, Position, RepairMessage, Stream};
 
 /// The number of positions scanned at a time for a pull. Finding a position costs as much as
 /// reading its message.
@@ -22,6 +23,34 @@ const POSITIONS_PER_PAGE: usize = 64;
 const SCAN_PAGES_MAX: usize = 64;
 /// Maximum number of intervals of sequence numbers per response.
 const GAPS_MAX: usize = 65_536;
+/// Maximum number of dead letters per response, apart from leased ones.
+const DEAD_LETTERS_MAX: usize = 16_384;
+
+/// Serves a request that needs a stream's hashes.
+fn query_hashes(
+    state: &mut Stream,
+    request: &RepairRequest,
+    layout_version: u64,
+) -> RepairResponse {
+    match request {
+        RepairRequest::Summary(_) => {
+            RepairResponse::Summary(Box::new(state.hashed_summary()), layout_version)
+        }
+        RepairRequest::Changes(_, query) => {
+            RepairResponse::Changes(Box::new(state.changes(query)), layout_version)
+        }
+        RepairRequest::DifferingRanges(_, ranges) => {
+            RepairResponse::Settled(state.differing_ranges(ranges))
+        }
+        RepairRequest::ListRanges(_, ranges) => RepairResponse::Listings(state.list_ranges(ranges)),
+        _ => RepairResponse::Rejected,
+    }
+}
+
+/// Returns a position that precedes all messages with this wall time in ms.
+fn position_before(wall_ms: u64) -> Position {
+    (Hlc { wall_ms, logical: 0, node: NodeId(0) }, MIN_DOT)
+}
 
 /// Serves a request that needs only a stream's in-memory state.
 fn query_state(
@@ -31,8 +60,18 @@ fn query_state(
     now_ms: u64,
 ) -> RepairResponse {
     match request {
-        RepairRequest::Summary(_) => {
-            RepairResponse::Summary(Box::new(state.summary(now_ms)), layout_version)
+        RepairRequest::Describe(_, chunks, windows) => {
+            RepairResponse::Description(Box::new(state.describe(&chunks, &windows)))
+        }
+        RepairRequest::Availability(_, dots) => {
+            RepairResponse::Availability(state.availability(&dots))
+        }
+        RepairRequest::PendingSummary(_, reader) => RepairResponse::Summary(
+            Box::new(state.pending_summary(reader, GAPS_MAX)),
+            layout_version,
+        ),
+        RepairRequest::DeadLetters(_, reader) => {
+            RepairResponse::DeadLetters(state.dead_dots(reader, DEAD_LETTERS_MAX), layout_version)
         }
         RepairRequest::SubscriptionsVersion(_) => {
             RepairResponse::SubscriptionsVersion(state.subscriptions().version, layout_version)
@@ -86,7 +125,17 @@ impl Replica {
             RepairRequest::Idle(streams) => self.serve_idle_snapshots(streams).await,
             RepairRequest::Pull(stream, dots, after) => self.serve_pull(stream, dots, after).await,
             RepairRequest::PullKeyed(stream, ids) => self.serve_pull_keyed(stream, &ids).await,
-            RepairRequest::Summary(stream)
+            RepairRequest::Summary(stream) => self.serve_from_hashes(stream, &request).await,
+            RepairRequest::Changes(stream, _)
+            | RepairRequest::DifferingRanges(stream, _)
+            | RepairRequest::ListRanges(stream, _) => {
+                self.compare_by_chunks();
+                self.serve_from_hashes(stream, &request).await
+            }
+            RepairRequest::Describe(stream, ..)
+            | RepairRequest::Availability(stream, _)
+            | RepairRequest::PendingSummary(stream, _)
+            | RepairRequest::DeadLetters(stream, _)
             | RepairRequest::Settled(stream, _)
             | RepairRequest::CanForget(stream, _)
             | RepairRequest::NotPending(stream, ..)
@@ -132,6 +181,22 @@ impl Replica {
         Ok(response)
     }
 
+    async fn serve_from_hashes(
+        &self,
+        stream: Generation,
+        request: &RepairRequest,
+    ) -> Result<RepairResponse, ReplicaError> {
+        let cell = self.cell_for_repair(stream).await?;
+        let query = |state: &mut Stream| {
+            query_hashes(state, request, self.deps.layouts.current().layout.version)
+        };
+        let response = self.with_hashes(&cell, query).await;
+        // Hashing may have taken a while.
+        self.check_healthy(stream)?;
+        self.store().barrier().await.map_err(|_| ReplicaError::Stopping)?;
+        Ok(response)
+    }
+
     async fn compare(
         &self,
         peer: NodeId,
@@ -145,7 +210,7 @@ impl Replica {
             if self.check_healthy(stream).is_err() {
                 continue;
             }
-            let digest = async { self.cell(stream).await.map(|cell| self.digest(&cell)) };
+            let digest = async { Ok(self.digest(&*self.cell(stream).await?).await) };
             let is_same = match self.tasks().isolate(super::REPAIR_TASK, stream, digest).await {
                 Ok(Ok(digest)) => digest == peer_digest,
                 // This node does not have the stream's metadata record yet. Once it does, the slot
@@ -169,18 +234,52 @@ impl Replica {
         dots: DotSet,
         mut after: Option<Position>,
     ) -> Result<RepairResponse, ReplicaError> {
+        let cell = self.cell_for_repair(stream).await?;
+        let mut location = cell.decide(|state| state.locate(&dots));
+        if let Location::NotScanned(from) = location {
+            self.scan_locations(&cell, from).await?;
+            location = cell.decide(|state| state.locate(&dots));
+        }
+        let spans = match location {
+            Location::Within(times) => times.intervals().collect(),
+            Location::Anywhere => vec![(0, u64::MAX)],
+            Location::NotScanned(_) => {
+                // The peer asks again, so that no call runs for long.
+                let same_cursor = after.unwrap_or(position_before(0));
+                return Ok(RepairResponse::Messages(Vec::new(), Some(same_cursor)));
+            }
+        };
         let store = self.store().clone();
         let next_page = move || {
+            let passed =
+                spans.partition_point(|span| after.is_some_and(|it| span.1 < it.0.wall_ms));
+            let Some((from_ms, _)) = spans.get(passed) else { return Ok((Vec::new(), None)) };
+            let from = after.max(Some(position_before(*from_ms)));
             let (positions, next) =
-                scan::positions(&store, stream, SubscriptionId::QUEUE, after, POSITIONS_PER_PAGE)?;
+                scan::positions(&store, stream, SubscriptionId::QUEUE, from, POSITIONS_PER_PAGE)?;
             after = next;
             let requested =
                 positions.into_iter().filter(|position| dots.contains(position.1)).collect();
             Ok::<_, scan::LoadError>((requested, next))
         };
-        let (messages, next) =
-            self.serve_messages(&self.cell_for_repair(stream).await?, next_page).await?;
+        let (messages, next) = self.serve_messages(&cell, next_page).await?;
         Ok(RepairResponse::Messages(messages, next))
+    }
+
+    /// Records the locations of some of the messages that were stored before the stream was loaded.
+    async fn scan_locations(
+        &self,
+        cell: &StreamCell,
+        after: Option<Position>,
+    ) -> Result<(), ReplicaError> {
+        let store = self.store().clone();
+        let stream = cell.generation;
+        let limit = SCAN_PAGES_MAX * POSITIONS_PER_PAGE;
+        let read = move || scan::positions(&store, stream, SubscriptionId::QUEUE, after, limit);
+        let result = blocking(&**self.spawn(), read).await;
+        let (positions, next) = result.map_err(|error| self.handle_read_error(stream, &error))?;
+        cell.decide(|state| state.add_locations(after, &positions, next));
+        Ok(())
     }
 
     /// Responds with the requested keyed messages. Their rows are not adjacent, so they are read

@@ -9,7 +9,10 @@ use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::DedupWindow;
 use tertulia_protocol::crdt::dot::{Dot, KeyedId, Origin};
 use tertulia_protocol::lease::Attempt;
-use tertulia_protocol::stream::{Conflict, KeyOccupant};
+use tertulia_protocol::stream::{
+    Availability, Changes, ChangesQuery, Chunk, Conflict, Description, KeyOccupant, RangeListing,
+    RangeSums,
+};
 use tertulia_protocol::stream::{
     CopyPath, IdleSnapshot, IncarnationRanges, KeyedSummary, LeaseSnapshot, Position,
     ReaderProgress, RepairMessage, SetFingerprint, SubscriptionSet, Summary,
@@ -62,6 +65,20 @@ pub enum RepairRequest {
     Idle(Vec<Generation>),
     /// Makes the receiver verify its next batch of messages on disk, after the given position.
     Verify(Generation, Option<Position>),
+    /// Requests the changes after a cursor. This and all later variants need format level 0.3.
+    Changes(Generation, ChangesQuery),
+    /// Checks which of these ranges of chunks differ.
+    DifferingRanges(Generation, Vec<RangeSums>),
+    /// Requests the chunks in those buckets of these ranges that differ.
+    ListRanges(Generation, Vec<RangeSums>),
+    /// Requests the state of these chunks, and of the messages that occupy these keys.
+    Describe(Generation, Vec<Chunk>, Vec<DedupWindow>),
+    /// Checks which of these sequenced and derived messages are pending or settled.
+    Availability(Generation, DotSet),
+    /// Requests a summary of bounded size with a superset of one reader's pending messages.
+    PendingSummary(Generation, SubscriptionId),
+    /// Requests a reader's dead letters.
+    DeadLetters(Generation, SubscriptionId),
 }
 
 /// The response to a [`RepairRequest`].
@@ -105,6 +122,16 @@ pub enum RepairResponse {
     /// The corrupt messages among those verified, and the cursor for the next batch, which is
     /// `None` after the last batch.
     Verify(DotSet, Option<Position>),
+    /// The changes, and the version of the replica's layout.
+    Changes(Box<Changes>, u64),
+    /// The differences in each requested range, up to the first truncated one.
+    Listings(Vec<RangeListing>),
+    /// The state of the requested chunks.
+    Description(Box<Description>),
+    /// The requested messages that are pending or settled.
+    Availability(Availability),
+    /// The dead letters, or `None` if there are too many, and the version of the replica's layout.
+    DeadLetters(Option<DotSet>, u64),
 }
 
 /// Sends a repair request to another replica and waits up to `timeout` for the response.

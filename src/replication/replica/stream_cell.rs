@@ -9,6 +9,7 @@ use super::paging::{OwnedStream, report_lost_page};
 use super::routes::Routes;
 use super::send_throttle::SendThrottle;
 use super::shared_read::SharedRead;
+use super::sync_schedule::SyncSchedule;
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -145,6 +146,8 @@ pub struct Notifier {
     pub signal: Notify,
     /// The number of local consumers and of other nodes that may be waiting for `signal`.
     pub waiters: AtomicUsize,
+    /// Wakes the running receives that are confirming an empty result.
+    pub(crate) arrival: Notify,
     /// The number of consumers that the waiters on a replica stand for.
     pub(crate) consumers: AtomicUsize,
     /// When a long poll last timed out, unless there has been a message since.
@@ -208,6 +211,7 @@ pub struct StreamCell {
     routes: Mutex<Option<Arc<Routes>>>,
     /// The messages that this replica lacked at the last comparisons.
     pub(crate) missing: Mutex<MissingMessages>,
+    pub(crate) sync_schedule: SyncSchedule,
     /// Tracks when the stream's context was last compacted.
     pub(crate) compaction: CompactionSchedule,
     /// Where the garbage collection of forwarded messages stopped, if their source was unavailable.
@@ -257,6 +261,7 @@ impl StreamCell {
             backfill_cursors: Mutex::default(),
             routes: Mutex::default(),
             missing: Mutex::default(),
+            sync_schedule: SyncSchedule::default(),
             compaction: CompactionSchedule::default(),
             copies_cursor: Mutex::default(),
             unfinished_scans: Mutex::default(),
@@ -483,6 +488,7 @@ impl StreamCell {
         let notifiers = self.notifiers.lock();
         if let Some(notifier) = notifiers.get(&(id, side)) {
             notifier.notify(messages);
+            notifier.arrival.notify_waiters();
         }
     }
 

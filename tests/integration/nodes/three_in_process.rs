@@ -5,6 +5,7 @@
 
 mod carried_acks;
 mod catch_up;
+mod change_logs;
 mod coalescing;
 mod corruption;
 mod dead_letters;

@@ -3,7 +3,7 @@
 use super::receives::{QUEUE, cut_off, keep_only_down, lease, prepare, send};
 use super::{WARM_UP, check_rule};
 use crate::clock::wall_ms;
-use crate::directed::{Script, TestResult, UNTIL_HEALED_MS, slow_tests};
+use crate::directed::{Script, TestResult, UNTIL_HEALED_MS, eventually, slow_tests};
 use crate::faults::Fault;
 use hyper::Method;
 use serde_json::{Value, json};
@@ -33,6 +33,8 @@ slow_tests! {
         check_rule(3, read_behind_cut_link, Rule::LookupsMergeSettlements, "after its deletion");
     h125_retry_replaces_a_discarded_message:
         check_rule(3, retry_corrupt_send, Rule::DiscardedMessagesAreForgotten, "not delivered");
+    h142_listing_shows_a_message_from_before_the_peers_restarted:
+        check_rule(3, list_after_peers_restart, Rule::CursorsRequireCompleteLogs, "is missing");
 }
 
 /// Creates an empty queue and returns its replicas, dispatcher first.
@@ -89,6 +91,27 @@ async fn redrive_up_to_limit(script: Rc<Script>) -> TestResult {
         script.call(c, Method::DELETE, &path, None, None).await?;
         script.heal().await;
         sleep(5 * WARM_UP).await;
+    }
+    Ok(())
+}
+
+/// The dispatcher misses a message, and the other replicas then lose their change logs.
+async fn list_after_peers_restart(script: Rc<Script>) -> TestResult {
+    let [a, b, c] = create(&script, json!({})).await?;
+    let path = format!("{QUEUE}/messages");
+    for round in 1..=ROUNDS {
+        script.get(a, &path).await?;
+        cut_off(&script, a).await;
+        sleep(10 * WARM_UP).await;
+        send_one(&script, b, json!({ "body": "m" })).await?;
+        script.inject([b, c].map(|node| Fault::Kill { node, down_ms: 500 }).to_vec()).await;
+        sleep(5 * WARM_UP).await;
+        script.heal().await;
+        let page = eventually(30 * WARM_UP, async || script.get(a, &path).await).await?;
+        if page["items"].as_array().unwrap().len() < round {
+            return Err(format!("a message is missing: {page}"));
+        }
+        sleep(10 * WARM_UP).await;
     }
     Ok(())
 }

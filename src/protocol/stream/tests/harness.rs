@@ -79,6 +79,7 @@ pub(super) fn store_op(envelopes: Vec<Arc<Envelope>>) -> StoreOp {
 pub(super) struct TestReplica {
     pub(super) node: NodeId,
     pub(super) stream: Stream,
+    pub(super) checkpoint: Option<super::hashes::Checkpoint>,
     pub(super) kind: StreamKind,
     pub(super) rules: DeliveryRules,
     pub(super) meta: StreamMeta,
@@ -123,6 +124,7 @@ impl TestReplica {
             attempts: BTreeMap::new(),
             reasons: BTreeMap::new(),
             request_count: 0,
+            checkpoint: None,
             sent_count: 0,
         }
     }

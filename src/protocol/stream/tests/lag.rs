@@ -4,15 +4,26 @@ use super::repairs::replica_pair;
 use crate::op::{ReleaseOutcome, SettleAction};
 use crate::stream::*;
 
+impl TestReplica {
+    fn baseline(&mut self) -> Baseline {
+        super::hashes::update_hashes(&mut self.stream, Comparison::Chunks, 0);
+        self.stream.baseline()
+    }
+}
+
 fn is_behind(local: &TestReplica, baseline: &Baseline, remote: &TestReplica) -> bool {
-    local.stream.is_ahead_of(&remote.stream.summary(9), baseline)
+    let gaps = remote.stream.gaps(&baseline.limits, 100);
+    let is_ahead_of = |description| local.stream.is_ahead_of(&gaps, &description, baseline);
+    let is_behind = is_ahead_of(remote.stream.describe(&baseline.chunks, &[]));
+    assert_eq!(is_behind, is_ahead_of(remote.stream.summary(9).into_description()));
+    is_behind
 }
 
 #[test]
 fn only_messages_from_before_the_baseline_count() {
     let (mut a, mut b) = replica_pair(StreamKind::Queue, rules());
     let first = a.send(1);
-    let baseline = a.stream.baseline();
+    let baseline = a.baseline();
     a.send(2);
     b.send(3);
     assert!(is_behind(&a, &baseline, &b));
@@ -26,12 +37,14 @@ fn missed_ack_or_dead_letter_counts_only_against_the_replica_that_missed_it() {
     for action in [SettleAction::Ack, poison] {
         let (mut a, mut b) = replica_pair(StreamKind::Queue, rules());
         b.store(envelope(a.send(1), 1), 0);
-        let before = a.stream.baseline();
+        let before = a.baseline();
         let item = a.receive(1, 1_000, 1)[0];
         a.settle(item, action, 2);
         assert!(!is_behind(&a, &before, &b), "{action:?}");
-        assert!(is_behind(&a, &a.stream.baseline(), &b), "{action:?}");
-        assert!(!is_behind(&b, &b.stream.baseline(), &a), "{action:?}");
+        let after = a.baseline();
+        assert!(is_behind(&a, &after, &b), "{action:?}");
+        let lagging = b.baseline();
+        assert!(!is_behind(&b, &lagging, &a), "{action:?}");
     }
 }
 
@@ -39,7 +52,7 @@ fn missed_ack_or_dead_letter_counts_only_against_the_replica_that_missed_it() {
 fn keyed_message_is_expected_only_while_it_is_pending() {
     let mut replica = TestReplica::new();
     replica.store(keyed_envelope(1, 1, 1), 1);
-    let baseline = replica.stream.baseline();
+    let baseline = replica.baseline();
     replica.store(keyed_envelope(2, 2, 2), 2);
     assert_eq!(replica.stream.expected_keyed_ids(&baseline).len(), 1);
     for item in replica.receive(2, 1_000, 3) {

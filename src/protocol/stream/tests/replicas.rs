@@ -524,8 +524,10 @@ proptest! {
     #[test]
     fn replicas_uphold_invariants(steps in prop::collection::vec(step(), 1..80)) {
         let mut cluster = Cluster::new();
-        for step in steps {
+        let comparison = [Comparison::Summaries, Comparison::Chunks][steps.len() % 2];
+        for (index, step) in steps.into_iter().enumerate() {
             cluster.apply(step);
+            cluster.replicas[index % 3].check_hashes(comparison, cluster.now_ms);
         }
         cluster.converge();
     }

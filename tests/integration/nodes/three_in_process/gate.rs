@@ -3,7 +3,7 @@
 use common::gate::{Mutant, assert_caught, assert_complete};
 use tertulia_base::rules::Rule;
 
-const MUTANTS: [Mutant; 43] = [
+const MUTANTS: [Mutant; 45] = [
     (Rule::TicksAreStoredInTheirWindow, "failover::h92_f61_tick_is_stored_only_in_its_window"),
     (Rule::OnlyReplicasVote, "r1_node_responding_in_place_of_member_has_no_vote"),
     (
@@ -21,6 +21,14 @@ const MUTANTS: [Mutant; 43] = [
     (Rule::ExpiredLeasesAreNotDelivered, "r20_lease_that_expires_in_transit_is_not_delivered"),
     (Rule::ReleaseUndeliveredLeases, "r25_leases_are_withdrawn_if_response_is_lost"),
     (Rule::EmptyRequiresMajority, "r26_empty_result_requires_majority"),
+    (
+        Rule::CursorsRequireCompleteLogs,
+        "change_logs::h142_f98_cursor_is_void_after_an_overflow_or_a_reload",
+    ),
+    (
+        Rule::UnmergedChunksAreRetried,
+        "change_logs::h143_f99_dead_lettering_is_merged_after_the_local_lease_has_ended",
+    ),
     (Rule::ReadsRequireCurrentLayout, "membership::h58_f27_browse_in_outdated_layout_fails"),
     (Rule::SendsRequireClusterTime, "key_conflicts::h63_f33_restarted_node_waits_for_cluster_time"),
     (Rule::DuplicatesRequireMajority, "key_conflicts::h85_f53_minority_message_has_no_duplicates"),

@@ -1,0 +1,85 @@
+//! Brings a stream's hashes up to date before it is compared with another replica.
+
+use super::Replica;
+use super::stream_cell::StreamCell;
+use sha2::{Digest as _, Sha256};
+use std::sync::atomic::Ordering::Relaxed;
+use tertulia_base::boxed;
+use tertulia_base::format::FormatLevel;
+use tertulia_base::ids::Generation;
+use tertulia_protocol::stream::{Comparison, IdleSnapshot, Stream};
+
+impl Replica {
+    /// Returns how streams are compared at the current format level.
+    pub(crate) fn comparison(&self) -> Comparison {
+        let level = self.store().format().current();
+        match level >= FormatLevel::V0_3 || self.is_compared_by_chunks.load(Relaxed) {
+            true => Comparison::Chunks,
+            false => Comparison::Summaries,
+        }
+    }
+
+    /// Follows a peer that compares by chunks. A store that is being merged into a recovered node
+    /// keeps its own format level, which may be lower.
+    pub(crate) fn compare_by_chunks(&self) {
+        self.is_compared_by_chunks.store(true, Relaxed);
+    }
+
+    /// Like [`Self::with_state`], but first updates the stream's hashes. After a load, that takes
+    /// many decisions, between which other requests can run.
+    pub(crate) async fn with_hashes<T>(
+        &self,
+        cell: &StreamCell,
+        mut f: impl FnMut(&mut Stream) -> T,
+    ) -> T {
+        loop {
+            let step = |state: &mut Stream, now_ms| self.hash_step(state, now_ms).then(|| f(state));
+            if let Some(result) = self.with_state(cell, step) {
+                return result;
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+
+    fn hash_step(&self, state: &mut Stream, now_ms: u64) -> bool {
+        let comparison = self.comparison();
+        if state.comparison() != Some(comparison) {
+            state.start_hashing(comparison, self.new_log_id(), self.log_entries_max.load(Relaxed));
+        }
+        state.update_hashes(now_ms)
+    }
+
+    /// Returns an id that no earlier change log of this node had [CursorsRequireCompleteLogs]. It
+    /// includes the time, because a store that was restored from a snapshot repeats incarnations.
+    fn new_log_id(&self) -> u64 {
+        let hash = Sha256::new()
+            .chain_update(self.deps.incarnation.0.to_le_bytes())
+            .chain_update(self.deps.hlc.wall_ms().to_le_bytes())
+            .chain_update(self.log_count.fetch_add(1, Relaxed).to_le_bytes())
+            .finalize();
+        u64::from_le_bytes(hash[..8].try_into().expect("a SHA-256 hash has at least 8 bytes"))
+    }
+
+    /// Sets the capacity of the change logs that start from now on, so that tests can overflow them.
+    pub fn limit_change_logs(&self, entries_max: usize) {
+        self.log_entries_max.store(entries_max, Relaxed);
+    }
+
+    /// Returns the digest of the state on which a stream's replicas must agree. Also updates the
+    /// digest of the stream's slot.
+    #[boxed]
+    pub async fn digest(&self, cell: &StreamCell) -> u64 {
+        let digest = self.with_hashes(cell, Stream::digest).await;
+        self.record_digest(cell.generation, digest);
+        digest
+    }
+
+    /// Records the digest of a stream whose whole state is `idle`.
+    pub(crate) fn record_idle_digest(&self, stream: Generation, idle: &IdleSnapshot) {
+        let digest = match self.comparison() {
+            Comparison::Summaries => idle.summary.clone().digest(),
+            Comparison::Chunks => idle.summary.idle_digest(),
+        };
+        self.record_digest(stream, digest);
+    }
+}

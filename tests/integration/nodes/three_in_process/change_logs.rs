@@ -1,0 +1,112 @@
+//! Tests that the cost of comparing replicas follows their difference, and that the change logs which
+//! make this possible hide nothing.
+
+use super::{LEASE_MS, ReplicaCluster, content, keyed};
+use std::ops::Range;
+use std::time::Duration;
+use tertulia_base::format::FormatLevel;
+use tertulia_protocol::op::{ReleaseOutcome, SettleAction};
+use tertulia_replication::operations::send::NewMessage;
+
+const POISON: SettleAction =
+    SettleAction::Release { outcome: ReleaseOutcome::Poison, delay_ms: None };
+
+async fn send_keyed(cluster: &ReplicaCluster, keys: Range<usize>) {
+    for keys in Vec::from_iter(keys).chunks(100) {
+        cluster.send_batch_at(0, keys.iter().map(|n| keyed(&format!("k{n}"), "x")).collect()).await;
+    }
+}
+
+async fn settle_next(cluster: &ReplicaCluster, count: usize, action: SettleAction) {
+    for delivery in cluster.receive(count, LEASE_MS).await.unwrap() {
+        cluster.settle(delivery.lease.to_settle_item(action), false).await;
+    }
+}
+
+/// Lets node 2 catch up with node 0, and returns the calls and bytes that this took.
+async fn catch_up(cluster: &ReplicaCluster) -> (usize, usize) {
+    cluster.reconnect(2).await;
+    cluster.take_repair_traffic(2, 0);
+    cluster.catch_up(2, 0).await;
+    let digests = cluster.digests().await;
+    assert_eq!(digests[2], digests[0], "node 2 is still behind");
+    cluster.take_repair_traffic(2, 0)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn equal_replicas_exchange_only_digests_at_both_levels() {
+    for level in [FormatLevel::FIRST, FormatLevel::V0_3] {
+        let cluster = ReplicaCluster::at_level(level).await;
+        cluster.disconnect(2);
+        send_keyed(&cluster, 0..100).await;
+        cluster.send("plain", false).await;
+        settle_next(&cluster, 20, POISON).await;
+        settle_next(&cluster, 5, SettleAction::Ack).await;
+        catch_up(&cluster).await;
+        let (_, bytes) = catch_up(&cluster).await;
+        assert!(bytes < 150, "{bytes} bytes at {level:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn repair_sends_only_changes() {
+    let cluster = ReplicaCluster::at_level(FormatLevel::V0_3).await;
+    send_keyed(&cluster, 0..1_500).await;
+    catch_up(&cluster).await;
+    cluster.disconnect(2);
+    settle_next(&cluster, 10, SettleAction::Ack).await;
+    let (calls, bytes) = catch_up(&cluster).await;
+    assert!(calls == 1 && bytes < 2_000, "{calls} calls, {bytes} bytes");
+    // Without its cursor, the replica compares everything.
+    cluster.disconnect(2);
+    cluster.unload(2);
+    send_keyed(&cluster, 1_500..1_510).await;
+    let (calls, bytes) = catch_up(&cluster).await;
+    assert!(calls <= 6 && bytes < 12_000, "{calls} calls, {bytes} bytes");
+    // So many changes are sent as hashes.
+    cluster.disconnect(2);
+    send_keyed(&cluster, 1_510..1_810).await;
+    catch_up(&cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn h142_f98_cursor_is_void_after_an_overflow_or_a_reload() {
+    let cluster = ReplicaCluster::at_level(FormatLevel::V0_3).await;
+    cluster.components(0).replica.limit_change_logs(2);
+    catch_up(&cluster).await;
+    cluster.disconnect(2);
+    send_keyed(&cluster, 0..5).await;
+    catch_up(&cluster).await;
+    cluster.disconnect(2);
+    cluster.send("plain", false).await;
+    cluster.unload(0);
+    catch_up(&cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn h143_f99_dead_lettering_is_merged_after_the_local_lease_has_ended() {
+    let cluster = ReplicaCluster::at_level(FormatLevel::V0_3).await;
+    cluster.send("one", true).await;
+    let lease = cluster.receive(1, LEASE_MS).await.unwrap()[0].lease;
+    catch_up(&cluster).await;
+    cluster.disconnect(2);
+    cluster.settle(lease.to_settle_item(POISON), false).await;
+    cluster.reconnect(2).await;
+    cluster.catch_up(2, 0).await;
+    cluster.advance_time(Duration::from_millis(2 * LEASE_MS));
+    catch_up(&cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn receive_stops_confirming_an_empty_result_when_a_message_arrives() {
+    let cluster = ReplicaCluster::at_level(FormatLevel::V0_3).await;
+    let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("expected three replicas") };
+    cluster.hold_repair_from(a);
+    let send = async {
+        cluster.wait_for_repair_request(a, b).await;
+        cluster.wait_for_repair_request(a, c).await;
+        cluster.send_at(a, NewMessage::new(content("one")), false).await
+    };
+    let (received, _) = tokio::join!(cluster.receive_at(a, 1, LEASE_MS), send);
+    assert_eq!(received.unwrap().len(), 1);
+}
