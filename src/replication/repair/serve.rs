@@ -321,7 +321,7 @@ impl Replica {
                     match scan::payload(&store, stream, position, is_only_replica)? {
                         Some(message) => {
                             bytes += message.envelope.ciphertext.len();
-                            stored.push(message);
+                            stored.push((position, message));
                         }
                         None => corrupt.push(position),
                     }
@@ -351,13 +351,13 @@ impl Replica {
                 };
             let mut messages = Vec::new();
             let mut fan_out = 0;
-            // Skip messages that were settled during the read.
-            for message in
-                stored.into_iter().map(to_repair_message).filter(|it| !it.pending.is_empty())
-            {
-                let header = &message.envelope.header;
-                let position = (header.hlc, header.dot);
-                fan_out += message.pending.len().max(header.matched.len());
+            for (position, row) in stored {
+                let message = to_repair_message(row);
+                if message.pending.is_empty() {
+                    // It was settled during the read.
+                    continue;
+                }
+                fan_out += message.pending.len().max(message.envelope.header.matched.len());
                 messages.push(message);
                 if fan_out >= FAN_OUT_ROWS_MAX {
                     next = Some(position);
