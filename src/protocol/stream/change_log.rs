@@ -167,6 +167,10 @@ impl Stream {
                 LogEntry::Skipped(origin, first, last) => settled.insert_range(origin, first, last),
             }
         }
+        if next != log.head {
+            // The peer reads on only up to the present head, so no entry may move beyond it.
+            self.hashes.log.recent.clear();
+        }
         if ids.len() <= CHUNKS_PER_CALL_MAX {
             chunks.extend(std::mem::take(&mut ids).into_iter().map(Chunk::Key));
         }

@@ -106,6 +106,24 @@ fn hashes_follow_a_clock_that_is_set_back() {
 }
 
 #[test]
+fn repeated_change_stays_in_the_part_of_the_log_that_a_peer_is_reading() {
+    let mut replica = TestReplica::new();
+    let poll = |stream: &mut Stream, cursor: Option<LogCursor>, entries_max: u32| {
+        update_hashes(stream, Comparison::Chunks, 1);
+        stream.changes(&ChangesQuery { digest: 0, cursor, unmerged: Vec::new(), entries_max })
+    };
+    let cursor = Some(poll(&mut replica.stream, None, 0).head);
+    let dot = replica.send(1);
+    let target = poll(&mut replica.stream, cursor, 0).head;
+    replica.store(keyed_envelope(1, 1, 1), 1);
+    update_hashes(&mut replica.stream, Comparison::Chunks, 1);
+    replica.send(1);
+    let page = poll(&mut replica.stream, cursor, 1).page.unwrap();
+    assert!(page.next.next >= target.next);
+    assert!(page.description.seen.contains(dot));
+}
+
+#[test]
 fn messages_are_located_without_a_scan_once_their_rows_were_seen() {
     let mut replica = TestReplica::new();
     let dots: Vec<Dot> = (0..100).map(|n| replica.send(n * 5_000)).collect();
