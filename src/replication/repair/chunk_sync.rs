@@ -275,6 +275,7 @@ impl ChunkSync<'_> {
         } else {
             self.pull(unseen).await?;
         }
+        self.settle_in_steps(remote.subscriptions, remote.settled.clone()).await?;
         self.apply(&|state, now_ms| state.merge_description(&remote, now_ms)).await?;
         for (reader, excerpt) in remote.readers.iter().filter(|it| !it.1.states.is_empty()) {
             let dots = cell.decide(|state| state.outdated_states(*reader, &excerpt.states));
@@ -287,6 +288,27 @@ impl ChunkSync<'_> {
         });
         self.state.lock().progress.order_keys.extend(order_keys);
         self.retry_later(unmerged);
+        Ok(())
+    }
+
+    /// Settles the pending messages among `dots`. After a purge, they can be a whole backlog.
+    async fn settle_in_steps(
+        &self,
+        set: SetFingerprint,
+        mut dots: DotSet,
+    ) -> Result<(), RepairError> {
+        while !dots.is_empty() {
+            let found = self.cell.decide(|state| state.availability(&dots));
+            if dots.subtract(&found.settled) + dots.subtract(&found.pending) == 0 {
+                break;
+            }
+            if found.pending.is_empty() {
+                tokio::task::yield_now().await;
+            } else {
+                self.apply(&|state, now_ms| state.merge_settled(set, &found.pending, now_ms))
+                    .await?;
+            }
+        }
         Ok(())
     }
 
