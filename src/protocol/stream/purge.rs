@@ -6,7 +6,7 @@ use super::reader::Reader;
 use super::readers::{ReaderFlag, sorted_ids};
 use super::{Position, Stream, SubscriptionSet, push_unique};
 use crate::crdt::context::DotSet;
-use crate::crdt::dot::Dot;
+use crate::crdt::dot::{Dot, KeyedId};
 use crate::lease::DeliveryRules;
 use crate::op::{Change, ReplicaError, SealScope};
 use crate::paging::{Paged, PagedMap};
@@ -108,7 +108,7 @@ impl Stream {
             return 0;
         };
         let (covered, is_complete) = reader.first_intervals(remaining, max);
-        let keys: Vec<_> = remaining.keyed().take(max).collect();
+        let keys = self.take_pending_keys(id, remaining, max);
         let mut dots: DotSet = keys.iter().copied().map(Dot::Keyed).collect();
         dots.merge(&covered);
         remaining.subtract(&dots);
@@ -128,6 +128,30 @@ impl Stream {
             arrivals.used_ms = now_ms;
         }
         count
+    }
+
+    /// Removes keyed messages from `dots`, and returns up to `max` that are pending. Settled ones do
+    /// not count, or a repeated request would never get past them.
+    fn take_pending_keys(
+        &mut self,
+        id: SubscriptionId,
+        dots: &mut DotSet,
+        max: usize,
+    ) -> Vec<KeyedId> {
+        let mut keys = Vec::new();
+        let mut visited = DotSet::new();
+        for key in dots.keyed() {
+            if self.is_pending(id, Dot::Keyed(key)) {
+                if keys.len() == max {
+                    break;
+                }
+                keys.push(key);
+            }
+            visited.insert(Dot::Keyed(key));
+            self.trim();
+        }
+        dots.subtract(&visited);
+        keys
     }
 
     /// Returns whether a reader's subscription was removed, and it still has pending messages.

@@ -66,6 +66,23 @@ fn r32_paged_purge_spares_later_messages() {
     assert!(replica.messages.keys().map(|it| it.0.wall_ms).eq(BACKLOG + 1..=replica.sent_count));
 }
 
+/// The pages of replicas that differ add up to more than one step.
+#[test]
+fn r32_repeated_purge_request_makes_progress() {
+    let mut replica = with_backlog(add_key);
+    let dots = replica.stream.seen_dots();
+    let mut left = BACKLOG;
+    while left > 0 {
+        let mut remaining = dots.clone();
+        let mut changes = Vec::new();
+        let count = replica.stream.purge_step(Q, &mut remaining, 0, &mut changes);
+        commit_step(&mut replica, Q, changes);
+        assert_eq!(count, left.min(STEP as u64));
+        left -= count;
+        assert_eq!(remaining.is_empty(), left == 0);
+    }
+}
+
 #[test]
 fn r32_listing_does_not_continue_without_its_arrivals() {
     let mut replica = with_backlog(add_key);
