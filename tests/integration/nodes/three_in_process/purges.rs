@@ -93,10 +93,7 @@ async fn f84_replica_that_missed_keyed_message_does_not_confirm_its_deletion() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r32_purge_of_several_pages_is_complete_at_each_format_level() {
     for level in [FormatLevel::FIRST, FormatLevel::LATEST] {
-        let cluster = ReplicaCluster::start().await;
-        for node in 0..3 {
-            cluster.components(node).replica.store().format().raise(level).unwrap();
-        }
+        let cluster = ReplicaCluster::at_level(level).await;
         cluster.disconnect(2);
         let batches = tertulia_protocol::stream::PURGE_STEP_MESSAGES as u64 / 100 + 1;
         for batch in 0..batches {
