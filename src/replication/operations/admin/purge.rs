@@ -23,6 +23,8 @@ use tokio::sync::{Semaphore, oneshot};
 
 /// The maximum number of purges on a node that continue if their clients stop waiting.
 const DETACHED_PURGES_MAX: usize = 16;
+/// The maximum number of times that a purge starts over because it has lost its listing.
+const RESTARTS_MAX: usize = 4;
 
 /// The union of one page from each replica of a majority.
 #[derive(Default)]
@@ -45,6 +47,15 @@ enum Progress {
     Done(u64),
     /// A majority has settled some of them.
     Partial,
+    Unknown,
+}
+
+/// The outcome of purging the messages of one listing.
+enum Pass {
+    /// All of them are settled. Has their number.
+    Done(u64),
+    /// The replicas cannot continue the listing, which was to have this many messages.
+    ListingLost(u64),
     Unknown,
 }
 
@@ -160,12 +171,34 @@ impl Purger {
         stream: &StreamRef,
         reader: SubscriptionId,
     ) -> Result<Option<u64>, ReplicaError> {
+        let mut stream = stream.clone();
+        let mut total = 0;
+        // A new listing includes later messages, so only a caller that still waits may start one.
+        for restarts in 0..=RESTARTS_MAX {
+            match self.run_pass(&stream, reader).await {
+                Ok(Pass::Done(count)) => return Ok(Some(count.max(total))),
+                Ok(Pass::ListingLost(count)) => total = count.max(total),
+                Err(error) if restarts == 0 => return Err(error),
+                Ok(Pass::Unknown) | Err(_) => break,
+            }
+            let current = self.coordinator.with_current_view(&stream).with_new_deadline();
+            stream = current;
+        }
+        Ok(None)
+    }
+
+    /// Starts a listing, and settles its messages.
+    async fn run_pass(
+        self: &Arc<Self>,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+    ) -> Result<Pass, ReplicaError> {
         let listing = self.list(stream, reader, PurgeCursors::new(), PURGE_STEP_MESSAGES).await;
         let mut listing = listing.ok_or(ReplicaError::Overloaded)?;
         match self.step(stream, reader, &mut listing.dots).await? {
-            Progress::Done(count) if !listing.has_next_page() => return Ok(Some(count)),
+            Progress::Done(count) if !listing.has_next_page() => return Ok(Pass::Done(count)),
             Progress::Done(_) | Progress::Partial => {}
-            Progress::Unknown => return Ok(None),
+            Progress::Unknown => return Ok(Pass::Unknown),
         }
         // The remaining steps may take longer than the client waits.
         let finishing = self.clone().finish(stream.clone(), reader, listing);
@@ -178,31 +211,33 @@ impl Purger {
             drop(permit);
         };
         self.coordinator.replica().tasks().spawn(OnStop::Cancel, Box::pin(work));
-        Ok(receiver.await.ok().flatten())
+        Ok(receiver.await.unwrap_or(Pass::Unknown))
     }
 
-    /// Takes the remaining steps of a large purge, each with a deadline of its own. Returns the
-    /// number of messages that were pending at the start, or `None` if a step fails.
+    /// Takes the remaining steps of a large purge, each with a deadline of its own. Reports the
+    /// number of messages that were pending at the start.
     async fn finish(
         self: Arc<Self>,
         stream: StreamRef,
         reader: SubscriptionId,
         mut listing: Listing,
-    ) -> Option<u64> {
+    ) -> Pass {
         let count = listing.pending_count;
         loop {
             let current = self.coordinator.with_current_view(&stream).with_new_deadline();
-            match self.step(&current, reader, &mut listing.dots).await.ok()? {
-                Progress::Done(_) if !listing.has_next_page() => return Some(count),
-                Progress::Done(_) => {}
-                Progress::Partial => continue,
-                Progress::Unknown => return None,
+            match self.step(&current, reader, &mut listing.dots).await {
+                Ok(Progress::Done(_)) if !listing.has_next_page() => return Pass::Done(count),
+                Ok(Progress::Done(_)) => {}
+                Ok(Progress::Partial) => continue,
+                Ok(Progress::Unknown) | Err(_) => return Pass::Unknown,
             }
-            listing = self.list(&current, reader, listing.cursors, PURGE_STEP_MESSAGES).await?;
-            // A majority of a later view may not have had the messages when the purge started.
-            if !is_quorum(&stream.view, &listing.cursors.keys().copied().collect()) {
-                return None;
-            }
+            let current = current.with_new_deadline();
+            let next = self.list(&current, reader, listing.cursors, PURGE_STEP_MESSAGES).await;
+            // A majority of a later view may not have had the messages when the listing started.
+            let next =
+                next.filter(|it| is_quorum(&stream.view, &it.cursors.keys().copied().collect()));
+            let Some(next) = next else { return Pass::ListingLost(count) };
+            listing = next;
         }
     }
 
