@@ -518,7 +518,8 @@ impl Replica {
             let (response, changes) = match op {
                 SubscriptionOp::Purge(..) => unreachable!("a purge has returned above"),
                 SubscriptionOp::Put(set) => {
-                    (Response::Applied, stream.put_subscriptions(version, set, &rules, now_ms)?)
+                    let changes = stream.put_subscriptions(version, set, &rules, now_ms)?;
+                    (Response::Applied, self.complete_removals(stream, changes, now_ms))
                 }
                 SubscriptionOp::Backfill(id, positions) => {
                     self.admit_backfill(&cell, stream)?;

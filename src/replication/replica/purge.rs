@@ -7,8 +7,8 @@ use tertulia_base::boxed;
 use tertulia_base::format::FormatLevel;
 use tertulia_base::ids::SubscriptionId;
 use tertulia_protocol::crdt::context::DotSet;
-use tertulia_protocol::op::{OpHeader, ReplicaError, Response};
-use tertulia_protocol::stream::{PURGE_STEP_MESSAGES, PurgeCursors};
+use tertulia_protocol::op::{Change, OpHeader, ReplicaError, Response};
+use tertulia_protocol::stream::{PURGE_STEP_MESSAGES, PurgeCursors, Stream};
 use tertulia_store::{Ticket, WriteClass};
 
 impl Replica {
@@ -33,6 +33,20 @@ impl Replica {
             stream.list_for_purge(reader, cursors, max, now_ms)
         })?;
         Ok((self.store().barrier(), Response::PurgePage(Box::new(page))))
+    }
+
+    /// Completes the changes of a new subscription set. Below format level 0.3, they must purge the
+    /// removed readers entirely, because version 0.2 would not continue after a rollback.
+    pub(crate) fn complete_removals(
+        &self,
+        stream: &mut Stream,
+        mut changes: Vec<Change>,
+        now_ms: u64,
+    ) -> Vec<Change> {
+        if self.store().format().current() < FormatLevel::V0_3 {
+            stream.drain_all(now_ms, &mut changes);
+        }
+        changes
     }
 
     /// Takes one step of a purge. Below format level 0.3, it takes all of them, because the
