@@ -92,6 +92,11 @@ impl SourceState {
         state
     }
 
+    /// Keeps the gaps open among the numbers of nodes that have not reported.
+    pub fn exclude_former_replicas(&mut self, reports: &BTreeMap<NodeId, SourceReport>) {
+        self.limits.retain(|origin, _| reports.contains_key(&origin.node));
+    }
+
     /// Returns the limits for [`Stream::gaps`] on the target.
     pub fn limits(&self) -> Vec<(Origin, u64)> {
         self.limits.iter().map(|(origin, limit)| (*origin, *limit)).collect()

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::ids::NodeId;
-use tertulia_base::limits::PAST_INCARNATIONS_MAX;
+use tertulia_base::limits::{LAYOUT_PROPAGATION_TIMEOUT, OPERATION_TIMEOUT, PAST_INCARNATIONS_MAX};
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::op::{Request, Response, StoreOp};
@@ -135,6 +135,10 @@ impl ContextCompactor {
     pub async fn close_gaps(&self, link: &Link) -> Option<()> {
         let stream = link.source.generation;
         let reader = link.reader;
+        // A replaced replica may still be repeating a send that no current one has seen
+        // [OperationsFollowTheLayout].
+        let expects_late_sends = self.coordinator.layouts().time_since_transition()
+            < 2 * LAYOUT_PROPAGATION_TIMEOUT + OPERATION_TIMEOUT;
         let progress =
             self.repairer.query_all(&link.source, requests::Progress { stream, reader }).await;
         let reports = progress
@@ -142,7 +146,7 @@ impl ContextCompactor {
             .into_iter()
             .map(|(node, it)| (node, SourceReport::from_progress(&it)))
             .collect();
-        let mut open = self.close_settled_gaps(link, reports).await?;
+        let mut open = self.close_settled_gaps(link, reports, expects_late_sends).await?;
         if open > OPEN_GAPS_MAX {
             // The progress ends at the first pending message, which may be delayed, leased or dead
             // for days.
@@ -159,7 +163,7 @@ impl ContextCompactor {
             for (node, summary) in summaries.require_all()? {
                 reports.insert(node, SourceReport::from_summary(summary.value, reader)?);
             }
-            open = self.close_settled_gaps(link, reports).await?;
+            open = self.close_settled_gaps(link, reports, expects_late_sends).await?;
         }
         if let Some(cell) = self.replica.loaded_cell(stream) {
             cell.compaction.record_open_gaps(link.id, open);
@@ -173,8 +177,12 @@ impl ContextCompactor {
         &self,
         link: &Link,
         reports: BTreeMap<NodeId, SourceReport>,
+        expects_late_sends: bool,
     ) -> Option<usize> {
-        let source = SourceState::new(link.id, &reports);
+        let mut source = SourceState::new(link.id, &reports);
+        if expects_late_sends {
+            source.exclude_former_replicas(&reports);
+        }
         // Query the target after the source, so that all messages forwarded earlier have arrived.
         let request = requests::Gaps { stream: link.target.generation, limits: source.limits() };
         let responses = self.repairer.query_all(&link.target, request).await.require_all()?;
