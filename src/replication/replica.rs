@@ -197,10 +197,14 @@ impl Replica {
         self.active_cells().iter().filter_map(is_awaited).collect()
     }
 
-    /// Returns the highest sequence number that this node has allocated for a stream, or 0 if the
-    /// stream is not in memory.
+    /// Returns the highest sequence number that this node has allocated for a stream, even if its
+    /// cell has been evicted or poisoned since.
     pub fn last_sequence(&self, stream: Generation) -> u64 {
-        self.loaded.get(stream).map_or(0, |cell| cell.decide(|state| state.last_sequence()))
+        if let Some(cell) = self.loaded.get(stream) {
+            return cell.last_sequence();
+        }
+        self.loaded.save_last_sequence(stream);
+        self.loaded.last_sequence(stream)
     }
 
     /// Returns this node's id.

@@ -39,6 +39,7 @@ async fn stream_is_loaded_again_after_a_panic_in_a_decision() {
     assert!(catch_unwind(AssertUnwindSafe(half_decide)).is_err());
     assert!(catch_unwind(AssertUnwindSafe(|| cell.decide(|it| it.count()))).is_err());
     assert!(replica.loaded_cells().is_empty());
+    assert_eq!(replica.last_sequence(generation), 7);
     assert!(replica.maintenance_queue().take().contains(&generation));
 
     send(&broker, &ana, "q").await;
