@@ -183,16 +183,28 @@ pub struct Eviction {
     pub(super) remaining: usize,
     /// Cleared once the store rejects a page. Only unchanged pages are evicted after that.
     pub(super) can_write: bool,
+    stops_at_rejection: bool,
 }
 
 impl Eviction {
     /// Requests the eviction of this many pages.
     pub fn new(pages: usize) -> Self {
-        Self { remaining: pages, can_write: true }
+        Self { remaining: pages, can_write: true, stops_at_rejection: false }
     }
 
-    /// Returns whether all requested pages have been evicted.
+    /// Like [`Self::new`], but gives up once the store rejects a page, because the search for
+    /// unchanged pages may visit the whole cache.
+    pub fn until_rejected(pages: usize) -> Self {
+        Self { stops_at_rejection: true, ..Self::new(pages) }
+    }
+
+    /// Returns whether the store has rejected a page.
+    pub fn is_rejected(&self) -> bool {
+        !self.can_write
+    }
+
+    /// Returns whether all requested pages have been evicted, or the request has given up.
     pub fn is_done(&self) -> bool {
-        self.remaining == 0
+        self.remaining == 0 || (self.stops_at_rejection && self.is_rejected())
     }
 }

@@ -215,7 +215,7 @@ impl<K: Key, V: Value> Paged for PagedMap<K, V> {
         // A second pass would also evict the pages that are in constant use.
         if self.tree.pager.is_full() && !self.is_short_run() {
             self.evict(&mut eviction);
-            self.overdue = eviction.remaining;
+            self.overdue = if eviction.is_rejected() { 0 } else { eviction.remaining };
         }
     }
 }

@@ -16,6 +16,7 @@ pub(crate) struct CountingStore(Mutex<Pages>);
 pub(crate) struct Pages {
     pub(crate) stored: BTreeMap<u64, Vec<u8>>,
     pub(crate) writes: u64,
+    pub(crate) rejections: u64,
     pub(crate) reads: u64,
     /// The largest size of the cache at any read or write.
     pub(crate) peak_bytes: usize,
@@ -41,7 +42,11 @@ impl CountingStore {
 
 impl PageStore for CountingStore {
     fn write(&self, bytes: &[u8]) -> Option<PageId> {
-        let mut pages = Some(self.pages()).filter(|it| !it.is_full)?;
+        let mut pages = self.pages();
+        if pages.is_full {
+            pages.rejections += 1;
+            return None;
+        }
         pages.writes += 1;
         let offset = pages.writes;
         pages.stored.insert(offset, bytes.to_vec());

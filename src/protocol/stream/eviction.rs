@@ -34,14 +34,21 @@ impl Stream {
         // The first pass may start in the middle, and the second may only mark pages as unused.
         let mut passes = 0;
         while passes < 3 && self.pager().must_evict() {
-            passes += usize::from(self.evict());
+            let mut eviction = Eviction::until_rejected(PAGES_PER_STEP);
+            passes += usize::from(self.run_eviction(&mut eviction));
+            if eviction.is_rejected() {
+                return;
+            }
         }
     }
 
     /// Evicts a few pages that have not been used since the last pass over the stream. Returns
     /// whether it has completed a pass.
     pub fn evict(&mut self) -> bool {
-        let mut eviction = Eviction::new(PAGES_PER_STEP);
+        self.run_eviction(&mut Eviction::new(PAGES_PER_STEP))
+    }
+
+    fn run_eviction(&mut self, eviction: &mut Eviction) -> bool {
         loop {
             let Hand { reader, index } = self.hand;
             let mut maps = match reader {
@@ -49,7 +56,7 @@ impl Stream {
                 None => self.shared_maps(),
             };
             let len = maps.len();
-            let is_unfinished = |it: &usize| eviction.is_done() || !maps[*it].evict(&mut eviction);
+            let is_unfinished = |it: &usize| eviction.is_done() || !maps[*it].evict(eviction);
             if let Some(index) = (index..len).find(is_unfinished) {
                 self.hand.index = index;
                 return false;

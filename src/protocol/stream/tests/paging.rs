@@ -90,6 +90,20 @@ fn assert_bounded(ordering: Ordering, edit: fn(&mut Header, u64), failure: Optio
 }
 
 #[test]
+fn trim_stops_at_the_first_rejected_page() {
+    let (store, pager) = CountingStore::with_pager(0, 4);
+    store.pages().is_full = true;
+    let mut replica = queue(rules().ordering);
+    replica.use_pager(&pager);
+    for _ in 0..50 {
+        send(&mut replica, 0, add_key);
+    }
+    store.pages().rejections = 0;
+    replica.stream.trim();
+    assert_eq!(store.pages().rejections, 1);
+}
+
+#[test]
 fn delayed_backlog_is_bounded() {
     assert_bounded(
         rules().ordering,
