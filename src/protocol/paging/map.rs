@@ -54,7 +54,9 @@ impl<K: Key, V: Value> PagedMap<K, V> {
     }
 
     pub fn get(&self, key: &K) -> Option<&V> {
-        let leaf = self.visit()?.find_leaf(Some(key), &self.tree).0.load(&self.tree);
+        let link = self.visit()?.find_leaf(Some(key), &self.tree).0;
+        // A bulk insert would continue its run in any leaf that a lookup has read back.
+        let leaf = if self.runs.is_some() { link.cached()? } else { link.load(&self.tree) };
         Some(&leaf.entries[leaf.search(key).ok()?].1)
     }
 

@@ -123,7 +123,10 @@ fn bulk_insert_reads_each_page_once_and_stays_within_the_cache() {
     let (store, pager) = CountingStore::with_pager(limit, PAGE_ENTRIES);
     let mut set = PagedSet::new(&pager);
     set.start_bulk_insert();
-    shuffled(40_000).for_each(|key| _ = set.insert(key));
+    for key in shuffled(40_000) {
+        assert!(!set.contains(&key));
+        set.insert(key);
+    }
     set.finish_bulk_insert();
     let reads = store.pages().reads;
     assert!((1..2_000).contains(&reads), "{reads} reads");
