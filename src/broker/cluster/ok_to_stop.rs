@@ -148,7 +148,7 @@ impl Remaining {
                     Some("has a full disk; free up or add disk space")
                 }
                 Ok(report) if report.corrupt_streams.as_ref().is_none_or(|it| !it.is_empty()) => {
-                    Some("has corrupt queues or topics; wait until it has repaired them")
+                    Some("is loading queues or topics, or repairing corrupt ones; wait for that")
                 }
                 Ok(_) => None,
             };

@@ -144,6 +144,13 @@ impl LoadedStreams {
         self.entries.lock().streams.get(&generation).is_some_and(|entry| entry.slot.is_slow())
     }
 
+    /// See [`LoadSlot::is_unavailable`].
+    pub(super) fn unavailable(&self) -> Vec<Generation> {
+        let entries = self.entries.lock();
+        let streams = entries.streams.iter().filter(|(_, entry)| entry.slot.is_unavailable());
+        streams.map(|(generation, _)| *generation).collect()
+    }
+
     /// Returns whether another stream can be loaded without an eviction.
     pub(crate) fn has_capacity(&self) -> bool {
         self.entries.lock().streams.len() < self.max && self.budget.surplus_state_bytes() == 0

@@ -118,6 +118,11 @@ impl Replica {
             && self.loaded.is_loading_slowly(generation)
     }
 
+    /// Returns the large streams on which this replica cannot vote until it has loaded them.
+    pub fn unfinished_loads(&self) -> Vec<Generation> {
+        self.loaded.unavailable()
+    }
+
     fn slot(&self, generation: Generation) -> Result<CacheSlot, ReplicaError> {
         if self.corruption().is_unreadable(generation) {
             return Err(ReplicaError::Corrupt);
@@ -160,22 +165,23 @@ impl Replica {
             .map_err(|error| self.handle_read_error(generation, &error))
     }
 
-    /// Reads a stream from disk. Calls `on_slow` if it is large and takes long.
+    /// Reads a stream from disk. Calls `report` if it is large, and again if it takes long.
     async fn read(
         &self,
         generation: Generation,
-        on_slow: &(dyn Fn() + Sync),
+        report: &(dyn Fn(LoadState) + Sync),
     ) -> Result<OwnedStream, ReplicaError> {
         // If the stream was in memory before, its earlier decisions must reach the disk before it
         // is read.
         self.store().barrier().await.map_err(|_| ReplicaError::Stopping)?;
         let mut result = self.try_read(generation, LoadSize::Small).await;
         if matches!(result, Err(Abort::TooLarge)) {
+            report(LoadState::Large);
             let mut read = pin!(self.try_read(generation, LoadSize::Large));
             result = if let Ok(result) = tokio::time::timeout(LOAD_PATIENCE, &mut read).await {
                 result
             } else {
-                on_slow();
+                report(LoadState::Slow);
                 read.await
             };
         }
@@ -278,12 +284,14 @@ impl Replica {
         slot: CacheSlot,
         state: watch::Sender<LoadState>,
     ) {
-        let on_slow = || {
-            let name = settings::name(self.catalog(), generation);
-            tracing::info!(name, stream = %generation, "loading a large queue or topic");
-            state.send_replace(LoadState::Slow);
+        let report = |next: LoadState| {
+            if next == LoadState::Slow {
+                let name = settings::name(self.catalog(), generation);
+                tracing::info!(name, stream = %generation, "loading a large queue or topic");
+            }
+            state.send_replace(next);
         };
-        match self.read(generation, &on_slow).await {
+        match self.read(generation, &report).await {
             Ok(stream) => {
                 let cell = slot.cell.get_or_init(|| self.new_cell(generation, stream));
                 if *state.borrow() == LoadState::Slow {
@@ -321,7 +329,7 @@ impl Replica {
     /// state.
     pub(crate) async fn reload(&self, generation: Generation) -> Result<(), ReplicaError> {
         let Some(cell) = self.cell_if_loaded(generation).await? else { return Ok(()) };
-        let mut stream = self.read(generation, &|| ()).await.inspect_err(|_| cell.poison())?;
+        let mut stream = self.read(generation, &|_| ()).await.inspect_err(|_| cell.poison())?;
         cell.try_decide(|state| std::mem::swap(state, &mut *stream));
         cell.majority_sync.reset().await;
         cell.subscriptions_sync.reset().await;

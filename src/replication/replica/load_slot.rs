@@ -10,6 +10,8 @@ use tokio::sync::watch;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LoadState {
     Running,
+    /// The stream is large, but callers still wait for it.
+    Large,
     /// The stream is large, and most callers no longer wait for it.
     Slow,
     Failed(ReplicaError),
@@ -47,6 +49,19 @@ impl LoadSlot {
             start(sender);
         }
         state
+    }
+
+    /// Returns whether a large load is running, or has failed because it could not write its pages.
+    pub(super) fn is_unavailable(&self) -> bool {
+        let load = self.load.lock();
+        load.as_ref().is_some_and(|it| {
+            let state = *it.borrow();
+            match state {
+                LoadState::Running => false,
+                LoadState::Large | LoadState::Slow => it.has_changed().is_ok(),
+                LoadState::Failed(error) => error == ReplicaError::DiskFull,
+            }
+        })
     }
 
     pub(super) fn is_slow(&self) -> bool {

@@ -149,6 +149,7 @@ async fn slow_load_outlives_its_requests_which_go_to_other_replicas() {
         backlog.consume(node, 1).await;
     }
     assert!(replica.is_loading(*stream));
+    assert!(replica.unfinished_loads().contains(stream));
     drop(hold);
     let expected = Some(MESSAGES as u64 - 2);
     cluster

@@ -50,7 +50,8 @@ impl NodeReporter {
 
     pub(crate) fn local_report(&self) -> NodeReport {
         let active = self.coordinator.layouts().current();
-        let corrupt = self.replica.corruption().streams();
+        let mut streams = self.replica.corruption().streams();
+        streams.extend(self.replica.unfinished_loads());
         NodeReport {
             is_ready: self.readiness_probe.get().is_some_and(|probe| probe()),
             voting_view: active.voting_view,
@@ -58,8 +59,8 @@ impl NodeReporter {
             is_rejoin_cleanup_done: active.is_rejoin_cleanup_done,
             is_disk_full: self.replica.store().is_full(),
             issues: self.coordinator.peers().health().local_issues(),
-            corrupt_streams: (corrupt.len() <= CORRUPT_STREAMS_MAX)
-                .then(|| corrupt.into_iter().collect()),
+            corrupt_streams: (streams.len() <= CORRUPT_STREAMS_MAX)
+                .then(|| streams.into_iter().collect()),
         }
     }
 
