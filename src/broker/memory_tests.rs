@@ -4,7 +4,8 @@
 use super::testing::{broker_with_plan, user};
 use super::{
     Body, Broker, BrokerError, BrokerResult, Caller, Durability, OutgoingMessage, QueueChange,
-    Quota, QuotaChange, ReceiveRequest, Source, SubscriptionChange, TopicChange, UserPatch,
+    Quota, QuotaChange, ReceiveRequest, SendStatus, Source, SubscriptionChange, TopicChange,
+    UserPatch,
 };
 use std::sync::Arc;
 use tertulia_base::format::FormatLevel;
@@ -41,19 +42,26 @@ fn message(number: usize) -> OutgoingMessage {
     OutgoingMessage::from_body(Body::Text(number.to_string()))
 }
 
+fn to_result(status: SendStatus) -> BrokerResult<()> {
+    match status {
+        SendStatus::Stored { .. } => Ok(()),
+        SendStatus::Failed(error) => Err(error),
+        SendStatus::Unknown(reason) => panic!("{reason}"),
+    }
+}
+
 async fn send(broker: &Broker, caller: &Caller, message: OutgoingMessage) -> BrokerResult<()> {
     let queue = caller.name.as_str();
-    broker.producer.send(caller, queue, vec![message], Durability::Quorum, None).await.map(drop)
+    let sent = broker.producer.send(caller, queue, vec![message], Durability::Quorum, None).await?;
+    sent.into_iter().try_for_each(|it| to_result(it.status))
 }
 
 async fn publish(broker: &Broker, caller: &Caller, count: usize) -> BrokerResult<()> {
     let topic = caller.name.as_str();
     let messages = (0..count).map(message).collect();
-    broker
-        .producer
-        .publish(caller, topic, messages, Durability::Quorum, false, None)
-        .await
-        .map(drop)
+    let sent =
+        broker.producer.publish(caller, topic, messages, Durability::Quorum, false, None).await?;
+    sent.into_iter().try_for_each(|it| to_result(it.result.status))
 }
 
 async fn subscribe(
@@ -192,7 +200,7 @@ async fn byte_quota_limits_new_deduplication_keys() {
             .producer
             .send(&bob, "bob", vec![message(0)], Durability::Quorum, Some(key))
             .await
-            .map(drop)
+            .and_then(|mut sent| to_result(sent.remove(0).status))
     };
     send_keyed("a").await.unwrap();
     assert!(matches!(send_keyed("b").await, Err(BrokerError::QuotaExceeded { limit: 51_000, .. })));

@@ -227,7 +227,8 @@ async fn topic_stats_count_each_message_once_across_subscriptions() {
     let name = tertulia_base::names::TopicName::parse("news").unwrap();
     let record = broker.records.catalog.topic(&name).unwrap();
     let stream = broker.lookup.stream_ref(&record, record.topic().unwrap()).unwrap();
-    let reader = tertulia_base::ids::SubscriptionId::from_generation(record.generation);
+    let purged = broker.subscriptions.get_subscription(&ana, "news", "all").await.unwrap();
+    let reader = tertulia_base::ids::SubscriptionId::from_generation(purged.record.generation);
     broker.deps.replication.maintenance.expiry.maintain(&stream, reader).await.unwrap();
     let after = topic_stats().await;
     assert_eq!(

@@ -153,6 +153,7 @@ fn lost_page_is_never_mistaken_for_an_absent_key() {
     shuffled(100).for_each(|key| _ = set.insert(key));
     set.evict_all();
     store.pages().is_unreadable = true;
-    let payload = catch_unwind(AssertUnwindSafe(|| set.contains(&0))).unwrap_err();
+    let payload =
+        catch_unwind(AssertUnwindSafe(|| set.contains(&0))).expect_err("the lookup returned");
     assert!(payload.is::<PageLost>());
 }

@@ -146,7 +146,7 @@ fn digest_matches_golden_value() {
     replica.send(1);
     replica.store(keyed_envelope(1, 1, 1), 1);
     update_hashes(&mut replica.stream, Comparison::Chunks, 1);
-    assert_eq!(replica.stream.digest(), 0x1);
+    assert_eq!(replica.stream.digest(), 13_438_256_302_333_211_529);
 }
 
 fn apply_topic_step(replica: &mut TestReplica, action: u8, n: u8, now_ms: u64) {
