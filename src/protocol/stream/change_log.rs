@@ -21,7 +21,7 @@ pub const CORRUPT_LISTED_MAX: usize = 16_384;
 /// A position in one replica's log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogCursor {
-    /// Identifies the log, which starts anew whenever its stream is loaded.
+    /// Identifies the log, which starts over whenever its stream is loaded.
     pub log: u64,
     /// The number of the next entry.
     pub next: u64,

@@ -35,7 +35,7 @@ pub enum Comparison {
     Chunks,
 }
 
-/// Whether peers must be told of a change.
+/// Whether peers must learn of a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Report {
     /// They learn of it through another chunk, or have nothing to learn.

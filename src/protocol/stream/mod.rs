@@ -172,7 +172,7 @@ pub struct Stream {
     /// settles its message [ContextRequiresPayload].
     context: DotSet,
     context_log: ContextLog,
-    /// Must be told of every change to the state on which replicas must agree.
+    /// Must be notified of every change to the state on which replicas must agree.
     hashes: Box<ChunkHashes>,
     locator: Locator,
     context_size: memory::ContextSize,

@@ -10,7 +10,7 @@ use tertulia_base::ids::SubscriptionId;
 /// The number of consecutive sequence numbers of an origin that share a block.
 const BLOCK_LEN: usize = 32;
 
-/// Must be told of every change to a reader's pending set. Ignores the reader of a queue.
+/// Must be notified of every change to a reader's pending set. Ignores the reader of a queue.
 #[derive(Debug)]
 pub(super) struct PendingCounts {
     blocks: PagedMap<(Origin, u64), [u16; BLOCK_LEN]>,

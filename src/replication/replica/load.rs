@@ -295,7 +295,7 @@ impl Replica {
             Ok(stream) => {
                 let cell = slot.cell.get_or_init(|| self.new_cell(generation, stream));
                 if *state.borrow() == LoadState::Slow {
-                    // Catch up on the work that was turned away.
+                    // Catch up on the work that was rejected.
                     cell.schedule_maintenance();
                     self.repair_queue.mark_changed(generation);
                 }

@@ -128,7 +128,7 @@ impl MessageListener {
 
     /// Asks the replicas whether a receive would return nothing: no new message if `wants_new` is
     /// set, and no lease of `request`. The question waits for up to `delay` to share its calls with
-    /// others. The answer is `false` if in doubt.
+    /// others. Returns `false` if in doubt.
     pub fn probe(
         &self,
         wants_new: bool,

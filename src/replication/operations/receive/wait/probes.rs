@@ -99,7 +99,7 @@ impl Prober {
             votes.push(Votes { view: stream.view, empty, has_objection: false, success });
         }
         let calls = requests.iter().map(|(node, probes)| {
-            self.ask(*node, probes.iter().map(|(_, probe)| *probe).collect())
+            self.query(*node, probes.iter().map(|(_, probe)| *probe).collect())
         });
         let responses = join_all(calls.collect::<Vec<_>>()).await;
         for ((node, probes), answers) in requests.into_iter().zip(responses) {
@@ -116,7 +116,7 @@ impl Prober {
         }
     }
 
-    async fn ask(&self, node: NodeId, probes: Vec<(OpHeader, Probe)>) -> Vec<Option<bool>> {
+    async fn query(&self, node: NodeId, probes: Vec<(OpHeader, Probe)>) -> Vec<Option<bool>> {
         if node == self.coordinator.replica().node() {
             self.answer(probes).await
         } else if self.coordinator.is_up(node) {

@@ -19,7 +19,7 @@ use tertulia_base::tasks::OnStop;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, timeout_at};
 
-/// How often the peer is told of changes in the numbers of waiting consumers.
+/// How often the peer is notified of changes in the numbers of waiting consumers.
 const COUNT_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of queued wakeups per watch. Further ones are dropped, and the replica repeats
 /// them if messages are left.
