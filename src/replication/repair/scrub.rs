@@ -149,19 +149,19 @@ impl Repairer {
         let replica = &self.replica;
         let cell = replica.wait_for_cell(stream).await?;
         let summary = self.call_peer(peer, requests::Summary { stream }).await?.value;
-        let (missing, local_digests) = replica.with_state(&cell, |state, now_ms| {
+        let mut count = cell.decide(|state| {
             let corrupt = summary.corrupt.iter().filter(|dot| !state.is_known(*dot)).count();
-            (state.missing_messages(&summary).iter().count() + corrupt, state.keyed_digests(now_ms))
+            state.missing_messages(&summary).iter().count() + corrupt
         });
-        let mut count = missing;
-        for bucket in summary
-            .keyed
-            .iter()
-            .filter(|(bucket_id, digest)| local_digests.get(bucket_id) != Some(digest))
-        {
-            let request = requests::Keyed { stream, bucket: *bucket.0, after: None };
-            let (_, summaries) = self.call_peer(peer, request).await?;
-            count += cell.decide(|state| state.missing_keyed_ids(&summaries).len());
+        for bucket in summary.keyed.into_keys() {
+            let mut after = None;
+            loop {
+                let request = requests::Keyed { stream, bucket, after };
+                let (_, summaries) = self.call_peer(peer, request).await?;
+                let Some(last) = summaries.last() else { break };
+                after = Some(last.id);
+                count += cell.decide(|state| state.missing_keyed_ids(&summaries).len());
+            }
         }
         Ok(count)
     }
