@@ -195,7 +195,8 @@ fn build_replica(
     tasks: Arc<TaskRunner>,
 ) -> Arc<Replica> {
     let mut indexes = deps.memory.indexes;
-    indexes.cache_bytes = settings.index_cache_bytes.unwrap_or(indexes.cache_bytes);
+    let default_bytes = indexes.cache_bytes.min(settings.store.cache_bytes);
+    indexes.cache_bytes = settings.index_cache_bytes.unwrap_or(default_bytes);
     Replica::new(ReplicaDeps {
         node: startup.identity.node,
         incarnation: startup.incarnation,

@@ -32,7 +32,7 @@ pub struct Settings {
     /// `None` if webhooks are disabled.
     pub webhooks: Option<WebhookSettings>,
     pub store: StoreSettings,
-    /// `store.index_cache_bytes`, which by default follows the memory limit.
+    /// `store.index_cache_bytes`, which by default follows `store.cache_bytes` and the memory limit.
     pub index_cache_bytes: Option<usize>,
     /// The `store.scrub_*` settings.
     pub scrub: ScrubSettings,
