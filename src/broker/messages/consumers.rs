@@ -10,9 +10,9 @@
 //!
 //! A settlement through this node frees capacity immediately. To detect settlements through other
 //! nodes, the consumer checks the local replica whenever it is at capacity, and before it treats a
-//! lease as expired. A node without a replica cannot check, so it frees the capacity at the lease's
-//! last known expiry time. If it releases an already settled message, the replicas ignore the
-//! release.
+//! lease as expired. If it has found any and its node then loses the replica, it queries a majority
+//! instead. On a node that never had one, it frees the capacity when it next renews the lease. If it
+//! releases an already settled message, the replicas ignore the release.
 
 use super::receipts::Receipt;
 use super::receive::{ReceiveMode, ReceiveRequest, ReceivedMessage, Receiver};
@@ -121,6 +121,8 @@ struct DeliveryState {
     stop_reason: Option<StopReason>,
     /// Set if the client has announced its departure, so that a disconnect is not a crash.
     departure: Option<Departure>,
+    /// Whether the local replica has shown a settlement that did not go through this node.
+    settles_elsewhere: bool,
 }
 
 impl DeliveryState {

@@ -1,8 +1,8 @@
 //! Updates and checks the leases that a consumer holds.
 
 use super::{
-    CloseMode, ConsumerState, Handle, LeaseKey, PrefetchedMessage, PushedLease, StopReason,
-    lease_key,
+    CloseMode, ConsumerState, FlowControl, Handle, LeaseKey, PrefetchedMessage, PushedLease,
+    StopReason, lease_key,
 };
 use crate::messages::receipts::Receipt;
 use std::collections::VecDeque;
@@ -15,6 +15,11 @@ use tertulia_protocol::stream::replica_lease_ms;
 /// The initial interval between lease checks while the consumer is at capacity. It doubles after
 /// each check, up to one second.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
+
+/// The intervals between those checks on a node without a replica, where they take calls to other
+/// nodes.
+const REMOTE_POLL_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
 
 impl Handle {
     /// Stops tracking and renewing the lease of a delivered message, which stays leased.
@@ -74,6 +79,7 @@ impl ConsumerState {
             }
         }
         if !inactive.is_empty() {
+            self.lock().settles_elsewhere = true;
             self.forget(inactive);
         }
         now_ms
@@ -95,13 +101,62 @@ impl ConsumerState {
         let lease = Duration::from_secs(u64::try_from(lease_seconds).unwrap_or(1));
         let interval_max = (lease / 8).clamp(POLL_INTERVAL_MIN, CONSUMER_CHECK_INTERVAL);
         let mut backoff = Backoff::new(POLL_INTERVAL_MIN, interval_max);
-        let mut capacity_freed = std::pin::pin!(self.capacity_freed.notified());
-        while tokio::time::timeout(backoff.next_without_jitter(), &mut capacity_freed)
-            .await
-            .is_err()
-        {
-            self.withdraw_stale(self.refresh_leases());
+        let poll_locally = async {
+            loop {
+                tokio::time::sleep(backoff.next_without_jitter()).await;
+                self.withdraw_stale(self.refresh_leases());
+            }
+        };
+        let poll_remotely = async {
+            let mut backoff = REMOTE_POLL_BACKOFF;
+            loop {
+                tokio::time::sleep(backoff.next_without_jitter()).await;
+                let inactive = Box::pin(self.find_inactive_remotely()).await;
+                if !inactive.is_empty() {
+                    self.forget(inactive);
+                }
+            }
+        };
+        let is_remote_poll_useful =
+            matches!(self.flow_control, FlowControl::Unsettled(_)) && self.lock().settles_elsewhere;
+        tokio::select! {
+            biased;
+            () = self.capacity_freed.notified() => {}
+            () = poll_locally => {}
+            () = poll_remotely, if is_remote_poll_useful => {}
         }
+    }
+
+    /// Returns leases that have ended, if this node has no replica to check. Stops at the first active
+    /// lease, so it starts at a random one.
+    async fn find_inactive_remotely(&self) -> Vec<LeaseKey> {
+        let coordinator = &self.consumers.coordinator;
+        let mut receipts: Vec<Receipt> =
+            self.lock().unsettled.values().map(|lease| lease.receipt).collect();
+        let mut inactive = Vec::new();
+        let stream = receipts.first().and_then(|it| coordinator.find_stream(it.generation));
+        let Some(stream) = stream.filter(|it| !it.view.contains(coordinator.replica().node()))
+        else {
+            return inactive;
+        };
+        let start = self.consumers.rng.u64() as usize % receipts.len();
+        receipts.rotate_left(start);
+        for receipt in receipts {
+            let lease = receipt.to_settle_item(SettleAction::Ack);
+            if receipt.generation != stream.generation {
+                continue;
+            }
+            let active = self
+                .consumers
+                .leases
+                .active_leases(&stream, receipt.reader, lease.position.1)
+                .await;
+            if !active.is_ok_and(|active| active.iter().all(|it| !it.matches(&lease))) {
+                break;
+            }
+            inactive.push(lease_key(&receipt));
+        }
+        inactive
     }
 
     fn withdraw_stale(&self, now_ms: u64) {
