@@ -13,7 +13,8 @@ const PAGE_ENTRIES_MIN: usize = 4;
 /// Pages of large entries hold fewer of them, in order to stay below this size in memory.
 const PAGE_BYTES_MAX: usize = 16 << 10;
 
-/// The payload with which an operation unwinds if it cannot read a page.
+/// The payload with which an operation unwinds if it cannot read a page, or exceeds
+/// [`Pager::set_overflow_limit`].
 #[derive(Debug, thiserror::Error)]
 #[error("cannot read a page of an index: {0}")]
 pub struct PageLost(pub io::Error);
@@ -61,6 +62,8 @@ pub struct Pager(Arc<Account>);
 struct Account {
     cache: Option<Arc<PageCache>>,
     bytes: AtomicUsize,
+    /// 0 if there is no limit.
+    overflow_bytes: AtomicUsize,
     #[cfg(any(test, feature = "checks"))]
     visits: AtomicUsize,
 }
@@ -69,6 +72,12 @@ impl Pager {
     /// Opens an account for a stream.
     pub fn new(cache: &Arc<PageCache>) -> Self {
         Self(Arc::new(Account { cache: Some(cache.clone()), ..Account::default() }))
+    }
+
+    /// Makes an operation unwind with [`io::ErrorKind::StorageFull`] if the store rejects a page
+    /// while the whole cache holds more than `bytes`.
+    pub fn set_overflow_limit(&self, bytes: Option<usize>) {
+        self.0.overflow_bytes.store(bytes.unwrap_or(0), Relaxed);
     }
 
     /// Returns the size of the stream's pages that are in memory.
@@ -131,7 +140,12 @@ impl Pager {
     }
 
     pub(super) fn write(&self, bytes: &[u8]) -> Option<PageId> {
-        self.cache()?.store.write(bytes)
+        let cache = self.cache()?;
+        let page = cache.store.write(bytes);
+        if page.is_none() && (1..cache.bytes()).contains(&self.0.overflow_bytes.load(Relaxed)) {
+            std::panic::resume_unwind(Box::new(PageLost(io::ErrorKind::StorageFull.into())));
+        }
+        page
     }
 
     pub(super) fn read(&self, page: PageId) -> io::Result<Vec<u8>> {

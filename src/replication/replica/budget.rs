@@ -120,7 +120,8 @@ impl MemoryBudget {
     /// Returns how many bytes the eviction of idle streams should free. The remaining ones are too
     /// few to cause a warning or a rejection.
     pub(super) fn surplus_state_bytes(&self) -> usize {
-        self.state_bytes().saturating_sub(self.state_capacity() / 8 * 3)
+        (self.state_bytes() + self.unevictable_bytes())
+            .saturating_sub(self.state_capacity() / 8 * 3)
     }
 
     /// Returns whether a user's share has room for another subscription.

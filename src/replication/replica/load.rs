@@ -21,7 +21,7 @@ use tertulia_base::env::blocking;
 use tertulia_base::ids::Generation;
 use tertulia_base::tasks::OnStop;
 use tertulia_protocol::op::ReplicaError;
-use tertulia_protocol::paging::Pager;
+use tertulia_protocol::paging::{PageLost, Pager};
 use tertulia_protocol::stream::Stream;
 use tokio::sync::{Semaphore, watch};
 
@@ -206,6 +206,10 @@ impl Replica {
             let _read_ahead = (size == LoadSize::Large).then(|| replica.store().read_ahead());
             let build = AssertUnwindSafe(|| replica.build(generation, size));
             catch_unwind(build).unwrap_or_else(|payload| {
+                let kind = payload.downcast_ref::<PageLost>().map(|it| it.0.kind());
+                if kind == Some(std::io::ErrorKind::StorageFull) {
+                    return Err(Abort::Rejected(ReplicaError::DiskFull));
+                }
                 report_lost_page(generation, payload);
                 Err(Abort::Rejected(ReplicaError::Overloaded))
             })
@@ -220,10 +224,11 @@ impl Replica {
             LoadSize::Small if row_bytes > self.deps.indexes.small_load_bytes => {
                 Err(Abort::TooLarge)
             }
-            LoadSize::Small => Ok(()),
-            LoadSize::Large => self.check_index_memory(),
+            LoadSize::Small | LoadSize::Large => Ok(()),
         };
         let pager = Pager::new(&self.pages);
+        // Pages that cannot be written must end the load before they exhaust the memory.
+        pager.set_overflow_limit(Some(self.deps.indexes.overflow_bytes));
         let mut loaded = scan::load(self.store(), generation, kind, &pager, check)?;
         let (now_ms, offset) = self.clocks();
         let rules = |id| settings::reader_rules(&self.deps.catalog, generation, id);
@@ -235,15 +240,8 @@ impl Replica {
         if let Some(buckets) = self.loaded.take_token_buckets(generation) {
             stream.restore_token_buckets(buckets, now_ms);
         }
+        pager.set_overflow_limit(None);
         Ok(OwnedStream::new(stream, self.spawn().clone()))
-    }
-
-    /// Fails if the pages that cannot be written would exhaust the memory. The node then still
-    /// serves its other streams.
-    fn check_index_memory(&self) -> Result<(), Abort> {
-        let is_exhausted = self.index_cache_bytes() > self.deps.indexes.overflow_bytes
-            && !self.store().index_file().is_writable();
-        if is_exhausted { Err(Abort::Rejected(ReplicaError::DiskFull)) } else { Ok(()) }
     }
 
     /// Handles a failed read. On corruption, this replica stops voting on the stream until it has

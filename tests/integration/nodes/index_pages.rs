@@ -123,10 +123,19 @@ async fn disk_without_any_space_keeps_pages_in_memory_up_to_a_limit() {
     let mut backlog = Backlog::new(1).await;
     backlog.cluster.disks[0].fill_up();
     backlog.cluster.indexes.cache_bytes = 1_000;
-    backlog.cluster.indexes.overflow_bytes = 2_000;
-    let result = backlog.start().await.wait_for_cell(backlog.stream).await;
-    assert_eq!(result.err(), Some(ReplicaError::DiskFull));
+    let cell = backlog.start().await.wait_for_cell(backlog.stream).await.unwrap();
+    let bytes = cell.decide(|state| state.cached_bytes());
+    drop(cell);
     backlog.cluster.stop_node(0).await;
+
+    // The first limit is reached while rows are read, and the second while they are indexed.
+    for (overflow_bytes, small_load_bytes) in [(2_000, 100), (bytes / 10 * 9, usize::MAX)] {
+        backlog.cluster.indexes.overflow_bytes = overflow_bytes;
+        backlog.cluster.indexes.small_load_bytes = small_load_bytes;
+        let result = backlog.start().await.wait_for_cell(backlog.stream).await;
+        assert_eq!(result.err(), Some(ReplicaError::DiskFull));
+        backlog.cluster.stop_node(0).await;
+    }
 
     backlog.cluster.indexes.overflow_bytes = usize::MAX;
     backlog.start().await;
