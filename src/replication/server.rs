@@ -198,7 +198,7 @@ impl ForwardServer {
                 operations.cluster_stats.dispatched_reader_stats().await,
             ),
             ForwardRequest::NodeReport => {
-                ForwardResult::NodeReport(operations.reporter.local_report())
+                ForwardResult::NodeReport(operations.reporter.local_report().await)
             }
             ForwardRequest::FormatReport => {
                 ForwardResult::FormatReport(operations.reporter.local_format_report().await)

@@ -175,3 +175,19 @@ async fn slow_load_does_not_delay_a_stop() {
         tokio::join!(replica.wait_for_cell(backlog.stream), backlog.cluster.stop_node(0));
     assert_eq!(result.err(), Some(ReplicaError::Stopping));
 }
+
+#[tokio::test]
+async fn node_report_lists_a_large_replica_that_no_request_has_used() {
+    let mut backlog = Backlog::new(3).await;
+    let hold = backlog.cluster.disks[backlog.node].hold_next_scratch_write();
+    let replica = backlog.start().await;
+    let reporter = &backlog.cluster.node(backlog.node).replication().operations.reporter;
+    let is_listed = async || {
+        let reports = reporter.node_reports(&[replica.node()].into()).await;
+        reports[&replica.node()].corrupt_streams.as_ref().unwrap().contains(&backlog.stream)
+    };
+    assert!(is_listed().await);
+    drop(hold);
+    replica.wait_for_cell(backlog.stream).await.unwrap();
+    assert!(!is_listed().await);
+}

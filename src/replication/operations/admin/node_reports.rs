@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use tertulia_base::boxed;
 use tertulia_base::format::FormatReport;
-use tertulia_base::ids::NodeId;
+use tertulia_base::ids::{Generation, NodeId};
 
 pub use crate::operations::wire::admin::NodeReport;
 
@@ -48,9 +48,30 @@ impl NodeReporter {
         self.readiness_probe.get_or_init(|| probe);
     }
 
-    pub(crate) fn local_report(&self) -> NodeReport {
+    /// Loads the replicas that have been unused since startup, because any of them may turn out to
+    /// be large. Returns those for which the time was too short.
+    async fn load_unused_replicas(&self) -> Vec<Generation> {
+        let mut streams = self.replica.never_loaded();
+        streams.retain(|stream| {
+            let stream = self.coordinator.find_stream(*stream);
+            stream
+                .is_some_and(|it| it.view.replicas().len() > 1 && self.coordinator.is_replica(&it))
+        });
+        let load = async {
+            while let Some(stream) = streams.last().copied() {
+                _ = self.replica.cell(stream).await;
+                streams.pop();
+            }
+        };
+        _ = tokio::time::timeout(REPORT_TIMEOUT / 4, load).await;
+        streams
+    }
+
+    pub(crate) async fn local_report(&self) -> NodeReport {
+        let unloaded = self.load_unused_replicas().await;
         let active = self.coordinator.layouts().current();
         let mut streams = self.replica.corruption().streams();
+        streams.extend(unloaded);
         streams.extend(self.replica.unfinished_loads());
         NodeReport {
             is_ready: self.readiness_probe.get().is_some_and(|probe| probe()),
@@ -96,7 +117,7 @@ impl NodeReporter {
 
     async fn report_of(&self, node: NodeId) -> Option<(NodeId, NodeReport)> {
         if node == self.replica.node() {
-            return Some((node, self.local_report()));
+            return Some((node, self.local_report().await));
         }
         Some((node, self.forwarder.call_node(node, calls::node_report()).await?))
     }
