@@ -170,7 +170,7 @@ impl Repairer {
         tracker: Option<Tracker>,
         has_timed_out: &AtomicBool,
     ) -> Option<(StreamRef, Tracker)> {
-        let cell = self.replica.cell(stream.generation).await.ok()?;
+        let cell = self.replica.hashed_cell(stream.generation).await.ok()?;
         let baseline = || self.replica.with_hashes(&cell, |state| state.baseline());
         let mut tracker = match tracker {
             Some(tracker) => tracker,

@@ -115,7 +115,7 @@ impl Repairer {
         let mut with_corrupt_messages = Vec::new();
         for (generation, since) in &due.clone() {
             let inspect = async {
-                let cell = replica.cell(*generation).await?;
+                let cell = replica.hashed_cell(*generation).await?;
                 Ok((replica.digest(&cell).await, cell.decide(|stream| stream.corrupt_count())))
             };
             match replica.tasks().isolate(REPAIR_TASK, *generation, inspect).await {

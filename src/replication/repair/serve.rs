@@ -210,7 +210,7 @@ impl Replica {
             if self.check_healthy(stream).is_err() {
                 continue;
             }
-            let digest = async { Ok(self.digest(&*self.cell(stream).await?).await) };
+            let digest = async { Ok(self.digest(&*self.hashed_cell(stream).await?).await) };
             let is_same = match self.tasks().isolate(super::REPAIR_TASK, stream, digest).await {
                 Ok(Ok(digest)) => digest == peer_digest,
                 // This node does not have the stream's metadata record yet. Once it does, the slot

@@ -3,11 +3,18 @@
 use super::Replica;
 use super::stream_cell::StreamCell;
 use sha2::{Digest as _, Sha256};
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 use tertulia_base::boxed;
 use tertulia_base::format::FormatLevel;
 use tertulia_base::ids::Generation;
+use tertulia_protocol::op::ReplicaError;
 use tertulia_protocol::stream::{Comparison, IdleSnapshot, Stream};
+use tokio::time::Instant;
+
+/// How long a round of comparisons hashes one stream.
+const HASHING_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Replica {
     /// Returns how streams are compared at the current format level.
@@ -26,7 +33,7 @@ impl Replica {
     }
 
     /// Like [`Self::with_state`], but first updates the stream's hashes. After a load, that takes
-    /// many decisions, between which other requests can run.
+    /// many decisions, between which other requests can run. Canceling it loses no progress.
     pub(crate) async fn with_hashes<T>(
         &self,
         cell: &StreamCell,
@@ -39,6 +46,37 @@ impl Replica {
             }
             tokio::task::yield_now().await;
         }
+    }
+
+    /// Updates a stream's hashes for up to `timeout`. The next call continues the work.
+    ///
+    /// # Errors
+    /// Returns [`ReplicaError::Overloaded`] if some are left.
+    #[boxed]
+    pub async fn update_hashes(
+        &self,
+        cell: &StreamCell,
+        timeout: Duration,
+    ) -> Result<(), ReplicaError> {
+        let deadline = Instant::now() + timeout;
+        while !self.with_state(cell, |state, now_ms| self.hash_step(state, now_ms)) {
+            if Instant::now() >= deadline {
+                return Err(ReplicaError::Overloaded);
+            }
+            tokio::task::yield_now().await;
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::cell`], but also fails while the hashes are far from up to date, so that a round
+    /// over many streams does not wait for a large one.
+    pub(crate) async fn hashed_cell(
+        &self,
+        stream: Generation,
+    ) -> Result<Arc<StreamCell>, ReplicaError> {
+        let cell = self.cell(stream).await?;
+        self.update_hashes(&cell, HASHING_TIMEOUT).await?;
+        Ok(cell)
     }
 
     fn hash_step(&self, state: &mut Stream, now_ms: u64) -> bool {

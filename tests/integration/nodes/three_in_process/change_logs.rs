@@ -110,3 +110,14 @@ async fn receive_stops_confirming_an_empty_result_when_a_message_arrives() {
     let (received, _) = tokio::join!(cluster.receive_at(a, 1, LEASE_MS), send);
     assert_eq!(received.unwrap().len(), 1);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hashing_stops_at_its_deadline_and_resumes() {
+    let cluster = ReplicaCluster::at_level(FormatLevel::V0_3).await;
+    send_keyed(&cluster, 0..1_100).await;
+    cluster.unload(0);
+    let node = cluster.components(0);
+    let cell = node.replica.wait_for_cell(node.stream.generation).await.unwrap();
+    assert!(node.replica.update_hashes(&cell, Duration::ZERO).await.is_err());
+    assert!(node.replica.update_hashes(&cell, Duration::ZERO).await.is_ok());
+}
