@@ -440,7 +440,7 @@ impl ReplicaCluster {
         Self::build_at_first_level(3, put_record).await.raise_level(level)
     }
 
-    fn raise_level(self, level: FormatLevel) -> Self {
+    pub fn raise_level(self, level: FormatLevel) -> Self {
         for member in &self.0.members {
             member.replica.store().format().raise(level).unwrap();
         }

@@ -5,6 +5,7 @@ use super::{LEASE_MS, ReplicaCluster, content, keyed};
 use std::ops::Range;
 use std::time::Duration;
 use tertulia_base::format::FormatLevel;
+use tertulia_base::ids::SubscriptionId;
 use tertulia_protocol::op::{ReleaseOutcome, SettleAction};
 use tertulia_replication::operations::send::NewMessage;
 
@@ -120,4 +121,44 @@ async fn hashing_stops_at_its_deadline_and_resumes() {
     let cell = node.replica.wait_for_cell(node.stream.generation).await.unwrap();
     assert!(node.replica.update_hashes(&cell, Duration::ZERO).await.is_err());
     assert!(node.replica.update_hashes(&cell, Duration::ZERO).await.is_ok());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn repair_does_not_list_delayed_messages() {
+    let cluster = ReplicaCluster::at_level(FormatLevel::V0_3).await;
+    // Every other message is settled, so that the delayed ones do not form an interval.
+    let message =
+        |n: u64| NewMessage { delay_ms: n % 2 * 3_600_000, ..NewMessage::new(content("x")) };
+    let (operations, _) = cluster.operations_at(0);
+    for _ in 0..30 {
+        cluster.send_batch_at(0, (0..100).map(message).collect()).await;
+        let deliveries = cluster.receive(50, LEASE_MS).await.unwrap();
+        let acks = deliveries.iter().map(|it| it.lease.to_settle_item(SettleAction::Ack)).collect();
+        let stream = cluster.components(0).stream;
+        operations.settlements.settle(&stream, SubscriptionId::QUEUE, acks, false).await;
+    }
+    catch_up(&cluster).await;
+    cluster.disconnect(2);
+    cluster.send_batch_at(0, (0..2).map(message).collect()).await;
+    settle_next(&cluster, 1, SettleAction::Ack).await;
+    let (calls, bytes) = catch_up(&cluster).await;
+    assert!(calls <= 4 && bytes < 1_500, "{calls} calls, {bytes} bytes");
+    assert_eq!(cluster.count(2).await, 1_501);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn repair_does_not_list_unchanged_subscriptions() {
+    let cluster = ReplicaCluster::with_topic().await.raise_level(FormatLevel::V0_3);
+    let readers: Vec<_> =
+        (1..=1_000_u128).map(|n| SubscriptionId((n << 8).to_be_bytes())).collect();
+    cluster.activate_subscriptions_at(0, 1, &readers).await;
+    cluster.send("x", true).await;
+    catch_up(&cluster).await;
+    let (calls, bytes) = catch_up(&cluster).await;
+    assert!(calls == 1 && bytes < 150, "{calls} calls, {bytes} bytes");
+    cluster.disconnect(2);
+    let lease = cluster.receive_subscription_at(0, readers[500]).await[0].lease;
+    cluster.settle_subscription_at(0, readers[500], lease.to_settle_item(SettleAction::Ack)).await;
+    let (calls, bytes) = catch_up(&cluster).await;
+    assert!(calls == 1 && bytes < 500, "{calls} calls, {bytes} bytes");
 }
