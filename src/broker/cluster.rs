@@ -380,7 +380,7 @@ pub fn health_problems(health: Health) -> Vec<String> {
     });
     let memory = health.is_memory_low.then(|| {
         "a user has nearly or fully used its share of the memory budget, beyond which its sends or \
-         new subscriptions are rejected; delete unused subscriptions, raise the memory limit, or \
+         new resources are rejected; delete unused subscriptions or queues, raise the memory limit, or \
          finish a pending upgrade of the format level"
             .to_owned()
     });

@@ -4,13 +4,14 @@
 use super::testing::{broker_with_plan, user};
 use super::{
     Body, Broker, BrokerError, BrokerResult, Caller, Durability, OutgoingMessage, QueueChange,
-    Quota, QuotaChange, ReceiveRequest, SendStatus, Source, SubscriptionChange, TopicChange,
-    UserPatch,
+    Quota, QuotaChange, ReceiveRequest, SendStatus, Source, SubscriptionChange, TagChange,
+    TopicChange, UserPatch,
 };
 use std::sync::Arc;
 use tertulia_base::format::FormatLevel;
 use tertulia_base::limits::{DELIVERY_META_ENTRIES_MAX, STREAM_OVERHEAD_BYTES};
 use tertulia_base::memory::MemoryPlan;
+use tertulia_base::shares::Ledger;
 use tertulia_protocol::record::{Filter, Start};
 use tertulia_protocol::stream::MemoryUse;
 use tertulia_replication::replica::Replica;
@@ -127,7 +128,8 @@ async fn filters_count_against_the_share_of_their_creator() {
     let (broker, ana, bob) = setup().await;
     let attributes = (0..8).map(|n| (format!("k{n}"), "v".repeat(1_000))).collect();
     let filter = Filter { routing_key: None, attributes };
-    let count = BUDGET_BYTES / 4 / filter.subscription_bytes();
+    let used = broker.records.catalog.with_record_bytes(Ledger::total);
+    let count = (BUDGET_BYTES / 4 - used) / filter.subscription_bytes();
     let change = SubscriptionChange { filter: Some(filter), ..Default::default() };
     for number in 0..count {
         subscribe(&broker, &ana, number, &change).await.unwrap();
@@ -206,4 +208,33 @@ async fn byte_quota_limits_new_deduplication_keys() {
     assert!(matches!(send_keyed("b").await, Err(BrokerError::QuotaExceeded { limit: 51_000, .. })));
     send_keyed("a").await.unwrap();
     send(&broker, &bob, message(0)).await.unwrap();
+}
+
+#[tokio::test]
+async fn queues_and_their_tags_count_against_the_share_of_their_owner() {
+    let (broker, ana, bob) = setup().await;
+    let objects = &broker.objects;
+    let create = async |caller: &Caller, n: usize| {
+        objects.put_queue(caller, &format!("q{n}"), QueueChange::default()).await.map(drop)
+    };
+    let keys = || (0..50).map(|n| format!("k{n}"));
+    let tag = async |n: usize| {
+        let change = TagChange {
+            set: keys().map(|key| (key, "v".repeat(256))).collect(),
+            remove: Vec::new(),
+        };
+        objects.update_queue_tags(&ana, &format!("q{n}"), change, None).await.map(drop)
+    };
+    for n in 0..40 {
+        _ = create(&ana, n).await;
+        _ = tag(n).await;
+    }
+    assert!(broker.records.catalog.with_record_bytes(Ledger::total) <= BUDGET_BYTES / 4);
+    assert!(lacks_memory(&create(&ana, 40).await) && has_warning(&broker));
+    create(&bob, 40).await.unwrap();
+    send(&broker, &ana, message(0)).await.unwrap();
+    let change = TagChange { remove: keys().collect(), ..TagChange::default() };
+    objects.update_queue_tags(&ana, "q0", change, None).await.unwrap();
+    create(&ana, 41).await.unwrap();
+    assert!(lacks_memory(&tag(41).await));
 }

@@ -20,14 +20,20 @@ use std::sync::Arc;
 use tertulia_base::ids::{Generation, UserId};
 use tertulia_base::limits::PROPOSAL_TIMEOUT;
 use tertulia_base::rules::{Rule, rule_on};
-use tertulia_metadata::{Catalog, ChangeError, Draft, KeyLocks, Registers};
+use tertulia_metadata::{Catalog, ChangeError, Draft, KeyLocks, Registers, memory_charge};
 use tertulia_protocol::record::{Kind, Record, RecordKey, RecordState, Value};
+use tertulia_replication::replica::budget::MemoryBudget;
 
 /// The maximum number of attempts per update. After that, the client must retry.
 const ATTEMPTS_MAX: usize = 16;
 
 const CONTENDED: BrokerError = BrokerError::Overloaded {
     reason: "too many concurrent updates to the same resource; retry the request",
+};
+
+const OVER_BUDGET: BrokerError = BrokerError::Overloaded {
+    reason: "the owner has used up its share of the node's memory; delete unused subscriptions, \
+             queues, topics or schedules, or raise the memory limit of the nodes",
 };
 
 /// The result of applying a rule to a record's latest version.
@@ -56,13 +62,15 @@ pub struct Records {
     /// Serializes updates that have hit a conflict. Otherwise only one of this node's updates would
     /// win each round, and the rest would run out of attempts.
     conflict_locks: KeyLocks,
+    budget: Arc<MemoryBudget>,
 }
 
 impl Records {
     pub(super) fn new(deps: &BrokerDeps) -> Self {
         let catalog = deps.registers.catalog().clone();
         let registers = deps.registers.clone();
-        Self { catalog, registers, conflict_locks: KeyLocks::default() }
+        let budget = deps.replication.coordinator.replica().budget().clone();
+        Self { catalog, registers, conflict_locks: KeyLocks::default(), budget }
     }
 
     /// Runs `check` against the local records under `keys`. If it fails, brings those records up to
@@ -266,6 +274,11 @@ impl Records {
                 (Err(error), None) => return Err(error),
                 (Err(_), Some((error, _))) => return Err(map_change_error(error)),
             };
+            if !self.fits_in_memory(latest.as_deref(), &next) {
+                metrics::counter!("tertulia_memory_budget_rejections_total").increment(1);
+                audit.filter(|_| superseded.is_none()).inspect(|it| it.truncate_changes(noted));
+                return Err(unknown_outcome.unwrap_or(OVER_BUDGET));
+            }
             let version = latest.map_or(0, |record| record.version);
             let generation = next.generation;
             match self.registers.change(key.clone(), version, next).await {
@@ -286,6 +299,17 @@ impl Records {
             }
         }
         Err(superseded.map_or(CONTENDED, |(error, _)| map_change_error(&error)))
+    }
+
+    /// Returns whether the memory budget allows a change. Every node counts all records, so this
+    /// one can decide for the others.
+    fn fits_in_memory(&self, latest: Option<&Record>, next: &Draft) -> bool {
+        let Some((user, after)) = memory_charge(next.state, &next.value) else { return true };
+        let before = latest.and_then(|it| memory_charge(it.state, &it.value)).map_or(0, |it| it.1);
+        // Users have to log in to free memory, and their sessions are limited in number.
+        after <= before
+            || matches!(next.value, Value::Session(_))
+            || self.budget.allows_record_growth(user, after - before)
     }
 
     /// Frees a record regardless of its version. Returns whether the record was in use.

@@ -356,9 +356,9 @@ impl Catalog {
         self.read().subscriptions_by_owner.get(&user).map_or(0, BTreeSet::len)
     }
 
-    /// Calls `read` with the memory that each user's subscriptions take, while the catalog is locked.
-    pub fn with_subscription_bytes<T>(&self, read: impl FnOnce(&Ledger<UserId>) -> T) -> T {
-        read(&self.read().subscription_bytes)
+    /// Calls `read` with the memory that each user's records take, while the catalog is locked.
+    pub fn with_record_bytes<T>(&self, read: impl FnOnce(&Ledger<UserId>) -> T) -> T {
+        read(&self.read().record_bytes)
     }
 
     /// Returns the live subscriptions that are not yet in their topic's subscription set.

@@ -13,6 +13,7 @@
 )]
 
 use super::digests::Buckets;
+use super::memory::memory_charge;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tertulia_base::ids::{Generation, UserId};
@@ -55,8 +56,8 @@ pub(super) struct Index {
     pub(super) subscriptions_by_target: KeysBy<Generation>,
     /// Live and sealed subscriptions, by the user who created them.
     pub(super) subscriptions_by_owner: KeysBy<UserId>,
-    /// The memory that the subscriptions in `subscriptions_by_owner` take.
-    pub(super) subscription_bytes: Ledger<UserId>,
+    /// The memory that each user's records take.
+    pub(super) record_bytes: Ledger<UserId>,
     /// Live subscriptions that are not yet in their topic's subscription set.
     pub(super) starting_subscriptions: BTreeSet<RecordKey>,
     /// Live subscriptions whose topic or target queue is deleted or not known yet.
@@ -165,6 +166,9 @@ impl Index {
     }
 
     fn add_to_indexes(&mut self, key: &RecordKey, record: &Record) {
+        if let Some((user, bytes)) = memory_charge(record.state, &record.value) {
+            self.record_bytes.resize(user, 0, bytes);
+        }
         self.webhook_sources.extend(record.webhook().map(|_| key.clone()));
         match record.state {
             RecordState::Live => self.add_live_record(key, record),
@@ -237,6 +241,9 @@ impl Index {
     }
 
     fn remove_from_indexes(&mut self, key: &RecordKey, record: &Record) {
+        if let Some((user, bytes)) = memory_charge(record.state, &record.value) {
+            self.record_bytes.resize(user, bytes, 0);
+        }
         self.webhook_sources.remove(key);
         self.sealed_records.remove(key);
         self.temporary_sources.remove(key);
@@ -294,10 +301,7 @@ impl Index {
         if subscription.deliver_to.is_some() || subscription.config.dead_letter_queue.is_some() {
             self.forwarding_by_topic.entry(subscription.topic).or_default().insert(key.clone());
         }
-        let Subscription { owner, filter, .. } = subscription;
-        if self.subscriptions_by_owner.entry(*owner).or_default().insert(key.clone()) {
-            self.subscription_bytes.resize(*owner, 0, filter.subscription_bytes());
-        }
+        self.subscriptions_by_owner.entry(subscription.owner).or_default().insert(key.clone());
         if let Some(target) = &subscription.deliver_to {
             self.subscriptions_by_target.entry(target.generation).or_default().insert(key.clone());
         }
@@ -306,11 +310,7 @@ impl Index {
     fn remove_subscription(&mut self, key: &RecordKey, subscription: &Subscription) {
         remove_from_set(&mut self.subscriptions_by_topic, &subscription.topic, key);
         remove_from_set(&mut self.forwarding_by_topic, &subscription.topic, key);
-        let Subscription { owner, filter, .. } = subscription;
-        if self.subscriptions_by_owner.get(owner).is_some_and(|keys| keys.contains(key)) {
-            self.subscription_bytes.resize(*owner, filter.subscription_bytes(), 0);
-        }
-        remove_from_set(&mut self.subscriptions_by_owner, owner, key);
+        remove_from_set(&mut self.subscriptions_by_owner, &subscription.owner, key);
         if let Some(target) = &subscription.deliver_to {
             remove_from_set(&mut self.subscriptions_by_target, &target.generation, key);
         }

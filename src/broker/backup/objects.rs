@@ -329,9 +329,6 @@ impl Definition for exported::Subscription {
                 webhook: None,
             },
         };
-        if current.is_none() {
-            import.backups.lifecycle.check_memory(&subscription)?;
-        }
         if subscription.deliver_to.is_some() && self.webhook.is_some() {
             return Err(invalid("`webhook` cannot be combined with `deliver_to`; remove one"));
         }

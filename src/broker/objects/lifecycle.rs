@@ -15,7 +15,6 @@ use tertulia_protocol::record::{
     DeletionState, Kind, Phase, Record, RecordKey, RecordState, Subscription, Value,
 };
 use tertulia_replication::operations::admin::subscribe::Subscriptions;
-use tertulia_replication::replica::budget::MemoryBudget;
 
 /// The number of subscriptions that are deleted concurrently. Concurrent deletions share commits.
 pub(super) const DELETE_BATCH_SIZE: usize = 100;
@@ -26,7 +25,6 @@ pub(crate) struct SubscriptionLifecycle {
     lookup: Arc<Lookup>,
     catalog: Arc<Catalog>,
     subscription_sets: Arc<Subscriptions>,
-    budget: Arc<MemoryBudget>,
 }
 
 impl SubscriptionLifecycle {
@@ -36,21 +34,7 @@ impl SubscriptionLifecycle {
             lookup: lookup.clone(),
             catalog: deps.registers.catalog().clone(),
             subscription_sets: deps.replication.operations.subscriptions.clone(),
-            budget: deps.replication.coordinator.replica().budget().clone(),
         }
-    }
-
-    /// Fails if its creator's share of the memory budget has no room for a new subscription. Every
-    /// node counts all subscriptions, so this one can decide for the topic's replicas.
-    pub(crate) fn check_memory(&self, subscription: &Subscription) -> BrokerResult<()> {
-        if self.budget.allows_subscription(subscription.owner, &subscription.filter) {
-            return Ok(());
-        }
-        metrics::counter!("tertulia_memory_budget_rejections_total").increment(1);
-        Err(BrokerError::Overloaded {
-            reason: "the subscriptions of this user have used up their share of the node's memory; \
-                     delete some, use smaller filters, or raise the memory limit of the nodes",
-        })
     }
 
     /// Completes the creation of a subscription that is still `Starting`, for example after a

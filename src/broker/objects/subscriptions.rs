@@ -375,7 +375,6 @@ impl Subscriptions {
             webhook: None,
         };
         self.lookup.require_stored_grants(topic_name, &subscription)?;
-        self.lifecycle.check_memory(&subscription)?;
         Ok(subscription_draft(Generation::random(&*self.rng), RecordState::Live, subscription))
     }
 

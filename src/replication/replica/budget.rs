@@ -1,11 +1,11 @@
-//! The node's budget for the state that queues, topics and subscriptions keep in memory.
+//! The node's budget for the state that streams and records keep in memory.
 //!
 //! Indexes of messages are paged, so they count only if their pages cannot be evicted. The budget is
 //! divided as follows:
 //!
-//! - **Subscriptions** may take half. Every node has their records, and none can evict them, so they
-//!   are counted in the catalog, and charged to their creators.
-//! - **Loaded streams** get what the subscriptions leave of three quarters. They are charged to
+//! - **Records** may take half. Every node has all of them and cannot evict any, so they are counted
+//!   in the catalog. The charge for a subscription includes its reader.
+//! - **Loaded streams** get what the records leave of three quarters. They are charged to
 //!   their owners, and idle ones are evicted before anything is rejected.
 //! - **Windows** take up to an eighth. They are a cache, so they shrink and cause no rejection.
 //! - The last eighth is a **reserve** for work that is under way.
@@ -22,7 +22,6 @@ use tertulia_base::memory::MemoryPlan;
 use tertulia_base::shares::{Ledger, is_fair};
 use tertulia_metadata::Catalog;
 use tertulia_protocol::paging::PageCache;
-use tertulia_protocol::record::Filter;
 use tertulia_protocol::stream::MemoryUse;
 
 /// How much of the budget an operation may use.
@@ -33,7 +32,7 @@ pub enum Allowance {
     ShareAndReserve,
 }
 
-/// The memory use of all streams and subscriptions on this node.
+/// The memory use of all streams and records on this node.
 pub struct MemoryBudget {
     plan: MemoryPlan,
     catalog: Arc<Catalog>,
@@ -106,15 +105,15 @@ impl MemoryBudget {
         self.corrupt_messages.load(Relaxed)
     }
 
-    fn subscription_capacity(&self) -> usize {
+    fn record_capacity(&self) -> usize {
         self.plan.budget_bytes / 2
     }
 
-    /// Subscriptions that were created under a higher limit must not stop all sends, so they count
+    /// Records that were created under a higher limit must not stop all sends, so they count
     /// only up to their capacity.
     fn state_capacity(&self) -> usize {
-        let subscriptions = self.catalog.with_subscription_bytes(Ledger::total);
-        self.plan.budget_bytes / 4 * 3 - subscriptions.min(self.subscription_capacity())
+        let records = self.catalog.with_record_bytes(Ledger::total);
+        self.plan.budget_bytes / 4 * 3 - records.min(self.record_capacity())
     }
 
     /// Returns how many bytes the eviction of idle streams should free. The remaining ones are too
@@ -124,11 +123,10 @@ impl MemoryBudget {
             .saturating_sub(self.state_capacity() / 8 * 3)
     }
 
-    /// Returns whether a user's share has room for another subscription.
-    pub fn allows_subscription(&self, creator: UserId, filter: &Filter) -> bool {
-        let capacity = self.subscription_capacity();
-        let bytes = filter.subscription_bytes();
-        self.catalog.with_subscription_bytes(|it| it.allows_within(capacity, creator, bytes))
+    /// Returns whether a user's records may grow by `bytes`.
+    pub fn allows_record_growth(&self, user: UserId, bytes: usize) -> bool {
+        let capacity = self.record_capacity();
+        self.catalog.with_record_bytes(|it| it.allows_within(capacity, user, bytes))
     }
 
     /// Returns whether one of an owner's streams may grow. It has `cached_bytes` of pages, and is
@@ -169,8 +167,8 @@ impl MemoryBudget {
 
     /// Returns whether some user has used up its share, or nearly so.
     pub fn is_low(&self, level: FormatLevel) -> bool {
-        let capacity = self.subscription_capacity();
-        if self.catalog.with_subscription_bytes(|it| it.is_low(capacity)) {
+        let capacity = self.record_capacity();
+        if self.catalog.with_record_bytes(|it| it.is_low(capacity)) {
             return true;
         }
         // The pages of a single owner must cause a warning at two fifths of the capacity.
@@ -185,7 +183,7 @@ impl MemoryBudget {
     pub fn export_metrics(&self) {
         metrics::gauge!("tertulia_memory_budget_bytes").set(self.plan.budget_bytes as f64);
         for (kind, bytes) in [
-            ("subscriptions", self.catalog.with_subscription_bytes(Ledger::total)),
+            ("records", self.catalog.with_record_bytes(Ledger::total)),
             ("streams", self.state_bytes()),
             ("unevictable_pages", self.unevictable_bytes()),
             ("windows", self.window_bytes()),

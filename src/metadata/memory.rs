@@ -1,0 +1,49 @@
+//! Estimates the memory that a record takes on every node.
+//!
+//! The estimate ignores settings, states and other fields of a small, bounded size. An update of
+//! those never counts as growth, so the memory budget cannot reject it.
+
+use std::collections::BTreeMap;
+use tertulia_base::ids::UserId;
+use tertulia_protocol::record::{RecordState, Value, Webhook};
+
+/// The fixed part of a record, with its name and its entries in the catalog's indexes.
+const RECORD_BYTES: usize = 1 << 10;
+/// A grant or a name pattern.
+const GRANT_BYTES: usize = 256;
+/// A tag, without its text.
+const TAG_BYTES: usize = 2 * size_of::<(String, String)>();
+
+/// Returns the user who is charged for a record, and the number of bytes.
+pub fn memory_charge(state: RecordState, value: &Value) -> Option<(UserId, usize)> {
+    let (user, bytes) = match value {
+        _ if state == RecordState::Free => return None,
+        Value::Empty | Value::FirstAdmin(_) | Value::SubscriptionSet(_) | Value::Layout(_) => {
+            return None;
+        }
+        Value::Subscription(it) => {
+            let bytes = it.filter.subscription_bytes() + webhook_bytes(it.webhook.as_deref());
+            return Some((it.owner, bytes));
+        }
+        Value::User(it) => {
+            (it.id, it.pattern_grants.values().map(BTreeMap::len).sum::<usize>() * GRANT_BYTES)
+        }
+        Value::Session(it) => (it.user, 0),
+        Value::ApiKey(it) => {
+            let patterns = it.names.as_ref().map_or(0, |it| it.queues.len() + it.topics.len());
+            (it.user, patterns * GRANT_BYTES)
+        }
+        Value::Queue(it) => {
+            let tags: usize =
+                it.tags.iter().map(|(key, text)| TAG_BYTES + key.len() + text.len()).sum();
+            (it.owner, tags + it.grants.len() * GRANT_BYTES + webhook_bytes(it.webhook.as_deref()))
+        }
+        Value::Topic(it) => (it.owner, it.grants.len() * GRANT_BYTES),
+        Value::Schedule(it) => (it.sender, it.message.len()),
+    };
+    Some((user, RECORD_BYTES + bytes))
+}
+
+fn webhook_bytes(webhook: Option<&Webhook>) -> usize {
+    webhook.map_or(0, |it| size_of::<Webhook>() + it.endpoint.len())
+}
