@@ -13,6 +13,7 @@ mod failover;
 mod filters;
 mod ids;
 mod keyed;
+mod memory;
 pub mod throttling;
 mod votes;
 
@@ -151,6 +152,11 @@ impl Sends {
         let count = messages.len();
         if !self.accepts_send_ids(stream, &messages) {
             return vec![StoreOutcome::NotStored(ReplicaError::TooManyKeys); count];
+        }
+        if self.coordinator.has_peer_low_on_memory(stream)
+            && self.do_peers_lack_memory(stream, &messages).await
+        {
+            return vec![StoreOutcome::NotStored(ReplicaError::MemoryLimit); count];
         }
         self.throttle(stream, &messages).await;
         let send = CoalescedSend {

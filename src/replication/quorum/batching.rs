@@ -85,7 +85,12 @@ impl PeerCall {
         let other_remaining = other.deadline.remaining();
         let is_compatible = match (self.as_store(), other.as_store()) {
             (Some(first), Some(second)) => {
-                first.header == second.header && first.closed.is_empty() && second.closed.is_empty()
+                // An empty batch probes the replica's memory budget, and needs its own answer.
+                let has_only_messages =
+                    |op: &StoreOp| op.closed.is_empty() && !op.envelopes.is_empty();
+                first.header == second.header
+                    && has_only_messages(first)
+                    && has_only_messages(second)
             }
             (None, None) => true,
             _ => false,

@@ -173,6 +173,15 @@ impl Coordinator {
         full.is_empty() || is_quorum(&stream.view, &with_space().collect())
     }
 
+    /// Returns whether another replica of a stream reports that its memory budget is low.
+    pub(crate) fn has_peer_low_on_memory(&self, stream: &StreamRef) -> bool {
+        self.deps.members.borrow().iter().any(|(node, member)| {
+            member.health.is_memory_low
+                && *node != self.deps.replica.node()
+                && stream.view.contains(*node)
+        })
+    }
+
     /// Loads the local replica of a stream, if there is one. If loading detects corruption or is
     /// slow, later routing avoids this node.
     pub(crate) async fn preload(&self, stream: &StreamRef) {

@@ -82,6 +82,10 @@ impl Replica {
         if fits(Allowance::Share, true) {
             return Ok(true);
         }
+        // An empty batch is a coordinator's probe for a send that it has not stored yet.
+        if op.envelopes.is_empty() && op.closed.is_empty() {
+            return Err(self.reject_for_memory(cell));
+        }
         let allowance = match ingress {
             // Rejecting a send that its coordinator has stored makes its outcome unknown.
             Ingress::Send if role == Role::Voter => Allowance::ShareAndReserve,

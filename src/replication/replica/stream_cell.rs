@@ -183,6 +183,8 @@ pub struct StreamCell {
     pub(super) charge: Charge,
     /// Until when this node rejects the sends that it would coordinate, in ms on the service clock.
     sends_paused_until_ms: AtomicU64,
+    /// When a majority last confirmed that it has memory for sends.
+    pub(crate) memory_probed_at: Mutex<Option<tokio::time::Instant>>,
     /// Held for one decision and never across an await. Commits are queued under this lock, so they
     /// are in decision order.
     state: Mutex<OwnedStream>,
@@ -245,6 +247,7 @@ impl StreamCell {
             generation,
             charge: budget.charge(owner, stream.memory_use()),
             sends_paused_until_ms: AtomicU64::new(0),
+            memory_probed_at: Mutex::default(),
             state: Mutex::new(stream),
             is_poisoned: AtomicBool::new(false),
             is_active: AtomicBool::new(true),

@@ -2,6 +2,7 @@
 
 use common::node_cluster::Cluster;
 use std::sync::Arc;
+use tertulia_base::format::FormatLevel;
 use tertulia_base::ids::Generation;
 use tertulia_base::memory::IndexLimits;
 use tertulia_base::names::QueueName;
@@ -10,6 +11,7 @@ use tertulia_broker::{
     Body, Broker, Caller, Durability, OutgoingMessage, QueueChange, ReceiveRequest, Source,
 };
 use tertulia_protocol::op::ReplicaError;
+use tertulia_protocol::stream::MemoryUse;
 use tertulia_replication::replica::Replica;
 
 const MESSAGES: usize = 100;
@@ -190,4 +192,26 @@ async fn node_report_lists_a_large_replica_that_no_request_has_used() {
     drop(hold);
     replica.wait_for_cell(backlog.stream).await.unwrap();
     assert!(!is_listed().await);
+}
+
+#[tokio::test]
+async fn send_is_not_stored_if_only_the_other_replicas_lack_memory() {
+    let mut backlog = Backlog::new(3).await;
+    let replica = backlog.start().await;
+    let Backlog { cluster, ana, stream, node } = &backlog;
+    replica.store().format().raise(FormatLevel::V0_3).unwrap();
+    replica.wait_for_cell(*stream).await.unwrap();
+    let charges = [1, 2].map(|offset| {
+        let budget = cluster.node((node + offset) % 3).replication().coordinator.replica().budget();
+        let usage = MemoryUse { state_bytes: budget.plan().budget_bytes, ..MemoryUse::default() };
+        budget.charge(ana.user, usage)
+    });
+    let members = cluster.node(*node).members();
+    let is_reported =
+        async |_: &Broker| members.borrow().values().any(|it| it.health.is_memory_low);
+    cluster.eventually(*node, is_reported).await;
+    _ = cluster.send_as(*node, ana, "jobs").await;
+    assert_eq!(replica.loaded_message_count(*stream), Some(MESSAGES as u64));
+    drop(charges);
+    cluster.send_as(*node, ana, "jobs").await.unwrap();
 }

@@ -1,0 +1,67 @@
+//! Asks the replicas that are low on memory before a send is stored. If they rejected it afterwards,
+//! its outcome would be unknown, and repair would copy it to them anyway.
+
+use super::{NewMessage, Sends};
+use crate::quorum::coordinator::{QuorumRequest, StreamRef};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tertulia_base::boxed;
+use tertulia_base::format::FormatLevel;
+use tertulia_protocol::admission::Ingress;
+use tertulia_protocol::crdt::context::DotSet;
+use tertulia_protocol::op::{ReplicaError, Request, Response, StoreOp};
+use tertulia_protocol::quorum::is_quorum;
+use tokio::time::Instant;
+
+/// How long a successful probe is valid. The reserve of the budget covers the sends in between.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
+impl Sends {
+    /// Returns whether the memory budgets of other replicas would deny these messages a majority.
+    /// The probe is an empty batch, which stores nothing.
+    #[boxed]
+    pub(super) async fn do_peers_lack_memory(
+        &self,
+        stream: &StreamRef,
+        messages: &[NewMessage],
+    ) -> bool {
+        // Below level 0.3, the probe also applies a limit from which plain messages are exempt.
+        let has_fixed_caps = self.replica.store().format().current() < FormatLevel::V0_3;
+        let is_limited = |it: &NewMessage| {
+            it.ingress() == Ingress::Send && (!has_fixed_caps || needs_delivery_meta(it))
+        };
+        let Some(cell) = self.replica.loaded_cell(stream.generation) else { return false };
+        let is_recent =
+            cell.memory_probed_at.lock().is_some_and(|at| at.elapsed() < PROBE_INTERVAL);
+        if is_recent || !messages.iter().any(is_limited) {
+            return false;
+        }
+        let op = StoreOp { header: stream.header(), envelopes: Vec::new(), closed: DotSet::new() };
+        let request = Arc::new(Request::Store(op));
+        let local = self.coordinator.local_vote(request.clone());
+        let mut accepted = BTreeSet::new();
+        let mut rejected = BTreeSet::new();
+        self.coordinator
+            .broadcast(stream, QuorumRequest::new(request), local, |node, response| {
+                match response {
+                    Ok(Response::Rejected(ReplicaError::MemoryLimit)) => _ = rejected.insert(node),
+                    Ok(_) => _ = accepted.insert(node),
+                    Err(_) => {}
+                }
+                is_quorum(&stream.view, &accepted)
+            })
+            .await;
+        if is_quorum(&stream.view, &accepted) {
+            *cell.memory_probed_at.lock() = Some(Instant::now());
+            return false;
+        }
+        // If this replica lacks memory too, it rejects the send itself, but recognizes a duplicate.
+        !rejected.is_empty() && !rejected.contains(&self.replica.node())
+    }
+}
+
+fn needs_delivery_meta(message: &NewMessage) -> bool {
+    let NewMessage { content, delay_ms, ttl_ms, .. } = message;
+    *delay_ms > 0 || *ttl_ms > 0 || content.group.is_some() || content.priority > 0
+}
