@@ -54,23 +54,24 @@ impl PendingSet {
             return dot.key().is_some_and(|id| self.keyed.insert(id));
         };
         // Sequence numbers start at 1.
-        let is_new = seq > 0 && !self.contains(dot);
-        if is_new {
-            self.insert_interval(origin, seq, seq);
-        }
-        is_new
+        seq > 0 && self.insert_interval(origin, seq, seq)
     }
 
-    /// Adds the sequence numbers in `first..=last`, none of which may be in the set.
-    pub(super) fn insert_interval(&mut self, origin: Origin, first: u64, last: u64) {
+    /// Adds `first..=last` unless any of it is in the set, and returns whether it did.
+    pub(super) fn insert_interval(&mut self, origin: Origin, first: u64, last: u64) -> bool {
+        let next = self.interval_from(origin, first);
+        if next.is_some_and(|it| it.0 <= last) {
+            return false;
+        }
         self.numbered_count += last - first + 1;
         let previous = origin.dot(first.saturating_sub(1));
         let start = self.intervals.get(&previous).copied();
-        let next = self.interval_from(origin, last).filter(|it| it.0 - 1 == last);
+        let next = next.filter(|it| it.0 - 1 == last);
         self.intervals.insert(origin.dot(next.map_or(last, |it| it.1)), start.unwrap_or(first));
         if start.is_some() {
             self.intervals.remove(&previous);
         }
+        true
     }
 
     /// Removes a dot, and returns whether it was present.

@@ -28,8 +28,11 @@ impl Block {
         self.sizes.as_flattened()
     }
 
-    fn sizes_mut(&mut self) -> &mut [u32] {
-        self.sizes.as_flattened_mut()
+    /// Sets a size, and returns the previous one.
+    fn replace(&mut self, index: usize, size: u32) -> u32 {
+        let previous = std::mem::replace(&mut self.sizes.as_flattened_mut()[index], size);
+        self.used = self.used - usize::from(previous > 0) + usize::from(size > 0);
+        previous
     }
 }
 
@@ -103,24 +106,23 @@ impl Sizes {
     /// Adds a message. An empty message counts as one byte, because 0 means that there is no
     /// message.
     pub fn insert(&mut self, dot: Dot, bytes: usize) {
-        self.remove(dot);
         let size = u32::try_from(bytes).unwrap_or(u32::MAX).max(1);
-        match (Self::slot(dot), dot) {
-            (Some((block, index)), _) => {
-                if !self.blocks.contains_key(&block) {
-                    self.blocks.insert(block, Block::default());
+        let previous = match (Self::slot(dot), dot) {
+            (Some((key, index)), _) => {
+                if let Some(block) = self.blocks.get_mut(&key) {
+                    block.replace(index, size)
+                } else {
+                    let mut block = Block::default();
+                    block.replace(index, size);
+                    self.blocks.insert(key, block);
+                    0
                 }
-                let Some(block) = self.blocks.get_mut(&block) else { return };
-                block.sizes_mut()[index] = size;
-                block.used += 1;
             }
-            (None, Dot::Keyed(id)) => {
-                self.keyed.insert(id, size);
-            }
+            (None, Dot::Keyed(id)) => self.keyed.insert(id, size).unwrap_or(0),
             (None, _) => return,
-        }
-        self.count += 1;
-        self.total += u64::from(size);
+        };
+        self.count += u64::from(previous == 0);
+        self.total = self.total - u64::from(previous) + u64::from(size);
     }
 
     /// Removes a message and returns its size.
@@ -132,8 +134,7 @@ impl Sizes {
         match (Self::slot(dot), dot) {
             (Some((key, index)), _) => {
                 if let Some(block) = self.blocks.get_mut(&key) {
-                    block.sizes_mut()[index] = 0;
-                    block.used -= 1;
+                    block.replace(index, 0);
                     if block.used == 0 {
                         self.blocks.remove(&key);
                     }
