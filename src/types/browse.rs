@@ -188,7 +188,7 @@ pub struct RedriveResult {
 #[cfg_attr(feature = "openapi", derive(poem_openapi::Object))]
 #[serde(deny_unknown_fields)]
 pub struct RescheduleRequest {
-    /// The new delay, in seconds from now. It cannot exceed the queue's retention period.
+    /// The new delay, in seconds from now. It cannot exceed ten years.
     #[serde(default, deserialize_with = "non_null", skip_serializing_if = "Option::is_none")]
     pub delay_seconds: Option<i32>,
     /// The time at which the message becomes ready.

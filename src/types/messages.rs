@@ -62,8 +62,8 @@ pub struct OutgoingMessage {
     /// queue's `dedup_scope` determines which messages are compared.
     #[serde(default, deserialize_with = "non_null", skip_serializing_if = "Option::is_none")]
     pub dedup_id: Option<String>,
-    /// The delay before the message becomes ready, in seconds. It cannot exceed the queue's
-    /// retention period. Default: the queue's `delay_seconds`.
+    /// The delay before the message becomes ready, in seconds. The retention period starts after
+    /// it. Default: the queue's `delay_seconds`.
     #[serde(default, deserialize_with = "non_null", skip_serializing_if = "Option::is_none")]
     pub delay_seconds: Option<i32>,
     /// The time at which the message becomes ready. It cannot be combined with `delay_seconds`. A
@@ -71,8 +71,8 @@ pub struct OutgoingMessage {
     #[serde(default, deserialize_with = "non_null", skip_serializing_if = "Option::is_none")]
     pub deliver_at: Option<Time>,
     /// The time to live, in seconds from now. It must be longer than the delay and cannot exceed
-    /// the queue's retention period. Default: the retention period, counted from the time the
-    /// message becomes ready.
+    /// the delay plus the queue's retention period. Default: the retention period, counted from
+    /// the time the message becomes ready.
     #[serde(default, deserialize_with = "non_null", skip_serializing_if = "Option::is_none")]
     pub ttl_seconds: Option<i32>,
     /// The W3C Trace Context of this message. It overrides the request's `traceparent` header, and

@@ -60,7 +60,7 @@ pub struct ReleaseRequest {
     #[serde(default, deserialize_with = "non_null", skip_serializing_if = "Option::is_none")]
     pub outcome: Option<ReleaseOutcome>,
     /// The delay before the message becomes ready again, in seconds. It is rounded up, and clamped
-    /// to between 0 and the queue's retention period. Default: the queue's backoff for `failed`,
+    /// to between 0 and ten years. Default: the queue's backoff for `failed`,
     /// otherwise 0.
     #[serde(default, deserialize_with = "non_null", skip_serializing_if = "Option::is_none")]
     pub delay_seconds: Option<f64>,
@@ -142,7 +142,7 @@ pub struct ReleaseItem {
     #[serde(default, deserialize_with = "non_null", skip_serializing_if = "Option::is_none")]
     pub outcome: Option<ReleaseOutcome>,
     /// The delay before the message becomes ready again, in seconds. It is rounded up, and clamped
-    /// to between 0 and the queue's retention period. Default: the queue's backoff for `failed`,
+    /// to between 0 and ten years. Default: the queue's backoff for `failed`,
     /// otherwise 0.
     #[serde(default, deserialize_with = "non_null", skip_serializing_if = "Option::is_none")]
     pub delay_seconds: Option<f64>,

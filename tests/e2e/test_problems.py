@@ -635,7 +635,7 @@ def check_messages(client, alice):
         ({"body": "a", "group_id": ""}, "messages[0].group_id"),
         ({"body": "a", "dedup_id": "a" * 129}, "messages[0].dedup_id"),
         ({"body": "a", "delay_seconds": -1}, "messages[0].delay_seconds"),
-        ({"body": "a", "delay_seconds": 1209601}, "messages[0].delay_seconds"),
+        ({"body": "a", "delay_seconds": 315360001}, "messages[0].delay_seconds"),
         ({"body": "a", "deliver_at": "soon"}, "messages[0].deliver_at"),
         ({"body": "a", "deliver_at": "9999-01-01T00:00:00Z"}, "messages[0].deliver_at"),
         ({"body": "a", "deliver_at": "2026-01-01T00:00:00Z", "delay_seconds": 1},

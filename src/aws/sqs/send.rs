@@ -152,10 +152,7 @@ impl Message {
                     "a FIFO queue does not accept DelaySeconds on a message; set it on the queue",
                 ));
             }
-            Some(seconds) => {
-                let max = DELAY_SECONDS_MAX.min(config.retention_seconds);
-                Due::After(in_range("DelaySeconds", seconds, 0..=max)?)
-            }
+            Some(seconds) => Due::After(in_range("DelaySeconds", seconds, 0..=DELAY_SECONDS_MAX)?),
         };
         let group = check_id("MessageGroupId", self.message_group_id)?;
         let dedup_id = check_id("MessageDeduplicationId", self.message_deduplication_id)?;

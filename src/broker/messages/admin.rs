@@ -5,7 +5,7 @@ use super::moves::{RedriveReport, Selection, UNKNOWN_OUTCOME};
 use super::receipts::{Receipt, fingerprint};
 use super::replica_errors::ErrorTranslator;
 use super::saturating_i64;
-use super::send::Due;
+use super::send::{DELAY_MS_MAX, DELAY_TOO_LONG, Due};
 use super::settle::{SettleStatus, Settlement, Settler};
 use super::sources::{Source, SourceInfo, Sources};
 use crate::objects::Objects;
@@ -114,7 +114,7 @@ impl MessageAdmin {
                 return Err(BrokerError::NotDelayed);
             }
             let now_ms = self.clock.wall_ms();
-            let delay_ms = new_delay_ms(&snapshot, due, now_ms, *retention_ms)?;
+            let delay_ms = new_delay_ms(&snapshot, due, now_ms)?;
             if delay_ms > 0 {
                 self.sources.authorize_delay(caller, Source::Queue(queue)).await?;
             }
@@ -323,12 +323,7 @@ impl MessageAdmin {
     }
 }
 
-fn new_delay_ms(
-    snapshot: &MessageSnapshot,
-    due: Due,
-    now_ms: u64,
-    retention_ms: u64,
-) -> BrokerResult<u64> {
+fn new_delay_ms(snapshot: &MessageSnapshot, due: Due, now_ms: u64) -> BrokerResult<u64> {
     let (field, delay_ms) = match due {
         Due::At(at_ms) => ("deliver_at", at_ms.saturating_sub(now_ms)),
         Due::After(seconds) => ("delay_seconds", u64::try_from(seconds).unwrap_or(0) * 1_000),
@@ -339,13 +334,8 @@ fn new_delay_ms(
                        set delay_seconds to 0 to deliver it now";
         return Err(BrokerError::invalid(field, "range", message.to_owned()));
     }
-    if delay_ms > retention_ms {
-        let message = format!(
-            "the delay exceeds the queue's retention of {} s; \
-             choose an earlier time, or raise retention_seconds",
-            retention_ms / 1_000
-        );
-        return Err(BrokerError::invalid(field, "range", message));
+    if delay_ms > DELAY_MS_MAX {
+        return Err(BrokerError::invalid(field, "range", DELAY_TOO_LONG));
     }
     let ttl_ms = snapshot.expires_in_ms.max(1);
     if snapshot.header.ttl_ms > 0 && ttl_ms <= delay_ms {

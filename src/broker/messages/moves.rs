@@ -51,7 +51,7 @@ impl Route {
     /// Returns `None` if the target would reject it.
     fn prepare_copy(&self, snapshot: &MessageSnapshot) -> Option<NewMessage> {
         let delay_ms = snapshot.due_in_ms.unwrap_or(0);
-        if snapshot.content.size() > self.message_bytes_max || delay_ms > self.to.retention_ms {
+        if snapshot.content.size() > self.message_bytes_max {
             return None;
         }
         let has_ttl = snapshot.header.ttl_ms > 0 && !snapshot.was_dead_lettered;
@@ -252,7 +252,7 @@ impl Moves {
         if report.moved == 0 {
             return Err(BrokerError::Overloaded {
                 reason: "the move timed out without finding a movable message: the oldest are leased, \
-                         exceed the target queue's max_message_bytes or retention_seconds, or \
+                         exceed the target queue's max_message_bytes, or \
                          follow a skipped message in their group; retry later, raise the \
                          target's limits, or select other messages with message_ids",
             });
@@ -369,7 +369,7 @@ impl Moves {
                 target: to.stream.clone(),
                 sender,
                 copy,
-                delay_ms_max: (ingress == Ingress::Move).then_some(to.retention_ms),
+                keeps_delay: ingress == Ingress::Move,
             });
             targets.push((snapshot, to));
         }

@@ -401,7 +401,11 @@ fn reject_dedup_keys(messages: &[OutgoingMessage], key: Option<&str>) -> BrokerR
     Err(BrokerError::Invalid(vec![FieldViolation { field, message, code: "no-dedup" }]))
 }
 
-/// Rejects times beyond the stream's retention, and messages that would expire before they are due.
+/// The longest delay. It is independent of the retention, which starts when a message is due.
+pub(super) const DELAY_MS_MAX: u64 = limits::DELAY_SECONDS_MAX as u64 * 1_000;
+pub(super) const DELAY_TOO_LONG: &str = "the delay exceeds ten years; choose an earlier time";
+
+/// Rejects excessive delays, and TTLs that end before the message is due or after its retention.
 pub(crate) fn check_delays_and_ttls(
     messages: &[OutgoingMessage],
     target: &SendTarget,
@@ -409,36 +413,31 @@ pub(crate) fn check_delays_and_ttls(
 ) -> BrokerResult<()> {
     let retention_seconds = target.config.retention_seconds;
     let ms = |seconds: i32| u64::try_from(seconds).unwrap_or(0) * 1_000;
-    let latest_ms = now_ms + ms(retention_seconds);
     let mut violations = Vec::new();
     for (index, message) in messages.iter().enumerate() {
-        let delay = match message.due {
-            Due::After(seconds) => Some(seconds),
-            Due::Default | Due::At(_) => None,
-        };
-        if matches!(message.due, Due::At(at_ms) if at_ms > latest_ms) {
-            let field = format!("messages[{index}].deliver_at");
-            let message = format!(
-                "the delay exceeds the queue's or topic's retention of {retention_seconds} s; \
-                 choose an earlier time, or raise retention_seconds"
-            );
-            violations.push(FieldViolation { field, message, code: "range" });
-        }
-        for (name, seconds) in [("delay_seconds", delay), ("ttl_seconds", message.ttl_seconds)] {
-            if seconds.is_some_and(|seconds| seconds > retention_seconds) {
-                let field = format!("messages[{index}].{name}");
-                let message = format!(
-                    "{name} exceeds the queue's or topic's retention of {retention_seconds} s; \
-                     lower it, or raise retention_seconds"
-                );
-                violations.push(FieldViolation { field, message, code: "range" });
-            }
-        }
         let due_in_ms = match message.due {
             Due::Default => ms(target.delay_seconds),
             Due::After(seconds) => ms(seconds),
             Due::At(at_ms) => at_ms.saturating_sub(now_ms),
         };
+        if due_in_ms > DELAY_MS_MAX {
+            let name =
+                if matches!(message.due, Due::At(_)) { "deliver_at" } else { "delay_seconds" };
+            let field = format!("messages[{index}].{name}");
+            violations.push(FieldViolation {
+                field,
+                message: DELAY_TOO_LONG.to_owned(),
+                code: "range",
+            });
+        } else if message.ttl_seconds.is_some_and(|ttl| ms(ttl) > due_in_ms + ms(retention_seconds))
+        {
+            let field = format!("messages[{index}].ttl_seconds");
+            let message = format!(
+                "ttl_seconds exceeds the queue's or topic's retention of {retention_seconds} s \
+                 plus the delay; lower it, or raise retention_seconds"
+            );
+            violations.push(FieldViolation { field, message, code: "range" });
+        }
         if message.ttl_seconds.is_some_and(|ttl| due_in_ms > 0 && ms(ttl) <= due_in_ms) {
             let field = format!("messages[{index}].ttl_seconds");
             let due_in = due_in_ms.div_ceil(1_000);

@@ -5,6 +5,7 @@ use super::receipts::{Receipt, fingerprint};
 use super::receive::{ReceiveMode, ReceiveRequest, ReceivedMessage, Receiver};
 use super::replica_errors::ErrorTranslator;
 use super::saturating_i32;
+use super::send::DELAY_MS_MAX;
 use super::sources::{Source, SourceInfo, SourceName, Sources};
 use crate::access::Access;
 use crate::object::record_name;
@@ -333,7 +334,7 @@ impl Settler {
         let mut late = Vec::new();
         for (i, receipt) in receipts.iter().enumerate() {
             if let Ok(receipt) = receipt {
-                let item = to_settle_item(receipt, settlements[i].action, info.retention_ms);
+                let item = to_settle_item(receipt, settlements[i].action);
                 let batch = if receipt.expires_ms > now_ms { &mut on_time } else { &mut late };
                 batch.push((i, item));
             }
@@ -553,14 +554,14 @@ impl Settler {
     }
 }
 
-fn to_settle_item(receipt: &Receipt, action: Action, retention_ms: u64) -> SettleItem {
+fn to_settle_item(receipt: &Receipt, action: Action) -> SettleItem {
     let action = match action {
         Action::Ack => SettleAction::Ack,
         Action::Extend { lease_seconds } => {
             SettleAction::Extend { duration_ms: u64::try_from(lease_seconds).unwrap_or(0) * 1_000 }
         }
         Action::Release { outcome, delay_seconds } => {
-            let ms = |seconds: i32| (u64::try_from(seconds).unwrap_or(0) * 1_000).min(retention_ms);
+            let ms = |seconds: i32| (u64::try_from(seconds).unwrap_or(0) * 1_000).min(DELAY_MS_MAX);
             SettleAction::Release { outcome, delay_ms: delay_seconds.map(ms) }
         }
     };

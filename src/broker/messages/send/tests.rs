@@ -1,6 +1,7 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::testing::{broker, invalid_field, user};
+use crate::messages::moves::Selection;
+use crate::testing::{broker, broker_and_clock, invalid_field, user};
 use crate::{Action, Broker, QueueChange, ReceiveRequest, ReleaseOutcome, Settlement, Source};
 
 const DAY: i32 = 86_400;
@@ -94,15 +95,16 @@ async fn receive_retry_with_same_key_returns_same_leases() {
 }
 
 #[tokio::test]
-async fn delay_or_ttl_beyond_retention_is_rejected() {
+async fn excessive_delay_or_ttl_is_rejected() {
     let broker = broker();
     let ana = user(&broker, "ana").await;
     broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
     let now_ms = broker.deps.clock.wall_ms();
     for (due, ttl_seconds, field) in [
-        (Due::After(15 * DAY), None, "delay_seconds"),
-        (Due::At(now_ms + 15 * 86_400_000), None, "deliver_at"),
+        (Due::After(3_651 * DAY), None, "delay_seconds"),
+        (Due::At(now_ms + 3_651 * 86_400_000), None, "deliver_at"),
         (Due::Default, Some(15 * DAY), "ttl_seconds"),
+        (Due::After(30 * DAY), Some(45 * DAY), "ttl_seconds"),
     ] {
         let too_late = OutgoingMessage { due, ttl_seconds, ..message("a") };
         let error = send(&broker, &ana, vec![message("b"), too_late], None).await.unwrap_err();
@@ -122,8 +124,46 @@ async fn delay_or_ttl_beyond_retention_is_rejected() {
         )
     };
     let settle = |seconds| broker.settler.settle(&ana, Source::Queue("q"), vec![release(seconds)]);
-    let statuses = settle(15 * DAY).await.unwrap();
+    let statuses = settle(i32::MAX).await.unwrap();
     assert!(matches!(statuses[0], crate::SettleStatus::Done { .. }), "a release delay is clamped");
+}
+
+#[tokio::test]
+async fn delays_outlast_the_retention() {
+    let (broker, clock) = broker_and_clock();
+    let ana = user(&broker, "ana").await;
+    for name in ["q", "other"] {
+        broker.objects.put_queue(&ana, name, QueueChange::default()).await.unwrap();
+    }
+    let queue = Source::Queue("q");
+    let month = Due::After(30 * DAY);
+    let delayed = |due| OutgoingMessage { due, ..message("reminder") };
+    let receive_after = async |days: u64, source| {
+        clock.advance_ms(days * 86_400_000);
+        broker.maintainer.scan_for_expired_messages(None).await;
+        let request = ReceiveRequest { max_messages: 10, ..ReceiveRequest::default() };
+        broker.receiver.receive(&ana, source, request, || ()).await.unwrap()
+    };
+    send(&broker, &ana, vec![delayed(month)], None).await.unwrap();
+    broker.moves.move_messages(&ana, "q", "other", Selection::Oldest(1)).await.unwrap();
+    let messages = vec![
+        delayed(Due::After(60)),
+        delayed(Due::At(broker.deps.clock.wall_ms() + 30 * 86_400_000)),
+        OutgoingMessage { ttl_seconds: Some(32 * DAY), ..delayed(month) },
+        message("postponed"),
+    ];
+    let sent = send(&broker, &ana, messages, None).await.unwrap();
+    broker.message_admin.reschedule(&ana, "q", expect_stored(&sent[0]).0, month).await.unwrap();
+    let receipt = receive_after(0, queue).await.remove(0).receipt.unwrap();
+    let release =
+        Action::Release { outcome: ReleaseOutcome::Requeue, delay_seconds: Some(30 * DAY) };
+    broker.settler.settle(&ana, queue, vec![Settlement::new(receipt, release)]).await.unwrap();
+    send(&broker, &ana, vec![message("expires")], None).await.unwrap();
+
+    assert!(receive_after(29, queue).await.is_empty());
+    assert!(receive_after(0, Source::Queue("other")).await.is_empty());
+    assert_eq!(receive_after(2, queue).await.len(), 4);
+    assert_eq!(receive_after(0, Source::Queue("other")).await.len(), 1);
 }
 
 #[test]

@@ -35,8 +35,8 @@ pub struct Move {
     /// The sender of the original message.
     pub sender: Sender,
     pub copy: NewMessage,
-    /// The longest delay that the target accepts, in ms, or `None` if the copy is never delayed.
-    pub delay_ms_max: Option<u64>,
+    /// Whether the copy inherits the message's remaining delay.
+    pub keeps_delay: bool,
 }
 
 impl Move {
@@ -45,7 +45,7 @@ impl Move {
     fn update_deadlines(&mut self, latest: &Attempt, now_ms: u64) {
         if latest.was_dead_lettered() {
             self.copy.ttl_ms = 0;
-        } else if let Some(schedule) = latest.schedule.filter(|_| self.delay_ms_max.is_some()) {
+        } else if let Some(schedule) = latest.schedule.filter(|_| self.keeps_delay) {
             let left_ms = schedule.delay_ms.saturating_sub(now_ms.saturating_sub(schedule.from_ms));
             // Otherwise the delay may be the backoff of a delivery that followed the reschedule.
             if left_ms > 0 || latest.receive_count == 0 {
@@ -217,8 +217,7 @@ impl Mover {
         let mut outcomes = Vec::<(usize, MoveOutcome)>::new();
         let mut unused = Vec::new();
         for (i, entry, lease) in lane {
-            let may_move = outcomes.last().is_none_or(|(_, last)| *last == MoveOutcome::Done)
-                && entry.delay_ms_max.is_none_or(|max| entry.copy.delay_ms <= max);
+            let may_move = outcomes.last().is_none_or(|(_, last)| *last == MoveOutcome::Done);
             let is_late = !outcomes.is_empty()
                 && source.deadline.remaining() < RESERVED_TIME
                 && rule_on(Rule::MovesStopBetweenMessages);

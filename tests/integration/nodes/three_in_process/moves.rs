@@ -10,9 +10,7 @@ const HOUR_MS: u64 = 3_600_000;
 /// Node 2 misses the reschedule, and then moves the message to the end of the same queue.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn h118_f86_move_keeps_the_latest_schedule() {
-    for (hours, expected) in
-        [(0, MoveOutcome::Done), (3, MoveOutcome::Done), (5, MoveOutcome::Skipped)]
-    {
+    for hours in [0, 3] {
         let cluster = ReplicaCluster::start().await;
         let copy = NewMessage { delay_ms: HOUR_MS, ..NewMessage::new(content("timer")) };
         let id = id_of(&cluster.send_at(0, copy.clone(), true).await);
@@ -28,9 +26,11 @@ async fn h118_f86_move_keeps_the_latest_schedule() {
         let (operations, stream) = cluster.operations_at(2);
         let sender = Sender { id: UserId([1; 16]), name: "alice".into() };
         let target = stream.clone();
-        let delay_ms_max = Some(4 * HOUR_MS);
-        let entry = Move { position, target, sender, copy, delay_ms_max };
-        assert_eq!(operations.mover.move_all(&stream, vec![entry]).await, Ok(vec![expected]));
+        let entry = Move { position, target, sender, copy, keeps_delay: true };
+        assert_eq!(
+            operations.mover.move_all(&stream, vec![entry]).await,
+            Ok(vec![MoveOutcome::Done])
+        );
         for hour in 0..=hours {
             cluster.reconnect(2).await;
             let deliveries = cluster.receive_at(0, 9, LEASE_MS).await.unwrap();

@@ -36,7 +36,7 @@ impl Generator {
     }
 
     fn set_delay(&mut self, object: &mut Value) {
-        let seconds = self.pick(&[0, 4, 4, 20, 50]);
+        let seconds = self.pick(&[0, 4, 4, 20, 75]);
         if self.chance(75) {
             object["delay_seconds"] = json!(seconds);
         } else {
@@ -86,7 +86,7 @@ impl Generator {
         let mut release =
             json!({ "outcome": self.pick(&["requeue", "failed", "poison", "poison"]) });
         if self.has(Feature::Delays) && release["outcome"] != "poison" && self.chance(70) {
-            release["delay_seconds"] = json!(self.pick(&[0, 3, 40, 60]));
+            release["delay_seconds"] = json!(self.pick(&[0, 3, 40, 75]));
         }
         release
     }
