@@ -287,6 +287,8 @@ pub const WEBHOOK_TIMEOUT_SECONDS_DEFAULT: u32 = 30;
 pub const WEBHOOK_TIMEOUT_SECONDS_MAX: i64 = 300;
 /// Maximum length of a webhook's URL, in characters.
 pub const WEBHOOK_URL_CHARS_MAX: usize = 2_048;
+/// Maximum length of a webhook's `Authorization` header, in characters.
+pub const WEBHOOK_AUTHORIZATION_CHARS_MAX: usize = 4_096;
 /// Maximum length of a webhook's secret: its prefix, and 64 bytes in base64.
 pub const WEBHOOK_SECRET_CHARS_MAX: usize = 94;
 /// Maximum number of concurrent deliveries per node, shared fairly between users. Further messages

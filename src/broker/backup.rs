@@ -26,6 +26,7 @@ use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, Outcome};
 use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::env::{Clock, Rng};
+use tertulia_base::format::FormatTracker;
 use tertulia_base::ids::Generation;
 use tertulia_base::limits::PROPOSAL_TIMEOUT;
 use tertulia_base::memory::Memory;
@@ -49,6 +50,7 @@ pub struct Backups {
     keys: Arc<Keys>,
     clock: Arc<dyn Clock>,
     rng: Arc<dyn Rng>,
+    format: FormatTracker,
     memory: Memory,
 }
 
@@ -76,6 +78,7 @@ impl Backups {
             keys: deps.keys.clone(),
             clock: deps.clock.clone(),
             rng: deps.rng.clone(),
+            format: deps.replication.coordinator.replica().store().format().clone(),
             memory: deps.memory.clone(),
         }
     }

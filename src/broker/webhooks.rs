@@ -22,6 +22,7 @@ use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, RequestOrigin};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use tertulia_base::env::{Clock, Rng};
+use tertulia_base::format::FormatTracker;
 use tertulia_base::ids::{Generation, UserId};
 use tertulia_base::shares::FairPool;
 use tertulia_base::tasks::TaskRunner;
@@ -46,6 +47,9 @@ pub struct WebhookRequest {
     pub url: String,
     /// `None` keeps the current secret, or generates one for a new webhook.
     pub secret: Option<Zeroizing<String>>,
+    /// `None` keeps the current header if the URL is unchanged. An empty one removes it.
+    pub authorization: Option<Zeroizing<String>>,
+    pub ack_on_202: bool,
     pub max_in_flight: u32,
     pub timeout_seconds: u32,
 }
@@ -53,6 +57,8 @@ pub struct WebhookRequest {
 /// A webhook, as a user who manages it may see it.
 pub struct WebhookInfo {
     pub url: String,
+    pub has_authorization: bool,
+    pub ack_on_202: bool,
     pub webhook: Webhook,
     /// Set only for a webhook that this request created.
     pub secret: Option<Zeroizing<String>>,
@@ -97,6 +103,7 @@ pub struct Webhooks {
     catalog: Arc<Catalog>,
     clock: Arc<dyn Clock>,
     rng: Arc<dyn Rng>,
+    format: FormatTracker,
     tasks: Arc<TaskRunner>,
     stopping: CancellationToken,
     /// `None` unless the operator has enabled webhooks.
@@ -125,6 +132,7 @@ impl Webhooks {
             catalog: deps.registers.catalog().clone(),
             clock: deps.clock.clone(),
             rng: deps.rng.clone(),
+            format: deps.replication.coordinator.replica().store().format().clone(),
             tasks: deps.tasks.clone(),
             stopping: deps.stopping.clone(),
             client: deps.webhook_client.clone(),
@@ -160,13 +168,24 @@ impl Webhooks {
         let new_secret = secret.clone().unwrap_or_else(|| WebhookSecret::generate(&*self.rng));
         let to_endpoint = |current: Option<&Endpoint>| {
             let kept = current.filter(|_| secret.is_none()).map(|it| &it.secret);
-            Endpoint { url: request.url.clone(), secret: kept.unwrap_or(&new_secret).clone() }
+            Endpoint {
+                url: request.url.clone(),
+                secret: kept.unwrap_or(&new_secret).clone(),
+                authorization: Endpoint::next_authorization(
+                    current,
+                    &request.url,
+                    request.authorization.clone(),
+                ),
+                ack_on_202: request.ack_on_202,
+            }
         };
+        let proposed = to_endpoint(previous.as_ref());
+        proposed.check_format(self.format.current())?;
         let is_verified =
             |current: Option<&Endpoint>| current.is_some_and(|it| it.url == request.url);
         let is_challenged = !is_verified(previous.as_ref());
         if is_challenged {
-            self.challenge(client, caller, &to_endpoint(previous.as_ref())).await?;
+            self.challenge(client, caller, &proposed).await?;
         }
         let generation = parent.record.generation;
         let rule = |_: Option<&Arc<Record>>| {
@@ -352,8 +371,11 @@ impl Webhooks {
 
     fn describe_webhook(&self, source: Source<'_>, parent: &Parent) -> BrokerResult<WebhookInfo> {
         let webhook = parent.record.webhook().ok_or(BrokerError::WebhookNotFound)?;
+        let endpoint = Endpoint::decrypt(&parent.data_key, webhook)?;
         Ok(WebhookInfo {
-            url: Endpoint::decrypt(&parent.data_key, webhook)?.url,
+            url: endpoint.url,
+            has_authorization: !endpoint.authorization.is_empty(),
+            ack_on_202: endpoint.ack_on_202,
             webhook: webhook.clone(),
             secret: None,
             is_paused: parent.is_paused,
@@ -409,8 +431,15 @@ impl WebhookRequest {
         let host = if is_safe { authority } else { "-" };
         let Self { max_in_flight, timeout_seconds, .. } = self;
         let secret = if self.secret.is_some() { " set_secret" } else { "" };
+        let authorization = match &self.authorization {
+            None => "",
+            Some(it) if it.is_empty() => " remove_authorization",
+            Some(_) => " set_authorization",
+        };
+        let ack = if self.ack_on_202 { " ack_on_202=true" } else { "" };
         format!(
-            "host={host} max_in_flight={max_in_flight} timeout_seconds={timeout_seconds}{secret}"
+            "host={host} max_in_flight={max_in_flight} timeout_seconds={timeout_seconds}\
+             {ack}{secret}{authorization}"
         )
     }
 }

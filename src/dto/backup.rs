@@ -116,6 +116,12 @@ impl Validate for DefinitionsImportRequest {
                 let message = "must be an https:// URL without credentials or a fragment";
                 violations.add(&path(list, name, "webhook.url"), message, "pattern");
             }
+            let header = webhook.as_ref().and_then(|it| it.authorization.as_deref()).unwrap_or("");
+            let max = tertulia_base::limits::WEBHOOK_AUTHORIZATION_CHARS_MAX;
+            if header.len() > max || !header.bytes().all(|it| matches!(it, b' '..=b'~')) {
+                let message = format!("must consist of at most {max} printable ASCII characters");
+                violations.add(&path(list, name, "webhook.authorization"), message, "pattern");
+            }
         }
         for it in schedules {
             check_content(violations, &path("schedules", &it.name, "message"), &it.message);

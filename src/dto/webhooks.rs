@@ -12,6 +12,7 @@ impl Validate for WebhookConfig {
     const BOUNDS: &'static [Bound] = &[
         bound("url", Constraint::Printable(1, limits::WEBHOOK_URL_CHARS_MAX)),
         bound("secret", Constraint::Printable(1, limits::WEBHOOK_SECRET_CHARS_MAX)),
+        bound("authorization", Constraint::Printable(0, limits::WEBHOOK_AUTHORIZATION_CHARS_MAX)),
         bound("max_in_flight", Constraint::Number(1, limits::WEBHOOK_IN_FLIGHT_MAX)),
         bound("timeout_seconds", Constraint::Number(1, limits::WEBHOOK_TIMEOUT_SECONDS_MAX)),
     ];
@@ -19,6 +20,7 @@ impl Validate for WebhookConfig {
     fn validate(&self, violations: &mut Violations) {
         violations.check_text::<Self>("url", Some(&self.url));
         violations.check_text::<Self>("secret", self.secret.as_deref());
+        violations.check_text::<Self>("authorization", self.authorization.as_deref());
         violations.check_number::<Self>("max_in_flight", self.max_in_flight);
         violations.check_number::<Self>("timeout_seconds", self.timeout_seconds);
     }
@@ -29,6 +31,8 @@ impl IntoBroker<WebhookRequest> for WebhookConfig {
         WebhookRequest {
             url: self.url,
             secret: self.secret.map(Into::into),
+            authorization: self.authorization.map(Into::into),
+            ack_on_202: self.ack_on_202.unwrap_or(false),
             max_in_flight: self
                 .max_in_flight
                 .map_or(limits::WEBHOOK_IN_FLIGHT_DEFAULT, i32::unsigned_abs),
@@ -40,9 +44,16 @@ impl IntoBroker<WebhookRequest> for WebhookConfig {
 }
 
 impl FromBroker<WebhookInfo> for WebhookView {
-    fn from_broker(
-        WebhookInfo { url, webhook, secret, is_paused, suspension }: WebhookInfo,
-    ) -> Self {
+    fn from_broker(info: WebhookInfo) -> Self {
+        let WebhookInfo {
+            url,
+            has_authorization,
+            ack_on_202,
+            webhook,
+            secret,
+            is_paused,
+            suspension,
+        } = info;
         let status = match suspension {
             Some(_) => "suspended",
             None if is_paused => "paused",
@@ -58,9 +69,12 @@ impl FromBroker<WebhookInfo> for WebhookView {
             },
             updated_at: Time(webhook.updated_ms),
             secret: secret.map(|it| it.as_str().to_owned()),
+            has_authorization: has_authorization.then_some(true),
             config: WebhookConfig {
                 url,
                 secret: None,
+                authorization: None,
+                ack_on_202: ack_on_202.then_some(true),
                 max_in_flight: webhook.max_in_flight.try_into().ok(),
                 timeout_seconds: webhook.timeout_seconds.try_into().ok(),
             },

@@ -6,12 +6,13 @@ use tertulia_client::env::{CA_VARIABLE, ENDPOINT_VARIABLE, PROFILE_VARIABLE, TOK
 pub(super) const PASSWORD_VARIABLE: &str = "TERTULIA_PASSWORD";
 pub(super) const PASSPHRASE_VARIABLE: &str = "TERTULIA_PASSPHRASE";
 pub(super) const WEBHOOK_SECRET_VARIABLE: &str = "TERTULIA_WEBHOOK_SECRET";
+pub(super) const WEBHOOK_AUTHORIZATION_VARIABLE: &str = "TERTULIA_WEBHOOK_AUTHORIZATION";
 pub(super) const BENCH_PASSWORD_VARIABLE: &str = "TERTULIA_BENCH_PASSWORD";
 pub(super) const BENCH_TOKEN_VARIABLE: &str = "TERTULIA_BENCH_TOKEN";
 /// The prefix of the variables in which `consume` describes a message to its command.
 pub(super) const MESSAGE_PREFIX: &str = "TERTULIA_MESSAGE_";
 
-const CLIENT_VARIABLES: [&str; 9] = [
+const CLIENT_VARIABLES: &[&str] = &[
     ENDPOINT_VARIABLE,
     CA_VARIABLE,
     TOKEN_VARIABLE,
@@ -19,6 +20,7 @@ const CLIENT_VARIABLES: [&str; 9] = [
     PASSPHRASE_VARIABLE,
     PROFILE_VARIABLE,
     WEBHOOK_SECRET_VARIABLE,
+    WEBHOOK_AUTHORIZATION_VARIABLE,
     BENCH_PASSWORD_VARIABLE,
     BENCH_TOKEN_VARIABLE,
 ];

@@ -3,7 +3,7 @@
 use super::parsers::seconds;
 use super::request::CliRequest;
 use super::table::format_record;
-use crate::env::WEBHOOK_SECRET_VARIABLE;
+use crate::env::{WEBHOOK_AUTHORIZATION_VARIABLE, WEBHOOK_SECRET_VARIABLE};
 use crate::secrets::secret_from_file_or_env;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
@@ -19,6 +19,8 @@ const FIELDS: &[&str] = &[
     "updated_at",
     "config/max_in_flight",
     "config/timeout_seconds",
+    "config/ack_on_202",
+    "has_authorization",
 ];
 
 #[derive(Debug, Subcommand)]
@@ -48,6 +50,17 @@ pub(super) struct SetFlags {
     /// TERTULIA_WEBHOOK_SECRET] [default: the current secret, or a random one]
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
+    /// Read the Authorization header, such as `Bearer TOKEN`, from a file, or from standard input
+    /// with `-` [env: TERTULIA_WEBHOOK_AUTHORIZATION] [default: the current header, unless the URL
+    /// changes]
+    #[arg(long, value_name = "FILE")]
+    authorization_file: Option<PathBuf>,
+    /// Remove the Authorization header
+    #[arg(long, conflicts_with = "authorization_file")]
+    no_authorization: bool,
+    /// Treat a 202 response as done, instead of leaving the message leased
+    #[arg(long)]
+    ack_on_202: bool,
     /// Maximum number of concurrent requests [default: 10]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i32).range(0..))]
     max_in_flight: Option<i32>,
@@ -70,9 +83,24 @@ impl WebhookCommand {
 }
 
 impl SetFlags {
+    fn authorization(&self) -> anyhow::Result<Option<String>> {
+        if self.no_authorization {
+            return Ok(Some(String::new()));
+        }
+        let file = self.authorization_file.as_deref();
+        let header = secret_from_file_or_env(file, WEBHOOK_AUTHORIZATION_VARIABLE)?;
+        anyhow::ensure!(
+            header.as_ref().is_none_or(|it| !it.is_empty()),
+            "the Authorization header is empty; to remove it, pass --no-authorization"
+        );
+        Ok(header.as_deref().cloned())
+    }
+
     fn into_request(self) -> anyhow::Result<CliRequest> {
         let secret = secret_from_file_or_env(self.secret_file.as_deref(), WEBHOOK_SECRET_VARIABLE)?;
         let body = WebhookConfig {
+            authorization: self.authorization()?,
+            ack_on_202: self.ack_on_202.then_some(true),
             url: self.url,
             secret: secret.as_deref().cloned(),
             max_in_flight: self.max_in_flight,

@@ -17,6 +17,14 @@ pub struct WebhookConfig {
     /// secret, or a random one for a new webhook.
     #[serde(default, deserialize_with = "non_null", skip_serializing_if = "Option::is_none")]
     pub secret: Option<String>,
+    /// The `Authorization` header of every request, such as `Bearer TOKEN`. It is never returned.
+    /// An empty string removes it. Default: the current header if `url` is unchanged, otherwise none.
+    #[serde(default, deserialize_with = "non_null", skip_serializing_if = "Option::is_none")]
+    pub authorization: Option<String>,
+    /// Whether a 202 response acknowledges the message, instead of leaving it leased for the
+    /// endpoint to settle. Default: false.
+    #[serde(default, deserialize_with = "non_null", skip_serializing_if = "Option::is_none")]
+    pub ack_on_202: Option<bool>,
     /// The maximum number of concurrent requests. Default: 10.
     #[serde(default, deserialize_with = "non_null", skip_serializing_if = "Option::is_none")]
     pub max_in_flight: Option<i32>,
@@ -47,7 +55,11 @@ pub struct WebhookView {
     /// The signing secret. It is returned only once, when the webhook is created.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub secret: Option<String>,
-    /// The settings, without the secret. You can send this object back unchanged in a request.
+    /// Whether requests have an `Authorization` header. Omitted if they do not.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub has_authorization: Option<bool>,
+    /// The settings, without `secret` and `authorization`. You can send this object back unchanged
+    /// in a request.
     #[serde(deserialize_with = "tolerant::object")]
     pub config: WebhookConfig,
 }

@@ -19,6 +19,8 @@ use turmoil::net::TcpListener;
 
 const PORT: u16 = 443;
 const SECRET: &str = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
+/// With this query string, the endpoint responds with 202 where it records a 200.
+pub const ACK_ON_202: &str = "ack-on-202";
 
 /// Allows the simulated network.
 pub fn webhook_settings() -> WebhookSettings {
@@ -85,9 +87,15 @@ async fn respond(
         return Ok(Response::new(Full::from(challenge.to_owned())));
     }
     let path = head.uri.path().to_owned();
+    let authorization = head.headers.get("authorization").map(|it| it.to_str().unwrap());
+    assert!(
+        authorization.is_none_or(|it| it == format!("Bearer {path}")),
+        "{authorization:?} reached {path}"
+    );
     let status = choose.borrow_mut()();
     pushes.borrow_mut().push(Push { path, webhook_id: id, message, status });
     let Some(status) = status else { return std::future::pending().await };
+    let status = if status == 200 && head.uri.query() == Some(ACK_ON_202) { 202 } else { status };
     let headers = if status == 429 { ("retry-after", "1") } else { ("server", "endpoint") };
     Ok(Response::builder()
         .status(status)

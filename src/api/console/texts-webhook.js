@@ -2,8 +2,8 @@
 export const WEBHOOK_TEXTS = {
   webhook: ["Webhook", "Webhook"],
   "webhook.lead": [
-    "Pushes each message to an HTTPS endpoint. A 2xx response acknowledges it, except that 202 leaves it leased.",
-    "Envía cada mensaje a una URL HTTPS. Una respuesta 2xx lo confirma, salvo 202, que lo deja reservado.",
+    "Pushes each message to an HTTPS endpoint. A 2xx response acknowledges it, but by default 202 leaves it leased.",
+    "Envía cada mensaje a una URL HTTPS. Una respuesta 2xx lo confirma, pero por defecto 202 lo deja reservado.",
   ],
   "webhook.none": ["No webhook", "No hay webhook"],
   "webhook.noneText": [
@@ -24,6 +24,21 @@ export const WEBHOOK_TEXTS = {
   "webhook.secret": ["Signing secret", "Clave de firma"],
   "webhook.generateSecret": ["Leave empty to generate one.", "Déjala vacía para generar una."],
   "webhook.keepSecret": ["Leave empty to keep the current one.", "Déjala vacía para conservar la actual."],
+  "webhook.authorization": ["Authorization header", "Cabecera Authorization"],
+  "webhook.authorizationHint": [
+    "Optional, such as “Bearer TOKEN”. It is stored encrypted and never shown.",
+    "Opcional, por ejemplo «Bearer TOKEN». Se guarda cifrada y nunca se muestra.",
+  ],
+  "webhook.keepAuthorization": [
+    "Leave empty to keep the current one. Changing the URL removes it, unless you enter it again.",
+    "Déjala vacía para conservar la actual. Si cambias la URL, se elimina, salvo que vuelvas a escribirla.",
+  ],
+  "webhook.removeAuthorization": ["Remove the current header", "Eliminar la cabecera actual"],
+  "webhook.ackOn202": ["Treat 202 as done", "Tratar 202 como completado"],
+  "webhook.ackOn202Hint": [
+    "Otherwise, an endpoint that responds with 202 must acknowledge the message itself.",
+    "Si no, el servicio que responde con 202 debe confirmar el mensaje por su cuenta.",
+  ],
   "webhook.inFlight": ["Concurrent requests", "Peticiones simultáneas"],
   "webhook.timeout": ["Response timeout", "Tiempo máximo de respuesta"],
   "webhook.setBy": ["Set by", "Configurado por"],

@@ -2,7 +2,7 @@
 import { errorCode } from "./api.js";
 import { badge, button, card, emptyState, note, propertyList, timestamp, whenLoaded } from "./components.js";
 import { SecretDialog } from "./credentials.js";
-import { field, openDialog, showForm } from "./forms.js";
+import { checkField, field, openDialog, showForm } from "./forms.js";
 import { h, html } from "./lib.js";
 import { useLoad } from "./state.js";
 import { enumLabel, escapeBidi, formatDuration, t } from "./text.js";
@@ -15,7 +15,7 @@ import { enumLabel, escapeBidi, formatDuration, t } from "./text.js";
  * @param {WebhookView | null} view
  */
 function openWebhookForm({ calls }, view) {
-  const { url, max_in_flight = 10, timeout_seconds = 30 } = view?.config ?? {};
+  const { url, max_in_flight = 10, timeout_seconds = 30, ack_on_202 = false } = view?.config ?? {};
   const input = /** @type {const} */ ({ type: "number", min: 1, required: true });
   showForm({
     title: t(view ? "webhook.edit" : "webhook.new"),
@@ -24,15 +24,23 @@ function openWebhookForm({ calls }, view) {
     fields: html`
       ${field("url", t("webhook.url"), { value: url, hint: t("webhook.urlHint"), input: { required: true } })}
       ${field("secret", t("webhook.secret"), { hint: t(view ? "webhook.keepSecret" : "webhook.generateSecret") })}
+      ${field("authorization", t("webhook.authorization"), {
+        hint: t(view?.has_authorization ? "webhook.keepAuthorization" : "webhook.authorizationHint"),
+        input: { type: "password", autocomplete: "new-password" },
+      })}
+      ${view?.has_authorization && checkField("no_authorization", t("webhook.removeAuthorization"))}
       <div class="pairs">
         ${field("max_in_flight", t("webhook.inFlight"), { value: max_in_flight, input })}
         ${field("timeout_seconds", t("in.seconds", { label: t("webhook.timeout") }), { value: timeout_seconds, input })}
-      </div>`,
+      </div>
+      ${checkField("ack_on_202", t("webhook.ackOn202"), { hint: t("webhook.ackOn202Hint"), checked: ack_on_202 })}`,
     confirm: t("save"),
     async run(values) {
       const { secret } = await calls.setWebhook({
         url: values.text("url").trim(),
         secret: values.optional("secret"),
+        authorization: values.optional("authorization") ?? (values.has("no_authorization") ? "" : undefined),
+        ack_on_202: values.has("ack_on_202") || undefined,
         max_in_flight: values.number("max_in_flight"),
         timeout_seconds: values.number("timeout_seconds"),
       });
@@ -52,7 +60,7 @@ const openDeleteWebhook = ({ calls }) => showForm({
 });
 
 /** @param {WebhookView} view */
-function webhookDetails({ status, status_detail: detail, config, set_by, api_key_id, updated_at }) {
+function webhookDetails({ status, status_detail: detail, config, has_authorization, set_by, api_key_id, updated_at }) {
   const tone = status === "suspended" ? "bad" : status === "paused" ? "warn" : "plain";
   const reason = detail && note("bad", html`<p class="sentence" lang="en">${detail}.</p>`);
   return html`${reason && html`<div class="padded">${reason}</div>`}
@@ -61,6 +69,8 @@ function webhookDetails({ status, status_detail: detail, config, set_by, api_key
       [t("state"), badge(enumLabel("webhook", status), tone)],
       [t("webhook.inFlight"), config.max_in_flight],
       [t("webhook.timeout"), formatDuration(config.timeout_seconds ?? 0)],
+      [t("webhook.authorization"), t(has_authorization ? "yes" : "no")],
+      [t("webhook.ackOn202"), t(config.ack_on_202 ? "yes" : "no")],
       [t("webhook.setBy"), set_by],
       [t("webhook.apiKey"), api_key_id && html`<code>${api_key_id}</code>`],
       [t("webhook.updated"), timestamp(updated_at)],

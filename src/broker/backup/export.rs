@@ -310,7 +310,8 @@ impl Export<'_> {
             revision: _,
             updated_ms: _,
         } = webhook;
-        let Endpoint { url, secret } = Endpoint::decrypt(&self.backups.data_key(stream)?, webhook)?;
+        let Endpoint { url, secret, authorization, ack_on_202 } =
+            Endpoint::decrypt(&self.backups.data_key(stream)?, webhook)?;
         let (creator, api_key) = match credential {
             CredentialId::Delegated => (self.user_name(*user), None),
             CredentialId::ApiKey(id) => (self.user_name(*user), Some(id.to_string())),
@@ -320,6 +321,8 @@ impl Export<'_> {
         Ok(Some(exported::Webhook {
             url,
             secret: secret.to_text().as_str().to_owned(),
+            authorization: (!authorization.is_empty()).then(|| authorization.as_str().to_owned()),
+            ack_on_202,
             max_in_flight: *max_in_flight,
             timeout_seconds: *timeout_seconds,
             creator: Some(creator.unwrap_or_default()),

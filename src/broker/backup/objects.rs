@@ -139,8 +139,16 @@ impl Import<'_> {
         current: Option<Box<Webhook>>,
     ) -> BrokerResult<Option<Box<Webhook>>> {
         let Some(definition) = definition else { return Ok(current) };
-        let exported::Webhook { url, secret, max_in_flight, timeout_seconds, creator, api_key } =
-            definition.clone();
+        let exported::Webhook {
+            url,
+            secret,
+            max_in_flight,
+            timeout_seconds,
+            authorization,
+            ack_on_202,
+            creator,
+            api_key,
+        } = definition.clone();
         let url_chars = url.chars().count();
         check_range("the length of `url`", url_chars, 1..=limits::WEBHOOK_URL_CHARS_MAX as u64)?;
         check_range("`max_in_flight`", max_in_flight, 1..=limits::WEBHOOK_IN_FLIGHT_MAX as u64)?;
@@ -160,12 +168,16 @@ impl Import<'_> {
             None if credential == CredentialId::Delegated => None,
             None => return Err(invalid("`api_key` requires `creator`; add the key's user")),
         };
-        let endpoint = Endpoint { url, secret };
+        let previous = current.as_deref().map(|it| Endpoint::decrypt(key, it)).transpose()?;
+        let authorization =
+            Endpoint::next_authorization(previous.as_ref(), &url, authorization.map(Into::into));
+        let endpoint = Endpoint { url, secret, authorization, ack_on_202 };
+        endpoint.check_format(self.backups.format.current())?;
         let rng = &*self.backups.rng;
         if let Some(it) = &current
             && (it.max_in_flight, it.timeout_seconds) == (max_in_flight, timeout_seconds)
             && creator.as_ref().is_none_or(|creator| it.creator == *creator)
-            && Endpoint::decrypt(key, it)? == endpoint
+            && previous.as_ref() == Some(&endpoint)
         {
             return Ok(current);
         }

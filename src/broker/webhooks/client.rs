@@ -4,6 +4,7 @@ use crate::{BrokerError, BrokerResult, ReceivedMessage};
 use futures_util::future::BoxFuture;
 use std::time::Duration;
 use tertulia_base::env::Rng;
+use tertulia_base::format::FormatLevel;
 use tertulia_base::ids::{Generation, UserId};
 use tertulia_protocol::record::Webhook;
 use tertulia_security::encryption::{decrypt_webhook, encrypt_webhook};
@@ -15,19 +16,70 @@ use zeroize::Zeroizing;
 pub struct Endpoint {
     pub url: String,
     pub secret: WebhookSecret,
+    /// The `Authorization` header, in printable ASCII. Empty if there is none.
+    pub authorization: Zeroizing<String>,
+    /// Whether a 202 response acknowledges the message.
+    pub ack_on_202: bool,
 }
 
 impl Endpoint {
+    /// Returns the header for an endpoint at `url` that replaces `current`. A stored header never
+    /// goes to another URL, or anyone who may set the webhook could read it.
+    pub(crate) fn next_authorization(
+        current: Option<&Self>,
+        url: &str,
+        requested: Option<Zeroizing<String>>,
+    ) -> Zeroizing<String> {
+        let kept = || current.filter(|it| it.url == url).map(|it| it.authorization.clone());
+        requested.or_else(kept).unwrap_or_default()
+    }
+
+    /// Returns a field in use that format level 0.2 cannot store.
+    fn extended_field(&self) -> Option<&'static str> {
+        let authorization = (!self.authorization.is_empty()).then_some("authorization");
+        authorization.or(self.ack_on_202.then_some("ack_on_202"))
+    }
+
+    /// Checks that every node of a cluster at this format level can decode the endpoint.
+    pub(crate) fn check_format(&self, level: FormatLevel) -> BrokerResult<()> {
+        let message =
+            "requires format level 0.3; upgrade every node, then run `tertulia cluster upgrade`";
+        match self.extended_field() {
+            Some(field) if level < FormatLevel::V0_3 => {
+                Err(BrokerError::invalid(field, "invalid", message))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns `SECRET URL`. If either is set, `ack_on_202` and `authorization` follow on a line each.
+    pub(super) fn encode(&self) -> Zeroizing<String> {
+        let secret = self.secret.to_text();
+        let mut parts = vec![secret.as_str(), " ", self.url.as_str()];
+        if self.extended_field().is_some() {
+            let ack_on_202 = if self.ack_on_202 { "true" } else { "false" };
+            parts.extend(["\n", ack_on_202, "\n", self.authorization.as_str()]);
+        }
+        Zeroizing::new(parts.concat())
+    }
+
+    pub(super) fn decode(text: &str) -> Option<Self> {
+        let mut lines = text.lines();
+        let (secret, url) = lines.next()?.split_once(' ')?;
+        let secret = WebhookSecret::parse(secret)?;
+        let ack_on_202 = lines.next() == Some("true");
+        let authorization = Zeroizing::new(lines.next().unwrap_or_default().to_owned());
+        Some(Self { url: url.to_owned(), secret, authorization, ack_on_202 })
+    }
+
     pub(crate) fn encrypt(&self, key: &DataKey, revision: Generation, rng: &dyn Rng) -> Vec<u8> {
-        let plaintext = Zeroizing::new([self.secret.to_text().as_str(), &self.url].join(" "));
-        encrypt_webhook(key, revision, plaintext.as_bytes(), rng)
+        encrypt_webhook(key, revision, self.encode().as_bytes(), rng)
     }
 
     pub(crate) fn decrypt(key: &DataKey, webhook: &Webhook) -> BrokerResult<Self> {
         let decode = || {
             let bytes = Zeroizing::new(decrypt_webhook(key, webhook.revision, &webhook.endpoint)?);
-            let (secret, url) = std::str::from_utf8(&bytes).ok()?.split_once(' ')?;
-            Some(Self { url: url.to_owned(), secret: WebhookSecret::parse(secret)? })
+            Self::decode(std::str::from_utf8(&bytes).ok()?)
         };
         decode().ok_or_else(|| {
             tracing::error!("failed to decrypt the endpoint of a webhook");

@@ -263,7 +263,14 @@ impl Run {
         let hash = sha256(&[self.generation.0, message.uuid].concat());
         let id = format!("msg_{}", base16ct::lower::encode_string(&hash[..16]));
         let timeout = Duration::from_secs(self.webhook.timeout_seconds.into());
-        self.client.deliver(Call { endpoint, user: self.caller.user, id, timeout }, message).await
+        match self
+            .client
+            .deliver(Call { endpoint, user: self.caller.user, id, timeout }, message)
+            .await
+        {
+            CallOutcome::Accepted if endpoint.ack_on_202 => CallOutcome::Processed,
+            outcome => outcome,
+        }
     }
 
     /// Updates the metrics. After a failure, returns the number of failures just before it.

@@ -76,7 +76,14 @@ impl Fixture {
 }
 
 fn request(url: &str) -> WebhookRequest {
-    WebhookRequest { url: url.into(), secret: None, max_in_flight: 1, timeout_seconds: 30 }
+    WebhookRequest {
+        url: url.into(),
+        authorization: None,
+        ack_on_202: false,
+        secret: None,
+        max_in_flight: 1,
+        timeout_seconds: 30,
+    }
 }
 
 #[tokio::test]
@@ -184,4 +191,35 @@ async fn orderly_stop_waits_for_a_delivery_and_its_acknowledgment() {
     tokio::join!(stop_tasks(&it.broker), respond);
     let replica = it.broker.deps.replication.coordinator.replica();
     assert_eq!(replica.loaded_message_count(queue_record(&it.broker, "q").generation), Some(0));
+}
+
+#[test]
+fn endpoint_matches_golden_text() {
+    for (suffix, ack_on_202, authorization) in
+        [("", false, ""), ("\ntrue\n", true, ""), ("\nfalse\nBearer a b", false, "Bearer a b")]
+    {
+        let text = format!("whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw https://a/{suffix}");
+        let endpoint = Endpoint::decode(&text).unwrap();
+        assert_eq!(endpoint.url, "https://a/");
+        assert_eq!(
+            (endpoint.ack_on_202, endpoint.authorization.as_str()),
+            (ack_on_202, authorization)
+        );
+        assert_eq!(*endpoint.encode(), text);
+    }
+}
+
+#[tokio::test]
+async fn authorization_and_ack_on_202_need_the_format_level() {
+    let it = Fixture::new().await;
+    let webhooks = &it.broker.webhooks;
+    let header =
+        WebhookRequest { authorization: Some("Bearer a".to_owned().into()), ..request("good") };
+    let ack = WebhookRequest { ack_on_202: true, ..request("good") };
+    for (request, field) in [(&header, "authorization"), (&ack, "ack_on_202")] {
+        let result = webhooks.put_webhook(&it.ana, QUEUE, request).await;
+        assert_eq!(invalid_field(&result.err().unwrap()), field);
+    }
+    webhooks.format.raise(tertulia_base::format::FormatLevel::V0_3).unwrap();
+    assert!(webhooks.put_webhook(&it.ana, QUEUE, &header).await.unwrap().has_authorization);
 }

@@ -13,7 +13,7 @@ use crate::outbound::{self, Connection};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http_body_util::Full;
-use hyper::header::{CONTENT_TYPE, HOST, RETRY_AFTER, USER_AGENT};
+use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue, RETRY_AFTER, USER_AGENT};
 use hyper::http::response::Parts;
 use hyper::{Request, StatusCode, Uri};
 use ipnet::IpNet;
@@ -138,7 +138,14 @@ impl Client {
         let signature =
             run_cpu_bound(body.len(), || call.endpoint.secret.sign(&call.id, seconds, &body));
         let query = url.query().map(|it| format!("?{it}")).unwrap_or_default();
-        Request::post(format!("{}{query}", url.path()))
+        let mut request = Request::post(format!("{}{query}", url.path()));
+        if !call.endpoint.authorization.is_empty() {
+            let mut value = HeaderValue::from_str(&call.endpoint.authorization)
+                .map_err(|error| error.to_string())?;
+            value.set_sensitive(true);
+            request = request.header(AUTHORIZATION, value);
+        }
+        request
             .header(HOST, url.authority().map_or("", |it| it.as_str()))
             .header(CONTENT_TYPE, "application/json")
             .header(USER_AGENT, concat!("tertulia/", env!("CARGO_PKG_VERSION")))
@@ -202,9 +209,15 @@ impl WebhookClient for Client {
             {
                 return Ok(());
             }
+            let hint = match head.status.as_u16() {
+                401 | 403 => {
+                    "; if it needs an Authorization header, supply `authorization` with the URL"
+                }
+                _ => "",
+            };
             Err(format!(
                 "{}, and did not echo the challenge; it must respond to a POST of {{\"type\": \
-                 \"webhook.challenge\", \"challenge\": \"VALUE\"}} with 200 and VALUE as the whole body",
+                 \"webhook.challenge\", \"challenge\": \"VALUE\"}} with 200 and VALUE as the whole body{hint}",
                 describe(head.status)
             ))
         })

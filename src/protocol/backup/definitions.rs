@@ -168,6 +168,10 @@ exported! {
         #[serde(default = "default_timeout_seconds")]
         timeout_seconds: u32,
         ..
+        /// The `Authorization` header, or empty for none. The default is the current one, unless
+        /// the URL changes.
+        authorization: Option<String>,
+        ack_on_202: bool,
         /// Empty if the user was deleted, which suspends the webhook. The default is the user whose
         /// import creates or changes the webhook.
         creator: Option<String>,

@@ -9,8 +9,8 @@ use tertulia_base::ids::Generation;
 pub struct Webhook {
     /// A random id that every change replaces.
     pub revision: Generation,
-    /// The URL and the signing secret, encrypted with the data key of the queue or topic. A
-    /// rotation of the cluster secret therefore does not affect them.
+    /// The URL, its credentials and the meaning of a 202, encrypted with the data key of the queue
+    /// or topic. A rotation of the cluster secret therefore does not affect them.
     pub endpoint: Vec<u8>,
     /// The maximum number of concurrent requests.
     pub max_in_flight: u32,

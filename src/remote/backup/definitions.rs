@@ -145,9 +145,7 @@ fn differences(prefix: &str, current: &Value, wanted: &Value) -> Vec<String> {
             // An existing user keeps these.
             "password_hash" | "oidc_subject" => {}
             _ if before == value => {}
-            // A webhook that is otherwise unchanged keeps its creator.
-            "webhook"
-                if value.get("creator").is_none() && differences("", before, value).is_empty() => {}
+            "webhook" if is_same_webhook(before, value) => {}
             "webhook" | "message" => lines.push(format!("{path}: replaced")),
             "settings" | "grants" | "tags" | "quotas" => {
                 lines.extend(differences(&format!("{path}."), before, value));
@@ -156,4 +154,16 @@ fn differences(prefix: &str, current: &Value, wanted: &Value) -> Vec<String> {
         }
     }
     lines
+}
+
+/// Returns whether importing `wanted` would leave a webhook unchanged.
+fn is_same_webhook(current: &Value, wanted: &Value) -> bool {
+    let objects = [current, wanted].into_iter().filter_map(Value::as_object);
+    objects.flat_map(serde_json::Map::keys).all(|field| match (field.as_str(), &wanted[field]) {
+        // A webhook that is otherwise unchanged keeps its creator and its header.
+        ("creator" | "api_key", Value::Null) if wanted["creator"].is_null() => true,
+        ("authorization", Value::Null) => true,
+        ("authorization", Value::String(header)) if header.is_empty() => current[field].is_null(),
+        (_, value) => current[field] == *value,
+    })
 }

@@ -196,7 +196,8 @@ operations! {
         URL first gets `{\"type\": \"webhook.challenge\", \"challenge\": \"VALUE\"}`, and must respond \
         within 5 seconds with `VALUE` as the whole body. Requests are signed as Standard Webhooks \
         specifies. A 2xx response acknowledges the message, except that 202 leaves it leased for \
-        you to settle. A 429 or 503 with `Retry-After` delays it. Anything else is a failed delivery.";
+        you to settle, unless `ack_on_202` is set. A 429 or 503 with `Retry-After` delays it. \
+        Anything else is a failed delivery.";
     get_queue_webhook GET "/v1/queues/{queue}/push" queues QueuePermission("manage");
         [200 "The webhook, without its secret."] [FORBIDDEN, QUEUE_NOT_FOUND, WEBHOOK_NOT_FOUND] "";
     delete_queue_webhook DELETE "/v1/queues/{queue}/push" queues QueuePermission("manage");

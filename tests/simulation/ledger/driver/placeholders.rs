@@ -37,6 +37,10 @@ impl Bindings {
                 let offset_ms = argument.parse::<i64>().unwrap() * 1_000;
                 Some(json!(timestamp(wall_ms().saturating_add_signed(offset_ms))))
             }
+            "$url_202" => Some(
+                endpoint::config(&format!("/{}?{}", call.place, endpoint::ACK_ON_202))["url"]
+                    .take(),
+            ),
             "$url" | "$secret" => {
                 Some(endpoint::config(&format!("/{}", call.place))[&name[1..]].take())
             }

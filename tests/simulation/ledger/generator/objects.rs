@@ -263,6 +263,11 @@ impl Generator {
         let place = self.source();
         let mut config = json!({ "url": "$url", "secret": "$secret", "timeout_seconds": 2 });
         self.maybe(&mut config, "max_in_flight", &[1, 3]);
+        self.maybe(&mut config, "authorization", &[format!("Bearer /{place}"), String::new()]);
+        if self.chance(30) {
+            config["url"] = json!("$url_202");
+            config["ack_on_202"] = json!(true);
+        }
         self.push(Call::v1("PUT", &place, "/push", config).by(self.owner));
         self.wait(&[0, 3]);
         if self.chance(50) {
