@@ -46,6 +46,7 @@ mod redrive;
 mod remedies;
 mod request;
 mod retry;
+mod retry_period;
 mod schedules;
 mod secrets;
 mod send;
@@ -238,7 +239,7 @@ async fn dispatch(command: RemoteCommand) -> Result<(), CliError> {
         RemoteCommand::Topic(args) => return args.command.run(&broker(&args.access)?).await,
         RemoteCommand::Subscription(args) => (args.command.into_request(), args.access),
         RemoteCommand::Schedule(args) => (args.command.into_request()?, args.access),
-        RemoteCommand::Webhook(args) => (args.command.into_request()?, args.access),
+        RemoteCommand::Webhook(args) => return args.command.run(&broker(&args.access)?).await,
         RemoteCommand::ApiKey(args) => return args.command.run(&args.access).await,
         RemoteCommand::Backup(args) => return args.command.run(&args.access).await,
         RemoteCommand::Definitions(args) => {

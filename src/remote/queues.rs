@@ -4,6 +4,7 @@ use super::broker::RemoteBroker;
 use super::grants::GrantCommand;
 use super::parsers::{Choices, name, one_of, pair};
 use super::request::{CliRequest, ConfirmFlags};
+use super::retry_period;
 use super::settings::{ListFlags, SettingFlags};
 use super::table::Column;
 use crate::exit::CliError;
@@ -32,6 +33,7 @@ const FIELDS: &[&str] = &[
     "tags",
     "source_subscriptions",
     "has_webhook",
+    retry_period::FIELD,
     "stats/ready",
     "stats/blocked",
     "stats/leased",
@@ -111,7 +113,7 @@ impl QueueCommand {
                 &QueueConfig { settings: settings.into_settings() },
             ),
             Self::List(flags) => flags.to_request("queues", COLUMNS),
-            Self::Show { name } => CliRequest::get(queue_path(&name), FIELDS),
+            Self::Show { name } => retry_period::show_source(queue_path(&name), FIELDS),
             Self::Update { name, settings } => {
                 let message = format!("queue {name} updated");
                 CliRequest::with_message(Method::PATCH, queue_path(&name), message)

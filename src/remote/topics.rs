@@ -4,6 +4,7 @@ use super::broker::RemoteBroker;
 use super::grants::GrantCommand;
 use super::parsers::{Choices, if_given, name, one_of, pair};
 use super::request::{CliRequest, ConfirmFlags};
+use super::retry_period;
 use super::settings::{ListFlags, SettingFlags};
 use super::table::Column;
 use crate::exit::CliError;
@@ -49,6 +50,7 @@ const SUBSCRIPTION_FIELDS: &[&str] = &[
     "status_detail",
     "created_at",
     "has_webhook",
+    retry_period::FIELD,
     "stats/ready",
     "stats/blocked",
     "stats/leased",
@@ -209,7 +211,9 @@ impl SubscriptionCommand {
             Self::List { topic } => {
                 CliRequest::list(&format!("/v1/topics/{topic}/subscriptions"), SUBSCRIPTION_COLUMNS)
             }
-            Self::Show { topic, name } => CliRequest::get(path(&topic, &name), SUBSCRIPTION_FIELDS),
+            Self::Show { topic, name } => {
+                retry_period::show_source(path(&topic, &name), SUBSCRIPTION_FIELDS)
+            }
             Self::Update { topic, name, settings } => {
                 let message = format!("{} updated", label(&topic, &name));
                 CliRequest::with_message(Method::PATCH, path(&topic, &name), message)

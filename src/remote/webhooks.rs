@@ -1,9 +1,14 @@
 //! `tertulia webhook`: manages the webhook of a queue or subscription.
 
+use super::access::Output;
+use super::broker::RemoteBroker;
 use super::parsers::seconds;
 use super::request::CliRequest;
+use super::retry_period;
 use super::table::format_record;
 use crate::env::{WEBHOOK_AUTHORIZATION_VARIABLE, WEBHOOK_SECRET_VARIABLE};
+use crate::exit::CliError;
+use crate::process::print_stderr;
 use crate::secrets::secret_from_file_or_env;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
@@ -21,6 +26,7 @@ const FIELDS: &[&str] = &[
     "config/timeout_seconds",
     "config/ack_on_202",
     "has_authorization",
+    retry_period::FIELD,
 ];
 
 #[derive(Debug, Subcommand)]
@@ -70,16 +76,40 @@ pub(super) struct SetFlags {
 }
 
 impl WebhookCommand {
-    pub(super) fn into_request(self) -> anyhow::Result<CliRequest> {
-        Ok(match self {
-            Self::Set(flags) => flags.into_request()?,
-            Self::Show(Target { source }) => CliRequest::get(source.path("push"), FIELDS),
+    pub(super) async fn run(self, broker: &RemoteBroker) -> Result<(), CliError> {
+        match self {
+            Self::Set(flags) => {
+                let source = flags.target.source.clone();
+                flags.into_request()?.execute(broker).await?;
+                if let Some(period) = fetch_retry_period(broker, &source).await {
+                    print_stderr(&format!("note: if a delivery fails, {source} {period}"));
+                }
+                Ok(())
+            }
+            Self::Show(Target { source }) => {
+                let webhook: serde_json::Value = broker.get(&source.path("push")).await?;
+                let period = fetch_retry_period(broker, &source).await;
+                let text =
+                    retry_period::format_with_period(FIELDS, webhook.clone(), period.as_deref());
+                broker.output.print(&webhook, &text)
+            }
             Self::Delete(Target { source }) => {
                 let message = format!("webhook of {source} deleted");
                 CliRequest::with_message(Method::DELETE, source.path("push"), message)
+                    .execute(broker)
+                    .await
             }
-        })
+        }
     }
+}
+
+/// Describes the retries of a webhook's source for text output. An error does not fail the command.
+async fn fetch_retry_period(broker: &RemoteBroker, source: &Source) -> Option<String> {
+    if broker.output == Output::Json {
+        return None;
+    }
+    let view: serde_json::Value = broker.get(source.path("").trim_end_matches('/')).await.ok()?;
+    retry_period::describe(&view["config"])
 }
 
 impl SetFlags {

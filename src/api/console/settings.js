@@ -100,6 +100,24 @@ function settingValue({ name, kind }, config) {
   return { seconds: formatDuration, bytes: formatBytes, count: formatNumber }[kind](Number(value));
 }
 
+const PERIOD_UNITS = /** @type {const} */ ([[86_400, "days"], [3600, "hours"], [60, "minutes"]]);
+
+/**
+ * Says how long a failing message is retried, as the CLI does in retry_period.rs. Topics do not retry, and neither do
+ * subscriptions that deliver to a queue.
+ * @param {Config} config
+ */
+export function retryPeriod(config) {
+  const { max_failures: failures, backoff_min_seconds: min = 0, backoff_max_seconds: max = 0 } = config;
+  if (failures === undefined || config.deliver_to) return undefined;
+  if (failures < 2) return t(failures ? "retries.never" : "retries.unlimited");
+  let seconds = 0;
+  for (let retry = 0; retry < failures - 1; retry++) seconds += Math.min(min * 2 ** retry, max);
+  if (seconds === 0) return t("retries.immediate");
+  const [size, unit] = PERIOD_UNITS.find(([size]) => seconds >= 2 * size) ?? [1, "seconds"];
+  return t(`retries.${unit}`, { n: Math.round(seconds / size) });
+}
+
 /**
  * @template {Setting} S
  * @param {readonly SettingRow<S>[]} rows
@@ -114,7 +132,9 @@ export function settingsCard(rows, { name, config, etag }, save) {
     confirm: t("save"),
     run: (values) => save(readSettings(rows, values, config), etag).then(() => t("saved")),
   });
-  return card({ title: t("settings"), actions: save && button(t("settings.edit"), edit) }, html`<dl class="settings">
+  const period = retryPeriod(config);
+  const lead = period && t("retries.lead", { period });
+  return card({ title: t("settings"), lead, actions: save && button(t("settings.edit"), edit) }, html`<dl class="settings">
     ${rows.map((row) => html`<div>
       <dt>${t(`setting.${row.name}`)} <span class="hint">${t(`hint.${row.name}`)}</span></dt>
       <dd>${settingValue(row, config)}</dd></div>`)}</dl>`);

@@ -13,6 +13,18 @@ export const SETTINGS_TEXTS = {
     "How long leases are renewed automatically for connected consumers.",
     "Tiempo durante el que se renuevan automáticamente las reservas de los consumidores conectados.",
   ],
+  "retries.lead": ["If a delivery fails, the broker {period}.", "Si una entrega falla, el broker {period}."],
+  "retries.label": ["On failure", "En caso de fallo"],
+  "retries.never": ["does not retry", "no reintenta"],
+  "retries.unlimited": ["retries without limit", "reintenta sin límite"],
+  "retries.immediate": ["retries without waiting", "reintenta sin esperar"],
+  "retries.seconds": [
+    "retries for about {n} second|retries for about {n} seconds",
+    "reintenta durante {n} segundo|reintenta durante unos {n} segundos",
+  ],
+  "retries.minutes": ["retries for about {n} minutes", "reintenta durante unos {n} minutos"],
+  "retries.hours": ["retries for about {n} hours", "reintenta durante unas {n} horas"],
+  "retries.days": ["retries for about {n} days", "reintenta durante unos {n} días"],
   "setting.max_failures": ["Max failures", "Máximo de fallos"],
   "hint.max_failures": [
     "Failures before a message is dead-lettered, including expired leases. 0 means no limit.",

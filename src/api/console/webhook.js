@@ -4,6 +4,7 @@ import { badge, button, card, emptyState, note, propertyList, timestamp, whenLoa
 import { SecretDialog } from "./credentials.js";
 import { checkField, field, openDialog, showForm } from "./forms.js";
 import { h, html } from "./lib.js";
+import { retryPeriod } from "./settings.js";
 import { useLoad } from "./state.js";
 import { enumLabel, escapeBidi, formatDuration, t } from "./text.js";
 /** @import { WebhookView } from "tertulia-api" */
@@ -59,8 +60,12 @@ const openDeleteWebhook = ({ calls }) => showForm({
   run: () => calls.deleteWebhook().then(() => t("webhook.deleted")),
 });
 
-/** @param {WebhookView} view */
-function webhookDetails({ status, status_detail: detail, config, has_authorization, set_by, api_key_id, updated_at }) {
+/**
+ * @param {Source} source
+ * @param {WebhookView} view
+ */
+function webhookDetails(source, view) {
+  const { status, status_detail: detail, config, has_authorization, set_by, api_key_id, updated_at } = view;
   const tone = status === "suspended" ? "bad" : status === "paused" ? "warn" : "plain";
   const reason = detail && note("bad", html`<p class="sentence" lang="en">${detail}.</p>`);
   return html`${reason && html`<div class="padded">${reason}</div>`}
@@ -71,6 +76,7 @@ function webhookDetails({ status, status_detail: detail, config, has_authorizati
       [t("webhook.timeout"), formatDuration(config.timeout_seconds ?? 0)],
       [t("webhook.authorization"), t(has_authorization ? "yes" : "no")],
       [t("webhook.ackOn202"), t(config.ack_on_202 ? "yes" : "no")],
+      [t("retries.label"), retryPeriod(source.view.config)],
       [t("webhook.setBy"), set_by],
       [t("webhook.apiKey"), api_key_id && html`<code>${api_key_id}</code>`],
       [t("webhook.updated"), timestamp(updated_at)],
@@ -89,5 +95,5 @@ export function Webhook({ source }) {
     view && button(t("delete"), () => openDeleteWebhook(source), "danger"),
   ];
   return card({ title: t("webhook"), lead: t("webhook.lead"), actions }, whenLoaded(loaded, (view) =>
-    (view ? webhookDetails(view) : emptyState(t("webhook.none"), t("webhook.noneText")))));
+    (view ? webhookDetails(source, view) : emptyState(t("webhook.none"), t("webhook.noneText")))));
 }
