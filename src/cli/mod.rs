@@ -11,6 +11,7 @@ mod health;
 mod join_file;
 mod recover;
 mod restart;
+mod sandbox;
 mod serve;
 mod shutdown;
 mod systemd;
@@ -73,6 +74,8 @@ enum Command {
     Health(ServeFlags),
     /// Run a local multi-node cluster for development
     Dev(dev::DevFlags),
+    /// Run a disposable broker for an application's tests
+    Sandbox(sandbox::SandboxFlags),
     #[command(flatten)]
     Remote(Box<RemoteCommand>),
     /// Benchmark a running broker and check for lost messages
@@ -121,6 +124,7 @@ fn dispatch(cli: Cli) -> Result<(), CliError> {
         Some(Command::Doctor(flags)) => doctor::doctor(&flags),
         Some(Command::Health(flags)) => health::health(&flags),
         Some(Command::Dev(flags)) => dev::dev(&flags),
+        Some(Command::Sandbox(flags)) => sandbox::sandbox(&flags),
         Some(Command::Remote(command)) => tertulia_remote::run(*command),
         Some(Command::Bench(flags)) => bench::bench(&flags),
         Some(Command::Completions { shell }) => completions(shell),

@@ -209,7 +209,7 @@ pub(super) fn check_clock() -> Result<(), CliError> {
     Ok(())
 }
 
-fn check_clock_and_raise_file_limit() -> Result<(), CliError> {
+pub(super) fn check_clock_and_raise_file_limit() -> Result<(), CliError> {
     check_clock()?;
     // Each client needs a descriptor, and the usual soft limit is far below the hard limit.
     if let Some(files) = os::current().raise_file_limit().filter(|files| *files < DESCRIPTORS_MIN) {
@@ -336,7 +336,7 @@ async fn run(mut settings: Settings, until_stdin_closes: bool) -> Result<(), Cli
 
 /// Returns a hook that writes the CA certificate and the setup token for clients. Both are derived
 /// from the cluster secret, so the hook must not run until the store is known to match that secret.
-fn publish_files_hook(deps: &NodeDeps, settings: &Settings) -> BeforeServingHook {
+pub(super) fn publish_files_hook(deps: &NodeDeps, settings: &Settings) -> BeforeServingHook {
     let keys = Keys::derive(&deps.secret, &settings.cluster.name);
     let ca =
         ClientCa::derive(&keys, &settings.cluster.name, &settings.http.ca_permitted_names).pem();
@@ -408,7 +408,7 @@ fn exit_code(error: &StartError) -> u8 {
 
 /// Returns a token that is canceled when standard input is closed, or never if `is_enabled` is
 /// false.
-fn stdin_closed(is_enabled: bool) -> CancellationToken {
+pub(super) fn stdin_closed(is_enabled: bool) -> CancellationToken {
     let closed = CancellationToken::new();
     if is_enabled {
         let guard = closed.clone().drop_guard();

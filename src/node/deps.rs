@@ -37,7 +37,7 @@ pub struct NodeDeps {
     pub secret: ClusterSecret,
     /// The first administrator's password, if configured.
     pub admin_password: Option<zeroize::Zeroizing<String>>,
-    /// The scrypt cost. Only tests lower it.
+    /// The scrypt cost. Only tests and sandboxes lower it.
     pub password_cost_log2: u8,
     /// How the process's memory budget is divided.
     pub memory: MemoryPlan,

@@ -91,6 +91,15 @@ impl RemoteAccess {
         merge(AccessOptions { endpoints: Vec::new(), ca: None, token: None }, Some(profile))
     }
 
+    /// Returns exactly these options, without regard to the profile and environment variables.
+    pub(super) fn explicit(
+        endpoint: Endpoint,
+        ca: &Path,
+        token: Option<Secret>,
+    ) -> anyhow::Result<Self> {
+        merge(AccessOptions { endpoints: vec![endpoint], ca: Some(read_pem(ca)?), token }, None)
+    }
+
     /// Returns whether the token is a JWT. Session tokens and API keys have no dots.
     pub(super) fn has_oidc_token(&self) -> bool {
         self.token.as_ref().is_some_and(|token| token.as_str().contains('.'))

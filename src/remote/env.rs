@@ -23,6 +23,10 @@ const CLIENT_VARIABLES: &[&str] = &[
     WEBHOOK_AUTHORIZATION_VARIABLE,
     BENCH_PASSWORD_VARIABLE,
     BENCH_TOKEN_VARIABLE,
+    // The client libraries and their test helpers read these.
+    "TERTULIA_ALLOW_HTTP",
+    "TERTULIA_BINARY",
+    "TERTULIA_TOKEN_FILE",
 ];
 
 /// Returns whether a variable belongs to the client commands. These share the `TERTULIA_` prefix

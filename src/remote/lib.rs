@@ -47,6 +47,7 @@ mod remedies;
 mod request;
 mod retry;
 mod retry_period;
+pub mod sandbox;
 mod schedules;
 mod secrets;
 mod send;

@@ -34,8 +34,8 @@ pub async fn shutdown_signal(terminate: &mut Signal, interrupt: &mut Signal) {
     }
 }
 
-/// The signals that stop a client command which holds leases: SIGTERM, SIGINT, SIGQUIT and SIGHUP.
-pub(super) struct StopSignals {
+/// The signals that stop a command which has to clean up: SIGTERM, SIGINT, SIGQUIT and SIGHUP.
+pub struct StopSignals {
     terminate: Signal,
     interrupt: Signal,
     quit: Option<Signal>,
@@ -44,7 +44,7 @@ pub(super) struct StopSignals {
 
 impl StopSignals {
     /// Installs the handlers. SIGQUIT and SIGHUP stay ignored if they already are, as under `nohup`.
-    pub(super) fn listen() -> io::Result<Self> {
+    pub fn listen() -> io::Result<Self> {
         let unless_ignored =
             |kind| (!os::current().is_signal_ignored(kind)).then(|| signal(kind)).transpose();
         Ok(Self {
@@ -57,7 +57,8 @@ impl StopSignals {
 
     /// Waits for the next signal. SIGHUP does not count if the command `is_stopping` already,
     /// because closing a terminal sends it twice: once from the shell and once from the kernel.
-    pub(super) async fn next(&mut self, is_stopping: bool) {
+    #[inline]
+    pub async fn next(&mut self, is_stopping: bool) {
         tokio::select! {
             biased;
             () = shutdown_signal(&mut self.terminate, &mut self.interrupt) => {}

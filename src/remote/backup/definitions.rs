@@ -66,10 +66,24 @@ impl DefinitionsCommand {
                 print(format!("{:#}\n", to_json(&document)))
             }
             Self::Import { file, dry_run } => {
-                let context = || format!("cannot import {}", file.display());
-                import(broker, read_file(&file).with_context(context)?, dry_run).await
+                import(broker, DefinitionsFile::read(&file)?.0, dry_run).await
             }
         }
+    }
+}
+
+/// The parsed contents of a definitions file.
+pub(crate) struct DefinitionsFile(Catalog);
+
+impl DefinitionsFile {
+    pub(crate) fn read(path: &Path) -> anyhow::Result<Self> {
+        read_file(path).map(Self).with_context(|| format!("cannot import {}", path.display()))
+    }
+
+    /// Imports everything into a new broker, and prints nothing.
+    pub(crate) async fn import_all(&self, broker: &RemoteBroker) -> Result<(), CliError> {
+        self.0.validate(broker).await?;
+        self.0.import(broker).await
     }
 }
 

@@ -7,7 +7,7 @@ mod definitions;
 mod file;
 mod restore;
 
-pub(super) use definitions::DefinitionsCommand;
+pub(super) use definitions::{DefinitionsCommand, DefinitionsFile};
 
 use super::access::AccessFlags;
 use super::broker::RemoteBroker;
