@@ -114,7 +114,7 @@ def create_definitions(alice, bob, endpoint):
     alice("PUT", "topics/news/schedules/yearly", {"cron": "0 0 29 2 *", "message": {"body": "tick"}})
     bob("PUT", "queues/hooked", {})
     bob("PUT", "queues/hooked/schedules/yearly", {"cron": "0 0 29 2 *", "message": {"body": "tick"}})
-    return bob("PUT", "queues/hooked/push", {"url": endpoint.url("/hooked")})["secret"]
+    return bob("PUT", "queues/hooked/push", {"url": endpoint.url("/hooked"), "authorization": "Bearer gateway", "ack_on_202": True})["secret"]
 
 
 def create_messages(alice, bob):
@@ -261,6 +261,7 @@ def test_h109_restore_has_every_message(sandbox, saved, size):
     for resume in report["resume_commands"]:
         run(node, *resume.split()[1:])
     assert saved.endpoint.wait_for("/hooked", delivered + 1)[-1].json["body"] == "pushed"
+    assert saved.endpoint.received("/hooked")[-1].headers["authorization"] == "Bearer gateway"
     definitions = json.loads(run(node, "definitions", "export", "--with-credentials"))
     definitions["users"] = [it for it in definitions["users"] if it["name"] != "root"]
     assert definitions == saved.definitions
@@ -491,6 +492,7 @@ def test_import_rejects_what_the_api_rejects(node, client, tmp_path):
         return {"schedules": [{"queue": "q", "name": "s", "cron": "0 0 29 2 *", "message": {"body": "x"} | message} | fields]}
     for definitions, error in [
         (queue(webhook=webhook | {"url": "nonsense"}), "webhook.url"),
+        (queue(webhook=webhook | {"authorization": "a\nb"}), "webhook.authorization"),
         (queue(tags={"": ""}), "tags: "),
         (queue(grants={"alice": ["sned"]}), "grants.alice: "),
         (queue(settings={"lease_second": 1}), "is unknown"),
@@ -516,6 +518,16 @@ def test_import_rejects_what_the_api_rejects(node, client, tmp_path):
     assert import_(valid).startswith("0 changed")
     exported = json.loads(run(node, "definitions", "export", "--with-credentials"))["queues"][0]["webhook"]
     assert exported == webhook | {"max_in_flight": 10, "timeout_seconds": 30, "creator": "alice"}
+
+    for fields, changed, has_authorization in [
+        ({"authorization": "Bearer gateway", "ack_on_202": True}, 1, True), ({}, 1, True), ({}, 0, True),
+        ({"authorization": ""}, 1, None), ({"authorization": ""}, 0, None),
+        ({"authorization": "Bearer gateway"}, 1, True), ({"url": "https://other.invalid/"}, 1, None),
+    ]:
+        output = import_(queue(webhook=webhook | fields))
+        assert f"{changed} changed" in output and "gateway" not in output
+        view = call("GET", "queues/q/push")
+        assert (view.get("has_authorization"), view["config"].get("ack_on_202")) == (has_authorization, fields.get("ack_on_202"))
 
 
 @pytest.mark.gate

@@ -109,7 +109,8 @@ def test_full_rotation_under_load(sandbox):
     for path in pushed:
         session.expect(range(200, 202), "PUT", path, {})
     for path in pushed[::2]:
-        worker.expect(range(200, 202), "PUT", f"{path}/push", {"url": endpoint.url(path), "secret": webhook_secret})
+        webhook = {"url": endpoint.url(path), "secret": webhook_secret, "authorization": "Bearer gateway"}
+        worker.expect(range(200, 202), "PUT", f"{path}/push", webhook)
     updated_at = session.expect(200, "GET", grouped)["updated_at"]
     worker.send(topic, "published", dedup_id="once")
     worker.send(failing, "dead letter", dedup_id="once")
@@ -206,6 +207,7 @@ def test_full_rotation_under_load(sandbox):
     for target, source in zip(pushed, pushed[::2]):
         worker.send(target, "pushed", dedup_id="once")
         assert verify(endpoint.wait_for(source, 1)[0], webhook_secret)["body"] == "pushed"
+        assert endpoint.received(source)[0].headers["authorization"] == "Bearer gateway"
 
     logged = [len(node.log()) for node in nodes]
     intruder = cluster.spawn_extra_node(SECRET=old)

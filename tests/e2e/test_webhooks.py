@@ -20,6 +20,7 @@ from test_scheduling import call, connect, create, create_on, receive, send
 KINDS = ["queues", "topics"]
 # Every URL contains this, and no log or data file may.
 URL_TOKEN = "token-in-the-url"
+AUTHORIZATION = f"Bearer {URL_TOKEN}"
 SHORT_BACKOFF = {"backoff_min_seconds": 1, "backoff_max_seconds": 1}
 
 
@@ -285,6 +286,39 @@ def test_webhook_outlives_a_session_but_not_an_api_key(nodes, endpoint):
 
 
 @pytest.mark.gate
+@pytest.mark.parametrize("kind", KINDS)
+def test_authorization_goes_only_to_the_url_that_it_was_set_with(nodes, endpoint, kind):
+    source = create(nodes, kind, "authorized")
+    first, second = f"/{kind}/first", f"/{kind}/second"
+    for path, fields, expected in [
+        (first, {"authorization": AUTHORIZATION}, AUTHORIZATION),
+        (first, {"max_in_flight": 1}, AUTHORIZATION),
+        (first + "?query", {}, None),
+        (first, {}, None),
+        (second, {"authorization": "Basic YTpi"}, "Basic YTpi"),
+        (second, {"authorization": AUTHORIZATION}, AUTHORIZATION),
+        (second, {"authorization": ""}, None),
+    ]:
+        challenges, deliveries = len(endpoint.challenges), len(endpoint.received(path))
+        view = call(nodes[1], range(200, 202), "PUT", f"{source}/push", {"url": endpoint.url(path)} | fields)
+        assert view.get("has_authorization", False) == bool(expected) and "authorization" not in view["config"]
+        send(nodes[0], source, "a")
+        requests = endpoint.challenges[challenges:] + endpoint.wait_for(path, deliveries + 1)[deliveries:]
+        assert {it.headers.get("authorization") for it in requests} == {expected}
+    for invalid in AUTHORIZATION + "\r\nHost: other", AUTHORIZATION * 200:
+        problem = call(nodes[0], 422, "PUT", f"{source}/push", {"url": endpoint.url(first), "authorization": invalid})
+        assert problem["errors"][0]["field"] == "authorization" and URL_TOKEN not in json.dumps(problem)
+    wait_until("the changes are audited", lambda: all(it in nodes[1].log() for it in ("set_authorization", "remove_authorization")))
+
+
+@pytest.mark.gate
+def test_202_can_acknowledge(nodes, endpoint):
+    hook = Webhook(nodes, endpoint, create(nodes, "queues", "thanks"), lambda _: 202, ack_on_202=True, authorization="a" * 4096)
+    send(nodes[0], hook.source, "a")
+    hook.wait_for_states()
+    assert [it.headers["authorization"] for it in hook.requests()] == ["a" * 4096]
+
+
 def test_command_line(nodes, endpoint, tmp_path):
     def run(*args, **env):
         env |= {"TERTULIA_TOKEN": nodes[0].tokens["alice"], "HOME": str(tmp_path)}
@@ -301,6 +335,16 @@ def test_command_line(nodes, endpoint, tmp_path):
     verify(endpoint.wait_for("/cli", 2)[1], secret)
     assert json.loads(run("webhook", "show", "cli/all", "-o", "json"))["config"] == {"url": url, "max_in_flight": 2, "timeout_seconds": 60}
     assert ["has_webhook", "yes"] in map(str.split, run("subscription", "show", "cli", "all").splitlines())
+    run("webhook", "set", "cli/all", url, "--ack-on-202", TERTULIA_WEBHOOK_AUTHORIZATION=AUTHORIZATION)
+    shown = dict(line.split(maxsplit=1) for line in run("webhook", "show", "cli/all").splitlines())
+    assert shown.items() >= {"ack_on_202": "yes", "has_authorization": "yes"}.items() and "on_failure" in shown
+    with pytest.raises(subprocess.CalledProcessError):
+        run("webhook", "set", "cli/all", url, "--authorization-file", os.devnull)
+    run("webhook", "set", "cli/all", url, "--no-authorization")
+    assert "has_authorization" not in run("webhook", "show", "cli/all")
+    for kind, *name in ("queue", "defaults"), ("subscription", "cli", "defaults"):
+        run(kind, "create", *name)
+        assert "retries for about 9 minutes" in run(kind, "show", *name)
     assert run("webhook", "delete", "cli/all") == "webhook of cli/all deleted\n"
 
 

@@ -21,7 +21,7 @@ def test_set_edit_and_delete_a_webhook(sandbox, open_tab):
     tab.submit_expecting_error("Save", VALIDATION_ERROR)
     expect(tab.dialog.locator(".field-error")).to_contain_text("must start with https://")
     tab.audit("webhook-new")
-    tab.fill({"URL": endpoint.url("/orders")})
+    tab.fill({"URL": endpoint.url("/orders"), "Authorization header": "Bearer gateway"})
     tab.press("Save")
     secret = tab.page.locator("code.secret").inner_text()
     expect(tab.page.locator("dialog[open]")).to_have_count(1)
@@ -33,8 +33,16 @@ def test_set_edit_and_delete_a_webhook(sandbox, open_tab):
     api.send("queues/orders", ["a"])
     [request] = endpoint.wait_for("/orders", 1)
     standardwebhooks.Webhook(secret).verify(request.body, request.headers)
-    tab.expect_text(endpoint.url("/orders"), "Active")
-    assert secret not in tab.page.content()
+    tab.expect_text(endpoint.url("/orders"), "Active", "retries for about 9 minutes")
+    assert request.headers["authorization"] == "Bearer gateway"
+    assert secret not in tab.page.content() and "gateway" not in tab.page.content()
+    tab.open_dialog("Edit webhook")
+    for label in "Remove the current header", "Treat 202 as done":
+        tab.dialog.get_by_label(label).check()
+    tab.screenshot("webhook-edit")
+    tab.submit("Save", "Saved.")
+    view = api("GET", "queues/orders/push")
+    assert view["config"]["ack_on_202"] and "has_authorization" not in view
     tab.open_dialog("Delete")
     api("DELETE", "queues/orders/push")
     tab.submit_expecting_error("Delete", "This webhook no longer exists.")
