@@ -17,7 +17,7 @@ slow_tests! {
     message_wakes_one_consumer: run(count_calls_per_message);
     consumers_leave_room_for_sends: run(send_past_consumers);
     long_polls_on_many_queues_share_calls: run(poll_many_queues);
-    held_messages_wake_nobody: run(hold_messages);
+    held_messages_wake_no_consumer: run(hold_messages);
     wakeup_passes_to_a_remaining_consumer: run(leave);
     watch_follows_the_dispatcher: run(move_dispatcher);
     idle_long_poll_finds_its_leases_and_needs_a_majority: run(probe);

@@ -1,7 +1,7 @@
 //! Sorted collections whose size is bounded by the disk instead of memory.
 //!
-//! A [`PagedMap`] is a B+ tree. All maps of a node share one [`PageCache`]. While it has room, they
-//! do no I/O. Beyond that, pages that have not been used recently move to a scratch store, and are
+//! A [`PagedMap`] is a B+ tree. All maps of a node share one [`PageCache`]. Until it is full, they
+//! do no I/O. After that, pages that have not been used recently move to a scratch store, and are
 //! read back on demand. The result of an operation never depends on which pages are cached, so
 //! decisions stay pure functions.
 //!

@@ -252,8 +252,8 @@ impl Stream {
     pub fn update_hashes(&mut self, now_ms: u64) -> bool {
         self.advance_hash_clock(now_ms);
         self.mark_context_chunks();
-        let has_room = self.hashes.dirty.len() < STEP_CHUNKS;
-        let is_all_marked = has_room && self.mark_expired_keys();
+        let has_capacity = self.hashes.dirty.len() < STEP_CHUNKS;
+        let is_all_marked = has_capacity && self.mark_expired_keys();
         self.hashes.last_marked = None;
         for _ in 0..STEP_CHUNKS {
             let Some((chunk, is_reported)) = self.hashes.dirty.pop_first() else {

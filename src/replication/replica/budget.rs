@@ -147,7 +147,7 @@ impl MemoryBudget {
         is_fair(capacity, state.total() + unevictable, allocated, 0)
     }
 
-    /// Returns whether version 0.2, which keeps all delivery metadata in memory, would have room for
+    /// Returns whether version 0.2, which keeps all delivery metadata in memory, could store
     /// more of an owner's.
     pub(super) fn allows_delivery_meta(&self, owner: UserId, allowance: Allowance) -> bool {
         let capacity = match allowance {

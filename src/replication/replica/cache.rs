@@ -98,7 +98,7 @@ impl LoadedStreams {
         Some(slot)
     }
 
-    /// Evicts the idle streams for which the memory budget has no room.
+    /// Evicts the idle streams that exceed the memory budget.
     pub(crate) fn evict_surplus(&self) {
         let surplus_bytes = self.budget.surplus_state_bytes();
         if surplus_bytes == 0 {

@@ -76,7 +76,7 @@ impl Replica {
         self.pages.bytes()
     }
 
-    /// Evicts pages from each stream in turn, starting after `last`, until the cache has room.
+    /// Evicts pages from each stream in turn, starting after `last`, until enough memory is free.
     /// Returns the last stream that had its turn.
     fn evict_pages(&self, mut last: Option<Generation>) -> Option<Generation> {
         let mut cells = self.loaded.cells();

@@ -105,7 +105,7 @@ async fn lost_page_interrupts_a_request_and_reloads_only_its_stream() {
 }
 
 #[tokio::test]
-async fn full_disk_has_room_to_rebuild_the_indexes_and_gets_it_back() {
+async fn indexes_are_rebuilt_on_a_full_disk_and_release_their_space() {
     let mut backlog = Backlog::new(1).await;
     let disk = backlog.cluster.disks[0].clone();
     disk.set_capacity(Some(disk.allocated_bytes() + (64 << 20)));
@@ -114,8 +114,8 @@ async fn full_disk_has_room_to_rebuild_the_indexes_and_gets_it_back() {
     assert!(replica.store().is_full());
     let file = replica.store().index_file();
     assert_ne!(file.allocated_bytes(), 0);
-    let has_room = async |_: &Broker| replica.index_cache_bytes() <= CACHE_BYTES / 4 * 3;
-    backlog.cluster.eventually(0, has_room).await;
+    let has_shrunk = async |_: &Broker| replica.index_cache_bytes() <= CACHE_BYTES / 4 * 3;
+    backlog.cluster.eventually(0, has_shrunk).await;
     backlog.consume(0, MESSAGES).await;
     backlog.cluster.eventually(0, async |_: &Broker| file.allocated_bytes() == 0).await;
 }

@@ -28,7 +28,7 @@ pub struct WatchId(pub(crate) u64);
 /// A change to a session.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub enum WatchChange {
-    /// Starts the session, and ends the node's previous one.
+    /// Opens the session, which replaces any earlier session of the same node.
     Open,
     Add {
         id: WatchId,
