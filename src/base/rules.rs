@@ -123,7 +123,7 @@ rules! {
     }
     /// Rules that coordinators enforce. Tests disable one of them in a process that runs complete
     /// replicas.
-    COORDINATION: 43 = {
+    COORDINATION: 44 = {
         /// A coordinator stores a tick only during the tick's deduplication window.
         TicksAreStoredInTheirWindow = "F61",
         /// A vote counts only if it comes from the node that the request was sent to.
@@ -198,6 +198,8 @@ rules! {
         ClosingGapsRequiresAllReplicas = "F16",
         /// A gap in a link's target stays open while one of its messages is pending in the source.
         PendingMessagesKeepGapsOpen = "F97",
+        /// A gap in a link's target stays open while one of its messages may still reach the source.
+        UnseenMessagesKeepGapsOpen = "F110",
         /// The id of a forwarded message is derived from the original message and the link.
         ForwardedIdsDeriveFromSource = "F17",
         /// A replica does not act on a request that specifies a newer version of the record than

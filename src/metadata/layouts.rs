@@ -9,7 +9,6 @@ use super::catalog::Catalog;
 use super::registers::{ChangeError, Registers, RegistersOpenError};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
-use std::time::Duration;
 use tertulia_base::boxed;
 use tertulia_base::ids::NodeId;
 use tertulia_base::limits::LAYOUT_PROPAGATION_TIMEOUT;
@@ -95,7 +94,6 @@ pub struct Layouts {
     old_guards: Mutex<Vec<Weak<()>>>,
     /// When this node last activated a version, or found a peer in another one.
     last_transition: Mutex<Option<Instant>>,
-    started_at: Instant,
 }
 
 impl Layouts {
@@ -148,7 +146,6 @@ impl Layouts {
             current,
             old_guards: Mutex::default(),
             last_transition: Mutex::default(),
-            started_at: Instant::now(),
         })
     }
 
@@ -173,12 +170,6 @@ impl Layouts {
             self.current().layout.change.as_ref().is_some_and(|it| it.phase == ChangePhase::Joint);
         let last_transition = *self.last_transition.lock().unwrap_or_else(fail_if_poisoned);
         is_joint || last_transition.is_some_and(|at| at.elapsed() < LAYOUT_PROPAGATION_TIMEOUT)
-    }
-
-    /// Returns how long this node has been running without noticing a transition.
-    pub fn time_since_transition(&self) -> Duration {
-        let last_transition = *self.last_transition.lock().unwrap_or_else(fail_if_poisoned);
-        last_transition.unwrap_or(self.started_at).elapsed()
     }
 
     /// Admits a request. The caller must check the request's view after this call, not before.

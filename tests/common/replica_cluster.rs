@@ -654,6 +654,11 @@ impl ReplicaCluster {
         layouts.activate(&Record { version, generation: STREAM, state: RecordState::Live, value });
     }
 
+    /// Makes a node act as if the layout had just changed.
+    pub fn record_transition_at(&self, node: usize) {
+        self.0.members[node].coordinator.layouts().record_transition();
+    }
+
     /// Returns whether a node has ever seen the message with this id.
     pub async fn is_known(&self, node: usize, dot: Dot) -> bool {
         let cell = self.0.members[node].replica.cell(STREAM).await.unwrap();
@@ -1296,7 +1301,7 @@ impl ReplicaCluster {
     }
 
     /// Returns a link from the queue to itself.
-    fn self_link(&self, node: usize) -> DeliveryLink {
+    pub fn self_link(&self, node: usize) -> DeliveryLink {
         let stream = &self.0.members[node].stream;
         DeliveryLink {
             id: LinkId([5; 16]),

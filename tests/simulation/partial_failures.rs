@@ -5,6 +5,7 @@
 
 mod idle;
 mod lagging;
+mod late_sends;
 mod load;
 mod outdated_layouts;
 mod receives;

@@ -6,7 +6,8 @@
 //!
 //! - *Every* source replica has settled all messages in it, so none can be forwarded any more.
 //!   Earlier messages do not matter, because each copy has the number of its own original
-//!   [PendingMessagesKeepGapsOpen].
+//!   [PendingMessagesKeepGapsOpen]. One that has not arrived yet is not settled
+//!   [UnseenMessagesKeepGapsOpen].
 //! - *No* target replica has seen a message in it. A majority is not enough, because a replica that
 //!   missed a forwarded message would count it as settled.
 
@@ -92,9 +93,18 @@ impl SourceState {
         state
     }
 
-    /// Keeps the gaps open among the numbers of nodes that have not reported.
-    pub fn exclude_former_replicas(&mut self, reports: &BTreeMap<NodeId, SourceReport>) {
-        self.limits.retain(|origin, _| reports.contains_key(&origin.node));
+    /// Counts the messages outside `seen` as unsettled [UnseenMessagesKeepGapsOpen]. `seen` must come
+    /// from one of the replicas, and be older than its report.
+    pub fn add_unseen(&mut self, seen: &DotSet) {
+        if !rule_on(Rule::UnseenMessagesKeepGapsOpen) {
+            return;
+        }
+        for (&origin, &limit) in &self.limits {
+            let originals = Origin { route: None, ..origin };
+            for (first, last) in seen.gaps(originals, limit) {
+                self.unsettled.insert_range(originals, first, last);
+            }
+        }
     }
 
     /// Returns the limits for [`Stream::gaps`] on the target.
@@ -122,6 +132,17 @@ impl SourceState {
 }
 
 impl Stream {
+    /// Returns the sequence numbers that this replica has seen, without those of forwarded messages.
+    pub fn seen_sequences(&self) -> DotSet {
+        let mut seen = DotSet::new();
+        for origin in self.context.origins().filter(|origin| origin.route.is_none()) {
+            for (first, last) in self.context.intervals(origin) {
+                seen.insert_range(origin, first, last);
+            }
+        }
+        seen
+    }
+
     /// Returns a reader's progress, or `None` if the reader is unknown or may still be given
     /// earlier messages [BackfillsPullFirst].
     pub fn reader_progress(&self, id: SubscriptionId) -> Option<ReaderProgress> {

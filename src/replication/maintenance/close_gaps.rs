@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::ids::NodeId;
-use tertulia_base::limits::{LAYOUT_PROPAGATION_TIMEOUT, OPERATION_TIMEOUT, PAST_INCARNATIONS_MAX};
+use tertulia_base::limits::PAST_INCARNATIONS_MAX;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::op::{Request, Response, StoreOp};
@@ -135,10 +135,12 @@ impl ContextCompactor {
     pub async fn close_gaps(&self, link: &Link) -> Option<()> {
         let stream = link.source.generation;
         let reader = link.reader;
-        // A replaced replica may still be repeating a send that no current one has seen
-        // [OperationsFollowTheLayout].
-        let expects_late_sends = self.coordinator.layouts().time_since_transition()
-            < 2 * LAYOUT_PROPAGATION_TIMEOUT + OPERATION_TIMEOUT;
+        if !self.coordinator.is_replica(&link.source) {
+            return None;
+        }
+        // Read this first, or a message that arrives after the reports would appear to be settled.
+        let cell = self.replica.cell(stream).await.ok()?;
+        let seen = cell.decide(|state| state.seen_sequences());
         let progress =
             self.repairer.query_all(&link.source, requests::Progress { stream, reader }).await;
         let reports = progress
@@ -146,7 +148,7 @@ impl ContextCompactor {
             .into_iter()
             .map(|(node, it)| (node, SourceReport::from_progress(&it)))
             .collect();
-        let mut open = self.close_settled_gaps(link, reports, expects_late_sends).await?;
+        let mut open = self.close_settled_gaps(link, reports, &seen).await?;
         if open > OPEN_GAPS_MAX {
             // The progress ends at the first pending message, which may be delayed, leased or dead
             // for days.
@@ -163,11 +165,9 @@ impl ContextCompactor {
             for (node, summary) in summaries.require_all()? {
                 reports.insert(node, SourceReport::from_summary(summary.value, reader)?);
             }
-            open = self.close_settled_gaps(link, reports, expects_late_sends).await?;
+            open = self.close_settled_gaps(link, reports, &seen).await?;
         }
-        if let Some(cell) = self.replica.loaded_cell(stream) {
-            cell.compaction.record_open_gaps(link.id, open);
-        }
+        cell.compaction.record_open_gaps(link.id, open);
         Some(())
     }
 
@@ -177,12 +177,10 @@ impl ContextCompactor {
         &self,
         link: &Link,
         reports: BTreeMap<NodeId, SourceReport>,
-        expects_late_sends: bool,
+        seen: &DotSet,
     ) -> Option<usize> {
         let mut source = SourceState::new(link.id, &reports);
-        if expects_late_sends {
-            source.exclude_former_replicas(&reports);
-        }
+        source.add_unseen(seen);
         // Query the target after the source, so that all messages forwarded earlier have arrived.
         let request = requests::Gaps { stream: link.target.generation, limits: source.limits() };
         let responses = self.repairer.query_all(&link.target, request).await.require_all()?;

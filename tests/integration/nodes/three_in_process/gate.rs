@@ -3,7 +3,7 @@
 use common::gate::{Mutant, assert_caught, assert_complete};
 use tertulia_base::rules::Rule;
 
-const MUTANTS: [Mutant; 45] = [
+const MUTANTS: [Mutant; 46] = [
     (Rule::TicksAreStoredInTheirWindow, "failover::h92_f61_tick_is_stored_only_in_its_window"),
     (Rule::OnlyReplicasVote, "r1_node_responding_in_place_of_member_has_no_vote"),
     (
@@ -93,6 +93,7 @@ const MUTANTS: [Mutant; 45] = [
         "topics::f16_forwarded_message_missed_by_one_replica_is_not_a_gap",
     ),
     (Rule::PendingMessagesKeepGapsOpen, "topics::h130_f97_pending_message_keeps_only_its_gap_open"),
+    (Rule::UnseenMessagesKeepGapsOpen, "topics::h155_f110_late_message_keeps_its_gap_open"),
     (
         Rule::ForwardedIdsDeriveFromSource,
         "topics::f17_message_forwarded_by_two_nodes_is_deduplicated",

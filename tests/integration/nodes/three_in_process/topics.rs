@@ -2,7 +2,8 @@
 
 use super::{LEASE_MS, ReplicaCluster, content, eventually, keyed};
 use std::time::Duration;
-use tertulia_base::ids::SubscriptionId;
+use tertulia_base::ids::{Incarnation, NodeId, SubscriptionId};
+use tertulia_protocol::crdt::dot::Origin;
 use tertulia_protocol::op::SettleAction;
 use tertulia_replication::operations::send::{NewMessage, StoreOutcome};
 use tertulia_replication::operations::settle::SettleOutcome;
@@ -183,6 +184,28 @@ async fn h130_f97_pending_message_keeps_only_its_gap_open() {
     settle(0, SettleAction::Withdraw).await;
     assert_eq!(cluster.forward_at(0).await, Ok(1));
     assert_eq!(cluster.receive(100, LEASE_MS).await.unwrap().len(), 41);
+}
+
+/// The second message of a former replica is stored and copied before its first one arrives.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn h155_f110_late_message_keeps_its_gap_open() {
+    let cluster = ReplicaCluster::with_nodes(4).await;
+    let (replicas, others) = cluster.replicas_and_others();
+    let former = others[0];
+    let originals =
+        Origin { route: None, node: NodeId(former as u64), incarnation: Incarnation(1) };
+    let copies = Origin { route: Some((cluster.self_link(0).id, 1)), ..originals };
+    for &node in &replicas {
+        cluster.record_transition_at(node);
+        cluster.store_only_at(node, originals.dot(2)).await;
+        cluster.store_only_at(node, copies.dot(2)).await;
+    }
+    let node = replicas[0];
+    cluster.close_gaps_at(node).await;
+    assert!(!cluster.is_known(node, copies.dot(1)).await, "its copy would count as a duplicate");
+    cluster.mark_settled(node, former, 1, 1).await;
+    cluster.close_gaps_at(node).await;
+    assert!(cluster.is_known(node, copies.dot(1)).await, "the gap should close once it is settled");
 }
 
 /// The target must remember a forwarded message while any replica of the source is unreachable.
