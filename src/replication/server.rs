@@ -3,7 +3,7 @@
 use super::operations::Operations;
 use super::operations::receive::carried_acks::CarriedAcks;
 use super::operations::receive::{LeasedBatch, ReceiveError, ReceiveOptions};
-use super::operations::send::{NewMessage, Sender};
+use super::operations::send::{NewMessage, SendParams, Sender};
 use super::operations::wire::{ForwardRequest, ForwardResult, StreamVersion};
 use super::quorum::coordinator::{Coordinator, StreamRef};
 use super::quorum::deadline::Deadline;
@@ -92,7 +92,8 @@ impl ForwardServer {
         // The send may be the copy of a move, whose original stays unless it is confirmed.
         let _token = self.replica.tasks().delay_stop().ok_or(ReplicaError::Behind)?;
         let stream = self.resolve_target(target, deadline).await?;
-        let stored = self.operations.sends.admit(&stream, sender, messages, all_replicas).await;
+        let params = SendParams { stream: &stream, sender, all_replicas };
+        let stored = self.operations.sends.admit(params, messages).await;
         self.schedule_links(&stream);
         Ok(ForwardResult::Stored(stored))
     }

@@ -65,6 +65,23 @@ const CLOCK_BACKOFF_MS: [u64; 7] = [5, 15, 40, 100, 200, 400, 600];
 /// How long `durability=all` waits for the replicas beyond the majority.
 const ALL_REPLICAS_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The arguments of a send other than its messages.
+#[derive(Clone, Copy)]
+pub(crate) struct SendParams<'a> {
+    pub(crate) stream: &'a StreamRef,
+    pub(crate) sender: &'a Sender,
+    /// Whether to wait for the replicas beyond the majority.
+    pub(crate) all_replicas: bool,
+}
+
+/// The messages of one or more sends, which are committed together.
+#[derive(Clone, Copy)]
+struct Batch<'a> {
+    stream: &'a StreamRef,
+    messages: &'a [(&'a Sender, &'a NewMessage)],
+    all_replicas: bool,
+}
+
 /// Stores new messages on a majority of their replicas.
 pub struct Sends {
     coordinator: Arc<Coordinator>,
@@ -107,22 +124,22 @@ impl Sends {
         messages: Vec<NewMessage>,
         all_replicas: bool,
     ) -> Vec<StoreOutcome> {
+        let params = SendParams { stream, sender, all_replicas };
         // A retry needs a copy of the messages. Replicas are replaced only at the end of a joint
         // phase, so other sends can do without.
         if self.coordinator.is_layout_changing(stream) {
-            return Box::pin(self.route_across_views(stream, sender, messages, all_replicas)).await;
+            return Box::pin(self.route_across_views(params, messages)).await;
         }
-        self.route(stream, sender, messages, all_replicas).await
+        self.route(params, messages).await
     }
 
     /// Runs a send on this node or forwards it.
     async fn route(
         self: &Arc<Self>,
-        stream: &StreamRef,
-        sender: &Sender,
+        params: SendParams<'_>,
         messages: Vec<NewMessage>,
-        all_replicas: bool,
     ) -> Vec<StoreOutcome> {
+        let stream = params.stream;
         self.coordinator.preload(stream).await;
         let needs_space = |it: &NewMessage| it.ingress().policy().disk == AtLimit::Reject;
         if messages.iter().any(needs_space) && !self.coordinator.has_space_for(stream) {
@@ -136,19 +153,18 @@ impl Sends {
             false => self.coordinator.route_to_replica(stream),
         };
         let Route::Remote(nodes) = route else {
-            return self.admit(stream, sender, messages, all_replicas).await;
+            return self.admit(params, messages).await;
         };
-        Box::pin(self.forward_send(nodes, stream, sender, messages, all_replicas)).await
+        Box::pin(self.forward_send(nodes, params, messages)).await
     }
 
     /// Runs a send on this replica, alone or in a batch with others.
     pub(crate) async fn admit(
         self: &Arc<Self>,
-        stream: &StreamRef,
-        sender: &Sender,
+        params: SendParams<'_>,
         messages: Vec<NewMessage>,
-        all_replicas: bool,
     ) -> Vec<StoreOutcome> {
+        let SendParams { stream, sender, all_replicas } = params;
         let count = messages.len();
         if !self.accepts_send_ids(stream, &messages) {
             return vec![StoreOutcome::NotStored(ReplicaError::TooManyKeys); count];
@@ -169,7 +185,7 @@ impl Sends {
         let has_tick = send.messages.iter().any(|it| matches!(it.dedup, Some(Dedup::Tick(_))));
         if all_replicas || has_tick || self.is_near_size_limit(stream) || !is_small(&send) {
             // Boxed so that this large future does not increase the size of every send's future.
-            return Box::pin(self.commit_alone(stream, sender, &send.messages, all_replicas)).await;
+            return Box::pin(self.commit_alone(params, &send.messages)).await;
         }
         self.coalescer.submit(send).await.unwrap_or_else(|| vec![StoreOutcome::Unknown; count])
     }
@@ -190,13 +206,12 @@ impl Sends {
     /// Stores the messages of one send without coalescing.
     async fn commit_alone(
         &self,
-        stream: &StreamRef,
-        sender: &Sender,
+        SendParams { stream, sender, all_replicas }: SendParams<'_>,
         messages: &[NewMessage],
-        all_replicas: bool,
     ) -> Vec<StoreOutcome> {
         let messages: Vec<_> = messages.iter().map(|message| (sender, message)).collect();
-        match self.commit(stream, &messages, all_replicas, &mut |_| {}).await {
+        let batch = Batch { stream, messages: &messages, all_replicas };
+        match self.commit(batch, &mut |_| {}).await {
             Ok(outcomes) => outcomes,
             // Retry one by one, so that a duplicate or a message that still fits is not rejected
             // with the rest.
@@ -205,7 +220,9 @@ impl Sends {
                 for message in messages.chunks(1) {
                     let result = match stream.deadline.remaining().is_zero() {
                         true => Err(ReplicaError::Overloaded),
-                        false => self.commit(stream, message, all_replicas, &mut |_| {}).await,
+                        false => {
+                            self.commit(Batch { messages: message, ..batch }, &mut |_| {}).await
+                        }
                     };
                     outcomes.extend(
                         result.unwrap_or_else(|error| vec![StoreOutcome::NotStored(error)]),
@@ -223,11 +240,10 @@ impl Sends {
     /// Fails if the local replica accepts none of the messages.
     async fn commit(
         &self,
-        stream: &StreamRef,
-        messages: &[(&Sender, &NewMessage)],
-        all_replicas: bool,
+        batch: Batch<'_>,
         on_early: &mut EarlyOutcomes<'_, StoreOutcome>,
     ) -> Result<Vec<StoreOutcome>, ReplicaError> {
+        let Batch { stream, messages, .. } = batch;
         if !self.coordinator.clock().is_synchronized() {
             Box::pin(self.await_cluster_time(stream)).await?;
         }
@@ -238,7 +254,7 @@ impl Sends {
             let on_early = &mut |outcome_at: &dyn Fn(usize) -> Option<StoreOutcome>| {
                 on_early(&|i| outcome_at(i.checked_sub(done)?));
             };
-            match self.commit_part(stream, &messages[done..], all_replicas, on_early).await {
+            match self.commit_part(Batch { messages: &messages[done..], ..batch }, on_early).await {
                 Ok(part) if done == 0 => outcomes = part,
                 Ok(part) => outcomes.extend(part),
                 Err(error) if done == 0 => return Err(error),
@@ -267,9 +283,7 @@ impl Sends {
     /// Stores as many of the first messages as fit in one decision, and returns their outcomes.
     async fn commit_part(
         &self,
-        stream: &StreamRef,
-        messages: &[(&Sender, &NewMessage)],
-        all_replicas: bool,
+        Batch { stream, messages, all_replicas }: Batch<'_>,
         on_early: &mut EarlyOutcomes<'_, StoreOutcome>,
     ) -> Result<Vec<StoreOutcome>, ReplicaError> {
         for _ in 0..FILTER_ATTEMPTS_MAX {
@@ -616,11 +630,13 @@ impl CoalescedSend {
         for send in sends {
             messages.extend(send.messages.iter().map(|message| (&send.sender, message)));
         }
-        first.sends.commit(&first.stream, &messages, false, on_early).await.ok()
+        let batch = Batch { stream: &first.stream, messages: &messages, all_replicas: false };
+        first.sends.commit(batch, on_early).await.ok()
     }
 
     async fn run_alone(&self) -> Vec<StoreOutcome> {
-        self.sends.commit_alone(&self.stream, &self.sender, &self.messages, false).await
+        let params = SendParams { stream: &self.stream, sender: &self.sender, all_replicas: false };
+        self.sends.commit_alone(params, &self.messages).await
     }
 }
 

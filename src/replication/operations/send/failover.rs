@@ -1,10 +1,9 @@
 //! Sends that another node runs, and what their outcomes mean if they took several attempts.
 
-use super::{NewMessage, Sender, Sends, StoreOutcome};
+use super::{NewMessage, SendParams, Sends, StoreOutcome};
 use crate::operations::forward::calls::Call;
 use crate::operations::forward::policy::Failure;
 use crate::operations::forward::{Forwarded, Operation, calls};
-use crate::quorum::coordinator::StreamRef;
 use crate::quorum::layout_retry::may_be_layout_error;
 use std::sync::Arc;
 use tertulia_base::ids::NodeId;
@@ -15,19 +14,18 @@ impl Sends {
     /// [OperationsFollowTheLayout].
     pub(super) async fn route_across_views(
         self: &Arc<Self>,
-        stream: &StreamRef,
-        sender: &Sender,
+        params: SendParams<'_>,
         messages: Vec<NewMessage>,
-        all_replicas: bool,
     ) -> Vec<StoreOutcome> {
         let may_retry = |outcome: &StoreOutcome| match outcome {
             StoreOutcome::NotStored(error) => may_be_layout_error(*error),
             _ => false,
         };
         let mut retry = self.coordinator.layout_retry();
-        let mut stream = stream.clone();
+        let mut stream = params.stream.clone();
         loop {
-            let outcomes = self.route(&stream, sender, messages.clone(), all_replicas).await;
+            let outcomes =
+                self.route(SendParams { stream: &stream, ..params }, messages.clone()).await;
             if outcomes.is_empty() || !outcomes.iter().all(may_retry) {
                 return outcomes;
             }
@@ -41,16 +39,13 @@ impl Sends {
     pub(super) async fn forward_send(
         self: &Arc<Self>,
         nodes: Vec<NodeId>,
-        stream: &StreamRef,
-        sender: &Sender,
+        params: SendParams<'_>,
         messages: Vec<NewMessage>,
-        all_replicas: bool,
     ) -> Vec<StoreOutcome> {
-        let Some(with_ids) = self.with_send_ids(stream.generation, &messages) else {
-            return self.try_replicas(nodes, stream, sender, messages, all_replicas).await;
+        let Some(with_ids) = self.with_send_ids(params.stream.generation, &messages) else {
+            return self.try_replicas(nodes, params, messages).await;
         };
-        let mut outcomes =
-            self.try_replicas(nodes.clone(), stream, sender, with_ids, all_replicas).await;
+        let mut outcomes = self.try_replicas(nodes.clone(), params, with_ids).await;
         let mut rejected = Vec::new();
         for (i, (message, outcome)) in messages.into_iter().zip(&mut outcomes).enumerate() {
             match outcome {
@@ -63,7 +58,7 @@ impl Sends {
         // If the stream accepts no more ids, send those messages without one.
         if !rejected.is_empty() {
             let (indexes, messages): (Vec<_>, Vec<_>) = rejected.into_iter().unzip();
-            let retried = self.try_replicas(nodes, stream, sender, messages, all_replicas);
+            let retried = self.try_replicas(nodes, params, messages);
             indexes.into_iter().zip(retried.await).for_each(|(i, outcome)| outcomes[i] = outcome);
         }
         outcomes
@@ -72,20 +67,16 @@ impl Sends {
     async fn try_replicas(
         self: &Arc<Self>,
         nodes: Vec<NodeId>,
-        stream: &StreamRef,
-        sender: &Sender,
+        params: SendParams<'_>,
         messages: Vec<NewMessage>,
-        all_replicas: bool,
     ) -> Vec<StoreOutcome> {
         let mut may_have_been_stored = false;
         let send = ForwardedSend {
-            stream,
-            sender,
+            params,
             messages: &messages,
-            all_replicas,
             may_have_been_stored: &mut may_have_been_stored,
         };
-        let outcomes = match self.forwarder.forward(nodes, stream, send).await {
+        let outcomes = match self.forwarder.forward(nodes, params.stream, send).await {
             Forwarded::Done(mut outcomes) => {
                 // `is_local` was set by the node that ran the send. This node stores the message
                 // only if the `Store` request reaches it, so clear the flag.
@@ -96,9 +87,7 @@ impl Sends {
                 }
                 outcomes
             }
-            Forwarded::RunLocally => {
-                Box::pin(self.admit(stream, sender, messages, all_replicas)).await
-            }
+            Forwarded::RunLocally => Box::pin(self.admit(params, messages)).await,
             Forwarded::Rejected(error) | Forwarded::Unavailable(error) => {
                 vec![StoreOutcome::NotStored(error); messages.len()]
             }
@@ -118,10 +107,8 @@ impl Sends {
 }
 
 struct ForwardedSend<'a> {
-    stream: &'a StreamRef,
-    sender: &'a Sender,
+    params: SendParams<'a>,
     messages: &'a [NewMessage],
-    all_replicas: bool,
     /// Set if an attempt has an unknown outcome, so that a later rejection is not final.
     may_have_been_stored: &'a mut bool,
 }
@@ -130,7 +117,8 @@ impl Operation for ForwardedSend<'_> {
     type Response = Vec<StoreOutcome>;
 
     fn start_attempt(&mut self) -> Call<Self::Response> {
-        calls::send(self.stream, self.sender.clone(), self.messages.to_vec(), self.all_replicas)
+        let SendParams { stream, sender, all_replicas } = self.params;
+        calls::send(stream, sender.clone(), self.messages.to_vec(), all_replicas)
     }
 
     fn finish_attempt(&mut self, result: &Result<Self::Response, Failure>) {
