@@ -110,7 +110,9 @@ impl Load {
     async fn send(&self, path: &str, body: &str, key: Option<&str>) -> TestResult {
         let request = json!({ "messages": [{ "body": body }] });
         let path = format!("{path}/messages");
-        self.script.call(self.pick_node(), Method::POST, &path, key, Some(request)).await.map(drop)
+        let response =
+            self.script.call(self.pick_node(), Method::POST, &path, key, Some(request)).await?;
+        expect(&path, &response, "/results/0/status", json!("stored"))
     }
 
     /// Receives the only message, which must have `body`.

@@ -33,8 +33,6 @@ pub(super) struct StoreTally<'a> {
     is_retry: bool,
     /// Whether a replica that also stores a conflicting message was counted.
     is_contested: bool,
-    /// Whether this is the first round. If so, a replica that already has the message must have it
-    /// from an earlier send.
     is_first_round: bool,
     pub(super) tally: Tally,
     /// The conflicting messages that hold this message's key.
@@ -62,8 +60,8 @@ impl StoreTally<'_> {
             Some(vote @ (StoreVote::Known(hlc) | StoreVote::Contested(hlc))) => {
                 self.is_contested |= matches!(vote, StoreVote::Contested(_));
                 // Another replica has an earlier send of the message, which this node may have
-                // missed [G8].
-                self.is_duplicate |= self.is_first_round;
+                // missed [G8]. With the same timestamp, it got this send from repair or an earlier round.
+                self.is_duplicate |= hlc != self.hlc;
                 self.hlc = self.hlc.min(hlc);
                 self.tally.record_yes(node);
             }
@@ -96,8 +94,8 @@ impl StoreTally<'_> {
     }
 
     /// Returns the outcome if the message is new and stored on a majority, which no later response
-    /// or round can undo [RejectedMeansNotStored]. Only the first round can determine whether the
-    /// message is new [G8].
+    /// or round can undo [RejectedMeansNotStored]. An earlier round may have found a duplicate, so
+    /// this applies only to the first [G8].
     pub(super) fn early_outcome(&self) -> Option<StoreOutcome> {
         let is_new = |stored: &StoreOutcome| {
             matches!(stored, StoreOutcome::Done { is_duplicate: false, .. })
