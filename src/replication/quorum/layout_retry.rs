@@ -9,7 +9,7 @@
 use super::coordinator::{Coordinator, StreamRef};
 use std::time::Duration;
 use tertulia_base::backoff::Backoff;
-use tertulia_base::limits::LAYOUT_PROPAGATION_TIMEOUT;
+use tertulia_base::limits::{LAYOUT_PROPAGATION_TIMEOUT, OPERATION_TIMEOUT};
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::op::{ReplicaError, Response};
 use tokio::time::{Instant, timeout};
@@ -19,21 +19,28 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_
 /// No retry is scheduled with less time left, so that the caller gets a failure instead of a timeout.
 const TIME_LEFT_MIN: Duration = Duration::from_millis(400);
 
-/// The retries of one operation. They end [`LAYOUT_PROPAGATION_TIMEOUT`] after its first failure.
+/// The retries of one operation.
 pub(crate) struct LayoutRetry<'a> {
     coordinator: &'a Coordinator,
     retries: u32,
     first_failed_at: Option<Instant>,
+    /// How long the retries continue after the first failure.
+    limit: Duration,
 }
 
 impl LayoutRetry<'_> {
+    /// Allows retries until the deadline, for an operation that may span several layout versions.
+    pub(crate) fn until_deadline(self) -> Self {
+        Self { limit: OPERATION_TIMEOUT, ..self }
+    }
+
     /// Waits until a failed round is worth repeating, and returns the stream with its current view.
     /// Returns `None` if the failure is final.
     pub(crate) async fn next_round(&mut self, failed: &StreamRef) -> Option<StreamRef> {
         let coordinator = self.coordinator;
         let first_failed_at = *self.first_failed_at.get_or_insert_with(Instant::now);
         if !coordinator.is_layout_changing(failed)
-            || first_failed_at.elapsed() >= LAYOUT_PROPAGATION_TIMEOUT
+            || first_failed_at.elapsed() >= self.limit
             || failed.deadline.remaining() < TIME_LEFT_MIN
         {
             return None;
@@ -51,11 +58,35 @@ impl LayoutRetry<'_> {
         let next = self.next_round(failed).await?;
         (!next.deadline.is_forwarded() || self.coordinator.is_replica(&next)).then_some(next)
     }
+
+    /// Runs an operation that is safe to repeat, until a layout change cannot explain its failure.
+    pub(crate) async fn run<T, F>(
+        mut self,
+        stream: &StreamRef,
+        attempt: impl Fn(StreamRef) -> F,
+    ) -> Result<T, ReplicaError>
+    where
+        F: Future<Output = Result<T, ReplicaError>>,
+    {
+        let mut stream = stream.clone();
+        loop {
+            let error = match attempt(stream.clone()).await {
+                Err(error) if may_be_layout_error(error) => error,
+                result => return result,
+            };
+            stream = self.next_route(&stream).await.ok_or(error)?;
+        }
+    }
 }
 
 impl Coordinator {
     pub(crate) fn layout_retry(&self) -> LayoutRetry<'_> {
-        LayoutRetry { coordinator: self, retries: 0, first_failed_at: None }
+        LayoutRetry {
+            coordinator: self,
+            retries: 0,
+            first_failed_at: None,
+            limit: LAYOUT_PROPAGATION_TIMEOUT,
+        }
     }
 
     /// Returns whether this node or a replica may be in another view than the operation.
@@ -65,24 +96,13 @@ impl Coordinator {
             && rule_on(Rule::OperationsFollowTheLayout)
     }
 
-    /// Runs an operation that is safe to repeat, until a layout change cannot explain its failure.
-    pub(crate) async fn follow_layout<T, F>(
+    /// Runs an operation with [`LayoutRetry::run`] and the default limit.
+    pub(crate) fn follow_layout<T, F: Future<Output = Result<T, ReplicaError>>>(
         &self,
         stream: &StreamRef,
         attempt: impl Fn(StreamRef) -> F,
-    ) -> Result<T, ReplicaError>
-    where
-        F: Future<Output = Result<T, ReplicaError>>,
-    {
-        let mut retry = self.layout_retry();
-        let mut stream = stream.clone();
-        loop {
-            let error = match attempt(stream.clone()).await {
-                Err(error) if may_be_layout_error(error) => error,
-                result => return result,
-            };
-            stream = retry.next_route(&stream).await.ok_or(error)?;
-        }
+    ) -> impl Future<Output = Result<T, ReplicaError>> {
+        self.layout_retry().run(stream, attempt)
     }
 
     /// Returns whether a replica rejected a request because it is not in the request's view. This

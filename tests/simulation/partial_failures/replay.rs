@@ -3,17 +3,20 @@
 use super::{MONITOR_INTERVAL, WARM_UP, check_rule, set_latency};
 use crate::directed::{self, Script, TestResult, eventually, slow_tests};
 use crate::faults::Fault;
+use futures_util::future::try_join_all;
 use serde_json::json;
 use std::rc::Rc;
 use std::time::Duration;
 use tertulia_base::rules::Rule;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 const TOPIC: &str = "/topics/feed";
 const REPLAY: &str = "/topics/feed/subscriptions/replay";
 const MESSAGES: u64 = 6_000;
 
 slow_tests! {
+    h151_slow_replays_continue_while_the_cluster_grows:
+        directed::run_with_joiners(5, 3, WARM_UP, replay_during_growth);
     g30_long_replay_outlasts_its_request_and_its_node: directed::run(3, MONITOR_INTERVAL, replay_slowly);
     h123_replay_includes_a_message_that_is_corrupt_on_one_replica:
         check_rule(3, replay_corrupt_message, Rule::BackfillsWaitForRepair, "incomplete");
@@ -43,13 +46,48 @@ async fn replay_corrupt_message(script: Rc<Script>) -> TestResult {
     }
 }
 
-/// The client gives up after the first request, and the node that served it is killed.
-async fn replay_slowly(script: Rc<Script>) -> TestResult {
+async fn fill_topic(script: &Script, count: u64) -> TestResult {
     script.put(0, TOPIC, json!({ "keep_seconds": 3_600 })).await?;
-    for _ in 0..MESSAGES / 100 {
+    for _ in 0..count / 100 {
         let request = json!({ "messages": vec![json!({ "body": "x" }); 100] });
         script.post(0, &format!("{TOPIC}/messages"), request).await?;
     }
+    Ok(())
+}
+
+/// Starts a replay every second. Only its deadline may make a request fail, and no message may be
+/// skipped.
+async fn replay_during_growth(script: Rc<Script>) -> TestResult {
+    fill_topic(&script, MESSAGES).await?;
+    script.heal().await;
+    set_latency(&script, Duration::from_millis(80)).await;
+    let replay = async |index: u32| {
+        sleep(index * WARM_UP).await;
+        let path = format!("{REPLAY}{index}");
+        let config = json!({ "start_at": "1970-01-01T00:00:00Z" });
+        let create = async || script.put(index as usize % 3, &path, config.clone()).await;
+        let started_at = Instant::now();
+        if let Err(error) = create().await {
+            if started_at.elapsed() < Duration::from_millis(8_500) {
+                return Err(format!("gave up after {:?}: {error}", started_at.elapsed()));
+            }
+            eventually(60 * WARM_UP, create).await?;
+        }
+        Ok(path)
+    };
+    let paths = try_join_all((0..12).map(replay)).await?;
+    script.wait_for_members(5).await?;
+    sleep(5 * WARM_UP).await;
+    for path in paths {
+        let stats = &script.get(0, &path).await?["stats"];
+        assert!(stats["ready"] == MESSAGES && stats["approximate"] == false, "{path}: {stats}");
+    }
+    Ok(())
+}
+
+/// The client gives up after the first request, and the node that served it is killed.
+async fn replay_slowly(script: Rc<Script>) -> TestResult {
+    fill_topic(&script, MESSAGES).await?;
     set_latency(&script, Duration::from_millis(200)).await;
     sleep(2 * WARM_UP).await;
     let config = json!({ "start_at": "1970-01-01T00:00:00Z" });

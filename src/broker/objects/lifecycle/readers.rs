@@ -53,7 +53,10 @@ impl SubscriptionLifecycle {
                     Backfill { reader: id, filter: value.filter.clone(), replay_from_ms };
                 has_backlog = match self.subscription_sets.backfill_reader(&stream, &backfill).await
                 {
-                    Err(op::ReplicaError::Overloaded) => return Err(STILL_BACKFILLING),
+                    // A new replica is behind until it has copied the topic.
+                    Err(op::ReplicaError::Overloaded | op::ReplicaError::Behind) => {
+                        return Err(STILL_BACKFILLING);
+                    }
                     Err(op::ReplicaError::MemoryLimit) => return Err(BACKFILL_LACKS_MEMORY),
                     result => self.lookup.map_topic_error(value.topic, result).await?,
                 };

@@ -141,7 +141,7 @@ impl Subscriptions {
         backfill: &Backfill,
     ) -> Result<bool, ReplicaError> {
         let attempt = |stream| async move { self.backfill_reader_in_view(&stream, backfill).await };
-        self.coordinator.follow_layout(stream, attempt).await
+        self.coordinator.layout_retry().until_deadline().run(stream, attempt).await
     }
 
     async fn backfill_reader_in_view(
