@@ -5,6 +5,7 @@ use super::settlements::SettlementBatch;
 use poem_openapi::OpenApi;
 use std::time::Duration;
 use tertulia_base::limits;
+use tertulia_broker::messages::admin::PurgeReport;
 use tertulia_broker::{self as broker, Source};
 use tertulia_dto::convert::{FromBroker, IntoBroker};
 use tertulia_dto::messages::send_result;
@@ -90,8 +91,7 @@ impl MessageRoutes {
         queue: Path<QueueSegment>,
     ) -> Result<JsonResponse<PurgeResult>, Problem> {
         let future = auth.app.broker.message_admin.purge(&auth.caller, Source::Queue(&queue.0.0));
-        let purged_count = future.await?;
-        Ok(JsonResponse::ok(PurgeResult { purged_count, approximate: false }))
+        Ok(purge_response(future.await?))
     }
 
     /// Receive messages
@@ -187,6 +187,15 @@ pub(crate) fn send_response(
     }
     let problems: Vec<Problem> = outcomes.into_iter().filter_map(|(_, problem)| problem).collect();
     Err(batch_problem(problems, |index| format!("messages[{index}]")))
+}
+
+/// Responds with 202 if the purge is still running.
+pub(super) fn purge_response(
+    PurgeReport { count, is_running }: PurgeReport,
+) -> JsonResponse<PurgeResult> {
+    let result =
+        PurgeResult { purged_count: count, approximate: is_running, in_progress: is_running };
+    if is_running { JsonResponse::accepted(result) } else { JsonResponse::ok(result) }
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Publishing to topics, and receiving and settling messages through subscriptions.
 
 use super::admin::{message_response, page_response};
-use super::messages::{receive_from, send_response};
+use super::messages::{purge_response, receive_from, send_response};
 use super::settlements::{extend_one, force_release, settle_all, settle_one};
 use poem_openapi::OpenApi;
 use tertulia_broker::{Action, PublishResult, Settlement, Source};
@@ -125,8 +125,7 @@ impl TopicMessageRoutes {
     ) -> Result<JsonResponse<PurgeResult>, Problem> {
         let future =
             auth.app.broker.message_admin.purge(&auth.caller, source(&topic, &subscription));
-        let purged_count = future.await?;
-        Ok(JsonResponse::ok(PurgeResult { purged_count, approximate: false }))
+        Ok(purge_response(future.await?))
     }
 
     /// Retry a subscription's failed messages now

@@ -126,7 +126,13 @@ pub(super) struct PurgeFlags {
 impl PurgeFlags {
     pub(super) fn into_request(self) -> CliRequest {
         CliRequest::new(Method::DELETE, self.source.path("messages"), |response| {
-            let PurgeResult { purged_count, approximate } = response.json()?;
+            let PurgeResult { purged_count, approximate, in_progress } = response.json()?;
+            if in_progress {
+                return Ok(format!(
+                    "still deleting about {purged_count} messages in the background; \
+                     purge again if their number stops falling\n"
+                ));
+            }
             let about = if approximate { "about " } else { "" };
             Ok(format!("{about}{purged_count} messages deleted\n"))
         })

@@ -129,10 +129,13 @@ page!(
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(poem_openapi::Object))]
 pub struct PurgeResult {
-    /// The number of messages removed.
+    /// The number of messages removed, or to be removed in total if the purge is in progress.
     pub purged_count: i64,
     /// Whether `purged_count` is an estimate.
     pub approximate: bool,
+    /// Whether the purge continues in the background.
+    #[serde(default)]
+    pub in_progress: bool,
 }
 
 /// Selects the dead letters to redrive.

@@ -56,6 +56,7 @@ use tertulia_replication::maintenance::links::{Link as DeliveryLink, Provenance}
 use tertulia_replication::operations::Operations;
 use tertulia_replication::operations::admin::browse::BrowseOptions;
 use tertulia_replication::operations::admin::browse::MessageSnapshot;
+use tertulia_replication::operations::admin::purge::PurgeOutcome;
 use tertulia_replication::operations::admin::redrive::RedriveResult;
 use tertulia_replication::operations::admin::subscribe::Backfill;
 use tertulia_replication::operations::receive::carried_acks::CarriedAcks;
@@ -1026,7 +1027,12 @@ impl ReplicaCluster {
         reader: SubscriptionId,
     ) -> Result<Option<u64>, ReplicaError> {
         let Member { operations, stream, .. } = &self.0.members[node];
-        self.run_and_wait_idle(operations.purger.purge(&stream.with_new_deadline(), reader)).await
+        let stream = stream.with_new_deadline();
+        Ok(match self.run_and_wait_idle(operations.purger.purge(&stream, reader)).await? {
+            PurgeOutcome::Done(count) => Some(count),
+            PurgeOutcome::Running { count, completion } => completion.await.then_some(count),
+            PurgeOutcome::Unknown => None,
+        })
     }
 
     /// Returns the number of repair calls on a link since this was last called, and their bytes.

@@ -8,6 +8,7 @@ mod lagging;
 mod late_sends;
 mod load;
 mod outdated_layouts;
+mod purges;
 mod receives;
 mod replay;
 mod schedules;

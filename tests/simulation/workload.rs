@@ -427,7 +427,9 @@ impl Client {
             let count = response["purged_count"].as_u64().unwrap();
             self.shared.hit(sometimes::PURGED, u64::from(count > 0));
         }
-        self.record(vec![line], &[reply.settle_outcome()]);
+        let is_running = matches!(reply, Reply::Response(202, _));
+        let outcome = if is_running { Outcome::Unknown } else { reply.settle_outcome() };
+        self.record(vec![line], &[outcome]);
     }
 
     async fn redrive(&mut self, queue: &'static str) {

@@ -42,7 +42,10 @@ const openPurge = ({ name, calls }) => showForm({
   text: t("purge.text"),
   confirm: t("purge"),
   danger: true,
-  run: async () => t("purge.done", { n: (await calls.purge()).purged_count }),
+  run: async () => {
+    const result = await calls.purge();
+    return t(result.in_progress ? "purge.running" : "purge.done", { n: result.purged_count });
+  },
 });
 
 /** @param {string} queue */

@@ -77,6 +77,10 @@ export const MESSAGES_TEXTS = {
     "All messages, including leased ones and dead letters, will be deleted. This cannot be undone.",
     "Se eliminarán todos los mensajes, incluidos los reservados y los fallidos. Esta acción no se puede deshacer.",
   ],
+  "purge.running": [
+    "Still deleting about {n} messages in the background. Purge again if their number stops falling.",
+    "Se siguen eliminando unos {n} mensajes en segundo plano. Si su número deja de bajar, hay que repetir la purga.",
+  ],
   "purge.done": ["{n} message deleted.|{n} messages deleted.", "Se eliminó {n} mensaje.|Se eliminaron {n} mensajes."],
   danger: ["Danger zone", "Zona de peligro"],
   "delete.title": ["Delete “{name}”?", "¿Eliminar «{name}»?"],

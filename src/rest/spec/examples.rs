@@ -303,7 +303,7 @@ fn message_or_status_response(schema: &str) -> Option<String> {
             "receipt": "AQ9fX3JlY2VpcHRfX2Zyb21fX3JlY2VpdmU", "status": "done"}],
             "failed_count": 0}"#
         }
-        "PurgeResult" => r#"{"purged_count": 12, "approximate": false}"#,
+        "PurgeResult" => r#"{"purged_count": 12, "approximate": false, "in_progress": false}"#,
         "RedriveResult" => r#"{"moved_count": 2, "remaining_count": 0, "skipped_count": 0}"#,
         "RetryResult" => r#"{"retried_count": 2, "remaining_count": 0, "skipped_count": 0}"#,
         "RescheduleResult" => r#"{"id": "Xk2abcdefgh", "ready_at": "2026-01-02T03:05:05.678Z"}"#,

@@ -251,7 +251,7 @@ async fn purge_deletes_messages_in_all_states_but_not_later_ones() {
     send(&broker, &ana, "later", Due::After(60)).await;
     let messages = receive(&broker, &ana, 2).await;
     release(&broker, &ana, &messages[0], ReleaseOutcome::Poison).await;
-    assert_eq!(broker.message_admin.purge(&ana, Q).await, Ok(4));
+    assert_eq!(broker.message_admin.purge(&ana, Q).await.map(|it| it.count), Ok(4));
     assert_eq!(browse_all(&broker, &ana, None).await, []);
     send(&broker, &ana, "after", Due::Default).await;
     assert_eq!(receive(&broker, &ana, 10).await.len(), 1);
@@ -268,7 +268,7 @@ async fn emptying_a_draining_queue_wakes_the_deletion_task() {
         broker.deletions.delete_queue(&ana, "q", MessagePolicy::Drain, None).await.unwrap();
         let notification = broker.deletions.deletion_signal.notified();
         if use_purge {
-            assert_eq!(broker.message_admin.purge(&ana, Q).await, Ok(1));
+            assert_eq!(broker.message_admin.purge(&ana, Q).await.map(|it| it.count), Ok(1));
         } else {
             broker.message_admin.delete_message(&ana, Q, &id).await.unwrap();
         }

@@ -4,6 +4,7 @@ use super::browse::Browser;
 use crate::operations::settle::{SettleOutcome, Settlements, unleased_item};
 use crate::quorum::coordinator::{CATCH_UP_DELAY, Coordinator, StreamRef};
 use crate::repair::Repairer;
+use futures_util::future::BoxFuture;
 use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::format::FormatLevel;
@@ -20,8 +21,9 @@ use tertulia_protocol::op::{
 use tertulia_protocol::quorum::is_quorum;
 use tertulia_protocol::stream::{MessageId, PURGE_STEP_MESSAGES, Position, PurgeCursors};
 use tokio::sync::{Semaphore, oneshot};
+use tokio::time::timeout;
 
-/// The maximum number of purges on a node that continue if their clients stop waiting.
+/// The maximum number of purges on a node that may continue after their deadline.
 const DETACHED_PURGES_MAX: usize = 16;
 /// The maximum number of times that a purge starts over because it has lost its listing.
 const RESTARTS_MAX: usize = 4;
@@ -50,12 +52,24 @@ enum Progress {
     Unknown,
 }
 
+/// The state of a purge when its caller stops waiting.
+pub enum PurgeOutcome {
+    /// This many messages were settled.
+    Done(u64),
+    /// The purge of about `count` messages continues. `completion` resolves to whether it succeeded.
+    Running { count: u64, completion: BoxFuture<'static, bool> },
+    /// The purge has stopped, and may have settled some of the messages.
+    Unknown,
+}
+
 /// The outcome of purging the messages of one listing.
 enum Pass {
     /// All of them are settled. Has their number.
     Done(u64),
     /// The replicas cannot continue the listing, which was to have this many messages.
     ListingLost(u64),
+    /// The deadline has passed, and the purge of this many messages continues.
+    Running(u64, oneshot::Receiver<Pass>),
     Unknown,
 }
 
@@ -160,8 +174,7 @@ impl Purger {
     }
 
     /// Settles every message that a read quorum has seen. This covers all sends acknowledged before
-    /// the call, and none made after it [G13]. Returns the number of messages, or `None` if no
-    /// majority confirmed the purge.
+    /// the call, and none made after it [G13]. Returns by the deadline, even if steps remain.
     ///
     /// # Errors
     /// Returns [`ReplicaError`] if the purge is rejected. No message was settled in that case.
@@ -170,21 +183,21 @@ impl Purger {
         self: &Arc<Self>,
         stream: &StreamRef,
         reader: SubscriptionId,
-    ) -> Result<Option<u64>, ReplicaError> {
-        let mut stream = stream.clone();
+    ) -> Result<PurgeOutcome, ReplicaError> {
         let mut total = 0;
-        // A new listing includes later messages, so only a caller that still waits may start one.
         for restarts in 0..=RESTARTS_MAX {
-            match self.run_pass(&stream, reader).await {
-                Ok(Pass::Done(count)) => return Ok(Some(count.max(total))),
+            match self.run_pass(&self.coordinator.with_current_view(stream), reader).await {
+                Ok(Pass::Done(count)) => return Ok(PurgeOutcome::Done(count.max(total))),
+                Ok(Pass::Running(count, pass)) => {
+                    let completion = Box::pin(async { matches!(pass.await, Ok(Pass::Done(_))) });
+                    return Ok(PurgeOutcome::Running { count: count.max(total), completion });
+                }
                 Ok(Pass::ListingLost(count)) => total = count.max(total),
                 Err(error) if restarts == 0 => return Err(error),
                 Ok(Pass::Unknown) | Err(_) => break,
             }
-            let current = self.coordinator.with_current_view(&stream).with_new_deadline();
-            stream = current;
         }
-        Ok(None)
+        Ok(PurgeOutcome::Unknown)
     }
 
     /// Starts a listing, and settles its messages.
@@ -194,7 +207,10 @@ impl Purger {
         reader: SubscriptionId,
     ) -> Result<Pass, ReplicaError> {
         let listing = self.list(stream, reader, PurgeCursors::new(), PURGE_STEP_MESSAGES).await;
+        // A listing from after the response would include later messages [G13].
+        let listing = listing.filter(|_| !stream.deadline.remaining().is_zero());
         let mut listing = listing.ok_or(ReplicaError::Overloaded)?;
+        let pending_count = listing.pending_count;
         match self.step(stream, reader, &mut listing.dots).await? {
             Progress::Done(count) if !listing.has_next_page() => return Ok(Pass::Done(count)),
             Progress::Done(_) | Progress::Partial => {}
@@ -203,15 +219,20 @@ impl Purger {
         // The remaining steps may take longer than the client waits.
         let finishing = self.clone().finish(stream.clone(), reader, listing);
         let Ok(permit) = self.detached_purges.clone().try_acquire_owned() else {
-            return Ok(finishing.await);
+            return Ok(timeout(stream.deadline.remaining(), finishing)
+                .await
+                .unwrap_or(Pass::Unknown));
         };
-        let (sender, receiver) = oneshot::channel();
+        let (sender, mut receiver) = oneshot::channel();
         let work = async move {
             _ = sender.send(finishing.await);
             drop(permit);
         };
         self.coordinator.replica().tasks().spawn(OnStop::Cancel, Box::pin(work));
-        Ok(receiver.await.unwrap_or(Pass::Unknown))
+        match timeout(stream.deadline.remaining(), &mut receiver).await {
+            Ok(pass) => Ok(pass.unwrap_or(Pass::Unknown)),
+            Err(_) => Ok(Pass::Running(pending_count, receiver)),
+        }
     }
 
     /// Takes the remaining steps of a large purge, each with a deadline of its own. Reports the
@@ -285,7 +306,7 @@ impl Purger {
         let ids: Vec<_> = dots.keyed().collect();
         // A replica that hangs must not use up the time for the next attempt.
         let patience = stream.deadline.remaining() / 4;
-        let query = tokio::time::timeout(patience, self.repairer.unknown_to_majority(stream, &ids));
+        let query = timeout(patience, self.repairer.unknown_to_majority(stream, &ids));
         for id in query.await.unwrap_or_default() {
             dots.remove(Dot::Keyed(id));
         }
