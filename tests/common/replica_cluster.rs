@@ -441,6 +441,12 @@ impl ReplicaCluster {
         Self::build_at_first_level(3, put_record).await.raise_level(level)
     }
 
+    /// Like [`Self::at_level`], for a topic.
+    pub async fn with_topic_at_level(level: FormatLevel) -> Self {
+        let put_record = async |registers: &Registers, key: &[u8]| put_topic(registers, key).await;
+        Self::build_at_first_level(3, put_record).await.raise_level(level)
+    }
+
     pub fn raise_level(self, level: FormatLevel) -> Self {
         for member in &self.0.members {
             member.replica.store().format().raise(level).unwrap();

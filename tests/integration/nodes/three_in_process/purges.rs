@@ -4,6 +4,16 @@
 use super::*;
 use tertulia_base::format::FormatLevel;
 
+/// Sends more keyed messages than one step of a purge covers, and returns their number.
+async fn send_two_pages(cluster: &ReplicaCluster, node: usize) -> u64 {
+    let batches = tertulia_protocol::stream::PURGE_STEP_MESSAGES as u64 / 100 + 1;
+    for batch in 0..batches {
+        let messages = (0..100).map(|n| keyed(&format!("{batch}-{n}"), "one"));
+        cluster.send_batch_at(node, messages.collect()).await;
+    }
+    batches * 100
+}
+
 /// A message is settled and garbage-collected after the purge has listed it. The purge can no
 /// longer settle it, and must not wait for that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -95,12 +105,47 @@ async fn r32_purge_of_several_pages_is_complete_at_each_format_level() {
     for level in [FormatLevel::FIRST, FormatLevel::LATEST] {
         let cluster = ReplicaCluster::at_level(level).await;
         cluster.disconnect(2);
-        let batches = tertulia_protocol::stream::PURGE_STEP_MESSAGES as u64 / 100 + 1;
-        for batch in 0..batches {
-            let messages = (0..100).map(|n| keyed(&format!("{batch}-{n}"), "one"));
-            cluster.send_batch_at(0, messages.collect()).await;
-        }
-        assert_eq!(cluster.purge_at(0).await, Ok(Some(batches * 100)));
+        let count = send_two_pages(&cluster, 0).await;
+        assert_eq!(cluster.purge_at(0).await, Ok(Some(count)));
         assert_eq!([cluster.count(0).await, cluster.count(1).await], [0, 0]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r32_purge_starts_over_if_a_replica_loses_its_listing() {
+    let cluster = ReplicaCluster::at_level(FormatLevel::V0_3).await;
+    let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("expected three replicas") };
+    cluster.disconnect(c);
+    let count = send_two_pages(&cluster, a).await;
+    cluster.hold_between(b, a);
+    let reload = async {
+        cluster.wait_for_response_between(b, a).await;
+        cluster.unload(a);
+        cluster.release_between(b, a);
+    };
+    let (purged, ()) = tokio::join!(cluster.purge_at(b), reload);
+    assert_eq!(purged, Ok(Some(count)));
+    assert_eq!([cluster.count(a).await, cluster.count(b).await], [0, 0]);
+}
+
+/// Version 0.2 would not take the remaining steps. Node 2 learns of the removal through repair.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn g32_removed_subscription_is_purged_in_steps_only_from_level_0_3() {
+    let reader = tertulia_base::ids::SubscriptionId([1; 16]);
+    for level in [FormatLevel::FIRST, FormatLevel::V0_3] {
+        let cluster = ReplicaCluster::with_topic_at_level(level).await;
+        cluster.activate_subscriptions_at(0, 1, &[reader]).await;
+        send_two_pages(&cluster, 0).await;
+        cluster.disconnect(2);
+        cluster.activate_subscriptions_at(0, 2, &[]).await;
+        cluster.reconnect(2).await;
+        cluster.catch_up(2, 0).await;
+        for node in 0..3 {
+            cluster.unload(node);
+            let parts = cluster.components(node);
+            let cell = parts.replica.cell(parts.stream.generation).await.unwrap();
+            let has_steps_left = cell.decide(|state| state.is_draining(reader));
+            assert_eq!(has_steps_left, level == FormatLevel::V0_3, "node {node} at {level:?}");
+        }
     }
 }
