@@ -35,6 +35,10 @@ slow_tests! {
         check_rule(3, retry_corrupt_send, Rule::DiscardedMessagesAreForgotten, "not delivered");
     h142_listing_shows_a_message_from_before_the_peers_restarted:
         check_rule(3, list_after_peers_restart, Rule::CursorsRequireCompleteLogs, "is missing");
+    h143_dead_lettering_is_merged_after_a_stale_lease:
+        check_rule(3, poison_behind_cut_link, Rule::UnmergedChunksAreRetried, "disagree");
+    h148_publish_reaches_a_subscription_whose_record_was_missed:
+        check_rule(3, subscribe_behind_cut_link, Rule::MissingFiltersAreFetched, "skipped");
 }
 
 /// Creates an empty queue and returns its replicas, dispatcher first.
@@ -112,6 +116,52 @@ async fn list_after_peers_restart(script: Rc<Script>) -> TestResult {
             return Err(format!("a message is missing: {page}"));
         }
         sleep(10 * WARM_UP).await;
+    }
+    Ok(())
+}
+
+/// The dispatcher misses a dead-lettering, and reads it from the change logs during the lease.
+async fn poison_behind_cut_link(script: Rc<Script>) -> TestResult {
+    let [a, b, _] = create(&script, json!({})).await?;
+    let listing = format!("{QUEUE}/messages");
+    for lease_seconds in [2, 4, 8] {
+        send_one(&script, a, json!({ "body": "m" })).await?;
+        let leased = lease(&script, a, json!({ "lease_seconds": lease_seconds })).await?;
+        cut_link(&script, a, b).await;
+        poison(&script, b, QUEUE, &leased[0]).await?;
+        script.heal().await;
+        // Each listing makes the dispatcher sync.
+        for _ in 0..=lease_seconds {
+            sleep(WARM_UP).await;
+            script.get(a, &listing).await?;
+        }
+        let stats = &script.get(a, QUEUE).await?["stats"];
+        if stats["approximate"] == true {
+            return Err(format!("the replicas disagree: {stats}"));
+        }
+        sleep(5 * WARM_UP).await;
+    }
+    Ok(())
+}
+
+/// The dispatcher misses a new subscription. A keyed publish makes it read the subscription set.
+async fn subscribe_behind_cut_link(script: Rc<Script>) -> TestResult {
+    let topic = "/topics/feed";
+    let first = format!("{topic}/subscriptions/first");
+    script.put(0, topic, json!({})).await?;
+    script.put(0, &first, json!({})).await?;
+    let [a, b, c] = script.replicas(&first).await?.try_into().unwrap();
+    for round in 0..ROUNDS {
+        let path = format!("{topic}/subscriptions/s{round}");
+        cut_link(&script, a, b).await;
+        script.put(b, &path, json!({ "filter": { "routing_key": "k" } })).await?;
+        let message = json!({ "body": "m", "routing_key": "k", "dedup_id": round.to_string() });
+        script.post(a, &format!("{topic}/messages"), json!({ "messages": [message] })).await?;
+        script.heal().await;
+        sleep(5 * WARM_UP).await;
+        if script.receive(c, &path).await?.is_empty() {
+            return Err(format!("the publish skipped {path}"));
+        }
     }
     Ok(())
 }
