@@ -10,9 +10,9 @@
 //!
 //! A settlement through this node frees capacity immediately. To detect settlements through other
 //! nodes, the consumer checks the local replica whenever it is at capacity, and before it treats a
-//! lease as expired. If it has found any and its node then loses the replica, it queries a majority
-//! instead. On a node that never had one, it frees the capacity when it next renews the lease. If it
-//! releases an already settled message, the replicas ignore the release.
+//! lease as expired. On a node without a replica it queries a majority instead, but rarely until it
+//! has found such a settlement. If it releases an already settled message, the replicas ignore the
+//! release.
 
 use super::receipts::Receipt;
 use super::receive::{ReceiveMode, ReceiveRequest, ReceivedMessage, Receiver};
@@ -121,7 +121,7 @@ struct DeliveryState {
     stop_reason: Option<StopReason>,
     /// Set if the client has announced its departure, so that a disconnect is not a crash.
     departure: Option<Departure>,
-    /// Whether the local replica has shown a settlement that did not go through this node.
+    /// Whether a lease has ended without a settlement through this node.
     settles_elsewhere: bool,
 }
 
@@ -196,6 +196,9 @@ pub struct Consumers {
     /// Maps the lease of each pushed message to its consumer, which is notified of the settlement.
     lease_holders: LeaseHolders,
     open_consumers: Arc<OpenConsumers>,
+    /// When the next consumer may probe for settlements through other nodes (boottime). Consumers
+    /// take turns by waiting for the lock.
+    next_probe_ms: tokio::sync::Mutex<u64>,
 }
 
 impl Consumers {
@@ -225,6 +228,7 @@ impl Consumers {
             tasks: deps.tasks.clone(),
             stopping: deps.stopping.clone(),
             lease_holders: LeaseHolders::default(),
+            next_probe_ms: tokio::sync::Mutex::default(),
             open_consumers: OpenConsumers::new(&deps.replication.operations.consumers),
         }
     }

@@ -48,7 +48,11 @@ impl ConsumerState {
             state.departure == Some(Departure::Draining) && !state.unsettled.is_empty()
         };
         while is_busy(&self.lock()) {
-            self.capacity_freed.notified().await;
+            tokio::select! {
+                biased;
+                () = self.capacity_freed.notified() => {}
+                () = self.poll_remotely() => {}
+            }
         }
     }
 

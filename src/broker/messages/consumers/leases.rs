@@ -11,6 +11,7 @@ use tertulia_base::backoff::Backoff;
 use tertulia_base::limits::CONSUMER_CHECK_INTERVAL;
 use tertulia_protocol::op::{SettleAction, SettleItem};
 use tertulia_protocol::stream::replica_lease_ms;
+use tertulia_replication::quorum::coordinator::StreamRef;
 
 /// The initial interval between lease checks while the consumer is at capacity. It doubles after
 /// each check, up to one second.
@@ -20,6 +21,14 @@ const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
 /// nodes.
 const REMOTE_POLL_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
+
+/// How long a consumer that has never settled elsewhere is at capacity before it probes for that.
+/// Most such consumers are just busy.
+const FIRST_PROBE_DELAY: Duration = Duration::from_secs(1);
+/// The interval between its further probes.
+const PROBE_INTERVAL: Duration = Duration::from_secs(12);
+/// The pause for all consumers of a node after a probe that found nothing.
+const PROBE_PAUSE_MS: u64 = 1_000;
 
 impl Handle {
     /// Stops tracking and renewing the lease of a delivered message, which stays leased.
@@ -78,11 +87,15 @@ impl ConsumerState {
                 }
             }
         }
-        if !inactive.is_empty() {
-            self.lock().settles_elsewhere = true;
-            self.forget(inactive);
-        }
+        self.forget_settled_elsewhere(inactive);
         now_ms
+    }
+
+    pub(super) fn forget_settled_elsewhere(&self, keys: Vec<LeaseKey>) {
+        if !keys.is_empty() {
+            self.lock().settles_elsewhere = true;
+            self.forget(keys);
+        }
     }
 
     /// Stops tracking the given leases, which frees capacity.
@@ -107,36 +120,61 @@ impl ConsumerState {
                 self.withdraw_stale(self.refresh_leases());
             }
         };
-        let poll_remotely = async {
-            let mut backoff = REMOTE_POLL_BACKOFF;
-            loop {
-                tokio::time::sleep(backoff.next_without_jitter()).await;
-                let inactive = Box::pin(self.find_inactive_remotely()).await;
-                if !inactive.is_empty() {
-                    self.forget(inactive);
-                }
-            }
-        };
         let is_remote_poll_useful =
-            matches!(self.flow_control, FlowControl::Unsettled(_)) && self.lock().settles_elsewhere;
+            matches!(self.flow_control, FlowControl::Unsettled(_)) || self.lock().is_isolating();
         tokio::select! {
             biased;
             () = self.capacity_freed.notified() => {}
             () = poll_locally => {}
-            () = poll_remotely, if is_remote_poll_useful => {}
+            () = self.poll_remotely(), if is_remote_poll_useful => {}
         }
+    }
+
+    /// Keeps looking for settlements through other nodes, whenever this node has no replica.
+    pub(super) async fn poll_remotely(&self) {
+        let mut delay = FIRST_PROBE_DELAY;
+        while !self.lock().settles_elsewhere {
+            tokio::time::sleep(delay).await;
+            if self.remote_stream().is_some() {
+                Box::pin(self.probe()).await;
+                delay = PROBE_INTERVAL;
+            }
+        }
+        let mut backoff = REMOTE_POLL_BACKOFF;
+        loop {
+            tokio::time::sleep(backoff.next_without_jitter()).await;
+            self.forget_settled_elsewhere(Box::pin(self.find_inactive_remotely()).await);
+        }
+    }
+
+    /// Looks once for such settlements, at a rate that does not grow with the number of consumers.
+    async fn probe(&self) {
+        let mut next_ms = self.consumers.next_probe_ms.lock().await;
+        tokio::time::sleep(Duration::from_millis(next_ms.saturating_sub(self.now_ms()))).await;
+        *next_ms = self.now_ms() + PROBE_PAUSE_MS;
+        let inactive = self.find_inactive_remotely().await;
+        if !inactive.is_empty() {
+            *next_ms = 0;
+        }
+        self.forget_settled_elsewhere(inactive);
+    }
+
+    /// Returns the stream of the unsettled messages, unless this node has a replica of it.
+    fn remote_stream(&self) -> Option<StreamRef> {
+        let coordinator = &self.consumers.coordinator;
+        let generation = self.lock().unsettled.values().next()?.receipt.generation;
+        coordinator
+            .find_stream(generation)
+            .filter(|it| !it.view.contains(coordinator.replica().node()))
     }
 
     /// Returns leases that have ended, if this node has no replica to check. Stops at the first active
     /// lease, so it starts at a random one.
     async fn find_inactive_remotely(&self) -> Vec<LeaseKey> {
-        let coordinator = &self.consumers.coordinator;
         let mut receipts: Vec<Receipt> =
             self.lock().unsettled.values().map(|lease| lease.receipt).collect();
         let mut inactive = Vec::new();
-        let stream = receipts.first().and_then(|it| coordinator.find_stream(it.generation));
-        let Some(stream) = stream.filter(|it| !it.view.contains(coordinator.replica().node()))
-        else {
+        let Some(stream) = self.remote_stream().filter(|_| !receipts.is_empty()) else {
             return inactive;
         };
         let start = self.consumers.rng.u64() as usize % receipts.len();

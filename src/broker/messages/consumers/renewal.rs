@@ -88,7 +88,7 @@ impl ConsumerState {
             for ((key, expires_at_ms, _), outcome) in batch.iter().zip(request.await) {
                 match outcome {
                     SettleOutcome::Done => self.record_renewal(key, *expires_at_ms),
-                    SettleOutcome::Lost => self.forget([*key]),
+                    SettleOutcome::Lost => self.forget_settled_elsewhere(vec![*key]),
                     SettleOutcome::Rejected(_) | SettleOutcome::Unknown => {}
                 }
             }
