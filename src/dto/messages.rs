@@ -248,6 +248,7 @@ impl FromBroker<broker::ReceivedMessage> for ReceivedMessage {
             first_received_at: Time(message.first_received_ms),
             receive_count: message.receive_count,
             failure_count: message.failure_count,
+            suspect: message.is_suspect.then_some(true),
             fencing_token: message.fence,
             lease_expires_at: message.lease_expires_ms.map(Time),
             lease_remaining_ms: message.lease_remaining_ms,

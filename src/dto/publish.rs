@@ -9,6 +9,7 @@ pub fn with_matches(response: SendResponse, matches: Vec<i32>) -> PublishRespons
         index: result.index,
         status: result.status,
         id: result.id,
+        uuid: result.uuid,
         replicas: result.replicas,
         code: result.code,
         detail: result.detail,

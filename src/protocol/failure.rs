@@ -26,6 +26,13 @@ pub struct Failure {
     pub number: u32,
 }
 
+impl Failure {
+    /// Describes the failure without its reason, which is stored separately.
+    pub fn without_reason(self) -> LastError {
+        LastError { kind: self.kind, reason: None }
+    }
+}
+
 /// The most recent failure of a message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastError {

@@ -120,7 +120,7 @@ pub struct Attempt {
     /// Whether this lease ends without a failure: a stopping node has detached it from its consumer
     /// [DetachedLeasesAreNotFailures] or, if it is released, the consumer has requeued the message.
     pub is_detached: bool,
-    /// Whether the message may have crashed a consumer. Only a redrive clears this
+    /// Whether the message may have crashed a consumer. A redrive or a reported failure clears this
     /// [SuspectsAreDeliveredAlone].
     pub is_suspect: bool,
     /// When this replica first granted the message to a consumer, in ms on the cluster clock, or 0

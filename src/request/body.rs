@@ -288,6 +288,7 @@ mod tests {
             receive_count: 1,
             failure_count: 0,
             is_suspect: false,
+            is_pushed_alone: false,
             fence: 1,
             memory: None,
             lease_expires_ms: receipt.map(|_| 0),

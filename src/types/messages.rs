@@ -290,6 +290,11 @@ pub struct ReceivedMessage {
     pub receive_count: i32,
     /// The number of leases that expired or were released as `failed`.
     pub failure_count: i32,
+    /// Present and true if the message may have crashed a consumer: a lease expired or a consumer
+    /// disconnected, and no consumer has reported a failure since. Process it while you hold no
+    /// other message, so that another crash counts only against this one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub suspect: Option<bool>,
     /// A number that increases with every lease of the message. Store it with your result and
     /// reject writes that carry a lower token.
     pub fencing_token: i64,

@@ -25,6 +25,10 @@ pub struct PublishResult {
     /// The id of the message, if it was stored.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
+    /// The `uuid` with which subscriptions deliver the message. A copy in a queue has its own.
+    /// Present with `id`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub uuid: Option<String>,
     /// The number of replicas that had persisted the message when the response was sent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replicas: Option<i32>,

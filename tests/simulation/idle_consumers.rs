@@ -19,6 +19,8 @@ slow_tests! {
     long_polls_on_many_queues_share_calls: run(poll_many_queues);
     held_messages_wake_no_consumer: run(hold_messages);
     wakeup_passes_to_a_remaining_consumer: run(leave);
+    stream_notices_acknowledgments_through_other_nodes: run(acknowledge_elsewhere);
+    suspect_is_reported_through_every_node: run(report_suspect);
     watch_follows_the_dispatcher: run(move_dispatcher);
     idle_long_poll_finds_its_leases_and_needs_a_majority: run(probe);
 }
@@ -295,5 +297,49 @@ async fn probe(it: Scenario) -> TestResult {
     it.kill(it.replicas[2]).await;
     let result = poll(it.others[0], "idle", 1).await;
     assert!(result.as_ref().is_err_and(|error| error.contains("503")), "{result:?}");
+    Ok(())
+}
+
+async fn acknowledge_elsewhere(it: Scenario) -> TestResult {
+    it.send(0, QUEUE, 5).await?;
+    let token = it.script.shared.token.borrow().clone();
+    let mut connection = Connection::new(&it.script.shared, 1, 0, NODES);
+    connection.pin_to(it.others[0]);
+    let path = format!("{QUEUE}/stream?max_in_flight=1");
+    let mut stream = connection.open_stream(&path, &token).await.unwrap();
+    for _ in 0..5 {
+        let next = tokio::time::timeout(2 * SECOND, stream.next_message()).await;
+        let message = next.expect("the stream has stalled").unwrap();
+        let path = format!("{QUEUE}/leases/{}", message["receipt"].as_str().unwrap());
+        it.script.call(it.others[1], Method::DELETE, &path, None, None).await?;
+    }
+    Ok(())
+}
+
+async fn report_suspect(it: Scenario) -> TestResult {
+    it.send(0, QUEUE, 1).await?;
+    let path = format!("{QUEUE}/leases");
+    let request = json!({ "wait_seconds": 10, "lease_seconds": 3 });
+    // Each step names how its delivery ends.
+    for (end, is_suspect) in
+        [("expiry", false), ("requeue", true), ("failed", true), ("poison", false)]
+    {
+        let mut message = Value::Null;
+        // The first receive is forwarded, and the others repeat it.
+        for node in [it.others[0], it.others[1], it.replicas[1]] {
+            let receive =
+                it.script.call(node, Method::POST, &path, Some(end), Some(request.clone()));
+            message = receive.await?["messages"][0].take();
+            assert_eq!(message["suspect"] == true, is_suspect, "before {end}: {message}");
+        }
+        let releases = format!("{path}/{}/releases", message["receipt"].as_str().unwrap());
+        if end != "expiry" {
+            it.script.post(it.others[0], &releases, json!({ "outcome": end })).await?;
+        }
+        if end == "requeue" {
+            it.kill(it.replicas[0]).await;
+            sleep(10 * SECOND).await;
+        }
+    }
     Ok(())
 }

@@ -275,6 +275,7 @@ async fn r61_suspects_are_delivered_alone_and_only_the_culprit_fails() {
     assert_eq!(remaining.len(), 3);
     for message in remaining {
         assert_eq!(message.failure_count, i32::from(message.id == culprit.id));
+        assert_eq!(message.is_suspect, message.receive_count > 1);
     }
 }
 

@@ -21,6 +21,7 @@ use tertulia_base::ids::{Generation, RequesterId, SubscriptionId, UserId};
 use tertulia_base::limits::{self, CONSUMERS_WAITING_MAX};
 use tertulia_base::memory::{Memory, Reservation};
 use tertulia_base::shares::FairPool;
+use tertulia_protocol::failure::FailureKind;
 use tertulia_protocol::message::envelope::Content;
 use tertulia_protocol::op::SettleAction;
 use tertulia_protocol::settings::Ordering;
@@ -141,9 +142,12 @@ pub struct ReceivedMessage {
     pub receive_count: i32,
     /// The number of failed deliveries.
     pub failure_count: i32,
-    /// Whether the message may have crashed a consumer, so that it must be pushed alone
-    /// [SuspectsAreDeliveredAlone].
+    /// Whether the message may have crashed a consumer, so that a worker should run it alone.
     pub is_suspect: bool,
+    /// Whether it became a suspect when a push consumer disconnected with several messages
+    /// [SuspectsAreDeliveredAlone]. Other suspects are pushed as usual, because a crash counts no
+    /// failure for their neighbors, and the loss of a node would otherwise serialize its streams.
+    pub is_pushed_alone: bool,
     /// The fencing token, which increases with every lease on the message.
     pub fence: i64,
     /// When the lease expires (wall clock, ms).
@@ -475,6 +479,9 @@ impl Receiver {
         let remaining_ms = lease.duration_ms.saturating_sub(elapsed_ms);
         let expires_ms = self.clock.wall_ms() + remaining_ms;
         let receipt = (!auto_ack).then(|| self.issue_receipt(info, &lease, expires_ms));
+        let was_abandoned = last_error.as_ref().is_some_and(|it| {
+            matches!(it.kind, FailureKind::LeaseExpired | FailureKind::Disconnected)
+        });
         let local_dead_letter =
             record.map(|record| info.dead_letter_info(record, last_error, &content));
         let content = Content { dead_letter: local_dead_letter.or(content.dead_letter), ..content };
@@ -491,7 +498,8 @@ impl Receiver {
             first_received_ms: lease.first_received_ms.max(header.sent_ms),
             receive_count: saturating_i32(u64::from(lease.receive_count)),
             failure_count: saturating_i32(u64::from(lease.failure_count)),
-            is_suspect,
+            is_suspect: is_suspect || was_abandoned,
+            is_pushed_alone: is_suspect,
             fence: i64::try_from(lease.counter).unwrap_or(i64::MAX),
             memory: None,
         }

@@ -413,6 +413,11 @@ impl Stream {
             SettleAction::Detach { .. }
                 | SettleAction::Release { outcome: ReleaseOutcome::Requeue, .. }
         );
+        // A consumer that reports a failure has survived the message [SuspectsAreDeliveredAlone].
+        attempt.is_suspect &= !matches!(
+            item.action,
+            SettleAction::Release { outcome: ReleaseOutcome::Failed | ReleaseOutcome::Poison, .. }
+        );
         match item.action {
             // A renewal may still have been in flight when its lease was detached.
             SettleAction::Renew { .. } => {

@@ -9,7 +9,8 @@ use crate::replica::stream_cell::{Side, StreamCell};
 use std::sync::Arc;
 use tertulia_base::clock::Clock as _;
 use tertulia_base::ids::{RequesterId, SubscriptionId};
-use tertulia_protocol::lease::DeadLetterRecord;
+use tertulia_protocol::failure::Failure;
+use tertulia_protocol::lease::Attempt;
 use tertulia_protocol::op::{
     LeaseDot, LeaseOp, LeaseVote, Purpose, Request, Response, SettleAction, VoterResponse,
 };
@@ -43,7 +44,7 @@ impl Receives {
             return Err(ReceiveError::Contended);
         }
         decrypted.messages.truncate(votes.len());
-        let mut histories = histories(&cell, options, &op).into_iter();
+        let mut attempts = local_attempts(&cell, &op).into_iter();
         // Leave only the messages that this replica did not grant in `picked`, which requeues them
         // on drop. They have no local lease, so no lease expiry would requeue them, regardless of
         // the other votes.
@@ -60,15 +61,15 @@ impl Receives {
             duration_ms,
         };
         let deliver = |m: DecryptedMessage| {
-            let (dead_letter, is_suspect) = histories.next().unwrap_or_default();
+            let attempt = attempts.next().flatten();
             Delivery {
                 lease: lease(&m),
                 header: m.stored.envelope.header.clone(),
                 order_hlc: order_hlc(&cell, &m.stored.envelope.header),
                 content: m.content,
-                dead_letter,
-                last_error: None,
-                is_suspect,
+                dead_letter: attempt.and_then(|it| it.dead_letter).filter(|_| options.from_dead),
+                last_error: attempt.and_then(|it| it.failure).map(Failure::without_reason),
+                is_suspect: attempt.is_some_and(|it| it.is_suspect),
             }
         };
         let full_op = with_payload(&cell, &op, &decrypted.messages);
@@ -201,18 +202,9 @@ fn with_payload(cell: &StreamCell, op: &LeaseOp, messages: &[DecryptedMessage]) 
     op
 }
 
-/// Returns, for each leased message, its dead-letter record if the receive is for dead messages, and
-/// whether it is a suspect.
-fn histories(
-    cell: &StreamCell,
-    options: &ReceiveOptions,
-    op: &LeaseOp,
-) -> Vec<(Option<DeadLetterRecord>, bool)> {
+/// Returns this replica's lease state for each message of a request.
+fn local_attempts(cell: &StreamCell, op: &LeaseOp) -> Vec<Option<Attempt>> {
     cell.decide(|state| {
-        let history_of = |dot: &LeaseDot| match state.attempt(options.reader, dot.position.1) {
-            Some(it) => (it.dead_letter.filter(|_| options.from_dead), it.is_suspect),
-            None => (None, false),
-        };
-        op.dots.iter().map(history_of).collect()
+        op.dots.iter().map(|dot| state.attempt(op.reader, dot.position.1).copied()).collect()
     })
 }

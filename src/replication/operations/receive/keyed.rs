@@ -21,6 +21,7 @@ use std::sync::Arc;
 use tertulia_base::ids::{RequesterId, SubscriptionId};
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::crdt::dot::Dot;
+use tertulia_protocol::failure::{Failure, FailureKind};
 use tertulia_protocol::lease::Attempt;
 use tertulia_protocol::op::{ReplicaError, Request, Response, SettleAction};
 
@@ -164,7 +165,7 @@ impl Receives {
                 content,
                 lease: *lease,
                 dead_letter: attempt.dead_letter,
-                last_error: None,
+                last_error: attempt.failure.map(Failure::without_reason),
                 is_suspect: attempt.is_suspect,
             });
         }
@@ -190,6 +191,11 @@ impl Receives {
                 if attempt.counter > known.counter {
                     *known = attempt;
                 }
+                // A replica may have missed how an earlier delivery ended.
+                let failures = attempt.failure.into_iter().chain(known.failure);
+                known.failure =
+                    failures.max_by_key(|it| (it.number, it.kind != FailureKind::Unknown));
+                known.is_suspect |= attempt.is_suspect;
                 known.receive_count = known.receive_count.max(attempt.receive_count);
                 known.failure_count = known.failure_count.max(attempt.failure_count);
                 known.first_received_ms = first_received_ms;

@@ -64,7 +64,7 @@ pub struct Delivery {
     pub order_hlc: Hlc,
     /// When and why the message was dead-lettered, if it is dead.
     pub dead_letter: Option<DeadLetterRecord>,
-    /// The most recent failure, if the message is dead.
+    /// The most recent failure. Its reason is included only if the message is dead.
     pub last_error: Option<LastError>,
     /// Whether the dispatcher knows that the message may have crashed a consumer
     /// [SuspectsAreDeliveredAlone].
