@@ -4,14 +4,17 @@ use crate::config::{Config, ConfigError, Trust, bearer};
 use crate::consumer::Consumer;
 use crate::endpoint::Endpoint;
 use crate::error::{Error, RequestError};
+use crate::isolation::Isolation;
 use crate::lease::Lease;
 use crate::message::{Failure, Message};
 use crate::request::{Request, random_key};
 use crate::response::{InvalidResponse, Response};
 use crate::retry;
 use crate::source::Source;
+use crate::token::TokenSource;
 use crate::transport::Transport;
 use std::fmt;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::boxed;
@@ -19,8 +22,6 @@ use tertulia_base::names::{QueueName, TopicName};
 use tertulia_types::messages::{
     OutgoingMessage, ReceiveRequest, ReceiveResponse, SendRequest, SendResponse,
 };
-use tertulia_types::publish::PublishResponse;
-use tertulia_types::scalars::Secret;
 use tokio::time::Instant;
 
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
@@ -55,7 +56,23 @@ impl ClientBuilder {
 
     /// Authenticates with an API key secret, a session token or an OIDC token.
     pub fn token(mut self, token: &str) -> Self {
-        self.config.trust.token = Some(Secret::new(token));
+        self.config.trust.token = Some(TokenSource::fixed(token));
+        self
+    }
+
+    /// Reads the token from a file, and reads it again whenever the broker rejects it.
+    pub fn token_file(mut self, path: impl Into<PathBuf>) -> Self {
+        self.config.trust.token = Some(TokenSource::File(path.into()));
+        self
+    }
+
+    /// Calls `load` for a token before the first request, and again whenever the broker rejects it.
+    /// The function may block. If it fails, the request is retried as in an outage.
+    pub fn token_fn<E: fmt::Display>(
+        mut self,
+        load: impl Fn() -> Result<String, E> + Send + Sync + 'static,
+    ) -> Self {
+        self.config.trust.token = Some(TokenSource::function(load));
         self
     }
 
@@ -63,7 +80,7 @@ impl ClientBuilder {
     /// replaces the earlier token, which may be meant for another cluster. A malformed fallback is
     /// ignored, along with those after it.
     pub fn fallback(mut self, ca_pem: impl Into<Vec<u8>>, token: Option<&str>) -> Self {
-        let trust = Trust { ca_pem: Some(ca_pem.into()), token: token.map(Secret::new) };
+        let trust = Trust { ca_pem: Some(ca_pem.into()), token: token.map(TokenSource::fixed) };
         self.config.fallbacks.push(trust);
         self
     }
@@ -95,8 +112,22 @@ impl ClientBuilder {
         if reads_env {
             config.fill_from_env()?;
         }
-        Ok(Client { transport: Arc::new(config.into_transport()?), retry_limit })
+        let transport = Arc::new(config.into_transport()?);
+        Ok(Client { transport, isolation: Isolation::default(), retry_limit })
     }
+}
+
+/// A message that is durably stored.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SentMessage {
+    /// See [`Message::id`].
+    pub id: String,
+    /// See [`Message::uuid`]. A topic's copy in a queue has its own. A 0.2 broker returns none for a
+    /// publish.
+    pub uuid: Option<String>,
+    /// Whether an earlier request or attempt had already stored the message.
+    pub is_duplicate: bool,
 }
 
 /// A client that reaches the broker through any of its nodes. Clones are cheap, and share their
@@ -104,6 +135,7 @@ impl ClientBuilder {
 #[derive(Clone)]
 pub struct Client {
     transport: Arc<Transport>,
+    isolation: Isolation,
     retry_limit: RetryLimit,
 }
 
@@ -114,8 +146,9 @@ impl fmt::Debug for Client {
 }
 
 impl Client {
-    /// Creates a client from `TERTULIA_ENDPOINT`, `TERTULIA_CA` and `TERTULIA_TOKEN`. What they
-    /// leave unset comes from the profile that `tertulia login` saved.
+    /// Creates a client from `TERTULIA_ENDPOINT`, `TERTULIA_CA` and `TERTULIA_TOKEN` or
+    /// `TERTULIA_TOKEN_FILE`. What they leave unset comes from the profile that `tertulia login`
+    /// saved.
     ///
     /// # Errors
     /// Returns a [`ConfigError`] if a variable, the CA file or the profile is invalid.
@@ -151,10 +184,21 @@ impl Client {
         queue: &str,
         message: impl Into<OutgoingMessage>,
     ) -> Result<String, Error> {
+        Ok(self.send_message(queue, message).await?.id)
+    }
+
+    /// Like [`send`](Self::send), but also returns the message's `uuid`.
+    ///
+    /// # Errors
+    /// Fails like [`send`](Self::send).
+    #[inline]
+    pub async fn send_message(
+        &self,
+        queue: &str,
+        message: impl Into<OutgoingMessage>,
+    ) -> Result<SentMessage, Error> {
         let path = format!("/v1/queues/{}/messages", QueueName::parse(queue)?);
-        let response = self.post_message(path, message.into()).await?;
-        let result = response.json::<SendResponse>()?.results.pop();
-        Ok(result.and_then(|it| it.id).ok_or(InvalidResponse)?)
+        self.post_message(path, message.into()).await
     }
 
     /// Like [`send`](Self::send), for a topic. It also succeeds if no subscription matches.
@@ -176,10 +220,21 @@ impl Client {
         topic: &str,
         message: impl Into<OutgoingMessage>,
     ) -> Result<String, Error> {
+        Ok(self.publish_message(topic, message).await?.id)
+    }
+
+    /// Like [`publish`](Self::publish), but also returns the message's `uuid`.
+    ///
+    /// # Errors
+    /// Fails like [`publish`](Self::publish).
+    #[inline]
+    pub async fn publish_message(
+        &self,
+        topic: &str,
+        message: impl Into<OutgoingMessage>,
+    ) -> Result<SentMessage, Error> {
         let path = format!("/v1/topics/{}/messages", TopicName::parse(topic)?);
-        let response = self.post_message(path, message.into()).await?;
-        let result = response.json::<PublishResponse>()?.results.pop();
-        Ok(result.and_then(|it| it.id).ok_or(InvalidResponse)?)
+        self.post_message(path, message.into()).await
     }
 
     /// Posts a batch of one message. The request fails as a whole if that message does.
@@ -188,9 +243,13 @@ impl Client {
         &self,
         path: String,
         message: OutgoingMessage,
-    ) -> Result<Response, Error> {
+    ) -> Result<SentMessage, Error> {
         let request = Request::post(path).json(&SendRequest { messages: vec![message] });
-        Ok(self.call_deduplicated(&request, &random_key()).await?)
+        let response = self.call_deduplicated(&request, &random_key()).await?;
+        // The response to a publish has these fields too.
+        let result = response.json::<SendResponse>()?.results.pop().ok_or(InvalidResponse)?;
+        let id = result.id.ok_or(InvalidResponse)?;
+        Ok(SentMessage { id, uuid: result.uuid, is_duplicate: result.status == "duplicate" })
     }
 
     /// Returns a consumer that runs `handler` for each message of a queue, or of a subscription
@@ -216,7 +275,12 @@ impl Client {
         H: Fn(Message) -> F + Send + Sync + 'static,
         F: Future<Output = Result<(), Failure>> + Send + 'static,
     {
-        Consumer::new(self.transport.clone(), source, Arc::new(move |it| Box::pin(handler(it))))
+        Consumer::new(
+            self.transport.clone(),
+            self.isolation.clone(),
+            source,
+            Arc::new(move |it| Box::pin(handler(it))),
+        )
     }
 
     /// Leases messages from a queue or from `TOPIC/NAME`. Unlike with [`consume`](Self::consume),
@@ -298,14 +362,14 @@ impl Client {
     /// # Errors
     /// Returns [`ConfigError::InvalidToken`] if the token cannot be sent in a header.
     pub fn with_token(&self, token: &str) -> Result<Self, ConfigError> {
-        Ok(Self { transport: Arc::new(self.transport.authorized(bearer(token)?)), ..*self })
+        Ok(Self { transport: Arc::new(self.transport.authorized(bearer(token)?)), ..self.clone() })
     }
 
     /// Returns a client with its own connections to the endpoint at `index`, modulo their number,
     /// for spreading load. It stays on a node that responds with 503, and each of its attempts is
     /// a round of its own.
     pub fn pinned(&self, index: usize) -> Self {
-        Self { transport: Arc::new(self.transport.pinned(index)), ..*self }
+        Self { transport: Arc::new(self.transport.pinned(index)), ..self.clone() }
     }
 
     /// Returns the node that the next request tries first.

@@ -2,8 +2,11 @@
 
 use crate::connection::Connector;
 use crate::endpoint::Endpoint;
-use crate::env::{self, CA_VARIABLE, DEFAULT_ENDPOINT, LOCAL_CA_PATHS, TOKEN_VARIABLE};
+use crate::env::{
+    self, CA_VARIABLE, DEFAULT_ENDPOINT, LOCAL_CA_PATHS, TOKEN_FILE_VARIABLE, TOKEN_VARIABLE,
+};
 use crate::profile::{Profile, ProfileError};
+use crate::token::TokenSource;
 use crate::transport::Transport;
 use hyper::header::HeaderValue;
 use rustls_pki_types::CertificateDer;
@@ -11,7 +14,6 @@ use rustls_pki_types::pem::PemObject as _;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use tertulia_types::scalars::Secret;
 
 /// An error in creating a client.
 #[derive(Debug, thiserror::Error)]
@@ -26,6 +28,9 @@ pub enum ConfigError {
     /// The CA certificates could not be parsed.
     #[error("the CA file is malformed or contains no certificates")]
     InvalidCa,
+    /// The token file at this path could not be read.
+    #[error("cannot read token file {0}: {1}")]
+    UnreadableToken(PathBuf, io::Error),
     /// The token cannot be sent in a header.
     #[error("the token contains invalid characters")]
     InvalidToken,
@@ -42,7 +47,7 @@ pub enum ConfigError {
 pub(crate) struct Trust {
     /// `None` selects the system's CAs.
     pub ca_pem: Option<Vec<u8>>,
-    pub token: Option<Secret>,
+    pub token: Option<TokenSource>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -63,7 +68,8 @@ impl Config {
             *ca_pem = env::var(CA_VARIABLE).map(|path| read_ca(path.as_ref())).transpose()?;
         }
         if token.is_none() {
-            *token = env::var(TOKEN_VARIABLE).map(|text| Secret::new(text.trim()));
+            let file = env::var(TOKEN_FILE_VARIABLE).map(|path| TokenSource::File(path.into()));
+            *token = env::var(TOKEN_VARIABLE).map(|text| TokenSource::fixed(text.trim())).or(file);
         }
         // A program that sets every option must not fail because of a broken profile.
         let is_complete = !self.endpoints.is_empty() && ca_pem.is_some() && token.is_some();
@@ -91,7 +97,7 @@ impl Config {
             ca_pem.clone_from(&saved_ca);
         }
         if token.is_none() && *ca_pem == saved_ca && profile.covers(&self.endpoints) {
-            *token = Some(profile.token);
+            *token = Some(TokenSource::Fixed(profile.token));
         }
     }
 
@@ -128,8 +134,8 @@ impl Trust {
             .with_root_certificates(roots)
             .with_no_client_auth();
         tls.alpn_protocols = vec![b"http/1.1".to_vec()];
-        let authorization = self.token.as_ref().map(|it| bearer(it.as_str())).transpose()?;
-        Ok(Connector { tls: Arc::new(tls).into(), authorization })
+        let token = self.token.clone().map(TokenSource::open).transpose()?;
+        Ok(Connector { tls: Arc::new(tls).into(), token })
     }
 }
 
@@ -151,6 +157,7 @@ mod tests {
 
     use super::*;
     use crate::{Client, Request};
+    use tertulia_types::scalars::Secret;
 
     #[test]
     fn saved_token_is_sent_only_to_its_cluster() {

@@ -4,6 +4,7 @@ use crate::endpoint::Endpoint;
 use crate::error::{ConnectError, TransportError};
 use crate::request::Request;
 use crate::response::Response;
+use crate::token::Token;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::client::conn::http1;
@@ -29,7 +30,7 @@ pub(crate) type Connection = http1::SendRequest<Full<Bytes>>;
 #[derive(Clone)]
 pub(crate) struct Connector {
     pub tls: TlsConnector,
-    pub authorization: Option<HeaderValue>,
+    pub token: Option<Token>,
 }
 
 impl Connector {
@@ -41,7 +42,14 @@ impl Connector {
         mut idle: Option<Connection>,
         request: &Request<'_>,
     ) -> Result<(Response, Connection), TransportError> {
-        let mut request = self.encode(endpoint, request)?;
+        let authorization = match &self.token {
+            Some(Token::Fixed(header)) => Some(header.clone()),
+            Some(Token::Renewable(cache)) => {
+                Some(cache.header().await.map_err(TransportError::Connect)?)
+            }
+            None => None,
+        };
+        let mut request = Self::encode(endpoint, request, authorization)?;
         loop {
             let is_reused = idle.is_some();
             let mut connection = match idle.take() {
@@ -66,9 +74,9 @@ impl Connector {
     }
 
     fn encode(
-        &self,
         endpoint: &Endpoint,
         request: &Request<'_>,
+        authorization: Option<HeaderValue>,
     ) -> Result<hyper::Request<Full<Bytes>>, TransportError> {
         let mut builder = hyper::Request::builder()
             .method(request.method.clone())
@@ -80,8 +88,8 @@ impl Connector {
         if let Some(key) = &request.idempotency_key {
             builder = builder.header(IDEMPOTENCY_KEY, key);
         }
-        if let Some(authorization) = &self.authorization {
-            builder = builder.header(AUTHORIZATION, authorization.clone());
+        if let Some(authorization) = authorization {
+            builder = builder.header(AUTHORIZATION, authorization);
         }
         // The path or the key is malformed. A connect error tells the caller that nothing was sent.
         let invalid = |_| TransportError::Connect(ConnectError::Io(io::ErrorKind::InvalidInput));

@@ -8,6 +8,8 @@ pub const ENDPOINT_VARIABLE: &str = "TERTULIA_ENDPOINT";
 pub const CA_VARIABLE: &str = "TERTULIA_CA";
 /// Holds an API key secret, a session token or an OIDC token.
 pub const TOKEN_VARIABLE: &str = "TERTULIA_TOKEN";
+/// Holds the path of a file that contains the token. [`TOKEN_VARIABLE`] takes precedence.
+pub const TOKEN_FILE_VARIABLE: &str = "TERTULIA_TOKEN_FILE";
 /// Holds the path of the [`Profile`](crate::Profile).
 pub const PROFILE_VARIABLE: &str = "TERTULIA_PROFILE";
 

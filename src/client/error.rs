@@ -4,6 +4,7 @@ use crate::endpoint::Endpoint;
 use crate::response::{InvalidResponse, Problem, Response};
 use rustls::CertificateError;
 use std::borrow::Cow;
+use std::sync::Arc;
 use std::{fmt, io};
 use tertulia_base::names::NameError;
 
@@ -29,6 +30,21 @@ pub enum Error {
     /// The broker refused a settlement or an extension, for this reason.
     #[error("{0}")]
     Refused(String),
+    /// A canceled handler still blocks its thread, so the consumer has shut down. Call
+    /// [`std::process::exit`], because dropping the runtime would wait for that thread.
+    #[error(
+        "the handler of message {uuid} from {queue} did not stop when it was canceled; \
+         restart the process"
+    )]
+    HandlerStuck {
+        /// The queue, or the subscription as `TOPIC/NAME`.
+        queue: String,
+        /// The message's [`uuid`](crate::Message::uuid).
+        uuid: String,
+    },
+    /// The operating system did not provide a thread or a file descriptor for a consumer.
+    #[error("cannot start the consumer: {0}; check the limits on threads and open files")]
+    Start(Arc<io::Error>),
 }
 
 impl Error {
@@ -36,8 +52,8 @@ impl Error {
     pub fn is_outcome_unknown(&self) -> bool {
         match self {
             Self::Request(error) => error.is_outcome_unknown,
-            Self::InvalidResponse(_) | Self::Unconfirmed => true,
-            Self::InvalidName(_) | Self::LeaseLost | Self::Refused(_) => false,
+            Self::InvalidResponse(_) | Self::Unconfirmed | Self::HandlerStuck { .. } => true,
+            Self::InvalidName(_) | Self::LeaseLost | Self::Refused(_) | Self::Start(_) => false,
         }
     }
 }
@@ -148,6 +164,9 @@ pub enum ConnectError {
     /// The TLS or HTTP handshake failed, or the new connection closed before the request was sent.
     #[error("TLS or HTTP handshake failed; check the URL's scheme and port")]
     Protocol,
+    /// The token file or function failed. The cause is logged with `tracing`.
+    #[error("cannot load the token; check its file or function")]
+    NoToken,
 }
 
 impl From<io::Error> for ConnectError {

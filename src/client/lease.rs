@@ -1,6 +1,6 @@
 //! Extends and settles the lease of one message.
 
-use crate::error::Error;
+use crate::error::{Error, RequestError};
 use crate::message::Failure;
 use crate::request::{ATTEMPT_TIMEOUT, Request};
 use crate::retry;
@@ -120,14 +120,16 @@ impl Lease {
         deadline: Instant,
         body: &SettlementRequest,
     ) -> Result<SettlementResult, Error> {
-        // Leave time to try another node if this one hangs.
-        let attempt_timeout = (self.duration / 3).clamp(Duration::from_secs(1), ATTEMPT_TIMEOUT);
-        let request = Request::settle(&self.source, body).attempt_timeout(attempt_timeout);
+        // Leave time to try a third node if two hang.
+        let attempt_timeout = (self.duration / 4).clamp(Duration::from_secs(1), ATTEMPT_TIMEOUT);
+        let request =
+            Request::settle(&self.source, body).attempt_timeout(attempt_timeout).persistent(true);
+        // A long pause would let the lease expire although the outage is over.
+        let policy = |error: &RequestError| Some(retry::backoff(error).min(self.duration / 8));
         let repeat = async {
             let mut failures = 0;
             loop {
-                let response =
-                    self.transport.call(&request, &|it| Some(retry::backoff(it)), None).await?;
+                let response = self.transport.call(&request, &policy, None).await?;
                 let response = response.json::<SettlementResponse>().ok();
                 match response.and_then(|mut it| it.results.pop()) {
                     Some(result) if result.is_done() => return Ok(result),

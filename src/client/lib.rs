@@ -13,7 +13,12 @@
 //!         println!("preparing {}", message.text()?);
 //!         Ok(())
 //!     };
-//!     client.consume("orders", handler).shutdown_on(tokio::signal::ctrl_c()).await?;
+//!     let consumer = client.consume("orders", handler).shutdown_on(tokio::signal::ctrl_c());
+//!     if let Err(error) = consumer.await {
+//!         eprintln!("{error}");
+//!         // Returning from `main` would wait for a handler that is stuck.
+//!         std::process::exit(1);
+//!     }
 //!     Ok(())
 //! }
 //! ```
@@ -36,6 +41,8 @@ mod consumer;
 mod endpoint;
 pub mod env;
 mod error;
+mod handler;
+mod isolation;
 mod lease;
 mod message;
 mod profile;
@@ -43,9 +50,10 @@ mod request;
 mod response;
 pub mod retry;
 mod source;
+mod token;
 mod transport;
 
-pub use client::{Client, ClientBuilder};
+pub use client::{Client, ClientBuilder, SentMessage};
 pub use config::ConfigError;
 pub use consumer::{Consumer, Event};
 pub use endpoint::{Endpoint, InvalidEndpoint};

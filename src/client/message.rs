@@ -19,9 +19,11 @@ pub enum Cancellation {
     TimedOut,
     /// The grace period of a shutdown is over.
     Shutdown,
+    /// Other code has blocked the runtime for longer than `max_processing` and `grace` together.
+    RuntimeBlocked,
 }
 
-/// A received message. Clones are cheap. `Debug` shows only the id.
+/// A received message. Clones are cheap. `Debug` shows only the `uuid`.
 #[derive(Clone)]
 pub struct Message {
     fields: Arc<ReceivedMessage>,
@@ -36,12 +38,18 @@ impl From<ReceivedMessage> for Message {
 
 impl fmt::Debug for Message {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Message({})", self.id())
+        write!(f, "Message({})", self.uuid())
     }
 }
 
 impl Message {
-    /// Returns the id that the send returned.
+    /// Returns the identity that the message keeps when it is dead-lettered, moved, redriven or
+    /// restored. Use it in logs and as an idempotency key.
+    pub fn uuid(&self) -> &str {
+        &self.fields.uuid
+    }
+
+    /// Returns the message's address in its queue. It changes when the message moves to another.
     pub fn id(&self) -> &str {
         &self.fields.id
     }
@@ -67,7 +75,7 @@ impl Message {
         serde_json::from_slice(self.body())
     }
 
-    /// Returns all fields, such as the `uuid`, the attributes and the fencing token.
+    /// Returns all fields, such as the attributes and the fencing token.
     pub fn fields(&self) -> &ReceivedMessage {
         &self.fields
     }

@@ -34,6 +34,7 @@ pub struct Request<'a> {
     pub(crate) body: Bytes,
     pub(crate) idempotency_key: Option<String>,
     pub(crate) is_idempotent: bool,
+    pub(crate) is_persistent: bool,
     pub(crate) wait: Duration,
     attempt_timeout: Duration,
 }
@@ -50,6 +51,7 @@ impl<'a> Request<'a> {
             path: path.into(),
             body: Bytes::new(),
             idempotency_key: None,
+            is_persistent: false,
             wait: Duration::ZERO,
             attempt_timeout: ATTEMPT_TIMEOUT,
         }
@@ -103,6 +105,12 @@ impl<'a> Request<'a> {
     /// Sets the `Idempotency-Key` of a send, publish or receive, which makes it idempotent.
     pub fn idempotency_key(self, key: &str) -> Self {
         Self { idempotency_key: Some(key.to_owned()), is_idempotent: true, ..self }
+    }
+
+    /// Sets whether a proxy's pages, and for a while the rejection of a renewable token, are retried.
+    /// This suits a request for a JSON object whose endpoint and token have worked before.
+    pub(crate) fn persistent(self, is_persistent: bool) -> Self {
+        Self { is_persistent, ..self }
     }
 
     /// Extends the timeouts by the time for which the broker may wait before it responds.

@@ -9,6 +9,7 @@ use crate::error::{Cause, ConnectError, RequestError, TransportError};
 use crate::request::Request;
 use crate::response::{Problem, Response};
 use crate::retry::Policy;
+use crate::token::Token;
 use bytes::Bytes;
 use hyper::Method;
 use hyper::header::HeaderValue;
@@ -17,6 +18,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 const IDLE_CONNECTIONS_MAX: usize = 256;
+/// How long a persistent request waits for a rejected token to be replaced.
+const TOKEN_RENEWAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The indexes of a node, and of the connector that verifies it.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -76,8 +79,18 @@ impl Transport {
     /// Returns a copy with another token.
     pub(crate) fn authorized(&self, authorization: HeaderValue) -> Self {
         let mut copy = self.without_fallbacks();
-        copy.connectors[0].authorization = Some(authorization);
+        copy.connectors[0].token = Some(Token::Fixed(authorization));
         copy
+    }
+
+    /// Returns a copy for another runtime. A connection works only while the runtime that opened it
+    /// does.
+    pub(crate) fn with_own_connections(&self) -> Self {
+        Self {
+            is_pinned: self.is_pinned,
+            pool: Mutex::new(Pool { route: self.route(), idle: Vec::new() }),
+            ..Self::new(self.endpoints.clone(), self.connectors.clone())
+        }
     }
 
     fn without_fallbacks(&self) -> Self {
@@ -109,7 +122,13 @@ impl Transport {
         policy: &Policy<'_>,
         deadline: Option<Instant>,
     ) -> Result<Response, RequestError> {
-        let mut call = Call { request, deadline, route: self.route(), is_outcome_unknown: false };
+        let mut call = Call {
+            request,
+            deadline,
+            route: self.route(),
+            is_outcome_unknown: false,
+            token_rejected_at: None,
+        };
         let mut rounds: u32 = 1;
         loop {
             let cause = match self.round(&mut call).await {
@@ -119,14 +138,13 @@ impl Transport {
             let path = request.path.to_string();
             let error =
                 RequestError { path, cause, rounds, is_outcome_unknown: call.is_outcome_unknown };
-            if !self.fall_back(&call, &error) {
-                let is_transient =
-                    error.response().is_none_or(|it| matches!(it.status, 408 | 429 | 500..));
+            if !self.renew_token(&mut call, &error) && !self.fall_back(&call, &error) {
+                let is_transient = error.response().is_none_or(|it| call.is_transient(it));
                 let delay = if is_transient && call.may_repeat() { policy(&error) } else { None };
                 let Some(delay) = delay.filter(|delay| *delay < call.time_left()) else {
                     return Err(error);
                 };
-                // A round does not fail over after an internal error or a proxy's 502 or 504.
+                // A round does not fail over after an internal error or a proxy's page.
                 if !error.is_unavailable() {
                     self.fail_over(call.route);
                 }
@@ -147,6 +165,14 @@ impl Transport {
             let may_have_been_deleted = call.is_outcome_unknown && method == Method::DELETE;
             call.is_outcome_unknown |= method != Method::GET && may_have_applied(&result);
             match result {
+                // A proxy may serve a maintenance page with the status 200.
+                Ok(response)
+                    if response.status == 200
+                        && call.request.is_persistent
+                        && !response.body.trim_ascii_start().starts_with(b"{") =>
+                {
+                    return Err(Cause::Rejected(response));
+                }
                 Ok(response) if response.status < 300 => return Ok(response),
                 // An earlier attempt deleted the resource, but its response was lost.
                 Ok(response) if response.status == 404 && may_have_been_deleted => {
@@ -195,6 +221,22 @@ impl Transport {
         next
     }
 
+    /// Discards a renewable token after a 401. Returns whether to try again immediately, which is
+    /// the case after the first of consecutive rejections.
+    fn renew_token(&self, call: &mut Call<'_>, error: &RequestError) -> bool {
+        let Some(Token::Renewable(cache)) = &self.connectors[call.route.connector].token else {
+            return false;
+        };
+        if error.response().is_none_or(|it| it.status != 401) {
+            call.token_rejected_at = None;
+            return false;
+        }
+        cache.invalidate();
+        let is_first = call.token_rejected_at.is_none();
+        call.token_rejected_at.get_or_insert_with(Instant::now);
+        is_first && call.may_repeat()
+    }
+
     /// Switches to the next connector after an untrusted certificate. Returns whether there is one
     /// to try.
     fn fall_back(&self, call: &Call<'_>, error: &RequestError) -> bool {
@@ -216,9 +258,21 @@ struct Call<'a> {
     deadline: Option<Instant>,
     route: Route,
     is_outcome_unknown: bool,
+    /// Since when a renewable token has been rejected.
+    token_rejected_at: Option<Instant>,
 }
 
 impl Call<'_> {
+    /// Returns whether a retry may succeed after this response.
+    fn is_transient(&self, response: &Response) -> bool {
+        let problem = Problem::parse(response);
+        let is_from_proxy = problem.code.is_empty() || problem.detail.is_empty();
+        let awaits_token =
+            self.token_rejected_at.is_some_and(|it| it.elapsed() < TOKEN_RENEWAL_TIMEOUT);
+        matches!(response.status, 408 | 429 | 500..)
+            || (self.request.is_persistent && (is_from_proxy || awaits_token))
+    }
+
     /// Returns whether another attempt cannot apply the request twice.
     fn may_repeat(&self) -> bool {
         self.request.is_idempotent || !self.is_outcome_unknown
@@ -289,6 +343,15 @@ mod tests {
         let (client, _) = serve(vec![(429, ""), (503, ""), (403, ""), STORED]).await;
         let error = client.call(&Request::post("/")).await.unwrap_err();
         assert_eq!((error.rounds, error.is_outcome_unknown), (3, false));
+    }
+
+    #[tokio::test]
+    async fn persistent_request_fails_only_with_an_error_from_the_broker() {
+        let deleted = (404, r#"{"code":"queue-not-found","detail":"gone"}"#);
+        let pages = vec![(404, "no route"), (200, "<html>"), (403, r#"{"code":"waf"}"#), deleted];
+        let (client, _) = serve(pages).await;
+        let error = client.call(&Request::get("/").persistent(true)).await.unwrap_err();
+        assert_eq!(error.code(), "queue-not-found");
     }
 
     #[tokio::test]

@@ -15,7 +15,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use tertulia_base::files::replace_file;
 use tertulia_client::env::{
-    self, CA_VARIABLE, DEFAULT_ENDPOINT, ENDPOINT_VARIABLE, LOCAL_CA_PATHS, TOKEN_VARIABLE,
+    self, CA_VARIABLE, DEFAULT_ENDPOINT, ENDPOINT_VARIABLE, LOCAL_CA_PATHS, TOKEN_FILE_VARIABLE,
+    TOKEN_VARIABLE,
 };
 use tertulia_client::{Endpoint, Profile};
 use tertulia_types::scalars::Secret;
@@ -54,8 +55,8 @@ pub(super) struct AccessFlags {
     /// CA certificate to trust, in PEM format [env: TERTULIA_CA]
     #[arg(long, value_name = "FILE", global = true)]
     ca: Option<PathBuf>,
-    /// Read an API key secret, a session token or an OIDC token from a file [env: TERTULIA_TOKEN,
-    /// the token itself]
+    /// Read an API key secret, a session token or an OIDC token from a file [env:
+    /// TERTULIA_TOKEN_FILE, or TERTULIA_TOKEN for the token itself]
     #[arg(long, value_name = "FILE", global = true)]
     pub token_file: Option<PathBuf>,
     /// File in which `login` saves the connection options [env: TERTULIA_PROFILE] [default:
@@ -77,6 +78,8 @@ pub(super) struct RemoteAccess {
     /// The user that the credentials belong to, if known.
     pub username: Option<String>,
     pub token: Option<Secret>,
+    /// The file that `token` came from, if it can be read again.
+    pub token_file: Option<PathBuf>,
     /// Whether the token comes from a flag or the environment instead of the profile.
     pub is_token_explicit: bool,
     /// The CA certificates that follow `ca` in a secret rotation. They are tried with the token.
@@ -145,32 +148,37 @@ impl AccessFlags {
         found.or_else(save).unwrap_or_else(|| PathBuf::from("/path/to/ca.pem"))
     }
 
-    fn explicit_options(&self) -> anyhow::Result<AccessOptions> {
+    fn explicit_options(&self, token_file: Option<&Path>) -> anyhow::Result<AccessOptions> {
         let mut endpoints = self.endpoints.clone();
         if endpoints.is_empty() {
             endpoints = env::endpoints().context(ENDPOINT_VARIABLE)?;
         }
         let ca = self.ca.clone().or_else(|| env::var(CA_VARIABLE).map(PathBuf::from));
         let ca = ca.map(|path| read_pem(&path)).transpose()?;
-        let token = secret_from_file_or_env(self.token_file.as_deref(), TOKEN_VARIABLE)?;
+        let token = secret_from_file_or_env(token_file, TOKEN_VARIABLE)?;
         Ok(AccessOptions { endpoints, ca, token: token.map(|it| Secret::new(&it)) })
     }
 
     /// Resolves the connection options. An explicit token takes precedence over the saved session.
     pub(super) fn resolve(&self) -> anyhow::Result<RemoteAccess> {
-        let explicit = self.explicit_options()?;
+        let from_env = env::var(TOKEN_FILE_VARIABLE).filter(|_| env::var(TOKEN_VARIABLE).is_none());
+        let token_file = self.token_file.clone().or(from_env.map(PathBuf::from));
+        let explicit = self.explicit_options(token_file.as_deref())?;
         // A script that sets every option must not fail because of a broken profile.
         let is_complete =
             !explicit.endpoints.is_empty() && explicit.ca.is_some() && explicit.token.is_some();
         let profile = if is_complete { None } else { profile::read(&self.profile_path()?)? };
-        merge(explicit, profile)
+        // `/dev/stdin` and `/dev/fd/N` may keep their offset, even if they refer to a regular file.
+        let is_stream =
+            |path: &Path| ["-", "/dev/stdin", "/dev/fd"].iter().any(|it| path.starts_with(it));
+        let token_file = token_file.filter(|path| path.is_file() && !is_stream(path));
+        Ok(RemoteAccess { token_file, ..merge(explicit, profile)? })
     }
 
     /// Resolves the connection options for `login`. They include no token.
     pub(super) fn resolve_for_login(&self) -> anyhow::Result<RemoteAccess> {
         // Standard input can be read only once, so the token file is left to the caller.
-        let flags = Self { token_file: None, ..self.clone() };
-        let explicit = AccessOptions { token: None, ..flags.explicit_options()? };
+        let explicit = AccessOptions { token: None, ..self.explicit_options(None)? };
         let profile = profile::read(&self.profile_path()?);
         if explicit.endpoints.is_empty() {
             return Ok(RemoteAccess { token: None, ..merge(explicit, profile?)? });
@@ -198,6 +206,7 @@ fn merge(explicit: AccessOptions, profile: Option<Profile>) -> anyhow::Result<Re
             ca,
             username: None,
             token: explicit.token,
+            token_file: None,
             is_token_explicit,
             rotated_ca: None,
             fallback_ca: None,
@@ -225,7 +234,16 @@ fn merge(explicit: AccessOptions, profile: Option<Profile>) -> anyhow::Result<Re
         Some(token) => (None, Some(token)),
         None => (Some(profile.username), is_same_cluster.then_some(profile.token)),
     };
-    Ok(RemoteAccess { endpoints, ca, username, token, is_token_explicit, rotated_ca, fallback_ca })
+    Ok(RemoteAccess {
+        endpoints,
+        ca,
+        username,
+        token,
+        token_file: None,
+        is_token_explicit,
+        rotated_ca,
+        fallback_ca,
+    })
 }
 
 /// Returns the base64 text of each certificate in a PEM file.
@@ -325,6 +343,7 @@ mod tests {
             ca: Some("old".to_owned()),
             username: Some("alice".to_owned()),
             token: Some(Secret::new("tts_x")),
+            token_file: None,
             is_token_explicit: false,
             rotated_ca: None,
             fallback_ca: Some("new".to_owned()),

@@ -33,9 +33,11 @@ impl RemoteBroker {
         if !access.endpoints.iter().all(Endpoint::is_plain_http) {
             builder = builder.ca_pem(access.ca.clone().map_or_else(system_ca, Ok)?);
         }
-        if let Some(token) = &access.token {
-            builder = builder.token(token.as_str());
-        }
+        builder = match (&access.token, &access.token_file) {
+            (Some(_), Some(path)) => builder.token_file(path),
+            (Some(token), None) => builder.token(token.as_str()),
+            (None, _) => builder,
+        };
         let accesses: Vec<_> =
             std::iter::successors(Some(access), RemoteAccess::fallback).collect();
         for RemoteAccess { ca, token, .. } in &accesses[1..] {
@@ -135,6 +137,8 @@ fn connection_remedy(error: &RequestError) -> &'static str {
          prints this path when it starts"
     } else if error.has_connect_error(ConnectError::HostnameMismatch) {
         "pass `--endpoint URL` with the address that the broker prints when it starts"
+    } else if error.has_connect_error(ConnectError::NoToken) {
+        "check that the token file is readable and contains a token"
     } else {
         "check that the broker is running, or set its address with `--endpoint URL`"
     }

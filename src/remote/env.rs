@@ -1,7 +1,9 @@
 //! The environment variables of the client commands.
 
 use std::ffi::OsStr;
-use tertulia_client::env::{CA_VARIABLE, ENDPOINT_VARIABLE, PROFILE_VARIABLE, TOKEN_VARIABLE};
+use tertulia_client::env::{
+    CA_VARIABLE, ENDPOINT_VARIABLE, PROFILE_VARIABLE, TOKEN_FILE_VARIABLE, TOKEN_VARIABLE,
+};
 
 pub(super) const PASSWORD_VARIABLE: &str = "TERTULIA_PASSWORD";
 pub(super) const PASSPHRASE_VARIABLE: &str = "TERTULIA_PASSPHRASE";
@@ -16,6 +18,7 @@ const CLIENT_VARIABLES: &[&str] = &[
     ENDPOINT_VARIABLE,
     CA_VARIABLE,
     TOKEN_VARIABLE,
+    TOKEN_FILE_VARIABLE,
     PASSWORD_VARIABLE,
     PASSPHRASE_VARIABLE,
     PROFILE_VARIABLE,
@@ -26,7 +29,6 @@ const CLIENT_VARIABLES: &[&str] = &[
     // The client libraries and their test helpers read these.
     "TERTULIA_ALLOW_HTTP",
     "TERTULIA_BINARY",
-    "TERTULIA_TOKEN_FILE",
 ];
 
 /// Returns whether a variable belongs to the client commands. These share the `TERTULIA_` prefix

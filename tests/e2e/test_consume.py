@@ -114,7 +114,8 @@ def test_command_gets_the_body_and_metadata_but_no_secret(workers, sandbox):
     assert (sandbox.directory / "body").read_bytes() == body
     assert workers.log().splitlines()[:2] == ["to-stdout", "to-stderr"]
     env = dict(line.split("=", 1) for line in workers.lines("env"))
-    expected = {"ID": stored["id"], "SOURCE": queue.name, "SENDER": "alice", "RECEIVE_COUNT": "1", "FAILURE_COUNT": "0",
+    expected = {"ID": stored["id"], "UUID": stored["uuid"],
+                "SOURCE": queue.name, "SENDER": "alice", "RECEIVE_COUNT": "1", "FAILURE_COUNT": "0",
                 "ATTRIBUTE_TABLE_ID": "4", "ATTRIBUTE_ODD": "a\ufffdb", "ATTRIBUTE_BIG": None, "GROUP_ID": None, "PRIORITY": "3"}
     assert {name: env.get(f"TERTULIA_MESSAGE_{name}") for name in expected} == expected
     [(_, delivered)] = proxy.deliveries()
@@ -332,3 +333,49 @@ def test_long_jobs_survive_a_node_kill_and_a_blocked_stderr(workers):
     stop(worker)
     worker.stdout.close()
     assert len(workers.lines("started")) == len(workers.lines("finished")) == 2
+
+
+def test_command_that_kills_the_worker_dead_letters_no_neighbor(workers):
+    queue = Queue(workers.admin, lease_seconds=SHORT_LEASE_SECONDS, max_failures=2, backoff_min_seconds=0)
+    workers.send(queue, *({"body": body} for body in ["sleep 1"] * 3 + ["kill -9 $PPID"] + ["sleep 1"] * 4))
+    arguments = (queue.name, 'eval "$(cat)"', "--concurrency", "8")
+    for _ in range(2):
+        assert workers.start(*arguments).wait(TIMEOUT_SECONDS) == -signal.SIGKILL
+    worker = workers.start(*arguments)
+    queue.expect(dead=1, failure_count=2)
+    assert queue.messages()[0]["body"] == "kill -9 $PPID"
+    stop(worker)
+
+
+@pytest.mark.parametrize("status", [200, 302, 401, 404])
+def test_proxy_pages_stop_no_worker_and_repeat_no_job(workers, status):
+    queue, proxy = Queue(workers.admin), workers.proxy()
+    queue.fill(2)
+    worker = workers.start(queue.name, WAITING)
+    workers.lines("started", 1)
+    for route in ["leases", "settlements"]:
+        pages = iter([True] * 4)
+        proxy.inject(route, only_if(lambda _, pages=pages: next(pages, False), respond(status, "No backend", {})))
+    workers.finish()
+    queue.expect_empty()
+    stop(worker)
+    assert len(workers.lines("started")) == 2
+    assert "retrying" in workers.log()
+
+
+def test_token_file_is_read_again_after_a_rejection(workers, sandbox):
+    queue, proxy = Queue(workers.admin), workers.proxy()
+    queue.fill(2)
+    key = workers.admin.expect(201, "POST", "/v1/api-keys", {"name": "replaced"})
+    path = sandbox.directory / "token"
+    path.write_text(key["secret"])
+    worker = workers.start(queue.name, WAITING, "--token-file", str(path))
+    workers.lines("started", 1)
+    workers.admin.expect(204, "DELETE", f"/v1/api-keys/{key['api_key_id']}")
+    workers.finish()
+    eventually("the key is rejected repeatedly",
+               lambda: sum(it.status == 401 for it in proxy.exchanges("leases", "settlements")) > 2)
+    path.write_text(workers.token + "\n")
+    queue.expect_empty()
+    stop(worker)
+    assert len(workers.lines("started")) == 2

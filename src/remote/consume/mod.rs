@@ -22,12 +22,15 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tertulia_base::env::{Spawn as _, SystemSpawn};
 use tertulia_client::{Cancellation, Consumer, Error, Event, Failure, Message, Source};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 /// The exit code that dead-letters a message: `EX_DATAERR` in sysexits.h.
 const REJECT_EXIT_CODE: i32 = 65;
 /// Each command needs three file descriptors, and the usual limit is 1,024.
 const CONCURRENCY_MAX: i64 = 256;
+/// How long a command may outlive SIGKILL before the worker gives up.
+const KILL_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a canceled handler may run. It exceeds the time that it takes to stop a command.
 const CLEANUP_TIME: Duration = Duration::from_secs(30);
 
@@ -39,12 +42,12 @@ The command gets the message body on standard input. Its exit code settles the m
   other  count a failure and retry it later
 The end of the command's standard error is recorded as the reason for a failure.
 
-The environment variables TERTULIA_MESSAGE_ID, TERTULIA_MESSAGE_ATTRIBUTE_<KEY> and others with that
-prefix describe the message. TERTULIA_TOKEN and TERTULIA_PASSWORD are not passed on.
+The environment variables TERTULIA_MESSAGE_UUID, TERTULIA_MESSAGE_ATTRIBUTE_<KEY> and others with
+that prefix describe the message. TERTULIA_TOKEN and TERTULIA_PASSWORD are not passed on.
 
 Examples:
   tertulia consume orders -- ./prepare-order.sh
-  tertulia consume news/sports --concurrency 8 -- sh -c 'cat >\"$TERTULIA_MESSAGE_ID.json\"'")]
+  tertulia consume news/sports --concurrency 8 -- sh -c 'cat >\"$TERTULIA_MESSAGE_UUID.json\"'")]
 pub(super) struct ConsumeFlags {
     /// Queue name, or subscription as TOPIC/NAME
     #[arg(value_parser = Source::parse)]
@@ -145,7 +148,7 @@ impl Worker {
     }
 
     async fn handle_event(self: Arc<Self>, event: Event) {
-        let about = |message: Message| format!("message {}", message.id());
+        let about = |message: Message| format!("message {} (id {})", message.uuid(), message.id());
         let text = match event {
             Event::PollFailed(Error::Request(error)) => {
                 format!("{}\n  retrying", format_error(&error))
@@ -163,6 +166,8 @@ impl Worker {
             Event::Unsettled(message, error) => {
                 format!("{} may be delivered again: {}", about(message), self.explain(error).await)
             }
+            // The consumer also returns this error.
+            Event::Stuck(_) => return,
             Event::ShuttingDown { in_flight } => {
                 // The consumer also stops by itself, after a permanent error.
                 self.stopping.cancel();
@@ -203,6 +208,13 @@ impl Worker {
             biased;
             Ok(status) = child.wait() => return self.finish(child, status).await,
             () = message.cancelled() => child.stop().await,
+        }
+        if timeout(KILL_TIMEOUT, child.wait()).await.is_err() {
+            self.stop_with_error(format!(
+                "cannot kill the command for message {} from {source}\n  \
+                 check whether it runs as another user or waits for a disk, and restart the worker",
+                message.uuid()
+            ));
         }
         // The exit code of a command that we stop is ignored, because many programs exit with 0 on
         // SIGTERM without having finished.

@@ -6,6 +6,8 @@ use common::process::{Ports, Process};
 use serde_json::{Value, json};
 use std::future::pending;
 use std::io::Write as _;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tertulia_client::{
     Cancellation, Client, Consumer, Error, Event, Failure, Lease, Message, Method, OutgoingMessage,
@@ -314,6 +316,110 @@ async fn receive_supports_auto_ack() {
     let (message, _) = broker.client.receive("orders", &options).await.unwrap().pop().unwrap();
     assert_eq!(message.id(), id);
     assert!(broker.messages().await.is_empty());
+}
+
+#[tokio::test]
+async fn sender_and_handler_see_the_same_uuid() {
+    let broker = Broker::start(json!({})).await;
+    broker.put("/v1/topics/news", json!({})).await;
+    broker.put("/v1/topics/news/subscriptions/all", json!({})).await;
+    let sent = broker.client.send_message("orders", "tea").await.unwrap();
+    let published = broker.client.publish_message("news", "goal").await.unwrap();
+    for (source, sent) in [("orders", sent), ("news/all", published)] {
+        assert_eq!(broker.receive(source).await.0.uuid(), sent.uuid.unwrap());
+    }
+}
+
+#[tokio::test]
+async fn token_function_is_called_again_after_an_error_or_a_rejection() {
+    let broker = Broker::start(json!({})).await;
+    let tokens = [Err("offline"), Ok("tts_old".to_owned()), Ok(broker.token.clone())];
+    let calls = AtomicUsize::new(0);
+    let client = Client::builder()
+        .endpoints([broker.client.endpoint().clone()])
+        .ca_pem(std::fs::read(broker.process.ca()).unwrap())
+        .token_fn(move || tokens[calls.fetch_add(1, Ordering::Relaxed)].clone())
+        .build()
+        .unwrap();
+    for _ in 0..2 {
+        client.send("orders", "tea").await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn suspects_run_alone_among_the_consumers_of_a_client() {
+    let broker = Broker::start(json!({ "backoff_min_seconds": 0 })).await;
+    for body in ["suspect", "suspect", "suspect", "healthy", "healthy"] {
+        broker.client.send("orders", body).await.unwrap();
+    }
+    let expire = json!({ "max_messages": 3, "lease_seconds": 0 });
+    broker.call(Request::post("/v1/queues/orders/leases").json(&expire)).await;
+    let mut first = Worker::start(&broker, |it| it.concurrency(2));
+    let mut second = Worker::start(&broker, |it| it.concurrency(4));
+    for _ in 0..5 {
+        let job = tokio::select! {
+            job = first.next_job() => job,
+            job = second.next_job() => job,
+        };
+        if job.message.body() == b"suspect" {
+            let messages = broker.messages().await;
+            assert_eq!(messages.iter().filter(|it| it["state"] == "leased").count(), 1);
+        }
+        job.result.send(Ok(())).unwrap();
+    }
+    tokio::join!(first.stop(), second.stop());
+    assert!(broker.messages().await.is_empty());
+}
+
+/// The test's runtime has one thread, which the handler blocks for longer than a lease.
+#[tokio::test]
+async fn handler_that_blocks_the_runtime_fails_only_its_message() {
+    let broker = Broker::start(json!({ "lease_seconds": 4, "max_failures": 1 })).await;
+    let neighbor = broker.client.send("orders", "neighbor").await.unwrap();
+    let stuck = broker.client.send_message("orders", "stuck").await.unwrap();
+    let reported = Arc::new(std::sync::OnceLock::new());
+    let unblocked = reported.clone();
+    let consumer = broker.client.consume("orders", move |message| {
+        if message.body() == b"stuck" {
+            unblocked.wait();
+        }
+        pending()
+    });
+    let consumer = consumer
+        .concurrency(2)
+        .max_processing(Duration::from_secs(5))
+        .grace(Duration::ZERO)
+        .on_event(move |event| {
+            if let Event::Stuck(_) = event {
+                reported.set(()).unwrap();
+            }
+        });
+    let error = soon(consumer).await.unwrap_err();
+    assert!(matches!(error, Error::HandlerStuck { uuid, .. } if uuid == stuck.uuid.unwrap()));
+    assert_eq!(broker.message(&stuck.id).await["last_error"]["kind"], "released");
+    assert_eq!(broker.message(&neighbor).await["failure_count"], 0);
+}
+
+#[tokio::test]
+async fn group_waits_for_a_handler_that_has_lost_its_lease() {
+    let broker = Broker::start(json!({ "ordering": "group", "lease_seconds": 6 })).await;
+    let mut order = OutgoingMessage::from("tea");
+    order.group_id = Some("table-4".to_owned());
+    broker.client.send("orders", order.clone()).await.unwrap();
+    let mut worker = Worker::start(&broker, |it| it.concurrency(2).cleanup_time(WAIT_TIMEOUT));
+    let job = worker.next_job().await;
+    broker.call(Request::new(Method::DELETE, "/v1/queues/orders/messages")).await;
+    soon(job.message.cancelled()).await;
+
+    let id = broker.client.send("orders", order).await.unwrap();
+    let is_postponed = async || broker.message(&id).await["receive_count"].as_u64() > Some(1);
+    eventually("the next message is postponed", WAIT_TIMEOUT, is_postponed).await;
+    assert!(worker.jobs.is_empty());
+    job.result.send(Err(Failure::requeue())).unwrap();
+    let next = worker.next_job().await;
+    assert_eq!(next.message.fields().failure_count, 0);
+    next.result.send(Ok(())).unwrap();
+    worker.stop().await;
 }
 
 /// Runs itself in child processes, because a test cannot safely change its own environment.
