@@ -502,6 +502,7 @@ impl Worker {
             handler(argument).await
         };
         let mut task = HandlerTask::spawn(&self.host, Box::pin(work));
+        let started_at = Instant::now();
         let time_limit = task.time_limit(max_processing, max_processing.saturating_add(grace));
         tokio::select! {
             biased;
@@ -510,7 +511,12 @@ impl Worker {
             cause = time_limit => message.cancel(cause),
             () = self.grace_over.cancelled() => message.cancel(Cancellation::Shutdown),
         }
-        match self.stop_handler(task, message).await {
+        // A healthy job loses its lease in any long outage, which must not stop the worker.
+        let remaining = match message.cancellation() {
+            Some(Cancellation::LeaseLost) => max_processing.saturating_sub(started_at.elapsed()),
+            _ => Duration::ZERO,
+        };
+        match self.stop_handler(task, message, remaining.saturating_add(grace)).await {
             Some(result) => result,
             None if message.cancellation() == Some(Cancellation::TimedOut) => {
                 Err(format!("the handler exceeded max_processing ({max_processing:?})").into())
@@ -538,18 +544,19 @@ impl Worker {
     }
 
     /// Stops a canceled handler, and returns its result if it has one. Shuts the worker down if the
-    /// handler cannot be stopped.
+    /// handler does not yield within `grace`.
     async fn stop_handler(
         &self,
         mut task: HandlerTask,
         message: &Message,
+        grace: Duration,
     ) -> Option<Result<(), Failure>> {
         if let Ok(result) = timeout(self.options.cleanup_time, task.join()).await {
             return result;
         }
         task.abort();
         let give_up = async {
-            let grace = timeout(self.options.grace, self.grace_over.cancelled());
+            let grace = timeout(grace, self.grace_over.cancelled());
             let _ = tokio::join!(grace, sleep(ABORT_TIMEOUT));
         };
         tokio::select! {
