@@ -237,4 +237,12 @@ async fn queues_and_their_tags_count_against_the_share_of_their_owner() {
     objects.update_queue_tags(&ana, "q0", change, None).await.unwrap();
     create(&ana, 41).await.unwrap();
     assert!(lacks_memory(&tag(41).await));
+
+    // Neither an import nor a new key is limited to the share.
+    let (mut definitions, _) = broker.backups.export_definitions(&ana, false, None).await.unwrap();
+    definitions.queues.retain(|queue| queue.name == "q1");
+    definitions.queues[0].name = "restored".to_owned();
+    broker.backups.import_definitions(&ana, &definitions, false).await.unwrap();
+    assert!(lacks_memory(&create(&ana, 42).await));
+    broker.credentials.create_api_key(&ana, "ci", None, None).await.unwrap();
 }

@@ -36,6 +36,15 @@ const OVER_BUDGET: BrokerError = BrokerError::Overloaded {
              queues, topics or schedules, or raise the memory limit of the nodes",
 };
 
+/// The part of the memory budget for records that an update may use.
+#[derive(Clone, Copy)]
+enum MemoryLimit {
+    /// The owner's fair share.
+    Share,
+    /// All of it. Shares depend on the order of the writes, which a restore does not preserve.
+    Total,
+}
+
 /// The result of applying a rule to a record's latest version.
 // A step is short-lived and never stored, so boxing the large variant would save nothing.
 #[allow(clippy::large_enum_variant)]
@@ -191,7 +200,16 @@ impl Records {
         related: &[RecordKey],
         rule: impl ChangeRule,
     ) -> BrokerResult<Arc<Record>> {
-        self.start_update(None, key, related, rule).await
+        self.start_update(None, MemoryLimit::Share, key, related, rule).await
+    }
+
+    /// Like [`Self::update`], but for an administrator's import.
+    pub(crate) async fn import(
+        &self,
+        key: &RecordKey,
+        rule: impl ChangeRule,
+    ) -> BrokerResult<Arc<Record>> {
+        self.start_update(None, MemoryLimit::Total, key, &[], rule).await
     }
 
     /// Like [`Self::update_with_related`], but for a rule that calls [`Caller::audit`]. What it
@@ -204,12 +222,13 @@ impl Records {
         related: &[RecordKey],
         rule: impl ChangeRule,
     ) -> BrokerResult<Arc<Record>> {
-        self.start_update(Some(&*caller.origin.audit), key, related, rule).await
+        self.start_update(Some(&*caller.origin.audit), MemoryLimit::Share, key, related, rule).await
     }
 
     async fn start_update(
         &self,
         audit: Option<&AuditTrail>,
+        limit: MemoryLimit,
         key: &RecordKey,
         related: &[RecordKey],
         mut rule: impl ChangeRule,
@@ -219,12 +238,13 @@ impl Records {
             self.refresh(from_ref(key)).await?;
         }
         // With `dyn`, the retry loop is compiled once instead of once per rule.
-        self.run_update(audit, key, related, &mut rule).boxed().await
+        self.run_update(audit, limit, key, related, &mut rule).boxed().await
     }
 
     async fn run_update(
         &self,
         audit: Option<&AuditTrail>,
+        limit: MemoryLimit,
         key: &RecordKey,
         related: &[RecordKey],
         rule: &mut dyn ChangeRule,
@@ -274,7 +294,7 @@ impl Records {
                 (Err(error), None) => return Err(error),
                 (Err(_), Some((error, _))) => return Err(map_change_error(error)),
             };
-            if !self.fits_in_memory(latest.as_deref(), &next) {
+            if !self.fits_in_memory(latest.as_deref(), &next, limit) {
                 metrics::counter!("tertulia_memory_budget_rejections_total").increment(1);
                 audit.filter(|_| superseded.is_none()).inspect(|it| it.truncate_changes(noted));
                 return Err(unknown_outcome.unwrap_or(OVER_BUDGET));
@@ -303,13 +323,17 @@ impl Records {
 
     /// Returns whether the memory budget allows a change. Every node counts all records, so this
     /// one can decide for the others.
-    fn fits_in_memory(&self, latest: Option<&Record>, next: &Draft) -> bool {
+    fn fits_in_memory(&self, latest: Option<&Record>, next: &Draft, limit: MemoryLimit) -> bool {
         let Some((user, after)) = memory_charge(next.state, &next.value) else { return true };
         let before = latest.and_then(|it| memory_charge(it.state, &it.value)).map_or(0, |it| it.1);
-        // Users have to log in to free memory, and their sessions are limited in number.
-        after <= before
-            || matches!(next.value, Value::Session(_))
-            || self.budget.allows_record_growth(user, after - before)
+        // Users must be able to log in and to replace a leaked key. Both are limited in number.
+        if after <= before || matches!(next.value, Value::Session(_) | Value::ApiKey(_)) {
+            return true;
+        }
+        match limit {
+            MemoryLimit::Share => self.budget.allows_record_growth(user, after - before),
+            MemoryLimit::Total => after - before <= self.budget.free_record_bytes(),
+        }
     }
 
     /// Frees a record regardless of its version. Returns whether the record was in use.

@@ -226,7 +226,7 @@ impl Import<'_> {
             }
             Ok(step)
         };
-        let record = records.update(&key, rule).await?;
+        let record = records.import(&key, rule).await?;
         lifecycle.apply_keep_setting(&record).await?;
         if is_update && (record.schedule().is_some() || record.webhook().is_some()) {
             records.wait_until_propagated(&key).await?;

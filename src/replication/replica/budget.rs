@@ -129,6 +129,11 @@ impl MemoryBudget {
         self.catalog.with_record_bytes(|it| it.allows_within(capacity, user, bytes))
     }
 
+    /// Returns by how much the records of all users together may grow.
+    pub fn free_record_bytes(&self) -> usize {
+        self.record_capacity().saturating_sub(self.catalog.with_record_bytes(Ledger::total))
+    }
+
     /// Returns whether one of an owner's streams may grow. It has `cached_bytes` of pages, and is
     /// charged for as many of those that the cache cannot evict.
     pub(super) fn allows_growth(
