@@ -51,7 +51,7 @@ def test_sandboxes_are_independent_of_each_other_and_of_the_environment(spawn, t
     names = "ENDPOINT CA TOKEN TOKEN_FILE PROFILE SECRET DATA_DIR HTTP__LISTEN CLUSTER__JOIN UNKNOWN".split()
     processes = [spawn("--exit-with-stdin", "--definitions", file, **{f"TERTULIA_{it}": file for it in names}), spawn("--exit-with-stdin")]
     first, second = map(connect, processes)
-    first.send("/v1/topics/news", "hello")
+    first.expect(201, "POST", "/v1/topics/news/messages", {"messages": [{"body": "hello"}]})
     assert first.expect(200, "POST", "/v1/queues/orders/leases", {"wait_seconds": 15})["messages"][0]["body"] == "hello"
     second.expect(404, "GET", "/v1/queues/orders")
     for process in processes:
