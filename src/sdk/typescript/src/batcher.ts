@@ -11,7 +11,7 @@ import {
   type TertuliaError,
   Unavailable,
 } from "./errors.js";
-import { Condition, now, sleep, startTimer, type Timer } from "./time.js";
+import { Condition, now, sleep, Timer } from "./time.js";
 import {
   ATTEMPT_TIMEOUT_MS,
   Failure,
@@ -41,6 +41,7 @@ export interface Operation {
 interface Entry {
   status: string;
   id?: string;
+  uuid?: string;
   lease_remaining_ms?: number;
   code?: string;
   detail?: string;
@@ -87,7 +88,7 @@ export class Job {
       this.#resolve = resolve;
       this.#reject = reject;
     });
-    this.#timer = startTimer(deadline - now(), () => this.fail());
+    this.#timer = new Timer(deadline - now(), () => this.fail());
   }
 
   /** Serializes the operation. If that throws, rejects the caller and returns false. */
@@ -119,7 +120,7 @@ export class Job {
 
   #finish(): void {
     this.isDone = true;
-    clearTimeout(this.#timer);
+    this.#timer.cancel();
   }
 }
 

@@ -1,56 +1,61 @@
 /// <reference lib="esnext.disposable" preserve="true" />
 
 import { Batcher } from "./batcher.js";
-import { resolveAccess } from "./config.js";
+import { type AccessOptions, resolveAccess } from "./config.js";
 import {
   type ConsumeOptions,
   Consumer,
   type ConsumerContext,
-  type Handler,
-  type Subscription,
+  type Handlers,
+  parseConsume,
+  Scheduler,
 } from "./consumer.js";
-import { OutcomeUnknown, TertuliaError } from "./errors.js";
-import { type PublishOptions, type SendOptions, sendOperation } from "./sends.js";
+import { Conflict, OutcomeUnknown, TertuliaError } from "./errors.js";
+import { ConnectionPool, fetchHttp } from "./http.js";
+import { checkOptions, toCamelCase } from "./options.js";
+import type { Handler, Subscription } from "./receiver.js";
+import {
+  encodeOptions,
+  OutgoingMessage,
+  type PublishOptions,
+  type SendOptions,
+  type SendResult,
+  sendOperation,
+} from "./sends.js";
+import {
+  encodeQueue,
+  encodeSchedule,
+  encodeSubscription,
+  encodeTopic,
+  IMMUTABLE_SETTINGS,
+  type QueueConfig,
+  type ScheduleConfig,
+  type SubscriptionConfig,
+  type TopicConfig,
+} from "./settings.js";
 import { now, toMilliseconds } from "./time.js";
-import { captureTraceparent, loadOpenTelemetry, type Tracer } from "./tracing.js";
-import { ATTEMPT_TIMEOUT_MS, Failure, pathSegment, Retrier, Transport } from "./transport.js";
+import { type Tracer, traceSend } from "./tracing.js";
+import {
+  ATTEMPT_TIMEOUT_MS,
+  Failure,
+  pathSegment,
+  queuePath,
+  type Request,
+  Retrier,
+  subscriptionPath,
+  Transport,
+  topicPath,
+} from "./transport.js";
 
 const BATCH_SIZE_MAX = 100;
 
-export interface ConnectOptions {
-  /** Node URLs. Default: `TERTULIA_ENDPOINT`, the CLI's profile, or `https://localhost:7420`. */
-  endpoints?: string | readonly string[] | undefined;
-  /** An API key, a session token or an OIDC token. Default: `TERTULIA_TOKEN`, or the CLI's profile. */
-  token?: string | undefined;
-  /** Replaces the global `fetch`, for example to trust a CA. It must honor `signal`. */
+export interface ConnectOptions extends AccessOptions {
+  /** Replaces the HTTP client, for example to use a forward proxy. It must honor `signal`. */
   fetch?: typeof fetch | undefined;
   /** Seconds that a call may take, including its retries. Default: 30. */
   timeout?: number | undefined;
-  /** Default: OpenTelemetry, if `@opentelemetry/api` is installed. */
+  /** Default: OpenTelemetry, if the application has set it up. */
   tracer?: Tracer | undefined;
-}
-
-/** The settings of a queue, as in the HTTP API but in camel case. */
-export interface QueueConfig {
-  leaseSeconds?: number;
-  maxMessageBytes?: number;
-  replicas?: number;
-  retentionSeconds?: number;
-  delaySeconds?: number;
-  maxFailures?: number;
-  backoffMinSeconds?: number;
-  backoffMaxSeconds?: number;
-  dedupWindowSeconds?: number;
-  maxInFlight?: number;
-  maxInFlightPerGroup?: number;
-  rateLimitMessages?: number;
-  rateLimitSeconds?: number;
-  maxBytes?: number;
-  ordering?: "best_effort" | "group" | "fair";
-  deadLetterQueue?: string;
-  paused?: boolean;
-  maxRenewalSeconds?: number;
-  deadLetterExpired?: boolean;
 }
 
 /**
@@ -58,22 +63,34 @@ export interface QueueConfig {
  * `AuthenticationError` if there is no token.
  */
 export async function connect(options: ConnectOptions = {}): Promise<Client> {
-  if (typeof options !== "object" || Array.isArray(options)) {
-    throw new TypeError("connect takes an options object, such as { endpoints: [url] }");
-  }
-  const { endpoints, token, timeout = 30 } = options;
+  checkOptions("connect", options, [
+    "endpoints",
+    "token",
+    "tokenFile",
+    "ca",
+    "allowHttp",
+    "fetch",
+    "timeout",
+    "tracer",
+  ]);
+  const { timeout = 30, tracer, fetch } = options;
   const timeoutMs = toMilliseconds("timeout", timeout);
   if (timeout === 0 || timeout === Infinity) {
     throw new RangeError("timeout must be finite and greater than 0");
   }
-  const transport = new Transport(await resolveAccess(endpoints, token), options.fetch ?? fetch);
-  const tracer = options.tracer ?? (await loadOpenTelemetry());
-  return new Client({ transport, timeoutMs, tracer });
+  const access = await resolveAccess(options);
+  const failure = await access.token.read(timeoutMs);
+  if (failure) throw failure;
+  const pool = new ConnectionPool(access.ca);
+  const transport = new Transport(access, fetch ? fetchHttp(fetch) : pool.send);
+  const scheduler = new Scheduler();
+  return new Client({ transport, timeoutMs, tracer, scheduler, hasCustomFetch: !!fetch }, pool);
 }
 
 /** A client for one cluster. Share it: concurrent calls are combined into batch requests. */
 export class Client {
   readonly #context: ConsumerContext;
+  readonly #pool: ConnectionPool;
   /** By path. A batcher is removed when it becomes idle. */
   readonly #batchers = new Map<string, Batcher>();
   readonly #consumers = new Map<Consumer, Promise<void>>();
@@ -81,31 +98,44 @@ export class Client {
   #closing: Promise<void> | undefined;
   #isClosed = false;
 
-  constructor(context: ConsumerContext) {
+  constructor(context: ConsumerContext, pool: ConnectionPool) {
     this.#context = context;
+    this.#pool = pool;
   }
 
-  /** Creates a queue unless it exists. Throws `Conflict` if it has different settings. */
+  /**
+   * Creates a queue unless it exists. An existing queue keeps its settings: this warns about those
+   * that differ, and throws `Conflict` only if one of them cannot be changed.
+   */
   async ensureQueue(name: string, config: QueueConfig = {}): Promise<void> {
-    if (this.#isClosed) throw closedError();
-    const { transport, timeoutMs } = this.#context;
-    const fields = Object.entries(config).map(([key, value]) => [toSnakeCase(key), value]);
-    const request = new Retrier(transport).run(
-      {
-        method: "PUT",
-        path: `/v1/queues/${pathSegment(name)}`,
-        body: JSON.stringify(Object.fromEntries(fields)),
-        timeoutMs: ATTEMPT_TIMEOUT_MS,
-        parse: () => undefined,
-      },
-      now() + timeoutMs,
-    );
-    this.#requests.add(request);
-    const result = await request;
-    this.#requests.delete(request);
-    if (!(result instanceof Failure)) return;
-    const { error, isAmbiguous } = result;
-    throw isAmbiguous && error.retryable ? new OutcomeUnknown(error) : error;
+    await this.#ensure(`queue ${name}`, queuePath(name), encodeQueue(config));
+  }
+
+  /** Creates a topic unless it exists, like `ensureQueue`. */
+  async ensureTopic(name: string, config: TopicConfig = {}): Promise<void> {
+    await this.#ensure(`topic ${name}`, topicPath(name), encodeTopic(config));
+  }
+
+  /** Creates a subscription unless it exists, like `ensureQueue`. */
+  async ensureSubscription(
+    topic: string,
+    name: string,
+    config: SubscriptionConfig = {},
+  ): Promise<void> {
+    const path = subscriptionPath(topic, name);
+    await this.#ensure(`subscription ${topic}/${name}`, path, encodeSubscription(config));
+  }
+
+  /** Creates a schedule on a queue or topic unless it exists, like `ensureQueue`. */
+  async ensureSchedule(
+    target: string | { topic: string },
+    name: string,
+    config: ScheduleConfig,
+  ): Promise<void> {
+    if (typeof target !== "string") checkOptions("the target of a schedule", target, ["topic"]);
+    const parent = typeof target === "string" ? queuePath(target) : topicPath(target.topic);
+    const path = `${parent}/schedules/${pathSegment(name)}`;
+    await this.#ensure(`schedule ${name}`, path, encodeSchedule(config));
   }
 
   /**
@@ -113,26 +143,79 @@ export class Client {
    * text, bytes as binary data, and any other value as JSON. Do not modify the body until then.
    */
   async send(queue: string, body: unknown, options: SendOptions = {}): Promise<string> {
-    return this.#submit(`/v1/queues/${pathSegment(queue)}/messages`, body, options);
+    return (await this.sendMessage(queue, body, options)).id;
   }
 
   /** Publishes a message to the matching subscriptions of a topic. Otherwise the same as `send`. */
   async publish(topic: string, body: unknown, options: PublishOptions = {}): Promise<string> {
-    return this.#submit(`/v1/topics/${pathSegment(topic)}/messages`, body, options);
+    return (await this.publishMessage(topic, body, options)).id;
+  }
+
+  /** Like `send`, but also returns the `uuid`, and whether the message was a duplicate. */
+  async sendMessage(queue: string, body: unknown, options: SendOptions = {}): Promise<SendResult> {
+    return this.#submit(queue, queuePath(queue), new OutgoingMessage(body, options));
+  }
+
+  /** Like `publish`, but also returns the `uuid`, and whether the message was a duplicate. */
+  async publishMessage(
+    topic: string,
+    body: unknown,
+    options: PublishOptions = {},
+  ): Promise<SendResult> {
+    return this.#submit(topic, topicPath(topic), new OutgoingMessage(body, options));
+  }
+
+  /**
+   * Sends bodies or `OutgoingMessage`s, and returns their results in order. It is not atomic: if
+   * some fail, it throws the first error, whose `results` has the outcome of every message.
+   */
+  async sendBatch(
+    queue: string,
+    messages: Iterable<unknown>,
+    ...rest: never[]
+  ): Promise<SendResult[]> {
+    return this.#submitAll(queue, queuePath(queue), parseBatch(messages, rest));
+  }
+
+  /** Publishes several messages to a topic. Otherwise the same as `sendBatch`. */
+  async publishBatch(
+    topic: string,
+    messages: Iterable<unknown>,
+    ...rest: never[]
+  ): Promise<SendResult[]> {
+    return this.#submitAll(topic, topicPath(topic), parseBatch(messages, rest));
+  }
+
+  /** Deletes a message by its id. It is not an error if the message is already gone. */
+  async cancel(queue: string, id: string): Promise<void> {
+    await this.#call("DELETE", messagePath(queue, id));
+  }
+
+  /** Changes when a delayed or retrying message becomes ready, and returns that time. */
+  async reschedule(
+    queue: string,
+    id: string,
+    options: Pick<SendOptions, "delay" | "deliverAt">,
+  ): Promise<Date> {
+    checkOptions("reschedule", options, ["delay", "deliverAt"]);
+    if (options.delay === undefined && options.deliverAt === undefined) {
+      throw new TypeError("reschedule needs delay or deliverAt");
+    }
+    const result = await this.#call("PATCH", messagePath(queue, id), encodeOptions(options));
+    return new Date((result as { ready_at: string }).ready_at);
   }
 
   /**
    * Calls `handler` for each message of a queue or subscription, and extends the message's lease
-   * while it runs. Resolves after a graceful shutdown. Rejects only if polling fails with an error
-   * that cannot be retried, such as `AuthenticationError`, `PermissionDenied` or `NotFound`.
+   * while it runs. Resolves after a graceful shutdown. Rejects only with `HandlerStuck`, or a
+   * permanent error such as `AuthenticationError`, `PermissionDenied` or `NotFound`.
    */
-  async consume(
-    source: string | Subscription,
-    handler: Handler,
-    options: ConsumeOptions = {},
-  ): Promise<void> {
+  consume(source: string | Subscription, handler: Handler, options?: ConsumeOptions): Promise<void>;
+  /** Consumes several queues or subscriptions, which share the `concurrency`. */
+  consume(handlers: Handlers, options?: ConsumeOptions): Promise<void>;
+  async consume(...args: unknown[]): Promise<void> {
     if (this.#closing) throw closedError();
-    const consumer = new Consumer(this.#context, source, handler, options);
+    const consumer = new Consumer(this.#context, ...parseConsume(args));
     const finished = consumer.run().finally(() => this.#consumers.delete(consumer));
     this.#consumers.set(consumer, finished);
     await finished;
@@ -155,17 +238,77 @@ export class Client {
     this.#isClosed = true;
     const flushes = [...this.#batchers.values()].map((batcher) => batcher.flush());
     await Promise.all([...flushes, ...this.#requests]);
+    this.#pool.close();
   }
 
-  async #submit(path: string, body: unknown, options: PublishOptions): Promise<string> {
+  async #ensure(subject: string, path: string, config: object): Promise<void> {
+    try {
+      await this.#call("PUT", path, config);
+    } catch (error) {
+      if (!(error instanceof Conflict && error.code === "config-conflict")) throw error;
+      const { errors } = error;
+      const differences = errors.map((it) => `${toCamelCase(it.field)}: ${it.message}`).join("; ");
+      const problem = `${subject} exists with different settings (${differences})`;
+      if (errors.length === 0 || errors.some((it) => IMMUTABLE_SETTINGS.includes(it.field))) {
+        const detail = `${problem}; declare the current values, or use another name`;
+        throw new Conflict({ ...error, detail });
+      }
+      console.warn(`tertulia: ${problem} and keeps them; change them with the CLI or the console`);
+    }
+  }
+
+  async #call(method: Request<unknown>["method"], path: string, fields?: object): Promise<unknown> {
+    if (this.#isClosed) throw closedError();
+    const { transport, timeoutMs } = this.#context;
+    const body = fields ? JSON.stringify(fields) : "";
+    // A proxy's maintenance page can have the status 200.
+    const parse = (json: unknown) => {
+      const field = method === "PUT" ? "config" : "ready_at";
+      if (method === "DELETE" ? json === undefined : field in Object(json)) return json;
+      throw new TypeError("the response is not from the broker");
+    };
+    const request = new Retrier(transport).run(
+      { method, path, body, timeoutMs: ATTEMPT_TIMEOUT_MS, parse },
+      now() + timeoutMs,
+    );
+    this.#requests.add(request);
+    const result = await request;
+    this.#requests.delete(request);
+    if (!(result instanceof Failure)) return result;
+    const { error, isAmbiguous } = result;
+    throw isAmbiguous && error.retryable ? new OutcomeUnknown(error) : error;
+  }
+
+  async #submitAll(
+    name: string,
+    parent: string,
+    messages: OutgoingMessage[],
+  ): Promise<SendResult[]> {
+    const outcomes = await Promise.allSettled(messages.map((it) => this.#submit(name, parent, it)));
+    const results = outcomes.map((it) => (it.status === "fulfilled" ? it.value : it.reason));
+    const failure = outcomes.find((it) => it.status === "rejected");
+    if (!failure) return results;
+    // Concurrent calls can share one error object, so the results go on a copy.
+    const { reason } = failure;
+    const copy = Object.setPrototypeOf(
+      new Error(reason.message, { cause: reason.cause }),
+      Object.getPrototypeOf(reason),
+    );
+    throw Object.defineProperty(Object.assign(copy, reason), "results", { value: results });
+  }
+
+  #submit(name: string, parent: string, message: OutgoingMessage): Promise<SendResult> {
     if (this.#isClosed) throw closedError();
     const { transport, timeoutMs, tracer } = this.#context;
-    const message = sendOperation(body, options, captureTraceparent(tracer));
-    const existing = this.#batchers.get(path);
-    const batcher = existing ?? new Batcher(transport, path, "messages", BATCH_SIZE_MAX);
-    const { result } = batcher.submit(message, now() + timeoutMs);
-    if (!existing) void this.#keepWhileBusy(path, batcher);
-    return (await result).id ?? "";
+    const path = `${parent}/messages`;
+    return traceSend(tracer, name, async (traceparent) => {
+      const existing = this.#batchers.get(path);
+      const batcher = existing ?? new Batcher(transport, path, "messages", BATCH_SIZE_MAX);
+      const { result } = batcher.submit(sendOperation(message, traceparent), now() + timeoutMs);
+      if (!existing) void this.#keepWhileBusy(path, batcher);
+      const { id = "", uuid = id, status } = await result;
+      return { id, uuid, duplicate: status === "duplicate" };
+    });
   }
 
   async #keepWhileBusy(path: string, batcher: Batcher): Promise<void> {
@@ -176,8 +319,22 @@ export class Client {
   }
 }
 
-function toSnakeCase(name: string): string {
-  return name.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`);
+function parseBatch(messages: Iterable<unknown>, rest: unknown[]): OutgoingMessage[] {
+  const isList = typeof messages === "object" && messages?.[Symbol.iterator];
+  if (!isList || ArrayBuffer.isView(messages) || rest.length > 0) {
+    throw new TypeError(
+      "a batch takes only an array of bodies or of OutgoingMessage(body, options)",
+    );
+  }
+  return [...messages].map((it) => (it instanceof OutgoingMessage ? it : new OutgoingMessage(it)));
+}
+
+function messagePath(queue: string, id: string): string {
+  // An empty id or a dot would address the whole queue.
+  if (typeof id !== "string" || /^\.*$/.test(id)) {
+    throw new TypeError("id must be the id that send returned");
+  }
+  return `${queuePath(queue)}/messages/${encodeURIComponent(id)}`;
 }
 
 function closedError(): TertuliaError {

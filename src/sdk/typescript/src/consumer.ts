@@ -1,45 +1,25 @@
-/**
- * The receive loop: polls for messages, runs handlers, and shuts down gracefully.
- *
- * Each batch of acknowledgments is sent in a poll that does not wait, and that asks for as many
- * messages as it acknowledges. A long poll fills the capacity that these polls leave free.
- */
+/** Runs handlers, keeps a bad job from harming the others, and shuts down gracefully. */
 
-import { randomUUID } from "node:crypto";
-import { type Attempt, Batcher, type Job, type Results } from "./batcher.js";
-import { TertuliaError } from "./errors.js";
-import { Lease, type LeaseOwner, leaseLost, type Release } from "./lease.js";
-import { type Delivery, type Message, Reject, Retry } from "./message.js";
-import { onShutdownSignal } from "./signals.js";
-import { Condition, now, sleep, startTimer, toMilliseconds } from "./time.js";
-import type { Tracer } from "./tracing.js";
-import {
-  ATTEMPT_TIMEOUT_MS,
-  Failure,
-  pathSegment,
-  type Request,
-  Retrier,
-  type Transport,
-} from "./transport.js";
+import { AsyncResource } from "node:async_hooks";
+import { setMaxListeners } from "node:events";
+import { HandlerStuck, TertuliaError } from "./errors.js";
+import { onShutdownSignal } from "./host.js";
+import { type Lease, leaseLost, type Release } from "./lease.js";
+import { type Message, Postpone, Reject, Retry } from "./message.js";
+import { checkOptions } from "./options.js";
+import { type Handler, Receiver, type Source, type Subscription } from "./receiver.js";
+import { Condition, Timer, toMilliseconds } from "./time.js";
+import { type Tracer, traceHandler } from "./tracing.js";
+import { queuePath, subscriptionPath, type Transport } from "./transport.js";
+import type { Limits } from "./watchdog.js";
 
-const POLL_WAIT_SECONDS = 20;
-/** Also limits a batch of acknowledgments, which polls for as many messages as it settles. */
-const POLL_SIZE_MAX = 100;
-const SETTLEMENT_SIZE_MAX = 1_000;
-/** A node that is stopping answers polls at once, which must not cause a busy loop. */
-const EMPTY_POLL_INTERVAL_MS = 100;
-/** How long shutdown tries to recover the messages of the poll that it aborted. */
-const RECOVERY_TIMEOUT_MS = 10_000;
-/** How long shutdown waits for cancelled handlers to stop. */
+/** The least time that a cancelled handler gets to stop. */
 const CANCELLATION_TIMEOUT_MS = 2_000;
+/** How long a message is postponed if it has to wait for the handler of another consumer. */
+const CONFLICT_DELAY_SECONDS = 5;
 
-export interface Subscription {
-  topic: string;
-  subscription: string;
-}
-
-/** Processes a message. Returning acknowledges it, and throwing counts as a failed delivery. */
-export type Handler = (message: Message) => unknown;
+/** Handlers by the name of their queue, or by `topic/subscription`. */
+export type Handlers = Readonly<Record<string, Handler>>;
 
 export interface ConsumeOptions {
   /** The maximum number of handlers that run at the same time. Default: 1. */
@@ -48,10 +28,15 @@ export interface ConsumeOptions {
   prefetch?: number | undefined;
   /** Seconds after which a handler is cancelled and its delivery fails. Default: 1800. */
   maxProcessing?: number | undefined;
-  /** Seconds that running handlers get to finish during shutdown. Default: 25. */
+  /** Seconds that running handlers get to finish during shutdown, or once cancelled. Default: 25. */
   grace?: number | undefined;
   /** Starts a graceful shutdown. Without it, SIGINT and SIGTERM do. */
   stop?: AbortSignal | undefined;
+  /**
+   * Whether the process is only a worker, and may be killed if a handler blocks the event loop for
+   * good. Default: true if there is no `stop` and nothing else keeps the process alive.
+   */
+  standalone?: boolean | undefined;
   /** Receives the errors that do not stop the consumer. Default: write to standard error. */
   onError?: ((error: unknown, message?: Message) => unknown) | undefined;
 }
@@ -60,102 +45,120 @@ export interface ConsumerContext {
   transport: Transport;
   timeoutMs: number;
   tracer: Tracer | undefined;
+  scheduler: Scheduler;
+  hasCustomFetch: boolean;
 }
 
-/** A poll keeps its key and size across retries, so that any node returns the same messages. */
-interface Poll {
-  key: string;
-  size: number;
-  /** The acknowledgments that its first attempt carries. */
-  acks: Job[];
+/** A running handler. */
+interface Run {
+  lease: Lease;
+  groupKey: string | undefined;
+  /** Enforces `maxProcessing`, and after that or a lost lease, the grace period. */
+  timer: Timer;
+  /** `overdue`: it has timed out or lost its lease. `stuck`: its consumer has given up on it. */
+  state: "healthy" | "overdue" | "stuck";
+  /** The outcome, if the handler no longer decides it. */
+  failure?: Release;
+}
+
+/** The handlers of all clients, by message. A stuck one outlives its consumer. */
+const runs = new Map<string, Run>();
+
+/** The state that the consumers of one client share. Notify it after every change. */
+export class Scheduler extends Condition {
+  readonly consumers = new Set<Consumer>();
+  readonly receivers = new Set<Receiver>();
+  /**
+   * A message that may have crashed a worker. Until it is settled, no poll or other handler starts.
+   * Open polls are awaited, because an aborted one can go on leasing messages behind a proxy.
+   */
+  suspect: Lease | undefined;
+  #isNotified = false;
+
+  override notify(): void {
+    if (this.#isNotified) return;
+    this.#isNotified = true;
+    queueMicrotask(() => {
+      this.#isNotified = false;
+      for (const consumer of this.consumers) this.suspect ??= consumer.findSuspect();
+      for (const consumer of this.consumers) consumer.startHandlers();
+      super.notify();
+    });
+  }
 }
 
 export class Consumer {
+  /** How many messages each receiver may hold. */
+  readonly capacity: number;
+  readonly limits: Limits;
   readonly #context: ConsumerContext;
-  readonly #path: string;
-  readonly #handler: Handler;
+  readonly #scheduler: Scheduler;
+  readonly #sources: Source[];
   readonly #options: ConsumeOptions;
   readonly #concurrency: number;
-  readonly #capacity: number;
-  readonly #maxProcessingMs: number;
-  readonly #graceMs: number;
-  readonly #leaseOwner: LeaseOwner;
   readonly #stopping = new AbortController();
-  readonly #changed = new Condition();
-  /** A message is in exactly one of these three sets, and counts toward the capacity meanwhile. */
   readonly #prefetched = new Set<Lease>();
-  readonly #running = new Set<Lease>();
-  readonly #settling = new Set<Lease>();
-  /** The polls that may have leased messages and have no response yet. */
-  readonly #openPolls = new Set<Poll>();
-  /** The number of polls with acknowledgments that are being sent or retried. */
-  #ackPollCount = 0;
-  /** The queue's lease duration, as far as the polls have revealed it. */
-  #leaseSeconds = 1;
+  readonly #running = new Map<Lease, Run>();
+  readonly #confirming = new WeakSet<Lease>();
+  /** Handlers run in the async context of `consume`, whatever has notified the scheduler. */
+  readonly #scope = new AsyncResource("tertulia");
+  #error: unknown;
+  #isStopRequested = false;
   #isGraceSkipped = false;
 
-  constructor(
-    context: ConsumerContext,
-    source: string | Subscription,
-    handler: Handler,
-    options: ConsumeOptions,
-  ) {
+  constructor(context: ConsumerContext, sources: Source[], options: ConsumeOptions = {}) {
+    checkOptions("consume", options, [
+      "concurrency",
+      "prefetch",
+      "maxProcessing",
+      "grace",
+      "stop",
+      "standalone",
+      "onError",
+    ]);
     const { concurrency = 1, prefetch = 0, maxProcessing = 1800, grace = 25 } = options;
-    if (typeof handler !== "function") throw new TypeError("the handler must be a function");
     this.#context = context;
-    this.#path = sourcePath(source);
-    this.#handler = handler;
+    this.#scheduler = context.scheduler;
+    this.#sources = sources;
     this.#options = options;
     this.#concurrency = requireInteger("concurrency", concurrency, 1);
-    this.#capacity = concurrency + requireInteger("prefetch", prefetch, 0);
-    this.#maxProcessingMs = toMilliseconds("maxProcessing", maxProcessing);
+    this.capacity = concurrency + requireInteger("prefetch", prefetch, 0);
     if (maxProcessing === 0) throw new RangeError("maxProcessing must be greater than 0");
-    this.#graceMs = toMilliseconds("grace", grace);
-    const { transport } = context;
-    const path = `${this.#path}/settlements`;
-    this.#leaseOwner = {
-      acks: new Batcher(transport, path, "ack", POLL_SIZE_MAX, this.#sendAcks.bind(this)),
-      extensions: new Batcher(transport, path, "extend", SETTLEMENT_SIZE_MAX),
-      releases: new Batcher(transport, path, "release", SETTLEMENT_SIZE_MAX),
-      timeoutMs: context.timeoutMs,
-      report: (error, message) => this.#report(error, message),
-      onLost: (lease) => {
-        this.#prefetched.delete(lease);
-        this.#changed.notify();
-      },
+    this.limits = {
+      maxProcessingMs: toMilliseconds("maxProcessing", maxProcessing),
+      graceMs: toMilliseconds("grace", grace),
+      standalone: options.standalone ?? (options.stop ? false : undefined),
     };
+    // Every receiver listens to it.
+    setMaxListeners(Infinity, this.stopping);
   }
 
-  stop(): void {
+  get stopping(): AbortSignal {
+    return this.#stopping.signal;
+  }
+
+  /** Starts a graceful shutdown, after which `run` throws `error`, if there is one. */
+  stop(error?: unknown): void {
+    this.#error ??= error;
+    this.#isStopRequested ||= !error;
     this.#stopping.abort();
-    this.#changed.notify();
+    this.#scheduler.notify();
   }
 
   /** Consumes until stopped. After an error that cannot be retried, shuts down and throws it. */
   async run(): Promise<void> {
     const stopListening = this.#listenForStop();
-    try {
-      await this.#receive();
-    } finally {
-      this.stop();
-      await Promise.all([this.#requeueUnstarted(), this.#finishHandlers()]);
-      await this.#changed.wait(() => this.#settling.size === 0);
-      // Only operations that are no longer needed can still be in flight.
-      const { acks, extensions, releases } = this.#leaseOwner;
-      for (const batcher of [acks, extensions, releases]) batcher.abort();
-      stopListening();
-    }
-  }
-
-  get #isStopping(): boolean {
-    return this.#stopping.signal.aborted;
-  }
-
-  get #freeCapacity(): number {
-    let used = this.#prefetched.size + this.#running.size + this.#settling.size;
-    // If an acknowledgment ends before its poll does, the poll may still bring a message for it.
-    for (const poll of this.#openPolls) for (const ack of poll.acks) if (ack.isDone) used++;
-    return this.#capacity - used;
+    const receivers = this.#sources.map((source) => new Receiver(this.#context, this, source));
+    this.#scheduler.consumers.add(this);
+    for (const receiver of receivers) this.#scheduler.receivers.add(receiver);
+    await Promise.all(receivers.map((it) => it.run().catch((error) => this.stop(error))));
+    await Promise.all([this.#requeueUnstarted(receivers), this.#finishHandlers()]);
+    await Promise.all(receivers.map((it) => it.close()));
+    for (const receiver of receivers) this.#scheduler.receivers.delete(receiver);
+    this.#scheduler.consumers.delete(this);
+    this.#scheduler.notify();
+    stopListening();
+    if (this.#error) throw this.#error;
   }
 
   #listenForStop(): () => void {
@@ -165,7 +168,7 @@ export class Consumer {
       return onShutdownSignal(() => {
         this.#isGraceSkipped = ++signalCount > 1;
         this.stop();
-      });
+      }, this.limits.standalone);
     }
     const onAbort = () => this.stop();
     if (stop.aborted) this.stop();
@@ -173,210 +176,197 @@ export class Consumer {
     return () => stop.removeEventListener("abort", onAbort);
   }
 
-  /** Polls until stopped. */
-  async #receive(): Promise<void> {
-    const { signal } = this.#stopping;
-    for (;;) {
-      await this.#changed.wait(() => this.#isStopping || this.#freeCapacity > 0);
-      if (this.#isStopping) return;
-      const size = Math.min(this.#freeCapacity, POLL_SIZE_MAX);
-      // The response to another poll can arrive before this function resumes.
-      if (size <= 0) continue;
-      const startedAt = now();
-      const result = await this.#poll({ key: randomUUID(), size, acks: [] }, POLL_WAIT_SECONDS);
-      if (result instanceof Failure) {
-        if (!this.#isStopping) throw result.error;
-      } else if (result.length === 0) {
-        await sleep(startedAt + EMPTY_POLL_INTERVAL_MS - now(), signal);
-      }
+  accept(lease: Lease): void {
+    const { id, uuid, fencingToken } = lease.message;
+    const earlier = runs.get(this.#key(lease, uuid))?.lease;
+    if (earlier?.message.id === id && earlier.message.fencingToken < fencingToken) {
+      earlier.lose(leaseLost("its lease has ended"));
     }
+    this.#prefetched.add(lease);
   }
 
-  /** Retries one poll until it succeeds, fails permanently or the consumer stops. */
-  async #poll(poll: Poll, waitSeconds: number): Promise<Delivery[] | Failure> {
-    const request = this.#pollRequest(poll, waitSeconds);
-    const retrier = new Retrier(this.#context.transport);
-    const wasOpen = this.#openPolls.has(poll);
-    let isRepeated = wasOpen;
-    this.#openPolls.add(poll);
-    const result = await retrier.run(request, Infinity, this.#stopping.signal, (error) => {
-      isRepeated = true;
-      this.#report(error);
-    });
-    if (!(result instanceof Failure)) this.#accept(poll, result, isRepeated);
-    else if (!(this.#isStopping && (wasOpen || result.isAmbiguous))) this.#openPolls.delete(poll);
-    return result;
+  /** Reacts to the loss of a lease. */
+  discard(lease: Lease): void {
+    const run = this.#running.get(lease);
+    if (run) this.#expectStop(run);
+    else this.#settle(lease, { outcome: "requeue" });
   }
 
-  /** Only the first attempt is a poll, so that a failing poll cannot hold up its acks. */
-  async #sendAcks(
-    acks: Job[],
-    settlements: Request<Results>,
-    attempt: Attempt,
-  ): Promise<Results | Failure> {
-    if (this.#isStopping || acks[0]?.lastError) return attempt(settlements);
-    const poll = { key: randomUUID(), size: acks.length, acks };
-    const request = this.#pollRequest(poll, 0, settlements.body);
-    const parse = (json: unknown) => ({
-      deliveries: request.parse(json),
-      results: settlements.parse((json as { settlements: unknown }).settlements),
-    });
-    this.#openPolls.add(poll);
-    this.#ackPollCount++;
-    const response = await attempt({ ...request, parse });
-    if (!(response instanceof Failure)) this.#accept(poll, response.deliveries, false);
-    else if (response.isAmbiguous) void this.#recover(poll);
-    else this.#openPolls.delete(poll);
-    this.#ackPollCount--;
-    this.#changed.notify();
-    if (!(response instanceof Failure)) return response.results;
-    return response.error.retryable ? response : attempt(settlements);
+  findSuspect(): Lease | undefined {
+    if (this.stopping.aborted) return undefined;
+    return [...this.#prefetched].find((lease) => lease.message.suspect);
   }
 
-  /** Gets the messages of a poll whose response was lost, once there is room for them. */
-  async #recover(poll: Poll): Promise<void> {
-    this.#ackPollCount++;
-    await this.#changed.wait(() => this.#isStopping || poll.acks.every((ack) => ack.isDone));
-    if (!this.#isStopping) {
-      const result = await this.#poll(poll, 0);
-      // If the error persists, the next long poll throws it.
-      if (result instanceof Failure && !this.#isStopping) this.#report(result.error);
-    }
-    this.#ackPollCount--;
-    this.#changed.notify();
-  }
-
-  #pollRequest({ key, size }: Poll, waitSeconds: number, settlements = ""): Request<Delivery[]> {
-    const rest = settlements && `,"settlements":${settlements}`;
-    return {
-      method: "POST",
-      path: `${this.#path}/leases`,
-      body: `{"max_messages":${size},"wait_seconds":${waitSeconds}${rest}}`,
-      headers: { "idempotency-key": key },
-      timeoutMs: ATTEMPT_TIMEOUT_MS + waitSeconds * 1000,
-      parse(json) {
-        const { messages } = json as { messages: Delivery[] };
-        if (messages.every((it) => it.receipt && it.lease_remaining_ms >= 0)) return messages;
-        throw new TypeError("a message has no lease");
-      },
-    };
-  }
-
-  #accept(poll: Poll, deliveries: Delivery[], isRepeated: boolean): void {
-    this.#openPolls.delete(poll);
-    for (const delivery of deliveries) {
-      const seconds = Math.ceil(delivery.lease_remaining_ms / 1000);
-      // A repeated poll returns leases that are partly used, and so understates their duration.
-      this.#leaseSeconds = Math.max(seconds, isRepeated ? this.#leaseSeconds : 1);
-      this.#prefetched.add(new Lease(this.#leaseOwner, delivery, this.#leaseSeconds));
-    }
-    this.#startHandlers();
-  }
-
-  #startHandlers(): void {
+  startHandlers(): void {
+    const { suspect, receivers } = this.#scheduler;
     for (const lease of this.#prefetched) {
-      if (this.#isStopping || this.#running.size >= this.#concurrency) return;
-      if (lease.isHeld) {
-        this.#prefetched.delete(lease);
-        this.#running.add(lease);
-        void this.#process(lease);
-      } else {
-        lease.expire();
+      if (this.stopping.aborted) return;
+      if (!suspect) {
+        if (this.#running.size >= this.#concurrency) return;
+        this.#tryStart(lease);
+      } else if (lease !== suspect) {
+        this.#settle(lease, { outcome: "requeue" });
+      } else if ([...receivers].every((it) => it.holdsOnly(lease))) {
+        this.#tryStart(lease);
       }
     }
   }
 
-  /** A handler keeps its slot until it stops, even if it ignores its cancellation. */
-  async #process(lease: Lease): Promise<void> {
-    const timer = startTimer(this.#maxProcessingMs, () => this.#timeOut(lease));
-    // A cancelled handler may never stop, and its timer must not outlive the consumer.
-    lease.message.signal.addEventListener("abort", () => clearTimeout(timer));
-    const outcome = await this.#callHandler(lease.message);
-    clearTimeout(timer);
-    this.#running.delete(lease);
-    void this.#settle(lease, outcome);
-    this.#startHandlers();
-    this.#changed.notify();
+  /** Qualifies a uuid or a group, which are unique only within one queue. */
+  #key({ source }: Lease, name: string): string {
+    return `${this.#context.transport.endpoints}${source.path} ${name}`;
   }
 
-  async #callHandler(message: Message): Promise<"ack" | Release> {
-    const { tracer } = this.#context;
-    const { traceparent, signal } = message;
-    const handler = this.#handler;
-    const run = () => handler(message);
+  #tryStart(lease: Lease): void {
+    const { uuid, group } = lease.message;
+    const copy = runs.get(this.#key(lease, uuid));
+    const groupKey = group && this.#key(lease, group);
+    const mayBeOrdered = group && !lease.source.isUnordered;
+    const conflict =
+      copy ?? (mayBeOrdered && [...runs.values()].find((it) => it.groupKey === groupKey));
+    if (!lease.isHeld) {
+      lease.expire();
+    } else if (!conflict) {
+      void this.#scope.runInAsyncScope(() => this.#process(lease, groupKey));
+    } else if (!copy && conflict.lease.isHeld) {
+      void this.#checkOrdering(lease.source, conflict.lease);
+    } else if (copy?.state === "stuck") {
+      const reason = "the handler of an earlier delivery is still running in this worker";
+      this.#settle(lease, { outcome: "failed", reason });
+    } else if (!this.#running.has(conflict.lease)) {
+      this.#settle(lease, { outcome: "requeue", delaySeconds: CONFLICT_DELAY_SECONDS });
+    }
+  }
+
+  /** A second message of a group means that groups are not ordered, or that `first` is lost. */
+  async #checkOrdering(source: Source, first: Lease): Promise<void> {
+    if (this.#confirming.has(first)) return;
+    this.#confirming.add(first);
+    if (await first.confirm()) source.isUnordered = true;
+    this.#scheduler.notify();
+  }
+
+  /** A handler keeps its slot and its lease until it stops, even if it has been cancelled. */
+  async #process(lease: Lease, groupKey: string | undefined): Promise<void> {
+    const key = this.#key(lease, lease.message.uuid);
+    const timer = new Timer(this.limits.maxProcessingMs, () => this.#timeOut(run));
+    const run: Run = { lease, groupKey, timer, state: "healthy" };
+    this.#prefetched.delete(lease);
+    this.#running.set(lease, run);
+    lease.start(runs.size === 0);
+    runs.set(key, run);
+    const outcome = await this.#callHandler(lease);
+    run.timer.cancel();
+    runs.delete(key);
+    this.#settle(lease, run.failure ?? outcome);
+  }
+
+  async #callHandler({ message, source }: Lease): Promise<"ack" | Release> {
+    const { name, handler } = source;
     try {
-      await (tracer && traceparent ? tracer.restore(traceparent, run) : run());
+      await traceHandler(this.#context.tracer, name, message, () => handler(message));
       return "ack";
     } catch (error) {
+      if (error instanceof Postpone) return { outcome: "requeue", delaySeconds: error.delay };
       if (error instanceof Reject) return { outcome: "poison", reason: error.message };
       if (error instanceof Retry) {
         return { outcome: "failed", reason: describe(error), delaySeconds: error.delay };
       }
       // A handler that was asked to stop has not failed.
-      if (signal.aborted) return { outcome: "requeue" };
-      this.#report(error, message);
+      if (message.signal.aborted) return { outcome: "requeue" };
+      this.report(error, message);
       return { outcome: "failed", reason: describe(error) };
     }
   }
 
-  #timeOut(lease: Lease): void {
-    const reason = `the handler exceeded maxProcessing (${this.#maxProcessingMs / 1000} s)`;
+  #timeOut(run: Run): void {
+    const reason = `the handler exceeded maxProcessing (${this.limits.maxProcessingMs / 1000} s)`;
     const error = leaseLost(reason);
-    void lease.settle({ outcome: "failed", reason });
-    lease.cancel(error);
-    this.#report(error, lease.message);
+    run.failure = { outcome: "failed", reason };
+    this.#expectStop(run);
+    run.lease.cancel(error);
+    this.report(error, run.lease.message);
   }
 
-  async #settle(lease: Lease, outcome: "ack" | Release): Promise<void> {
-    this.#settling.add(lease);
-    await lease.settle(outcome);
-    this.#settling.delete(lease);
-    this.#changed.notify();
+  /** Gives a cancelled handler the grace period, and then shuts the consumer down. */
+  #expectStop(run: Run): void {
+    if (run.state !== "healthy") return;
+    this.#enter(run, "overdue");
+    run.timer = new Timer(Math.max(this.limits.graceMs, CANCELLATION_TIMEOUT_MS), () => {
+      this.#enter(run, "stuck");
+      this.stop(new HandlerStuck(run.lease.source.name, run.lease.message.uuid));
+    });
   }
 
-  async #repeatAtShutdown(poll: Poll): Promise<void> {
-    const request = { ...this.#pollRequest(poll, 0), timeoutMs: RECOVERY_TIMEOUT_MS / 2 };
-    const deadline = now() + Math.min(this.#context.timeoutMs, RECOVERY_TIMEOUT_MS);
-    const result = await new Retrier(this.#context.transport).run(request, deadline);
-    if (result instanceof Failure) this.#report(result.error);
-    else this.#accept(poll, result, true);
+  #enter(run: Run, state: "overdue" | "stuck"): void {
+    run.state = state;
+    run.timer.cancel();
+  }
+
+  #settle(lease: Lease, outcome: "ack" | Release): void {
+    this.#prefetched.delete(lease);
+    this.#running.delete(lease);
+    void lease.settle(outcome).then(() => {
+      if (this.#scheduler.suspect === lease) this.#scheduler.suspect = undefined;
+      this.#scheduler.notify();
+    });
+    this.#scheduler.notify();
   }
 
   /** Ends the polls before it releases anything, or they would lease the same messages. */
-  async #requeueUnstarted(): Promise<void> {
-    await this.#changed.wait(() => this.#ackPollCount === 0);
-    await Promise.all([...this.#openPolls].map((poll) => this.#repeatAtShutdown(poll)));
-    for (const lease of this.#prefetched) void this.#settle(lease, { outcome: "requeue" });
-    this.#prefetched.clear();
+  async #requeueUnstarted(receivers: Receiver[]): Promise<void> {
+    await Promise.all(receivers.map((it) => it.endPolls()));
+    for (const lease of this.#prefetched) this.#settle(lease, { outcome: "requeue" });
   }
 
   async #finishHandlers(): Promise<void> {
-    await this.#changed.wait(() => this.#running.size === 0 || this.#isGraceSkipped, this.#graceMs);
+    const isDone = () => [...this.#running.values()].every((run) => run.state === "stuck");
+    await this.#scheduler.wait(() => isDone() || this.#isGraceSkipped, this.limits.graceMs);
     const reason = new DOMException("the consumer is shutting down", "AbortError");
-    for (const lease of this.#running) lease.cancel(reason);
-    await this.#changed.wait(() => this.#running.size === 0, CANCELLATION_TIMEOUT_MS);
-    for (const lease of this.#running) {
-      // The handler may yet have effects, so its lease is left to expire.
-      if (lease.isHeld) {
-        const error = leaseLost("its handler was still running at shutdown");
-        this.#report(error, lease.message);
+    for (const lease of this.#running.keys()) lease.cancel(reason);
+    // A stuck handler must not cost its neighbors a failure. Their `maxProcessing` ends this wait.
+    if (this.#error instanceof HandlerStuck) {
+      await this.#scheduler.wait(() => isDone() || this.#isStopRequested);
+    }
+    await this.#scheduler.wait(isDone, CANCELLATION_TIMEOUT_MS);
+    for (const [lease, run] of this.#running) {
+      if (run.state === "healthy") {
+        // The handler may yet have effects, so its lease is left to expire.
+        this.report(leaseLost("its handler was still running at shutdown"), lease.message);
+        lease.abandon();
       }
-      lease.abandon();
-      // Sends nothing new, but waits for the release of a handler that has timed out.
-      void this.#settle(lease, { outcome: "requeue" });
+      this.#enter(run, "stuck");
+      this.#settle(lease, run.failure ?? { outcome: "requeue" });
     }
   }
 
-  #report(error: unknown, message?: Message): void {
+  report(error: unknown, message?: Message): void {
     const onError = this.#options.onError ?? logError;
     // A failing callback must not stop the consumer, whether it throws or rejects.
     (async () => onError(error, message))().catch((failure) => logError(failure, message));
   }
 }
 
-function sourcePath(source: string | Subscription): string {
-  if (typeof source !== "object") return `/v1/queues/${pathSegment(source)}`;
-  return `/v1/topics/${pathSegment(source.topic)}/subscriptions/${pathSegment(source.subscription)}`;
+/** Accepts the arguments of both forms of `consume`. */
+export function parseConsume([first, second, third]: unknown[]): [Source[], ConsumeOptions] {
+  if (typeof first === "string") return [[parseSource(first, second)], third as ConsumeOptions];
+  if (typeof second === "function") {
+    checkOptions("the source", first as Subscription, ["topic", "subscription"]);
+    const { topic = "", subscription = "" } = first as Subscription;
+    return [[parseSource(`${topic}/${subscription}`, second)], third as ConsumeOptions];
+  }
+  const sources = Object.entries(first ?? {}).map((entry) => parseSource(...entry));
+  if (sources.length > 0) return [sources, second as ConsumeOptions];
+  throw new TypeError("consume takes a queue and a handler, or an object of handlers by queue");
+}
+
+function parseSource(name: string, handler: unknown): Source {
+  if (typeof handler !== "function")
+    throw new TypeError(`the handler of ${name} must be a function`);
+  const slash = name.indexOf("/");
+  const path =
+    slash < 0 ? queuePath(name) : subscriptionPath(name.slice(0, slash), name.slice(slash + 1));
+  return { name, path, handler: handler as Handler };
 }
 
 function requireInteger(name: string, value: number, min: number): number {
@@ -396,7 +386,7 @@ function describe(error: unknown): string {
 
 /** Omits the error's other properties, which often hold requests and their credentials. */
 function logError(error: unknown, message?: Message): void {
-  const subject = message ? `message ${message.id}: ` : "";
+  const subject = message ? `message ${message.uuid}: ` : "";
   const stack = error instanceof Error && !(error instanceof TertuliaError) && error.stack;
   console.error(`tertulia: ${subject}${stack || describe(error)}`);
 }

@@ -1,11 +1,20 @@
 /** The error classes. No error contains a token, a receipt or a message body. */
 
+import type { SendResult } from "./sends.js";
+
+/** A problem with one field of a request. */
+export interface FieldError {
+  field: string;
+  message: string;
+}
+
 export interface ErrorFields {
   code: string;
   detail: string;
   status?: number | undefined;
   requestId?: string | undefined;
   retryable?: boolean | undefined;
+  errors?: readonly FieldError[] | undefined;
   cause?: unknown;
 }
 
@@ -21,8 +30,20 @@ export class TertuliaError extends Error {
   readonly requestId: string | undefined;
   /** Whether the same call may succeed later. */
   readonly retryable: boolean;
+  /** The fields that are invalid or in conflict, as the HTTP API names them. */
+  readonly errors: readonly FieldError[];
+  /** If a batch failed: for each of its messages, the result or the error. */
+  declare results?: (SendResult | Error)[];
 
-  constructor({ code, detail, status, requestId, retryable = false, cause }: ErrorFields) {
+  constructor({
+    code,
+    detail,
+    status,
+    requestId,
+    retryable = false,
+    errors = [],
+    cause,
+  }: ErrorFields) {
     const reference = requestId ? `${code}, request ${requestId}` : code;
     super(`${detail} (${reference})`, cause === undefined ? {} : { cause });
     this.name = new.target.name;
@@ -31,6 +52,7 @@ export class TertuliaError extends Error {
     this.status = status;
     this.requestId = requestId;
     this.retryable = retryable;
+    this.errors = errors;
   }
 }
 
@@ -42,7 +64,7 @@ export class PermissionDenied extends TertuliaError {}
 export class NotFound extends TertuliaError {}
 /** A message or a setting is invalid or too large. */
 export class InvalidRequest extends TertuliaError {}
-/** The request conflicts with the current state, such as a queue with different settings. */
+/** The request conflicts with the current state, such as a queue with a different `ordering`. */
 export class Conflict extends TertuliaError {}
 /** A rate limit or quota would not have allowed the request within the timeout. */
 export class RateLimited extends TertuliaError {}
@@ -61,6 +83,20 @@ export class OutcomeUnknown extends TertuliaError {
     const detail = `the request may have taken effect; ${remedy}. Last error: ${cause.detail}`;
     super({ ...cause, detail, cause });
     this.dedupId = dedupId;
+  }
+}
+
+/** A cancelled handler did not stop. Only a restart of the process can end it. */
+export class HandlerStuck extends TertuliaError {
+  constructor(
+    /** The name of the queue, or `topic/subscription`. */
+    readonly queue: string,
+    readonly uuid: string,
+  ) {
+    const detail =
+      `the handler of message ${uuid} from ${queue} did not stop after it was cancelled; ` +
+      "restart the process, and pass message.signal to slow operations";
+    super({ code: "handler-stuck", detail });
   }
 }
 

@@ -1,15 +1,17 @@
 /**
  * Client library for the Tertulia message broker. All durations in this API are in seconds.
  *
- * A send passes from `client` through a `batcher` to the `transport`. A `consumer` polls through
- * the transport, keeps a `lease` for each message, and settles it through another batcher.
+ * A send passes from `client` through a `batcher` to the `transport`. A `consumer` runs the
+ * handlers. It has a `receiver` for each queue, which polls and keeps a `lease` for each message.
+ * The `watchdog` thread extends the leases while the event loop is blocked.
  */
 
-export { type Client, type ConnectOptions, connect, type QueueConfig } from "./client.js";
-export type { ConsumeOptions, Handler, Subscription } from "./consumer.js";
+export { type Client, type ConnectOptions, connect } from "./client.js";
+export type { ConsumeOptions, Handlers } from "./consumer.js";
 export {
   AuthenticationError,
   Conflict,
+  HandlerStuck,
   InvalidRequest,
   LeaseLost,
   NotFound,
@@ -19,6 +21,20 @@ export {
   TertuliaError,
   Unavailable,
 } from "./errors.js";
-export { type Message, Reject, Retry } from "./message.js";
-export type { PublishOptions, SendOptions } from "./sends.js";
+export {
+  type DeadLetter,
+  Message,
+  type MessageFields,
+  Postpone,
+  Reject,
+  Retry,
+} from "./message.js";
+export type { Handler, Subscription } from "./receiver.js";
+export {
+  OutgoingMessage,
+  type PublishOptions,
+  type SendOptions,
+  type SendResult,
+} from "./sends.js";
+export type { QueueConfig, ScheduleConfig, SubscriptionConfig, TopicConfig } from "./settings.js";
 export type { Tracer } from "./tracing.js";

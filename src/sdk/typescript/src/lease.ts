@@ -2,8 +2,10 @@
 
 import type { Batcher, Job } from "./batcher.js";
 import { LeaseLost, OutcomeUnknown } from "./errors.js";
-import { type Delivery, Message } from "./message.js";
-import { now, startTimer, type Timer } from "./time.js";
+import { type Delivery, decodeMessage, type Message } from "./message.js";
+import type { Source } from "./receiver.js";
+import { now, Timer } from "./time.js";
+import type { Watch } from "./watchdog.js";
 
 /** The broker stores no more than this, and a huge reason would exceed the request limit. */
 const REASON_LENGTH_MAX = 1_024;
@@ -16,6 +18,8 @@ export interface Release {
 }
 
 export interface LeaseOwner {
+  source: Source;
+  watch: Watch;
   /** Each action has its own requests, so that slow acknowledgments cannot delay extensions. */
   acks: Batcher;
   extensions: Batcher;
@@ -24,6 +28,8 @@ export interface LeaseOwner {
   timeoutMs: number;
   report(error: unknown, message: Message): void;
   onLost(lease: Lease): void;
+  /** The leases that count toward the capacity, which they do until they are settled. */
+  leases: Set<Lease>;
 }
 
 /** `closed`: the message has been settled or abandoned, and nothing more is sent for it. */
@@ -31,30 +37,54 @@ type State = "held" | "lost" | "closed";
 
 export class Lease {
   readonly message: Message;
+  readonly source: Source;
   readonly #owner: LeaseOwner;
   readonly #receipt: string;
   readonly #seconds: number;
   readonly #cancellation = new AbortController();
   #state: State = "held";
-  #expiresAt = 0;
   #extensionTimer: Timer | undefined;
   #expiryTimer: Timer | undefined;
   #extension: Job | undefined;
   #extensionError: unknown;
+  readonly #confirmations: ((isHeld: boolean) => void)[] = [];
   #settled: Promise<void> | undefined;
 
   /** Starts extending the lease by `seconds` at a time. */
   constructor(owner: LeaseOwner, delivery: Delivery, seconds: number) {
-    this.message = new Message(delivery, this.#cancellation.signal);
+    this.message = decodeMessage(delivery, this.#cancellation.signal);
+    this.source = owner.source;
     this.#owner = owner;
     this.#receipt = delivery.receipt;
     this.#seconds = seconds;
-    this.#schedule(delivery.lease_remaining_ms);
+    owner.leases.add(this);
+    owner.watch.hold(this.#receipt, seconds, delivery.lease_remaining_ms);
+    this.#schedule();
   }
 
   /** Also checks the clock, because timers are late after the event loop has been blocked. */
   get isHeld(): boolean {
-    return this.#state === "held" && now() < this.#expiresAt;
+    return this.#state === "held" && this.#remainingMs > 0;
+  }
+
+  get #remainingMs(): number {
+    return this.#owner.watch.remainingMs(this.#receipt);
+  }
+
+  /** Tells the watchdog that the handler is about to start. */
+  start(isOnlyHandler: boolean): void {
+    this.#owner.watch.start(this.#receipt, this.message.uuid, isOnlyHandler);
+  }
+
+  /** Asks the broker whether the lease is still held, by extending it now. */
+  confirm(): Promise<boolean> {
+    return new Promise((resolve) => {
+      this.#confirmations.push(resolve);
+      this.#extensionTimer?.cancel();
+      // An extension that is in flight would prove nothing about the present.
+      this.#extension?.fail();
+      void this.#extend();
+    });
   }
 
   /** Asks the handler to stop. */
@@ -72,7 +102,11 @@ export class Lease {
    * when it is complete. Errors are reported, not thrown.
    */
   settle(outcome: "ack" | Release): Promise<void> {
-    this.#settled ??= this.#settle(outcome);
+    this.#settled ??= this.#settle(outcome).then(() => {
+      // Until now, another handler could have blocked the event loop and delayed the settlement.
+      this.#owner.watch.drop(this.#receipt);
+      this.#owner.leases.delete(this);
+    });
     return this.#settled;
   }
 
@@ -94,40 +128,53 @@ export class Lease {
     }
   }
 
-  #schedule(remainingMs: number): void {
-    clearTimeout(this.#expiryTimer);
-    this.#expiresAt = now() + remainingMs;
-    this.#extensionTimer = startTimer(remainingMs / 3, () => void this.#extend());
-    this.#expiryTimer = startTimer(remainingMs, () => this.expire());
+  #schedule(): void {
+    this.#extensionTimer = new Timer(this.#remainingMs / 3, () => void this.#extend(), "real");
+    this.#scheduleExpiry();
+  }
+
+  #scheduleExpiry(): void {
+    this.#expiryTimer?.cancel();
+    const check = () => (this.isHeld ? this.#scheduleExpiry() : this.expire());
+    this.#expiryTimer = new Timer(this.#remainingMs, check, "real");
   }
 
   async #extend(): Promise<void> {
     const encode = () => ({ receipt: this.#receipt, lease_seconds: this.#seconds });
     // If a node hangs, there must be time to try another before the lease expires.
     const timeoutMs = Math.max((this.#seconds * 1000) / 3, EXTENSION_TIMEOUT_MIN_MS);
-    this.#extension = this.#owner.extensions.submit({ encode, timeoutMs }, this.#expiresAt);
+    if (!this.isHeld) return this.expire();
+    const { extensions, watch } = this.#owner;
+    const startedAt = performance.now();
+    const job = extensions.submit({ encode, timeoutMs }, now() + this.#remainingMs);
+    this.#extension = job;
     try {
-      const remainingMs = (await this.#extension.result).lease_remaining_ms;
-      if (this.#state === "held") this.#schedule(remainingMs ?? this.#seconds * 1000);
+      const remainingMs = (await job.result).lease_remaining_ms ?? this.#seconds * 1000;
+      if (this.#state !== "held" || this.#extension !== job) return;
+      // The response may have waited for a blocked event loop.
+      watch.extend(this.#receipt, this.#seconds, startedAt + remainingMs);
+      this.#schedule();
+      for (const resolve of this.#confirmations.splice(0)) resolve(true);
     } catch (error) {
-      // After any other error, the lease is still valid until the expiry timer fires.
       const lost = asLeaseLost(error);
-      if (lost) this.#lose(lost);
-      else this.#extensionError = error;
+      if (lost) this.lose(lost);
+      if (this.#state !== "held" || this.#extension !== job) return;
+      // After any other error, the lease is still valid until the expiry timer fires.
+      this.#extensionError = error;
+      this.#extensionTimer = new Timer(timeoutMs, () => void this.#extend(), "real");
     }
   }
 
   /** Treats the lease as lost because its time has run out. */
   expire(): void {
-    const reason =
-      "its lease expired; check that the broker is reachable and that no handler blocks the " +
-      "event loop";
-    this.#lose(leaseLost(reason, this.#extensionError));
+    const reason = "its lease expired; check that the broker is reachable";
+    this.lose(leaseLost(reason, this.#extensionError));
   }
 
-  #lose(error: LeaseLost): void {
+  lose(error: LeaseLost): void {
     if (this.#state !== "held") return;
     this.#leave("lost");
+    this.#owner.watch.drop(this.#receipt);
     this.cancel(error);
     this.#owner.report(error, this.message);
     this.#owner.onLost(this);
@@ -135,8 +182,9 @@ export class Lease {
 
   #leave(state: Exclude<State, "held">): void {
     this.#state = state;
-    clearTimeout(this.#extensionTimer);
-    clearTimeout(this.#expiryTimer);
+    for (const resolve of this.#confirmations.splice(0)) resolve(false);
+    this.#extensionTimer?.cancel();
+    this.#expiryTimer?.cancel();
     this.#extension?.fail();
   }
 }

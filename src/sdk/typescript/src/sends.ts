@@ -3,7 +3,20 @@
 import { randomBytes } from "node:crypto";
 import { types } from "node:util";
 import type { Operation } from "./batcher.js";
-import { toWholeSeconds } from "./time.js";
+import { checkOptions } from "./options.js";
+import { toTimestamp, toWholeSeconds } from "./time.js";
+
+/** The options that the message of a schedule has too. */
+export const MESSAGE_OPTIONS = [
+  "attributes",
+  "attributeTypes",
+  "routingKey",
+  "group",
+  "priority",
+  "delay",
+  "ttl",
+] as const;
+const SEND_OPTIONS = [...MESSAGE_OPTIONS, "deliverAt", "dedupId", "idempotent"] as const;
 
 export interface SendOptions {
   /** Key-value metadata that you define. */
@@ -16,6 +29,8 @@ export interface SendOptions {
   priority?: number | undefined;
   /** Seconds until the message becomes ready, rounded up. */
   delay?: number | undefined;
+  /** When the message becomes ready. Cannot be combined with `delay`. */
+  deliverAt?: Date | undefined;
   /** Seconds until the message expires, rounded up. */
   ttl?: number | undefined;
   /** Messages with the same id are stored once within the deduplication window. */
@@ -29,29 +44,61 @@ export interface PublishOptions extends SendOptions {
   routingKey?: string | undefined;
 }
 
+/** A stored message. */
+export interface SendResult {
+  /** Its address in this queue, which `cancel` and `reschedule` take. */
+  id: string;
+  /** Its identity, which survives dead-lettering, moves and restores. */
+  uuid: string;
+  /** Whether an earlier send with the same `dedupId` had already stored it. */
+  duplicate: boolean;
+}
+
+/** A body with options, for `sendBatch` and `publishBatch`. */
+export class OutgoingMessage {
+  constructor(
+    readonly body: unknown,
+    readonly options: PublishOptions = {},
+  ) {
+    checkOptions("a message", options, SEND_OPTIONS);
+  }
+}
+
 export function sendOperation(
-  body: unknown,
-  options: PublishOptions,
+  { body, options }: OutgoingMessage,
   traceparent: string | undefined,
 ): Operation {
   const dedupId =
     options.dedupId ?? (options.idempotent ? randomBytes(16).toString("hex") : undefined);
-  const fields = {
+  const fields = { ...encodeOptions(options), dedup_id: dedupId, traceparent };
+  const encode = () => ({ ...fields, ...encodeBody(body) });
+  return { encode, dedupId, group: options.group ?? undefined };
+}
+
+export function encodeOptions(options: PublishOptions): object {
+  if (options.delay !== undefined && options.deliverAt !== undefined) {
+    throw new TypeError("pass either delay or deliverAt, not both");
+  }
+  return {
     attributes: options.attributes && { ...options.attributes },
     attribute_types: options.attributeTypes && { ...options.attributeTypes },
     routing_key: options.routingKey,
     group_id: options.group,
     priority: options.priority,
-    dedup_id: dedupId,
     delay_seconds: toWholeSeconds("delay", options.delay),
+    deliver_at: toTimestamp("deliverAt", options.deliverAt),
     ttl_seconds: toWholeSeconds("ttl", options.ttl),
-    traceparent,
   };
-  const encode = () => ({ ...fields, ...encodeBody(body) });
-  return { encode, dedupId, group: options.group ?? undefined };
 }
 
-function encodeBody(body: unknown): Record<string, string> {
+export function encodeBody(body: unknown): {
+  body?: string;
+  body_base64?: string;
+  content_type?: string;
+} {
+  if (body instanceof OutgoingMessage) {
+    throw new TypeError("only a batch takes an OutgoingMessage; pass the body and its options");
+  }
   if (typeof body === "string") return { body };
   if (types.isAnyArrayBuffer(body)) return encodeBody(new Uint8Array(body));
   if (ArrayBuffer.isView(body)) {

@@ -1,16 +1,51 @@
-/** Timers and durations. Deadlines are milliseconds on the monotonic clock. */
+/**
+ * Timers and durations. Deadlines are milliseconds on a monotonic clock that stops while the event
+ * loop is blocked, so that one handler cannot use up the time of other handlers and calls.
+ */
+
+import { types } from "node:util";
 
 /** Node.js fires a longer timer immediately. This is almost 25 days. */
 const TIMER_MAX_MS = 2 ** 31 - 1;
 
-export type Timer = ReturnType<typeof setTimeout>;
+/** For how many milliseconds the event loop has been blocked. The watchdog thread adds to it. */
+export const blockedTime = new Float64Array(new SharedArrayBuffer(8));
 
-export function now(): number {
-  return performance.now();
+function blockedMs(): number {
+  return blockedTime[0] as number;
 }
 
-export function startTimer(ms: number, callback: () => void): Timer {
-  return setTimeout(callback, Math.min(Math.max(Math.ceil(ms), 0), TIMER_MAX_MS));
+export function now(): number {
+  return performance.now() - blockedMs();
+}
+
+export class Timer {
+  /** The number of pending timers, which tells them apart from those of the application. */
+  static count = 0;
+  #timeout: ReturnType<typeof setTimeout> | undefined;
+
+  /** The `real` clock also runs while the event loop is blocked, as the broker's does. */
+  constructor(ms: number, callback: () => void, clock?: "real") {
+    const start = (delayMs: number) => {
+      const blockedBeforeMs = blockedMs();
+      const dueAt = now() + delayMs;
+      const fire = () => {
+        if (!clock && blockedMs() > blockedBeforeMs) return start(dueAt - now());
+        this.cancel();
+        callback();
+      };
+      this.#timeout = setTimeout(fire, Math.min(Math.max(Math.ceil(delayMs), 0), TIMER_MAX_MS));
+    };
+    Timer.count++;
+    start(ms);
+  }
+
+  cancel(): void {
+    if (this.#timeout === undefined) return;
+    clearTimeout(this.#timeout);
+    this.#timeout = undefined;
+    Timer.count--;
+  }
 }
 
 /** Resolves after `ms`, or as soon as `signal` is aborted. Never rejects. */
@@ -18,11 +53,11 @@ export function sleep(ms: number, signal?: AbortSignal): Promise<void> {
   if (ms <= 0 || signal?.aborted) return Promise.resolve();
   return new Promise((resolve) => {
     const finish = () => {
-      clearTimeout(timer);
+      timer.cancel();
       signal?.removeEventListener("abort", finish);
       resolve();
     };
-    const timer = startTimer(ms, finish);
+    const timer = new Timer(ms, finish);
     signal?.addEventListener("abort", finish);
   });
 }
@@ -40,12 +75,12 @@ export class Condition {
     if (isMet()) return Promise.resolve();
     return new Promise((resolve) => {
       const finish = () => {
-        clearTimeout(timer);
+        timer?.cancel();
         this.#waiters.delete(check);
         resolve();
       };
       const check = () => isMet() && finish();
-      const timer = timeoutMs === undefined ? undefined : startTimer(timeoutMs, finish);
+      const timer = timeoutMs === undefined ? undefined : new Timer(timeoutMs, finish);
       this.#waiters.add(check);
     });
   }
@@ -57,6 +92,12 @@ export function toMilliseconds(name: string, seconds: number): number {
     throw new RangeError(`${name} must be a non-negative number of seconds`);
   }
   return seconds * 1000;
+}
+
+export function toTimestamp(name: string, date: Date | undefined): string | undefined {
+  if (date === undefined) return undefined;
+  if (types.isDate(date) && !Number.isNaN(date.getTime())) return date.toISOString();
+  throw new TypeError(`${name} must be a valid Date`);
 }
 
 /** Validates a duration and rounds it up, because the broker accepts only whole seconds. */

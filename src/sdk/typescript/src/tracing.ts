@@ -1,5 +1,26 @@
-/** Carries the W3C trace context from a sender to the handler of its message. */
+/**
+ * Carries the W3C trace context from a sender to the handler of its message, and creates spans.
+ *
+ * OpenTelemetry is found in the global registry that all copies of its API share. An optional
+ * import would break bundlers.
+ */
 
+import type {
+  Attributes,
+  Context,
+  ContextManager,
+  Span,
+  TextMapPropagator,
+  TracerProvider,
+} from "@opentelemetry/api";
+import { type Message, Postpone } from "./message.js";
+import type { SendResult } from "./sends.js";
+
+const REGISTRY = Symbol.for("opentelemetry.js.api.1");
+const SPAN_KEY = Symbol.for("OpenTelemetry Context Key SPAN");
+/** The values of `SpanKind.PRODUCER` and `SpanKind.CONSUMER`. */
+const SPAN_KINDS = { send: 3, process: 4 };
+const STATUS_ERROR = 2;
 const TRACEPARENT = /^[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}$/;
 
 /** Connects the client to a tracing library. */
@@ -10,24 +31,93 @@ export interface Tracer {
   restore<T>(traceparent: string, run: () => T): T;
 }
 
-/** Returns a tracer for OpenTelemetry, if the application has installed it. */
-export async function loadOpenTelemetry(): Promise<Tracer | undefined> {
-  const api = await import("@opentelemetry/api").catch(() => undefined);
-  if (!api) return undefined;
-  const { context, propagation, ROOT_CONTEXT } = api;
-  return {
-    capture() {
-      const carrier: { traceparent?: string } = {};
-      propagation.inject(context.active(), carrier);
-      return carrier.traceparent;
-    },
-    restore: (traceparent, run) =>
-      context.with(propagation.extract(ROOT_CONTEXT, { traceparent }), run),
-  };
+interface Registry {
+  context?: ContextManager;
+  propagation?: TextMapPropagator<Record<string, string | undefined>>;
+  trace?: TracerProvider;
 }
 
-/** Returns the current `traceparent`. An invalid one is dropped so that it cannot fail a send. */
-export function captureTraceparent(tracer: Tracer | undefined): string | undefined {
-  const traceparent = tracer?.capture();
-  return traceparent && TRACEPARENT.test(traceparent) ? traceparent : undefined;
+/** Calls `send` with the `traceparent` for its message. */
+export function traceSend(
+  tracer: Tracer | undefined,
+  destination: string,
+  send: (traceparent: string | undefined) => Promise<SendResult>,
+): Promise<SendResult> {
+  const otel: Registry | undefined = Reflect.get(globalThis, REGISTRY);
+  // An invalid value is dropped, so that it cannot fail the send.
+  if (tracer || !otel) return send(tracer?.capture()?.match(TRACEPARENT)?.[0]);
+  const parent = otel.context?.active() ?? createContext();
+  return withSpan(otel, "send", destination, parent, {}, async (context, span) => {
+    const carrier: { traceparent?: string } = {};
+    otel.propagation?.inject(context, carrier, { set: Reflect.set });
+    const result = await send(carrier.traceparent?.match(TRACEPARENT)?.[0]);
+    span?.setAttribute("messaging.message.id", result.uuid);
+    return result;
+  });
+}
+
+/** Calls `run` in the trace of the message's sender. */
+export function traceHandler(
+  tracer: Tracer | undefined,
+  source: string,
+  { traceparent, uuid }: Message,
+  run: () => unknown,
+): unknown {
+  const otel: Registry | undefined = Reflect.get(globalThis, REGISTRY);
+  if (tracer || !otel) return tracer && traceparent ? tracer.restore(traceparent, run) : run();
+  const root = createContext();
+  const getter = { get: Reflect.get, keys: Object.keys };
+  const parent = otel.propagation?.extract(root, { traceparent }, getter) ?? root;
+  const [destination = "", subscription] = source.split("/");
+  const attributes = {
+    "messaging.message.id": uuid,
+    ...(subscription && { "messaging.destination.subscription.name": subscription }),
+  };
+  return withSpan(otel, "process", destination, parent, attributes, async (context) =>
+    otel.context ? otel.context.with(context, run) : run(),
+  );
+}
+
+/** Follows OpenTelemetry's semantic conventions for messaging. */
+async function withSpan<T>(
+  otel: Registry,
+  operation: keyof typeof SPAN_KINDS,
+  destination: string,
+  parent: Context,
+  extra: Attributes,
+  run: (context: Context, span?: Span) => Promise<T>,
+): Promise<T> {
+  if (!otel.trace) return run(parent);
+  const attributes = {
+    "messaging.system": "tertulia",
+    "messaging.operation.name": operation,
+    "messaging.operation.type": operation,
+    "messaging.destination.name": destination,
+    ...extra,
+  };
+  const sender = operation === "process" && (parent.getValue(SPAN_KEY) as Span | undefined);
+  const links = sender ? [{ context: sender.spanContext() }] : [];
+  const options = { kind: SPAN_KINDS[operation], attributes, links };
+  const span = otel.trace
+    .getTracer("tertulia")
+    .startSpan(`${operation} ${destination}`, options, parent);
+  try {
+    return await run(parent.setValue(SPAN_KEY, span), span);
+  } catch (error) {
+    if (!(error instanceof Postpone)) {
+      span.setAttribute("error.type", (error as Error | undefined)?.name ?? "_OTHER");
+      span.setStatus({ code: STATUS_ERROR });
+    }
+    throw error;
+  } finally {
+    span.end();
+  }
+}
+
+function createContext(values: Record<symbol, unknown> = {}): Context {
+  return {
+    getValue: (key) => values[key],
+    setValue: (key, value) => createContext({ ...values, [key]: value }),
+    deleteValue: (key) => createContext({ ...values, [key]: undefined }),
+  };
 }

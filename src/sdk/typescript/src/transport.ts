@@ -1,8 +1,16 @@
 /** HTTP requests, failover between nodes, and backoff. */
 
 import type { Access } from "./config.js";
-import { createError, InvalidRequest, type TertuliaError, Unavailable } from "./errors.js";
-import { now, sleep, startTimer } from "./time.js";
+import {
+  AuthenticationError,
+  createError,
+  type FieldError,
+  InvalidRequest,
+  type TertuliaError,
+  Unavailable,
+} from "./errors.js";
+import type { Http, HttpResponse, NetworkError } from "./http.js";
+import { now, sleep, Timer } from "./time.js";
 
 /** How long a node has to respond, not counting the upload or the wait of a long poll. */
 export const ATTEMPT_TIMEOUT_MS = 15_000;
@@ -13,15 +21,20 @@ const BACKOFF_MAX_MS = 5_000;
 const RETRY_AFTER_MAX_MS = 3_600_000;
 /** A retry with less time would probably be cut off, which would make its outcome unknown. */
 const RETRY_TIME_MIN_MS = 250;
+/** How long a call waits for a rejected token to be renewed. */
+const TOKEN_RENEWAL_TIMEOUT_MS = 10_000;
+const UNEXPECTED = "unexpected-response";
 const UNTRUSTED = "untrusted-certificate";
 const CERTIFICATE_ERROR = /CERT|UNABLE_TO_VERIFY/;
 
 export interface Request<T> {
-  method: "POST" | "PUT";
+  method: "POST" | "PUT" | "PATCH" | "DELETE";
   path: string;
   /** JSON text. */
   body: string;
   headers?: Record<string, string>;
+  /** Replaces the HTTP client of the transport. */
+  http?(): Http | undefined;
   /** The timeout of one attempt. */
   timeoutMs: number;
   /** Extracts the result from a successful response. Throws if the response is malformed. */
@@ -40,22 +53,25 @@ export class Failure {
 
 /** The connection settings and the preferred node, which all calls of a client share. */
 export class Transport {
-  readonly #access: Access;
-  readonly #fetch: typeof fetch;
+  /** Whether a request has succeeded, which shows that the client is configured correctly. */
+  hasConnected = false;
+  readonly #http: Http;
   #current: number;
 
-  constructor(access: Access, fetchFunction: typeof fetch) {
-    this.#access = access;
-    this.#fetch = fetchFunction;
+  constructor(
+    readonly access: Access,
+    http: Http,
+  ) {
+    this.#http = http;
     this.#current = Math.floor(Math.random() * access.endpoints.length);
   }
 
   get endpoints(): readonly string[] {
-    return this.#access.endpoints;
+    return this.access.endpoints;
   }
 
   get endpoint(): string {
-    return this.#access.endpoints[this.#current] as string;
+    return this.access.endpoints[this.#current] as string;
   }
 
   /** Moves on to the next node, unless a concurrent call has already left `failed`. */
@@ -69,28 +85,22 @@ export class Transport {
     const controller = new AbortController();
     const abort = () => controller.abort();
     const timeoutMs = request.timeoutMs + request.body.length / UPLOAD_BYTES_PER_MS;
-    const timer = startTimer(Math.min(timeoutMs, deadline - now()), abort);
+    const timer = new Timer(Math.min(timeoutMs, deadline - now()), abort);
     stop?.addEventListener("abort", abort);
-    try {
-      const response = await this.#fetch.call(undefined, endpoint + request.path, {
-        method: request.method,
-        headers: {
-          "content-type": "application/json",
-          authorization: `Bearer ${this.#access.token}`,
-          ...request.headers,
-        },
-        body: request.body,
-        redirect: "manual",
-        signal: controller.signal,
-      });
-      return parseResponse(endpoint, request, response, await response.text());
-    } catch (error) {
-      if (!controller.signal.aborted) return connectionFailure(endpoint, error);
-      return unreachable("timeout", `${endpoint} did not respond in time`, true);
-    } finally {
-      clearTimeout(timer);
-      stop?.removeEventListener("abort", abort);
+    const { method, body } = request;
+    const http = request.http?.() ?? this.#http;
+    const headers = { ...request.headers, authorization: `Bearer ${this.access.token.value}` };
+    const url = endpoint + request.path;
+    const response = await http({ url, method, headers, body }, controller.signal);
+    timer.cancel();
+    stop?.removeEventListener("abort", abort);
+    if ("status" in response) {
+      const result = parseResponse(endpoint, request, response);
+      this.hasConnected ||= !(result instanceof Failure);
+      return result;
     }
+    if (!controller.signal.aborted) return connectionFailure(endpoint, response);
+    return unreachable("timeout", `${endpoint} did not respond in time`, true);
   }
 }
 
@@ -99,7 +109,11 @@ export class Retrier {
   readonly #transport: Transport;
   #endpoint = "";
   #failuresInRound = 0;
-  readonly #untrusted = new Set<string>();
+  /** The endpoints that do not appear to be a broker. */
+  readonly #misconfigured = new Set<string>();
+  /** Whether an attempt may have reached a broker, like a first long poll that was cut off. */
+  #mayHaveConnected = false;
+  #tokenDeadline: number | undefined;
   #retryAfterMs = 0;
   #backoffMs = BACKOFF_MIN_MS;
 
@@ -113,15 +127,39 @@ export class Retrier {
     stop?: AbortSignal,
   ): Promise<T | Failure> {
     this.#endpoint = this.#transport.endpoint;
+    const { token } = this.#transport.access;
+    const sentToken = token.value;
     const result = await this.#transport.send(request, deadline, stop);
-    if (!(result instanceof Failure) || result.error.code !== UNTRUSTED) {
-      this.#untrusted.clear();
+    if (!(result instanceof Failure)) return result;
+    const { error, isAmbiguous, retryAfterMs } = result;
+    this.#mayHaveConnected ||= isAmbiguous || this.#transport.hasConnected;
+    if (error.status === 401 && token.isRenewable) {
+      this.#tokenDeadline ??= now() + TOKEN_RENEWAL_TIMEOUT_MS;
+      const timeoutMs = Math.min(deadline - now(), ATTEMPT_TIMEOUT_MS);
+      const failure = token.value === sentToken && (await token.read(timeoutMs, stop));
+      if (failure) {
+        this.#tokenDeadline = undefined;
+        return new Failure(failure, false);
+      }
+      // A worker's token may expire during its first poll.
+      const mayBeRenewed = this.#mayHaveConnected || deadline === Infinity;
+      if ((token.value !== sentToken || mayBeRenewed) && now() < this.#tokenDeadline) {
+        return new Failure(new AuthenticationError({ ...error, retryable: true }), false);
+      }
+    } else {
+      this.#tokenDeadline = undefined;
+    }
+    // A proxy's size limit applies to every retry of a send.
+    const isTooLarge = error.status === 413 && request.path.endsWith("/messages");
+    if (error.retryable || isTooLarge || ![UNTRUSTED, UNEXPECTED].includes(error.code)) {
+      this.#misconfigured.clear();
       return result;
     }
-    this.#untrusted.add(this.#endpoint);
-    // If no node is trusted, the client is misconfigured, and waiting would only hide that.
-    const retryable = this.#transport.endpoints.some((url) => !this.#untrusted.has(url));
-    return new Failure(new Unavailable({ ...result.error, retryable }), false);
+    this.#misconfigured.add(this.#endpoint);
+    // If no endpoint has ever worked, the client is misconfigured, and waiting would only hide that.
+    const isHopeless = this.#transport.endpoints.every((url) => this.#misconfigured.has(url));
+    if (isHopeless && !this.#mayHaveConnected) return result;
+    return new Failure(new Unavailable({ ...error, retryable: true }), false, retryAfterMs);
   }
 
   /** Records a failure of the last attempt. Returns the delay before the next, or `Infinity`. */
@@ -181,6 +219,18 @@ export function pathSegment(name: string): string {
   throw new InvalidRequest({ code: "validation-failed", detail });
 }
 
+export function queuePath(queue: string): string {
+  return `/v1/queues/${pathSegment(queue)}`;
+}
+
+export function topicPath(topic: string): string {
+  return `/v1/topics/${pathSegment(topic)}`;
+}
+
+export function subscriptionPath(topic: string, subscription: string): string {
+  return `${topicPath(topic)}/subscriptions/${pathSegment(subscription)}`;
+}
+
 /** The fields of an RFC 9457 error response that the client uses. */
 interface Problem {
   code: string;
@@ -188,23 +238,25 @@ interface Problem {
   request_id?: string;
   retryable?: boolean;
   outcome?: string;
+  errors?: FieldError[];
 }
 
 function parseResponse<T>(
   endpoint: string,
   request: Request<T>,
-  { ok, status, headers }: Response,
-  text: string,
+  { status, retryAfter, text }: HttpResponse,
 ): T | Failure {
-  const retryAfterSeconds = Number(headers.get("retry-after")) || 0;
+  const ok = status >= 200 && status < 300;
+  const retryAfterSeconds = Number(retryAfter) || 0;
   const retryAfterMs = Math.min(retryAfterSeconds * 1000, RETRY_AFTER_MAX_MS);
   try {
-    const json: unknown = JSON.parse(text);
+    const json: unknown = status === 204 ? undefined : JSON.parse(text);
     if (ok) return request.parse(json);
-    const { code, detail, request_id: requestId, retryable, outcome } = json as Problem;
-    if (typeof code === "string" && typeof detail === "string") {
+    const { code, detail, request_id: requestId, retryable, outcome, errors } = json as Problem;
+    // Some gateways also respond with a code and a detail.
+    if (typeof code === "string" && typeof detail === "string" && typeof retryable === "boolean") {
       const isAmbiguous = outcome ? outcome !== "not_stored" : status >= 500 && status !== 503;
-      const error = createError({ code, detail, status, requestId, retryable });
+      const error = createError({ code, detail, status, requestId, retryable, errors });
       return new Failure(error, isAmbiguous, retryAfterMs);
     }
   } catch {
@@ -212,7 +264,7 @@ function parseResponse<T>(
   }
   const isAmbiguous = ok || status >= 500;
   const error = createError({
-    code: "unexpected-response",
+    code: UNEXPECTED,
     detail: `${endpoint} returned status ${status} with an unexpected body; check the URL and any proxy`,
     status,
     retryable: isAmbiguous || undefined,
@@ -220,22 +272,15 @@ function parseResponse<T>(
   return new Failure(error, isAmbiguous, retryAfterMs);
 }
 
-/** Classifies an error from `fetch`. It is not kept, because it can hold part of the response. */
-function connectionFailure(endpoint: string, error: unknown): Failure {
-  let cause = error as NodeJS.ErrnoException | undefined;
-  if (cause?.cause) cause = cause.cause as NodeJS.ErrnoException;
-  // A host with several addresses has one connection error for each.
-  if (cause instanceof AggregateError) cause = cause.errors[0];
-  // `fetch` refuses to connect to the ports of some other protocols.
-  const code = cause?.message === "bad port" ? "bad port" : String(cause?.code ?? cause?.name);
+function connectionFailure(endpoint: string, { code, syscall }: NetworkError): Failure {
   if (CERTIFICATE_ERROR.test(code)) {
     const detail =
-      `the certificate of ${endpoint} is not trusted (${code}); check the host name, and start ` +
-      "Node.js with NODE_EXTRA_CA_CERTS set to the path of the broker's ca.pem";
+      `the certificate of ${endpoint} is not trusted (${code}); check the host name, and set ` +
+      "the ca option or TERTULIA_CA to the path of the broker's ca.pem";
     return new Failure(new Unavailable({ code: UNTRUSTED, detail }), false);
   }
   const isUnsent =
-    ["connect", "getaddrinfo"].includes(cause?.syscall ?? "") ||
+    ["connect", "getaddrinfo"].includes(syscall ?? "") ||
     ["ECONNREFUSED", "UND_ERR_CONNECT_TIMEOUT", "bad port"].includes(code);
   return unreachable("connection-failed", `connection to ${endpoint} failed (${code})`, !isUnsent);
 }

@@ -1,0 +1,101 @@
+/** Single HTTP requests. The watchdog thread includes this file, so it imports only built-ins. */
+
+import { Agent as HttpAgent, request as httpRequest } from "node:http";
+import { Agent as HttpsAgent, request as httpsRequest } from "node:https";
+import { createSecureContext } from "node:tls";
+
+/** Shorter than that of most servers, which might otherwise close a connection as it is reused. */
+const IDLE_TIMEOUT_MS = 4_000;
+const JSON_HEADERS = { "content-type": "application/json", "user-agent": "tertulia-node" };
+
+export interface HttpRequest {
+  url: string;
+  method: string;
+  headers: Record<string, string>;
+  body: string;
+}
+
+export interface HttpResponse {
+  status: number;
+  retryAfter: string | null | undefined;
+  text: string;
+}
+
+/** The original error is not kept, because it can hold part of the response. */
+export interface NetworkError {
+  code: string;
+  syscall?: string | undefined;
+}
+
+export type HttpResult = HttpResponse | NetworkError;
+/** Never rejects. */
+export type Http = (request: HttpRequest, signal: AbortSignal) => Promise<HttpResult>;
+
+/** Idle connections do not keep the process alive. */
+export class ConnectionPool {
+  readonly #http: HttpAgent;
+  readonly #https: HttpsAgent;
+
+  constructor(ca: string[] | undefined) {
+    const options = { keepAlive: true, timeout: IDLE_TIMEOUT_MS, autoSelectFamily: true };
+    // With a context, the certificates are parsed only once. Other runtimes read only `ca`.
+    const trust = ca && { ca, secureContext: createSecureContext({ ca }) };
+    this.#http = new HttpAgent(options);
+    this.#https = new HttpsAgent({ ...options, ...trust });
+  }
+
+  readonly send: Http = ({ url, method, headers, body }, signal) =>
+    new Promise<HttpResult>((resolve, reject) => {
+      const isSecure = url.startsWith("https:");
+      const agent = isSecure ? this.#https : this.#http;
+      const options = { method, headers: { ...JSON_HEADERS, ...headers }, agent };
+      const request = (isSecure ? httpsRequest : httpRequest)(url, options, (response) => {
+        const chunks: Buffer[] = [];
+        const status = response.statusCode ?? 0;
+        const retryAfter = response.headers["retry-after"];
+        response.on("data", (chunk) => chunks.push(chunk));
+        response.on("error", reject);
+        response.on("end", () => {
+          signal.removeEventListener("abort", abort);
+          resolve({ status, retryAfter, text: Buffer.concat(chunks).toString() });
+        });
+      });
+      const abort = () => {
+        reject(signal.reason);
+        request.destroy();
+      };
+      signal.addEventListener("abort", abort);
+      request.on("error", reject).end(body);
+    }).catch(toNetworkError);
+
+  close(): void {
+    this.#http.destroy();
+    this.#https.destroy();
+  }
+}
+
+export function fetchHttp(send: typeof fetch): Http {
+  return async ({ url, method, headers, body }, signal) => {
+    try {
+      const response = await send(url, {
+        method,
+        headers: { ...JSON_HEADERS, ...headers },
+        body: body || null,
+        redirect: "manual",
+        signal,
+      });
+      const retryAfter = response.headers.get("retry-after");
+      return { status: response.status, retryAfter, text: await response.text() };
+    } catch (error) {
+      return toNetworkError((error as Error | undefined)?.cause ?? error);
+    }
+  };
+}
+
+function toNetworkError(error: unknown): NetworkError {
+  // A host with several addresses has one connection error for each.
+  const first = (error as AggregateError | undefined)?.errors?.[0] ?? error;
+  const { code, name, message, syscall }: NodeJS.ErrnoException = first ?? {};
+  // `fetch` refuses to connect to the ports of some other protocols.
+  return { code: message === "bad port" ? message : String(code ?? name), syscall };
+}

@@ -1,0 +1,230 @@
+/**
+ * The receive loop of one queue or subscription.
+ *
+ * Each batch of acknowledgments is sent in a poll that does not wait, and that asks for as many
+ * messages as it acknowledges. A long poll fills the capacity that these polls leave free.
+ */
+
+import { randomUUID } from "node:crypto";
+import { type Attempt, Batcher, type Job, type Results } from "./batcher.js";
+import type { Consumer, ConsumerContext } from "./consumer.js";
+import { Lease, type LeaseOwner } from "./lease.js";
+import type { Delivery, Message } from "./message.js";
+import { now, sleep } from "./time.js";
+import { ATTEMPT_TIMEOUT_MS, Failure, type Request, Retrier } from "./transport.js";
+import { Watch } from "./watchdog.js";
+
+const POLL_WAIT_SECONDS = 20;
+/** With several queues, a suspect from one has to wait for the polls of the others. */
+const SHORT_POLL_WAIT_SECONDS = 3;
+/** Also limits a batch of acknowledgments, which polls for as many messages as it settles. */
+const POLL_SIZE_MAX = 100;
+const SETTLEMENT_SIZE_MAX = 1_000;
+/** A node that is stopping answers polls at once, which must not cause a busy loop. */
+const EMPTY_POLL_INTERVAL_MS = 100;
+/** How long shutdown tries to recover the messages of the poll that it aborted. */
+const RECOVERY_TIMEOUT_MS = 10_000;
+
+export interface Subscription {
+  topic: string;
+  subscription: string;
+}
+
+/** Processes a message. Returning acknowledges it, and throwing counts as a failed delivery. */
+export type Handler = (message: Message) => unknown;
+
+export interface Source {
+  /** The name of the queue, or `topic/subscription`. */
+  name: string;
+  path: string;
+  handler: Handler;
+  /** Whether two messages of one group have been leased at once, so that groups are not ordered. */
+  isUnordered?: boolean;
+}
+
+/** A poll keeps its key and size across retries, so that any node returns the same messages. */
+interface Poll {
+  key: string;
+  size: number;
+  /** The acknowledgments that its first attempt carries. */
+  acks: Job[];
+}
+
+export class Receiver {
+  readonly #context: ConsumerContext;
+  readonly #consumer: Consumer;
+  readonly #leaseOwner: LeaseOwner;
+  /** The polls that may have leased messages and have no response yet. */
+  readonly #openPolls = new Set<Poll>();
+  /** The number of polls with acknowledgments that are being sent or retried. */
+  #ackPollCount = 0;
+  /** The queue's lease duration, as far as the polls have revealed it. */
+  #leaseSeconds = 1;
+
+  constructor(context: ConsumerContext, consumer: Consumer, source: Source) {
+    this.#context = context;
+    this.#consumer = consumer;
+    const { transport } = context;
+    const path = `${source.path}/settlements`;
+    this.#leaseOwner = {
+      source,
+      watch: new Watch(transport.access, source, consumer.limits),
+      leases: new Set(),
+      acks: new Batcher(transport, path, "ack", POLL_SIZE_MAX, this.#sendAcks.bind(this)),
+      extensions: new Batcher(transport, path, "extend", SETTLEMENT_SIZE_MAX),
+      releases: new Batcher(transport, path, "release", SETTLEMENT_SIZE_MAX),
+      timeoutMs: context.timeoutMs,
+      report: (error, message) => this.#consumer.report(error, message),
+      onLost: (lease) => consumer.discard(lease),
+    };
+  }
+
+  /** Whether a crash could harm no message other than that of `lease`. */
+  holdsOnly(lease: Lease): boolean {
+    const { leases } = this.#leaseOwner;
+    return this.#openPolls.size === 0 && leases.size === (leases.has(lease) ? 1 : 0);
+  }
+
+  /** Waits for the settlements, and frees all resources. */
+  async close(): Promise<void> {
+    const { acks, extensions, releases, leases, watch } = this.#leaseOwner;
+    await this.#context.scheduler.wait(() => leases.size === 0);
+    // Only operations that are no longer needed can still be in flight.
+    for (const batcher of [acks, extensions, releases]) batcher.abort();
+    await watch.close();
+  }
+
+  get #isStopping(): boolean {
+    return this.#consumer.stopping.aborted;
+  }
+
+  get #freeCapacity(): number {
+    if (this.#context.scheduler.suspect) return 0;
+    let used = this.#leaseOwner.leases.size;
+    // If an acknowledgment ends before its poll does, the poll may still bring a message for it.
+    for (const poll of this.#openPolls) for (const ack of poll.acks) if (ack.isDone) used++;
+    return this.#consumer.capacity - used;
+  }
+
+  /** Polls until stopped. */
+  async run(): Promise<void> {
+    const { scheduler } = this.#context;
+    for (;;) {
+      await this.#context.scheduler.wait(() => this.#isStopping || this.#freeCapacity > 0);
+      if (this.#isStopping) return;
+      const size = Math.min(this.#freeCapacity, POLL_SIZE_MAX);
+      // The response to another poll can arrive before this function resumes.
+      if (size <= 0) continue;
+      const startedAt = now();
+      const waitSeconds =
+        scheduler.receivers.size > 1 ? SHORT_POLL_WAIT_SECONDS : POLL_WAIT_SECONDS;
+      const result = await this.#poll({ key: randomUUID(), size, acks: [] }, waitSeconds);
+      if (result instanceof Failure) {
+        if (!this.#isStopping) throw result.error;
+      } else if (result.length === 0) {
+        await sleep(startedAt + EMPTY_POLL_INTERVAL_MS - now(), this.#consumer.stopping);
+      }
+    }
+  }
+
+  /** Retries one poll until it succeeds, fails permanently or the consumer stops. */
+  async #poll(poll: Poll, waitSeconds: number): Promise<Delivery[] | Failure> {
+    const request = this.#pollRequest(poll, waitSeconds);
+    const retrier = new Retrier(this.#context.transport);
+    const wasOpen = this.#openPolls.has(poll);
+    let isRepeated = wasOpen;
+    this.#openPolls.add(poll);
+    const result = await retrier.run(request, Infinity, this.#consumer.stopping, (error) => {
+      isRepeated = true;
+      this.#consumer.report(error);
+    });
+    if (!(result instanceof Failure)) this.#accept(poll, result, isRepeated);
+    else if (!(this.#isStopping && (wasOpen || result.isAmbiguous))) this.#openPolls.delete(poll);
+    return result;
+  }
+
+  /** Only the first attempt is a poll, so that a failing poll cannot hold up its acks. */
+  async #sendAcks(
+    acks: Job[],
+    settlements: Request<Results>,
+    attempt: Attempt,
+  ): Promise<Results | Failure> {
+    const isPaused = this.#isStopping || this.#context.scheduler.suspect;
+    if (isPaused || acks[0]?.lastError) return attempt(settlements);
+    const poll = { key: randomUUID(), size: acks.length, acks };
+    const request = this.#pollRequest(poll, 0, settlements.body);
+    const parse = (json: unknown) => ({
+      deliveries: request.parse(json),
+      results: settlements.parse((json as { settlements: unknown }).settlements),
+    });
+    this.#openPolls.add(poll);
+    this.#ackPollCount++;
+    const response = await attempt({ ...request, parse });
+    if (!(response instanceof Failure)) this.#accept(poll, response.deliveries, false);
+    else if (response.isAmbiguous) void this.#recover(poll);
+    else this.#openPolls.delete(poll);
+    this.#ackPollCount--;
+    this.#context.scheduler.notify();
+    if (!(response instanceof Failure)) return response.results;
+    return response.error.retryable ? response : attempt(settlements);
+  }
+
+  /** Gets the messages of a poll whose response was lost, once there is room for them. */
+  async #recover(poll: Poll): Promise<void> {
+    this.#ackPollCount++;
+    await this.#context.scheduler.wait(
+      () => this.#isStopping || poll.acks.every((ack) => ack.isDone),
+    );
+    if (!this.#isStopping) {
+      const result = await this.#poll(poll, 0);
+      // If the error persists, the next long poll throws it.
+      if (result instanceof Failure && !this.#isStopping) this.#consumer.report(result.error);
+    }
+    this.#ackPollCount--;
+    this.#context.scheduler.notify();
+  }
+
+  #pollRequest({ key, size }: Poll, waitSeconds: number, settlements = ""): Request<Delivery[]> {
+    const rest = settlements && `,"settlements":${settlements}`;
+    return {
+      method: "POST",
+      path: `${this.#leaseOwner.source.path}/leases`,
+      http: () => (this.#context.hasCustomFetch ? undefined : this.#leaseOwner.watch.poll),
+      body: `{"max_messages":${size},"wait_seconds":${waitSeconds}${rest}}`,
+      headers: { "idempotency-key": key },
+      timeoutMs: ATTEMPT_TIMEOUT_MS + waitSeconds * 1000,
+      parse(json) {
+        const { messages } = json as { messages: Delivery[] };
+        if (messages.every((it) => it.receipt && it.lease_remaining_ms >= 0)) return messages;
+        throw new TypeError("a message has no lease");
+      },
+    };
+  }
+
+  #accept(poll: Poll, deliveries: Delivery[], isRepeated: boolean): void {
+    this.#openPolls.delete(poll);
+    const groups = deliveries.flatMap((it) => it.group_id ?? []);
+    this.#leaseOwner.source.isUnordered ||= new Set(groups).size < groups.length;
+    for (const delivery of deliveries) {
+      const seconds = Math.ceil(delivery.lease_remaining_ms / 1000);
+      // A repeated poll returns leases that are partly used, and so understates their duration.
+      this.#leaseSeconds = Math.max(seconds, isRepeated ? this.#leaseSeconds : 1);
+      this.#consumer.accept(new Lease(this.#leaseOwner, delivery, this.#leaseSeconds));
+    }
+    this.#context.scheduler.notify();
+  }
+
+  async #repeatAtShutdown(poll: Poll): Promise<void> {
+    const request = { ...this.#pollRequest(poll, 0), timeoutMs: RECOVERY_TIMEOUT_MS / 2 };
+    const deadline = now() + Math.min(this.#context.timeoutMs, RECOVERY_TIMEOUT_MS);
+    const result = await new Retrier(this.#context.transport).run(request, deadline);
+    if (result instanceof Failure) this.#consumer.report(result.error);
+    else this.#accept(poll, result, true);
+  }
+
+  /** At shutdown, gets the messages that the aborted polls have leased. */
+  async endPolls(): Promise<void> {
+    await this.#context.scheduler.wait(() => this.#ackPollCount === 0);
+    await Promise.all([...this.#openPolls].map((poll) => this.#repeatAtShutdown(poll)));
+  }
+}

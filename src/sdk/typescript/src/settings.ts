@@ -1,0 +1,116 @@
+/** The settings of queues, topics, subscriptions and schedules: the HTTP API's, in camel case. */
+
+import { checkOptions, toSnakeCase } from "./options.js";
+import { encodeBody, encodeOptions, MESSAGE_OPTIONS, type PublishOptions } from "./sends.js";
+import { toTimestamp } from "./time.js";
+
+const STORAGE_NUMBERS = [
+  "maxMessageBytes",
+  "replicas",
+  "retentionSeconds",
+  "dedupWindowSeconds",
+  "maxBytes",
+] as const;
+const DELIVERY_NUMBERS = [
+  "leaseSeconds",
+  "maxFailures",
+  "backoffMinSeconds",
+  "backoffMaxSeconds",
+  "maxInFlight",
+  "maxInFlightPerGroup",
+  "rateLimitMessages",
+  "rateLimitSeconds",
+  "maxRenewalSeconds",
+  "idleSeconds",
+] as const;
+const DELIVERY_SETTINGS = [...DELIVERY_NUMBERS, "ordering", "deadLetterQueue", "paused"] as const;
+
+/** The settings that cannot be changed after creation, as the broker names them. */
+export const IMMUTABLE_SETTINGS = [
+  "ordering",
+  "replicas",
+  "filter",
+  "start",
+  "start_at",
+  "deliver_to",
+];
+
+type Numbers<Names extends readonly string[]> = { [Name in Names[number]]?: number };
+
+interface DeliveryConfig extends Numbers<typeof DELIVERY_NUMBERS> {
+  ordering?: "best_effort" | "group" | "fair";
+  deadLetterQueue?: string;
+  paused?: boolean;
+}
+
+export interface QueueConfig extends DeliveryConfig, Numbers<typeof STORAGE_NUMBERS> {
+  delaySeconds?: number;
+  waitSeconds?: number;
+  deadLetterExpired?: boolean;
+  deadLetterOnReceive?: boolean;
+  contentDedup?: boolean;
+  dedupScope?: "sender" | "queue" | "group";
+}
+
+export interface TopicConfig extends Numbers<typeof STORAGE_NUMBERS> {
+  keepSeconds?: number;
+}
+
+export interface SubscriptionConfig extends DeliveryConfig {
+  filter?: { routingKey?: string; attributes?: Record<string, string> };
+  start?: "new" | "earliest";
+  startAt?: Date;
+  deliverTo?: string;
+}
+
+export interface ScheduleConfig extends Pick<PublishOptions, (typeof MESSAGE_OPTIONS)[number]> {
+  /** A cron expression with five fields, or a shorthand such as `@daily`. */
+  cron: string;
+  /** The body of each message, as in `send`. */
+  body: unknown;
+  /** An IANA name, such as `Europe/Madrid`. Default: UTC. */
+  timeZone?: string;
+  catchUpSeconds?: number;
+  paused?: boolean;
+}
+
+export function encodeQueue(config: QueueConfig): object {
+  checkOptions("ensureQueue", config, [
+    ...STORAGE_NUMBERS,
+    ...DELIVERY_SETTINGS,
+    "delaySeconds",
+    "waitSeconds",
+    "deadLetterExpired",
+    "deadLetterOnReceive",
+    "contentDedup",
+    "dedupScope",
+  ]);
+  return encode(config);
+}
+
+export function encodeTopic(config: TopicConfig): object {
+  checkOptions("ensureTopic", config, [...STORAGE_NUMBERS, "keepSeconds"]);
+  return encode(config);
+}
+
+export function encodeSubscription(config: SubscriptionConfig): object {
+  const names = [...DELIVERY_SETTINGS, "filter", "start", "startAt", "deliverTo"] as const;
+  checkOptions("ensureSubscription", config, names);
+  const { filter } = config;
+  if (filter) checkOptions("filter", filter, ["routingKey", "attributes"]);
+  const startAt = toTimestamp("startAt", config.startAt);
+  return encode({ ...config, startAt, filter: filter && encode(filter) });
+}
+
+export function encodeSchedule(config: ScheduleConfig): object {
+  const names = ["cron", "body", "timeZone", "catchUpSeconds", "paused"] as const;
+  checkOptions("ensureSchedule", config, [...names, ...MESSAGE_OPTIONS]);
+  const { cron, body, timeZone, catchUpSeconds, paused } = config;
+  const message = { ...encodeOptions(config), ...encodeBody(body) };
+  return encode({ cron, timeZone, catchUpSeconds, paused, message });
+}
+
+function encode(config: object): object {
+  const fields = Object.entries(config).map(([key, value]) => [toSnakeCase(key), value]);
+  return Object.fromEntries(fields);
+}
