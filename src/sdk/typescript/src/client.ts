@@ -34,7 +34,7 @@ import {
   type TopicConfig,
 } from "./settings.js";
 import { now, toMilliseconds } from "./time.js";
-import { type Tracer, traceSend } from "./tracing.js";
+import { type TracingOptions, traceSend } from "./tracing.js";
 import {
   ATTEMPT_TIMEOUT_MS,
   Failure,
@@ -49,13 +49,11 @@ import {
 
 const BATCH_SIZE_MAX = 100;
 
-export interface ConnectOptions extends AccessOptions {
+export interface ConnectOptions extends AccessOptions, TracingOptions {
   /** Replaces the HTTP client, for example to use a forward proxy. It must honor `signal`. */
   fetch?: typeof fetch | undefined;
   /** Seconds that a call may take, including its retries. Default: 30. */
   timeout?: number | undefined;
-  /** Default: OpenTelemetry, if the application has set it up. */
-  tracer?: Tracer | undefined;
 }
 
 /**
@@ -72,8 +70,10 @@ export async function connect(options: ConnectOptions = {}): Promise<Client> {
     "fetch",
     "timeout",
     "tracer",
+    "spans",
   ]);
-  const { timeout = 30, tracer, fetch } = options;
+  const { timeout = 30, tracer, spans, fetch } = options;
+  if (tracer && spans) throw new TypeError("spans needs OpenTelemetry, so omit tracer");
   const timeoutMs = toMilliseconds("timeout", timeout);
   if (timeout === 0 || timeout === Infinity) {
     throw new RangeError("timeout must be finite and greater than 0");
@@ -84,7 +84,10 @@ export async function connect(options: ConnectOptions = {}): Promise<Client> {
   const pool = new ConnectionPool(access.ca);
   const transport = new Transport(access, fetch ? fetchHttp(fetch) : pool.send);
   const scheduler = new Scheduler();
-  return new Client({ transport, timeoutMs, tracer, scheduler, hasCustomFetch: !!fetch }, pool);
+  return new Client(
+    { transport, timeoutMs, tracer, spans, scheduler, hasCustomFetch: !!fetch },
+    pool,
+  );
 }
 
 /** A client for one cluster. Share it: concurrent calls are combined into batch requests. */
@@ -153,7 +156,7 @@ export class Client {
 
   /** Like `send`, but also returns the `uuid`, and whether the message was a duplicate. */
   async sendMessage(queue: string, body: unknown, options: SendOptions = {}): Promise<SendResult> {
-    return this.#submit(queue, queuePath(queue), new OutgoingMessage(body, options));
+    return this.#submit("send", queue, new OutgoingMessage(body, options));
   }
 
   /** Like `publish`, but also returns the `uuid`, and whether the message was a duplicate. */
@@ -162,7 +165,7 @@ export class Client {
     body: unknown,
     options: PublishOptions = {},
   ): Promise<SendResult> {
-    return this.#submit(topic, topicPath(topic), new OutgoingMessage(body, options));
+    return this.#submit("publish", topic, new OutgoingMessage(body, options));
   }
 
   /**
@@ -174,7 +177,7 @@ export class Client {
     messages: Iterable<unknown>,
     ...rest: never[]
   ): Promise<SendResult[]> {
-    return this.#submitAll(queue, queuePath(queue), parseBatch(messages, rest));
+    return this.#submitAll("send", queue, parseBatch(messages, rest));
   }
 
   /** Publishes several messages to a topic. Otherwise the same as `sendBatch`. */
@@ -183,7 +186,7 @@ export class Client {
     messages: Iterable<unknown>,
     ...rest: never[]
   ): Promise<SendResult[]> {
-    return this.#submitAll(topic, topicPath(topic), parseBatch(messages, rest));
+    return this.#submitAll("publish", topic, parseBatch(messages, rest));
   }
 
   /** Deletes a message by its id. It is not an error if the message is already gone. */
@@ -280,11 +283,13 @@ export class Client {
   }
 
   async #submitAll(
+    operation: "send" | "publish",
     name: string,
-    parent: string,
     messages: OutgoingMessage[],
   ): Promise<SendResult[]> {
-    const outcomes = await Promise.allSettled(messages.map((it) => this.#submit(name, parent, it)));
+    const outcomes = await Promise.allSettled(
+      messages.map((it) => this.#submit(operation, name, it)),
+    );
     const results = outcomes.map((it) => (it.status === "fulfilled" ? it.value : it.reason));
     const failure = outcomes.find((it) => it.status === "rejected");
     if (!failure) return results;
@@ -297,11 +302,15 @@ export class Client {
     throw Object.defineProperty(Object.assign(copy, reason), "results", { value: results });
   }
 
-  #submit(name: string, parent: string, message: OutgoingMessage): Promise<SendResult> {
+  #submit(
+    operation: "send" | "publish",
+    name: string,
+    message: OutgoingMessage,
+  ): Promise<SendResult> {
     if (this.#isClosed) throw closedError();
-    const { transport, timeoutMs, tracer } = this.#context;
-    const path = `${parent}/messages`;
-    return traceSend(tracer, name, async (traceparent) => {
+    const { transport, timeoutMs } = this.#context;
+    const path = `${operation === "send" ? queuePath(name) : topicPath(name)}/messages`;
+    return traceSend(this.#context, operation, name, async (traceparent) => {
       const existing = this.#batchers.get(path);
       const batcher = existing ?? new Batcher(transport, path, "messages", BATCH_SIZE_MAX);
       const { result } = batcher.submit(sendOperation(message, traceparent), now() + timeoutMs);

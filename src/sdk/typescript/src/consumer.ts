@@ -9,7 +9,7 @@ import { type Message, Postpone, Reject, Retry } from "./message.js";
 import { checkOptions } from "./options.js";
 import { type Handler, Receiver, type Source, type Subscription } from "./receiver.js";
 import { Condition, Timer, toMilliseconds } from "./time.js";
-import { type Tracer, traceHandler } from "./tracing.js";
+import { type TracingOptions, traceHandler } from "./tracing.js";
 import { queuePath, subscriptionPath, type Transport } from "./transport.js";
 import type { Limits } from "./watchdog.js";
 
@@ -41,10 +41,9 @@ export interface ConsumeOptions {
   onError?: ((error: unknown, message?: Message) => unknown) | undefined;
 }
 
-export interface ConsumerContext {
+export interface ConsumerContext extends TracingOptions {
   transport: Transport;
   timeoutMs: number;
-  tracer: Tracer | undefined;
   scheduler: Scheduler;
   hasCustomFetch: boolean;
 }
@@ -264,7 +263,7 @@ export class Consumer {
   async #callHandler({ message, source }: Lease): Promise<"ack" | Release> {
     const { name, handler } = source;
     try {
-      await traceHandler(this.#context.tracer, name, message, () => handler(message));
+      await traceHandler(this.#context, name, message, () => handler(message));
       return "ack";
     } catch (error) {
       if (error instanceof Postpone) return { outcome: "requeue", delaySeconds: error.delay };

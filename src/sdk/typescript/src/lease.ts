@@ -24,7 +24,7 @@ export interface LeaseOwner {
   acks: Batcher;
   extensions: Batcher;
   releases: Batcher;
-  /** How long an acknowledgment or a release is retried. */
+  /** How long an acknowledgment or a release is retried, unless the lease lasts longer. */
   timeoutMs: number;
   report(error: unknown, message: Message): void;
   onLost(lease: Lease): void;
@@ -48,6 +48,7 @@ export class Lease {
   #extension: Job | undefined;
   #extensionError: unknown;
   readonly #confirmations: ((isHeld: boolean) => void)[] = [];
+  #settlement: Job | undefined;
   #settled: Promise<void> | undefined;
 
   /** Starts extending the lease by `seconds` at a time. */
@@ -92,8 +93,9 @@ export class Lease {
     this.#cancellation.abort(reason);
   }
 
-  /** Stops extending the lease and lets it expire. */
+  /** Stops extending or settling the lease, and lets it expire. */
   abandon(): void {
+    this.#settlement?.fail();
     this.#leave("closed");
   }
 
@@ -118,8 +120,10 @@ export class Lease {
     const { acks, releases, timeoutMs } = this.#owner;
     const encode = () =>
       outcome === "ack" ? this.#receipt : encodeRelease(this.#receipt, outcome);
+    const deadline = now() + Math.max(timeoutMs, this.#remainingMs);
+    this.#settlement = (outcome === "ack" ? acks : releases).submit({ encode }, deadline);
     try {
-      await (outcome === "ack" ? acks : releases).submit({ encode }, now() + timeoutMs).result;
+      await this.#settlement.result;
     } catch (error) {
       const lost = asLeaseLost(error);
       // A repeated release finds that its own first attempt has ended the lease.

@@ -88,7 +88,10 @@ export class Receiver {
   /** Waits for the settlements, and frees all resources. */
   async close(): Promise<void> {
     const { acks, extensions, releases, leases, watch } = this.#leaseOwner;
-    await this.#context.scheduler.wait(() => leases.size === 0);
+    const { scheduler, timeoutMs } = this.#context;
+    await scheduler.wait(() => leases.size === 0, timeoutMs);
+    for (const lease of leases) lease.abandon();
+    await scheduler.wait(() => leases.size === 0);
     // Only operations that are no longer needed can still be in flight.
     for (const batcher of [acks, extensions, releases]) batcher.abort();
     await watch.close();
@@ -136,6 +139,8 @@ export class Receiver {
     this.#openPolls.add(poll);
     const result = await retrier.run(request, Infinity, this.#consumer.stopping, (error) => {
       isRepeated = true;
+      // Behind a proxy that cuts off long polls, the poll would otherwise never end.
+      if (this.#context.scheduler.suspect) Object.assign(request, this.#pollRequest(poll, 0));
       this.#consumer.report(error);
     });
     if (!(result instanceof Failure)) this.#accept(poll, result, isRepeated);

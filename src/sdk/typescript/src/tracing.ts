@@ -19,7 +19,7 @@ import type { SendResult } from "./sends.js";
 const REGISTRY = Symbol.for("opentelemetry.js.api.1");
 const SPAN_KEY = Symbol.for("OpenTelemetry Context Key SPAN");
 /** The values of `SpanKind.PRODUCER` and `SpanKind.CONSUMER`. */
-const SPAN_KINDS = { send: 3, process: 4 };
+const SPAN_KINDS = { send: 3, publish: 3, process: 4 };
 const STATUS_ERROR = 2;
 const TRACEPARENT = /^[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}$/;
 
@@ -31,6 +31,13 @@ export interface Tracer {
   restore<T>(traceparent: string, run: () => T): T;
 }
 
+export interface TracingOptions {
+  /** Default: OpenTelemetry, if the application has set it up. */
+  tracer?: Tracer | undefined;
+  /** Creates OpenTelemetry spans for sends and handlers. Default: false. */
+  spans?: boolean | undefined;
+}
+
 interface Registry {
   context?: ContextManager;
   propagation?: TextMapPropagator<Record<string, string | undefined>>;
@@ -39,7 +46,8 @@ interface Registry {
 
 /** Calls `send` with the `traceparent` for its message. */
 export function traceSend(
-  tracer: Tracer | undefined,
+  { tracer, spans }: TracingOptions,
+  operation: "send" | "publish",
   destination: string,
   send: (traceparent: string | undefined) => Promise<SendResult>,
 ): Promise<SendResult> {
@@ -47,7 +55,8 @@ export function traceSend(
   // An invalid value is dropped, so that it cannot fail the send.
   if (tracer || !otel) return send(tracer?.capture()?.match(TRACEPARENT)?.[0]);
   const parent = otel.context?.active() ?? createContext();
-  return withSpan(otel, "send", destination, parent, {}, async (context, span) => {
+  const provider = spans ? otel.trace : undefined;
+  return withSpan(provider, operation, destination, parent, {}, async (context, span) => {
     const carrier: { traceparent?: string } = {};
     otel.propagation?.inject(context, carrier, { set: Reflect.set });
     const result = await send(carrier.traceparent?.match(TRACEPARENT)?.[0]);
@@ -58,7 +67,7 @@ export function traceSend(
 
 /** Calls `run` in the trace of the message's sender. */
 export function traceHandler(
-  tracer: Tracer | undefined,
+  { tracer, spans }: TracingOptions,
   source: string,
   { traceparent, uuid }: Message,
   run: () => unknown,
@@ -73,32 +82,33 @@ export function traceHandler(
     "messaging.message.id": uuid,
     ...(subscription && { "messaging.destination.subscription.name": subscription }),
   };
-  return withSpan(otel, "process", destination, parent, attributes, async (context) =>
+  const provider = spans ? otel.trace : undefined;
+  return withSpan(provider, "process", destination, parent, attributes, async (context) =>
     otel.context ? otel.context.with(context, run) : run(),
   );
 }
 
 /** Follows OpenTelemetry's semantic conventions for messaging. */
 async function withSpan<T>(
-  otel: Registry,
+  provider: TracerProvider | undefined,
   operation: keyof typeof SPAN_KINDS,
   destination: string,
   parent: Context,
   extra: Attributes,
   run: (context: Context, span?: Span) => Promise<T>,
 ): Promise<T> {
-  if (!otel.trace) return run(parent);
+  if (!provider) return run(parent);
   const attributes = {
     "messaging.system": "tertulia",
     "messaging.operation.name": operation,
-    "messaging.operation.type": operation,
+    "messaging.operation.type": operation === "process" ? "process" : "send",
     "messaging.destination.name": destination,
     ...extra,
   };
   const sender = operation === "process" && (parent.getValue(SPAN_KEY) as Span | undefined);
   const links = sender ? [{ context: sender.spanContext() }] : [];
   const options = { kind: SPAN_KINDS[operation], attributes, links };
-  const span = otel.trace
+  const span = provider
     .getTracer("tertulia")
     .startSpan(`${operation} ${destination}`, options, parent);
   try {
