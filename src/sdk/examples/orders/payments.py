@@ -14,8 +14,8 @@ def pay(message: tertulia.Message) -> None:
     if order["card"] == "stolen":
         raise tertulia.Reject("the card was reported stolen")
     with ledger_lock:
-        # A redelivered message has the same id, so the primary key prevents a second charge.
-        charge = (message.id, order["id"], order["cents"])
+        # The uuid survives redeliveries and redrives, so the primary key prevents a second charge.
+        charge = (message.uuid, order["id"], order["cents"])
         ledger.execute("INSERT OR IGNORE INTO charges VALUES (?, ?, ?)", charge)
     if order["card"] == "flaky" and message.failure_count == 0:
         raise TimeoutError("the bank charged the card, but its response was lost")

@@ -28,22 +28,22 @@ broker = os.path.abspath(
     shutil.which(args.broker) or sys.exit(f"{args.broker} not found; set --broker")
 )
 urls = [f"https://127.0.0.1:{args.port + 10 * index}" for index in range(3)]
+first_orders = min(10, args.orders)
 stolen = [order for order in range(args.orders) if order % 50 == 7]
 payable = [order for order in range(args.orders) if order % 50 != 7]
 commands = {
     "cluster": [broker, "dev", "--port", str(args.port)],
     **{f"node-{n}": [broker, "serve", "--data-dir", f"tertulia-dev/node-{n}"] for n in (1, 2, 3)},
+    "first-orders": ["node", str(HERE / "checkout.mjs"), str(first_orders)],
     "checkout": ["node", str(HERE / "checkout.mjs"), str(args.orders)],
     "payments": [sys.executable, str(HERE / "payments.py")],
     "shipping": ["node", str(HERE / "shipping.mjs")],
 }
 processes: dict[str, subprocess.Popen[bytes]] = {}
 dead_letters: set[int] = set()
-ca = "tertulia-dev/ca.pem"
 client_env = os.environ | {
     "TERTULIA_ENDPOINT": ",".join(urls),
-    "TERTULIA_CA": ca,
-    "NODE_EXTRA_CA_CERTS": ca,
+    "TERTULIA_CA": "tertulia-dev/ca.pem",
     "TERTULIA_PROFILE": "tertulia-dev/profile.json",
     "TERTULIA_PASSWORD": secrets.token_hex(),
 }
@@ -94,8 +94,9 @@ def declined() -> list[int]:
     return sorted(dead_letters)
 
 
-def is_empty(source: str) -> bool:
-    return json.loads(cli(f"browse {source} -o json") or "{}").get("items") == []
+def holds(source: str, count: int) -> bool:
+    page = cli(f"browse {source} -o json")
+    return bool(page) and len(json.loads(page)["items"]) == count
 
 
 def wait_for_progress(fraction: float) -> None:
@@ -114,11 +115,21 @@ def set_up() -> None:
         "login alice",
         "queue create declined",
         # Short leases bring back the messages of a killed worker quickly.
-        "queue create orders --lease 10s --dead-letter-queue declined --dedup-window 1h",
-        "topic create paid",
-        "subscription create paid shipping --lease 10s",
+        "queue create orders --lease 10s --backoff-max 1s --dedup-window 1h"
+        " --dead-letter-queue declined",
     ):
         cli(command, check=True)
+
+
+def fail_and_redrive() -> None:
+    """The topic is missing at first, so orders fail after their charge until they are dead."""
+    start("payments")
+    start("first-orders")
+    wait_until("the first orders are dead letters", partial(holds, "declined", first_orders))
+    cli("topic create paid", check=True)
+    cli("subscription create paid shipping --lease 10s", check=True)
+    cli("redrive declined", check=True)
+    print(f"{first_orders} dead letters: created the missing topic and redrove them", flush=True)
 
 
 def kill_and_restart(node: int, program: str, how: signal.Signals) -> None:
@@ -139,11 +150,12 @@ def main() -> None:
     ledger = sqlite3.connect("ledger.db", isolation_level=None)
     ledger.execute("PRAGMA journal_mode = WAL")
     ledger.execute(
-        "CREATE TABLE charges (message_id TEXT PRIMARY KEY, order_id INTEGER, cents INTEGER)"
+        "CREATE TABLE charges (message_uuid TEXT PRIMARY KEY, order_id INTEGER, cents INTEGER)"
     )
     set_up()
+    fail_and_redrive()
     started = time.monotonic()
-    for program in ("checkout", "payments", "shipping"):
+    for program in ("checkout", "shipping"):
         start(program)
     kill_and_restart(1, "payments", signal.SIGKILL)
     restart("checkout", signal.SIGKILL)  # It sends all orders again.
@@ -152,7 +164,7 @@ def main() -> None:
     wait_until("all orders are sent", lambda: processes["checkout"].poll() == 0)
     wait_for_progress(1)
     for source in ("orders", "paid/shipping"):
-        wait_until(f"{source} is empty", partial(is_empty, source))
+        wait_until(f"{source} is empty", partial(holds, source, 0))
     wait_until("the rejected orders are dead letters", lambda: len(declined()) >= len(stolen))
 
     charged = [order for (order,) in ledger.execute("SELECT order_id FROM charges ORDER BY 1")]
