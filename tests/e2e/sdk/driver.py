@@ -6,27 +6,44 @@ The driver and an adapter exchange JSON objects, one per line, over a Unix socke
 | --- | --- | --- |
 | connect | calls `connect` | connected, with an `error` if it failed |
 | call | calls one method several times, up to `parallel` at once | started, once every call has been made; encoded; returned |
-| consume | runs a consumer, which handles signals itself if `signals` is set | handling, cancelled, error; stopped |
+| invoke | calls any method once | returned, with a `value` or an `error` |
+| consume | runs a consumer, which handles signals itself if `signals` is set | handling, blocking, cancelled, error; stopped |
 | finish | lets waiting handlers return, now and in future | |
 | stop | stops the consumer | |
 | pause | stops the library's clock, so that its timers do not fire | paused; sleeping, whenever the library backs off |
 | advance | moves the paused clock forward | |
 | close | resumes the clock, closes the client, tries to send, and exits | closed, with a list of leaked resources and the send's `error` |
 
-A message's `action` attribute, or else the consumer's `action`, selects what the handler does: `return`, `wait` for
-`finish` or cancellation, `ignore` cancellation and wait for `finish`, `raise`, `reject`, `retry` once, or `postpone`,
-which retries after an absurd delay. A call with an `observed_size` sends a JSON body of about that size, and reports
-`encoded` when the client serializes it.
+A message's `action` attribute, or else the consumer's `action`, selects what the handler does:
+
+| action | the handler |
+| --- | --- |
+| return, slow | returns immediately, or after a second |
+| wait | waits for `finish` or cancellation |
+| hang | waits for `finish`, and ignores cancellation |
+| block, block later | blocks the interpreter until `Adapter.unblock`, immediately or after `finish` |
+| crash | kills its process |
+| raise, reject, postpone | raises an exception, `Reject`, or `Postpone` for an hour |
+| retry, retry never | raises `Retry`, only the first time or with an absurd delay |
+
+A `handling` event lists the `running` handlers by `dedup_id`. If RECORD_SPANS is set, each finished span is a `span` event.
+A call with an `observed_size` sends a JSON body of about that size, and reports `encoded` when the client serializes it.
+
+In the arguments of `connect` and `invoke`, an object with one of these keys stands for a value of the language's usual
+type: `$time`, `$duration`, `$uuid`, `$outgoing` (a body with options), or `$reader` (a function that reads this file).
 """
 
 import base64
 import contextlib
 import json
+import os
+import re
 import socket
 import threading
 import time
 import uuid
 from collections import Counter, defaultdict
+from datetime import datetime
 
 from harness import run_concurrently, wait_for_value, wait_until
 
@@ -37,6 +54,8 @@ LANGUAGES = ["sync", "asyncio", "typescript"]
 TIMEOUT_SECONDS = 300
 # A lease that outlasts any test, so that a redelivery is never caused by a slow machine.
 LONG_LEASE_SECONDS = 3600
+# A client extends its leases after a third of this, which leaves the rest for an overloaded machine.
+SHORT_LEASE_SECONDS = 21
 
 
 def eventually(description, condition, interval=0.1):
@@ -68,6 +87,7 @@ def for_all_clients(scenario):
     def test(drivers):
         concurrently(scenario, drivers)
     test.__doc__ = scenario.__doc__
+    test.pytestmark = getattr(scenario, "pytestmark", [])
     return test
 
 
@@ -86,11 +106,12 @@ class Queue:
         self.admin, self.path = admin, f"/v1/queues/{self.name}"
         admin.expect(range(200, 202), "PUT", self.path, {"lease_seconds": LONG_LEASE_SECONDS} | config)
 
-    def fill(self, count, **attributes):
-        """Stores `count` messages exactly once, and returns their bodies."""
+    def fill(self, count, group=None, **attributes):
+        """Stores `count` messages exactly once, and returns their bodies, which are also their deduplication ids."""
         bodies = [uuid.uuid4().hex for _ in range(count)]
         for start in range(0, count, 100):
-            request = {"messages": [{"body": body, "dedup_id": body, "attributes": attributes} for body in bodies[start:start + 100]]}
+            request = {"messages": [{"body": body, "dedup_id": body, "group_id": group, "attributes": attributes}
+                                    for body in bodies[start:start + 100]]}
             eventually("the messages are stored",
                        lambda: self.admin.expect(201, "POST", f"{self.path}/messages", request)["failed_count"] == 0)
         return bodies
@@ -114,6 +135,17 @@ class Queue:
 
     def expect_empty(self):
         self.expect()
+
+    def wait_out_leases(self):
+        """Waits until the current leases would have expired without an extension."""
+        expiries = [datetime.fromisoformat(item["lease_expires_at"]) for item in self.messages() if item["state"] == "leased"]
+        # The margin allows for the nodes' estimates of each other's clocks.
+        time.sleep(max(0, max(expiries).timestamp() + 3 - time.time()))
+
+    def let_a_lease_expire(self):
+        """Makes the only message a suspect, as a crash would."""
+        eventually("the message is leased", lambda: self.admin.expect(200, "POST", f"{self.path}/leases", {"lease_seconds": 1})["messages"])
+        self.expect(ready=1, failure_count=1)
 
     def force_release(self, message_id):
         """Fails the current delivery. After a 503, the retry may find that the first attempt has succeeded."""
@@ -143,6 +175,10 @@ class Driver:
     def queue(self, **config):
         return Queue(self.admin, **config)
 
+    def spell(self, name):
+        """Returns the name of an option in this language."""
+        return re.sub("_(.)", lambda match: match[1].upper(), name) if self.language == "typescript" else name
+
     def create_api_key(self, **fields):
         return self.admin.expect(201, "POST", "/v1/api-keys", {"name": self.language} | fields)
 
@@ -154,15 +190,26 @@ class Driver:
             client = node.client(timeout=TIMEOUT_SECONDS)
             eventually(f"{node.name} rejects the key", lambda: client.request("GET", "/v1/queues", headers=headers).status == 401)
 
-    def connect(self, proxy=None, **options):
+    def connect(self, proxy=None, env=(), **options):
+        """An option that is `None` is omitted."""
         defaults = {"endpoints": (proxy or self.proxy).urls, "token": self.cluster.tokens["alice"], "timeout": TIMEOUT_SECONDS}
+        options = {name: value for name, value in (defaults | options).items() if value is not None}
         # Without a CA, Python would spend time on loading those of the system.
-        return self._start(defaults | options, {"TERTULIA_CA": str(self.cluster.nodes[0].ca_file)})
+        return self._start(options, {"TERTULIA_CA": str(self.cluster.nodes[0].ca_file)} | dict(env))
 
     def connect_directly(self, without=()):
         """Starts a client that connects to the nodes over TLS, with the credentials from its environment."""
         options = {"endpoints": [node.url for node in self.cluster.nodes], "timeout": TIMEOUT_SECONDS}
         return self._start(options, {name: value for name, value in environment(self.cluster).items() if name not in without})
+
+    def script(self, action, queue, host="none"):
+        """Starts a worker that is not under remote control, to see how its process ends."""
+        command = [*self.installation.adapter(self.language, "script"), action, queue.name, host]
+        return Script(self.sandbox, queue.name, command, environment(self.cluster))
+
+    def wait_for_warning(self, client, name, setting):
+        eventually(f"{client.name} warns about {setting}",
+                   lambda: re.search(f"{name}.*{self.spell(setting)}", self.sandbox.log(client.name)))
 
     def _start(self, options, env):
         self._started += 1
@@ -172,8 +219,26 @@ class Driver:
 def environment(cluster):
     """Returns the variables with which a client connects to the first node."""
     node = cluster.nodes[0]
-    return {"TERTULIA_ENDPOINT": node.url, "TERTULIA_TOKEN": cluster.tokens["alice"], "TERTULIA_CA": str(node.ca_file),
-            "NODE_EXTRA_CA_CERTS": str(node.ca_file)}
+    return {"TERTULIA_ENDPOINT": node.url, "TERTULIA_TOKEN": cluster.tokens["alice"], "TERTULIA_CA": str(node.ca_file)}
+
+
+class Script:
+    """A process that runs adapters/script.py or adapters/script.mjs."""
+
+    def __init__(self, sandbox, name, command, env):
+        self._sandbox = sandbox
+        self._name = name
+        self.process = sandbox.spawn(name, command, {"HOME": str(sandbox.directory)} | env)
+
+    def output(self):
+        return self._sandbox.log(self._name)
+
+    def wait_for_output(self, text):
+        eventually(f"the script prints {text!r}", lambda: text in self.output() or self.process.poll() is not None)
+        assert text in self.output()
+
+    def finish(self):
+        (self._sandbox.directory / f"{self._name}.finish").touch()
 
 
 class Adapter:
@@ -183,6 +248,9 @@ class Adapter:
         self.name, self.events, self._calls = name, defaultdict(list), 0
         self._changed, self._disconnected = threading.Condition(), False
         path = str(sandbox.directory / f"{name}.socket")
+        self._cleanup = sandbox.cleanup
+        self._fifo = f"{path}.fifo"
+        os.mkfifo(self._fifo)
         with socket.create_server(path, family=socket.AF_UNIX) as listener:
             listener.settimeout(TIMEOUT_SECONDS)
             self.process = sandbox.spawn(name, [*command, path], {"HOME": str(sandbox.directory)} | env)
@@ -221,6 +289,10 @@ class Adapter:
                 f"errors: {self.events['error'][-3:]}; stopped: {self.events['stopped']}")
             return list(matching())
 
+    def unblock(self):
+        """A handler blocks by opening a FIFO, which returns once the FIFO has a writer."""
+        self._cleanup.callback(os.close, os.open(self._fifo, os.O_RDWR))
+
     def pause_clock(self):
         """The client can no longer back off, so use `until_served` on the requests that must succeed."""
         self.command("pause")
@@ -246,9 +318,27 @@ class Adapter:
     def send(self, queue, body, **options):
         return self.start_sends(queue, [message(body, **options)])()[0]
 
-    def consume(self, source, action="return", signals=False, **options):
-        """Starts a consumer of a `Queue`, or of a topic and subscription."""
-        self.command("consume", source=getattr(source, "name", source), action=action, signals=signals, options=options)
+    def invoke(self, method, *arguments, **options):
+        """Returns the result of a call that must succeed."""
+        event = self._invoke(method, arguments, **options)
+        assert "error" not in event, event["error"]
+        return event.get("value")
+
+    def error_of(self, method, *arguments, **options):
+        """Returns the error of a call that must fail. The options in `verbatim` are not renamed for the language."""
+        event = self._invoke(method, arguments, **options)
+        assert "error" in event, f"{method} succeeded"
+        return event["error"]
+
+    def _invoke(self, method, arguments, verbatim=(), **options):
+        self._calls += 1
+        self.command("invoke", tag=self._calls, method=method, args=arguments, options=options, verbatim=dict(verbatim))
+        return self.wait_for("returned", tag=self._calls)[0]
+
+    def consume(self, source, action="return", signals=False, background=False, **options):
+        """Starts a consumer of a `Queue`, a set of them, or a topic and subscription. Only a `background` one leaves room for another."""
+        sources = {"queues": [queue.name for queue in source]} if isinstance(source, set) else {"source": getattr(source, "name", source)}
+        self.command("consume", **sources, action=action, signals=signals, background=background, options=options)
         return self
 
     def bodies(self):

@@ -54,6 +54,8 @@ class Installation:
         self.site_packages = Path(sysconfig.get_path("purelib", "venv", {"base": self.directory / "venv"}))
         [installed] = importlib.metadata.distributions(path=[str(self.site_packages)])
         self._link_dependencies(installed, "opentelemetry" if opentelemetry else "")
+        if opentelemetry:
+            self.link(Requirement("opentelemetry-sdk"))
 
         (self.directory / "package.json").write_text('{"private": true, "type": "module"}')
         packages.run("npm-install", ["npm", "install", "--no-audit", "--no-fund", packages.tarball], self.directory)
@@ -62,20 +64,23 @@ class Installation:
 
     def _link_dependencies(self, distribution, extra=""):
         for requirement in map(Requirement, distribution.requires or []):
-            if requirement.marker and not requirement.marker.evaluate({"extra": extra}):
-                continue
-            dependency = importlib.metadata.distribution(requirement.name)
-            assert dependency.version in requirement.specifier, f"tests/e2e/requirements.txt does not satisfy {requirement}"
-            for name in {file.parts[0] for file in dependency.files} - {os.pardir, "__pycache__"}:
-                if not (self.site_packages / name).exists():
-                    (self.site_packages / name).symlink_to(dependency.locate_file(name))
-            self._link_dependencies(dependency)
+            if not requirement.marker or requirement.marker.evaluate({"extra": extra}):
+                self.link(requirement)
 
-    def adapter(self, language):
-        """Returns the command that starts the adapter for `sync`, `asyncio` or `typescript`."""
+    def link(self, requirement):
+        """Makes a Python package and its dependencies available."""
+        dependency = importlib.metadata.distribution(requirement.name)
+        assert dependency.version in requirement.specifier, f"tests/e2e/requirements.txt does not satisfy {requirement}"
+        for name in {file.parts[0] for file in dependency.files} - {os.pardir, "__pycache__"}:
+            if not (self.site_packages / name).exists():
+                (self.site_packages / name).symlink_to(dependency.locate_file(name))
+        self._link_dependencies(dependency)
+
+    def adapter(self, language, name="adapter"):
+        """Returns the command that starts a program in adapters/ for `sync`, `asyncio` or `typescript`."""
         if language == "typescript":
-            return self.command(self.directory / "adapter.mjs")
-        return [*self.command(self.directory / "adapter.py"), language]
+            return self.command(self.directory / f"{name}.mjs")
+        return [*self.command(self.directory / f"{name}.py"), language]
 
     def command(self, program):
         """Returns the command that runs a program in this directory."""

@@ -257,6 +257,11 @@ async def hang(exchange, forward):
     await asyncio.sleep(math.inf)
 
 
+def cut_after(seconds):
+    """Closes the connection if the node has not responded in time, as a proxy with a short timeout does."""
+    return lambda exchange, forward: asyncio.wait_for(forward(), seconds)
+
+
 def respond(status, body, headers):
     """Responds without forwarding the request."""
     async def fault(exchange, forward):
@@ -264,9 +269,10 @@ def respond(status, body, headers):
     return fault
 
 
-def problem(status, code, retry_after=0):
-    """Responds with a retryable error, as a node does if it has not stored anything."""
-    body = {"status": status, "code": code, "detail": "injected", "retryable": True, "outcome": "not_stored", "new_field": []}
+def problem(status, code, retry_after=0, retryable=True):
+    """Responds with an error, as a node does if it has not stored anything."""
+    body = {"status": status, "code": code, "detail": "injected", "retryable": retryable, "outcome": "not_stored",
+            "request_id": "injected", "new_field": []}
     return respond(status, body, {"content-type": "application/problem+json", "retry-after": retry_after})
 
 

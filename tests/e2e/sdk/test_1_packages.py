@@ -7,13 +7,15 @@ import sys
 import tomllib
 
 import pytest
+from packaging.requirements import Requirement
 
 from harness import PASSWORD, ROOT
 
 from .driver import TIMEOUT_SECONDS, Queue, administrator, environment, eventually
-from .packages import SOURCES
+from .packages import SOURCES, Installation
 
 PROGRAM = re.compile(r"^```(python|js)\n(import .*?)^```$", re.S | re.M)
+TEST_FILE = re.compile(r"^```\w+\n(?:#|//) (\S*test\S*)\n(.*?)^```$", re.S | re.M)
 SUFFIXES = {"python": ".py", "js": ".mjs"}
 README_WORKER_LINES_MAX = 6
 
@@ -95,26 +97,39 @@ def test_orders_example_loses_nothing(sandbox, installation):
     example = shutil.copytree(SOURCES / "examples/orders", installation.directory / "orders", ignore=shutil.ignore_patterns(".venv", "node_modules"))
     options = ["--orders", "200", "--broker", sandbox.binary, "--port", str(sandbox.allocate_ports(3))]
     output = sandbox.check("orders", [*installation.command(example / "run.py"), *options], 2 * TIMEOUT_SECONDS)
+    assert "10 dead letters: created the missing topic and redrove them" in output
     assert "196 charged once and shipped, 4 declined, none lost" in output
 
 
-@pytest.mark.parametrize("page", ["README.md", "README.es.md", "docs/workers.md"])
+@pytest.mark.parametrize("page", [pytest.param("README.md", marks=pytest.mark.gate), "README.es.md", "docs/workers.md"])
 def test_21_programs_run_as_printed(sandbox, installation, cluster, page):
-    """Each program finds the broker through the CLI's profile. A worker must print a message, and exit on SIGTERM."""
+    """Each program has only the profile that `tertulia login` saved. A worker must print a message, and exit on SIGTERM."""
     node, programs = cluster.nodes[0], PROGRAM.findall((ROOT / page).read_text())
-    profile = {"TERTULIA_PROFILE": str(sandbox.directory / "profile.json")}
-    login = profile | {"TERTULIA_ENDPOINT": node.url, "TERTULIA_CA": str(node.ca_file), "TERTULIA_PASSWORD": PASSWORD}
+    home = {"HOME": str(sandbox.directory), "XDG_CONFIG_HOME": str(sandbox.directory / ".config")}
+    login = home | {"TERTULIA_ENDPOINT": node.url, "TERTULIA_CA": str(node.ca_file), "TERTULIA_PASSWORD": PASSWORD}
     sandbox.check("login", [sandbox.binary, "login", "alice"], TIMEOUT_SECONDS, env=login)
     assert {language for language, _ in programs} == SUFFIXES.keys()
     for index, (language, source) in enumerate(programs):
         assert page.startswith("docs/") or len(source.splitlines()) <= README_WORKER_LINES_MAX
         name = f"{index}{SUFFIXES[language]}"
         queue = Queue(administrator(cluster), "pedidos" if page == "README.es.md" else "orders", lease_seconds=30)
-        process = start(sandbox, installation, name, source, profile | {"NODE_EXTRA_CA_CERTS": str(node.ca_file)})
+        process = start(sandbox, installation, name, source, {})
         if ".consume(" in source:
             stop_after_output(sandbox, name, process, queue.fill(1)[0])
             queue.expect_empty()
         else:
             expect_exit(sandbox, name, process)
-            assert queue.messages() != []
+            eventually("a message arrives", queue.messages)
         queue.delete()
+
+
+def test_21_application_tests_pass_as_printed(sandbox, packages):
+    installation = Installation(packages, "tested")
+    installation.link(Requirement("pytest"))
+    runners = {"test_orders.py": [installation.python, "-m", "pytest"], "orders.test.mjs": [installation.node, "--test"]}
+    sources = dict(TEST_FILE.findall((ROOT / "docs/workers.md").read_text()))
+    assert sources.keys() == runners.keys()
+    for name, runner in runners.items():
+        (installation.directory / name).write_text(sources[name])
+        env = {"TERTULIA_BINARY": str(sandbox.binary)}
+        assert sandbox.run(name, [*runner, name], TIMEOUT_SECONDS, env, installation.directory) == (0, 0), sandbox.log(name)

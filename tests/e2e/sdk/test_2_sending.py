@@ -57,7 +57,6 @@ def test_01_bodies_are_identical_in_every_pair_of_clients(drivers):
 
 
 @for_all_clients
-@pytest.mark.gate
 def test_02_call_fails_over_to_the_next_endpoint(driver):
     queue, client, proxy = driver.queue(), driver.connect(), driver.proxy
 
@@ -131,7 +130,7 @@ def test_06_misconfigured_clients_fail_without_waiting_for_the_timeout(driver):
     error = driver.connect_directly(without=["TERTULIA_TOKEN"]).events["connected"][0]["error"]
     assert (error["type"], error["code"]) == ("AuthenticationError", "unauthenticated")
 
-    queue, client = driver.queue(), driver.connect_directly(without=["TERTULIA_CA", "NODE_EXTRA_CA_CERTS"])
+    queue, client = driver.queue(), driver.connect_directly(without=["TERTULIA_CA"])
     for event in client.consume(queue).wait_for("stopped")[0], client.send(queue, "tea"):
         assert {"type": "Unavailable", "code": "untrusted-certificate", "retryable": False}.items() <= event["error"].items()
     error = client.send(SimpleNamespace(name=".."), "tea")["error"]
@@ -224,11 +223,36 @@ def test_09_group_keeps_call_order_if_responses_are_dropped(driver):
     assert client.bodies() == bodies
 
 
-def test_19_each_handler_runs_in_the_trace_of_its_sender(packages, drivers):
-    installation = Installation(packages, "traced", opentelemetry=True)
+@pytest.fixture(scope="module")
+def traced_installation(packages):
+    return Installation(packages, "traced", opentelemetry=True)
 
+
+def test_19_spans_are_optional_and_follow_the_messaging_conventions(traced_installation, drivers):
     def scenario(driver):
-        driver.installation = installation
+        driver.installation = traced_installation
+        queue = driver.queue(max_failures=1)
+        plain, client = (driver.connect(spans=spans, env={"RECORD_SPANS": "1"}) for spans in (None, True))
+        ids([plain.send(driver.queue(), "tea")])
+        assert plain.events["span"] == []
+        sent = client.invoke("send_message", queue.name, "tea", idempotent=True)
+        [handled] = client.consume(queue, "raise").wait_for("handling")
+        send, process = client.wait_for("span", 2)
+        for span, operation, role in (send, "send", "PRODUCER"), (process, "process", "CONSUMER"):
+            expected = {"system": "tertulia", "operation.name": operation, "operation.type": operation,
+                        "destination.name": queue.name, "message.id": sent["uuid"]}
+            assert (span["name"], span["role"]) == (f"{operation} {queue.name}", role)
+            assert {name: span["attributes"].get(f"messaging.{name}") for name in expected} == expected
+            assert span["failed"] == ("error.type" in span["attributes"]) == (span is process)
+        assert process["links"] == [send["id"]] and process["id"] in handled["traceparent"]
+        client.error_of("publish", "missing", "tea")
+        client.wait_for("span", name="publish missing", failed=True)
+    concurrently(scenario, drivers)
+
+
+def test_19_each_handler_runs_in_the_trace_of_its_sender(traced_installation, drivers):
+    def scenario(driver):
+        driver.installation = traced_installation
         queue, client = driver.queue(), driver.connect()
         traces = [f"00-{uuid.uuid4().hex}-{uuid.uuid4().hex[:16]}-01" for _ in range(2)]
         gate = occupy_all_requests(driver, client, queue)

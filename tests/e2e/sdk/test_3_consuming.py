@@ -7,12 +7,9 @@ import time
 
 import pytest
 
-from .driver import LANGUAGES, TIMEOUT_SECONDS, Driver, concurrently, eventually, for_all_clients
-from .proxy import SETTLING_OPERATIONS, DropResponses, Gate, hang, only_if, respond, shift_clock, until_served
+from .driver import LANGUAGES, SHORT_LEASE_SECONDS, TIMEOUT_SECONDS, Driver, concurrently, eventually, for_all_clients
+from .proxy import SETTLING_OPERATIONS, DropResponses, Gate, hang, only_if, problem, respond, shift_clock, until_served
 
-# A client extends its leases after a third of this, which leaves the rest for an overloaded machine.
-SHORT_LEASE_SECONDS = 30
-SLOW_JOB_LEASE_SECONDS = 21
 LEASE_PERIODS = 5
 REQUESTS_IN_FLIGHT_MAX = 4
 
@@ -52,7 +49,7 @@ class SlowJobs:
     """
 
     def __init__(self, driver):
-        self.language, self.queue = driver.language, driver.queue(lease_seconds=SLOW_JOB_LEASE_SECONDS)
+        self.language, self.queue = driver.language, driver.queue(lease_seconds=SHORT_LEASE_SECONDS)
         other_proxy = driver.new_proxy()
         for operation in SETTLING_OPERATIONS:
             driver.proxy.inject(operation, shift_clock(3600))
@@ -61,7 +58,7 @@ class SlowJobs:
         self.clients[0].consume(self.queue, "wait", prefetch=1)
         self.queue.expect(leased=2, ready=1)
         self.clients[1].consume(self.queue, "wait", concurrency=4).wait_for("handling")
-        self.ends_at = time.monotonic() + LEASE_PERIODS * SLOW_JOB_LEASE_SECONDS
+        self.ends_at = time.monotonic() + LEASE_PERIODS * SHORT_LEASE_SECONDS
 
 
 @pytest.fixture(scope="module")
@@ -78,7 +75,7 @@ def test_11_slow_handlers_start(slow_jobs):
 
 @for_all_clients
 def test_11_hung_acknowledgments_do_not_delay_extensions(driver):
-    queue, proxy = driver.queue(lease_seconds=SLOW_JOB_LEASE_SECONDS), driver.proxy
+    queue, proxy = driver.queue(lease_seconds=SHORT_LEASE_SECONDS), driver.proxy
     gate = proxy.inject_into_acks(Gate())
     client = driver.connect().consume(queue, concurrency=REQUESTS_IN_FLIGHT_MAX + 1)
     for count in range(1, REQUESTS_IN_FLIGHT_MAX + 1):
@@ -92,7 +89,7 @@ def test_11_hung_acknowledgments_do_not_delay_extensions(driver):
 @for_all_clients
 def test_13_excessive_retry_delay_is_not_an_error(driver):
     queue = driver.queue(backoff_min_seconds=0)
-    queue.fill(1, action="postpone")
+    queue.fill(1, action="retry never")
     client = driver.connect().consume(queue)
     queue.expect(retrying=1, failure_count=1)
     client.stop()
@@ -174,7 +171,7 @@ def test_14_success_is_acknowledged_even_after_the_lease_ran_out(driver):
     driver.proxy.inject("leases", shorten_leases)
     driver.proxy.inject("settlements", only_if(lambda exchange: exchange.request.get("extend"), hang))
     queue.fill(1)
-    client = driver.connect().consume(queue, "ignore")
+    client = driver.connect().consume(queue, "hang")
     client.wait_for("error", type="LeaseLost")
     client.command("finish")
     client.wait_for("cancelled")
@@ -193,7 +190,7 @@ def test_15_handlers_and_leases_are_bounded(driver):
     client.wait_for("handling", len(bodies))
     client.stop()
     assert sorted(client.bodies()) == sorted(bodies)
-    assert max(event["running"] for event in client.events["handling"]) == 4
+    assert max(len(event["running"]) for event in client.events["handling"]) == 4
 
     # A retried poll returns the same message with another receipt.
     deliveries = driver.proxy.deliveries()
@@ -355,7 +352,7 @@ def test_22_acknowledgment_is_sent_by_itself_if_its_receive_is_refused(driver):
     queue.fill(1)
     client = driver.connect().consume(queue, "wait")
     client.wait_for("handling")
-    driver.proxy.inject("leases", respond(403, "Forbidden", {}))
+    driver.proxy.inject("leases", problem(403, "forbidden", retryable=False))
     client.command("finish")
     assert client.wait_for("stopped")[0]["error"]["type"] == "PermissionDenied"
     assert any(poll.acks for poll in driver.proxy.exchanges("leases"))

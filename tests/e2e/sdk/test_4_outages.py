@@ -2,8 +2,8 @@
 
 import uuid
 
-from .driver import TIMEOUT_SECONDS, concurrently, eventually, for_all_clients, ids, message
-from .proxy import DropResponses, hang, problem
+from .driver import SHORT_LEASE_SECONDS, TIMEOUT_SECONDS, concurrently, eventually, for_all_clients, ids, message
+from .proxy import DropResponses, hang, only_if, problem
 
 # Shorter than the timeout of an attempt. It passes on a paused clock, so no test waits for it.
 CALL_TIMEOUT_SECONDS = 12
@@ -100,6 +100,46 @@ def test_12_message_is_handled_once_if_its_node_dies_and_the_ack_response_is_dro
     clients = dict(zip(drivers, concurrently(start_handler, drivers)))
     kill(drivers, 1)
     concurrently(finish_handler, drivers)
+
+
+def test_12_running_and_blocking_jobs_outlive_their_node(drivers):
+    queues = {driver: driver.queue(lease_seconds=2 * SHORT_LEASE_SECONDS, ordering="group") for driver in drivers}
+
+    def start_jobs(driver):
+        driver.proxy.refuse(0, 2)
+        client = driver.connect().consume(queues[driver], concurrency=2)
+        for count, action in enumerate(["wait", "block"], 1):
+            queues[driver].fill(1, group=action, action=action)
+            client.wait_for("handling", count)
+        eventually("the node extends a lease", lambda: driver.proxy.settlements("extend", "done"))
+        driver.proxy.accept(0, 2)
+        return client
+
+    def finish_jobs(driver):
+        client, queue = clients[driver], queues[driver]
+        queue.wait_out_leases()
+        queue.expect(leased=2)
+        client.unblock()
+        client.command("finish")
+        queue.expect_empty()
+        client.stop()
+        assert (len(client.bodies()), client.events["cancelled"], client.errors("LeaseLost")) == (2, [], [])
+    clients = dict(zip(drivers, concurrently(start_jobs, drivers)))
+    kill(drivers, 1)
+    concurrently(finish_jobs, drivers)
+
+
+@for_all_clients
+def test_12_lease_is_extended_through_another_node_if_one_stops_responding(driver):
+    """A host that loses power refuses no connection. Failing over must not take the usual 15 seconds, which outlast this lease."""
+    queue, proxy = driver.queue(lease_seconds=SHORT_LEASE_SECONDS), driver.proxy
+    proxy.inject("settlements", only_if(lambda exchange: exchange.endpoint == proxy.exchanges("settlements")[0].endpoint, hang))
+    queue.fill(1)
+    client = driver.connect().consume(queue, "wait")
+    client.wait_for("handling")
+    queue.wait_out_leases()
+    assert client.events["cancelled"] == []
+    queue.expect(leased=1)
 
 
 def test_18_consumer_survives_a_cluster_restart_but_not_a_revoked_key(drivers):

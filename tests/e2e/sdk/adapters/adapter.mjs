@@ -1,9 +1,11 @@
 // Runs the TypeScript client for the driver: `adapter.mjs SOCKET`. See driver.py for the protocol.
+import { randomBytes } from "node:crypto";
 import { once } from "node:events";
+import { closeSync, openSync, readFileSync } from "node:fs";
 import { createConnection } from "node:net";
 import { createInterface } from "node:readline";
-import { setImmediate } from "node:timers/promises";
-import { connect, Reject, Retry, TertuliaError } from "tertulia";
+import { setImmediate, setTimeout as sleep } from "node:timers/promises";
+import { connect, OutgoingMessage, Postpone, Reject, Retry, TertuliaError } from "tertulia";
 
 const otel = await import("@opentelemetry/api").catch(() => undefined);
 if (otel) {
@@ -11,6 +13,7 @@ if (otel) {
   const { W3CTraceContextPropagator } = await import("@opentelemetry/core");
   otel.context.setGlobalContextManager(new AsyncLocalStorageContextManager().enable());
   otel.propagation.setGlobalPropagator(new W3CTraceContextPropagator());
+  if (process.env.RECORD_SPANS) otel.trace.setGlobalTracerProvider({ getTracer: () => ({ startSpan }) });
 }
 
 const driver = createConnection(process.argv[2]);
@@ -19,7 +22,6 @@ const stop = new AbortController();
 const finish = new AbortController();
 const finished = once(finish.signal, "abort");
 const running = new Set();
-const requests = new Set();
 const realClock = { setTimeout, clearTimeout };
 const pausedTimers = new Map();
 // The timeouts of calls and attempts are longer.
@@ -27,8 +29,9 @@ const BACKOFF_MAX_MS = 5000;
 let client;
 let pausedAt;
 
+const rename = (name) => name.replace(/_(.)/g, (_, letter) => letter.toUpperCase());
+
 function camelCase(options) {
-  const rename = (name) => name.replace(/_(.)/g, (_, letter) => letter.toUpperCase());
   return Object.fromEntries(Object.entries(options).map(([name, value]) => [rename(name), value]));
 }
 
@@ -38,7 +41,7 @@ function describe(error) {
 }
 
 function report(error) {
-  if (!(error instanceof TertuliaError)) throw error;
+  if (![TertuliaError, TypeError, RangeError].some((kind) => error instanceof kind)) throw error;
   return { error: describe(error) };
 }
 
@@ -52,14 +55,31 @@ function bodyOf({ body, base64, observed_size: size }) {
   };
 }
 
-function trackedFetch(url, options) {
-  const request = fetch(url, options).finally(() => requests.delete(request));
-  requests.add(request);
-  return request;
+function revive(_, value) {
+  if (value?.$time) return new Date(value.$time);
+  if (value?.$outgoing) return new OutgoingMessage(value.$outgoing[0], camelCase(value.$outgoing[1]));
+  if (value?.$reader) return async () => readFileSync(value.$reader, "utf8").trim();
+  return value?.$duration ?? value?.$uuid ?? value;
 }
 
-async function handle(message, defaultAction) {
+function markedFetch(url, options) {
+  return fetch(url, { ...options, headers: { ...options.headers, "x-custom-fetch": "1" } });
+}
+
+function startSpan(name, { kind, attributes, links = [] }, parent) {
+  const id = randomBytes(8).toString("hex");
+  const traceId = otel.trace.getSpanContext(parent)?.traceId ?? randomBytes(16).toString("hex");
+  const span = { name, id, role: otel.SpanKind[kind], attributes, failed: false, links: links.map((link) => link.context.spanId) };
+  return Object.assign(otel.trace.wrapSpanContext({ traceId, spanId: id, traceFlags: 1 }), {
+    setAttribute: (key, value) => Object.assign(attributes, { [key]: value }),
+    setStatus: ({ code }) => Object.assign(span, { failed: code === otel.SpanStatusCode.ERROR }),
+    end: () => emit("span", span),
+  });
+}
+
+async function handle(message, defaultAction, handler) {
   const { id, contentType, attributes, group = null, priority, failureCount, signal } = message;
+  const { uuid, suspect, dedupId, sender, sentAt, topic } = message;
   const action = attributes.action ?? defaultAction;
   const carrier = { traceparent: null };
   otel?.propagation.inject(otel.context.active(), carrier);
@@ -71,13 +91,22 @@ async function handle(message, defaultAction) {
       scheduled_at: message.scheduledAt?.toISOString() ?? null,
       base64: Buffer.from(message.body).toString("base64"),
       json: contentType === "application/json" ? message.json() : null,
-      running: running.size,
+      uuid, suspect, dedup_id: dedupId, sender, sent_at: sentAt, topic, handler,
+      running: [...running].map((other) => other.dedupId),
+      members: action === "wait" ? Object.keys(message) : null,
     });
     if (action === "raise") throw new RangeError(`é${"🧉".repeat(4999)}`);
     if (action === "retry" && failureCount === 0) throw new Retry(2);
-    if (action === "postpone") throw new Retry(1e30);
+    if (action === "retry never") throw new Retry(1e30);
+    if (action === "postpone") throw new Postpone(3600);
+    if (action === "crash") process.kill(process.pid, "SIGKILL");
+    if (action === "slow") await sleep(1000);
     if (action === "reject") throw new Reject("out of coffee");
-    if (action === "ignore") await finished;
+    if (action === "hang" || action === "block later") await finished;
+    if (action.startsWith("block")) {
+      emit("blocking");
+      closeSync(openSync(`${process.argv[2]}.fifo`, "r"));
+    }
     if (action === "wait") {
       await Promise.race([finished, once(signal, "abort")]);
       signal.throwIfAborted();
@@ -91,7 +120,7 @@ async function handle(message, defaultAction) {
 const commands = {
   async connect({ options }) {
     try {
-      client = await connect({ ...options, fetch: trackedFetch });
+      client = await connect({ ...camelCase(options), fetch: options.fetch && markedFetch });
       emit("connected");
     } catch (error) {
       emit("connected", report(error));
@@ -114,10 +143,19 @@ const commands = {
     emit("returned", { tag, results });
   },
 
-  async consume({ source, action, signals, options }) {
+  async invoke({ tag, method, args, options, verbatim }) {
+    const last = { ...camelCase(options), ...verbatim };
+    const result = client[rename(method)](...args, ...(Object.keys(last).length > 0 ? [last] : []));
+    emit("returned", { tag, ...(await result.then((value) => ({ value }), report)) });
+  },
+
+  async consume({ source, queues, action, signals, options }) {
+    const handler = (name) => (message) => handle(message, action, name);
+    const args = queues
+      ? [Object.fromEntries(queues.map((name) => [name, handler(name)]))]
+      : [typeof source === "string" ? source : { topic: source[0], subscription: source[1] }, handler()];
     const consumed = client.consume(
-      typeof source === "string" ? source : { topic: source[0], subscription: source[1] },
-      (message) => handle(message, action),
+      ...args,
       {
         ...camelCase(options),
         stop: signals ? undefined : stop.signal,
@@ -130,7 +168,7 @@ const commands = {
   finish: () => finish.abort(),
   stop: () => stop.abort(),
 
-  // Affects only the timers that the library starts from now on, and not those of `fetch`.
+  // Affects only the timers that the library starts from now on.
   pause() {
     pausedAt = performance.now();
     performance.now = () => pausedAt;
@@ -158,7 +196,6 @@ const commands = {
     }
   },
 
-  // Idle connections belong to the global pool of `fetch`, and do not keep the process alive.
   async close() {
     Object.assign(globalThis, realClock);
     delete performance.now;
@@ -167,7 +204,6 @@ const commands = {
     const leaks = [
       ...process.getActiveResourcesInfo().filter((kind) => kind === "Timeout"),
       ...["SIGINT", "SIGTERM"].filter((signal) => process.listenerCount(signal) > 0),
-      ...[...requests].map(() => "request"),
     ];
     emit("closed", { leaks, ...(await client.send("closed", "").catch(report)) });
     driver.end();
@@ -176,6 +212,6 @@ const commands = {
 };
 
 createInterface({ input: driver }).on("line", (line) => {
-  const command = JSON.parse(line);
+  const command = JSON.parse(line, revive);
   commands[command.command](command);
 });

@@ -3,6 +3,8 @@
 import asyncio
 import base64
 import contextlib
+import ctypes
+import dataclasses
 import gc
 import json
 import os
@@ -12,6 +14,10 @@ import socket
 import sys
 import threading
 import time
+import uuid
+from datetime import datetime, timedelta
+from functools import partial
+from pathlib import Path
 
 import tertulia
 
@@ -24,14 +30,33 @@ driver.connect(sys.argv[2])
 write_lock, running, finished = threading.Lock(), set(), threading.Event()
 
 
+def to_json(value):
+    if isinstance(value, datetime):
+        return value.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    return dataclasses.asdict(value)
+
+
 def emit(event, **fields):
     with write_lock:
-        driver.sendall(json.dumps({"event": event} | fields).encode() + b"\n")
+        driver.sendall(json.dumps({"event": event} | fields, default=to_json).encode() + b"\n")
 
 
 def describe(error):
     fields = {name: getattr(error, name, None) for name in ("code", "status", "request_id", "retryable", "dedup_id")}
     return fields | {"type": type(error).__name__, "text": str(error)}
+
+
+def revive(value):
+    match value:
+        case {"$time": text}: return datetime.fromisoformat(text)
+        case {"$duration": seconds}: return timedelta(seconds=seconds)
+        case {"$uuid": text}: return uuid.UUID(text)
+        case {"$outgoing": [body, options]}: return tertulia.OutgoingMessage(body, **options)
+        case {"$reader": path}: return lambda: Path(path).read_text().strip()
+    return value
+
+
+parse = partial(json.loads, object_hook=revive)
 
 
 class Clock:
@@ -89,6 +114,29 @@ def recorded(call):
             call["result"] = {"error": describe(error)}
 
 
+@contextlib.contextmanager
+def invoking(client, command):
+    """Yields the call, and a function that reports its result."""
+    report = partial(emit, "returned", tag=command["tag"])
+    try:
+        yield partial(getattr(client, command["method"]), *command["args"], **command["options"], **command["verbatim"]), report
+    except (tertulia.TertuliaError, TypeError, ValueError) as error:
+        report(error=describe(error))
+
+
+def record_spans():
+    from opentelemetry import trace
+    from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
+
+    class Reporter(SpanProcessor):
+        def on_end(self, span):
+            emit("span", name=span.name, role=span.kind.name, attributes=dict(span.attributes), failed=not span.status.is_ok,
+                 id=f"{span.context.span_id:016x}", links=[f"{link.context.span_id:016x}" for link in span.links])
+    provider = TracerProvider()
+    provider.add_span_processor(Reporter())
+    trace.set_tracer_provider(provider)
+
+
 def current_traceparent():
     if "opentelemetry.context" not in sys.modules:
         return None
@@ -98,40 +146,56 @@ def current_traceparent():
 
 
 @contextlib.contextmanager
-def handling(message, default_action):
-    """Reports a message and performs its action. Yields a function that says whether the handler must keep waiting."""
+def handling(message, default_action, handler):
+    """Reports a message and performs its action. Yields that, and a function that says whether the handler must keep waiting."""
     def must_wait():
         if action == "wait" and message.cancelled.is_set():
             raise InterruptedError
-        return action in ("wait", "ignore") and not finished.is_set()
+        if action == "slow":
+            return time.monotonic() < started + 1
+        return action in ("wait", "hang", "block later") and not finished.is_set()
+    started = time.monotonic()
     action = message.attributes.get("action", default_action)
     running.add(message)
     try:
-        names = ("id", "content_type", "attributes", "attribute_types", "group", "priority", "failure_count")
+        names = ("id", "content_type", "attributes", "attribute_types", "group", "priority", "failure_count",
+                 "uuid", "suspect", "dedup_id", "sender", "sent_at", "scheduled_at", "topic")
         fields = {name: getattr(message, name) for name in names}
-        emit("handling", **fields, base64=base64.b64encode(message.body).decode(), running=len(running),
-             scheduled_at=message.scheduled_at and message.scheduled_at.isoformat(timespec="milliseconds").replace("+00:00", "Z"),
+        emit("handling", **fields, base64=base64.b64encode(message.body).decode(), handler=handler,
+             running=[other.dedup_id for other in list(running)], members=dir(message) if action == "wait" else None,
              json=message.json() if message.content_type == "application/json" else None, traceparent=current_traceparent())
         if action == "raise":
             raise RuntimeError("é".ljust(5000, "🧉"))
         if action == "retry" and message.failure_count == 0:
             raise tertulia.Retry(2)
+        if action == "crash":
+            os.kill(os.getpid(), signal.SIGKILL)
         if action == "postpone":
+            raise tertulia.Postpone(timedelta(hours=1))
+        if action == "retry never":
             raise tertulia.Retry(1e30)
         if action == "reject":
             raise tertulia.Reject("out of coffee")
-        yield must_wait
+        yield action, must_wait
+        if action.startswith("block"):
+            emit("blocking")
+            # A call through PyDLL holds the GIL. It fails if a signal interrupts it.
+            while (descriptor := ctypes.PyDLL(None).open(f"{sys.argv[2]}.fifo".encode(), os.O_RDONLY)) < 0:
+                pass
+            os.close(descriptor)
     finally:
         running.remove(message)
         if message.cancelled.is_set():
             emit("cancelled", id=message.id)
 
 
-def consume_arguments(command, stop):
+def consume_arguments(command, handler, stop):
     def on_error(error, message):
         emit("error", **describe(error), id=message and message.id)
-    options = {"stop": None if command["signals"] else stop, "on_error": on_error}
-    return command["source"] if isinstance(command["source"], str) else tuple(command["source"]), command["options"] | options
+    options = command["options"] | {"stop": None if command["signals"] else stop, "on_error": on_error}
+    if "queues" in command:
+        return [{name: partial(handler, name=name) for name in command["queues"]}], options
+    return [command["source"] if isinstance(command["source"], str) else tuple(command["source"]), handler], options
 
 
 @contextlib.contextmanager
@@ -147,7 +211,7 @@ def reporting_stop():
 def connecting():
     try:
         yield
-    except tertulia.TertuliaError as error:
+    except (tertulia.TertuliaError, TypeError, ValueError) as error:
         emit("connected", error=describe(error))
         sys.exit()
     emit("connected")
@@ -184,9 +248,11 @@ class Sync:
         emit("closed", leaks=list(map(str, leaks)), **late["result"])
 
     def read(self, commands):
-        for command in map(json.loads, driver.makefile(encoding="utf-8")):
+        for command in map(parse, driver.makefile(encoding="utf-8")):
             match command["command"]:
                 case "call": threading.Thread(target=self.call, args=[command]).start()
+                case "invoke": threading.Thread(target=self.invoke, args=[command]).start()
+                case "consume" if command["background"]: threading.Thread(target=self.consume, args=[command]).start()
                 case "finish": finished.set()
                 case "stop": self.stop.set()
                 case "pause": clock.pause()
@@ -207,14 +273,18 @@ class Sync:
             thread.join()
         emit("returned", tag=command["tag"], results=[call["result"] for call in calls])
 
+    def invoke(self, command):
+        with invoking(self.client, command) as (call, report):
+            report(value=call())
+
     def consume(self, command):
-        def handler(message):
-            with handling(message, command["action"]) as must_wait:
+        def handler(message, name=None):
+            with handling(message, command["action"], name) as (action, must_wait):
                 while must_wait():
                     time.sleep(POLL_SECONDS)
-        source, options = consume_arguments(command, self.stop)
+        arguments, options = consume_arguments(command, handler, self.stop)
         with reporting_stop():
-            self.client.consume(source, handler, **options)
+            self.client.consume(*arguments, **options)
 
 
 class Caller(threading.Thread):
@@ -233,11 +303,11 @@ class Caller(threading.Thread):
         self.submitted.set()  # A call with an invalid argument never reaches the event loop.
 
     @staticmethod
-    def submit(coroutine, loop, original=asyncio.run_coroutine_threadsafe):
-        future = original(coroutine, loop)
+    def submit(loop, *arguments, original=asyncio.BaseEventLoop.call_soon_threadsafe, **options):
+        handle = original(loop, *arguments, **options)
         if isinstance(thread := threading.current_thread(), Caller):
             thread.submitted.set()
-        return future
+        return handle
 
 
 class Async:
@@ -245,11 +315,12 @@ class Async:
         self.stop, commands = asyncio.Event(), driver.makefile(encoding="utf-8")
         baseline = resources()
         with connecting():
-            self.client = await tertulia.connect_async(**json.loads(commands.readline())["options"])
+            self.client = await tertulia.connect_async(**parse(commands.readline())["options"])
         async with asyncio.TaskGroup() as tasks:
-            while (command := json.loads(await asyncio.to_thread(commands.readline)))["command"] != "close":
+            while (command := parse(await asyncio.to_thread(commands.readline)))["command"] != "close":
                 match command["command"]:
                     case "call": tasks.create_task(self.call(command))
+                    case "invoke": tasks.create_task(self.invoke(command))
                     case "consume": tasks.create_task(self.consume(command))
                     case "finish": finished.set()
                     case "stop": self.stop.set()
@@ -276,18 +347,25 @@ class Async:
         await workers
         emit("returned", tag=command["tag"], results=[call["result"] for call in calls])
 
+    async def invoke(self, command):
+        with invoking(self.client, command) as (call, report):
+            report(value=await call())
+
     async def consume(self, command):
-        async def handler(message):
-            with handling(message, command["action"]) as must_wait:
+        async def handler(message, name=None):
+            with handling(message, command["action"], name) as (action, must_wait):
                 while must_wait():
-                    await asyncio.sleep(POLL_SECONDS)
-        source, options = consume_arguments(command, self.stop)
+                    with contextlib.suppress(asyncio.CancelledError if action == "hang" else ()):
+                        await asyncio.sleep(POLL_SECONDS)
+        arguments, options = consume_arguments(command, handler, self.stop)
         with reporting_stop():
-            await self.client.consume(source, handler, **options)
+            await self.client.consume(*arguments, **options)
 
 
+if "RECORD_SPANS" in os.environ:
+    record_spans()
 if sys.argv[1] == "sync":
-    asyncio.run_coroutine_threadsafe = Caller.submit
+    asyncio.BaseEventLoop.call_soon_threadsafe = Caller.submit
     Sync().run()
 else:
     asyncio.run(Async().run())
