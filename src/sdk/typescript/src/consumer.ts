@@ -363,9 +363,10 @@ function parseSource(name: string, handler: unknown): Source {
   if (typeof handler !== "function")
     throw new TypeError(`the handler of ${name} must be a function`);
   const slash = name.indexOf("/");
+  const topic = slash < 0 ? undefined : name.slice(0, slash);
   const path =
-    slash < 0 ? queuePath(name) : subscriptionPath(name.slice(0, slash), name.slice(slash + 1));
-  return { name, path, handler: handler as Handler };
+    topic === undefined ? queuePath(name) : subscriptionPath(topic, name.slice(slash + 1));
+  return { name, path, topic, handler: handler as Handler };
 }
 
 function requireInteger(name: string, value: number, min: number): number {

@@ -7,7 +7,7 @@ import { Timer } from "./time.js";
 const SIGNALS = ["SIGINT", "SIGTERM"] as const;
 /** Operations that end by themselves, unlike sockets, timers, child processes and watchers. */
 const TRANSIENT_RESOURCE = /Req|Immediate|WriteWrap|ShutdownWrap/;
-/** How long the code after `consume` may run before a deferred signal ends the process. */
+/** How long the code after `consume` may run before a deferred signal terminates the process. */
 const CLEANUP_TIMEOUT_MS = 5_000;
 
 /** For each consumer's callback, its `standalone` option. */

@@ -53,7 +53,7 @@ export class Lease {
 
   /** Starts extending the lease by `seconds` at a time. */
   constructor(owner: LeaseOwner, delivery: Delivery, seconds: number) {
-    this.message = decodeMessage(delivery, this.#cancellation.signal);
+    this.message = decodeMessage(delivery, this.#cancellation.signal, owner.source.topic);
     this.source = owner.source;
     this.#owner = owner;
     this.#receipt = delivery.receipt;

@@ -128,7 +128,7 @@ export class Message {
   }
 }
 
-export function decodeMessage(delivery: Delivery, signal: AbortSignal): Message {
+export function decodeMessage(delivery: Delivery, signal: AbortSignal, topic?: string): Message {
   const origin = delivery.dead_letter;
   return new Message(decodeBody(delivery), {
     id: delivery.id,
@@ -142,7 +142,7 @@ export function decodeMessage(delivery: Delivery, signal: AbortSignal): Message 
     priority: delivery.priority,
     dedupId: delivery.dedup_id,
     sender: delivery.sender,
-    topic: delivery.topic,
+    topic: delivery.topic ?? topic,
     sentAt: toDate(delivery.sent_at),
     firstReceivedAt: toDate(delivery.first_received_at),
     scheduledAt: toDate(delivery.scheduled_at),

@@ -37,6 +37,7 @@ export interface Source {
   /** The name of the queue, or `topic/subscription`. */
   name: string;
   path: string;
+  topic: string | undefined;
   handler: Handler;
   /** Whether two messages of one group have been leased at once, so that groups are not ordered. */
   isUnordered?: boolean;

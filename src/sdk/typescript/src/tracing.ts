@@ -60,7 +60,7 @@ export function traceSend(
     const carrier: { traceparent?: string } = {};
     otel.propagation?.inject(context, carrier, { set: Reflect.set });
     const result = await send(carrier.traceparent?.match(TRACEPARENT)?.[0]);
-    span?.setAttribute("messaging.message.id", result.uuid);
+    if (result.uuid) span?.setAttribute("messaging.message.id", result.uuid);
     return result;
   });
 }
