@@ -22,7 +22,7 @@ from ._errors import (
     entry_error,
     outcome_unknown,
 )
-from ._tasks import cancel_all, now, spawn, wait_all
+from ._tasks import STALL_SECONDS, cancel_all, now, spawn, wait_all
 from ._transport import ATTEMPT_SECONDS, Failover, Request, Response, Transport
 
 REQUESTS_MAX = 4
@@ -42,10 +42,10 @@ class Item:
     # At most one item of a group is in flight, so that retries cannot reorder the group.
     group: str | None = None
     dedup_id: str | None = None
-    attempt_seconds: float = ATTEMPT_SECONDS
 
     payload: bytes = b""
     deadline: float = field(init=False)
+    timer: asyncio.TimerHandle = field(init=False)
     result: asyncio.Future[dict[str, Any]] = field(init=False)
     last_error: TertuliaError | None = None
     # Whether the item is part of a request that was written and has no response yet.
@@ -116,20 +116,27 @@ class Batcher:
         self._results: set[asyncio.Future[dict[str, Any]]] = set()
         self._workers: set[asyncio.Task[Any]] = set()
 
-    async def submit(self, item: Item, deadline: float | None = None) -> dict[str, Any]:
+    async def submit(self, item: Item) -> dict[str, Any]:
         """Returns the item's entry in the response. Cancelling this drops an unsent item."""
         loop = asyncio.get_running_loop()
-        item.deadline = now() + self._transport.timeout if deadline is None else deadline
+        item.deadline = now() + self._transport.timeout
         item.result = loop.create_future()
         self._waiting.append(item)
         self._admit()
-        timer = loop.call_at(item.deadline, item.fail)
+        item.timer = loop.call_at(item.deadline, self._expire, item)
         self._results.add(item.result)
         try:
             return await item.result
         finally:
-            timer.cancel()
+            item.timer.cancel()
             self._results.discard(item.result)
+
+    def _expire(self, item: Item) -> None:
+        if now() - item.deadline > STALL_SECONDS:  # The time went to a blocked event loop.
+            item.deadline = now() + min(self._transport.timeout, ATTEMPT_SECONDS)
+            item.timer = asyncio.get_running_loop().call_at(item.deadline, item.fail)
+        else:
+            item.fail()
 
     async def close(self) -> None:
         """Waits for the pending items, each of which has a deadline."""
@@ -218,8 +225,7 @@ class Batcher:
         body = b'{"%b":[%b]}' % (self._name, b",".join(item.payload for item in batch))
         request = Request("POST", self._path, body, {}, "results", on_write)
         deadline = max(item.deadline for item in batch)
-        timeout = min(item.attempt_seconds for item in batch)
-        timeout = min(timeout + len(request.body) / UPLOAD_BYTES_PER_SECOND, deadline - now())
+        timeout = min(ATTEMPT_SECONDS + len(body) / UPLOAD_BYTES_PER_SECOND, deadline - now())
         try:
             response = await self._send(batch, request, partial(failover.attempt, timeout=timeout))
         except TertuliaError as error:

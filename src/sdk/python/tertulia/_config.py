@@ -8,23 +8,45 @@ import math
 import os
 import re
 import ssl
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
+from typing import TypedDict
 
 import httpx
 
 from ._errors import AuthenticationError
+from ._tracing import Tracer
+from ._values import Duration, check_options, seconds
 
 DEFAULT_ENDPOINT = "https://localhost:7420"
 # The CA files that `tertulia serve` and `tertulia dev` write to the current directory.
 LOCAL_CA_PATHS = (Path("tertulia-data/ca.pem"), Path("tertulia-dev/ca.pem"))
 
+TokenSource = Callable[[], str | Awaitable[str]]
 
-@dataclass(frozen=True)
+
+class ConnectOptions(TypedDict, total=False):
+    """The keyword arguments of `connect` and `connect_async`."""
+
+    token: str | TokenSource | None
+    token_file: str | os.PathLike[str] | None
+    ca: str | os.PathLike[str] | None
+    allow_http: bool | None
+    timeout: Duration
+    tracer: Tracer | None
+    spans: bool
+
+
+@dataclass(frozen=True, repr=False)
 class Config:
     endpoints: list[str]
-    token: str = field(repr=False)
+    # Empty if the first token has yet to be requested from `token_source`.
+    token: str
+    token_source: TokenSource | None
+    token_file: str | None
+    ca: str | None
     tls: ssl.SSLContext
     timeout: float
 
@@ -42,23 +64,23 @@ class _Profile:
         return ca == self.ca and (is_known or is_verified)
 
 
-def resolve(
-    endpoints: str | Sequence[str] | None,
-    token: str | None,
-    ca: str | os.PathLike[str] | None,
-    timeout: float,
-) -> Config:
+def resolve(endpoints: str | Sequence[str] | None, options: ConnectOptions) -> Config:
+    check_options(options, {*ConnectOptions.__optional_keys__, "endpoints"})
+    timeout = seconds("timeout", options.get("timeout", 30))
     if not 0 < timeout < math.inf:
         raise ValueError("timeout must be a positive number of seconds")
     endpoints = endpoints or os.environ.get("TERTULIA_ENDPOINT") or []
     if isinstance(endpoints, str):
         endpoints = endpoints.split(",")
-    urls = [_parse_endpoint(url) for url in endpoints]
-    token = token or os.environ.get("TERTULIA_TOKEN")
-    ca = ca or os.environ.get("TERTULIA_CA")
+    allow_http = options.get("allow_http")
+    if allow_http is None:
+        allow_http = os.environ.get("TERTULIA_ALLOW_HTTP", "").lower() in ("1", "true")
+    urls = [_parse_endpoint(url, allow_http) for url in endpoints]
+    token, token_file = _find_token(options)
+    ca = options.get("ca") or os.environ.get("TERTULIA_CA")
     pem = Path(ca).read_text("utf-8") if ca else None
 
-    profile = None if urls and token and pem else _read_profile()
+    profile = None if urls and token and pem else _read_profile(allow_http)
     if profile:
         urls = urls or profile.endpoints
         pem = pem or profile.ca
@@ -67,29 +89,57 @@ def resolve(
     elif not pem:
         pem = "".join(path.read_text("utf-8") for path in LOCAL_CA_PATHS if path.exists())
 
-    token = (token or "").strip()
+    source = token if callable(token) else None
+    first = "" if source else check_token(token)
+    if token_file:
+        source = partial(Path(token_file).read_text, "utf-8")
+    tls = ssl.create_default_context(cadata=pem or None)
+    return Config(urls or [DEFAULT_ENDPOINT], first, source, token_file, pem or None, tls, timeout)
+
+
+def _find_token(options: ConnectOptions) -> tuple[str | TokenSource | None, str | None]:
+    """Returns the token, and the file that it came from."""
+    token = options.get("token")
+    path = options.get("token_file")
+    if token and path:
+        raise ValueError("pass either token or token_file")
+    if not token and not path:
+        token = os.environ.get("TERTULIA_TOKEN")
+        path = None if token else os.environ.get("TERTULIA_TOKEN_FILE")
+    if not path:
+        return token, None
+    try:
+        return check_token(Path(path).read_text("latin-1")), os.path.abspath(path)
+    except OSError as error:
+        # The path is not quoted, in case it is the token itself.
+        detail = f"cannot read the token: {error.strerror}; check token_file or TERTULIA_TOKEN_FILE"
+        raise AuthenticationError(detail, code="unauthenticated") from None
+
+
+def check_token(value: object) -> str:
+    token = value.strip() if isinstance(value, str) else ""
     # The HTTP library would quote an invalid header value in its error.
     if not re.fullmatch(r"[!-~]+", token):
         raise AuthenticationError(
             "no valid token; pass token=, set TERTULIA_TOKEN, or run `tertulia login`",
             code="unauthenticated",
         )
-    tls = ssl.create_default_context(cadata=pem or None)
-    return Config(urls or [DEFAULT_ENDPOINT], token, tls, timeout)
+    return token
 
 
-def _parse_endpoint(text: str) -> str:
+def _parse_endpoint(text: str, allow_http: bool) -> str:
     try:
         url = httpx.URL(text.strip())
-        is_secure = url.scheme == "https" or (url.scheme == "http" and _is_loopback(url.host))
-        if is_secure and url.host and url.raw_path == b"/" and not url.userinfo:
+        is_http_allowed = url.scheme == "http" and (allow_http or _is_loopback(url.host))
+        is_allowed = url.scheme == "https" or is_http_allowed
+        if is_allowed and url.host and url.raw_path == b"/" and not url.userinfo:
             return f"{url.scheme}://{url.netloc.decode()}"
     except (httpx.InvalidURL, ValueError):
         pass
     # The text is not quoted, because it may contain a password.
     raise ValueError(
         "invalid endpoint: expected a URL such as https://host:7420; "
-        "http:// is allowed only for loopback hosts"
+        "except on loopback, http:// requires allow_http=True or TERTULIA_ALLOW_HTTP=1"
     )
 
 
@@ -97,7 +147,7 @@ def _is_loopback(host: str) -> bool:
     return host == "localhost" or ipaddress.ip_address(host).is_loopback
 
 
-def _read_profile() -> _Profile | None:
+def _read_profile(allow_http: bool) -> _Profile | None:
     directory = Path(os.environ.get("XDG_CONFIG_HOME", ""))
     if not directory.is_absolute():
         directory = Path(os.path.expanduser("~/.config"))
@@ -108,7 +158,7 @@ def _read_profile() -> _Profile | None:
         raise ValueError(f"profile {path} is accessible to other users; run `chmod 600 {path}`")
     try:
         saved = json.loads(path.read_bytes())
-        endpoints = [_parse_endpoint(url) for url in saved["endpoints"]]
+        endpoints = [_parse_endpoint(url, allow_http) for url in saved["endpoints"]]
         if endpoints and isinstance(saved["token"], str):
             return _Profile(endpoints, saved["token"], saved.get("ca"))
     except (ValueError, KeyError, TypeError, AttributeError):

@@ -1,7 +1,4 @@
-"""Polls for messages, runs their handlers, keeps their leases alive and settles them.
-
-Each batch of acknowledgments is sent in a poll that does not wait, and that asks for as many
-messages as it acknowledges. A long poll fills the capacity that these polls leave free.
+"""One call of `consume`: runs handlers, enforces their time limits and shuts down.
 
 Everything here runs on one event loop. A `Runner` decides where the handlers run.
 """
@@ -10,33 +7,30 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import logging
 import math
-import random
-import secrets
 from collections import deque
-from collections.abc import Callable, Coroutine
-from dataclasses import dataclass, field, replace
-from typing import Any, Protocol
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Protocol, TypedDict
 
-from ._batcher import Attempt, Item
-from ._errors import LeaseLost, OutcomeUnknown, Reject, Retry, TertuliaError
+from ._errors import HandlerStuck, LeaseLost, Postpone, Reject, Retry, TertuliaError, logger
+from ._host import is_standalone
 from ._message import BaseMessage
-from ._settler import POLL_MESSAGES_MAX, Settler
-from ._tasks import cancel_all, now, spawn, wait_all
-from ._transport import ATTEMPT_SECONDS, Failover, Request, Response, Transport
+from ._receiver import Lease, Receiver
+from ._tasks import cancel_all, now, wait_all
+from ._transport import Source, source_name
+from ._values import Duration, check_options, seconds
+from ._worker import Worker
 
-POLL_SECONDS = 20
-# How long a shutdown tries to find out what an aborted poll has leased.
-RECOVERY_SECONDS = 10
-# How long a shutdown waits for cancelled handlers to stop.
+# How long an interrupted handler has to stop, once its grace period is over.
 CANCEL_SECONDS = 2
-EXPIRED = "its lease expired; increase the queue's lease_seconds"
-
-logger = logging.getLogger("tertulia")
+# How long a message stays in its queue if an abandoned handler still works on it or its group.
+REQUEUE_DELAY_SECONDS = 5
 
 # Takes an error and the message that it concerns, which is None for a failed poll.
 ErrorCallback = Callable[[BaseException, Any], object]
+Handlers = Mapping[Any, Callable[[Any], object]]
 # Resolves to the exception that a handler raised, or to None if it returned.
 Outcome = asyncio.Future[BaseException | None]
 
@@ -44,27 +38,58 @@ Outcome = asyncio.Future[BaseException | None]
 class Runner(Protocol):
     def message(self, fields: dict[str, Any]) -> BaseMessage[Any]: ...
 
-    def start(self, message: Any) -> Outcome: ...
+    def start(self, lease: Lease) -> Outcome: ...
+
+    def notify(self, message: BaseMessage[Any]) -> None:
+        """Sets `message.cancelled`."""
 
     def interrupt(self, outcome: Outcome) -> None:
         """Interrupts a running handler, if that is possible."""
 
+    def abandon(self, outcome: Outcome) -> None:
+        """Keeps a handler that does not stop from holding up the exit of the process."""
 
-@dataclass(frozen=True)
-class Options:
+
+class ConsumeOptions(TypedDict, total=False):
+    """The keyword arguments that both kinds of `consume` share."""
+
     concurrency: int
     prefetch: int
-    max_processing: float
-    grace: float
-    on_error: ErrorCallback | None
+    max_processing: Duration
+    grace: Duration
+    standalone: bool | None
 
-    def __post_init__(self) -> None:
+
+class Options:
+    def __init__(self, given: ConsumeOptions, on_error: ErrorCallback | None) -> None:
+        """Must run in the caller of `consume`, to see whether there is a host application."""
+        check_options(given, {*ConsumeOptions.__optional_keys__, "stop", "on_error"})
+        self.concurrency = given.get("concurrency", 1)
+        self.prefetch = given.get("prefetch", 0)
+        self.max_processing = seconds("max_processing", given.get("max_processing", 1800))
+        self.grace = seconds("grace", given.get("grace", 25))
+        self.on_error = on_error
         if not (self.concurrency >= 1 and self.max_processing > 0):
             raise ValueError("concurrency and max_processing must be positive")
         if not (self.prefetch >= 0 and self.grace >= 0):
             raise ValueError("prefetch and grace must not be negative")
-        if inspect.iscoroutinefunction(self.on_error):
+        if inspect.iscoroutinefunction(on_error):
             raise TypeError("on_error must be a plain function, not a coroutine function")
+        standalone = given.get("standalone")
+        # None if there may be a host.
+        self.standalone = True if standalone is None and is_standalone() else standalone
+        # For how long the interpreter may be blocked before the process is killed.
+        self.kill_after = self.max_processing + self.grace if self.standalone else math.inf
+
+
+def collect_handlers(source: Source | Handlers, handler: Any) -> Handlers:
+    if not isinstance(source, Mapping):
+        source = {source if isinstance(source, str) else tuple(source): handler}
+    elif handler is not None:
+        source = {}
+    if not source or not all(map(callable, source.values())):
+        raise TypeError("pass either a source and a handler, or a dict of handlers by source")
+    return source
 
 
 def report(
@@ -72,7 +97,7 @@ def report(
 ) -> None:
     """Passes an error to the application's callback, or logs it if there is none."""
     if on_error is None:
-        subject = f"message {message.id}: " if message else ""
+        subject = f"message {message.uuid}: " if message else ""
         if isinstance(error, TertuliaError):
             logger.warning("%s%s", subject, error)
         else:
@@ -84,59 +109,43 @@ def report(
         logger.exception("on_error raised an exception")
 
 
-@dataclass(eq=False, repr=False)
-class _Lease:
-    message: BaseMessage[Any]
-    receipt: str
-    expiry: float
-    # Extends the lease until it is cancelled. It is only a timer until the first extension is due,
-    # because most leases end before that, and a task costs more.
-    keeper: asyncio.TimerHandle | asyncio.Task[None] = field(init=False)
-    is_lost: bool = False
-    # Whether the lease has been settled or abandoned, so that nothing more may be sent for it.
-    is_closed: bool = False
-
-
-@dataclass(eq=False, repr=False)
-class _Poll:
-    """Keeps its key and size across retries, so that any node returns the same messages."""
-
-    size: int
-    # The results of the acknowledgments that its first attempt carries.
-    acks: tuple[asyncio.Future[Any], ...] = ()
-    key: str = field(default_factory=lambda: secrets.token_hex(16))
+@dataclass(eq=False, repr=False, slots=True)
+class _Job:
+    outcome: Outcome
+    # Fires at `max_processing` or, once the job is cancelled, at the end of its grace period.
+    timer: asyncio.TimerHandle
+    is_cancelled: bool = False
+    is_stuck: bool = False
+    # Why the delivery has failed, however the handler ends.
+    failure: str | None = None
 
 
 class Consumer:
-    def __init__(self, transport: Transport, path: str, runner: Runner, options: Options) -> None:
-        self._transport = transport
-        self._path = path
-        self._runner = runner
-        self._options = options
-        self._settler = Settler(transport, path, self._send_acks)
-        # A lease counts against the capacity while it is unsettled or its handler is running.
-        self._unsettled: set[_Lease] = set()
-        self._running: dict[_Lease, Outcome] = {}
-        self._prefetched: deque[_Lease] = deque()
-        self._capacity_freed = asyncio.Event()
-        self._keepers: set[asyncio.Task[Any]] = set()
-        self._settlements: set[asyncio.Task[Any]] = set()
-        # The polls that may have leased messages and have no response yet.
-        self._open_polls: set[_Poll] = set()
-        # The first attempts of polls with acknowledgments, and the retries of those that failed.
-        self._ack_polls: set[asyncio.Task[Any]] = set()
-        self._recoveries: set[asyncio.Task[Any]] = set()
-        self._lease_seconds = 1
-        loop = asyncio.get_running_loop()
-        self._stopping: asyncio.Future[None] = loop.create_future()
-        self._grace_over: asyncio.Future[None] = loop.create_future()
+    def __init__(
+        self, worker: Worker, handlers: Handlers, runner: Runner, options: Options
+    ) -> None:
+        self.worker = worker
+        self.runner = runner
+        self.options = options
+        self.receivers = [Receiver(self, *entry) for entry in handlers.items()]
+        self.waiting: deque[Lease] = deque()
+        self._jobs: dict[Lease, _Job] = {}
+        self._loop = asyncio.get_running_loop()
+        self.stopping: asyncio.Future[None] = self._loop.create_future()
+        self._grace_over: asyncio.Future[None] = self._loop.create_future()
+        self._stuck: HandlerStuck | None = None
+        self._is_stop_requested = False
         self._signals = 0
 
     def stop(self, *, skip_grace: bool = False) -> None:
-        if not self._stopping.done():
-            self._stopping.set_result(None)
+        self._is_stop_requested = True
+        self._begin_shutdown()
         if skip_grace and not self._grace_over.done():
             self._grace_over.set_result(None)
+
+    def _begin_shutdown(self) -> None:
+        if not self.stopping.done():
+            self.stopping.set_result(None)
 
     def signal(self) -> None:
         """Stops the consumer. The second call skips the grace period."""
@@ -145,273 +154,197 @@ class Consumer:
 
     async def run(self) -> None:
         """Consumes until `stop` or a permanent error, then shuts down."""
-        poller = asyncio.create_task(self._poll_forever())
+        self.worker.join(self)
+        pollers = [asyncio.create_task(receiver.poll_forever()) for receiver in self.receivers]
+        tasks = [*pollers, self.worker.watchdog.task]
         try:
-            await asyncio.wait([poller, self._stopping], return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait([*tasks, self.stopping], return_when=asyncio.FIRST_COMPLETED)
         except asyncio.CancelledError:
             self.stop(skip_grace=True)
             raise
         finally:
-            self.stop()
+            self._begin_shutdown()
             try:
-                await cancel_all([poller, *self._recoveries])
+                await cancel_all(pollers)
                 await asyncio.gather(self._requeue_unstarted(), self._drain_handlers())
-                await wait_all(self._settlements)
+                for lease, job in self._jobs.items():
+                    if not job.outcome.done():
+                        self._abandon(lease, job)
+                self.worker.dispatch()
+                await asyncio.sleep(0)  # Runs the callbacks of the handlers that have just ended.
+                for receiver in self.receivers:
+                    await receiver.settled()
             finally:
-                for lease in self._unsettled:
-                    lease.keeper.cancel()
-                await cancel_all(self._ack_polls | self._keepers | self._settlements)
-                await self._settler.close()
-        if not poller.cancelled():
-            poller.result()
+                try:
+                    await asyncio.gather(*(receiver.shut_down() for receiver in self.receivers))
+                finally:
+                    await self.worker.leave(self)
+        errors = [task.exception() for task in tasks if task.done() and not task.cancelled()]
+        for error in filter(None, [self._stuck, *errors]):
+            raise error
 
-    async def _poll_forever(self) -> None:
-        while not self._stopping.done():
-            size = min(self._free_capacity(), POLL_MESSAGES_MAX)
-            if size <= 0:
-                self._capacity_freed.clear()
-                await self._capacity_freed.wait()
-                continue
-            started = now()
-            if not await self._poll(_Poll(size), POLL_SECONDS) and now() - started < 1:
-                # A node that is shutting down ends long polls immediately.
-                await asyncio.sleep(random.uniform(0.1, 0.2))
-
-    def _free_capacity(self) -> int:
-        # If an acknowledgment ends before its poll does, the poll may still bring a message for it.
-        reserved = sum(ack.done() for poll in self._open_polls for ack in poll.acks)
-        used = len(self._unsettled | self._running.keys()) + reserved
-        return self._options.concurrency + self._options.prefetch - used
-
-    async def _poll(self, poll: _Poll, wait_seconds: int) -> bool:
-        """Retries one poll until it succeeds, and returns whether it got any messages."""
-        request = self._poll_request(poll, wait_seconds)
-        failover = Failover(self._transport)
-        is_replay = poll in self._open_polls
-        while True:
-            try:
-                response = await failover.attempt(request, ATTEMPT_SECONDS + wait_seconds)
-            except TertuliaError as error:
-                is_replay |= isinstance(error, OutcomeUnknown)
-                if not (is_replay and error.retryable):
-                    self._end_poll(poll)
-                if not error.retryable:
-                    raise
-                self._report(error)
-                await failover.back_off(error, math.inf)
+    def start_handlers(self) -> None:
+        if not self.waiting or self.stopping.done():
+            return
+        blocked_seconds = self.worker.watchdog.blocked_seconds()
+        if not self.worker.watchdog.is_current:
+            return
+        held_back = []
+        while self.waiting and len(self._jobs) < self.options.concurrency:
+            lease = self.waiting.popleft()
+            if not (blocker := self.worker.blocker(lease)):
+                self._start(lease, blocked_seconds)
+            elif not blocker.is_closed:  # It ends or is abandoned within its time limits.
+                held_back.append(lease)
+            elif blocker.message.uuid == lease.message.uuid:
+                lease.receiver.release(lease, "failed", "its previous handler is still running")
             else:
-                self._accept(poll, response.entries, is_replay)
-                return bool(response.entries)
+                lease.receiver.release(lease, "requeue", delay=REQUEUE_DELAY_SECONDS)
+        self.waiting.extendleft(reversed(held_back))
 
-    async def _send_acks(self, acks: list[Item], request: Request, attempt: Attempt) -> Response:
-        """Only the first attempt is a poll, so that a failing poll cannot hold up its acks."""
-        if acks[0].last_error is None:
-            response = await spawn(self._ack_polls, self._poll_with_acks(acks, request, attempt))
-            if response:
-                return response
-        return await attempt(request)
+    def requeue_waiting(self, keep: Lease | None = None) -> None:
+        for lease in self.waiting:
+            if lease is not keep:
+                lease.receiver.release(lease, "requeue")
+        self.waiting = deque(lease for lease in self.waiting if lease is keep)
 
-    async def _poll_with_acks(
-        self, acks: list[Item], settlements: Request, attempt: Attempt
-    ) -> Response | None:
-        """Returns the results of `settlements`, or None if it must be sent by itself."""
-        if self._stopping.done():
-            return None
-        poll = _Poll(len(acks), tuple(ack.result for ack in acks))
-        try:
-            response = await attempt(self._poll_request(poll, 0, settlements))
-        except TertuliaError as error:
-            if not isinstance(error, OutcomeUnknown):
-                self._end_poll(poll)
-            elif not self._stopping.done():
-                spawn(self._recoveries, self._recover(poll))
-            if error.retryable:
-                raise
-            return None
-        self._accept(poll, response.entries, is_replay=False)
-        settled = response.body.get("settlements")
-        return replace(response, entries=settled["results"]) if settled else None
+    def _start(self, lease: Lease, blocked_seconds: float) -> None:
+        limit = self.options.max_processing
+        timer = self._loop.call_later(limit, self._time_out, lease, blocked_seconds)
+        outcome = self.runner.start(lease)
+        self._jobs[lease] = _Job(outcome, timer)
+        self.worker.started(lease)
+        outcome.add_done_callback(partial(self._on_done, lease))
 
-    async def _recover(self, poll: _Poll) -> None:
-        """Gets the messages of a poll whose response was lost, once there is room for them."""
-        await wait_all(poll.acks)
-        try:
-            await self._poll(poll, wait_seconds=0)
-        except TertuliaError as error:  # If it persists, the next long poll raises it.
-            self._report(error)
-
-    def _poll_request(
-        self, poll: _Poll, wait_seconds: int, settlements: Request | None = None
-    ) -> Request:
-        def on_write() -> None:
-            if settlements:
-                settlements.on_write()
-            self._open_polls.add(poll)
-
-        rest = b',"settlements":' + settlements.body if settlements else b""
-        body = b'{"max_messages":%d,"wait_seconds":%d%b}' % (poll.size, wait_seconds, rest)
-        headers = {"Idempotency-Key": poll.key}
-        return Request("POST", f"{self._path}/leases", body, headers, "messages", on_write)
-
-    def _end_poll(self, poll: _Poll) -> None:
-        self._open_polls.discard(poll)
-        self._capacity_freed.set()
-
-    def _accept(self, poll: _Poll, entries: list[dict[str, Any]], is_replay: bool) -> None:
-        self._end_poll(poll)
-        for fields in entries:
-            remaining = fields["lease_remaining_ms"] / 1000
-            # A replayed lease is already partly used, so it understates the queue's setting.
-            self._lease_seconds = max(math.ceil(remaining), self._lease_seconds if is_replay else 1)
-            lease = _Lease(self._runner.message(fields), fields["receipt"], now() + remaining)
-            self._schedule_keeper(lease, self._lease_seconds)
-            self._unsettled.add(lease)
-            self._prefetched.append(lease)
-        self._start_handlers()
-
-    def _schedule_keeper(self, lease: _Lease, seconds: int) -> None:
-        def start() -> None:
-            lease.keeper = spawn(self._keepers, self._keep(lease, seconds))
-
-        lease.keeper = asyncio.get_running_loop().call_at(lease.expiry - seconds * 2 / 3, start)
-
-    async def _keep(self, lease: _Lease, seconds: int) -> None:
-        """Extends a lease each time a third of it has passed."""
-        while (remaining := lease.expiry - now()) > 0:
-            await asyncio.sleep(remaining - seconds * 2 / 3)
-            try:
-                remaining = await self._settler.extend(lease.receipt, seconds, lease.expiry)
-                lease.expiry = now() + remaining
-            except TertuliaError as error:
-                if error.code != "lease-lost":  # The lease is still valid until it expires.
-                    await asyncio.sleep(lease.expiry - now())
-                self._lose(lease, f"its lease could not be extended ({error.code})")
-                return
-        self._lose(lease, EXPIRED)
-
-    def _lose(self, lease: _Lease, reason: str) -> None:
-        lease.is_lost = True
-        lease.message.cancelled.set()
-        self._report_lost(lease, reason)
-        if lease not in self._running:
-            self._prefetched.remove(lease)
-            self._close(lease)
-
-    def _start_handlers(self) -> None:
-        while self._prefetched and len(self._running) < self._options.concurrency:
-            if self._stopping.done():
-                return
-            if self._prefetched[0].expiry > now():
-                self._start_handler(self._prefetched.popleft())
-            else:  # The event loop was blocked, so the keeper has not noticed yet.
-                self._lose(self._prefetched[0], EXPIRED)
-
-    def _start_handler(self, lease: _Lease) -> None:
-        def on_done(outcome: Outcome) -> None:
-            timer.cancel()
-            del self._running[lease]
-            self._capacity_freed.set()
-            self._start_handlers()
-            self._finish(
-                lease, asyncio.CancelledError() if outcome.cancelled() else outcome.result()
-            )
-
-        outcome = self._running[lease] = self._runner.start(lease.message)
-        timer = outcome.get_loop().call_later(self._options.max_processing, self._time_out, lease)
-        outcome.add_done_callback(on_done)
-
-    def _finish(self, lease: _Lease, error: BaseException | None) -> None:
-        """Settles a lease according to how its handler ended."""
-        receipt, release = lease.receipt, self._settler.release
-        # `asyncio.run` cancels every task when it exits, including the handlers.
-        is_torn_down = isinstance(error, asyncio.CancelledError) and self._stopping.done()
-        if lease.is_closed:
-            return
-        if error is None:
-            self._close(lease, self._settler.ack(receipt))  # The broker may accept a late ack.
-        elif lease.is_lost:
-            self._close(lease)
-        elif isinstance(error, Reject):
-            self._close(lease, release(receipt, "poison", _describe(error.reason)))
-        elif isinstance(error, Retry):
-            self._close(lease, release(receipt, "failed", f"Retry: {error}", error.delay))
-        elif lease.message.cancelled.is_set() or is_torn_down:
-            self._close(lease, release(receipt, "requeue"))
+    def _on_done(self, lease: Lease, outcome: Outcome) -> None:
+        job = self._jobs.pop(lease)
+        job.timer.cancel()
+        self.worker.ended(lease)
+        if outcome.cancelled():
+            error: BaseException | None = asyncio.CancelledError()
         else:
-            reason = f"{type(error).__name__}: {_describe(error)}"
-            self._close(lease, release(receipt, "failed", reason))
-            self._report(error, lease.message)
+            error = outcome.exception() or outcome.result()
+        if not lease.is_closed:
+            self._finish(lease, job, error)
+        self.worker.dispatch()
 
-    def _time_out(self, lease: _Lease) -> None:
-        if self._running[lease].done():
+    def _finish(self, lease: Lease, job: _Job, error: BaseException | None) -> None:
+        """Settles a lease according to how its handler ended."""
+        release = lease.receiver.release
+        # `asyncio.run` cancels every task when it exits, including the handlers.
+        is_torn_down = isinstance(error, asyncio.CancelledError) and self.stopping.done()
+        if job.failure:
+            release(lease, "failed", job.failure)
+        elif error is None:
+            lease.receiver.ack(lease)  # The broker may accept a late ack.
+        elif isinstance(error, Reject):
+            release(lease, "poison", _describe(error.reason))
+        elif isinstance(error, Retry):
+            release(lease, "failed", f"Retry: {error}", error.delay)
+        elif isinstance(error, Postpone):
+            release(lease, "requeue", delay=error.delay)
+        elif job.is_cancelled or is_torn_down:
+            release(lease, "requeue")
+        else:
+            release(lease, "failed", f"{type(error).__name__}: {_describe(error)}")
+            self.report(error, lease.message)
+
+    def lose(self, lease: Lease, reason: str) -> None:
+        if lease.is_lost or lease.is_closed:
             return
-        self._cancel_handler(lease)
-        if not lease.is_lost and not lease.is_closed:
-            reason = f"the handler exceeded max_processing ({self._options.max_processing:g} s)"
-            self._close(lease, self._settler.release(lease.receipt, "failed", reason))
-            self._report_lost(lease, reason)
+        lease.is_lost = True
+        if lease in self._jobs:
+            self._cancel(lease, self._interrupt_lost)
+        else:
+            self.waiting.remove(lease)
+            lease.receiver.close(lease)
+        self.report_lost(lease, reason)
 
-    def _cancel_handler(self, lease: _Lease) -> None:
-        lease.message.cancelled.set()
-        self._runner.interrupt(self._running[lease])
+    def _time_out(self, lease: Lease, blocked_before: float) -> None:
+        job = self._jobs[lease]
+        limit = self.options.max_processing
+        if (blocked := self.worker.watchdog.blocked_seconds() - blocked_before) > 0:
+            # The time is made up only once, because this handler may be the one that blocks.
+            job.timer = self._loop.call_later(min(blocked, limit), self._time_out, lease, math.inf)
+        elif not job.outcome.done():
+            # The lease is kept until the handler stops, so that no other worker overlaps with it.
+            job.failure = f"the handler exceeded max_processing ({limit:g} s)"
+            self._cancel(lease, self._give_up)
+            self.runner.interrupt(job.outcome)
+            self.report_lost(lease, job.failure)
 
-    def _close(self, lease: _Lease, settlement: Coroutine[Any, Any, None] | None = None) -> None:
-        """Stops extending a lease, and frees its capacity once `settlement` has ended."""
-        lease.is_closed = True
-        lease.keeper.cancel()
-        spawn(self._settlements, self._settle(lease, settlement))
+    def _cancel(self, lease: Lease, after_grace: Callable[[Lease], None] | None = None) -> None:
+        job = self._jobs[lease]
+        if not job.is_cancelled:
+            job.is_cancelled = True
+            job.timer.cancel()
+            if after_grace:
+                # Even without a grace period, a handler needs a moment to react.
+                job.timer = self._loop.call_later(max(self.options.grace, 1), after_grace, lease)
+            self.runner.notify(lease.message)
 
-    async def _settle(self, lease: _Lease, settlement: Coroutine[Any, Any, None] | None) -> None:
-        try:
-            if settlement:
-                await settlement
-        except TertuliaError as error:
-            if error.code != "lease-lost":
-                self._report(error, lease.message)
-            elif not lease.is_lost:
-                self._report_lost(lease, "its lease ended before it was settled")
-        finally:
-            self._unsettled.discard(lease)
-            self._capacity_freed.set()
+    def _interrupt_lost(self, lease: Lease) -> None:
+        job = self._jobs[lease]
+        self.runner.interrupt(job.outcome)
+        job.timer = self._loop.call_later(CANCEL_SECONDS, self._give_up, lease)
 
-    async def _repeat_at_shutdown(self, poll: _Poll) -> None:
-        request = self._poll_request(poll, wait_seconds=0)
-        try:
-            timeout = min(self._transport.timeout, RECOVERY_SECONDS)
-            response = await self._transport.call(request, timeout, RECOVERY_SECONDS / 2)
-            self._accept(poll, response.entries, is_replay=True)
-        except TertuliaError as error:
-            self._report(error)
+    def _give_up(self, lease: Lease) -> None:
+        job = self._jobs[lease]
+        if job.outcome.done():
+            return
+        job.is_stuck = True
+        queue = source_name(lease.receiver.source)
+        if not self._stuck:
+            self._stuck = HandlerStuck(
+                f"the handler of message {lease.message.uuid} in {queue} did not stop when it was "
+                f"cancelled, because {job.failure or 'its lease was lost'}; restart the process, "
+                "and make the handler check message.cancelled or use timeouts",
+                code="handler-stuck",
+            )
+            self._stuck.queue = queue
+            self._stuck.uuid = lease.message.uuid
+        self._begin_shutdown()
 
     async def _requeue_unstarted(self) -> None:
         # The polls must end first, or they would lease the released messages again.
-        await wait_all(self._ack_polls)
-        await asyncio.gather(*map(self._repeat_at_shutdown, self._open_polls))
-        while self._prefetched:
-            lease = self._prefetched.popleft()
-            self._close(lease, self._settler.release(lease.receipt, "requeue"))
+        await asyncio.gather(*(receiver.stop_receiving() for receiver in self.receivers))
+        self.requeue_waiting()
 
     async def _drain_handlers(self) -> None:
-        finished = asyncio.create_task(wait_all(self._running.values(), self._options.grace))
+        healthy = {lease: job.outcome for lease, job in self._jobs.items() if not job.is_stuck}
+        finished = asyncio.create_task(wait_all(healthy.values(), self.options.grace))
         await asyncio.wait([finished, self._grace_over], return_when=asyncio.FIRST_COMPLETED)
         await cancel_all([finished])
-        for lease, outcome in self._running.items():
+        for lease, outcome in healthy.items():
             if not outcome.done():
-                self._cancel_handler(lease)
-        await wait_all(self._running.values(), CANCEL_SECONDS)
-        for lease, outcome in list(self._running.items()):
+                self._cancel(lease)
+                self.runner.interrupt(outcome)
+        await wait_all(healthy.values(), CANCEL_SECONDS)
+        # The neighbors of a stuck job keep their time limits, so that they need not run twice.
+        while self._stuck and not self._is_stop_requested:
+            if not (due := [it.outcome for it in self._jobs.values() if it.timer.when() > now()]):
+                break
+            await asyncio.wait(due, timeout=1)
+
+    def _abandon(self, lease: Lease, job: _Job) -> None:
+        job.timer.cancel()
+        if job.failure:
+            lease.receiver.release(lease, "failed", job.failure)
+        elif self._stuck:
+            # This job is not at fault. The delay gives the process time to exit.
+            lease.receiver.release(lease, "requeue", delay=REQUEUE_DELAY_SECONDS)
+        else:
             # A handler that is still running may yet have effects, so its lease is left to expire.
-            if outcome.cancel() and not lease.is_closed:
-                self._close(lease)
-                self._report_lost(lease, "its handler was still running at shutdown")
-        await asyncio.sleep(0)  # Runs the callbacks of the handlers that have just ended.
+            lease.receiver.close(lease)
+            self.report_lost(lease, "its handler was still running at shutdown")
+        self.runner.abandon(job.outcome)
 
-    def _report(self, error: BaseException, message: BaseMessage[Any] | None = None) -> None:
-        report(self._options.on_error, error, message)
+    def report(self, error: BaseException, message: BaseMessage[Any] | None = None) -> None:
+        report(self.options.on_error, error, message)
 
-    def _report_lost(self, lease: _Lease, reason: str) -> None:
+    def report_lost(self, lease: Lease, reason: str) -> None:
         detail = f"the message may be delivered again, because {reason}"
-        self._report(LeaseLost(detail, code="lease-lost"), lease.message)
+        self.report(LeaseLost(detail, code="lease-lost"), lease.message)
 
 
 def _describe(value: object) -> str:

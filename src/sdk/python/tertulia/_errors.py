@@ -2,11 +2,24 @@
 
 from __future__ import annotations
 
+import logging
 import math
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from ._values import Duration, seconds
+
+if TYPE_CHECKING:
+    from ._sender import SendResult
+
+logger = logging.getLogger("tertulia")
 
 
 class TertuliaError(Exception):
     """The base class of all errors that come from the broker or the network."""
+
+    # After a failed batch, the result or the error of each of its messages.
+    results: Sequence[SendResult | BaseException] = ()
 
     def __init__(
         self,
@@ -17,6 +30,7 @@ class TertuliaError(Exception):
         request_id: str | None = None,
         retryable: bool = False,
         retry_after: float = 0,
+        fields: Mapping[str, str] | None = None,
     ) -> None:
         super().__init__(detail)
         self.detail = detail
@@ -25,6 +39,7 @@ class TertuliaError(Exception):
         self.request_id = request_id
         self.retryable = retryable
         self.retry_after = retry_after
+        self.fields = fields or {}
 
     def __str__(self) -> str:
         request = f", request {self.request_id}" if self.request_id else ""
@@ -69,14 +84,33 @@ class OutcomeUnknown(TertuliaError):
     dedup_id: str | None = None
 
 
+class HandlerStuck(TertuliaError):
+    """A cancelled handler did not stop. Only a restart of the process is sure to end it."""
+
+    queue: str
+    uuid: str
+
+
+def _delay_seconds(delay: Duration) -> int:
+    if not 0 <= (number := seconds("delay", delay)) < math.inf:
+        raise ValueError("delay must be a finite, non-negative number of seconds")
+    return math.ceil(number)
+
+
+class Postpone(Exception):
+    """Raise this in a handler to redeliver after `delay`, without counting a failure."""
+
+    def __init__(self, delay: Duration) -> None:
+        super().__init__(delay)
+        self.delay = _delay_seconds(delay)
+
+
 class Retry(Exception):
     """Raise this in a handler to count a failure and redeliver after `delay` seconds."""
 
-    def __init__(self, delay: float | None = None) -> None:
-        if delay is not None and not 0 <= delay < math.inf:
-            raise ValueError("delay must be a finite, non-negative number of seconds")
+    def __init__(self, delay: Duration | None = None) -> None:
         super().__init__(delay)
-        self.delay = None if delay is None else math.ceil(delay)
+        self.delay = None if delay is None else _delay_seconds(delay)
 
     def __str__(self) -> str:
         return "the handler requested a retry"

@@ -2,70 +2,101 @@
 
 from __future__ import annotations
 
-import base64
-import math
 import re
 import secrets
-from collections.abc import Mapping
-from typing import TypedDict
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from datetime import datetime
+from typing import TYPE_CHECKING, Any, TypedDict
+from uuid import UUID
 
 from ._batcher import Item
-from ._tracing import Tracer
-from ._transport import encode
+from ._transport import source_path, topic_path
+from ._values import Duration, body_fields, check_options, encode, timestamp, whole_seconds
 
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+PATHS: dict[str, Callable[[str], str]] = {"send": source_path, "publish": topic_path}
 TRACEPARENT = re.compile(r"[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}")
 
 
-class SendOptions(TypedDict, total=False):
+class MessageOptions(TypedDict, total=False):
+    """The options that also apply to the message of a schedule."""
+
+    attributes: Mapping[str, str | UUID | datetime] | None
+    attribute_types: Mapping[str, str] | None
+    group: str | UUID | None
+    priority: int | None
+    routing_key: str | None
+    delay: Duration | None
+    ttl: Duration | None
+
+
+class SendOptions(MessageOptions, total=False):
     """The keyword arguments of `send` and `publish`."""
 
-    attributes: Mapping[str, str] | None
-    attribute_types: Mapping[str, str] | None
-    group: str | None
-    priority: int | None
-    delay: float | None
-    ttl: float | None
-    dedup_id: str | None
+    deliver_at: datetime | None
+    dedup_id: str | UUID | None
     idempotent: bool
 
 
-def prepare(
-    tracer: Tracer,
-    body: object,
-    routing_key: str | None,
-    *,
-    attributes: Mapping[str, str] | None = None,
-    attribute_types: Mapping[str, str] | None = None,
-    group: str | None = None,
-    priority: int | None = None,
-    delay: float | None = None,
-    ttl: float | None = None,
-    dedup_id: str | None = None,
-    idempotent: bool = False,
-) -> Item:
-    """Must run on the caller's thread, which has the trace context."""
-    if idempotent and dedup_id is None:
-        dedup_id = secrets.token_hex(16)
+class OutgoingMessage:
+    """A body with the options of `send`, for use in a batch."""
+
+    def __init__(self, body: object, **options: Unpack[SendOptions]) -> None:
+        check_options(options, SendOptions.__optional_keys__)
+        self.body = body
+        self.options = options
+
+
+@dataclass(frozen=True)
+class SendResult:
+    """A stored message. If it was published, each copy in a queue has another `uuid`."""
+
+    id: str
+    uuid: str | None
+    duplicate: bool
+
+    @classmethod
+    def _parse(cls, entry: dict[str, Any]) -> SendResult:
+        return cls(entry.get("id", ""), entry.get("uuid"), entry["status"] == "duplicate")
+
+
+def message_fields(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Converts options to the API's fields."""
+    fields: dict[str, Any] = {}
+    for name, value in options.items():
+        if value is None or name == "idempotent":
+            continue
+        if name in ("delay", "ttl"):
+            fields[f"{name}_seconds"] = whole_seconds(name, value)
+        elif name == "deliver_at":
+            fields[name] = timestamp(name, value)
+        elif name in ("attributes", "attribute_types"):
+            fields[name] = dict(value)
+        else:
+            key = "group_id" if name == "group" else name
+            fields[key] = str(value) if isinstance(value, UUID) else value
+    return fields
+
+
+def prepare(body: object, options: Mapping[str, Any], traceparent: str | None) -> Item:
+    check_options(options, SendOptions.__optional_keys__)
+    if isinstance(body, OutgoingMessage):
+        return prepare(body.body, {**options, **body.options}, traceparent)
+    fields = message_fields(options)
+    if options.get("idempotent"):
+        fields.setdefault("dedup_id", secrets.token_hex(16))
     # An invalid trace context is dropped, so that it cannot fail the send.
-    traceparent = TRACEPARENT.fullmatch(tracer.capture() or "")
-    fields: dict[str, object] = {
-        "routing_key": routing_key,
-        "attributes": dict(attributes) if attributes else None,
-        "attribute_types": dict(attribute_types) if attribute_types else None,
-        "group_id": group,
-        "priority": priority,
-        "delay_seconds": None if delay is None else math.ceil(delay),
-        "ttl_seconds": None if ttl is None else math.ceil(ttl),
-        "dedup_id": dedup_id,
-        "traceparent": traceparent and traceparent[0],
-    }
-    fields = {name: value for name, value in fields.items() if value is not None}
-    return Item(lambda: encode(fields | _encode_body(body)), group, dedup_id)
+    if traceparent and TRACEPARENT.fullmatch(traceparent):
+        fields["traceparent"] = traceparent
+    return Item(
+        lambda: encode(fields | body_fields(body)), fields.get("group_id"), fields.get("dedup_id")
+    )
 
 
-def _encode_body(body: object) -> dict[str, str]:
-    if isinstance(body, str):
-        return {"body": body}
-    if isinstance(body, bytes | bytearray | memoryview):
-        return {"body_base64": base64.b64encode(bytes(body)).decode()}
-    return {"body": encode(body).decode(), "content_type": "application/json"}
+def prepare_batch(messages: Iterable[object], traceparent: str | None) -> list[Item]:
+    if isinstance(messages, str | bytes | bytearray | Mapping):
+        raise TypeError("messages must be a list of bodies; to send a single one, use send")
+    return [prepare(message, {}, traceparent) for message in messages]

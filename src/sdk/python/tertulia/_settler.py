@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from ._batcher import Batcher, Item, Send
 from ._errors import LeaseLost, OutcomeUnknown
-from ._transport import ATTEMPT_SECONDS, Transport, encode
+from ._transport import Transport
+from ._values import encode
 
 BATCH_ITEMS_MAX = 1000
 # Also limits a batch of acknowledgments, which polls for as many messages as it settles.
@@ -16,7 +17,6 @@ REASON_CHARACTERS_MAX = 1024
 class Settler:
     def __init__(self, transport: Transport, path: str, send_acks: Send) -> None:
         path = f"{path}/settlements"
-        # Each action has its own requests, so that slow acknowledgments cannot delay extensions.
         self._acks = Batcher(transport, path, "ack", POLL_MESSAGES_MAX, send_acks)
         self._extensions = Batcher(transport, path, "extend", BATCH_ITEMS_MAX)
         self._releases = Batcher(transport, path, "release", BATCH_ITEMS_MAX)
@@ -24,13 +24,9 @@ class Settler:
     async def ack(self, receipt: str) -> None:
         await self._acks.submit(Item(lambda: encode(receipt)))
 
-    async def extend(self, receipt: str, seconds: int, deadline: float) -> float:
-        """Returns the seconds that are left on the extended lease."""
-        item = Item(lambda: encode({"receipt": receipt, "lease_seconds": seconds}))
-        # Leave time to try another node if this one hangs.
-        item.attempt_seconds = min(ATTEMPT_SECONDS, max(1, seconds / 3))
-        entry = await self._extensions.submit(item, deadline)
-        return float(entry.get("lease_remaining_ms", seconds * 1000)) / 1000
+    async def extend(self, receipt: str, seconds: int) -> None:
+        fields = {"receipt": receipt, "lease_seconds": seconds}
+        await self._extensions.submit(Item(lambda: encode(fields)))
 
     async def release(
         self, receipt: str, outcome: str, reason: str | None = None, delay: int | None = None

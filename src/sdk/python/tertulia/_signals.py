@@ -1,16 +1,57 @@
-"""Shares SIGTERM and SIGINT among the consumers that were started on the main thread."""
+"""Shares SIGTERM and SIGINT between the application and the consumers on the main thread."""
 
 from __future__ import annotations
 
 import os
 import signal
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from types import FrameType
 from typing import Any
 
+from ._host import EXIT_SECONDS, current_task, is_listening
+
+SIGNALS = (signal.SIGTERM, signal.SIGINT)
+
 _listeners: list[Callable[[], object]] = []
-_previous: dict[signal.Signals, Any] = {}
+_handlers: list[_Handler] = []
+
+
+class _Handler:
+    def __init__(self, number: signal.Signals) -> None:
+        self.number = number
+        self.previous: Any = signal.getsignal(number) or signal.SIG_DFL
+        # Whether a signal would have ended the process if no consumer had been running.
+        self.is_withheld = False
+        signal.signal(number, self)
+
+    def __call__(self, number: int, frame: FrameType | None) -> None:
+        # An application that has replaced this handler may still call or restore it much later.
+        if self in _handlers:
+            for listener in list(_listeners):
+                listener()
+            if _is_default(self.previous):
+                self.is_withheld = True
+                return
+        if callable(self.previous):
+            self.previous(number, frame)
+        elif self.previous == signal.SIG_DFL and self.is_installed():
+            self.uninstall()
+            signal.raise_signal(number)
+
+    def is_installed(self) -> bool:
+        return signal.getsignal(self.number) is self
+
+    def uninstall(self) -> None:
+        if self.is_installed():
+            signal.signal(self.number, self.previous)
+
+
+def _is_default(handler: object) -> bool:
+    module = getattr(getattr(handler, "func", None), "__module__", None)
+    return handler in (signal.SIG_DFL, signal.default_int_handler) or module == "asyncio.runners"
 
 
 @contextmanager
@@ -21,26 +62,42 @@ def on_shutdown_signal(listener: Callable[[], object]) -> Iterator[None]:
         return
     _listeners.append(listener)
     try:
-        if not _previous:
-            for number in (signal.SIGTERM, signal.SIGINT):
-                _previous[number] = signal.signal(number, _notify)
+        if not _handlers:
+            _handlers.extend(map(_Handler, SIGNALS))
         yield
     finally:
         if _listeners == [listener]:
+            for handler in _handlers:
+                if handler.is_withheld and handler.is_installed():
+                    _pass_on(handler.number)
             _restore()
         elif listener in _listeners:
             _listeners.remove(listener)
 
 
-def _notify(*_: object) -> None:
-    for listener in list(_listeners):
-        listener()
+def _pass_on(number: int) -> None:
+    """Repeats a signal if a host without a handler outlives the code that called `consume`."""
+    task = current_task()
+    is_in_background = task is not None and not getattr(task, "_callbacks", True)
+
+    def repeat() -> None:
+        if is_in_background or is_listening():
+            os.kill(os.getpid(), number)
+
+    def repeat_after_script() -> None:
+        threading.main_thread().join()
+        time.sleep(EXIT_SECONDS)
+        repeat()
+
+    if task:
+        task.add_done_callback(lambda it: it.get_loop().call_later(EXIT_SECONDS, repeat))
+    elif is_listening():
+        threading.Thread(target=repeat_after_script, name="tertulia-signal", daemon=True).start()
 
 
 def _restore() -> None:
-    while _previous:
-        number, handler = _previous.popitem()
-        signal.signal(number, signal.SIG_DFL if handler is None else handler)
+    while _handlers:
+        _handlers.pop().uninstall()
     _listeners.clear()
 
 

@@ -2,92 +2,58 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextvars
-import inspect
 import os
-import queue
 import threading
 import weakref
-from collections.abc import Callable, Sequence
+from collections import deque
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
-from ._config import Config, resolve
-from ._consumer import Consumer, Options, Outcome, report
+from . import _requests
+from ._config import Config, ConnectOptions, resolve
+from ._consumer import ConsumeOptions, Consumer, Handlers, Options, collect_handlers, report
+from ._core import Core
 from ._errors import closed_error
+from ._host import exiting_if_stuck
 from ._message import Message
-from ._sender import SendOptions, prepare
+from ._requests import DeliveryTime, ScheduleOptions
+from ._runners import ThreadRunner
+from ._sender import PATHS, SendOptions, SendResult, prepare, prepare_batch
 from ._signals import on_shutdown_signal
-from ._threads import DaemonPool, Runtime
-from ._tracing import Tracer, default_tracer, trace_context
-from ._transport import source_path, topic_path
+from ._threads import Runtime
+from ._tracing import Tracing, create_tracing
+from ._transport import Source, source_path, topic_path
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
+T = TypeVar("T")
+
 PENDING_ERRORS_MAX = 1000
-ASYNC_HANDLER = "the handler is asynchronous; use connect_async, or pass a plain function"
-
-
-class _ThreadRunner:
-    """Runs handlers on a thread pool."""
-
-    def __init__(self, handler: Callable[[Message], object], tracer: Tracer) -> None:
-        if inspect.iscoroutinefunction(handler):
-            raise TypeError(ASYNC_HANDLER)
-        self._handler = handler
-        self._tracer = tracer
-        self._context = contextvars.copy_context()
-        self.pool = DaemonPool()
-
-    def message(self, fields: dict[str, Any]) -> Message:
-        return Message(fields, threading.Event())
-
-    def start(self, message: Message) -> Outcome:
-        try:
-            job = self.pool.submit(self._context.copy().run, self._invoke, message)
-        except RuntimeError as error:  # The process cannot start another thread.
-            failed: Outcome = asyncio.get_running_loop().create_future()
-            failed.set_result(error)
-            return failed
-        return asyncio.wrap_future(job)
-
-    def interrupt(self, outcome: Outcome) -> None:
-        """Does nothing, because a thread can only be asked to stop."""
-
-    def _invoke(self, message: Message) -> BaseException | None:
-        try:
-            with trace_context(self._tracer, message.traceparent):
-                if inspect.isawaitable(self._handler(message)):
-                    raise TypeError(ASYNC_HANDLER)
-        except BaseException as error:
-            return error
-        return None
 
 
 class _Consumption:
     """One call of `consume`, as seen from the calling thread.
 
-    That thread also calls `on_error`, so a slow callback cannot delay lease extensions.
+    That thread also calls `on_error`, so a slow callback cannot delay polls and settlements.
     """
 
     def __init__(self, runtime: Runtime, options: Options) -> None:
         self._runtime = runtime
         self._options = options
-        self._errors: queue.Queue[tuple[BaseException, Message | None]]
-        self._errors = queue.Queue(PENDING_ERRORS_MAX)
+        self._on_error = options.on_error
+        options.on_error = self._queue_error
+        self._errors: deque[tuple[BaseException, Message | None]] = deque()
+        self._is_signalled = False
 
-    def run(
-        self, source: str | tuple[str, str], runner: _ThreadRunner, stop: threading.Event | None
-    ) -> None:
+    def run(self, handlers: Handlers, runner: ThreadRunner, stop: threading.Event | None) -> None:
         runtime = self._runtime
-        consumer = runtime.call(self._create(source, runner))
+        consumer = runtime.call(self._create(handlers, runner))
         with ExitStack() as stack:
             if stop is None:
-                stack.enter_context(on_shutdown_signal(partial(runtime.call_soon, consumer.signal)))
+                stack.enter_context(on_shutdown_signal(partial(self._signal, consumer)))
             elif stop.is_set():
                 return
             stack.callback(runner.pool.shutdown)
@@ -97,36 +63,39 @@ class _Consumption:
                     if stop is not None and stop.is_set():
                         runtime.call_soon(consumer.stop)
                     self._deliver_errors()
-            except BaseException:  # KeyboardInterrupt, for example.
-                runtime.call_soon(partial(consumer.stop, skip_grace=True))
+            except BaseException:  # KeyboardInterrupt, or `sys.exit` in the host's signal handler.
+                runtime.call_soon(partial(consumer.stop, skip_grace=not self._is_signalled))
                 while not call.poll():
                     pass
                 raise
             finally:
                 self._deliver_errors()
-        call.future.result()
+        call.task.result()
 
-    async def _create(self, source: str | tuple[str, str], runner: _ThreadRunner) -> Consumer:
-        options = replace(self._options, on_error=self._queue_error)
-        return self._runtime.core.consumer(source, runner, options)
+    async def _create(self, handlers: Handlers, runner: ThreadRunner) -> Consumer:
+        return Consumer(self._runtime.core.worker, handlers, runner, self._options)
+
+    def _signal(self, consumer: Consumer) -> None:
+        self._is_signalled = True
+        self._runtime.call_soon(consumer.signal)
 
     def _queue_error(self, error: BaseException, message: Message | None) -> None:
-        try:
-            self._errors.put_nowait((error, message))
-        except queue.Full:
+        if len(self._errors) < PENDING_ERRORS_MAX:
+            self._errors.append((error, message))
+        else:
             report(None, error, message)
 
     def _deliver_errors(self) -> None:
-        for _ in range(self._errors.qsize()):
-            report(self._options.on_error, *self._errors.get_nowait())
+        for _ in range(len(self._errors)):
+            report(self._on_error, *self._errors.popleft())
 
 
 class Client:
     """A blocking client that is safe to share between threads. Create it with `connect`."""
 
-    def __init__(self, config: Config, tracer: Tracer) -> None:
+    def __init__(self, config: Config, tracing: Tracing) -> None:
         self._config = config
-        self._tracer = tracer
+        self._tracing = tracing
         self._is_closed = False
         # By process id, because a forked process inherits the sockets but not the threads.
         self._runtimes: dict[int, Runtime] = {}
@@ -145,13 +114,31 @@ class Client:
             raise closed_error()
         return runtime
 
-    def ensure_queue(self, name: str, **config: object) -> None:
-        """Creates a queue, or raises `Conflict` if it exists with different settings.
-
-        `config` takes the API's queue settings, such as `lease_seconds=60`.
-        """
+    def _call(self, method: Callable[..., Coroutine[Any, Any, T]], *arguments: object) -> T:
         runtime = self._runtime()
-        runtime.call(runtime.core.ensure_queue(name, config))
+        return runtime.call(method(runtime.core, *arguments))
+
+    def ensure_queue(self, name: str, **config: object) -> None:
+        """Creates a queue with the API's settings, such as `lease_seconds=60`.
+
+        An existing queue is left as it is. Settings that differ are logged as a warning, or raise
+        `Conflict` if they cannot be changed.
+        """
+        self._call(Core.declare, _requests.declare(source_path(name), config))
+
+    def ensure_topic(self, name: str, **config: object) -> None:
+        """Creates a topic, with the same rules as `ensure_queue`."""
+        self._call(Core.declare, _requests.declare(topic_path(name), config))
+
+    def ensure_subscription(self, topic: str, name: str, **config: object) -> None:
+        """Creates a subscription, with the same rules as `ensure_queue`."""
+        self._call(Core.declare, _requests.declare(source_path((topic, name)), config))
+
+    def ensure_schedule(
+        self, target: str, name: str, cron: str, body: object, **options: Unpack[ScheduleOptions]
+    ) -> None:
+        """Creates a schedule that sends `body` to a queue or, with `topic=True`, to a topic."""
+        self._call(Core.declare, _requests.declare_schedule(target, name, cron, body, options))
 
     def send(self, queue: str, body: object, **options: Unpack[SendOptions]) -> str:
         """Sends a message and returns its id once it is stored.
@@ -163,49 +150,87 @@ class Client:
         Raises `Unavailable` if the message was certainly not stored within the client's timeout,
         and `OutcomeUnknown` if it may have been.
         """
-        item = prepare(self._tracer, body, None, **options)
-        runtime = self._runtime()
-        return runtime.call(runtime.core.send(source_path(queue), item))
+        entry = self._send("send", queue, body, options)
+        return str(entry.get("id", ""))
 
-    def publish(
-        self,
-        topic: str,
-        body: object,
-        *,
-        routing_key: str | None = None,
-        **options: Unpack[SendOptions],
-    ) -> str:
+    def send_message(self, queue: str, body: object, **options: Unpack[SendOptions]) -> SendResult:
+        """Like `send`, but also returns the `uuid` and whether the message was a duplicate."""
+        return SendResult._parse(self._send("send", queue, body, options))
+
+    def send_batch(self, queue: str, messages: Iterable[object]) -> list[SendResult]:
+        """Sends bodies or `OutgoingMessage`s, and returns their results in order.
+
+        Each succeeds or fails on its own. The first error is raised once all have ended, and its
+        `results` hold the result or the error of every message.
+        """
+        return self._send_batch("send", queue, messages)
+
+    def publish(self, topic: str, body: object, **options: Unpack[SendOptions]) -> str:
         """Publishes a message to a topic, with the same rules as `send`."""
-        item = prepare(self._tracer, body, routing_key, **options)
-        runtime = self._runtime()
-        return runtime.call(runtime.core.send(topic_path(topic), item))
+        entry = self._send("publish", topic, body, options)
+        return str(entry.get("id", ""))
+
+    def publish_message(
+        self, topic: str, body: object, **options: Unpack[SendOptions]
+    ) -> SendResult:
+        """Like `publish`, but also returns whether the message was a duplicate."""
+        return SendResult._parse(self._send("publish", topic, body, options))
+
+    def publish_batch(self, topic: str, messages: Iterable[object]) -> list[SendResult]:
+        """Publishes several messages, with the same rules as `send_batch`."""
+        return self._send_batch("publish", topic, messages)
+
+    def cancel(self, queue: str, id: str) -> None:
+        """Deletes a message. It is not an error if the message is already gone."""
+        self._call(Core.call, _requests.cancel(queue, id))
+
+    def reschedule(self, queue: str, id: str, **when: Unpack[DeliveryTime]) -> None:
+        """Makes a delayed or retrying message ready after `delay`, or at `deliver_at`."""
+        self._call(Core.call, _requests.reschedule(queue, id, when))
+
+    def _send(
+        self, operation: str, name: str, body: object, options: SendOptions
+    ) -> dict[str, Any]:
+        with self._tracing.sending(operation, name):
+            item = prepare(body, options, self._tracing.capture())
+            entry = self._call(Core.send, PATHS[operation](name), item)
+            self._tracing.sent([entry])
+        return entry
+
+    def _send_batch(
+        self, operation: str, name: str, messages: Iterable[object]
+    ) -> list[SendResult]:
+        with self._tracing.sending(operation, name):
+            items = prepare_batch(messages, self._tracing.capture())
+            entries = self._call(Core.send_batch, PATHS[operation](name), items)
+            self._tracing.sent(entries)
+        return list(map(SendResult._parse, entries))
 
     def consume(
         self,
-        source: str | tuple[str, str],
-        handler: Callable[[Message], object],
+        source: Source | Mapping[Any, Callable[[Message], object]],
+        handler: Callable[[Message], object] | None = None,
         *,
-        concurrency: int = 1,
-        prefetch: int = 0,
-        max_processing: float = 1800,
-        grace: float = 25,
         stop: threading.Event | None = None,
         on_error: Callable[[BaseException, Message | None], object] | None = None,
+        **options: Unpack[ConsumeOptions],
     ) -> None:
         """Runs `handler` on a worker thread for each message, until shutdown.
 
         `source` is a queue, or a (topic, subscription) pair. A message is acknowledged if the
         handler returns, and retried if it raises. Its lease is extended in the meantime, for up
-        to `max_processing` seconds.
+        to `max_processing` seconds. To consume from several sources, pass a dict of handlers.
 
         The consumer shuts down when `stop` is set or, if there is none, on SIGTERM or SIGINT.
         Running handlers then have `grace` seconds to finish. Errors that the consumer recovers
         from go to `on_error(error, message)`, or to the `tertulia` logger. Permanent errors are
-        raised.
+        raised, and so is `HandlerStuck` if a cancelled handler does not stop within `grace`.
         """
-        options = Options(concurrency, prefetch, max_processing, grace, on_error)
-        runner = _ThreadRunner(handler, self._tracer)
-        _Consumption(self._runtime(), options).run(source, runner, stop)
+        settings = Options(options, on_error)
+        handlers = collect_handlers(source, handler)
+        runner = ThreadRunner(handlers, self._tracing)
+        with exiting_if_stuck(settings.standalone):
+            _Consumption(self._runtime(), settings).run(handlers, runner, stop)
 
     def close(self) -> None:
         """Stops the consumers gracefully, finishes pending sends and closes the connections."""
@@ -221,18 +246,16 @@ class Client:
 
 
 def connect(
-    endpoints: str | Sequence[str] | None = None,
-    *,
-    token: str | None = None,
-    ca: str | os.PathLike[str] | None = None,
-    timeout: float = 30,
-    tracer: Tracer | None = None,
+    endpoints: str | Sequence[str] | None = None, **options: Unpack[ConnectOptions]
 ) -> Client:
     """Returns a blocking client. Connections are opened when they are first needed.
 
     `endpoints` are the URLs of the nodes, `token` is an API key or a session token, and `ca` is
     the path of the CA certificate. They default to TERTULIA_ENDPOINT, TERTULIA_TOKEN and
     TERTULIA_CA, and then to the profile that `tertulia login` saved. `timeout` limits each call,
-    including its retries. `tracer` replaces the OpenTelemetry integration.
+    including its retries. `tracer` replaces the OpenTelemetry integration, and `spans` makes it
+    record spans. A `token` function or a `token_file` is read again whenever the broker rejects
+    the token. `allow_http` permits unencrypted connections to other hosts.
     """
-    return Client(resolve(endpoints, token, ca, timeout), tracer or default_tracer())
+    tracing = create_tracing(options.get("tracer"), options.get("spans", False))
+    return Client(resolve(endpoints, options), tracing)

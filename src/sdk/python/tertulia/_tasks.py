@@ -8,6 +8,9 @@ from typing import Any, TypeVar
 
 T = TypeVar("T")
 
+# An event loop that is later than this counts as having been blocked.
+STALL_SECONDS = 0.5
+
 
 def now() -> float:
     """Returns the monotonic time on which all deadlines are based."""

@@ -11,14 +11,16 @@ import contextlib
 import os
 import queue
 import threading
+import time
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from typing import Any, Generic, TypeVar
 
-from ._client import Core
 from ._config import Config
+from ._core import Core
 from ._errors import closed_error
+from ._native import new_event_loop, original, post_to_caller, release_hub, start_thread
 
 T = TypeVar("T")
 
@@ -78,24 +80,31 @@ class DaemonPool(ThreadPoolExecutor):
 
 
 class Call(Generic[T]):
-    """A coroutine that runs on the event loop thread."""
+    """A coroutine that runs on the event loop thread.
 
-    def __init__(self, future: Future[T], thread: threading.Thread) -> None:
-        self.future = future
-        self._thread = thread
+    It shares no lock with the loop, because a signal handler or a KeyboardInterrupt could leave
+    that held.
+    """
+
+    task: asyncio.Task[T]
+
+    def __init__(self, runtime: Runtime) -> None:
+        self._runtime = runtime
         self._has_ended = False
-        # Waiting on the future would take a lock that the loop needs, and a signal handler or a
-        # KeyboardInterrupt could then leave it held.
         self._wakeups: queue.SimpleQueue[None] = queue.SimpleQueue()
-        future.add_done_callback(self._end)
+        self._post = post_to_caller()
 
-    def _end(self, _: Future[T]) -> None:
+    def start(self, work: Coroutine[Any, Any, T]) -> None:
+        self.task = asyncio.create_task(work)
+        self.task.add_done_callback(self._end)
+
+    def _end(self, _: object) -> None:
         self._has_ended = True
-        self._wakeups.put(None)
+        self._post(partial(self._wakeups.put, None))
 
     def poll(self, seconds: float = WAKE_SECONDS) -> bool:
         """Waits up to `seconds`, and returns whether the coroutine has ended."""
-        is_alive = self._thread.is_alive()
+        is_alive = self._runtime.is_alive
         if not self._has_ended:
             with contextlib.suppress(queue.Empty):
                 self._wakeups.get(timeout=seconds)
@@ -110,20 +119,32 @@ class Runtime:
     def __init__(self, config: Config) -> None:
         self.pid = os.getpid()
         self.core = Core(config)
-        self._loop = asyncio.new_event_loop()
-        self._resolver = DaemonPool()
-        self._loop.set_default_executor(self._resolver)
+        self.is_alive = True
         self._closing = asyncio.Event()
-        self._thread = threading.Thread(target=self._run, name="tertulia-io", daemon=True)
-        self._thread.start()
+        # Under gevent, a loop works only on the thread that has created it.
+        created = original("queue", "SimpleQueue")()
+        start_thread("tertulia-io", partial(self._run, created.put))
+        if isinstance(loop := created.get(), Exception):
+            raise loop
+        self._loop: asyncio.AbstractEventLoop = loop
 
-    def _run(self) -> None:
+    def _run(self, on_created: Callable[[object], None]) -> None:
         try:
-            self._loop.run_until_complete(self._serve())
-            self._loop.run_until_complete(self._loop.shutdown_asyncgens())
+            loop = new_event_loop()
+        except Exception as error:
+            on_created(error)
+            return
+        on_created(loop)
+        resolver = DaemonPool()
+        try:
+            loop.set_default_executor(resolver)
+            loop.run_until_complete(self._serve())
+            loop.run_until_complete(loop.shutdown_asyncgens())
         finally:
-            self._loop.close()
-            self._resolver.shutdown()
+            loop.close()
+            resolver.shutdown()
+            release_hub()
+            self.is_alive = False
 
     async def _serve(self) -> None:
         await self._closing.wait()
@@ -138,11 +159,13 @@ class Runtime:
             self._loop.call_soon_threadsafe(callback)
 
     def submit(self, work: Coroutine[Any, Any, T]) -> Call[T]:
+        call: Call[T] = Call(self)
         try:
-            return Call(asyncio.run_coroutine_threadsafe(work, self._loop), self._thread)
+            self._loop.call_soon_threadsafe(call.start, work)
         except RuntimeError:
             work.close()
             raise closed_error() from None
+        return call
 
     def call(self, work: Coroutine[Any, Any, T]) -> T:
         call = self.submit(work)
@@ -151,9 +174,9 @@ class Runtime:
             while not call.poll(WAKE_SECONDS if is_main else WORKER_WAKE_SECONDS):
                 pass
         except BaseException:  # KeyboardInterrupt, for example.
-            self.call_soon(call.future.cancel)
+            self.call_soon(lambda: call.task.cancel())
             raise
-        return call.future.result()
+        return call.task.result()
 
     def begin_close(self) -> None:
         # After a fork, the loop belongs to the parent process.
@@ -162,5 +185,5 @@ class Runtime:
 
     def close(self) -> None:
         self.begin_close()
-        while self.pid == os.getpid() and self._thread.is_alive():
-            self._thread.join(WAKE_SECONDS)
+        while self.pid == os.getpid() and self.is_alive:
+            time.sleep(WAKE_SECONDS / 10)

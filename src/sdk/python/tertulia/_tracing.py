@@ -1,10 +1,18 @@
-"""Carries the W3C trace context from a sender to the handler."""
+"""Carries the W3C trace context from a sender to the handler, and optionally records spans."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Protocol
+from typing import TYPE_CHECKING, Any, Protocol
+
+from ._errors import Postpone
+
+if TYPE_CHECKING:
+    from ._message import BaseMessage
+    from ._transport import Source
+
+_NO_CONTEXT = nullcontext()
 
 
 class Tracer(Protocol):
@@ -47,13 +55,90 @@ class _OpenTelemetry:
             self._context.detach(token)
 
 
-def default_tracer() -> Tracer:
+class Tracing:
+    """Propagates the context. Its methods must run in the application's thread or task."""
+
+    def __init__(self, tracer: Tracer) -> None:
+        self.capture = tracer.capture
+        self._restore = tracer.restore
+
+    def sending(self, operation: str, destination: str) -> AbstractContextManager[object]:
+        return _NO_CONTEXT
+
+    def sent(self, entries: list[dict[str, Any]]) -> None:
+        """Takes the broker's results, within `sending`."""
+
+    def processing(
+        self, source: Source, message: BaseMessage[Any]
+    ) -> AbstractContextManager[object]:
+        return self._restore(message.traceparent) if message.traceparent else _NO_CONTEXT
+
+
+class _Spans(Tracing):
+    """Also records spans, according to OpenTelemetry's semantic conventions for messaging."""
+
+    def __init__(self, tracer: Tracer) -> None:
+        from opentelemetry import trace
+
+        super().__init__(tracer)
+        self._api = trace
+        self._tracer = trace.get_tracer("tertulia")
+
+    def sending(self, operation: str, destination: str) -> AbstractContextManager[object]:
+        attributes = {"operation.type": "send"}
+        return self._span(operation, destination, attributes, kind=self._api.SpanKind.PRODUCER)
+
+    def sent(self, entries: list[dict[str, Any]]) -> None:
+        span = self._api.get_current_span()
+        if len(entries) != 1:
+            span.set_attribute("messaging.batch.message_count", len(entries))
+        elif uuid := entries[0].get("uuid"):
+            span.set_attribute("messaging.message.id", uuid)
+
+    @contextmanager
+    def processing(self, source: Source, message: BaseMessage[Any]) -> Iterator[None]:
+        attributes = {"operation.type": "process", "message.id": message.uuid}
+        if not isinstance(source, str):
+            attributes["destination.subscription.name"] = source[1]
+            source = source[0]
+        with super().processing(source, message):
+            sender = self._api.get_current_span().get_span_context()
+            links = [self._api.Link(sender)] if message.traceparent else []
+            kind = self._api.SpanKind.CONSUMER
+            with self._span("process", source, attributes, kind=kind, links=links):
+                yield
+
+    @contextmanager
+    def _span(
+        self, operation: str, destination: str, attributes: dict[str, str], **options: Any
+    ) -> Iterator[None]:
+        common = {
+            "system": "tertulia",
+            "operation.name": operation,
+            "destination.name": destination,
+        }
+        with self._tracer.start_as_current_span(
+            f"{operation} {destination}",
+            attributes={f"messaging.{key}": value for key, value in (common | attributes).items()},
+            record_exception=False,
+            set_status_on_exception=False,
+            **options,
+        ) as span:
+            try:
+                yield
+            except BaseException as error:
+                if not isinstance(error, Postpone):
+                    span.set_attribute("error.type", type(error).__name__)
+                    span.set_status(self._api.StatusCode.ERROR)
+                    span.record_exception(error)
+                raise
+
+
+def create_tracing(tracer: Tracer | None, spans: bool) -> Tracing:
     """Uses OpenTelemetry if it is installed."""
     try:
-        return _OpenTelemetry()
-    except ImportError:
-        return _NoTracer()
-
-
-def trace_context(tracer: Tracer, traceparent: str | None) -> AbstractContextManager[object]:
-    return tracer.restore(traceparent) if traceparent else nullcontext()
+        return (_Spans if spans else Tracing)(tracer or _OpenTelemetry())
+    except ImportError as error:
+        if spans:
+            raise ImportError("spans=True requires the package opentelemetry-api") from error
+        return Tracing(_NoTracer())

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import random
 import re
+import ssl
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -13,6 +13,7 @@ from typing import Any
 import httpx
 
 from ._config import Config
+from ._credentials import Credentials
 from ._errors import (
     InvalidRequest,
     OutcomeUnknown,
@@ -22,34 +23,36 @@ from ._errors import (
     error_class,
     outcome_unknown,
 )
-from ._tasks import cancel_all, now
+from ._tasks import STALL_SECONDS, cancel_all, now, wait_all
 
 ATTEMPT_SECONDS = 15.0
 BACKOFF_MIN_SECONDS = 0.1
 BACKOFF_MAX_SECONDS = 5.0
 UNTRUSTED = "untrusted-certificate"
+UNEXPECTED = "unexpected-response"
+# How long a call waits for a function or a file to replace a token that the broker has rejected.
+TOKEN_RENEWAL_SECONDS = 10
 
-# `json.dumps` would build an encoder for every call.
-_ENCODER = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))
-
-
-def encode(value: object) -> bytes:
-    return _ENCODER.encode(value).encode()
+Source = str | tuple[str, str]
 
 
-def source_path(source: str | tuple[str, str]) -> str:
+def source_name(source: Source) -> str:
+    return source if isinstance(source, str) else "/".join(source)
+
+
+def source_path(source: Source) -> str:
     """Returns the path of a queue, or of a subscription given as (topic, subscription)."""
     if isinstance(source, str):
-        return f"/v1/queues/{_check_name(source)}"
+        return f"/v1/queues/{check_name(source)}"
     topic, subscription = source
-    return f"{topic_path(topic)}/subscriptions/{_check_name(subscription)}"
+    return f"{topic_path(topic)}/subscriptions/{check_name(subscription)}"
 
 
 def topic_path(topic: str) -> str:
-    return f"/v1/topics/{_check_name(topic)}"
+    return f"/v1/topics/{check_name(topic)}"
 
 
-def _check_name(name: str) -> str:
+def check_name(name: str) -> str:
     # A name such as ".." would address a different resource, even if it were escaped.
     if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}", name):
         raise InvalidRequest(
@@ -66,7 +69,7 @@ class Request:
     path: str
     body: bytes
     headers: Mapping[str, str]
-    # A list that every successful response to this request contains.
+    # A field that tells the broker's response from a proxy's. Without one, the status must be 204.
     expects: str | None = None
     # Called just before the first byte is written. It may raise to prevent that.
     on_write: Callable[[], None] = lambda: None
@@ -83,12 +86,19 @@ class Transport:
     """The connection pool, and the endpoint that all requests currently use."""
 
     def __init__(self, config: Config) -> None:
+        self.config = config
+        self.credentials = Credentials(config)
+        # Whether a broker has responded, which shows that the endpoints and the CA are right.
+        self.is_connected = False
         self.timeout = config.timeout
         self.endpoints = config.endpoints
         self.current = random.randrange(len(self.endpoints))
+        tls = config.tls
+        if type(tls) is not ssl.SSLContext:  # gevent has replaced the class since `connect`.
+            tls = ssl.create_default_context(cadata=config.ca)
         self._http = httpx.AsyncClient(
-            headers={"Authorization": f"Bearer {config.token}", "Content-Type": "application/json"},
-            verify=config.tls,
+            headers={"Content-Type": "application/json"},
+            verify=tls,
             # Callers limit their own requests. A shared limit would let polls starve settlements.
             limits=httpx.Limits(max_connections=None, keepalive_expiry=30),
             timeout=None,
@@ -96,6 +106,7 @@ class Transport:
         )
 
     async def close(self) -> None:
+        self.credentials.close()
         await self._http.aclose()
 
     async def call(
@@ -135,12 +146,16 @@ class Transport:
                 request.method,
                 endpoint + request.path,
                 content=request.body,
-                headers=request.headers,
+                headers={"Authorization": f"Bearer {self.credentials.token}", **request.headers},
                 extensions={"trace": trace},
             )
         )
+        started = now()
         try:
-            if (await asyncio.wait([task], timeout=timeout))[0]:
+            await wait_all([task], timeout)
+            if now() - started > max(timeout, 0) + STALL_SECONDS:
+                await wait_all([task], 1)  # The response may have come while the loop was blocked.
+            if task.done():
                 return _parse(endpoint, request, task.result())
             code, cause = "timeout", "timed out"
         except (httpx.HTTPError, OSError) as error:
@@ -168,21 +183,60 @@ class Failover:
         self._transport = transport
         self._index = transport.current
         self._failures = 0
-        self._untrusted: set[str] = set()
+        self._misconfigured: set[str] = set()
+        self._renewal_deadline: float | None = None
         self._retry_after = 0.0
         self._backoff = BACKOFF_MIN_SECONDS
 
     async def attempt(self, request: Request, timeout: float) -> Response:
-        self._index = self._transport.current
-        endpoint = self._transport.endpoints[self._index]
+        """Makes one attempt, and a second one if the token has been renewed."""
+        credentials = self._transport.credentials
+        deadline = now() + timeout
+        if not credentials.token:
+            await credentials.refresh(timeout)
+        token = credentials.token
         try:
-            return await self._transport.exchange(endpoint, request, timeout)
+            return await self._exchange(request, deadline - now())
         except TertuliaError as error:
-            self._untrusted = self._untrusted | {endpoint} if error.code == UNTRUSTED else set()
-            # If no node is trusted, the client is misconfigured, and waiting would only hide that.
-            if self._untrusted.issuperset(self._transport.endpoints):
-                error.retryable = False
+            if error.status != 401 or not credentials.source:
+                raise
+            if credentials.token == token:
+                await credentials.refresh(deadline - now())
+            if credentials.token == token:
+                raise
+        return await self._exchange(request, timeout)
+
+    async def _exchange(self, request: Request, timeout: float) -> Response:
+        transport = self._transport
+        self._index = transport.current
+        endpoint = transport.endpoints[self._index]
+        started = now()
+        try:
+            response = await transport.exchange(endpoint, request, timeout)
+        except TertuliaError as error:
+            # An idle worker may have had no response yet, but only a broker holds a poll open.
+            is_long = request.expects == "messages" and now() - started > 1
+            transport.is_connected |= is_long and error.code != UNTRUSTED
+            self._classify(endpoint, error)
             raise
+        transport.is_connected = True
+        return response
+
+    def _classify(self, endpoint: str, error: TertuliaError) -> None:
+        """Decides whether errors are retryable that are routine only for a client that worked."""
+        transport = self._transport
+        # A proxy's limit on the size of a request does not go away.
+        is_refused = error.code == UNEXPECTED and not error.retryable and error.status != 413
+        if is_refused or error.code == UNTRUSTED:
+            self._misconfigured.add(endpoint)
+            # If no endpoint has ever worked, waiting would only hide a wrong URL or CA.
+            has_others = not self._misconfigured.issuperset(transport.endpoints)
+            error.retryable = transport.is_connected or has_others
+            return
+        self._misconfigured.clear()
+        if error.status == 401 and transport.credentials.source and transport.is_connected:
+            self._renewal_deadline = self._renewal_deadline or now() + TOKEN_RENEWAL_SECONDS
+            error.retryable = now() < self._renewal_deadline
 
     async def back_off(self, error: TertuliaError, deadline: float) -> None:
         """Prepares the attempt after a retryable error. Returns by `deadline`."""
@@ -207,21 +261,28 @@ def _parse(endpoint: str, request: Request, response: httpx.Response) -> Respons
     except ValueError:
         body = None
     status, request_id = response.status_code, response.headers.get("X-Request-Id")
-    if response.is_success and isinstance(body, dict):
-        entries = body.get(request.expects) if request.expects else []
-        if isinstance(entries, list):
-            return Response(entries, request_id, body)
+    if not request.expects:
+        if status == 204:
+            return Response([], request_id, {})
+    elif response.is_success and isinstance(body, dict) and request.expects in body:
+        entries = body[request.expects]
+        return Response(entries if isinstance(entries, list) else [], request_id, body)
 
-    if isinstance(body, dict) and isinstance(body.get("code"), str):
+    fields = {}
+    if isinstance(body, dict) and {"code", "detail", "retryable"} <= body.keys():
         kind = error_class(status, body.get("outcome"))
         code, detail = body["code"], str(body.get("detail", ""))
+        fields = {error["field"]: error["message"] for error in body.get("errors", [])}
+        detail += "".join(
+            f"; {name}: {text}" for name, text in fields.items() if text not in detail
+        )
         retryable = bool(body.get("retryable"))
         request_id = body.get("request_id", request_id)
     else:
         # A proxy responded, and it may have forwarded the request first.
         is_ambiguous = response.is_success or response.is_server_error
         kind = error_class(status, "unknown" if is_ambiguous else None)
-        code = "unexpected-response"
+        code = UNEXPECTED
         detail = f"unexpected HTTP {status} response from {endpoint}; check the URL and any proxy"
         retryable = is_ambiguous or status in (408, 429)
     retry_after = response.headers.get("Retry-After", "")
@@ -232,4 +293,5 @@ def _parse(endpoint: str, request: Request, response: httpx.Response) -> Respons
         request_id=request_id,
         retryable=retryable,
         retry_after=int(retry_after) if retry_after.isdecimal() else 0,
+        fields=fields,
     )

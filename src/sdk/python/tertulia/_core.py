@@ -1,0 +1,101 @@
+"""What the blocking client and the asyncio client have in common."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from ._batcher import Batcher, Item
+from ._config import Config
+from ._consumer import Consumer
+from ._errors import Conflict, InvalidRequest, TertuliaError, closed_error, logger
+from ._requests import IMMUTABLE_SETTINGS, suggest_settings
+from ._sender import SendResult
+from ._tasks import spawn, wait_all
+from ._transport import Request, Transport
+from ._worker import Worker
+
+BATCH_MESSAGES_MAX = 100
+
+
+class Core:
+    """The state and operations that both clients share. It belongs to one event loop."""
+
+    def __init__(self, config: Config) -> None:
+        self._transport = Transport(config)
+        self.worker = Worker(self._transport)
+        self._senders: dict[str, Batcher] = {}
+        self._consumers: dict[Consumer, asyncio.Task[None]] = {}
+        self._calls: set[asyncio.Task[Any]] = set()
+        self._closing: asyncio.Task[None] | None = None
+        self._is_closed = False
+
+    async def call(self, request: Request) -> None:
+        if self._is_closed:
+            raise closed_error()
+        await spawn(self._calls, self._transport.call(request, self._transport.timeout))
+
+    async def declare(self, request: Request) -> None:
+        try:
+            await self.call(request)
+        except InvalidRequest as error:
+            suggest_settings(error)
+            raise
+        except Conflict as error:
+            is_tuned = error.code == "config-conflict" and error.fields
+            if not is_tuned or error.fields.keys() & IMMUTABLE_SETTINGS:
+                raise
+            logger.warning(
+                "%s keeps its current settings; update it or the declaration: %s",
+                request.path.removeprefix("/v1/"),
+                "; ".join(f"{name}: {text}" for name, text in error.fields.items()),
+            )
+
+    async def send(self, path: str, item: Item) -> dict[str, Any]:
+        if self._is_closed:
+            raise closed_error()
+        if path not in self._senders:
+            self._senders[path] = Batcher(
+                self._transport, f"{path}/messages", "messages", BATCH_MESSAGES_MAX
+            )
+        return await self._senders[path].submit(item)
+
+    async def send_batch(self, path: str, items: list[Item]) -> list[dict[str, Any]]:
+        sends = (self.send(path, item) for item in items)
+        entries = await asyncio.gather(*sends, return_exceptions=True)
+        for error in entries:
+            if isinstance(error, BaseException):
+                if not isinstance(error, TertuliaError):  # A body could not be encoded.
+                    error = InvalidRequest(str(error), code="validation-failed")
+                error.results = [
+                    SendResult._parse(it) if isinstance(it, dict) else it for it in entries
+                ]
+                raise error
+        return [entry for entry in entries if isinstance(entry, dict)]
+
+    async def run(self, consumer: Consumer) -> None:
+        """Runs a consumer. If cancelled, still shuts it down, but without a grace period."""
+        if self._closing:
+            raise closed_error()
+        task = self._consumers[consumer] = asyncio.create_task(consumer.run())
+        task.add_done_callback(lambda _: self._consumers.pop(consumer))
+        try:
+            await wait_all([task])
+        except asyncio.CancelledError:
+            consumer.stop(skip_grace=True)
+            await wait_all([task])
+            raise
+        task.result()
+
+    async def close(self) -> None:
+        self._closing = self._closing or asyncio.create_task(self._close())
+        await asyncio.shield(self._closing)
+
+    async def _close(self) -> None:
+        for consumer in self._consumers:
+            consumer.stop()
+        # Handlers may send messages until their consumers have stopped.
+        await wait_all(self._consumers.values())
+        self._is_closed = True
+        await asyncio.gather(wait_all(self._calls), *(it.close() for it in self._senders.values()))
+        await self._transport.close()

@@ -1,0 +1,312 @@
+"""Polls one queue or subscription for messages, and settles their leases.
+
+Each batch of acknowledgments is sent in a poll that does not wait, and that asks for as many
+messages as it acknowledges. A long poll fills the capacity that these polls leave free.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import random
+import secrets
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from ._batcher import Attempt, Item
+from ._errors import OutcomeUnknown, TertuliaError
+from ._message import BaseMessage
+from ._settler import POLL_MESSAGES_MAX, Settler
+from ._tasks import cancel_all, now, spawn, wait_all
+from ._transport import ATTEMPT_SECONDS, Failover, Request, Response, Source, source_path
+
+if TYPE_CHECKING:
+    from ._consumer import Consumer
+
+# How long a shutdown tries to find out what an aborted poll has leased.
+RECOVERY_SECONDS = 10
+
+Settlement = Callable[[str], Awaitable[None]]
+
+
+@dataclass(eq=False, repr=False, slots=True)
+class Lease:
+    receiver: Receiver
+    message: BaseMessage[Any]
+    receipt: str
+    is_lost: bool = False
+    is_verifying: bool = False
+    # Whether the lease has been settled or abandoned, so that nothing more may be sent for it.
+    is_closed: bool = False
+
+
+@dataclass(eq=False, repr=False)
+class _Poll:
+    """Keeps its key and size across retries, so that any node returns the same messages."""
+
+    size: int
+    # The results of the acknowledgments that its first attempt carries.
+    acks: tuple[asyncio.Future[Any], ...] = ()
+    key: str = field(default_factory=lambda: secrets.token_hex(16))
+    # The watchdog's count when the last attempt was written.
+    blocked_seconds: float = 0
+    # Whether the watchdog has made an attempt since then.
+    is_repeated: bool = False
+
+
+class Receiver:
+    def __init__(
+        self, consumer: Consumer, source: Source, handler: Callable[[Any], object]
+    ) -> None:
+        self.consumer = consumer
+        self.source = source
+        self.handler = handler
+        self.path = source_path(source)
+        self._worker = consumer.worker
+        self._transport = consumer.worker.transport
+        self._settler = Settler(self._transport, self.path, self._send_acks)
+        # The unsettled leases, by receipt.
+        self.leases: dict[str, Lease] = {}
+        # The polls that may have leased messages and have no response yet, by key.
+        self.open_polls: dict[str, _Poll] = {}
+        self._settlements: set[asyncio.Task[Any]] = set()
+        # The first attempts of polls with acknowledgments, and all other polls.
+        self._ack_polls: set[asyncio.Task[Any]] = set()
+        self._polls: set[asyncio.Task[Any]] = set()
+        self._verifications: set[asyncio.Task[Any]] = set()
+        self._lease_seconds = 1
+        self.may_poll = asyncio.Event()
+
+    def register(self) -> None:
+        """Tells a new watchdog about this receiver, and has it extend any leases at once."""
+        watchdog = self._worker.watchdog
+        options = self.consumer.options
+        watchdog.tell("source", id(self), self.path, options.max_processing, options.kill_after)
+        remaining = self._lease_seconds * 2 / 3
+        if leases := [(key, it.message.uuid, remaining) for key, it in self.leases.items()]:
+            watchdog.tell("hold", id(self), self._lease_seconds, leases)
+
+    def is_receiving(self) -> bool:
+        return bool(self._polls or self._ack_polls)
+
+    def _is_paused(self) -> bool:
+        return self.consumer.stopping.done() or self._worker.suspect is not None
+
+    def _spawn_poll(self, tasks: set[asyncio.Task[Any]], poll: Any) -> asyncio.Task[Any]:
+        task = spawn(tasks, poll)
+        task.add_done_callback(lambda _: self._worker.isolate())
+        return task
+
+    async def poll_forever(self) -> None:
+        await self._worker.watchdog.ready.wait()
+        while not self.consumer.stopping.done():
+            size = min(self._free_capacity(), POLL_MESSAGES_MAX)
+            if size <= 0 or self._is_paused():
+                self.may_poll.clear()
+                await self.may_poll.wait()
+                continue
+            started = now()
+            poll = self._poll(_Poll(size), self._worker.poll_seconds())
+            if not await self._spawn_poll(self._polls, poll) and now() - started < 1:
+                # A node that is shutting down ends long polls immediately.
+                await asyncio.sleep(random.uniform(0.1, 0.2))
+
+    def _free_capacity(self) -> int:
+        # If an acknowledgment ends before its poll does, the poll may still bring a message for it.
+        reserved = sum(ack.done() for poll in self.open_polls.values() for ack in poll.acks)
+        options = self.consumer.options
+        return options.concurrency + options.prefetch - len(self.leases) - reserved
+
+    async def _poll(self, poll: _Poll, wait_seconds: int) -> bool:
+        """Retries one poll until it succeeds, and returns whether it got any messages."""
+        failover = Failover(self._transport)
+        is_replay = poll.key in self.open_polls
+        while is_replay or not self._is_paused():
+            request = self._poll_request(poll, 0 if self._is_paused() else wait_seconds)
+            try:
+                response = await failover.attempt(request, ATTEMPT_SECONDS + wait_seconds)
+            except TertuliaError as error:
+                is_replay |= isinstance(error, OutcomeUnknown) or poll.is_repeated
+                if not (is_replay and error.retryable):
+                    self._end_poll(poll)
+                if not error.retryable:
+                    raise
+                self.consumer.report(error)
+                await failover.back_off(error, math.inf)
+            else:
+                if not self._is_stale(poll, response):
+                    self._accept(poll, response.entries, is_replay)
+                    return bool(response.entries)
+                is_replay = True
+        return False
+
+    def _is_stale(self, poll: _Poll, response: Response) -> bool:
+        """Returns whether a blocked interpreter may have left the response unread for too long."""
+        blocked_ms = 1000 * (self._worker.watchdog.blocked_seconds() - poll.blocked_seconds)
+        return poll.is_repeated or any(
+            blocked_ms > fields["lease_remaining_ms"] / 3 for fields in response.entries[:1]
+        )
+
+    async def _send_acks(self, acks: list[Item], request: Request, attempt: Attempt) -> Response:
+        """Only the first attempt is a poll, so that a failing poll cannot hold up its acks."""
+        response: Response | None = None
+        if acks[0].last_error is None:
+            poll = self._poll_with_acks(acks, request, attempt)
+            response = await self._spawn_poll(self._ack_polls, poll)
+        return response or await attempt(request)
+
+    async def _poll_with_acks(
+        self, acks: list[Item], settlements: Request, attempt: Attempt
+    ) -> Response | None:
+        """Returns the results of `settlements`, or None if it must be sent by itself."""
+        if self._is_paused():
+            return None
+        poll = _Poll(len(acks), tuple(ack.result for ack in acks))
+        try:
+            response = await attempt(self._poll_request(poll, 0, settlements))
+        except TertuliaError as error:
+            if isinstance(error, OutcomeUnknown) or poll.is_repeated:
+                self._spawn_poll(self._polls, self._recover(poll))
+            else:
+                self._end_poll(poll)
+            if error.retryable:
+                raise
+            return None
+        if self._is_stale(poll, response):
+            self._spawn_poll(self._polls, self._recover(poll))
+        else:
+            self._accept(poll, response.entries, is_replay=False)
+        settled = response.body.get("settlements")
+        return replace(response, entries=settled["results"]) if settled else None
+
+    async def _recover(self, poll: _Poll) -> None:
+        """Gets the messages of a poll whose response was lost, once there is room for them."""
+        await wait_all(poll.acks)
+        try:
+            await self._poll(poll, wait_seconds=0)
+        except TertuliaError as error:  # If it persists, the next long poll raises it.
+            self.consumer.report(error)
+
+    def _poll_request(
+        self, poll: _Poll, wait_seconds: int, settlements: Request | None = None
+    ) -> Request:
+        def on_write() -> None:
+            if settlements:
+                settlements.on_write()
+            watchdog = self._worker.watchdog
+            watchdog.tell("poll", poll.key, id(self), poll.size, wait_seconds)
+            watchdog.flush()
+            poll.blocked_seconds = watchdog.blocked_seconds()
+            poll.is_repeated = False
+            self.open_polls[poll.key] = poll
+
+        rest = b',"settlements":' + settlements.body if settlements else b""
+        body = b'{"max_messages":%d,"wait_seconds":%d%b}' % (poll.size, wait_seconds, rest)
+        headers = {"Idempotency-Key": poll.key}
+        return Request("POST", f"{self.path}/leases", body, headers, "messages", on_write)
+
+    def _end_poll(self, poll: _Poll) -> None:
+        self.open_polls.pop(poll.key, None)
+        self._worker.watchdog.tell("polled", poll.key)
+        self.may_poll.set()
+
+    def _accept(self, poll: _Poll, entries: list[dict[str, Any]], is_replay: bool) -> None:
+        self._end_poll(poll)
+        watchdog = self._worker.watchdog
+        if held := [(it["receipt"], it["uuid"], it["lease_remaining_ms"] / 1000) for it in entries]:
+            # A replayed lease is already partly used, so it understates the queue's setting.
+            least = self._lease_seconds if is_replay else 1
+            self._lease_seconds = max(math.ceil(held[-1][2]), least)
+            watchdog.tell("hold", id(self), self._lease_seconds, held)
+        watchdog.flush()
+        groups = [fields["group_id"] for fields in entries if "group_id" in fields]
+        if len(set(groups)) < len(groups):
+            self._worker.unordered.add(self.path)
+        for fields in entries:
+            if not isinstance(self.source, str):
+                fields.setdefault("topic", self.source[0])
+            lease = Lease(self, self.consumer.runner.message(fields), fields["receipt"])
+            self.leases[lease.receipt] = lease
+            self._worker.admit(lease)
+        self._worker.dispatch()
+
+    def verify(self, lease: Lease) -> None:
+        """Finds out why another message of a running group has arrived.
+
+        Either the lease has been lost, or the source does not order its groups.
+        """
+        if not (lease.is_verifying or lease.is_lost or lease.is_closed):
+            lease.is_verifying = True
+            spawn(self._verifications, self._verify(lease))
+
+    async def _verify(self, lease: Lease) -> None:
+        try:
+            await self._settler.extend(lease.receipt, self._lease_seconds)
+        except TertuliaError as error:
+            lease.is_verifying = False
+            if error.code == "lease-lost":
+                self.consumer.lose(lease, "the next message of its group was received")
+        else:
+            self._worker.unordered.add(self.path)
+            self._worker.dispatch()
+
+    def ack(self, lease: Lease) -> None:
+        self.close(lease, self._settler.ack)
+
+    def release(
+        self, lease: Lease, outcome: str, reason: str | None = None, delay: int | None = None
+    ) -> None:
+        release = partial(self._settler.release, outcome=outcome, reason=reason, delay=delay)
+        self.close(lease, None if lease.is_lost else release)
+
+    def close(self, lease: Lease, settlement: Settlement | None = None) -> None:
+        """Stops extending a lease and frees its capacity, once `settlement` has ended."""
+        lease.is_closed = True
+        spawn(self._settlements, self._settle(lease, settlement))
+
+    async def _settle(self, lease: Lease, settlement: Settlement | None) -> None:
+        # A finished job is not given up during an outage that its lease can outlast.
+        deadline = now() + self._lease_seconds
+        try:
+            while settlement:
+                try:
+                    return await settlement(lease.receipt)
+                except TertuliaError as error:
+                    if error.code != "lease-lost":
+                        self.consumer.report(error, lease.message)
+                    elif not lease.is_lost:
+                        self.consumer.report_lost(lease, "its lease ended before it was settled")
+                    if not error.retryable or self.consumer.stopping.done() or now() > deadline:
+                        break
+        finally:
+            self.leases.pop(lease.receipt, None)
+            self._worker.watchdog.dropped.append(lease.receipt)
+            self.may_poll.set()
+            self._worker.isolate()
+        return None
+
+    async def stop_receiving(self) -> None:
+        """Aborts the polls, and finds out what they have leased."""
+        await cancel_all(self._polls)
+        await wait_all(self._ack_polls)
+        await cancel_all(self._polls)
+        polls = map(self._repeat_at_shutdown, self.open_polls.values())
+        await wait_all([self._spawn_poll(self._polls, poll) for poll in polls])
+
+    async def _repeat_at_shutdown(self, poll: _Poll) -> None:
+        request = self._poll_request(poll, wait_seconds=0)
+        try:
+            timeout = min(self._transport.timeout, RECOVERY_SECONDS)
+            response = await self._transport.call(request, timeout, RECOVERY_SECONDS / 2)
+            self._accept(poll, response.entries, is_replay=True)
+        except TertuliaError as error:
+            self.consumer.report(error)
+
+    async def settled(self) -> None:
+        await wait_all(self._settlements)
+
+    async def shut_down(self) -> None:
+        await cancel_all(self._polls | self._ack_polls | self._settlements | self._verifications)
+        await self._settler.close()

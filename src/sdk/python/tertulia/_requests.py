@@ -1,0 +1,89 @@
+"""Builds the requests that declare resources and that change stored messages."""
+
+from __future__ import annotations
+
+import difflib
+import re
+from collections.abc import Mapping
+from datetime import datetime, timedelta
+from typing import Any, TypedDict
+
+from ._errors import InvalidRequest
+from ._sender import MessageOptions, OutgoingMessage, message_fields
+from ._transport import Request, Source, check_name, source_path, topic_path
+from ._values import Duration, body_fields, check_options, encode, timestamp, whole_seconds
+
+IMMUTABLE_SETTINGS = {"deliver_to", "filter", "ordering", "replicas", "start", "start_at"}
+# Only for suggestions. The broker decides what is valid, because a newer one has more settings.
+_SETTINGS = """
+    backoff_max_seconds backoff_min_seconds content_dedup dead_letter_expired
+    dead_letter_on_receive dead_letter_queue dedup_scope dedup_window_seconds delay_seconds
+    deliver_to filter idle_seconds keep_seconds lease_seconds max_bytes max_failures max_in_flight
+    max_in_flight_per_group max_message_bytes max_renewal_seconds ordering paused
+    rate_limit_messages rate_limit_seconds replicas retention_seconds start start_at wait_seconds
+"""
+
+
+class ScheduleOptions(MessageOptions, total=False):
+    """The optional keyword arguments of `ensure_schedule`."""
+
+    topic: bool
+    time_zone: str
+    catch_up_seconds: Duration
+    paused: bool
+
+
+class DeliveryTime(TypedDict, total=False):
+    """The keyword arguments of `reschedule`."""
+
+    delay: Duration | None
+    deliver_at: datetime | None
+
+
+def declare(path: str, config: Mapping[str, object]) -> Request:
+    settings = dict(config)
+    for name, value in config.items():
+        if isinstance(value, timedelta):
+            settings[name] = whole_seconds(name, value)
+        elif isinstance(value, datetime):
+            settings[name] = timestamp(name, value)
+    return Request("PUT", path, encode(settings), {}, "config")
+
+
+def suggest_settings(error: InvalidRequest) -> None:
+    for name, text in error.fields.items():
+        similar = difflib.get_close_matches(name, _SETTINGS.split(), n=1, cutoff=0.5)
+        if text.startswith("unknown field") and similar not in ([], [name]):
+            error.detail += f"; instead of {name!r}, did you mean {similar[0]!r}?"
+
+
+def declare_schedule(
+    target: str, name: str, cron: str, body: object, options: Mapping[str, Any]
+) -> Request:
+    if isinstance(body, OutgoingMessage):
+        return declare_schedule(target, name, cron, body.body, {**options, **body.options})
+    check_options(options, ScheduleOptions.__optional_keys__)
+    config = dict(options, cron=cron)
+    path = topic_path(target) if config.pop("topic", False) else source_path(target)
+    message = {key: config.pop(key) for key in options.keys() & MessageOptions.__optional_keys__}
+    config["message"] = message_fields(message) | body_fields(body)
+    return declare(f"{path}/schedules/{check_name(name)}", config)
+
+
+def cancel(source: Source, message_id: str) -> Request:
+    return Request("DELETE", _message_path(source, message_id), b"", {})
+
+
+def reschedule(source: Source, message_id: str, when: DeliveryTime) -> Request:
+    check_options(when, DeliveryTime.__optional_keys__)
+    if len(fields := message_fields(when)) != 1:
+        raise TypeError("pass either delay or deliver_at")
+    return Request("PATCH", _message_path(source, message_id), encode(fields), {}, "ready_at")
+
+
+def _message_path(source: Source, message_id: str) -> str:
+    # An empty id or ".." would address all messages, or the queue itself.
+    if not isinstance(message_id, str) or not re.fullmatch(r"[\w-][\w.-]*", message_id):
+        detail = "invalid message id; pass the id that send returned"
+        raise InvalidRequest(detail, code="validation-failed")
+    return f"{source_path(source)}/messages/{message_id}"
