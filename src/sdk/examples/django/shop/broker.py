@@ -1,0 +1,8 @@
+from functools import cache
+
+import tertulia
+
+
+@cache
+def client():
+    return tertulia.connect()
