@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import json
 import os
+import random
 import signal
 import socket
 import sys
@@ -70,7 +72,7 @@ class Watchdog:
         in_use = (self._transport.current, self._transport.credentials.token)
         if in_use != self._in_use:
             self._in_use = in_use
-            self.tell("use", *in_use)
+            self._commands.insert(0, ("use", *in_use))
         line = json.dumps([*self._commands, ("drop", self.dropped)]).encode() + b"\n"
         self._commands.clear()
         self.dropped.clear()
@@ -84,14 +86,14 @@ class Watchdog:
             channel.setblocking(False)
 
     async def _supervise(self) -> None:
-        while True:
+        for restarts in itertools.count():
             self._has_responded = False
             with contextlib.suppress(OSError):
                 await self._serve(_start_process)
             if not self._has_responded:
                 break
             logger.warning("the watchdog process has ended; starting another one")
-            await asyncio.sleep(_renewer.TICK_SECONDS)
+            await asyncio.sleep(random.uniform(0, min(restarts / 10, 1)))
         logger.warning(
             "cannot start the watchdog process, so leases will expire if a handler holds the GIL"
         )
