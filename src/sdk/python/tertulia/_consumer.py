@@ -112,7 +112,7 @@ def report(
 @dataclass(eq=False, repr=False, slots=True)
 class _Job:
     outcome: Outcome
-    # Fires at `max_processing` or, once the job is cancelled, at the end of its grace period.
+    # Fires at `max_processing` and then at the end of the grace period.
     timer: asyncio.TimerHandle
     is_cancelled: bool = False
     is_stuck: bool = False
@@ -254,7 +254,8 @@ class Consumer:
             return
         lease.is_lost = True
         if lease in self._jobs:
-            self._cancel(lease, self._interrupt_lost)
+            # The handler keeps its time limit, because an outage is not its fault.
+            self._cancel(lease)
         else:
             self.waiting.remove(lease)
             lease.receiver.close(lease)
@@ -269,24 +270,15 @@ class Consumer:
         elif not job.outcome.done():
             # The lease is kept until the handler stops, so that no other worker overlaps with it.
             job.failure = f"the handler exceeded max_processing ({limit:g} s)"
-            self._cancel(lease, self._give_up)
+            # Even without a grace period, a handler needs a moment to react.
+            job.timer = self._loop.call_later(max(self.options.grace, 1), self._give_up, lease)
+            self._cancel(lease)
             self.runner.interrupt(job.outcome)
             self.report_lost(lease, job.failure)
 
-    def _cancel(self, lease: Lease, after_grace: Callable[[Lease], None] | None = None) -> None:
-        job = self._jobs[lease]
-        if not job.is_cancelled:
-            job.is_cancelled = True
-            job.timer.cancel()
-            if after_grace:
-                # Even without a grace period, a handler needs a moment to react.
-                job.timer = self._loop.call_later(max(self.options.grace, 1), after_grace, lease)
-            self.runner.notify(lease.message)
-
-    def _interrupt_lost(self, lease: Lease) -> None:
-        job = self._jobs[lease]
-        self.runner.interrupt(job.outcome)
-        job.timer = self._loop.call_later(CANCEL_SECONDS, self._give_up, lease)
+    def _cancel(self, lease: Lease) -> None:
+        self._jobs[lease].is_cancelled = True
+        self.runner.notify(lease.message)
 
     def _give_up(self, lease: Lease) -> None:
         job = self._jobs[lease]
@@ -297,7 +289,7 @@ class Consumer:
         if not self._stuck:
             self._stuck = HandlerStuck(
                 f"the handler of message {lease.message.uuid} in {queue} did not stop when it was "
-                f"cancelled, because {job.failure or 'its lease was lost'}; restart the process, "
+                f"cancelled, because {job.failure}; restart the process, "
                 "and make the handler check message.cancelled or use timeouts",
                 code="handler-stuck",
             )
