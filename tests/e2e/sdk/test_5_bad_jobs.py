@@ -46,14 +46,30 @@ def test_23_hung_handler_ends_a_script_with_an_error(driver):
 
 
 @for_all_clients
+def test_23_lost_lease_stops_no_worker_within_max_processing(driver):
+    queue = driver.queue(lease_seconds=SHORT_LEASE_SECONDS, **NO_RETRY)
+    queue.fill(1, action="hang")
+    client = driver.connect().consume(queue, concurrency=2, grace=1)
+    queue.force_release(client.wait_for("handling")[0]["id"])
+    client.wait_for("error", type="LeaseLost")
+    # These jobs run one at a time, and so outlast the grace period.
+    slow = queue.fill(6, action="slow")
+    client.wait_for("handling", 1 + len(slow))
+    client.command("finish")
+    client.stop()
+
+
+@for_all_clients
 def test_23_hung_handler_with_a_lost_lease_does_not_fail_its_neighbors(driver):
+    """The neighbors start a whole lease later, so they are within their own time limit when the worker gives up."""
     queue, neighbors = driver.queue(lease_seconds=SHORT_LEASE_SECONDS, **NO_RETRY), driver.queue()
     queue.fill(1, action="hang")
-    client = driver.connect().consume({queue, neighbors}, "wait", concurrency=3, prefetch=2, grace=1)
+    client = driver.connect().consume({queue, neighbors}, "wait", concurrency=3, prefetch=2, grace=1,
+                                      max_processing=2 * SHORT_LEASE_SECONDS)
     [event] = client.wait_for("handling")
-    neighbors.fill(5)
-    client.wait_for("handling", 2)
+    queue.wait_out_leases()
     queue.force_release(event["id"])
+    neighbors.fill(5)
     assert client.wait_for("stopped")[0]["error"]["type"] == "HandlerStuck"
     neighbors.expect(ready=5)
     queue.expect(retrying=1, failure_count=1)

@@ -52,9 +52,9 @@ export interface ConsumerContext extends TracingOptions {
 interface Run {
   lease: Lease;
   groupKey: string | undefined;
-  /** Enforces `maxProcessing`, and after that or a lost lease, the grace period. */
+  /** Enforces `maxProcessing`, and after that, the grace period. */
   timer: Timer;
-  /** `overdue`: it has timed out or lost its lease. `stuck`: its consumer has given up on it. */
+  /** `overdue`: it has timed out. `stuck`: its consumer has given up on it. */
   state: "healthy" | "overdue" | "stuck";
   /** The outcome, if the handler no longer decides it. */
   failure?: Release;
@@ -184,11 +184,9 @@ export class Consumer {
     this.#prefetched.add(lease);
   }
 
-  /** Reacts to the loss of a lease. */
+  /** Reacts to the loss of a lease. A running handler keeps its time limit. */
   discard(lease: Lease): void {
-    const run = this.#running.get(lease);
-    if (run) this.#expectStop(run);
-    else this.#settle(lease, { outcome: "requeue" });
+    if (!this.#running.has(lease)) this.#settle(lease, { outcome: "requeue" });
   }
 
   findSuspect(): Lease | undefined {
@@ -289,7 +287,6 @@ export class Consumer {
 
   /** Gives a cancelled handler the grace period, and then shuts the consumer down. */
   #expectStop(run: Run): void {
-    if (run.state !== "healthy") return;
     this.#enter(run, "overdue");
     run.timer = new Timer(Math.max(this.limits.graceMs, CANCELLATION_TIMEOUT_MS), () => {
       this.#enter(run, "stuck");
