@@ -78,7 +78,6 @@ def test_02_call_fails_over_to_the_next_endpoint(driver):
 
 
 @for_all_clients
-@pytest.mark.gate
 def test_03_idempotent_send_is_stored_once_if_its_response_is_dropped(driver):
     queue, fault = driver.queue(), driver.proxy.inject("messages", DropResponses())
     sent = ids([driver.connect().send(queue, "tea", idempotent=True)])

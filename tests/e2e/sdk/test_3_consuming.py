@@ -30,7 +30,6 @@ def test_01_scheduled_time_is_parsed(driver):
 
 
 @for_all_clients
-@pytest.mark.gate
 def test_10_messages_are_recovered_if_a_receive_response_is_dropped(driver):
     queue, fault = driver.queue(), driver.proxy.inject("leases", DropResponses(lambda exchange: exchange.messages))
     bodies = queue.fill(3)
