@@ -14,9 +14,6 @@ use tokio::time::{sleep, timeout};
 const QUEUE: &str = "/queues/inbox";
 /// Enough for every node to lose one of them.
 const TOPICS: usize = 10;
-fn knob(name: &str, default: u64) -> u64 {
-    crate::env_number(name).unwrap_or(default)
-}
 
 slow_tests! {
     h155_late_publish_is_forwarded: run_on_each_node();
@@ -51,22 +48,16 @@ async fn publish_out_of_order(script: Rc<Script>, a: usize) -> TestResult {
         publish(a, topic, "copy.first", 1, "all").await?;
     }
     script.heal().await;
-    script
-        .inject(vec![Fault::SlowCommits {
-            node: a,
-            commit_ms: knob("K_COMMIT", 100),
-            ms: UNTIL_HEALED_MS,
-        }])
-        .await;
+    script.inject(vec![Fault::SlowCommits { node: a, commit_ms: 100, ms: UNTIL_HEALED_MS }]).await;
     let is_member = async || {
         script.get(b, "/cluster/layout").await.is_ok_and(|it| it["members"][3].is_object())
     };
     let growth = async { while !is_member().await {} };
     timeout(RECOVERY_TIMEOUT, growth).await.map_err(|_| "the cluster did not grow")?;
-    script.inject(vec![Fault::Hold { from: a, to: c, ms: knob("K_HOLD", 1_500) }]).await;
+    script.inject(vec![Fault::Hold { from: a, to: c, ms: 1_500 }]).await;
     let late = join_all((0..TOPICS).map(|topic| publish(a, topic, "copy.late", 1, "all")));
     let overtake = async |topic| {
-        sleep(Duration::from_millis(knob("K_GAP", 10))).await;
+        sleep(Duration::from_millis(10)).await;
         publish(a, topic, "skip", 1, "quorum").await?;
         publish(b, topic, "copy.other", CLOSE_GAPS_AFTER_MESSAGES, "quorum").await
     };
