@@ -11,7 +11,6 @@ from . import _requests
 from ._config import Config, ConnectOptions, resolve
 from ._consumer import ConsumeOptions, Consumer, Options, collect_handlers
 from ._core import Core
-from ._host import exiting_if_stuck
 from ._message import AsyncMessage
 from ._requests import DeliveryTime, ScheduleOptions
 from ._runners import TaskRunner
@@ -79,7 +78,7 @@ class AsyncClient:
         """See `Client.publish_batch`."""
         return await self._send_batch("publish", topic, messages)
 
-    async def cancel(self, queue: str, id: str) -> None:
+    async def cancel(self, queue: Source, id: str) -> None:
         """See `Client.cancel`."""
         await self._core.call(_requests.cancel(queue, id))
 
@@ -122,7 +121,8 @@ class AsyncClient:
         handlers = collect_handlers(source, handler)
         consumer = Consumer(self._core.worker, handlers, TaskRunner(self._tracing), settings)
         loop = asyncio.get_running_loop()
-        with exiting_if_stuck(settings.standalone), ExitStack() as stack:
+        with ExitStack() as stack:
+            stack.callback(consumer.allow_exit)
             if stop is None:
                 stack.enter_context(
                     on_shutdown_signal(lambda: loop.call_soon_threadsafe(consumer.signal))

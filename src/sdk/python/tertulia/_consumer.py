@@ -14,8 +14,17 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Protocol, TypedDict
 
-from ._errors import HandlerStuck, LeaseLost, Postpone, Reject, Retry, TertuliaError, logger
-from ._host import is_standalone
+from ._errors import (
+    HandlerStuck,
+    LeaseLost,
+    NotFound,
+    Postpone,
+    Reject,
+    Retry,
+    TertuliaError,
+    logger,
+)
+from ._host import detach_executor, is_standalone, skip_handlers_at_exit
 from ._message import BaseMessage
 from ._receiver import Lease, Receiver
 from ._tasks import cancel_all, now, wait_all
@@ -27,6 +36,11 @@ from ._worker import Worker
 CANCEL_SECONDS = 2
 # How long a message stays in its queue if an abandoned handler still works on it or its group.
 REQUEUE_DELAY_SECONDS = 5
+
+SOURCE_HINT = (
+    "a list or tuple means (topic, subscription); for several queues, "
+    'pass a dict of handlers, such as {"a": handler, "b": handler}'
+)
 
 # Takes an error and the message that it concerns, which is None for a failed poll.
 ErrorCallback = Callable[[BaseException, Any], object]
@@ -76,6 +90,7 @@ class Options:
         if inspect.iscoroutinefunction(on_error):
             raise TypeError("on_error must be a plain function, not a coroutine function")
         standalone = given.get("standalone")
+        self.is_standalone_explicit = standalone is not None
         # None if there may be a host.
         self.standalone = True if standalone is None and is_standalone() else standalone
         # For how long the interpreter may be blocked before the process is killed.
@@ -84,6 +99,8 @@ class Options:
 
 def collect_handlers(source: Source | Handlers, handler: Any) -> Handlers:
     if not isinstance(source, Mapping):
+        if not isinstance(source, str) and len(source) != 2:
+            raise TypeError(SOURCE_HINT)
         source = {source if isinstance(source, str) else tuple(source): handler}
     elif handler is not None:
         source = {}
@@ -135,6 +152,7 @@ class Consumer:
         self._grace_over: asyncio.Future[None] = self._loop.create_future()
         self._stuck: HandlerStuck | None = None
         self._is_stop_requested = False
+        self._has_interrupted = False
         self._signals = 0
 
     def stop(self, *, skip_grace: bool = False) -> None:
@@ -181,7 +199,18 @@ class Consumer:
                     await self.worker.leave(self)
         errors = [task.exception() for task in tasks if task.done() and not task.cancelled()]
         for error in filter(None, [self._stuck, *errors]):
+            if isinstance(error, NotFound) and error.code == "topic-not-found":
+                error.detail += f"; {SOURCE_HINT}"
             raise error
+
+    def allow_exit(self) -> None:
+        """Keeps leftover handlers from holding up the exit. Runs in the caller of `consume`."""
+        standalone = self.options.standalone
+        is_explicit = self.options.is_standalone_explicit
+        if self._stuck or (standalone and self._has_interrupted):
+            detach_executor()
+            if standalone is not False:
+                skip_handlers_at_exit(bool(standalone), is_explicit, self._stuck)
 
     def start_handlers(self) -> None:
         if not self.waiting or self.stopping.done():
@@ -309,6 +338,7 @@ class Consumer:
         await cancel_all([finished])
         for lease, outcome in healthy.items():
             if not outcome.done():
+                self._has_interrupted = True
                 self._cancel(lease)
                 self.runner.interrupt(outcome)
         await wait_all(healthy.values(), CANCEL_SECONDS)

@@ -42,13 +42,21 @@ class Core:
             suggest_settings(error)
             raise
         except Conflict as error:
-            is_tuned = error.code == "config-conflict" and error.fields
-            if not is_tuned or error.fields.keys() & IMMUTABLE_SETTINGS:
+            if error.code != "config-conflict" or not error.fields:
+                raise
+            subject = request.path.removeprefix("/v1/")
+            differences = "; ".join(f"{name}: {text}" for name, text in error.fields.items())
+            if immutable := sorted(error.fields.keys() & IMMUTABLE_SETTINGS):
+                error.detail = (
+                    f"{subject} exists with different settings ({differences}), and "
+                    f"{', '.join(immutable)} cannot be changed; "
+                    "declare the current values, or use another name"
+                )
                 raise
             logger.warning(
                 "%s keeps its current settings; update it or the declaration: %s",
-                request.path.removeprefix("/v1/"),
-                "; ".join(f"{name}: {text}" for name, text in error.fields.items()),
+                subject,
+                differences,
             )
 
     async def send(self, path: str, item: Item) -> dict[str, Any]:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import logging
 import math
+import time
 from collections.abc import Mapping, Sequence
+from datetime import datetime
 from typing import TYPE_CHECKING
 
-from ._values import Duration, seconds
+from ._values import Duration, seconds, timestamp
 
 if TYPE_CHECKING:
     from ._sender import SendResult
@@ -91,7 +93,10 @@ class HandlerStuck(TertuliaError):
     uuid: str
 
 
-def _delay_seconds(delay: Duration) -> int:
+def _delay_seconds(delay: Duration | datetime) -> int:
+    if isinstance(delay, datetime):
+        timestamp("delay", delay)  # Rejects a time without a zone.
+        delay = max(delay.timestamp() - time.time(), 0)
     if not 0 <= (number := seconds("delay", delay)) < math.inf:
         raise ValueError("delay must be a finite, non-negative number of seconds")
     return math.ceil(number)
@@ -100,7 +105,7 @@ def _delay_seconds(delay: Duration) -> int:
 class Postpone(Exception):
     """Raise this in a handler to redeliver after `delay`, without counting a failure."""
 
-    def __init__(self, delay: Duration) -> None:
+    def __init__(self, delay: Duration | datetime) -> None:
         super().__init__(delay)
         self.delay = _delay_seconds(delay)
 
@@ -108,7 +113,7 @@ class Postpone(Exception):
 class Retry(Exception):
     """Raise this in a handler to count a failure and redeliver after `delay` seconds."""
 
-    def __init__(self, delay: Duration | None = None) -> None:
+    def __init__(self, delay: Duration | datetime | None = None) -> None:
         super().__init__(delay)
         self.delay = None if delay is None else _delay_seconds(delay)
 

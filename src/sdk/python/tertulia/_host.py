@@ -13,13 +13,15 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from multiprocessing import active_children, util
 
-from ._errors import HandlerStuck
 from ._native import has_greenlets
 
 # How long a process that should be exiting has to do so by itself.
 EXIT_SECONDS = 3
+# How long an exiting process waits for the threads of cancelled handlers.
+JOIN_SECONDS = 2
 
 _is_armed = False
 
@@ -55,8 +57,8 @@ def _is_server(descriptor: int) -> bool:
 
 
 def is_standalone() -> bool:
-    """Returns whether the caller is a script that runs no other thread, task or server."""
-    if has_greenlets() or hasattr(sys, "ps1") or sys.flags.inspect:
+    """Returns whether the caller is a script that runs no other thread, task, process or server."""
+    if has_greenlets() or hasattr(sys, "ps1") or sys.flags.inspect or active_children():
         return False
     for thread in threading.enumerate():
         is_helper = thread.name.startswith(("tertulia-", "asyncio_"))
@@ -73,47 +75,59 @@ def is_standalone() -> bool:
     return not is_listening()
 
 
-@contextlib.contextmanager
-def exiting_if_stuck(standalone: bool | None) -> Iterator[None]:
-    try:
-        yield
-    except HandlerStuck as error:
-        if standalone or (standalone is None and any(map(_is_executor, threading.enumerate()))):
-            _exit_if_uncaught(error, bool(standalone))
-        raise
-
-
 def _is_executor(thread: threading.Thread) -> bool:
     target = getattr(thread, "_target", None)
     return getattr(target, "__module__", None) == "concurrent.futures.thread"
 
 
-def _has_other_work() -> bool:
-    others = set(threading.enumerate()) - {threading.main_thread()}
-    return any(not (it.daemon or _is_executor(it)) for it in others) or is_listening()
+def _joined_threads() -> set[threading.Thread]:
+    return {it for it in threading.enumerate() if not it.daemon} - {threading.main_thread()}
 
 
-def _exit_if_uncaught(error: BaseException, standalone: bool) -> None:
-    """Ends a script that has failed with `error`, if Python then waits for a stuck thread."""
-    task = current_task() if threading.current_thread() is threading.main_thread() else None
+def detach_executor() -> None:
+    """Lets `asyncio.run` return or raise although a thread of its executor is stuck."""
+    if task := current_task():
+        loop = task.get_loop()
+        if hasattr(loop, "_default_executor"):
+            getattr(loop._default_executor, "_threads", set()).clear()
+        else:  # uvloop hides its executor.
+            loop.set_default_executor(ThreadPoolExecutor(thread_name_prefix="asyncio"))
 
-    def has_failed() -> bool:
-        if task and task.done() and not task.cancelled() and not task.get_loop().is_closed():
-            # `asyncio.run` waits for its executor before it raises the error of its task.
-            waiting = [repr(it.get_coro()) for it in asyncio.all_tasks(task.get_loop())]
-            return task.exception() is error and "shutdown_default_executor" in "".join(waiting)
-        is_exiting = getattr(threading, "_SHUTTING_DOWN", False)
-        return is_exiting and getattr(sys, "last_value", None) is error
 
-    def watch() -> None:
-        for _ in range(600):
-            had_failed = has_failed()
-            time.sleep(EXIT_SECONDS if had_failed else 0.1)
-            if had_failed and has_failed() and (standalone or not _has_other_work()):
-                os.write(2, f"tertulia: exiting after HandlerStuck: {error}\n".encode())
-                os._exit(1)
+def skip_handlers_at_exit(standalone: bool, is_explicit: bool, error: Exception | None) -> None:
+    """Keeps Python from waiting for abandoned handlers once the main script has ended.
 
-    threading.Thread(target=watch, name="tertulia-exit", daemon=True).start()
+    The exit is otherwise normal: it runs the `atexit` functions, and has the script's status.
+    """
+    join_all = vars(threading)["_shutdown"]
+    abandoned = {*_joined_threads(), *active_children()}
+
+    def has_other_work() -> bool:
+        if standalone:
+            return not is_explicit and not abandoned >= {*_joined_threads(), *active_children()}
+        is_caught = getattr(sys, "last_value", None) is not error
+        return is_caught or is_listening() or not all(map(_is_executor, _joined_threads()))
+
+    def shut_down() -> None:
+        if has_other_work():
+            join_all()
+            return
+        deadline = time.monotonic() + JOIN_SECONDS
+        for thread in _joined_threads():
+            thread.join(deadline - time.monotonic())
+        if standalone:
+            # Runs after the pools have closed, and just before `multiprocessing` joins the rest.
+            util.Finalize(None, _kill_children, exitpriority=0)
+
+    # There is no public way to turn a running thread into a daemon.
+    vars(threading)["_shutdown"] = shut_down
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(after_in_child=lambda: vars(threading).update(_shutdown=join_all))
+
+
+def _kill_children() -> None:
+    for child in active_children():
+        child.kill()
 
 
 def exit_if_blocked(seconds: float | None) -> None:

@@ -22,6 +22,7 @@ from collections import deque
 from collections.abc import Callable
 from functools import cached_property, partial
 from http.client import HTTPConnection, HTTPSConnection
+from pathlib import Path
 from typing import Any
 
 TICK_SECONDS = 0.1
@@ -180,7 +181,9 @@ class Renewer:
             _warn(
                 "a handler still blocks the interpreter after the grace period; killing the worker"
             )
-            os.kill(self._parent, signal.SIGKILL)
+            for pid in [self._parent, *_multiprocessing_children(self._parent)]:
+                with contextlib.suppress(OSError):
+                    os.kill(pid, signal.SIGKILL)
             sys.exit()
 
     def _extend_leases(self, now: float) -> None:
@@ -306,6 +309,20 @@ class Renewer:
     @cached_property
     def _tls(self) -> ssl.SSLContext:
         return ssl.create_default_context(cadata=self._ca)
+
+
+def _multiprocessing_children(parent: int) -> list[int]:
+    """A blocked worker cannot list them, so this reads /proc. It finds none on other systems."""
+    found = []
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            if b"\nPPid:\t%d\n" % parent in (process / "status").read_bytes():
+                command = (process / "cmdline").read_bytes()
+                is_fork = command == Path(f"/proc/{parent}/cmdline").read_bytes()
+                markers = (b"multiprocessing.spawn", b"multiprocessing.forkserver")
+                if is_fork or any(marker in command for marker in markers):
+                    found += [int(process.name), *_multiprocessing_children(int(process.name))]
+    return found
 
 
 def _warn(text: str) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import difflib
 import re
 from collections.abc import Mapping
-from datetime import datetime, timedelta
+from datetime import datetime, timedelta, tzinfo
 from typing import Any, TypedDict
 
 from ._errors import InvalidRequest
@@ -28,7 +28,7 @@ class ScheduleOptions(MessageOptions, total=False):
     """The optional keyword arguments of `ensure_schedule`."""
 
     topic: bool
-    time_zone: str
+    time_zone: str | tzinfo
     catch_up_seconds: Duration
     paused: bool
 
@@ -47,12 +47,16 @@ def declare(path: str, config: Mapping[str, object]) -> Request:
             settings[name] = whole_seconds(name, value)
         elif isinstance(value, datetime):
             settings[name] = timestamp(name, value)
+        elif isinstance(value, tzinfo):
+            settings[name] = str(value)
     return Request("PUT", path, encode(settings), {}, "config")
 
 
 def suggest_settings(error: InvalidRequest) -> None:
-    for name, text in error.fields.items():
-        similar = difflib.get_close_matches(name, _SETTINGS.split(), n=1, cutoff=0.5)
+    known = {"": _SETTINGS.split(), "filter": ["attributes", "routing_key"]}
+    for field, text in error.fields.items():
+        parent, _, name = field.rpartition(".")
+        similar = difflib.get_close_matches(name, known.get(parent, []), n=1, cutoff=0.5)
         if text.startswith("unknown field") and similar not in ([], [name]):
             error.detail += f"; instead of {name!r}, did you mean {similar[0]!r}?"
 
@@ -82,6 +86,9 @@ def reschedule(source: Source, message_id: str, when: DeliveryTime) -> Request:
 
 
 def _message_path(source: Source, message_id: str) -> str:
+    if re.fullmatch(r"\w{8}(-\w{4}){3}-\w{12}", str(message_id)):
+        detail = "pass the id of the message, which send returned, not its uuid"
+        raise InvalidRequest(detail, code="validation-failed")
     # An empty id or ".." would address all messages, or the queue itself.
     if not isinstance(message_id, str) or not re.fullmatch(r"[\w-][\w.-]*", message_id):
         detail = "invalid message id; pass the id that send returned"

@@ -16,7 +16,6 @@ from ._config import Config, ConnectOptions, resolve
 from ._consumer import ConsumeOptions, Consumer, Handlers, Options, collect_handlers, report
 from ._core import Core
 from ._errors import closed_error
-from ._host import exiting_if_stuck
 from ._message import Message
 from ._requests import DeliveryTime, ScheduleOptions
 from ._runners import ThreadRunner
@@ -52,6 +51,7 @@ class _Consumption:
         runtime = self._runtime
         consumer = runtime.call(self._create(handlers, runner))
         with ExitStack() as stack:
+            stack.callback(consumer.allow_exit)
             if stop is None:
                 stack.enter_context(on_shutdown_signal(partial(self._signal, consumer)))
             elif stop.is_set():
@@ -180,7 +180,7 @@ class Client:
         """Publishes several messages, with the same rules as `send_batch`."""
         return self._send_batch("publish", topic, messages)
 
-    def cancel(self, queue: str, id: str) -> None:
+    def cancel(self, queue: Source, id: str) -> None:
         """Deletes a message. It is not an error if the message is already gone."""
         self._call(Core.call, _requests.cancel(queue, id))
 
@@ -229,8 +229,7 @@ class Client:
         settings = Options(options, on_error)
         handlers = collect_handlers(source, handler)
         runner = ThreadRunner(handlers, self._tracing)
-        with exiting_if_stuck(settings.standalone):
-            _Consumption(self._runtime(), settings).run(handlers, runner, stop)
+        _Consumption(self._runtime(), settings).run(handlers, runner, stop)
 
     def close(self) -> None:
         """Stops the consumers gracefully, finishes pending sends and closes the connections."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import contextlib
 import dataclasses
 import difflib
 import json
@@ -72,6 +73,25 @@ _ENCODER = json.JSONEncoder(
 )
 
 
+def _convert_keys(value: object) -> object:
+    if value is None or isinstance(value, str | int | float):
+        return value
+    if isinstance(value, list | tuple):
+        return tuple(map(_convert_keys, value))
+    if not isinstance(value, Mapping):
+        return _convert_keys(_to_json(value))
+    converted = {_convert_keys(key): _convert_keys(item) for key, item in value.items()}
+    if len(converted) < len(value):
+        raise TypeError("two keys of a dict are the same in JSON; use one type for its keys")
+    return converted
+
+
+def _dumps(value: object) -> str:
+    with contextlib.suppress(TypeError):  # The encoder does not pass keys to `default`.
+        return _ENCODER.encode(value)
+    return _ENCODER.encode(_convert_keys(value))
+
+
 def encode(value: object) -> bytes:
     return _ENCODER.encode(value).encode()
 
@@ -81,4 +101,4 @@ def body_fields(body: object) -> dict[str, object]:
         return {"body": body}
     if isinstance(body, bytes | bytearray | memoryview):
         return {"body_base64": base64.b64encode(bytes(body)).decode()}
-    return {"body": _ENCODER.encode(body), "content_type": "application/json"}
+    return {"body": _dumps(body), "content_type": "application/json"}

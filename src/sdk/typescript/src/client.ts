@@ -7,6 +7,7 @@ import {
   Consumer,
   type ConsumerContext,
   type Handlers,
+  locate,
   parseConsume,
   Scheduler,
 } from "./consumer.js";
@@ -189,9 +190,10 @@ export class Client {
     return this.#submitAll("publish", topic, parseBatch(messages, rest));
   }
 
-  /** Deletes a message by its id. It is not an error if the message is already gone. */
+  /** Deletes a message from a queue or `topic/subscription`. Succeeds if it is already gone. */
   async cancel(queue: string, id: string): Promise<void> {
-    await this.#call("DELETE", messagePath(queue, id));
+    const { path } = locate(queue);
+    await this.#call("DELETE", messagePath(path, id));
   }
 
   /** Changes when a delayed or retrying message becomes ready, and returns that time. */
@@ -204,7 +206,11 @@ export class Client {
     if (options.delay === undefined && options.deliverAt === undefined) {
       throw new TypeError("reschedule needs delay or deliverAt");
     }
-    const result = await this.#call("PATCH", messagePath(queue, id), encodeOptions(options));
+    const result = await this.#call(
+      "PATCH",
+      messagePath(queuePath(queue), id),
+      encodeOptions(options),
+    );
     return new Date((result as { ready_at: string }).ready_at);
   }
 
@@ -338,12 +344,15 @@ function parseBatch(messages: Iterable<unknown>, rest: unknown[]): OutgoingMessa
   return [...messages].map((it) => (it instanceof OutgoingMessage ? it : new OutgoingMessage(it)));
 }
 
-function messagePath(queue: string, id: string): string {
+function messagePath(parent: string, id: string): string {
   // An empty id or a dot would address the whole queue.
   if (typeof id !== "string" || /^\.*$/.test(id)) {
     throw new TypeError("id must be the id that send returned");
   }
-  return `${queuePath(queue)}/messages/${encodeURIComponent(id)}`;
+  if (/^\w{8}(-\w{4}){3}-\w{12}$/.test(id)) {
+    throw new TypeError("pass the id of the message, which send returned, not its uuid");
+  }
+  return `${parent}/messages/${encodeURIComponent(id)}`;
 }
 
 function closedError(): TertuliaError {

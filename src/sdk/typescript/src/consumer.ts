@@ -17,6 +17,8 @@ import type { Limits } from "./watchdog.js";
 const CANCELLATION_TIMEOUT_MS = 2_000;
 /** How long a message is postponed if it has to wait for the handler of another consumer. */
 const CONFLICT_DELAY_SECONDS = 5;
+/** How long the code after `consume` may run in a standalone worker that has abandoned a handler. */
+const EXIT_TIMEOUT_MS = 2_000;
 
 /** Handlers by the name of their queue, or by `topic/subscription`. */
 export type Handlers = Readonly<Record<string, Handler>>;
@@ -62,6 +64,8 @@ interface Run {
 
 /** The handlers of all clients, by message. A stuck one outlives its consumer. */
 const runs = new Map<string, Run>();
+/** The number of running consumers of all clients. */
+let consumerCount = 0;
 
 /** The state that the consumers of one client share. Notify it after every change. */
 export class Scheduler extends Condition {
@@ -149,6 +153,7 @@ export class Consumer {
     const stopListening = this.#listenForStop();
     const receivers = this.#sources.map((source) => new Receiver(this.#context, this, source));
     this.#scheduler.consumers.add(this);
+    consumerCount++;
     for (const receiver of receivers) this.#scheduler.receivers.add(receiver);
     await Promise.all(receivers.map((it) => it.run().catch((error) => this.stop(error))));
     await Promise.all([this.#requeueUnstarted(receivers), this.#finishHandlers()]);
@@ -157,7 +162,17 @@ export class Consumer {
     this.#scheduler.consumers.delete(this);
     this.#scheduler.notify();
     stopListening();
+    consumerCount--;
+    if (this.limits.standalone && runs.size > 0) {
+      setTimeout(() => this.#exitIfAbandoned(), EXIT_TIMEOUT_MS).unref();
+    }
     if (this.#error) throw this.#error;
+  }
+
+  #exitIfAbandoned(): void {
+    if (consumerCount > 0 || runs.size === 0) return;
+    console.error("tertulia: exiting, although a cancelled handler is still running");
+    process.exit(process.exitCode ?? (this.#error ? 1 : 0));
   }
 
   #listenForStop(): () => void {
@@ -359,11 +374,16 @@ export function parseConsume([first, second, third]: unknown[]): [Source[], Cons
 function parseSource(name: string, handler: unknown): Source {
   if (typeof handler !== "function")
     throw new TypeError(`the handler of ${name} must be a function`);
+  return { name, ...locate(name), handler: handler as Handler };
+}
+
+/** Resolves the name of a queue, or `topic/subscription`. */
+export function locate(name: string): Pick<Source, "path" | "topic"> {
   const slash = name.indexOf("/");
   const topic = slash < 0 ? undefined : name.slice(0, slash);
   const path =
     topic === undefined ? queuePath(name) : subscriptionPath(topic, name.slice(slash + 1));
-  return { name, path, topic, handler: handler as Handler };
+  return { path, topic };
 }
 
 function requireInteger(name: string, value: number, min: number): number {

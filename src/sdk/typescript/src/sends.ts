@@ -107,5 +107,22 @@ export function encodeBody(body: unknown): {
   }
   const json: string | undefined = JSON.stringify(body);
   if (json === undefined) throw new TypeError("the body must be a string, bytes or a JSON value");
+  // A replacer is slow, so it runs only if something may have been lost.
+  if (json.includes("{}")) JSON.stringify(body, rejectOpaque);
   return { body: json, content_type: "application/json" };
+}
+
+const REMEDIES: Record<string, string> = {
+  Blob: "send the result of `await blob.arrayBuffer()` as the body",
+  Map: "convert it with Object.fromEntries",
+  Promise: "await it first",
+  Set: "convert it to an array",
+};
+
+/** Rejects the built-in objects whose contents JSON omits. */
+function rejectOpaque(_key: string, value: unknown): unknown {
+  const type = Object.prototype.toString.call(value).slice("[object ".length, -1);
+  if (type === "Object" || type === "Array" || JSON.stringify(value) !== "{}") return value;
+  const remedy = REMEDIES[type] ?? "convert it to a string, an array or a plain object";
+  throw new TypeError(`the ${type} in the body would be sent as {}; ${remedy}`);
 }
