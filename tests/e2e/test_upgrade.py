@@ -1,13 +1,15 @@
 """Follows docs/upgrade.md with two real binaries.
 
 The new one is a test build, which supports a test-only format level with another encoding for messages. The old one
-(`--previous-binary`) has no code for that level.
+(`--previous-binary`) has no code for that level. If the old one is a release, name its level and the next in
+`E2E_UPGRADE_LEVELS`, as in `E2E_UPGRADE_LEVELS="0.2 0.3"`.
 """
 
 import concurrent.futures
 import contextlib
 import hashlib
 import itertools
+import os
 import subprocess
 import threading
 
@@ -19,7 +21,8 @@ from harness.backlog import BATCH, KINDS, Backlog
 
 pytestmark = pytest.mark.timeout(900)
 
-OLD_LEVEL, NEW_LEVEL = "0.3", "99.0"
+TEST_LEVEL = "99.0"
+OLD_LEVEL, NEW_LEVEL = os.environ.get("E2E_UPGRADE_LEVELS", f"0.3 {TEST_LEVEL}").split()
 TOO_OLD = f"has format level {NEW_LEVEL}, but this binary supports at most {OLD_LEVEL}; install Tertulia {NEW_LEVEL} or later"
 TIMEOUT_SECONDS = 120
 # Consumers drain the first queue all the time. The second keeps the messages of every phase until the end.
@@ -37,7 +40,8 @@ def new(sandbox):
 
 
 def install(node, binary):
-    node.binary, node.extra_env = binary, {"TEST_FORMAT_LEVEL": "1"}
+    node.binary = binary
+    node.extra_env = {"TEST_FORMAT_LEVEL": "1"} if NEW_LEVEL == TEST_LEVEL else {}
     return node
 
 
@@ -154,9 +158,10 @@ def test_rolling_upgrade_and_rollback_under_load(sandbox, old, new):
         expect_too_old(install(second, old), "the data directory", *command)
     assert snapshot(second.data_dir) == before
     load.add(install(second, new).start())
+    major, minor = map(int, NEW_LEVEL.split("."))
     for node in nodes:
         load.remove(node)
-        node.wait_for_metric("tertulia_format_level", 2 * 99_000, "alice")
+        node.wait_for_metric("tertulia_format_level", 2 * (1_000 * major + minor), "alice")
 
     def has_received_all():
         for queue in QUEUES:
