@@ -14,6 +14,8 @@ from pathlib import Path
 
 # Programs under tests/ that are not tests: benchmarks, a generator, and the wrapper around pytest.
 NOT_TESTS = ("tests/bench/", "tests/golden/create.py", "tests/e2e/run.sh")
+# tests/e2e/sdk/test_*_frameworks.py run these against the installed packages.
+EXAMPLE_TESTS = {"src/sdk/examples/express/app.test.js", "src/sdk/examples/fastapi/test_app.py"}
 TEST_FILE = re.compile(r"(^|/)test_[^/]*\.py$|_test\.py$|\.(test|spec)\.[cm]?[jt]s$")
 ALL_TARGETS = ("--lib", "--bins", "--test", "*")
 
@@ -73,7 +75,7 @@ def standalone_tests():
         is_script = line.startswith("100755") or path.endswith(".sh")
         if TEST_FILE.search(path) or (is_script and path.startswith("tests/") and not path.startswith(NOT_TESTS)):
             tests.add(path)
-    return (tests - modules(e2e_tests())) | unlisted_rust_files()
+    return (tests - modules(e2e_tests()) - EXAMPLE_TESTS) | unlisted_rust_files()
 
 
 def unlisted_rust_files():
