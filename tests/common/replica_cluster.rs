@@ -1243,7 +1243,9 @@ impl ReplicaCluster {
         readers: &[SubscriptionId],
     ) {
         let filters = readers.iter().map(|id| (*id, Filter::default())).collect();
-        let Member { operations, stream, .. } = &self.0.members[node];
+        let Member { operations, replica, stream, .. } = &self.0.members[node];
+        // A local vote that waits for the stream to load does not count as in flight.
+        replica.cell(STREAM).await.unwrap();
         let set = SubscriptionSet { version, filters, ..SubscriptionSet::default() };
         self.run_and_wait_idle(
             operations.subscriptions.activate_subscriptions(&stream.with_new_deadline(), &set),
