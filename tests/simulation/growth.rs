@@ -110,9 +110,7 @@ impl Load {
     async fn send(&self, path: &str, body: &str, key: Option<&str>) -> TestResult {
         let request = json!({ "messages": [{ "body": body }] });
         let path = format!("{path}/messages");
-        let response =
-            self.script.call(self.pick_node(), Method::POST, &path, key, Some(request)).await?;
-        expect(&path, &response, "/results/0/status", json!("stored"))
+        self.script.call(self.pick_node(), Method::POST, &path, key, Some(request)).await.map(drop)
     }
 
     /// Receives the only message, which must have `body`.

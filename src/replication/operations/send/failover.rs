@@ -5,15 +5,9 @@ use crate::operations::forward::calls::Call;
 use crate::operations::forward::policy::Failure;
 use crate::operations::forward::{Forwarded, Operation, calls};
 use crate::quorum::layout_retry::may_be_layout_error;
-use std::collections::BTreeSet;
 use std::sync::Arc;
-use tertulia_base::clock::Clock as _;
 use tertulia_base::ids::NodeId;
 use tertulia_protocol::op::ReplicaError;
-
-/// How far the cluster time is assumed to differ between two nodes, in ms. It only affects whether a
-/// send is reported as a duplicate.
-const CLOCK_TOLERANCE_MS: u64 = 5;
 
 impl Sends {
     /// Routes a send again if a layout change kept all of its messages from being stored
@@ -82,51 +76,32 @@ impl Sends {
             messages: &messages,
             may_have_been_stored: &mut may_have_been_stored,
         };
-        let started_ms = self.coordinator.clock().wall_ms();
-        let forwarded = self.forwarder.forward(nodes, params.stream, send).await;
-        let is_remote = matches!(forwarded, Forwarded::Done(_));
-        let mut outcomes = match forwarded {
-            Forwarded::Done(outcomes) => outcomes,
-            Forwarded::RunLocally => Box::pin(self.admit(params, messages.clone())).await,
+        let outcomes = match self.forwarder.forward(nodes, params.stream, send).await {
+            Forwarded::Done(mut outcomes) => {
+                // `is_local` was set by the node that ran the send. This node stores the message
+                // only if the `Store` request reaches it, so clear the flag.
+                for outcome in &mut outcomes {
+                    if let StoreOutcome::Done { is_local, .. } = outcome {
+                        *is_local = false;
+                    }
+                }
+                outcomes
+            }
+            Forwarded::RunLocally => Box::pin(self.admit(params, messages)).await,
             Forwarded::Rejected(error) | Forwarded::Unavailable(error) => {
                 vec![StoreOutcome::NotStored(error); messages.len()]
             }
             Forwarded::Unknown => vec![StoreOutcome::Unknown; messages.len()],
         };
-        if may_have_been_stored {
-            account_for_lost_attempt(&mut outcomes, &messages, started_ms);
-        }
-        // `is_local` was set by the node that ran the send. Any other node stores the message only
-        // if the `Store` request reaches it.
-        for outcome in &mut outcomes {
-            if let StoreOutcome::Done { is_local, .. } = outcome {
-                *is_local &= !is_remote;
-            }
-        }
-        outcomes
-    }
-}
-
-/// Corrects the outcomes of a send that this node has repeated, unknown to the client, after an
-/// attempt that may have stored its messages.
-fn account_for_lost_attempt(
-    outcomes: &mut [StoreOutcome],
-    messages: &[NewMessage],
-    started_ms: u64,
-) {
-    let mut dots = BTreeSet::new();
-    for (outcome, message) in outcomes.iter_mut().zip(messages) {
-        match outcome {
-            StoreOutcome::Done { id, hlc, is_duplicate, is_local, is_contested: false, .. } => {
-                // An identical message that is no older than the send comes from the lost attempt.
-                let is_identical = *is_local || !message.ignores_mismatch;
-                let is_recent = hlc.wall_ms + CLOCK_TOLERANCE_MS >= started_ms;
-                let is_first_in_batch = dots.insert(id.dot());
-                *is_duplicate &= !(is_identical && is_recent && is_first_in_batch);
-            }
-            // A rejection does not undo the lost attempt [RejectedMeansNotStored], and the client is
-            // still racing for a contested key [ContestedKeysHaveNoWinner].
-            _ => *outcome = StoreOutcome::Unknown,
+        let after_failover = |outcome| match outcome {
+            // Only this node has repeated the send, so the client is still racing for the key
+            // [ContestedKeysHaveNoWinner].
+            StoreOutcome::Done { is_contested: true, .. } => StoreOutcome::Unknown,
+            outcome => StoreOutcome::Unknown.followed_by(outcome),
+        };
+        match may_have_been_stored {
+            true => outcomes.into_iter().map(after_failover).collect(),
+            false => outcomes,
         }
     }
 }

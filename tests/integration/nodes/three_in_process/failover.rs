@@ -117,25 +117,6 @@ async fn h68_f39_send_with_generated_id_is_retried_and_stored_once() {
     assert_eq!(dots, [id_of(&outcome).dot()]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f72_failover_reports_only_the_clients_repeats_as_duplicates() {
-    let cluster = ReplicaCluster::with_nodes(4).await;
-    let (replicas, others) = cluster.replicas_and_others();
-    cluster.send_at(replicas[0], keyed("old", "one"), true).await;
-    cluster.advance_time(Duration::from_millis(100));
-    for node in [replicas[1], others[0]] {
-        cluster.drop_next_response(node, replicas[0]);
-        let new = keyed(&node.to_string(), "two");
-        let outcomes =
-            cluster.try_send_batch_at(node, vec![keyed("old", "one"), new.clone(), new]).await;
-        let is_duplicate = |outcome| match outcome {
-            StoreOutcome::Done { is_duplicate, .. } => is_duplicate,
-            other => panic!("{other:?}"),
-        };
-        assert_eq!(Vec::from_iter(outcomes.into_iter().map(is_duplicate)), [true, false, true]);
-    }
-}
-
 /// The dispatcher has reported no issue, as if it had only just resumed after a freeze.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn h103_f72_send_fails_over_if_dispatcher_cannot_reach_peers() {
