@@ -1,12 +1,13 @@
 //! Tests webhooks whose dispatcher fails or is out of reach.
 
-use super::{MONITOR_INTERVAL, WARM_UP, check_rule};
+use super::{MONITOR_INTERVAL, WARM_UP, check_rule, set_latency};
 use crate::directed::{self, Script, TestResult, UNTIL_HEALED_MS, slow_tests};
 use crate::endpoint::{self, Push};
 use crate::faults::Fault;
 use hyper::Method;
 use serde_json::json;
 use std::rc::Rc;
+use std::time::Duration;
 use tertulia_base::rules::Rule;
 use tokio::time::sleep;
 
@@ -24,16 +25,18 @@ async fn send(script: &Script, node: usize, body: &str) -> TestResult {
     script.post(node, &format!("{QUEUE}/messages"), request).await.map(drop)
 }
 
-/// The message arrives before the dispatcher has stopped the webhook's consumer. The second time, the
+/// The message arrives before the dispatcher has stopped the webhook's consumer. The last time, the
 /// dispatcher also cannot hear from the node that deletes the webhook.
 async fn send_after_deletion(script: Rc<Script>) -> TestResult {
     let pushes = endpoint::start(|| Some(200)).await;
     script.put(0, QUEUE, json!({})).await?;
     let [a, _, c] = script.replicas(QUEUE).await?.try_into().unwrap();
     let cut = Fault::Partition { from: a, to: c, is_one_way: false, ms: UNTIL_HEALED_MS };
-    for faults in [vec![], vec![cut]] {
+    // The consumer stops 50 ms after the deletion, or at a periodic scan, which the offsets avoid.
+    set_latency(&script, Duration::from_millis(1)).await;
+    for (offset_ms, faults) in [(130, vec![]), (370, vec![]), (610, vec![cut])] {
         script.put(0, WEBHOOK, endpoint::config("/")).await?;
-        sleep(WARM_UP).await;
+        sleep(WARM_UP + Duration::from_millis(offset_ms)).await;
         pushes.borrow_mut().clear();
         script.inject(faults).await;
         script.call(c, Method::DELETE, WEBHOOK, None, None).await?;
