@@ -134,7 +134,8 @@ export function settingsCard(rows, { name, config, etag }, save) {
   });
   const period = retryPeriod(config);
   const lead = period && t("retries.lead", { period });
-  return card({ title: t("settings"), lead, actions: save && button(t("settings.edit"), edit) }, html`<dl class="settings">
+  const actions = save && button(t("settings.edit"), edit);
+  return card({ title: t("settings"), lead, actions }, html`<dl class="settings">
     ${rows.map((row) => html`<div>
       <dt>${t(`setting.${row.name}`)} <span class="hint">${t(`hint.${row.name}`)}</span></dt>
       <dd>${settingValue(row, config)}</dd></div>`)}</dl>`);
