@@ -7,4 +7,9 @@
 // A problem is built only once per failed request, so boxing it would gain nothing.
 #![allow(clippy::result_large_err)]
 
+mod attributes;
+mod batch;
+mod call;
+pub mod error;
+mod signature;
 pub mod sqs;

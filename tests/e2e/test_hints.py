@@ -280,7 +280,7 @@ def test_revoking_a_pattern_grant_keeps_the_other_kind(shared):
     assert permissions() == []
 
 
-SQS_KEY = Hint("aws/sqs/signature.rs", "tertulia api-key create NAME")
+SQS_KEY = Hint("aws/signature.rs", "tertulia api-key create NAME")
 SQS_GRANT = Hint("aws/sqs/dispatch.rs", "tertulia queue grant QUEUE USER PERMISSIONS")
 
 

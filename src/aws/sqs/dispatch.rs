@@ -8,9 +8,9 @@
 //! because clients depend on that: kombu 5.3 sends `AttributeName.1` in the JSON protocol.
 
 use super::action::Action;
-use super::call::Call;
-use super::error::SqsError;
 use super::{json, query};
+use crate::call::Call;
+use crate::error::AwsError;
 use bytes::Bytes;
 use poem::Response;
 use poem::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
@@ -23,7 +23,7 @@ const REQUEST_ID: HeaderName = HeaderName::from_static("x-amzn-requestid");
 const QUERY_ERROR: HeaderName = HeaderName::from_static("x-amzn-query-error");
 
 /// Builds the response for an error.
-pub fn error_response(protocol: Protocol, error: &SqsError, request_id: &str) -> Response {
+pub fn error_response(protocol: Protocol, error: &AwsError, request_id: &str) -> Response {
     // SQS ignores `Accept` if there is no action.
     let protocol = match protocol {
         Protocol::QueryJson if error.code == "UnknownOperationException" => Protocol::Query,
@@ -81,7 +81,7 @@ impl Input {
     ///
     /// # Errors
     /// Fails if the action is missing or unknown, or if the form is malformed.
-    pub fn parse(headers: &HeaderMap, uri: &Uri, body: Bytes) -> Result<Self, SqsError> {
+    pub fn parse(headers: &HeaderMap, uri: &Uri, body: Bytes) -> Result<Self, AwsError> {
         let protocol = Protocol::of(headers);
         if let Some(target) = headers.get(TARGET) {
             let action = json::action(target)?;
@@ -95,7 +95,7 @@ impl Input {
     ///
     /// # Errors
     /// Fails if a parameter is missing or of the wrong type.
-    pub fn decode<T: DeserializeOwned>(self) -> Result<T, SqsError> {
+    pub fn decode<T: DeserializeOwned>(self) -> Result<T, AwsError> {
         match self.parameters {
             Parameters::Json(body) => run_cpu_bound(body.len(), || json::decode(&body)),
             Parameters::Query(value) => json::decode_value(value),
@@ -108,7 +108,7 @@ impl Input {
 ///
 /// # Errors
 /// Fails like [`Input::parse`] and [`Input::decode`].
-pub fn decode_only(target: Option<&[u8]>, body: Bytes) -> Result<(), SqsError> {
+pub fn decode_only(target: Option<&[u8]>, body: Bytes) -> Result<(), AwsError> {
     use super::settle::{BatchRequest, ChangeVisibilityEntry};
     let target = target.and_then(|target| HeaderValue::from_bytes(target).ok());
     let headers: HeaderMap = target.into_iter().map(|target| (TARGET, target)).collect();
@@ -128,7 +128,7 @@ pub fn decode_only(target: Option<&[u8]>, body: Bytes) -> Result<(), SqsError> {
 }
 
 /// Runs a request's action and returns its response.
-pub(super) async fn dispatch(call: &Call<'_>, input: Input) -> Result<Response, SqsError> {
+pub(super) async fn dispatch(call: &Call<'_>, input: Input) -> Result<Response, AwsError> {
     let action = input.action;
     let protocol = input.protocol;
     let request_id = &call.ctx.request_id;
@@ -171,7 +171,7 @@ pub(super) async fn dispatch(call: &Call<'_>, input: Input) -> Result<Response, 
         Action::ListMessageMoveTasks => run!(super::tasks::list_message_move_tasks),
 
         Action::AddPermission | Action::RemovePermission => {
-            return Err(SqsError::unsupported_operation(
+            return Err(AwsError::unsupported_operation(
                 "queue policies are not supported; use \
                  `tertulia queue grant QUEUE USER PERMISSIONS` instead",
             ));

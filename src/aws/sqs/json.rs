@@ -1,7 +1,7 @@
 //! The JSON protocol. Bodies are converted directly to and from the actions' types.
 
 use super::action::Action;
-use super::error::SqsError;
+use crate::error::AwsError;
 use poem::http::HeaderValue;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -14,19 +14,19 @@ pub(super) const VALUES_MAX: usize = 1_024;
 pub(super) const RESPONSE_METADATA_BYTES: usize = 1_024;
 
 /// Returns the action that an `X-Amz-Target` header names.
-pub(super) fn action(target: &HeaderValue) -> Result<Action, SqsError> {
+pub(super) fn action(target: &HeaderValue) -> Result<Action, AwsError> {
     let name = target.to_str().ok().and_then(|target| target.strip_prefix("AmazonSQS."));
     name.and_then(Action::parse).ok_or_else(|| {
-        SqsError::invalid_action("X-Amz-Target names no action; use `AmazonSQS.<Action>`")
+        AwsError::invalid_action("X-Amz-Target names no action; use `AmazonSQS.<Action>`")
     })
 }
 
 /// Decodes a request body.
-pub(super) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, SqsError> {
+pub(super) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, AwsError> {
     let body: &[u8] = if body.is_empty() { b"{}" } else { body };
     // Serde would also fill a struct from an array.
     if !body.trim_ascii_start().starts_with(b"{") {
-        return Err(SqsError::serialization("the request body must be a JSON object"));
+        return Err(AwsError::serialization("the request body must be a JSON object"));
     }
     if has_too_many_values(body) {
         return Err(too_many_values());
@@ -40,12 +40,12 @@ pub(super) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, SqsError> {
 }
 
 /// Decodes parameters that have the shape of a request body.
-pub(super) fn decode_value<T: DeserializeOwned>(value: Value) -> Result<T, SqsError> {
+pub(super) fn decode_value<T: DeserializeOwned>(value: Value) -> Result<T, AwsError> {
     serde_path_to_error::deserialize(value).map_err(to_sqs_error)
 }
 
-pub(super) fn too_many_values() -> SqsError {
-    SqsError::invalid_parameter_value(format!(
+pub(super) fn too_many_values() -> AwsError {
+    AwsError::invalid_parameter_value(format!(
         "the request has more than {VALUES_MAX} values; split it into several requests"
     ))
 }
@@ -70,11 +70,11 @@ fn has_too_many_values(body: &[u8]) -> bool {
     commas >= VALUES_MAX
 }
 
-fn malformed(error: &serde_json::Error) -> SqsError {
-    SqsError::serialization(format!("the request body is not valid JSON: {error}"))
+fn malformed(error: &serde_json::Error) -> AwsError {
+    AwsError::serialization(format!("the request body is not valid JSON: {error}"))
 }
 
-fn to_sqs_error(error: serde_path_to_error::Error<serde_json::Error>) -> SqsError {
+fn to_sqs_error(error: serde_path_to_error::Error<serde_json::Error>) -> AwsError {
     if !error.inner().is_data() {
         return malformed(error.inner());
     }
@@ -83,11 +83,11 @@ fn to_sqs_error(error: serde_path_to_error::Error<serde_json::Error>) -> SqsErro
     let missing = message.strip_prefix("missing field `").and_then(|rest| rest.split('`').next());
     match (missing, path.as_str()) {
         // The Query protocol cannot tell an empty list from a missing one.
-        (Some("Entries"), _) => super::batch::empty(),
-        (Some(name), ".") => SqsError::required(name),
-        (Some(name), _) => SqsError::required(&format!("{path}.{name}")),
-        (None, ".") => SqsError::invalid_parameter_value(message.as_str()),
-        (None, _) => SqsError::invalid_parameter_value(format!("{path}: {message}")),
+        (Some("Entries"), _) => crate::batch::empty(),
+        (Some(name), ".") => AwsError::required(name),
+        (Some(name), _) => AwsError::required(&format!("{path}.{name}")),
+        (None, ".") => AwsError::invalid_parameter_value(message.as_str()),
+        (None, _) => AwsError::invalid_parameter_value(format!("{path}: {message}")),
     }
 }
 
@@ -98,7 +98,7 @@ pub(super) fn encode(result: &impl Serialize, payload_bytes: usize) -> Vec<u8> {
     if body == b"null" { b"{}".to_vec() } else { body }
 }
 
-pub(super) fn encode_error(error: &SqsError) -> Vec<u8> {
+pub(super) fn encode_error(error: &AwsError) -> Vec<u8> {
     let kind = format!("com.amazonaws.sqs#{}", error.kind);
     encode(&serde_json::json!({ "__type": kind, "message": error.message }), 0)
 }

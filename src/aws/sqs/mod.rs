@@ -7,11 +7,7 @@
 //! `signature`, and only then charges the user and parses anything. [`dispatch`] runs the action.
 
 pub mod action;
-mod attributes;
-mod batch;
-mod call;
 pub mod dispatch;
-pub mod error;
 mod json;
 mod query;
 mod queue_attributes;
@@ -19,17 +15,16 @@ mod queues;
 mod receive;
 mod send;
 mod settle;
-mod signature;
 mod tasks;
 
+use crate::call::{self, Call};
+use crate::error::AwsError;
+use crate::signature::{self, Claim};
 use action::Action;
 use bytes::Bytes;
-use call::Call;
 use dispatch::{Input, error_response};
-use error::SqsError;
 use poem::http::{Method, StatusCode};
 use poem::{Request, Response};
-use signature::Claim;
 use std::sync::OnceLock;
 use tertulia_base::boxed;
 use tertulia_base::ids::ApiKeyId;
@@ -76,7 +71,7 @@ fn audit_action(ctx: &RequestContext) {
 pub async fn admit(
     request: &Request,
     ctx: &RequestContext,
-) -> Result<(Claim, Reservation), SqsError> {
+) -> Result<(Claim, Reservation), AwsError> {
     audit_action(ctx);
     let broker = &ctx.app.broker;
     let claim = Claim::parse(request).inspect_err(|error| {
@@ -104,7 +99,7 @@ pub async fn start_handler<'a>(
     ctx: &'a RequestContext,
     claim: Claim,
     reserved: &mut Option<Reservation>,
-) -> Result<RunningHandler<'a>, SqsError> {
+) -> Result<RunningHandler<'a>, AwsError> {
     let broker = &ctx.app.broker;
     let anonymous = broker.memory.anonymous_account(ctx.address);
     // A body that can never fit must not get an error that invites a retry.
@@ -126,7 +121,7 @@ pub async fn start_handler<'a>(
 
     // Other methods are not expected to have an effect, so a proxy may repeat them.
     if ![Method::GET, Method::POST].contains(request.method()) {
-        return Err(SqsError::unknown_operation("the SQS API accepts only GET and POST"));
+        return Err(AwsError::unknown_operation("the SQS API accepts only GET and POST"));
     }
     let input = Input::parse(request.headers(), request.uri(), body)?;
     if ctx.aws.as_ref().is_some_and(|sqs| sqs.action.set(input.action.describe()).is_ok()) {
@@ -160,7 +155,7 @@ async fn verify(
     ctx: &RequestContext,
     claim: &Claim,
     body: Bytes,
-) -> Result<Caller, SqsError> {
+) -> Result<Caller, AwsError> {
     let body_hash = ctx.app.parsers.run(body.len(), move || sha256(&body)).await;
     let string_to_sign = claim.string_to_sign(request, &body_hash);
     let signature = Signature {
@@ -175,19 +170,19 @@ async fn verify(
 }
 
 /// Adds a key that was not accepted to the audit record, and returns the error for the client.
-fn authentication_error(error: BrokerError, key: ApiKeyId, ctx: &RequestContext) -> SqsError {
+fn authentication_error(error: BrokerError, key: ApiKeyId, ctx: &RequestContext) -> AwsError {
     ctx.app.broker.authenticator.audit_access_key_attempt(key, &ctx.origin());
     ctx.audit.deny_for(&error);
     match error {
         BrokerError::Unauthenticated => signature::unknown_key(),
-        BrokerError::BadCredentials => SqsError::signature_does_not_match(
+        BrokerError::BadCredentials => AwsError::signature_does_not_match(
             "the signature does not match the request; check the secret access key, and that no \
              proxy changes the Host header, the path or the body",
         ),
-        BrokerError::RateLimited { .. } => SqsError {
+        BrokerError::RateLimited { .. } => AwsError {
             message: "too many wrong signatures from your address; check the secret access key"
                 .to_owned(),
-            ..SqsError::from(error)
+            ..AwsError::from(error)
         },
         other => other.into(),
     }
@@ -200,7 +195,7 @@ fn base_url(request: &Request, ctx: &RequestContext) -> String {
 }
 
 /// Sets the outcome in the request's audit record, and returns the response for an error.
-pub fn reject(error: &SqsError, ctx: &RequestContext) -> Response {
+pub fn reject(error: &AwsError, ctx: &RequestContext) -> Response {
     match &error.problem {
         Some(problem) => audit::set_problem(&ctx.audit, problem),
         None => {

@@ -5,8 +5,8 @@
 //! `Attribute.1.Name`, and a response repeats an element for each.
 
 use super::action::Action;
-use super::error::SqsError;
 use super::json::{self, RESPONSE_METADATA_BYTES, VALUES_MAX, too_many_values};
+use crate::error::AwsError;
 use poem::http::Uri;
 use serde::Serialize;
 use serde_json::{Map, Value};
@@ -50,11 +50,11 @@ type Object = Map<String, Value>;
 
 /// Returns a request's action, and its parameters in the shape of the JSON protocol. Parameters may
 /// be in the query string, in the body or in both.
-pub(super) fn parse(uri: &Uri, body: &[u8]) -> Result<(Action, Value), SqsError> {
+pub(super) fn parse(uri: &Uri, body: &[u8]) -> Result<(Action, Value), AwsError> {
     let body = std::str::from_utf8(body).map_err(|_| malformed())?;
     let mut form = parse_form([uri.query().unwrap_or_default(), body])?;
     let Some(Value::String(name)) = form.remove("Action") else {
-        return Err(SqsError::unknown_operation("the request has no Action parameter; add it"));
+        return Err(AwsError::unknown_operation("the request has no Action parameter; add it"));
     };
     let path = uri.path().trim_matches('/');
     let is_queue_path = path.contains('/');
@@ -62,7 +62,7 @@ pub(super) fn parse(uri: &Uri, body: &[u8]) -> Result<(Action, Value), SqsError>
         !is_queue_path || !matches!(action, Action::CreateQueue | Action::ListQueues)
     };
     let action = Action::parse(&name).filter(is_valid_here).ok_or_else(|| {
-        SqsError::invalid_action(format!(
+        AwsError::invalid_action(format!(
             "`{name}` is not an action at this URL; check the spelling, and send CreateQueue and \
              ListQueues to the path /"
         ))
@@ -79,12 +79,12 @@ pub(super) fn parse(uri: &Uri, body: &[u8]) -> Result<(Action, Value), SqsError>
     Ok((action, Value::Object(request)))
 }
 
-fn malformed() -> SqsError {
-    SqsError::malformed_query_string("the parameters must be percent-encoded UTF-8")
+fn malformed() -> AwsError {
+    AwsError::malformed_query_string("the parameters must be percent-encoded UTF-8")
 }
 
 /// Parses forms into a tree with one level for each part of a parameter's name.
-fn parse_form(forms: [&str; 2]) -> Result<Object, SqsError> {
+fn parse_form(forms: [&str; 2]) -> Result<Object, AwsError> {
     // Invalid UTF-8 is rejected instead of replaced, which would alter a message.
     let decode = |text: &str| {
         percent_decode(&text.replace('+', " ")).map(String::from).ok_or_else(malformed)
@@ -101,7 +101,7 @@ fn parse_form(forms: [&str; 2]) -> Result<Object, SqsError> {
             continue;
         }
         insert(&mut root, &name, decode(value)?).ok_or_else(|| {
-            SqsError::invalid_parameter_value(format!(
+            AwsError::invalid_parameter_value(format!(
                 "the parameter {name} is repeated or nested too deeply; remove it"
             ))
         })?;
@@ -120,7 +120,7 @@ fn insert(mut object: &mut Object, name: &str, value: String) -> Option<()> {
 }
 
 /// Converts a structure in the tree to the shape of the JSON protocol.
-fn to_request(object: Object) -> Result<Object, SqsError> {
+fn to_request(object: Object) -> Result<Object, AwsError> {
     let mut request = Object::new();
     for (name, value) in object {
         let list = LISTS.iter().find(|(singular, plural)| name == *singular || name == *plural);
@@ -138,7 +138,7 @@ fn to_request(object: Object) -> Result<Object, SqsError> {
             _ => (name, value),
         };
         if request.contains_key(&name) {
-            return Err(SqsError::invalid_parameter_value(format!(
+            return Err(AwsError::invalid_parameter_value(format!(
                 "{name} is given under two names; remove one of them"
             )));
         }
@@ -147,24 +147,24 @@ fn to_request(object: Object) -> Result<Object, SqsError> {
     Ok(request)
 }
 
-fn to_item(value: Value) -> Result<Value, SqsError> {
+fn to_item(value: Value) -> Result<Value, AwsError> {
     match value {
         Value::Object(object) => to_request(object).map(Value::Object),
         text => Ok(text),
     }
 }
 
-fn to_map(name: &str, key_name: &str, value: Value) -> Result<Value, SqsError> {
+fn to_map(name: &str, key_name: &str, value: Value) -> Result<Value, AwsError> {
     let mut map = Object::new();
     for mut item in numbered_items(value) {
         let mut take = |field: &str| item.as_object_mut()?.remove(field);
         let (Some(Value::String(key)), Some(value)) = (take(key_name), take("Value")) else {
-            return Err(SqsError::missing_parameter(format!(
+            return Err(AwsError::missing_parameter(format!(
                 "each {name} needs a {key_name} and a Value; add the missing one"
             )));
         };
         if map.insert(key, to_item(value)?).is_some() {
-            return Err(SqsError::invalid_parameter_value(format!(
+            return Err(AwsError::invalid_parameter_value(format!(
                 "a {key_name} is repeated in {name}; give it only once"
             )));
         }
@@ -204,7 +204,7 @@ pub(super) fn encode(
     xml.into_bytes()
 }
 
-pub(super) fn encode_error(error: &SqsError, request_id: &str) -> Vec<u8> {
+pub(super) fn encode_error(error: &AwsError, request_id: &str) -> Vec<u8> {
     if error.code == "UnknownOperationException" {
         return b"<UnknownOperationException/>".to_vec();
     }
@@ -236,7 +236,7 @@ pub(super) fn encode_as_json(
     json::encode(&response, payload_bytes)
 }
 
-pub(super) fn encode_error_as_json(error: &SqsError, request_id: &str) -> Vec<u8> {
+pub(super) fn encode_error_as_json(error: &AwsError, request_id: &str) -> Vec<u8> {
     let error =
         serde_json::json!({ "Type": error.fault(), "Code": error.code, "Message": error.message });
     json::encode(&serde_json::json!({ "Error": error, "RequestId": request_id }), 0)

@@ -3,7 +3,7 @@
 use super::*;
 use serde_json::json;
 
-fn parse_body(body: &str) -> Result<(Action, Value), SqsError> {
+fn parse_body(body: &str) -> Result<(Action, Value), AwsError> {
     parse(&Uri::from_static("/"), body.as_bytes())
 }
 

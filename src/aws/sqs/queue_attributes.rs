@@ -1,7 +1,7 @@
 //! Translates between the attributes of an SQS queue and a queue's settings.
 
-use super::call::Call;
-use super::error::SqsError;
+use crate::call::Call;
+use crate::error::AwsError;
 use serde::Deserialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -69,14 +69,14 @@ pub(super) fn for_setting(setting: &str) -> Option<&'static str> {
 }
 
 /// Checks that a client may ask for an attribute, even if no queue has it.
-pub(super) fn check_readable(name: &str) -> Result<(), SqsError> {
+pub(super) fn check_readable(name: &str) -> Result<(), AwsError> {
     let others =
         ["All", "QueueArn", "CreatedTimestamp", "LastModifiedTimestamp", "SqsManagedSseEnabled"];
     let settings = SETTINGS.map(|(attribute, _)| attribute);
     if others.iter().chain(&settings).chain(&COUNTS).chain(&UNSUPPORTED).any(|it| *it == name) {
         return Ok(());
     }
-    Err(SqsError::invalid_attribute_name(format!(
+    Err(AwsError::invalid_attribute_name(format!(
         "`{name}` is not a queue attribute; check the spelling, or use All"
     )))
 }
@@ -87,13 +87,13 @@ pub(super) fn parse(
     call: &Call<'_>,
     attributes: &Attributes,
     scope: Option<DedupScope>,
-) -> Result<QueueChange, SqsError> {
+) -> Result<QueueChange, AwsError> {
     let mut change = QueueChange::default();
     for (name, text) in attributes {
         let name = name.as_str();
         let text = text.as_str();
         let number = |range: RangeInclusive<i32>| parse_number(name, text, range).map(Some);
-        let reject = |reason: &str| SqsError::invalid_attribute_name(format!("`{name}` {reason}"));
+        let reject = |reason: &str| AwsError::invalid_attribute_name(format!("`{name}` {reason}"));
         match name {
             _ if scope.is_none() && FIFO_ONLY.contains(&name) => {
                 return Err(reject("applies only to FIFO queues; remove it"));
@@ -134,31 +134,31 @@ pub(super) fn parse(
     if change.fifo_throughput_limit == Some(ThroughputLimit::PerGroup)
         && change.dedup_scope.or(scope) != Some(DedupScope::Group)
     {
-        return Err(SqsError::invalid_attribute_value(
+        return Err(AwsError::invalid_attribute_value(
             "FifoThroughputLimit perMessageGroupId requires DeduplicationScope messageGroup; set both",
         ));
     }
     Ok(change)
 }
 
-fn parse_number(name: &str, text: &str, range: RangeInclusive<i32>) -> Result<i32, SqsError> {
+fn parse_number(name: &str, text: &str, range: RangeInclusive<i32>) -> Result<i32, AwsError> {
     text.parse::<i32>().ok().filter(|number| range.contains(number)).ok_or_else(|| {
         let min = range.start();
         let max = range.end();
-        SqsError::invalid_attribute_value(format!("{name} must be a number from {min} to {max}"))
+        AwsError::invalid_attribute_value(format!("{name} must be a number from {min} to {max}"))
     })
 }
 
-fn parse_choice<T: Copy>(name: &str, text: &str, choices: &[(&str, T)]) -> Result<T, SqsError> {
+fn parse_choice<T: Copy>(name: &str, text: &str, choices: &[(&str, T)]) -> Result<T, AwsError> {
     let choice = choices.iter().find(|(label, _)| label.eq_ignore_ascii_case(text));
     choice.map(|(_, value)| *value).ok_or_else(|| {
         let labels: Vec<_> = choices.iter().map(|(label, _)| *label).collect();
-        SqsError::invalid_attribute_value(format!("{name} must be {}", labels.join(" or ")))
+        AwsError::invalid_attribute_value(format!("{name} must be {}", labels.join(" or ")))
     })
 }
 
 /// Returns the dead-letter queue and the maximum number of failures. An empty policy removes both.
-fn parse_redrive_policy(call: &Call<'_>, text: &str) -> Result<(String, i32), SqsError> {
+fn parse_redrive_policy(call: &Call<'_>, text: &str) -> Result<(String, i32), AwsError> {
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase", deny_unknown_fields)]
     struct Policy {
@@ -179,7 +179,7 @@ fn parse_redrive_policy(call: &Call<'_>, text: &str) -> Result<(String, i32), Sq
         (1..=1_000).contains(&count).then_some((target, count))
     };
     Some(text).filter(|text| text.len() <= POLICY_BYTES_MAX).and_then(parse).ok_or_else(|| {
-        SqsError::invalid_parameter_value(
+        AwsError::invalid_parameter_value(
             "RedrivePolicy must be a JSON object with a queue's ARN as deadLetterTargetArn and a \
              number from 1 to 1000 as maxReceiveCount",
         )

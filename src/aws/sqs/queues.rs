@@ -1,8 +1,8 @@
 //! The actions that create, list, configure, tag, purge and delete queues.
 
-use super::call::{Call, in_range};
-use super::error::SqsError;
 use super::queue_attributes::{self, Attributes, COUNTS};
+use crate::call::{Call, in_range};
+use crate::error::AwsError;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tertulia_base::limits::PAGE_SIZE_MAX;
@@ -42,7 +42,7 @@ pub(super) struct CreateQueueRequest {
 pub(super) async fn create_queue(
     call: &Call<'_>,
     request: CreateQueueRequest,
-) -> Result<QueueUrlResponse, SqsError> {
+) -> Result<QueueUrlResponse, AwsError> {
     let name = request.queue_name.as_str();
     call.caller.audit_trail().set_object("queue", name);
     let attributes = request.attributes.unwrap_or_default();
@@ -59,10 +59,10 @@ pub(super) async fn create_queue(
 }
 
 /// Checks the name of a new queue against the rules of both SQS and the broker.
-fn check_name(name: &str, is_fifo: bool) -> Result<(), SqsError> {
+fn check_name(name: &str, is_fifo: bool) -> Result<(), AwsError> {
     let stem = name.strip_suffix(".fifo");
     if stem.is_some() != is_fifo {
-        return Err(SqsError::invalid_parameter_value(
+        return Err(AwsError::invalid_parameter_value(
             "QueueName must end with .fifo if and only if the attribute FifoQueue is true",
         ));
     }
@@ -70,7 +70,7 @@ fn check_name(name: &str, is_fifo: bool) -> Result<(), SqsError> {
         || stem.unwrap_or(name).contains('.')
         || QueueName::parse(name).is_err()
     {
-        return Err(SqsError::invalid_parameter_value(format!(
+        return Err(AwsError::invalid_parameter_value(format!(
             "QueueName must have 1 to {NAME_CHARS_MAX} letters, digits, hyphens and underscores, \
              and start with a letter or a digit"
         )));
@@ -84,11 +84,11 @@ async fn check_dead_letter_type(
     call: &Call<'_>,
     change: &QueueChange,
     is_fifo: bool,
-) -> Result<(), SqsError> {
+) -> Result<(), AwsError> {
     let Some(name) = &change.dead_letter_queue else { return Ok(()) };
     match call.broker.objects.get_queue(call.caller, name).await {
         Ok(target) if queue_attributes::is_fifo(&target.value.config) != is_fifo => {
-            Err(SqsError::invalid_parameter_value(
+            Err(AwsError::invalid_parameter_value(
                 "RedrivePolicy: a queue and its dead-letter queue must both be FIFO queues or both \
                  be standard queues; choose another queue",
             ))
@@ -98,23 +98,23 @@ async fn check_dead_letter_type(
 }
 
 /// Converts a broker error, and replaces the names of `/v1` fields with those of SQS.
-fn translate(error: BrokerError) -> SqsError {
+fn translate(error: BrokerError) -> AwsError {
     let renamed = match &error {
         BrokerError::ConfigConflict(differences) => differences.first().map(|it| {
             let name = queue_attributes::for_setting(it.field).unwrap_or(it.field);
-            SqsError::queue_name_exists(format!(
+            AwsError::queue_name_exists(format!(
                 "the queue already exists and differs in {name}; request its current value, or \
                  change it with SetQueueAttributes or TagQueue"
             ))
         }),
         BrokerError::Invalid(violations) => violations.first().and_then(|it| {
             let named =
-                |name: &str| SqsError::invalid_parameter_value(format!("{name}: {}", it.message));
+                |name: &str| AwsError::invalid_parameter_value(format!("{name}: {}", it.message));
             match it.field.as_str() {
                 "set" => Some(named("Tags")),
                 "query.cursor" => Some(named("NextToken")),
                 "dead_letter_queue" => Some(named("RedrivePolicy")),
-                "delay_seconds" | "retention_seconds" => Some(SqsError::invalid_attribute_value(
+                "delay_seconds" | "retention_seconds" => Some(AwsError::invalid_attribute_value(
                     "DelaySeconds must not exceed MessageRetentionPeriod; change one of them",
                 )),
                 _ => None,
@@ -122,9 +122,9 @@ fn translate(error: BrokerError) -> SqsError {
         }),
         _ => None,
     };
-    let original = SqsError::from(error);
+    let original = AwsError::from(error);
     match renamed {
-        Some(renamed) => SqsError { problem: original.problem, ..renamed },
+        Some(renamed) => AwsError { problem: original.problem, ..renamed },
         None => original,
     }
 }
@@ -141,7 +141,7 @@ pub(super) struct GetQueueUrlRequest {
 pub(super) async fn get_queue_url(
     call: &Call<'_>,
     request: GetQueueUrlRequest,
-) -> Result<QueueUrlResponse, SqsError> {
+) -> Result<QueueUrlResponse, AwsError> {
     let name = QueueName::parse(&request.queue_name).map_err(|_| BrokerError::QueueNotFound)?;
     call.caller.audit_trail().set_object("queue", name.as_str());
     call.broker.objects.get_queue(call.caller, name.as_str()).await?;
@@ -168,7 +168,7 @@ pub(super) struct ListQueuesResponse {
 pub(super) async fn list_queues(
     call: &Call<'_>,
     request: ListQueuesRequest,
-) -> Result<ListQueuesResponse, SqsError> {
+) -> Result<ListQueuesResponse, AwsError> {
     let objects = &call.broker.objects;
     let caller = call.caller;
     let prefix = request.queue_name_prefix.as_deref().unwrap_or_default();
@@ -202,7 +202,7 @@ pub(super) struct ListSourcesResponse {
 pub(super) async fn list_dead_letter_source_queues(
     call: &Call<'_>,
     request: ListSourcesRequest,
-) -> Result<ListSourcesResponse, SqsError> {
+) -> Result<ListSourcesResponse, AwsError> {
     let objects = &call.broker.objects;
     let caller = call.caller;
     let name = call.queue_name(&request.queue_url)?;
@@ -220,7 +220,7 @@ async fn list_urls<F: Future<Output = BrokerResult<Page<String>>>>(
     max_results: Option<i32>,
     token: Option<String>,
     fetch: impl Fn(Option<String>, i32) -> F,
-) -> Result<Page<String>, SqsError> {
+) -> Result<Page<String>, AwsError> {
     let mut remaining =
         in_range("MaxResults", max_results.unwrap_or(LIST_RESULTS_MAX), 1..=LIST_RESULTS_MAX)?;
     let mut items = Vec::new();
@@ -254,7 +254,7 @@ pub(super) struct GetAttributesResponse {
 pub(super) async fn get_queue_attributes(
     call: &Call<'_>,
     request: GetAttributesRequest,
-) -> Result<GetAttributesResponse, SqsError> {
+) -> Result<GetAttributesResponse, AwsError> {
     let entry = call.queue(&request.queue_url).await?;
     let names = request.attribute_names.as_deref().unwrap_or_default();
     for name in names {
@@ -282,7 +282,7 @@ pub(super) struct SetAttributesRequest {
 pub(super) async fn set_queue_attributes(
     call: &Call<'_>,
     request: SetAttributesRequest,
-) -> Result<(), SqsError> {
+) -> Result<(), AwsError> {
     let entry = call.queue(&request.queue_url).await?;
     let is_fifo = queue_attributes::is_fifo(&entry.value.config);
     let scope = is_fifo.then_some(entry.value.config.dedup_scope);
@@ -292,13 +292,13 @@ pub(super) async fn set_queue_attributes(
     update.await.map(drop).map_err(translate)
 }
 
-pub(super) async fn delete_queue(call: &Call<'_>, request: QueueRequest) -> Result<(), SqsError> {
+pub(super) async fn delete_queue(call: &Call<'_>, request: QueueRequest) -> Result<(), AwsError> {
     let name = call.queue_name(&request.queue_url)?;
     call.broker.deletions.delete_queue(call.caller, name, MessagePolicy::Discard, None).await?;
     Ok(())
 }
 
-pub(super) async fn purge_queue(call: &Call<'_>, request: QueueRequest) -> Result<(), SqsError> {
+pub(super) async fn purge_queue(call: &Call<'_>, request: QueueRequest) -> Result<(), AwsError> {
     let source = Source::Queue(call.queue_name(&request.queue_url)?);
     let report = call.broker.message_admin.purge(call.caller, source).await?;
     // In SQS, success means that the messages will be gone within 60 seconds. This purge may take
@@ -306,7 +306,7 @@ pub(super) async fn purge_queue(call: &Call<'_>, request: QueueRequest) -> Resul
     if report.is_running {
         // The error has status 403, but the purge was not denied.
         call.caller.audit_trail().set_outcome(AuditOutcome::Ok, "");
-        return Err(SqsError::purge_queue_in_progress(format!(
+        return Err(AwsError::purge_queue_in_progress(format!(
             "still deleting about {} messages in the background; purge again if \
              ApproximateNumberOfMessages stops falling",
             report.count
@@ -322,7 +322,7 @@ pub(super) struct TagQueueRequest {
     tags: Tags,
 }
 
-pub(super) async fn tag_queue(call: &Call<'_>, request: TagQueueRequest) -> Result<(), SqsError> {
+pub(super) async fn tag_queue(call: &Call<'_>, request: TagQueueRequest) -> Result<(), AwsError> {
     let change = TagChange { set: request.tags, remove: Vec::new() };
     update_tags(call, &request.queue_url, change).await
 }
@@ -337,12 +337,12 @@ pub(super) struct UntagQueueRequest {
 pub(super) async fn untag_queue(
     call: &Call<'_>,
     request: UntagQueueRequest,
-) -> Result<(), SqsError> {
+) -> Result<(), AwsError> {
     let change = TagChange { set: Tags::new(), remove: request.tag_keys };
     update_tags(call, &request.queue_url, change).await
 }
 
-async fn update_tags(call: &Call<'_>, url: &str, change: TagChange) -> Result<(), SqsError> {
+async fn update_tags(call: &Call<'_>, url: &str, change: TagChange) -> Result<(), AwsError> {
     let name = call.queue_name(url)?;
     let update = call.broker.objects.update_queue_tags(call.caller, name, change, None);
     update.await.map(drop).map_err(translate)
@@ -358,6 +358,6 @@ pub(super) struct ListTagsResponse {
 pub(super) async fn list_queue_tags(
     call: &Call<'_>,
     request: QueueRequest,
-) -> Result<ListTagsResponse, SqsError> {
+) -> Result<ListTagsResponse, AwsError> {
     Ok(ListTagsResponse { tags: call.queue(&request.queue_url).await?.value.tags })
 }

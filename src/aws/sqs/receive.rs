@@ -1,9 +1,9 @@
 //! ReceiveMessage. A visibility timeout is a lease, and a receipt handle is its receipt.
 
-use super::attributes::{Attributes, attributes_md5, body_md5, take_payload};
-use super::call::{Call, in_range};
-use super::error::SqsError;
 use super::queue_attributes::is_fifo;
+use crate::attributes::{Attributes, attributes_md5, body_md5, take_payload};
+use crate::call::{Call, in_range};
+use crate::error::AwsError;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -67,7 +67,7 @@ struct Message {
 pub(super) async fn receive_message(
     call: &Call<'_>,
     request: ReceiveMessageRequest,
-) -> Result<ReceiveMessageResponse, SqsError> {
+) -> Result<ReceiveMessageResponse, AwsError> {
     let queue = call.queue(&request.queue_url).await?;
     let source = Source::Queue(&queue.name);
     let config = &queue.value.config;
@@ -88,7 +88,7 @@ pub(super) async fn receive_message(
 
 impl ReceiveMessageRequest {
     /// Validates the parameters, and converts them for a queue with this `config`.
-    fn options(&self, config: &QueueConfig) -> Result<ReceiveRequest, SqsError> {
+    fn options(&self, config: &QueueConfig) -> Result<ReceiveRequest, AwsError> {
         let max_messages = self.max_number_of_messages.unwrap_or(1);
         let max_messages = in_range("MaxNumberOfMessages", max_messages, 1..=MESSAGES_MAX)?;
         let wait = self.wait_time_seconds.unwrap_or(config.wait_seconds.min(WAIT_SECONDS_MAX));
@@ -97,7 +97,7 @@ impl ReceiveMessageRequest {
         let key = self.receive_request_attempt_id.clone().filter(|_| is_fifo(config));
         if key.as_ref().is_some_and(|key| !IdempotencyKey::is_valid(key.as_bytes())) {
             let message = format!("ReceiveRequestAttemptId {}", IdempotencyKey::error_message());
-            return Err(SqsError::invalid_parameter_value(message));
+            return Err(AwsError::invalid_parameter_value(message));
         }
         Ok(ReceiveRequest {
             max_messages,

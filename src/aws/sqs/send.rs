@@ -1,10 +1,10 @@
 //! The actions `SendMessage` and `SendMessageBatch`.
 
-use super::attributes::{Attributes, attributes_md5, attributes_size, body_md5, to_content};
-use super::batch::{self, BatchResponse};
-use super::call::{Call, in_range};
-use super::error::SqsError;
 use super::queue_attributes::is_fifo;
+use crate::attributes::{Attributes, attributes_md5, attributes_size, body_md5, to_content};
+use crate::batch::{self, BatchResponse};
+use crate::call::{Call, in_range};
+use crate::error::AwsError;
 use serde::{Deserialize, Serialize};
 use tertulia_base::env::run_cpu_bound;
 use tertulia_base::limits::{AWS_TRACE_HEADER_CHARS_MAX, KEY_CHARS_MAX};
@@ -59,11 +59,11 @@ pub(super) struct Sent {
     sequence_number: Option<String>,
 }
 
-pub(super) async fn send_message(call: &Call<'_>, request: Message) -> Result<Sent, SqsError> {
+pub(super) async fn send_message(call: &Call<'_>, request: Message) -> Result<Sent, AwsError> {
     let queue = call.queue(&request.queue_url).await?;
     let config = &queue.value.config;
     if is_fifo(config) && request.message_group_id.is_none() {
-        return Err(SqsError::required("MessageGroupId"));
+        return Err(AwsError::required("MessageGroupId"));
     }
     request.check_fifo_ids(config)?;
     let (message, sent) = request.prepare(call, config)?;
@@ -74,7 +74,7 @@ pub(super) async fn send_message(call: &Call<'_>, request: Message) -> Result<Se
 pub(super) async fn send_message_batch(
     call: &Call<'_>,
     request: SendMessageBatchRequest,
-) -> Result<BatchResponse<Sent>, SqsError> {
+) -> Result<BatchResponse<Sent>, AwsError> {
     let queue = call.queue(&request.queue_url).await?;
     let config = &queue.value.config;
     batch::check_ids(request.entries.iter().map(|entry| entry.id.as_str()))?;
@@ -91,7 +91,7 @@ pub(super) async fn send_message_batch(
     }
     let size: usize = messages.iter().map(|message| message.content.size()).sum();
     if size > BATCH_BYTES_MAX {
-        return Err(SqsError::batch_request_too_long(format!(
+        return Err(AwsError::batch_request_too_long(format!(
             "the messages total {size} bytes; send at most {BATCH_BYTES_MAX} bytes per batch"
         )));
     }
@@ -108,7 +108,7 @@ async fn store(
     call: &Call<'_>,
     queue: &str,
     messages: Vec<OutgoingMessage>,
-) -> Result<impl Iterator<Item = SendStatus> + use<>, SqsError> {
+) -> Result<impl Iterator<Item = SendStatus> + use<>, AwsError> {
     let results = match messages.is_empty() {
         true => Vec::new(),
         false => {
@@ -124,7 +124,7 @@ async fn store(
 impl Message {
     /// Checks that the message has the ids that a FIFO queue requires. A failure rejects the whole
     /// batch.
-    fn check_fifo_ids(&self, config: &QueueConfig) -> Result<(), SqsError> {
+    fn check_fifo_ids(&self, config: &QueueConfig) -> Result<(), AwsError> {
         let has_dedup_id = self.message_deduplication_id.is_some() || config.content_dedup;
         let message = match &self.message_group_id {
             _ if !is_fifo(config) => return Ok(()),
@@ -135,7 +135,7 @@ impl Message {
                  ContentBasedDeduplication on the queue"
             }
         };
-        Err(SqsError::invalid_parameter_value(message))
+        Err(AwsError::invalid_parameter_value(message))
     }
 
     /// Validates and converts the message. Also returns its result, which still lacks the ids.
@@ -143,12 +143,12 @@ impl Message {
         self,
         call: &Call<'_>,
         config: &QueueConfig,
-    ) -> Result<(OutgoingMessage, Sent), SqsError> {
+    ) -> Result<(OutgoingMessage, Sent), AwsError> {
         let due = match self.delay_seconds {
             None => Due::Default,
             Some(0) if is_fifo(config) => Due::Default,
             Some(_) if is_fifo(config) => {
-                return Err(SqsError::invalid_parameter_value(
+                return Err(AwsError::invalid_parameter_value(
                     "a FIFO queue does not accept DelaySeconds on a message; set it on the queue",
                 ));
             }
@@ -157,7 +157,7 @@ impl Message {
         let group = check_id("MessageGroupId", self.message_group_id)?;
         let dedup_id = check_id("MessageDeduplicationId", self.message_deduplication_id)?;
         if dedup_id.is_some() && !is_fifo(config) {
-            return Err(SqsError::invalid_parameter_value(
+            return Err(AwsError::invalid_parameter_value(
                 "only a FIFO queue accepts a MessageDeduplicationId; remove it",
             ));
         }
@@ -185,7 +185,7 @@ impl Message {
 
 impl Sent {
     /// Adds the ids of a stored message. Any other status is an error.
-    fn complete(self, status: Option<SendStatus>, config: &QueueConfig) -> Result<Self, SqsError> {
+    fn complete(self, status: Option<SendStatus>, config: &QueueConfig) -> Result<Self, AwsError> {
         match status {
             Some(SendStatus::Stored { uuid, sequence_number, .. }) => Ok(Self {
                 message_id: format_uuid(uuid),
@@ -200,20 +200,20 @@ impl Sent {
     }
 }
 
-fn check_id(parameter: &str, id: Option<String>) -> Result<Option<String>, SqsError> {
+fn check_id(parameter: &str, id: Option<String>) -> Result<Option<String>, AwsError> {
     let is_valid = |id: &str| {
         (1..=KEY_CHARS_MAX).contains(&id.len()) && id.bytes().all(|byte| byte.is_ascii_graphic())
     };
     if id.as_deref().is_none_or(is_valid) {
         return Ok(id);
     }
-    Err(SqsError::invalid_parameter_value(format!(
+    Err(AwsError::invalid_parameter_value(format!(
         "{parameter} is invalid; use 1 to {KEY_CHARS_MAX} ASCII letters, digits and punctuation marks"
     )))
 }
 
 /// Returns the trace header among the system attributes, if any.
-fn trace_header(mut attributes: Attributes) -> Result<Option<String>, SqsError> {
+fn trace_header(mut attributes: Attributes) -> Result<Option<String>, AwsError> {
     let attribute = attributes.remove(TRACE_ATTRIBUTE);
     match attribute.map(|it| it.into_parts(TRACE_ATTRIBUTE)).transpose()? {
         None if attributes.is_empty() => Ok(None),
@@ -222,7 +222,7 @@ fn trace_header(mut attributes: Attributes) -> Result<Option<String>, SqsError> 
         {
             Ok(Some(value))
         }
-        _ => Err(SqsError::invalid_parameter_value(format!(
+        _ => Err(AwsError::invalid_parameter_value(format!(
             "MessageSystemAttributes is invalid; set only {TRACE_ATTRIBUTE}, as a String of up to \
              {AWS_TRACE_HEADER_CHARS_MAX} printable ASCII characters"
         ))),

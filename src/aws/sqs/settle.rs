@@ -4,9 +4,9 @@
 //! includes a timeout of 0, which is not a release: the receipt stays valid until the next receive,
 //! and the expired lease counts as a failure, so every receive counts toward `maxReceiveCount`.
 
-use super::batch::{self, BatchResponse};
-use super::call::{Call, in_range};
-use super::error::SqsError;
+use crate::batch::{self, BatchResponse};
+use crate::call::{Call, in_range};
+use crate::error::AwsError;
 use serde::Deserialize;
 use tertulia_base::limits::LEASE_SECONDS_MAX;
 use tertulia_broker::{Action, BrokerError, Outcome, SettleStatus, Settlement};
@@ -51,7 +51,7 @@ pub(super) struct ChangeVisibilityEntry {
 pub(super) async fn delete_message(
     call: &Call<'_>,
     request: DeleteRequest,
-) -> Result<(), SqsError> {
+) -> Result<(), AwsError> {
     let settlement = Settlement::new(request.receipt_handle, Action::Ack);
     settle(call, &request.queue_url, vec![settlement]).await?.into_iter().collect()
 }
@@ -59,7 +59,7 @@ pub(super) async fn delete_message(
 pub(super) async fn delete_message_batch(
     call: &Call<'_>,
     request: BatchRequest<DeleteEntry>,
-) -> Result<BatchResponse<()>, SqsError> {
+) -> Result<BatchResponse<()>, AwsError> {
     let to_entry = |it: DeleteEntry| (it.id, Ok(Settlement::new(it.receipt_handle, Action::Ack)));
     let entries = request.entries.into_iter().map(to_entry).collect();
     settle_batch(call, &request.queue_url, entries).await
@@ -68,7 +68,7 @@ pub(super) async fn delete_message_batch(
 pub(super) async fn change_visibility(
     call: &Call<'_>,
     request: ChangeVisibilityRequest,
-) -> Result<(), SqsError> {
+) -> Result<(), AwsError> {
     let settlement = extension(request.receipt_handle, Some(request.visibility_timeout))?;
     settle(call, &request.queue_url, vec![settlement]).await?.into_iter().collect()
 }
@@ -76,15 +76,15 @@ pub(super) async fn change_visibility(
 pub(super) async fn change_visibility_batch(
     call: &Call<'_>,
     request: BatchRequest<ChangeVisibilityEntry>,
-) -> Result<BatchResponse<()>, SqsError> {
+) -> Result<BatchResponse<()>, AwsError> {
     let to_entry =
         |it: ChangeVisibilityEntry| (it.id, extension(it.receipt_handle, it.visibility_timeout));
     let entries = request.entries.into_iter().map(to_entry).collect();
     settle_batch(call, &request.queue_url, entries).await
 }
 
-fn extension(receipt: String, seconds: Option<i32>) -> Result<Settlement, SqsError> {
-    let seconds = seconds.ok_or_else(|| SqsError::required("VisibilityTimeout"))?;
+fn extension(receipt: String, seconds: Option<i32>) -> Result<Settlement, AwsError> {
+    let seconds = seconds.ok_or_else(|| AwsError::required("VisibilityTimeout"))?;
     let lease_seconds = in_range("VisibilityTimeout", seconds, 0..=LEASE_SECONDS_MAX)?;
     Ok(Settlement::new(receipt, Action::Extend { lease_seconds }))
 }
@@ -93,8 +93,8 @@ fn extension(receipt: String, seconds: Option<i32>) -> Result<Settlement, SqsErr
 async fn settle_batch(
     call: &Call<'_>,
     queue_url: &str,
-    entries: Vec<(String, Result<Settlement, SqsError>)>,
-) -> Result<BatchResponse<()>, SqsError> {
+    entries: Vec<(String, Result<Settlement, AwsError>)>,
+) -> Result<BatchResponse<()>, AwsError> {
     batch::check_ids(entries.iter().map(|(id, _)| id.as_str()))?;
     let mut results = Vec::new();
     let mut settlements = Vec::new();
@@ -117,7 +117,7 @@ async fn settle(
     call: &Call<'_>,
     queue_url: &str,
     settlements: Vec<Settlement>,
-) -> Result<Vec<Result<(), SqsError>>, SqsError> {
+) -> Result<Vec<Result<(), AwsError>>, AwsError> {
     let is_delete = settlements.iter().all(|it| it.action == Action::Ack);
     let queue = call.queue_name(queue_url)?;
     let statuses = if is_delete {
@@ -129,15 +129,15 @@ async fn settle(
     Ok(statuses.into_iter().map(|status| to_result(status, is_delete)).collect())
 }
 
-fn to_result(status: SettleStatus, is_delete: bool) -> Result<(), SqsError> {
+fn to_result(status: SettleStatus, is_delete: bool) -> Result<(), AwsError> {
     match status {
         SettleStatus::Done { .. } => Ok(()),
         // Client libraries look for the first sentence of each text, which is that of SQS.
-        SettleStatus::Lost if is_delete => Err(SqsError::invalid_parameter_value(
+        SettleStatus::Lost if is_delete => Err(AwsError::invalid_parameter_value(
             "The receipt handle has expired. The message was received again or released, and was \
              not deleted; use its latest ReceiptHandle, or raise the VisibilityTimeout",
         )),
-        SettleStatus::Lost => Err(SqsError::invalid_parameter_value(
+        SettleStatus::Lost => Err(AwsError::invalid_parameter_value(
             "Message does not exist or is not available for visibility timeout change. The \
              ReceiptHandle is outdated because the message was deleted, dead-lettered or received \
              again; stop extending it",
@@ -156,7 +156,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn delete_batch(statuses: [SettleStatus; 2]) -> Result<serde_json::Value, SqsError> {
+    fn delete_batch(statuses: [SettleStatus; 2]) -> Result<serde_json::Value, AwsError> {
         let results = statuses.map(|status| to_result(status, true));
         let response = BatchResponse::new(["a", "b"].map(String::from).into_iter().zip(results))?;
         Ok(serde_json::to_value(response).unwrap())

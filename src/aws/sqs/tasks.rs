@@ -1,8 +1,8 @@
 //! The actions that start, cancel and list move tasks.
 
-use super::call::{Call, in_range};
-use super::error::SqsError;
 use super::queue_attributes::is_fifo;
+use crate::call::{Call, in_range};
+use crate::error::AwsError;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
@@ -93,25 +93,25 @@ fn decode_handle(handle: &str) -> Option<(MoveTaskId, String)> {
     Some((MoveTaskId(id.to_be_bytes()), handle["sourceArn"].as_str()?.to_owned()))
 }
 
-fn missing_queue(parameter: &str) -> SqsError {
-    SqsError::resource_not_found(format!(
+fn missing_queue(parameter: &str) -> AwsError {
+    AwsError::resource_not_found(format!(
         "the queue in {parameter} does not exist; check the ARN, or create the queue"
     ))
 }
 
 /// Returns the name of the queue in an ARN parameter. The first one is the request's object in the
 /// audit log.
-fn queue_name<'a>(call: &Call<'_>, parameter: &str, arn: &'a str) -> Result<&'a str, SqsError> {
+fn queue_name<'a>(call: &Call<'_>, parameter: &str, arn: &'a str) -> Result<&'a str, AwsError> {
     let name = call.arn_name(arn);
     name.inspect(|name| call.caller.audit_trail().set_object("queue", name)).ok_or_else(|| {
-        SqsError::invalid_parameter_value(format!(
+        AwsError::invalid_parameter_value(format!(
             "{parameter} is not the ARN of a queue; use the queue's QueueArn attribute"
         ))
     })
 }
 
 /// Translates an error. Unlike other actions, these report a missing queue as a missing resource.
-fn translate(error: BrokerError) -> SqsError {
+fn translate(error: BrokerError) -> AwsError {
     match error {
         BrokerError::QueueNotFound => missing_queue("SourceArn"),
         BrokerError::Invalid(violations)
@@ -121,7 +121,7 @@ fn translate(error: BrokerError) -> SqsError {
         }
         // The only field that the broker validates is the destination.
         BrokerError::Invalid(violations) if !violations.is_empty() => {
-            SqsError::invalid_parameter_value(format!("DestinationArn: {}", violations[0].message))
+            AwsError::invalid_parameter_value(format!("DestinationArn: {}", violations[0].message))
         }
         error => error.into(),
     }
@@ -129,11 +129,11 @@ fn translate(error: BrokerError) -> SqsError {
 
 /// Rejects a move between a FIFO queue and a standard queue. If the caller cannot see either queue,
 /// the broker rejects the task.
-async fn check_same_type(call: &Call<'_>, from: &str, to: &str) -> Result<(), SqsError> {
+async fn check_same_type(call: &Call<'_>, from: &str, to: &str) -> Result<(), AwsError> {
     let objects = &call.broker.objects;
     match (objects.get_queue(call.caller, from).await, objects.get_queue(call.caller, to).await) {
         (Ok(from), Ok(to)) if is_fifo(&from.value.config) != is_fifo(&to.value.config) => {
-            Err(SqsError::invalid_parameter_value(
+            Err(AwsError::invalid_parameter_value(
                 "SourceArn and DestinationArn must both be FIFO queues or both be standard queues; \
                  choose another destination",
             ))
@@ -145,7 +145,7 @@ async fn check_same_type(call: &Call<'_>, from: &str, to: &str) -> Result<(), Sq
 pub(super) async fn start_message_move_task(
     call: &Call<'_>,
     request: StartRequest,
-) -> Result<StartResponse, SqsError> {
+) -> Result<StartResponse, AwsError> {
     let from = queue_name(call, "SourceArn", &request.source_arn)?;
     let to = request.destination_arn.as_deref().filter(|arn| !arn.is_empty());
     let to = to.map(|arn| queue_name(call, "DestinationArn", arn)).transpose()?;
@@ -154,7 +154,7 @@ pub(super) async fn start_message_move_task(
     let move_tasks = &call.broker.move_tasks;
     let rate = rate.transpose()?.map(i32::unsigned_abs);
     if !move_tasks.is_dead_letter_queue(call.caller, from).await.map_err(translate)? {
-        return Err(SqsError::invalid_parameter_value(
+        return Err(AwsError::invalid_parameter_value(
             "the queue in SourceArn is not a dead-letter queue; name it in the RedrivePolicy of \
              another queue",
         ));
@@ -169,9 +169,9 @@ pub(super) async fn start_message_move_task(
 pub(super) async fn cancel_message_move_task(
     call: &Call<'_>,
     request: CancelRequest,
-) -> Result<CancelResponse, SqsError> {
+) -> Result<CancelResponse, AwsError> {
     let (id, arn) = decode_handle(&request.task_handle).ok_or_else(|| {
-        SqsError::invalid_parameter_value(
+        AwsError::invalid_parameter_value(
             "TaskHandle is malformed; use the one that StartMessageMoveTask returned",
         )
     })?;
@@ -182,7 +182,7 @@ pub(super) async fn cancel_message_move_task(
     let task = cancellation.await.map_err(translate)?;
     // An SDK may repeat a request that succeeded, so a canceled task is not an error.
     if task.state != MoveTaskState::Canceled {
-        return Err(SqsError::resource_not_found(
+        return Err(AwsError::resource_not_found(
             "the task has already ended; call ListMessageMoveTasks to see its result",
         ));
     }
@@ -192,7 +192,7 @@ pub(super) async fn cancel_message_move_task(
 pub(super) async fn list_message_move_tasks(
     call: &Call<'_>,
     request: ListRequest,
-) -> Result<ListResponse, SqsError> {
+) -> Result<ListResponse, AwsError> {
     let queue = queue_name(call, "SourceArn", &request.source_arn)?;
     let max = in_range("MaxResults", request.max_results.unwrap_or(1), 1..=HISTORY_MAX as i32)?;
     let tasks =

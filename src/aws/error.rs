@@ -12,7 +12,7 @@ const MESSAGE_CHARS_MAX: usize = 500;
 /// An error response of the SQS API.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{code}: {message}")]
-pub struct SqsError {
+pub struct AwsError {
     pub status: StatusCode,
     /// The code in the Query protocol, in the `x-amzn-query-error` header and in batch results.
     pub code: &'static str,
@@ -26,7 +26,7 @@ pub struct SqsError {
 /// Defines a constructor for each row: `name: STATUS, "code", "type";`.
 macro_rules! errors {
     ($($name:ident: $status:ident, $code:literal, $kind:literal;)*) => {
-        impl SqsError {
+        impl AwsError {
             $(
                 #[doc = concat!("Creates an error with the code `", $code, "`.")]
                 pub fn $name(message: impl Into<String>) -> Self {
@@ -86,7 +86,7 @@ errors! {
     internal_failure: INTERNAL_SERVER_ERROR, "InternalFailure", "InternalFailure";
 }
 
-impl SqsError {
+impl AwsError {
     fn new(status: StatusCode, code: &'static str, kind: &'static str, message: &str) -> Self {
         let message = redact_tokens(&truncate(message, MESSAGE_CHARS_MAX));
         Self { status, code, kind, message, problem: None }
@@ -103,12 +103,12 @@ impl SqsError {
     }
 
     /// Returns the name of the party at fault in both protocols.
-    pub(super) fn fault(&self) -> &'static str {
+    pub(crate) fn fault(&self) -> &'static str {
         if self.is_sender_fault() { "Sender" } else { "Receiver" }
     }
 }
 
-impl From<Problem> for SqsError {
+impl From<Problem> for AwsError {
     fn from(problem: Problem) -> Self {
         let is = |code: codes::Code| problem.body.code == code.id;
         let constructor: fn(String) -> Self = match problem.body.status {
@@ -132,7 +132,7 @@ impl From<Problem> for SqsError {
     }
 }
 
-impl From<BrokerError> for SqsError {
+impl From<BrokerError> for AwsError {
     fn from(error: BrokerError) -> Self {
         Problem::from(error).into()
     }

@@ -9,7 +9,7 @@
 //!
 //! Reference: <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_sigv.html>
 
-use super::error::SqsError;
+use crate::error::AwsError;
 use base16ct::lower::encode_string as hex;
 use poem::Request;
 use poem::http::header::AUTHORIZATION;
@@ -79,10 +79,10 @@ impl Fields {
         fields
     }
 
-    fn of(request: &Request) -> Result<Self, SqsError> {
+    fn of(request: &Request) -> Result<Self, AwsError> {
         let query = request.uri().query().unwrap_or_default();
         if query.split('&').nth(QUERY_PARAMETERS_MAX).is_some() {
-            return Err(SqsError::malformed_query_string(format!(
+            return Err(AwsError::malformed_query_string(format!(
                 "the query has more than {QUERY_PARAMETERS_MAX} parameters; send them by POST"
             )));
         }
@@ -92,14 +92,14 @@ impl Fields {
                 Ok(Self::from_header(request, header.to_str().unwrap_or_default()))
             }
             (None, _, true) => Ok(Self::from_query(query)),
-            (None, _, false) => Err(SqsError {
+            (None, _, false) => Err(AwsError {
                 problem: Some(Box::new(no_credentials())),
-                ..SqsError::missing_authentication_token(
+                ..AwsError::missing_authentication_token(
                     "the request is not signed; get an access key with \
                      `tertulia api-key create NAME`",
                 )
             }),
-            _ => Err(SqsError::incomplete_signature(
+            _ => Err(AwsError::incomplete_signature(
                 "the request has several signatures; send one Authorization header or a presigned URL",
             )),
         }
@@ -107,7 +107,7 @@ impl Fields {
 }
 
 /// Returns whether a request has a signature, which may be malformed.
-pub(super) fn is_signed(request: &Request) -> bool {
+pub(crate) fn is_signed(request: &Request) -> bool {
     let authorization = request.headers().get(AUTHORIZATION);
     authorization.is_some_and(|it| it.as_bytes().starts_with(b"AWS4-")) || is_presigned(request)
 }
@@ -119,10 +119,10 @@ fn is_presigned(request: &Request) -> bool {
 
 /// A well-formed signature that has not been verified.
 pub struct Claim {
-    pub(super) key: ApiKeyId,
+    pub(crate) key: ApiKeyId,
     /// The credential scope: `DATE/REGION/SERVICE/aws4_request`.
-    pub(super) scope: String,
-    pub(super) signature: [u8; 32],
+    pub(crate) scope: String,
+    pub(crate) signature: [u8; 32],
     /// The time of signing, as the client wrote it and in seconds since the Unix epoch.
     date: String,
     date_seconds: i64,
@@ -133,10 +133,10 @@ pub struct Claim {
 
 impl Claim {
     /// Parses a request's signature and checks that it covers the required parts.
-    pub(super) fn parse(request: &Request) -> Result<Self, SqsError> {
+    pub(crate) fn parse(request: &Request) -> Result<Self, AwsError> {
         let Fields { algorithm, credential, date, signed_headers, signature, expires } =
             Fields::of(request)?;
-        let malformed = |message: &str| SqsError::incomplete_signature(message);
+        let malformed = |message: &str| AwsError::incomplete_signature(message);
         if algorithm != ALGORITHM {
             return Err(malformed("the signature is not of version 4; use AWS4-HMAC-SHA256"));
         }
@@ -158,22 +158,22 @@ impl Claim {
         Ok(Self { key, scope, signature, date, date_seconds, expires_seconds, signed_headers })
     }
 
-    pub(super) fn region(&self) -> &str {
+    pub(crate) fn region(&self) -> &str {
         self.scope.split('/').nth(1).unwrap_or_default()
     }
 
     /// Checks that the signature is current at `now_ms` on the cluster clock.
-    pub(super) fn check_time(&self, now_ms: u64) -> Result<(), SqsError> {
+    pub(crate) fn check_time(&self, now_ms: u64) -> Result<(), AwsError> {
         let age =
             i64::try_from(now_ms / 1_000).unwrap_or(i64::MAX).saturating_sub(self.date_seconds);
         match self.expires_seconds {
             Some(seconds) if age > seconds => {
-                Err(SqsError::request_expired("the presigned URL has expired; sign a new one"))
+                Err(AwsError::request_expired("the presigned URL has expired; sign a new one"))
             }
             limit if (-SKEW_SECONDS_MAX..=limit.unwrap_or(SKEW_SECONDS_MAX)).contains(&age) => {
                 Ok(())
             }
-            _ => Err(SqsError::request_expired(format!(
+            _ => Err(AwsError::request_expired(format!(
                 "X-Amz-Date is {} s from the broker's time, and the limit is {SKEW_SECONDS_MAX} s; \
                  check the client's clock",
                 age.unsigned_abs()
@@ -182,7 +182,7 @@ impl Claim {
     }
 
     /// Returns the text that the client must have signed, given the hash of the body.
-    pub(super) fn string_to_sign(&self, request: &Request, body_hash: &[u8; 32]) -> String {
+    pub(crate) fn string_to_sign(&self, request: &Request, body_hash: &[u8; 32]) -> String {
         let mut text = Vec::with_capacity(512);
         text.extend_from_slice(request.method().as_str().as_bytes());
         text.push(b'\n');
@@ -205,8 +205,8 @@ impl Claim {
 }
 
 /// Returns the error for any access key that cannot be used. It does not reveal the cause.
-pub(super) fn unknown_key() -> SqsError {
-    SqsError::invalid_client_token_id(
+pub(crate) fn unknown_key() -> AwsError {
+    AwsError::invalid_client_token_id(
         "the access key id is unknown, expired or revoked; get one with \
          `tertulia api-key create NAME`",
     )
@@ -218,7 +218,7 @@ fn parse_date(text: &str) -> Option<i64> {
     Some(time.assume_utc().unix_timestamp())
 }
 
-fn check_scope(scope: &str, date: &str) -> Result<(), SqsError> {
+fn check_scope(scope: &str, date: &str) -> Result<(), AwsError> {
     // The region becomes a part of ARNs.
     let is_region = |region: &str| {
         region.len() <= SCOPE_PART_BYTES_MAX
@@ -231,23 +231,23 @@ fn check_scope(scope: &str, date: &str) -> Result<(), SqsError> {
             if is_sqs && date.get(..8) == Some(day) {
                 return Ok(());
             }
-            Err(SqsError::signature_does_not_match(
+            Err(AwsError::signature_does_not_match(
                 "Credential must name the service `sqs` and the day of X-Amz-Date",
             ))
         }
-        _ => Err(SqsError::incomplete_signature(
+        _ => Err(AwsError::incomplete_signature(
             "Credential must have the form ACCESS_KEY_ID/YYYYMMDD/REGION/sqs/aws4_request",
         )),
     }
 }
 
-fn check_signed_headers(request: &Request, signed: &str) -> Result<(), SqsError> {
+fn check_signed_headers(request: &Request, signed: &str) -> Result<(), AwsError> {
     let is_signed = |name: &str| signed.split(';').any(|it| it == name);
     // A repeated name would let a small request be expanded into a large text to hash.
     let is_canonical = signed.split(';').is_sorted_by(|a, b| a < b)
         && !signed.bytes().any(|byte| byte.is_ascii_uppercase());
     let payload = request.header("x-amz-content-sha256");
-    Err(SqsError::incomplete_signature(if !is_canonical {
+    Err(AwsError::incomplete_signature(if !is_canonical {
         "SignedHeaders must list distinct lower-case names in ascending order"
     } else if !is_signed("host") {
         "SignedHeaders must include host"

@@ -1,19 +1,19 @@
 //! The rules and the response that all batch actions share.
 
-use super::error::SqsError;
+use crate::error::AwsError;
 use serde::Serialize;
 
 const ENTRIES_MAX: usize = 10;
 const ID_CHARS_MAX: usize = 80;
 
 /// Checks the number of entries in a batch, and that their ids are valid and distinct.
-pub(super) fn check_ids<'a>(ids: impl IntoIterator<Item = &'a str>) -> Result<(), SqsError> {
+pub(crate) fn check_ids<'a>(ids: impl IntoIterator<Item = &'a str>) -> Result<(), AwsError> {
     let ids: Vec<&str> = ids.into_iter().collect();
     if ids.is_empty() {
         return Err(empty());
     }
     if ids.len() > ENTRIES_MAX {
-        return Err(SqsError::too_many_entries_in_batch_request(format!(
+        return Err(AwsError::too_many_entries_in_batch_request(format!(
             "the batch has {} entries; send at most {ENTRIES_MAX} per request",
             ids.len()
         )));
@@ -21,14 +21,14 @@ pub(super) fn check_ids<'a>(ids: impl IntoIterator<Item = &'a str>) -> Result<()
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-');
     for (index, id) in ids.iter().enumerate() {
         if !(1..=ID_CHARS_MAX).contains(&id.len()) || !id.bytes().all(is_allowed) {
-            return Err(SqsError::invalid_batch_entry_id(format!(
+            return Err(AwsError::invalid_batch_entry_id(format!(
                 "the Id of entry {} is invalid; use 1 to {ID_CHARS_MAX} letters, digits, hyphens \
                  and underscores",
                 index + 1
             )));
         }
         if ids[..index].contains(id) {
-            return Err(SqsError::batch_entry_ids_not_distinct(format!(
+            return Err(AwsError::batch_entry_ids_not_distinct(format!(
                 "the Id `{id}` is repeated; give each entry its own Id"
             )));
         }
@@ -37,14 +37,14 @@ pub(super) fn check_ids<'a>(ids: impl IntoIterator<Item = &'a str>) -> Result<()
 }
 
 /// Returns the error for a batch without entries.
-pub(super) fn empty() -> SqsError {
-    SqsError::empty_batch_request("the batch is empty; add at least one entry")
+pub(crate) fn empty() -> AwsError {
+    AwsError::empty_batch_request("the batch is empty; add at least one entry")
 }
 
 /// The response to a batch action. `T` holds the fields of a successful entry other than its id.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct BatchResponse<T> {
+pub(crate) struct BatchResponse<T> {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     successful: Vec<Success<T>>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -74,9 +74,9 @@ impl<T> BatchResponse<T> {
     /// # Errors
     /// Fails if no entry succeeded and the broker is at fault for one of them. SDKs retry a failed
     /// request, but not a failed entry.
-    pub(super) fn new(
-        results: impl IntoIterator<Item = (String, Result<T, SqsError>)>,
-    ) -> Result<Self, SqsError> {
+    pub(crate) fn new(
+        results: impl IntoIterator<Item = (String, Result<T, AwsError>)>,
+    ) -> Result<Self, AwsError> {
         let mut successful = Vec::new();
         let mut errors = Vec::new();
         for (id, result) in results {
@@ -89,7 +89,7 @@ impl<T> BatchResponse<T> {
         if let Some((_, error)) = server_error.filter(|_| successful.is_empty()) {
             return Err(error.clone());
         }
-        let to_failure = |(id, error): (String, SqsError)| Failure {
+        let to_failure = |(id, error): (String, AwsError)| Failure {
             id,
             sender_fault: error.is_sender_fault(),
             code: error.code,

@@ -1,6 +1,6 @@
 //! Message bodies and attributes in the form that SQS clients expect, and their checksums.
 
-use super::error::SqsError;
+use crate::error::AwsError;
 use base16ct::lower::encode_string as hex;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -21,12 +21,12 @@ const ATTRIBUTES_MAX: usize = 10;
 const ENCODING_ATTRIBUTE: &str = "tertulia.encoding";
 
 /// The attributes of a message, by name.
-pub(super) type Attributes = BTreeMap<String, Attribute>;
+pub(crate) type Attributes = BTreeMap<String, Attribute>;
 
 /// A typed attribute value. A valid one has either a string or a binary value.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(super) struct Attribute {
+pub(crate) struct Attribute {
     data_type: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     string_value: Option<String>,
@@ -57,7 +57,7 @@ impl Attribute {
     }
 
     /// Validates the attribute, and returns its type and its value as the broker holds it.
-    pub(super) fn into_parts(self, name: &str) -> Result<(String, String), SqsError> {
+    pub(crate) fn into_parts(self, name: &str) -> Result<(String, String), AwsError> {
         let lists = [&self.string_list_values, &self.binary_list_values];
         if lists.into_iter().flatten().any(|list| !list.is_empty()) {
             return Err(invalid(name, "has a list value; use StringValue or BinaryValue"));
@@ -76,12 +76,12 @@ impl Attribute {
     }
 }
 
-fn invalid(name: &str, reason: &str) -> SqsError {
+fn invalid(name: &str, reason: &str) -> AwsError {
     let name: String = name.chars().take(40).collect();
-    SqsError::invalid_parameter_value(format!("the message attribute {name:?} {reason}"))
+    AwsError::invalid_parameter_value(format!("the message attribute {name:?} {reason}"))
 }
 
-fn check_name(name: &str) -> Result<(), SqsError> {
+fn check_name(name: &str) -> Result<(), AwsError> {
     let prefix = name.split_once('.').map_or("", |(prefix, _)| prefix);
     if prefix.eq_ignore_ascii_case("aws") || prefix.eq_ignore_ascii_case("amazon") {
         return Err(invalid(name, "has a name with a reserved prefix; rename it"));
@@ -95,17 +95,17 @@ fn check_name(name: &str) -> Result<(), SqsError> {
 }
 
 /// Validates the body and the attributes of a send, and converts them.
-pub(super) fn to_content(body: String, attributes: Attributes) -> Result<Content, SqsError> {
+pub(crate) fn to_content(body: String, attributes: Attributes) -> Result<Content, AwsError> {
     if body.is_empty() {
-        return Err(SqsError::required("MessageBody"));
+        return Err(AwsError::required("MessageBody"));
     }
     if !is_xml_text(&body) {
-        return Err(SqsError::invalid_message_contents(
+        return Err(AwsError::invalid_message_contents(
             "MessageBody has characters that XML 1.0 forbids; encode it, for example in base64",
         ));
     }
     if attributes.len() > ATTRIBUTES_MAX {
-        return Err(SqsError::invalid_parameter_value(format!(
+        return Err(AwsError::invalid_parameter_value(format!(
             "MessageAttributes has {} entries; send at most {ATTRIBUTES_MAX}",
             attributes.len()
         )));
@@ -126,7 +126,7 @@ pub(super) fn to_content(body: String, attributes: Attributes) -> Result<Content
 ///
 /// What XML cannot carry is converted: such an attribute gets the type `Binary`, and such a body is
 /// returned in base64, with the attribute `tertulia.encoding` whether or not it is selected.
-pub(super) fn take_payload(
+pub(crate) fn take_payload(
     content: &mut Content,
     is_selected: impl Fn(&str) -> bool,
 ) -> (String, Attributes) {
@@ -154,7 +154,7 @@ pub(super) fn take_payload(
 }
 
 /// Returns whether XML 1.0 allows every character of `text`.
-pub(super) fn is_xml_text(text: &str) -> bool {
+pub(crate) fn is_xml_text(text: &str) -> bool {
     let is_control = |byte: u8| byte < b' ' && !matches!(byte, b'\t' | b'\n' | b'\r');
     // Without an early exit, the loop is vectorized.
     let has_control = text.bytes().fold(false, |found, byte| found | is_control(byte));
@@ -162,18 +162,18 @@ pub(super) fn is_xml_text(text: &str) -> bool {
 }
 
 /// Returns the total size of the names, types and values, in bytes.
-pub(super) fn attributes_size(attributes: &Attributes) -> usize {
+pub(crate) fn attributes_size(attributes: &Attributes) -> usize {
     attributes.iter().map(|(name, it)| name.len() + it.data_type.len() + it.value().len()).sum()
 }
 
 /// Returns the MD5 sum of a body, in hexadecimal.
-pub(super) fn body_md5(body: &str) -> String {
+pub(crate) fn body_md5(body: &str) -> String {
     hex(&Md5::digest(body))
 }
 
 /// Returns the MD5 sum of attributes in hexadecimal, or `None` if there are none. The algorithm is
 /// in the SQS Developer Guide, under "Calculating the MD5 message digest for message attributes".
-pub(super) fn attributes_md5(attributes: &Attributes) -> Option<String> {
+pub(crate) fn attributes_md5(attributes: &Attributes) -> Option<String> {
     let add = |hash: Md5, bytes: &[u8]| {
         let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
         hash.chain_update(length.to_be_bytes()).chain_update(bytes)
