@@ -2,9 +2,10 @@
 //! does, so messages that are not due cost nothing.
 
 use super::links::{Link, LinkMover};
-use crate::replica::stream_cell::StreamCell;
+use crate::replica::stream_cell::{Side, StreamCell};
 use std::sync::Arc;
 use tertulia_base::boxed;
+use tertulia_base::clock::Clock as _;
 use tertulia_base::limits::TRANSFER_MESSAGES_MAX;
 use tertulia_protocol::admission::Ingress;
 use tertulia_protocol::op::ReplicaError;
@@ -81,15 +82,17 @@ impl<'a> LinkBacklog<'a> {
 
 impl Drop for LinkBacklog<'_> {
     fn drop(&mut self) {
-        let reader = self.link.reader;
-        // A poisoned cell interrupts its caller, which aborts the process if that is unwinding.
-        if !self.picked.is_empty() && !self.cell.is_poisoned() {
-            self.links.replica.decide(&self.cell, reader, |state, now_ms| {
-                for position in &self.picked {
-                    state.unpick(reader, state.local_position(*position), None, now_ms);
-                }
-            });
+        if self.picked.is_empty() {
+            return;
         }
+        let reader = self.link.reader;
+        let now_ms = self.links.replica.service_clock().now_ms();
+        self.cell.try_decide(|state| {
+            for position in &self.picked {
+                state.unpick(reader, state.local_position(*position), None, now_ms);
+            }
+        });
+        self.cell.notify(reader, Side::Ready, self.picked.len());
     }
 }
 

@@ -3,7 +3,7 @@
 use common::node_cluster::Cluster;
 use std::sync::Arc;
 use tertulia_base::format::FormatLevel;
-use tertulia_base::ids::Generation;
+use tertulia_base::ids::{Generation, LinkId, SubscriptionId};
 use tertulia_base::memory::IndexLimits;
 use tertulia_base::names::QueueName;
 use tertulia_base::tasks::catch_interruption;
@@ -12,6 +12,8 @@ use tertulia_broker::{
 };
 use tertulia_protocol::op::ReplicaError;
 use tertulia_protocol::stream::MemoryUse;
+use tertulia_replication::maintenance::link_backlog::LinkBacklog;
+use tertulia_replication::maintenance::links::{Link, Provenance};
 use tertulia_replication::replica::Replica;
 
 const MESSAGES: usize = 100;
@@ -61,6 +63,16 @@ impl Backlog {
         self.cluster.node(self.node).replication().coordinator.replica().clone()
     }
 
+    /// Moves the indexes of `jobs` to the disk, and corrupts them there.
+    async fn lose_pages(&self, replica: &Replica) {
+        replica.wait_for_cell(self.stream).await.unwrap().decide(|state| {
+            while state.cached_bytes() > 0 {
+                state.evict();
+            }
+        });
+        self.cluster.disks[self.node].with_scratch(|it| it.corrupt(1));
+    }
+
     /// Receives and acknowledges `count` messages through a node.
     async fn consume(&self, node: usize, count: usize) {
         let receiver = &self.cluster.broker(node).receiver;
@@ -87,12 +99,7 @@ async fn lost_page_interrupts_a_request_and_reloads_only_its_stream() {
     let replica = backlog.start().await;
     let Backlog { cluster, ana, stream, .. } = &backlog;
     let cell = replica.wait_for_cell(*stream).await.unwrap();
-    cell.decide(|state| {
-        while state.cached_bytes() > 0 {
-            state.evict();
-        }
-    });
-    cluster.disks[0].with_scratch(|it| it.corrupt(1));
+    backlog.lose_pages(&replica).await;
     assert!(catch_interruption(backlog.consume(0, 1)).await.is_none());
     assert!(catch_interruption(async { cell.decide(|it| it.count()) }).await.is_none());
     drop(cell);
@@ -102,6 +109,37 @@ async fn lost_page_interrupts_a_request_and_reloads_only_its_stream() {
     assert_eq!(replica.loaded_message_count(*stream), Some(0));
     assert!(!replica.tasks().has_recent_panic());
     assert!(replica.corruption().streams().is_empty());
+}
+
+/// A pass may end because its task is unwinding, and unwinding again would abort the process.
+#[tokio::test]
+async fn link_pass_ends_without_unwinding_after_a_lost_page() {
+    let mut backlog = Backlog::new(1).await;
+    let replica = backlog.start().await;
+    let cell = replica.wait_for_cell(backlog.stream).await.unwrap();
+    let replication = backlog.cluster.node(0).replication();
+    let stream = replication.coordinator.find_stream(backlog.stream).unwrap();
+    let link = Link {
+        id: LinkId([1; 16]),
+        source: stream.clone(),
+        reader: SubscriptionId::QUEUE,
+        target: stream,
+        provenance: Provenance::Topic("events".into()),
+    };
+    // The first pass to end detects the loss, and the second finds the stream poisoned.
+    let mut passes = Vec::new();
+    for _ in 0..2 {
+        let mut pass = LinkBacklog::open(&replication.maintenance.links, &link).await.unwrap();
+        assert_eq!(pass.next_batch(1).await.unwrap().len(), 1);
+        passes.push(pass);
+    }
+    backlog.lose_pages(&replica).await;
+    for pass in passes {
+        assert!(catch_interruption(async { drop(pass) }).await.is_some());
+        assert!(catch_interruption(async { cell.decide(|it| it.count()) }).await.is_none());
+    }
+    drop(cell);
+    backlog.consume(0, MESSAGES).await;
 }
 
 #[tokio::test]
