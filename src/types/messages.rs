@@ -153,8 +153,9 @@ pub struct SendResult {
     /// The zero-based index of the message in the request.
     pub index: i32,
     /// The outcome. `stored`: the message is durably stored. `duplicate`: an earlier send with the
-    /// same `dedup_id` or `Idempotency-Key` already stored it. `failed`: it will never be
-    /// delivered. `unknown`: it may or may not be delivered. New values may be added.
+    /// same `dedup_id` or `Idempotency-Key` already stored it, or an earlier attempt of this one
+    /// did, before a failover. `failed`: it will never be delivered. `unknown`: it may or may not
+    /// be delivered. New values may be added.
     pub status: String,
     /// The id of the message. Present if the status is `stored` or `duplicate`.
     #[serde(skip_serializing_if = "Option::is_none")]

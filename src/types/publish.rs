@@ -19,8 +19,9 @@ pub struct PublishResult {
     /// The zero-based index of the message in the request.
     pub index: i32,
     /// The outcome. `stored`: the message is durably stored. `duplicate`: an earlier publish with
-    /// the same `dedup_id` or `Idempotency-Key` already stored it. `failed`: it will never be
-    /// delivered. `unknown`: it may or may not be delivered. New values may be added.
+    /// the same `dedup_id` or `Idempotency-Key` already stored it, or an earlier attempt of this
+    /// one did, before a failover. `failed`: it will never be delivered. `unknown`: it may or may
+    /// not be delivered. New values may be added.
     pub status: String,
     /// The id of the message, if it was stored.
     #[serde(skip_serializing_if = "Option::is_none")]
