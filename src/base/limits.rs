@@ -227,6 +227,8 @@ pub const ATTRIBUTE_KEY_BYTES_MAX: usize = 256;
 pub const ATTRIBUTE_TYPE_BYTES_MAX: usize = 256;
 /// Maximum length of an AWS X-Ray trace header.
 pub const AWS_TRACE_HEADER_CHARS_MAX: usize = 1_024;
+/// Maximum length of a message's subject.
+pub const SUBJECT_CHARS_MAX: usize = 100;
 
 /// Maximum length of a content type.
 pub const CONTENT_TYPE_CHARS_MAX: usize = 255;

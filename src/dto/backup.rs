@@ -36,6 +36,7 @@ fn check_content(violations: &mut Violations, field: &str, content: &Content) {
         group_id: content.group_id.clone(),
         priority: Some(content.priority.into()),
         aws_trace_header: content.aws_trace_header.clone(),
+        subject: content.subject.clone(),
         // The broker may have derived it, so the limits of a send do not apply.
         dedup_id: None,
         ..OutgoingMessage::default()

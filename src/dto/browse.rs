@@ -52,6 +52,7 @@ pub fn browsed_message(message: browse::BrowsedMessage, include_body: bool) -> B
         topic: content.topic,
         traceparent: content.traceparent,
         aws_trace_header: content.aws_trace_header,
+        subject: content.subject,
         scheduled_at: content.scheduled_ms.map(Time),
         dead_letter: content.dead_letter.map(DeadLetterInfo::from_broker),
         explanation: message.explanation,

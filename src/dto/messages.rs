@@ -37,9 +37,10 @@ impl Validate for OutgoingMessage {
         bound("priority", Constraint::Number(0, limits::PRIORITY_MAX as i64)),
         bound("delay_seconds", Constraint::Number(0, limits::DELAY_SECONDS_MAX as i64)),
         bound("ttl_seconds", Constraint::Number(1, limits::DELAY_SECONDS_MAX as i64)),
-        // The message of a schedule has all fields but these two.
+        // The message of a schedule has all fields but these three.
         bound("dedup_id", Constraint::Text(1, limits::KEY_CHARS_MAX)),
         bound("aws_trace_header", Constraint::Printable(1, limits::AWS_TRACE_HEADER_CHARS_MAX)),
+        bound("subject", Constraint::Line(1, limits::SUBJECT_CHARS_MAX)),
     ];
 
     fn validate(&self, violations: &mut Violations) {
@@ -69,6 +70,7 @@ impl Validate for OutgoingMessage {
             }
         }
         violations.check_text::<Self>("aws_trace_header", self.aws_trace_header.as_deref());
+        violations.check_text::<Self>("subject", self.subject.as_deref());
         violations.check_text::<Self>("routing_key", self.routing_key.as_deref());
         violations.check_text::<Self>("group_id", self.group_id.as_deref());
         violations.check_number::<Self>("priority", self.priority);
@@ -108,6 +110,7 @@ impl IntoBroker<broker::OutgoingMessage> for OutgoingMessage {
             priority: self.priority.and_then(|it| u8::try_from(it).ok()).unwrap_or_default(),
             traceparent: self.traceparent.filter(|text| is_traceparent(text)),
             aws_trace_header: self.aws_trace_header,
+            subject: self.subject,
             ..defaults
         };
         broker::OutgoingMessage {
@@ -259,6 +262,7 @@ impl FromBroker<broker::ReceivedMessage> for ReceivedMessage {
             topic: content.topic,
             traceparent: content.traceparent,
             aws_trace_header: content.aws_trace_header,
+            subject: content.subject,
             scheduled_at: content.scheduled_ms.map(Time),
             dead_letter: content.dead_letter.map(DeadLetterInfo::from_broker),
         }

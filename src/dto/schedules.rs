@@ -49,7 +49,7 @@ impl IntoBroker<ScheduleChange> for ScheduleConfig {
 
 impl Validate for ScheduleMessage {
     const BOUNDS: &'static [Bound] =
-        OutgoingMessage::BOUNDS.split_last_chunk::<2>().expect("it has more bounds").0;
+        OutgoingMessage::BOUNDS.split_last_chunk::<3>().expect("it has more bounds").0;
 
     fn validate(&self, violations: &mut Violations) {
         OutgoingMessage::from(self.clone()).validate(violations);

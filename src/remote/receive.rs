@@ -41,6 +41,7 @@ const FIELDS: &[&str] = &[
     "sent_at",
     "scheduled_at",
     "topic",
+    "subject",
     "routing_key",
     "group_id",
     "priority",

@@ -31,6 +31,7 @@ pub const MESSAGE_PARAMETERS: &[&str] = &[
     "deliver_at",
     "ttl_seconds",
     "aws_trace_header",
+    "subject",
 ];
 
 /// A validated message that was sent as a raw request body.
@@ -114,6 +115,7 @@ fn set_field(message: &mut OutgoingMessage, name: &str, text: &str) -> Result<()
         "deliver_at" => set_once(&mut message.deliver_at, parse_time(text)?),
         "ttl_seconds" => set_once(&mut message.ttl_seconds, integer()?),
         "aws_trace_header" => set_once(&mut message.aws_trace_header, text.to_owned()),
+        "subject" => set_once(&mut message.subject, text.to_owned()),
         // The rest belong to the handler, because the middleware rejects unknown parameters.
         _ => Ok(()),
     }

@@ -423,6 +423,8 @@ mod tests {
             }),
             traceparent: Some("p".into()),
             aws_trace_header: Some("x".into()),
+            subject: None,
+            notification: None,
         }
     }
 

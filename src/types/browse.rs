@@ -120,6 +120,9 @@ pub struct BrowsedMessage {
     /// The AWS X-Ray trace header that the message was sent with, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub aws_trace_header: Option<String>,
+    /// The subject that the message was sent with, if any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub subject: Option<String>,
     /// The time of the tick, if a schedule sent the message.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scheduled_at: Option<Time>,

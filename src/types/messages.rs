@@ -83,6 +83,10 @@ pub struct OutgoingMessage {
     /// The AWS X-Ray trace header of this message. Deduplication does not compare it.
     #[serde(default, deserialize_with = "non_null", skip_serializing_if = "Option::is_none")]
     pub aws_trace_header: Option<String>,
+    /// A line that summarizes the message, without control characters. It is the `Subject` of an SNS
+    /// notification, and requires format level 0.3.
+    #[serde(default, deserialize_with = "non_null", skip_serializing_if = "Option::is_none")]
+    pub subject: Option<String>,
 }
 
 impl OutgoingMessage {
@@ -317,6 +321,9 @@ pub struct ReceivedMessage {
     /// The AWS X-Ray trace header that the message was sent with, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub aws_trace_header: Option<String>,
+    /// The subject that the message was sent with, if any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub subject: Option<String>,
     /// The time of the tick, if a schedule sent the message.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scheduled_at: Option<Time>,

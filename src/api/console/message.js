@@ -315,6 +315,7 @@ export function messageProperties(message) {
     [t("dedupId"), escapeBidi(message.dedup_id ?? "")],
     [t("routingKey"), message.routing_key],
     [t("topic"), message.topic],
+    [t("subject"), escapeBidi(message.subject ?? "")],
     [t("dead.origin"), deadLetter?.source_queue],
     [t("dead.time"), deadLetter && formatDateTime(deadLetter.dead_lettered_at)],
     [t("dead.receiveCount"), deadLetter && String(deadLetter.receive_count)],

@@ -178,6 +178,7 @@ export const MESSAGES_TEXTS = {
   "priority.hint": ["0 to 31. The highest is delivered first.", "De 0 a 31. La más alta se entrega primero."],
   reason: ["Reason", "Motivo"],
   receiveCount: ["Deliveries", "Entregas"],
+  subject: ["Subject", "Asunto"],
   routingKey: ["Routing key", "Clave de enrutamiento"],
   "routingKey.hint": [
     "Dot-separated segments, such as orders.eu.paid",

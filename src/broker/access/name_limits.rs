@@ -37,6 +37,9 @@ impl Caller {
     /// Removes the names that the caller may not see from a message's origin.
     pub(crate) fn redact_content(&self, content: &mut Content) {
         content.topic.take_if(|topic| !self.covers(Kind::Topic, topic));
+        if let (None, Some(notification)) = (&content.topic, &mut content.notification) {
+            notification.subscription.clear();
+        }
         if let Some(dead_letter) = &mut content.dead_letter {
             let is_subscription = dead_letter.source.contains('/');
             let kind = if is_subscription { Kind::Subscription } else { Kind::Queue };

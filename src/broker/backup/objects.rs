@@ -391,6 +391,8 @@ fn schedule_message(schedule: &exported::Schedule) -> BrokerResult<ScheduledMess
         ("dead_letter", message.dead_letter.is_some()),
         ("traceparent", message.traceparent.is_some()),
         ("aws_trace_header", message.aws_trace_header.is_some()),
+        ("subject", message.subject.is_some()),
+        ("notification", message.notification.is_some()),
     ];
     if let Some((field, _)) = reserved.into_iter().find(|(_, is_set)| *is_set) {
         return Err(invalid(format!("a schedule cannot set `message.{field}`; remove it")));

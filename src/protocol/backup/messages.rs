@@ -5,11 +5,15 @@ use super::definitions::exported;
 use crate::failure::{FailureKind, LastError};
 use crate::message::attributes::check_type;
 use crate::message::envelope::{self, Body, DeadLetterInfo, DeadLetterReason, Reason};
+use crate::message::extension;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use tertulia_base::hlc::Hlc;
+use tertulia_base::ids::NodeId;
 use tertulia_base::limits::{MESSAGE_BYTES_MAX, PRIORITY_MAX};
+use tertulia_base::names::SubscriptionName;
 
 /// The value in the exported form, or the reason why it is invalid.
 pub type Parsed<T> = Result<T, String>;
@@ -82,6 +86,19 @@ exported! {
         dead_letter: Option<DeadLetter>,
         traceparent: Option<String>,
         aws_trace_header: Option<String>,
+        subject: Option<String>,
+        /// Set if the SQS API delivers the message in an SNS envelope.
+        notification: Option<Notification>,
+    }
+
+    /// Describes the publish that a link has copied.
+    pub struct Notification {
+        subscription: String,
+        /// In hexadecimal.
+        uuid: String,
+        order: (u64, u32),
+        published_at_ms: u64,
+        ..
     }
 
     pub struct DeadLetter {
@@ -202,6 +219,33 @@ impl DeadLetter {
     }
 }
 
+impl From<extension::Notification> for Notification {
+    fn from(notification: extension::Notification) -> Self {
+        let extension::Notification { subscription, uuid, hlc, published_ms } = notification;
+        Self {
+            subscription,
+            uuid: base16ct::lower::encode_string(&uuid),
+            order: (hlc.wall_ms, hlc.logical),
+            published_at_ms: published_ms,
+        }
+    }
+}
+
+impl Notification {
+    fn parse(self) -> Parsed<extension::Notification> {
+        let (wall_ms, logical) = self.order;
+        check_times([Some(wall_ms), Some(self.published_at_ms)])?;
+        SubscriptionName::parse(&self.subscription)
+            .map_err(|error| format!("`notification.subscription` is invalid: {error}"))?;
+        Ok(extension::Notification {
+            subscription: self.subscription,
+            uuid: parse_hex("notification.uuid", &self.uuid)?,
+            hlc: Hlc { wall_ms, logical, node: NodeId(0) },
+            published_ms: self.published_at_ms,
+        })
+    }
+}
+
 impl From<envelope::Content> for Content {
     fn from(content: envelope::Content) -> Self {
         let envelope::Content {
@@ -219,6 +263,8 @@ impl From<envelope::Content> for Content {
             dead_letter,
             traceparent,
             aws_trace_header,
+            subject,
+            notification,
         } = content;
         let content_type = Some(content_type).filter(|it| it != body.default_content_type());
         let (body, body_base64, is_text) = match body {
@@ -243,6 +289,8 @@ impl From<envelope::Content> for Content {
             dead_letter: dead_letter.map(DeadLetter::from),
             traceparent,
             aws_trace_header,
+            subject,
+            notification: notification.map(|it| Notification::from(*it)),
         }
     }
 }
@@ -279,6 +327,8 @@ impl Content {
             dead_letter: self.dead_letter.map(DeadLetter::parse).transpose()?,
             traceparent: self.traceparent,
             aws_trace_header: self.aws_trace_header,
+            subject: self.subject,
+            notification: self.notification.map(Notification::parse).transpose()?.map(Box::new),
         };
         if content.priority > PRIORITY_MAX || content.size() > MESSAGE_BYTES_MAX as usize {
             return Err(format!(

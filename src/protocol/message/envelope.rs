@@ -2,6 +2,7 @@
 //! together.
 
 use super::attributes::{DEFAULT_TYPE, value_size};
+use super::extension::Notification;
 use super::format::Format;
 use crate::crdt::dot::DedupWindow;
 use crate::crdt::dot::Dot;
@@ -59,8 +60,10 @@ impl std::fmt::Debug for Body {
     }
 }
 
-/// The content of a message. All of it is encrypted.
+/// The content of a message. All of it is encrypted. [`super::extension`] encodes the fields that
+/// serde skips.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct Content {
     pub body: Body,
     /// The media type of the body.
@@ -88,7 +91,14 @@ pub struct Content {
     /// The W3C trace context of the send request.
     pub traceparent: Option<String>,
     /// The AWS X-Ray trace header of the send request.
+    #[serde(skip)]
     pub aws_trace_header: Option<String>,
+    /// A line that summarizes the message. It requires format level 0.3.
+    #[serde(skip)]
+    pub subject: Option<String>,
+    /// Set if a link with the `envelope` setting made this copy. It requires format level 0.3.
+    #[serde(skip)]
+    pub notification: Option<Box<Notification>>,
 }
 
 /// Where and why a message was dead-lettered.
@@ -152,6 +162,8 @@ impl Content {
             dead_letter: None,
             traceparent: None,
             aws_trace_header: None,
+            subject: None,
+            notification: None,
         }
     }
 
@@ -182,7 +194,8 @@ impl Content {
     /// attributes are a third larger than [`Self::size`] counts them.
     pub fn memory_size(&self) -> usize {
         let pairs = self.attributes.iter().chain(&self.attribute_types);
-        let texts = [&self.routing_key, &self.group, &self.dedup_id, &self.aws_trace_header];
+        let texts =
+            [&self.routing_key, &self.group, &self.dedup_id, &self.aws_trace_header, &self.subject];
         self.body.len()
             + self.content_type.len()
             + pairs.map(|(key, value)| key.len() + value.len()).sum::<usize>()

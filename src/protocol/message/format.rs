@@ -1,8 +1,8 @@
 //! The formats in which messages are stored and encrypted.
 //!
 //! An encrypted message is never rewritten, so the encodings of a released format must not change.
-//! To store another field, add a [`Format`], and list the field after `except` in the encodings of
-//! the older ones.
+//! To store another field of the header, add a [`Format`], and list the field after `except` in the
+//! encodings of the older ones. For the content, see [`super::extension`].
 
 use super::envelope::{
     Body, Content, DeadLetterInfo, DeadLetterReason, Envelope, GroupHash, Header, Original, Reason,
@@ -61,11 +61,6 @@ fixed_struct!(Encode + Decode for Header {
     priority, hop, set_version, matched
 });
 fixed_struct!(Encode + Decode for Original { stream, reader, dot, dead_letter_link });
-// `dedup_bytes` relies on the trace contexts being last.
-fixed_struct!(Encode + Decode for Content {
-    body, content_type, attributes, attribute_types, routing_key, group, priority, dedup_id,
-    first_id, scheduled_ms, topic, dead_letter, traceparent, aws_trace_header
-});
 fixed_enum!(Encode + Decode for Body { 0 => Text(text), 1 => Binary(bytes) });
 fixed_struct!(Encode + Decode for DeadLetterInfo {
     source, reason, dead_lettered_ms, last_error, receive_count, first_received_ms
@@ -93,17 +88,21 @@ impl Content {
     }
 
     /// Returns the prefix of `bytes`, the output of `to_bytes`, that deduplication compares. It
-    /// omits the trace context, which differs for each retry [ContentIsComparedByHash]. A later
-    /// format must yield the same bytes for content that format 1 can hold, or a retry would
-    /// conflict with its original.
+    /// omits the trace context, which differs for each retry, and the notification, which may differ
+    /// between the replicas of a moved message [ContentIsComparedByHash]. A later format must yield
+    /// the same bytes for content that format 1 can hold, or a retry would conflict with its
+    /// original.
     pub fn dedup_bytes<'a>(&self, bytes: &'a [u8]) -> &'a [u8] {
-        let traces = encode(&[&self.traceparent, &self.aws_trace_header], CONTENT_BYTES);
-        &bytes[..bytes.len() - traces.len()]
+        let omitted = encode(
+            &[&self.tagged_notification(), &self.traceparent, &self.aws_trace_header],
+            CONTENT_BYTES,
+        );
+        &bytes[..bytes.len() - omitted.len()]
     }
 
     /// Returns the bytes that identify the content of a link's copy, in every format. They omit the
-    /// trace context, and the time and reason of a dead-lettering. Replicas may disagree on those,
-    /// and must still produce the same copy [ContentIsComparedByHash].
+    /// trace context, the notification, and the time and reason of a dead-lettering. Replicas may
+    /// disagree on those, and must still produce the same copy [ContentIsComparedByHash].
     pub fn copy_bytes(&self) -> Vec<u8> {
         let Self {
             body,
@@ -120,6 +119,8 @@ impl Content {
             dead_letter: _,
             traceparent: _,
             aws_trace_header: _,
+            subject: _,
+            notification: _,
         } = self;
         let capacity = self.memory_size() + CONTENT_BYTES;
         encode(
@@ -135,6 +136,7 @@ impl Content {
                 first_id,
                 scheduled_ms,
                 topic,
+                &self.tagged_subject(),
             ],
             capacity,
         )

@@ -167,6 +167,7 @@ fn variables(source: &Source, message: &ReceivedMessage) -> Vec<(String, String)
         ("sent_at", Some(message.sent_at.to_string())),
         ("scheduled_at", message.scheduled_at.map(|it| it.to_string())),
         ("topic", message.topic.clone()),
+        ("subject", message.subject.clone()),
         ("routing_key", message.routing_key.clone()),
         ("group_id", message.group_id.clone()),
         ("priority", message.priority.map(|it| it.to_string())),

@@ -93,6 +93,7 @@ class BaseMessage(Generic[EventT]):
         self.fencing_token: int = fields["fencing_token"]
         self.traceparent: str | None = fields.get("traceparent")
         self.aws_trace_header: str | None = fields.get("aws_trace_header")
+        self.subject: str | None = fields.get("subject")
         self.cancelled: EventT = self._new_event()
 
     def _new_event(self) -> EventT:

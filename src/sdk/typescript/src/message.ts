@@ -26,6 +26,7 @@ export interface Delivery {
   lease_remaining_ms: number;
   traceparent?: string;
   aws_trace_header?: string;
+  subject?: string;
   dedup_id?: string;
   sender: string;
   sent_at: string;
@@ -93,6 +94,7 @@ export class Message {
   readonly deadLetter: DeadLetter | undefined = undefined;
   readonly traceparent: string | undefined = undefined;
   readonly awsTraceHeader: string | undefined = undefined;
+  readonly subject: string | undefined = undefined;
   /** Aborted when the lease is lost, or when `maxProcessing` or the grace period has elapsed. */
   readonly signal: AbortSignal;
 
@@ -153,6 +155,7 @@ export function decodeMessage(delivery: Delivery, signal: AbortSignal, topic?: s
     fencingToken: delivery.fencing_token,
     traceparent: delivery.traceparent,
     awsTraceHeader: delivery.aws_trace_header,
+    subject: delivery.subject,
     deadLetter: origin && {
       sourceQueue: origin.source_queue,
       reason: origin.reason,
