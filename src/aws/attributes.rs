@@ -18,7 +18,7 @@ use tertulia_types::scalars::Base64;
 /// The maximum number of attributes in a send.
 const ATTRIBUTES_MAX: usize = 10;
 /// The attribute that marks a body which is delivered in base64.
-const ENCODING_ATTRIBUTE: &str = "tertulia.encoding";
+pub(crate) const ENCODING_ATTRIBUTE: &str = "tertulia.encoding";
 
 /// The attributes of a message, by name.
 pub(crate) type Attributes = BTreeMap<String, Attribute>;

@@ -202,6 +202,7 @@ impl IntoBroker<broker::ReceiveRequest> for ReceiveRequest {
             auto_ack: self.auto_ack.unwrap_or(false),
             from_dead: self.from == Some(ReceiveFrom::Dead),
             key: None,
+            added_bytes: None,
         }
     }
 }

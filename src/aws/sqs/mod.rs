@@ -8,6 +8,7 @@
 
 pub mod action;
 pub mod dispatch;
+mod envelope;
 mod json;
 mod query;
 mod queue_attributes;

@@ -1,5 +1,6 @@
 //! ReceiveMessage. A visibility timeout is a lease, and a receipt handle is its receipt.
 
+use super::envelope;
 use super::queue_attributes::is_fifo;
 use crate::attributes::{Attributes, attributes_md5, body_md5, take_payload};
 use crate::call::{Call, in_range};
@@ -79,7 +80,8 @@ pub(super) async fn receive_message(
     // A waiting request releases its slot, so that other requests can use it.
     let on_idle = || call.slot.into_iter().for_each(SlotHandle::release);
     let messages = call.broker.receiver.receive(call.caller, source, options, on_idle).await?;
-    let payload_bytes = messages.iter().map(|message| message.content.memory_size()).sum();
+    let size = |it: &ReceivedMessage| it.content.memory_size() + envelope::added_bytes(&it.content);
+    let payload_bytes = messages.iter().map(size).sum();
     let memory = messages.first().and_then(|message| message.memory.clone());
     let convert = |message| request.to_message(call, message, is_fifo);
     let messages = run_cpu_bound(payload_bytes, || messages.into_iter().map(convert).collect());
@@ -105,6 +107,7 @@ impl ReceiveMessageRequest {
             wait_seconds: in_range("WaitTimeSeconds", wait, 0..=WAIT_SECONDS_MAX)?,
             lease_seconds: self.visibility_timeout.map(check_lease).transpose()?,
             key,
+            added_bytes: Some(envelope::added_bytes),
             ..ReceiveRequest::default()
         })
     }
@@ -113,7 +116,10 @@ impl ReceiveMessageRequest {
         let attributes = self.system_attributes(call, &message, is_fifo);
         let filters = self.message_attribute_names.as_deref().unwrap_or_default();
         let is_selected = |name: &str| filters.iter().any(|filter| selects(filter, name));
-        let (body, message_attributes) = take_payload(&mut message.content, is_selected);
+        let (body, message_attributes) = match message.content.notification.take() {
+            Some(mark) => (envelope::render(call, &message.content, &mark), Attributes::new()),
+            None => take_payload(&mut message.content, is_selected),
+        };
         Message {
             message_id: format_uuid(message.uuid),
             receipt_handle: message.receipt,

@@ -51,7 +51,15 @@ pub(crate) fn reserve_memory<'a>(
     caller: &Caller,
     contents: impl Iterator<Item = &'a Content>,
 ) -> BrokerResult<Option<Arc<Reservation>>> {
-    let bytes: usize = contents.map(Content::memory_size).sum();
+    reserve_bytes(memory, caller, contents.map(Content::memory_size).sum())
+}
+
+/// Like [`reserve_memory`], for messages that total `bytes`.
+fn reserve_bytes(
+    memory: &Memory,
+    caller: &Caller,
+    bytes: usize,
+) -> BrokerResult<Option<Arc<Reservation>>> {
     if bytes <= limits::RESPONSE_OVERHEAD_BYTES {
         return Ok(None);
     }

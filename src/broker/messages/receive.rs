@@ -6,7 +6,7 @@ use super::long_poll::LongPoll;
 use super::receipts::{Receipt, fingerprint};
 use super::replica_errors::ErrorTranslator;
 use super::sources::{Source, SourceInfo, Sources};
-use super::{reserve_memory, saturating_i32};
+use super::{reserve_bytes, saturating_i32};
 use crate::access::Access;
 use crate::objects::deletions::Deletions;
 use crate::objects::idle::{IdleExpiry, USE_CHECK_INTERVAL};
@@ -74,7 +74,12 @@ pub struct ReceiveRequest {
     pub from_dead: bool,
     /// The idempotency key. A retry returns the messages that are still leased under it.
     pub key: Option<String>,
+    /// Set if the caller wraps messages, so that their growth is charged to its memory account.
+    pub added_bytes: Option<AddedBytes>,
 }
+
+/// Returns by how many bytes a message grows before it is written to the client.
+pub type AddedBytes = fn(&Content) -> usize;
 
 /// What happens to the leases before their messages are returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -245,7 +250,8 @@ impl Receiver {
             if batch.deliveries.is_empty() {
                 return Ok(Vec::new());
             }
-            return self.deliver(caller, source, &info, batch, request.handover(&info, mode)).await;
+            let handover = request.handover(&info, mode);
+            return self.deliver(caller, source, &info, batch, handover, request.added_bytes).await;
         }
         let side = if request.from_dead { Side::Dead } else { Side::Ready };
         let mut permit = None;
@@ -292,7 +298,9 @@ impl Receiver {
                     if !batch.deliveries.is_empty() {
                         listener.record_delivery(id);
                         let handover = request.handover(&info, mode);
-                        return self.deliver(caller, source, &info, batch, handover).await;
+                        return self
+                            .deliver(caller, source, &info, batch, handover, request.added_bytes)
+                            .await;
                     }
                     poll.record_empty();
                 }
@@ -405,6 +413,7 @@ impl Receiver {
         info: &SourceInfo,
         mut batch: LeasedBatch,
         handover: Handover,
+        added_bytes: Option<AddedBytes>,
     ) -> BrokerResult<Vec<ReceivedMessage>> {
         // Authorize again, because the replicas may have been slow to respond
         // [LongPollsAreReauthorized].
@@ -421,7 +430,7 @@ impl Receiver {
         }
         // Reserve memory before settling, so that an error still releases the leases.
         let memory =
-            reserve_memory(&self.memory, caller, batch.deliveries.iter().map(|it| &it.content))?;
+            reserve_bytes(&self.memory, caller, self.fit_to_page(&mut batch, added_bytes))?;
         let recheck = || {
             let info = self.sources.recheck_consumer(caller, source);
             info.and_then(|it| self.sources.require_not_suspended(caller, &it))
@@ -464,6 +473,22 @@ impl Receiver {
             ReceivedMessage { memory: memory.clone(), ..message }
         };
         Ok(deliveries.into_iter().map(to_message).collect())
+    }
+
+    /// Returns the size of a batch in bytes. Shortens one that grows beyond a page, because it might
+    /// never fit in the caller's share of the memory.
+    fn fit_to_page(&self, batch: &mut LeasedBatch, added_bytes: Option<AddedBytes>) -> usize {
+        let mut total = 0;
+        for (index, Delivery { content, .. }) in batch.deliveries.iter().enumerate() {
+            let added = added_bytes.map_or(0, |added_bytes| added_bytes(content));
+            let next = total + content.memory_size() + added;
+            if index > 0 && added > 0 && next > self.memory.page_bytes_max() {
+                batch.truncate(index);
+                break;
+            }
+            total = next;
+        }
+        total
     }
 
     /// If the caller is a named worker, records its new jobs and returns their start time.
@@ -709,7 +734,7 @@ mod tests {
                 .unwrap();
             assert_eq!(batch.deliveries.len(), 1);
             broker.grants.delete_grant(&ana, "q", "eva").await.unwrap();
-            let result = broker.receiver.deliver(&eva, q, &info, batch, handover).await;
+            let result = broker.receiver.deliver(&eva, q, &info, batch, handover, None).await;
             assert_eq!(result.unwrap_err(), BrokerError::Forbidden { required: "receive" });
             let next = broker.receiver.receive(&ana, q, long_poll(), || {}).await.unwrap();
             assert_eq!(
@@ -768,7 +793,7 @@ mod tests {
             .await
             .unwrap();
         clock.advance_ms(batch.deliveries[0].lease.duration_ms + 1);
-        let result = broker.receiver.deliver(&ana, q, &info, batch, Handover::Lease).await;
+        let result = broker.receiver.deliver(&ana, q, &info, batch, Handover::Lease, None).await;
         assert!(matches!(result, Err(BrokerError::Overloaded { .. })), "{result:?}");
     }
 
@@ -916,6 +941,25 @@ mod tests {
             broker.memory.used_bytes() >= 100_000,
             "the reservation should last until the message is dropped"
         );
+    }
+
+    #[tokio::test]
+    async fn growth_of_messages_is_charged_and_shortens_the_batch() {
+        const ADDED_BYTES: usize = limits::RECEIVE_BYTES_MAX / 3;
+        let broker = broker();
+        let ana = user(&broker, "ana").await;
+        let q = Source::Queue("q");
+        broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
+        for text in ["one", "two", "three"] {
+            send(&broker, &ana, text).await;
+        }
+        let added_bytes: Option<AddedBytes> = Some(|_| ADDED_BYTES);
+        let request = ReceiveRequest { max_messages: 3, added_bytes, ..long_poll() };
+        let messages = broker.receiver.receive(&ana, q, request, || {}).await.unwrap();
+        assert_eq!(messages.len(), 2);
+        assert!(broker.memory.used_bytes() >= 4 * ADDED_BYTES);
+        let rest = broker.receiver.receive(&ana, q, long_poll(), || {}).await.unwrap();
+        assert_eq!((rest.len(), rest[0].receive_count), (1, 1));
     }
 
     #[tokio::test]

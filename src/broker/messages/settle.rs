@@ -296,7 +296,9 @@ impl Settler {
             Ok(batch) if batch.deliveries.is_empty() => Ok(Vec::new()),
             Ok(batch) => {
                 let handover = request.handover(&info, ReceiveMode::Pull);
-                self.receiver.deliver(caller, source, &info, batch, handover).await
+                self.receiver
+                    .deliver(caller, source, &info, batch, handover, request.added_bytes)
+                    .await
             }
             Err(error) => Err(error),
         };

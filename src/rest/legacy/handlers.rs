@@ -355,6 +355,7 @@ impl UserCall<'_> {
             from_dead: false,
             max_per_group: 1,
             key: None,
+            added_bytes: None,
         };
         let source = Source::Queue(self.queue());
         let result = self.broker.receiver.receive(self.caller, source, request, || {}).await;

@@ -843,6 +843,7 @@ async fn g19_every_node_reports_majority_stats_and_offline_members() {
         from_dead: false,
         max_per_group: 1,
         key: None,
+        added_bytes: None,
     };
     let source = Source::Queue("jobs");
     let deliveries =

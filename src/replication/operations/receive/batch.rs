@@ -129,6 +129,11 @@ impl LeasedBatch {
         self.deliveries.extract_if(.., |it| !gapless.contains(&it.lease.position)).collect()
     }
 
+    /// Keeps the first `count` messages, and drops the others as a batch of their own.
+    pub fn truncate(&mut self, count: usize) {
+        *self = self.split_off(count);
+    }
+
     /// Splits off the first `count` messages, or all if there are fewer, for another client.
     pub(super) fn split_off(&mut self, count: usize) -> Self {
         let deliveries = self.deliveries.drain(..count.min(self.deliveries.len())).collect();
