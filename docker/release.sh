@@ -5,10 +5,12 @@ umask 022
 usage='usage: docker/release.sh [amd64] [arm64] [OPTIONS]
 
 Compiles and packages a static binary for each architecture. The default is both.
+The amd64 binary is compiled twice, for profile-guided optimization, which needs an idle amd64 machine.
 
   --binary FILE   package this binary instead of compiling one; repeat for another architecture
+  --no-pgo        compile only once, without profile-guided optimization
   --out DIR       write to this empty directory instead of replacing target/artifacts
-  --image-files   write only the files of the image for this machine, for the Dockerfile
+  --image-files   write only the files of the image for this machine, for the Dockerfile; implies --no-pgo
 
 If NODE_MODULES names a directory with the build tools of the TypeScript client, they are not downloaded.'
 declare -A targets=([amd64]=x86_64-unknown-linux-gnu [arm64]=aarch64-unknown-linux-gnu) binaries=()
@@ -25,15 +27,41 @@ architecture_of() {
 
 is_dynamic() { [[ $(readelf --dynamic "$1") == *NEEDED* ]]; }
 
+# compile [RUSTC_FLAG]
 # With --target, RUSTFLAGS does not apply to procedural macros, which cannot be linked statically.
 compile() {
   local target=${targets[$arch]} linker=()
   [ "$arch" = "$host" ] || linker=(--config "target.$target.linker='${target/-unknown/}-gcc'")
-  RUSTFLAGS=-Ctarget-feature=+crt-static cargo rustc --locked --profile dist --target "$target" "${linker[@]}" \
+  RUSTFLAGS="-Ctarget-feature=+crt-static ${1-}" cargo rustc --locked --profile dist --target "$target" "${linker[@]}" \
     --package tertulia --bin tertulia -- '-Clink-args=docker/static-resolver.c -l:libc.a'
   binary=${CARGO_TARGET_DIR:-target}/$target/dist/tertulia
   ! is_dynamic "$binary" || fail "$binary is not statically linked"
 }
+
+# Puts an llvm-profdata that matches the compiler on the PATH, or fails.
+require_pgo_tools() {
+  local llvm
+  [ "$host" = amd64 ] || fail 'profile-guided optimization runs the amd64 binary; build on amd64, or pass --no-pgo'
+  PATH=$(rustc --print sysroot)/lib/rustlib/${targets[amd64]}/bin:$PATH
+  llvm=$(rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')
+  [[ $(llvm-profdata merge --version 2>&1) == *"LLVM version $llvm."* ]] ||
+    fail "llvm-profdata for LLVM $llvm was not found; run \`rustup component add llvm-tools\`, or pass --no-pgo"
+  python3 -c 'import ensurepip' 2>/dev/null || fail 'the training load needs the package python3-venv; install it, or pass --no-pgo'
+}
+
+compile_with_pgo() {
+  local runs
+  # A fixed path lets Cargo reuse the instrumented build.
+  runs=$(realpath -m "${CARGO_TARGET_DIR:-target}/pgo")
+  compile "-Cprofile-generate=$runs"
+  rm -rf "$runs"
+  docker/train.sh "$binary"
+  llvm-profdata merge --output "$work/merged.profdata" "$runs"
+  compile "-Cprofile-use=$work/merged.profdata"
+}
+
+# Returns whether the binary for an architecture is compiled with profile-guided optimization.
+uses_pgo() { $pgo && [ "$1" = amd64 ] && [ -z "${binaries[$1]-absent}" ]; }
 
 # Writes the files that accompany the binary in every artifact.
 write_docs() {
@@ -109,13 +137,14 @@ build_clients() (
   npm pack --loglevel error --pack-destination "$out"
 )
 
-host=$(dpkg --print-architecture) out='' image_files=false
+host=$(dpkg --print-architecture) out='' image_files=false pgo=true
 while [ $# -gt 0 ]; do
   case $1 in
     amd64 | arm64) binaries[$1]= ;;
     --binary) arch=$(architecture_of "${2:?$usage}"); binaries[$arch]=$(realpath "$2"); shift ;;
     --out) out=$(realpath -m "${2:?$usage}"); shift ;;
-    --image-files) image_files=true ;;
+    --no-pgo) pgo=false ;;
+    --image-files) image_files=true pgo=false ;;
     -h | --help) echo "$usage"; exit ;;
     *) fail "$usage" ;;
   esac
@@ -129,6 +158,7 @@ else
 fi
 
 cd "$(dirname "$0")/.."
+! uses_pgo amd64 || require_pgo_tools
 if [ -z "$out" ]; then
   out=$PWD/target/artifacts
   rm -rf "$out"
@@ -141,7 +171,11 @@ version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
 
 for arch in "${!binaries[@]}"; do
   binary=${binaries[$arch]} name=tertulia-$version-linux-$arch
-  [ -n "$binary" ] || compile
+  if uses_pgo "$arch"; then
+    compile_with_pgo
+  elif [ -z "$binary" ]; then
+    compile
+  fi
   write_docs
   if $image_files; then
     write_image_files "$out"

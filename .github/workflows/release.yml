@@ -17,7 +17,7 @@ jobs:
           - { arch: amd64, runner: ubuntu-24.04 }
           - { arch: arm64, runner: ubuntu-24.04-arm }
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 90
+    timeout-minutes: 150
     container:
       image: rust:1.95-bookworm
       # Buildah creates namespaces.
@@ -31,7 +31,8 @@ jobs:
       - name: Install the tools, and update the C library and the CA certificates
         run: |
           apt-get update -q
-          apt-get install -qy --no-install-recommends buildah ca-certificates libc6-dev npm python3-pip
+          apt-get install -qy --no-install-recommends buildah ca-certificates libc6-dev npm python3-pip python3-venv
+          rustup component add llvm-tools
       - run: docker/release.sh ${{ matrix.arch }}
       - uses: actions/upload-artifact@v4
         with:

@@ -43,6 +43,9 @@ def running_cluster(binary):
         cluster = sandbox.cluster().start()
         cluster.nodes[0].register("alice").expect(201, "PUT", "/v1/queues/q", {})
         yield cluster
+        # A binary that is instrumented for profiling writes its profile only if it exits cleanly.
+        for node in cluster.nodes:
+            node.stop(timeout=60)
 
 
 def cpu_seconds(cluster):
