@@ -102,15 +102,17 @@ async fn create(
         let endpoint = broker.client.endpoint();
         let ca = broker.access().ca.as_deref().filter(|_| !endpoint.is_plain_http());
         let ca_path = ca.map(|pem| flags.ca_path(pem));
-        let snippet = sqs_snippet(&endpoint.to_string(), &response.json()?, ca_path.as_deref());
+        let snippet = aws_snippet(&endpoint.to_string(), &response.json()?, ca_path.as_deref());
         Ok(format_record(FIELDS, &response.json()?) + &snippet)
     })
 }
 
 /// Returns the shell commands that point the AWS SDKs at the broker, with a new key's credentials.
-fn sqs_snippet(endpoint: &str, key: &ApiKeyCreated, ca_path: Option<&Path>) -> String {
+fn aws_snippet(endpoint: &str, key: &ApiKeyCreated, ca_path: Option<&Path>) -> String {
     let mut variables = vec![
         ("AWS_ENDPOINT_URL_SQS", quote(endpoint)),
+        ("AWS_ENDPOINT_URL_SNS", quote(endpoint)),
+        ("AWS_ENDPOINT_URL_STS", quote(endpoint)),
         ("AWS_REGION", "us-east-1".to_owned()),
         ("AWS_DEFAULT_REGION", "us-east-1".to_owned()),
         ("AWS_ACCESS_KEY_ID", quote(&key.access_key_id)),
@@ -121,7 +123,9 @@ fn sqs_snippet(endpoint: &str, key: &ApiKeyCreated, ca_path: Option<&Path>) -> S
     }
     let lines: Vec<_> =
         variables.iter().map(|(name, value)| format!("export {name}={value}\n")).collect();
-    format!("\n# For programs that use the Amazon SQS API:\n{}", lines.concat())
+    let comment = "For programs that use Amazon SQS or SNS. AWS_ENDPOINT_URL_STS also redirects \
+                   their other STS calls";
+    format!("\n# {comment}:\n{}", lines.concat())
 }
 
 /// Returns the time that is `seconds` from now, rounded down to a second.

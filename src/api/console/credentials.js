@@ -13,8 +13,8 @@ import { enumLabel, t } from "./text.js";
  * Returns the shell commands that point the AWS SDKs at this node, with a new key's credentials.
  * @param {ApiKeyCreated} key
  */
-const sqsSnippet = (key) => [
-  `AWS_ENDPOINT_URL_SQS=${location.origin}`,
+const awsSnippet = (key) => [
+  ...["SQS", "SNS", "STS"].map((service) => `AWS_ENDPOINT_URL_${service}=${location.origin}`),
   "AWS_REGION=us-east-1",
   "AWS_DEFAULT_REGION=us-east-1",
   `AWS_ACCESS_KEY_ID=${key.access_key_id}`,
@@ -31,10 +31,10 @@ export function SecretDialog({ title, secret, snippet, close }) {
   return h(Dialog, { title, close }, html`<div class="stack">
     ${note("warn", t("key.once"))}
     <code class="secret">${secret}</code>
-    ${snippet && html`<p class="hint">${t("key.sqs")}</p><code class="snippet">${snippet}</code>`}
+    ${snippet && html`<p class="hint">${t("key.aws")}</p><code class="snippet">${snippet}</code>`}
     <p class="banner" role="status">${copyStatus || null}</p>
     <div class="bottom"><div class="actions">
-      ${snippet && button(t("key.copySqs"), () => copy(snippet))}
+      ${snippet && button(t("key.copyAws"), () => copy(snippet))}
       ${button(t("copy"), () => copy(secret))}
       ${button(t("done"), close, "primary")}
     </div></div>
@@ -69,7 +69,7 @@ const openCreateKey = () => showForm({
         expires_at: days ? new Date(Date.now() + days * 86_400_000).toISOString() : undefined,
       },
     });
-    const [secret, snippet] = [created.secret, sqsSnippet(created)];
+    const [secret, snippet] = [created.secret, awsSnippet(created)];
     openDialog((close) => h(SecretDialog, { title: t("key.created"), secret, snippet, close }));
   },
 });

@@ -159,13 +159,15 @@ export const ADMIN_TEXTS = {
   "key.noAccess": ["no access", "sin acceso"],
   "key.created": ["API key created", "Clave de API creada"],
   "key.once": ["Copy the key now. It will not be shown again.", "Copia la clave ahora. No se volverá a mostrar."],
-  "key.sqs": [
-    "For programs that use the Amazon SQS API, set these variables. Copy ca.pem from a node's data directory, " +
-      "or omit the lines that name it if the certificate is from a public CA.",
-    "Para los programas que usan la API de Amazon SQS, define estas variables. Copia ca.pem del directorio de " +
-      "datos de un nodo, u omite las líneas que lo mencionan si el certificado es de una CA pública.",
+  "key.aws": [
+    "For programs that use Amazon SQS or SNS, set these variables. Copy ca.pem from a node's data directory, " +
+      "or omit the lines that name it if the certificate is from a public CA. " +
+      "AWS_ENDPOINT_URL_STS also redirects the program's other STS calls.",
+    "Para los programas que usan Amazon SQS o SNS, define estas variables. Copia ca.pem del directorio de " +
+      "datos de un nodo, u omite las líneas que lo mencionan si el certificado es de una CA pública. " +
+      "AWS_ENDPOINT_URL_STS también redirige las demás llamadas del programa a STS.",
   ],
-  "key.copySqs": ["Copy SQS variables", "Copiar variables de SQS"],
+  "key.copyAws": ["Copy AWS variables", "Copiar variables de AWS"],
   "key.none": ["No API keys", "No hay claves de API"],
   "key.noneText": [
     "Create a key for each application, with only the permissions it needs.",

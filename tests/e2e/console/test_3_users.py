@@ -155,7 +155,7 @@ def test_api_keys_and_sessions(admin_tab, api):
     admin_tab.page.bring_to_front()
     admin_tab.press("Copy")
     admin_tab.expect_text("Copied.")
-    admin_tab.press("Copy SQS variables")
+    admin_tab.press("Copy AWS variables")
     assert "export AWS_ACCESS_KEY_ID=TK" in admin_tab.page.locator(".snippet").inner_text()
     admin_tab.audit("key-secret")
     admin_tab.close_dialog("Done")
