@@ -67,7 +67,10 @@ impl Access {
     }
 
     /// Rejects `field` unless the cluster has reached format level 0.3.
-    pub(crate) fn require_upgrade(&self, field: &str) -> BrokerResult<()> {
+    ///
+    /// # Errors
+    /// `Invalid`.
+    pub fn require_upgrade(&self, field: &str) -> BrokerResult<()> {
         require_level_0_3(self.format.current(), field)
     }
 

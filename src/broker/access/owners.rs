@@ -127,13 +127,28 @@ impl Access {
         if self.require(caller, name, object, Permission::Manage).is_err() {
             return Err(taken(NOT_SHARED).into());
         }
+        if expected.is_some() { Ok(None) } else { self.check_trust(caller, name, object) }
+    }
+
+    /// Applies the owner rule for a declaration that names no owner, by a caller who has access to
+    /// the object. Returns the violation to log, if the owner rules are not enforced.
+    pub(crate) fn check_trust<T: Object>(
+        &self,
+        caller: &Caller,
+        name: &str,
+        object: &T,
+    ) -> BrokerResult<Option<OwnerError>> {
+        let owner = self.user_name(object.owner());
+        let is_owner = |user: &str| owner.as_deref() == Some(user);
         let mut mapped = caller.token().into_iter().flat_map(|claims| &claims.grants);
         let is_trusted = object.owner() == caller.user
-            || expected.is_some()
             || caller.bound_owner().is_some()
             || mapped.any(|it| is_owner(it.owner.as_str()) && it.grant.pattern.matches(name))
             || self.reserved_for(T::KIND, name) == Some(object.owner());
-        if is_trusted { Ok(None) } else { self.enforce(taken(UNNAMED_OWNER)) }
+        if is_trusted {
+            return Ok(None);
+        }
+        self.enforce(OwnerError::Taken { kind: T::KIND_NAME, owner, remedy: UNNAMED_OWNER })
     }
 
     /// Checks that a new subscription, schedule or webhook does not use another user's queue or topic

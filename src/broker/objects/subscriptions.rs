@@ -39,6 +39,7 @@ use tertulia_security::Keys;
 
 mod change;
 pub mod filter_test;
+mod links;
 
 pub use change::SubscriptionChange;
 
@@ -94,6 +95,18 @@ impl Subscriptions {
         name: &str,
         change: &SubscriptionChange,
     ) -> BrokerResult<(bool, Entry<Subscription>)> {
+        self.declare_subscription(caller, topic, name, change, change).await
+    }
+
+    /// Creates a subscription from `change`, or checks that it has the settings in `expected`.
+    async fn declare_subscription(
+        &self,
+        caller: &Caller,
+        topic: &str,
+        name: &str,
+        change: &SubscriptionChange,
+        expected: &SubscriptionChange,
+    ) -> BrokerResult<(bool, Entry<Subscription>)> {
         caller.audit_attempt(&change.audit_detail());
         let [topic_key, key] = subscription_keys(topic, name)?;
         require_scope(caller, Permission::Subscribe)?;
@@ -122,7 +135,7 @@ impl Subscriptions {
                 Some(latest) => {
                     is_created = false;
                     idle::require_not_expiring(Some(latest))?;
-                    self.compare_subscription(caller, topic, value, latest, change)?;
+                    self.compare_subscription(caller, topic, value, latest, expected)?;
                     Ok(Step::Keep(Arc::clone(latest)))
                 }
                 None if latest

@@ -193,5 +193,6 @@ impl Objects {
     }
 }
 
+mod ensure;
 #[cfg(test)]
 mod tests;

@@ -1,0 +1,53 @@
+//! Declares a topic for clients that do so before every use, even if they only publish to it.
+
+use crate::access::owners::count_rejection;
+use crate::object::{Object as _, require_live};
+use crate::objects::Objects;
+use crate::{BrokerError, BrokerResult, Caller, TopicDeclaration};
+use tertulia_base::boxed;
+use tertulia_protocol::record::{Permission, Topic};
+
+impl Objects {
+    /// Like [`Self::declare_topic`], but any permission on an existing topic is enough if the
+    /// declaration names no owner. The owner rules still apply.
+    ///
+    /// # Errors
+    /// Same as [`Self::declare_topic`]. Also returns `TopicNotFound` or `Forbidden` if the topic or
+    /// the permission has just been removed.
+    #[boxed]
+    pub async fn ensure_topic(
+        &self,
+        caller: &Caller,
+        name: &str,
+        declaration: TopicDeclaration,
+    ) -> BrokerResult<()> {
+        let is_limited = match self.get_topic(caller, name).await {
+            Ok(it) => self.access.require(caller, name, &it.value, Permission::Manage).is_err(),
+            Err(
+                error @ (BrokerError::NotEnoughReplicas { .. } | BrokerError::Overloaded { .. }),
+            ) => {
+                return Err(error);
+            }
+            Err(_) => false,
+        };
+        if !is_limited || declaration.owner.is_some() {
+            return self.declare_topic(caller, name, declaration).await.map(drop);
+        }
+        let key = Topic::key(name)?;
+        self.records.confirm(&key).await?;
+        let mut keys = vec![key.clone()];
+        keys.extend(self.access.name_policy_key());
+        let check = || {
+            let record = self.catalog.live(&key);
+            let (_, topic) = require_live::<Topic>(record.as_ref())?;
+            self.access.require_any_permission(caller, name, topic)?;
+            Ok((self.access.check_trust(caller, name, topic)?, declaration.differences(topic)))
+        };
+        let result = self.records.look_up(&keys, check).await;
+        let (violation, differences) = result.inspect_err(count_rejection)?;
+        if let Some(violation) = violation {
+            caller.log_violation(name, &violation);
+        }
+        if differences.is_empty() { Ok(()) } else { Err(caller.config_conflict(differences)) }
+    }
+}
