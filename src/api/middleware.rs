@@ -20,7 +20,6 @@ use poem::{Addr, Endpoint, Request, Response};
 use std::net::{IpAddr, Ipv4Addr};
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, OnceLock};
-use tertulia_aws::sqs::{self};
 use tertulia_base::env::Rng;
 use tertulia_base::ids::RequesterId;
 use tertulia_base::limits::{OPERATION_TIMEOUT, PARAMETERS_MAX};
@@ -72,7 +71,7 @@ impl Endpoint for ApiEndpoint {
     async fn call(&self, mut request: Request) -> poem::Result<Response> {
         let started = Instant::now();
         let method = request.method().clone();
-        let aws = sqs::recognize(&request);
+        let aws = tertulia_aws::recognize(&request);
         let route = match aws {
             Some(_) => None,
             None => routes::route(method.as_str(), request.uri().path()),
@@ -170,9 +169,9 @@ impl ApiEndpoint {
         let mut account = None;
         let mut claim = None;
         if ctx.aws.is_some() {
-            match sqs::admit(request, ctx).await {
+            match tertulia_aws::admit(request, ctx).await {
                 Ok(admitted) => (claim, *reserved) = (Some(admitted.0), Some(admitted.1)),
-                Err(error) => return discard_body(sqs::reject(&error, ctx), request),
+                Err(error) => return discard_body(tertulia_aws::reject(&error, ctx), request),
             }
         } else if !ctx.is_probe() || has_body(request) {
             // Boxed so that a long poll does not hold this future's memory while it waits.
@@ -186,10 +185,12 @@ impl ApiEndpoint {
         let uri = request.uri().clone();
         let work = async {
             let running = match claim {
-                Some(claim) => match sqs::start_handler(request, ctx, claim, reserved).await {
-                    Ok(running) => running,
-                    Err(error) => return Ok(sqs::reject(&error, ctx)),
-                },
+                Some(claim) => {
+                    match tertulia_aws::start_handler(request, ctx, claim, reserved).await {
+                        Ok(running) => running,
+                        Err(error) => return Ok(tertulia_aws::reject(&error, ctx)),
+                    }
+                }
                 None => self.start_handler(request, ctx, route, account).await?,
             };
             tokio::select! {
@@ -251,7 +252,7 @@ fn check_request(
     if let Some(error) = request.data::<HeadError>() {
         return Some(problem::from_head_error(*error));
     }
-    // SQS has its own limits. Browsers do not sign requests by themselves, so the origin is moot.
+    // AWS has its own limits. Browsers do not sign requests by themselves, so the origin is moot.
     if ctx.aws.is_some() {
         return None;
     }
@@ -381,7 +382,7 @@ fn respond_checked(problem: Problem, ctx: &RequestContext, route: Option<Matched
 /// Converts a problem to the response for this request.
 fn respond(mut problem: Problem, ctx: &RequestContext, route: Option<MatchedPath>) -> Response {
     if ctx.aws.is_some() {
-        return sqs::reject(&problem.into(), ctx);
+        return tertulia_aws::reject(&problem.into(), ctx);
     }
     audit::set_problem(&ctx.audit, &problem);
     problem.body.request_id.clone_from(&ctx.request_id);

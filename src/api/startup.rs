@@ -9,7 +9,6 @@ use poem::http::Version;
 use poem::http::header::{CACHE_CONTROL, CONNECTION, HeaderValue};
 use poem::{Request, Response};
 use std::sync::{Arc, OnceLock};
-use tertulia_aws::sqs;
 use tertulia_base::env::Rng;
 use tertulia_base::ids::NodeId;
 use tertulia_dto::problem::Problem;
@@ -62,10 +61,8 @@ impl StartupEndpoint {
                     .content_type("text/plain; version=0.0.4; charset=utf-8")
                     .body((self.metrics)())
             }
-            _ => match sqs::recognize(request) {
-                Some(aws) => {
-                    sqs::dispatch::error_response(aws.protocol, &self.problem(&id).into(), &id)
-                }
+            _ => match tertulia_aws::recognize(request) {
+                Some(aws) => tertulia_aws::error_response(&aws, self.problem(&id).into(), &id),
                 None => self.problem(&id).to_response(),
             },
         };

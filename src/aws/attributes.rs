@@ -49,6 +49,10 @@ impl Attribute {
         Self { data_type: type_name.to_owned(), binary_value, ..Self::default() }
     }
 
+    pub(crate) fn has_type(&self) -> bool {
+        !self.data_type.is_empty()
+    }
+
     fn value(&self) -> &[u8] {
         match &self.binary_value {
             Some(Base64(bytes)) => bytes,
@@ -104,9 +108,18 @@ pub(crate) fn to_content(body: String, attributes: Attributes) -> Result<Content
             "MessageBody has characters that XML 1.0 forbids; encode it, for example in base64",
         ));
     }
-    if attributes.len() > ATTRIBUTES_MAX {
+    build_content(body, attributes, ATTRIBUTES_MAX)
+}
+
+/// Validates up to `attributes_max` attributes, and combines them with a body.
+pub(crate) fn build_content(
+    body: String,
+    attributes: Attributes,
+    attributes_max: usize,
+) -> Result<Content, AwsError> {
+    if attributes.len() > attributes_max {
         return Err(AwsError::invalid_parameter_value(format!(
-            "MessageAttributes has {} entries; send at most {ATTRIBUTES_MAX}",
+            "MessageAttributes has {} entries; send at most {attributes_max}",
             attributes.len()
         )));
     }

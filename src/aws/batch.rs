@@ -98,3 +98,10 @@ impl<T> BatchResponse<T> {
         Ok(Self { successful, failed: errors.into_iter().map(to_failure).collect() })
     }
 }
+
+impl<T: Serialize> BatchResponse<T> {
+    /// Converts the response to the form of SNS, which includes empty lists.
+    pub(crate) fn with_empty_lists(&self) -> serde_json::Value {
+        serde_json::json!({ "Successful": self.successful, "Failed": self.failed })
+    }
+}

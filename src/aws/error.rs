@@ -1,5 +1,5 @@
-//! Errors of the SQS API. Their statuses, codes and types are those of Amazon SQS, because SDKs act
-//! on them. All broker errors are translated here.
+//! Errors of the AWS APIs. Their statuses, codes and types are Amazon's, because SDKs act on them.
+//! Broker errors are translated here to those of SQS, from which `sns::error` derives those of SNS.
 
 use poem::http::StatusCode;
 use tertulia_broker::{BrokerError, redact_tokens};
@@ -9,7 +9,7 @@ use tertulia_types::codes;
 /// The maximum length of a message, which may quote the client's input.
 const MESSAGE_CHARS_MAX: usize = 500;
 
-/// An error response of the SQS API.
+/// An error response of an AWS API.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{code}: {message}")]
 pub struct AwsError {
@@ -47,6 +47,7 @@ errors! {
     access_denied: FORBIDDEN, "AccessDenied", "AccessDeniedException";
 
     unknown_operation: NOT_FOUND, "UnknownOperationException", "UnknownOperationException";
+    missing_action: BAD_REQUEST, "MissingAction", "MissingAction";
     invalid_action: BAD_REQUEST, "InvalidAction", "InvalidAction";
     unsupported_operation: BAD_REQUEST, "AWS.SimpleQueueService.UnsupportedOperation",
         "UnsupportedOperation";
@@ -79,6 +80,10 @@ errors! {
     batch_request_too_long: BAD_REQUEST, "AWS.SimpleQueueService.BatchRequestTooLong",
         "BatchRequestTooLong";
 
+    invalid_parameter: BAD_REQUEST, "InvalidParameter", "InvalidParameter";
+    validation: BAD_REQUEST, "ValidationError", "ValidationError";
+    tag_limit_exceeded: BAD_REQUEST, "TagLimitExceeded", "TagLimitExceeded";
+
     over_limit: FORBIDDEN, "OverLimit", "OverLimit";
     request_throttled: FORBIDDEN, "RequestThrottled", "RequestThrottled";
     request_timeout: REQUEST_TIMEOUT, "RequestTimeout", "RequestTimeoutException";
@@ -95,6 +100,16 @@ impl AwsError {
     /// Creates the error for a required parameter that is absent or empty.
     pub fn required(parameter: &str) -> Self {
         Self::missing_parameter(format!("the parameter {parameter} is required; add it"))
+    }
+
+    /// Replaces the message, and keeps the code and the cause.
+    pub(crate) fn with_message(self, message: &str) -> Self {
+        Self { problem: self.problem, ..Self::new(self.status, self.code, self.kind, message) }
+    }
+
+    /// Replaces the code if it is `old`.
+    pub(crate) fn replace_code(self, old: &str, new: &'static str) -> Self {
+        if self.code == old { Self { code: new, kind: new, ..self } } else { self }
     }
 
     /// Returns whether the client is at fault, as opposed to the broker.

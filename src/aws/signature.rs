@@ -13,6 +13,7 @@ use crate::error::AwsError;
 use base16ct::lower::encode_string as hex;
 use poem::Request;
 use poem::http::header::AUTHORIZATION;
+use std::borrow::Cow;
 use tertulia_base::ids::ApiKeyId;
 use tertulia_broker::sha256;
 use tertulia_dto::problem::no_credentials;
@@ -29,9 +30,6 @@ const PRESIGNED_SECONDS_MAX: i64 = 7 * 86_400;
 const QUERY_PARAMETERS_MAX: usize = 512;
 /// The maximum length of the region and of the service in a credential scope.
 const SCOPE_PART_BYTES_MAX: usize = 64;
-/// The services that programs use along with SQS. Any other name is taken to mean SQS, because some
-/// signers guess it from the host name. Perl's `AWS::Signature4`, for one, falls back to `s3`.
-const OTHER_SERVICES: [&str; 2] = ["sns", "sts"];
 
 /// The parts of a signature as the client wrote them. A missing part is empty.
 #[derive(Default)]
@@ -47,11 +45,8 @@ struct Fields {
 
 impl Fields {
     fn from_header(request: &Request, authorization: &str) -> Self {
-        let (algorithm, parts) = authorization.split_once(' ').unwrap_or_default();
-        let part = |name: &str| {
-            let value = parts.split(',').find_map(|part| part.trim().strip_prefix(name));
-            value.unwrap_or_default().to_owned()
-        };
+        let (algorithm, _) = authorization.split_once(' ').unwrap_or_default();
+        let part = |name: &str| header_part(authorization, name).to_owned();
         Self {
             algorithm: algorithm.to_owned(),
             credential: part("Credential="),
@@ -103,6 +98,23 @@ impl Fields {
                 "the request has several signatures; send one Authorization header or a presigned URL",
             )),
         }
+    }
+}
+
+/// Returns the value after `prefix` in an `Authorization` header, or an empty string.
+fn header_part<'a>(authorization: &'a str, prefix: &str) -> &'a str {
+    let (_, parts) = authorization.split_once(' ').unwrap_or_default();
+    parts.split(',').find_map(|part| part.trim().strip_prefix(prefix)).unwrap_or_default()
+}
+
+/// Returns the service in a request's credential scope, which has not been verified.
+pub(crate) fn claimed_service(request: &Request) -> Option<Cow<'_, str>> {
+    fn service(credential: &str) -> Option<&str> {
+        credential.split('/').nth(3).filter(|name| name.len() <= SCOPE_PART_BYTES_MAX)
+    }
+    match request.header(AUTHORIZATION) {
+        Some(header) => service(header_part(header, "Credential=")).map(Cow::Borrowed),
+        None => service(&Fields::of(request).ok()?.credential).map(|it| Cow::Owned(it.to_owned())),
     }
 }
 
@@ -226,17 +238,15 @@ fn check_scope(scope: &str, date: &str) -> Result<(), AwsError> {
     };
     match scope.splitn(4, '/').collect::<Vec<_>>()[..] {
         [day, region, service, "aws4_request"] if is_region(region) => {
-            let is_sqs =
-                service.len() <= SCOPE_PART_BYTES_MAX && !OTHER_SERVICES.contains(&service);
-            if is_sqs && date.get(..8) == Some(day) {
+            if service.len() <= SCOPE_PART_BYTES_MAX && date.get(..8) == Some(day) {
                 return Ok(());
             }
             Err(AwsError::signature_does_not_match(
-                "Credential must name the service `sqs` and the day of X-Amz-Date",
+                "Credential must name a service such as `sqs`, and the day of X-Amz-Date",
             ))
         }
         _ => Err(AwsError::incomplete_signature(
-            "Credential must have the form ACCESS_KEY_ID/YYYYMMDD/REGION/sqs/aws4_request",
+            "Credential must have the form ACCESS_KEY_ID/YYYYMMDD/REGION/SERVICE/aws4_request",
         )),
     }
 }

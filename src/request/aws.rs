@@ -8,8 +8,7 @@ pub const TARGET: HeaderName = HeaderName::from_static("x-amz-target");
 
 /// A request for an AWS API.
 pub struct AwsRequest {
-    /// The service's name, such as `sqs`.
-    pub service: &'static str,
+    pub service: Service,
     pub protocol: Protocol,
     /// Set from the headers in the JSON protocol, and after verification in the Query protocol.
     pub action: OnceLock<AwsAction>,
@@ -19,7 +18,31 @@ impl AwsRequest {
     /// Returns the request's name in logs, metrics and audit records. That is the name of its
     /// service until the action is known.
     pub fn label(&self) -> &'static str {
-        self.action.get().map_or(self.service, |action| action.label)
+        self.action.get().map_or(self.service.name(), |action| action.label)
+    }
+}
+
+/// An AWS service that the broker provides.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Service {
+    Sqs,
+    Sns,
+    Sts,
+}
+
+impl Service {
+    /// Returns the service with this name.
+    pub fn parse(name: &str) -> Option<Self> {
+        [Self::Sqs, Self::Sns, Self::Sts].into_iter().find(|service| service.name() == name)
+    }
+
+    /// Returns the service's name in a credential scope.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Sqs => "sqs",
+            Self::Sns => "sns",
+            Self::Sts => "sts",
+        }
     }
 }
 

@@ -8,60 +8,25 @@
 //! because clients depend on that: kombu 5.3 sends `AttributeName.1` in the JSON protocol.
 
 use super::action::Action;
-use super::{json, query};
+use super::query;
 use crate::call::Call;
 use crate::error::AwsError;
+use crate::json;
+use crate::response::build_response;
 use bytes::Bytes;
 use poem::Response;
-use poem::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
+use poem::http::{HeaderMap, HeaderValue, StatusCode, Uri};
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use tertulia_base::env::run_cpu_bound;
 use tertulia_request::aws::{Protocol, TARGET};
 
-const REQUEST_ID: HeaderName = HeaderName::from_static("x-amzn-requestid");
-const QUERY_ERROR: HeaderName = HeaderName::from_static("x-amzn-query-error");
-
-/// Builds the response for an error.
-pub fn error_response(protocol: Protocol, error: &AwsError, request_id: &str) -> Response {
-    // SQS ignores `Accept` if there is no action.
-    let protocol = match protocol {
-        Protocol::QueryJson if error.code == "UnknownOperationException" => Protocol::Query,
-        other => other,
-    };
-    let body = match protocol {
-        Protocol::Json => json::encode_error(error),
-        Protocol::Query => query::encode_error(error, request_id),
-        Protocol::QueryJson => query::encode_error_as_json(error, request_id),
-    };
-    let mut response = build_response(protocol, error.status, body, request_id);
-    let headers = response.headers_mut();
-    if let Ok(code) = HeaderValue::try_from(format!("{};{}", error.code, error.fault())) {
-        headers.insert(QUERY_ERROR, code);
-    }
-    if let Some(seconds) = error.problem.as_ref().and_then(|it| it.body.retry_after_seconds) {
-        headers.insert(header::RETRY_AFTER, HeaderValue::from(seconds));
-    }
-    response
-}
-
-fn build_response(
-    protocol: Protocol,
-    status: StatusCode,
-    mut body: Vec<u8>,
-    request_id: &str,
-) -> Response {
-    let content_type = match protocol {
-        Protocol::Json => "application/x-amz-json-1.0",
-        Protocol::Query => "text/xml",
-        Protocol::QueryJson => "application/json",
-    };
-    // Only the body's length is charged to the memory budget, not its capacity.
-    if body.capacity() > tertulia_base::limits::RESPONSE_OVERHEAD_BYTES {
-        body.shrink_to_fit();
-    }
-    let response = Response::builder().status(status).content_type(content_type);
-    response.header(REQUEST_ID, request_id).body(body)
+/// Returns the action that an `X-Amz-Target` header names.
+fn target_action(target: &HeaderValue) -> Result<Action, AwsError> {
+    let name = target.to_str().ok().and_then(|target| target.strip_prefix("AmazonSQS."));
+    name.and_then(Action::parse).ok_or_else(|| {
+        AwsError::invalid_action("X-Amz-Target names no action; use `AmazonSQS.<Action>`")
+    })
 }
 
 /// A request's action, and its parameters before they are decoded.
@@ -84,7 +49,7 @@ impl Input {
     pub fn parse(headers: &HeaderMap, uri: &Uri, body: Bytes) -> Result<Self, AwsError> {
         let protocol = Protocol::of(headers);
         if let Some(target) = headers.get(TARGET) {
-            let action = json::action(target)?;
+            let action = target_action(target)?;
             return Ok(Self { action, protocol, parameters: Parameters::Json(body) });
         }
         let (action, value) = run_cpu_bound(body.len(), || query::parse(uri, &body))?;
@@ -128,7 +93,7 @@ pub fn decode_only(target: Option<&[u8]>, body: Bytes) -> Result<(), AwsError> {
 }
 
 /// Runs a request's action and returns its response.
-pub(super) async fn dispatch(call: &Call<'_>, input: Input) -> Result<Response, AwsError> {
+pub(crate) async fn dispatch(call: &Call<'_>, input: Input) -> Result<Response, AwsError> {
     let action = input.action;
     let protocol = input.protocol;
     let request_id = &call.ctx.request_id;
@@ -172,7 +137,7 @@ pub(super) async fn dispatch(call: &Call<'_>, input: Input) -> Result<Response, 
 
         Action::AddPermission | Action::RemovePermission => {
             return Err(AwsError::unsupported_operation(
-                "queue policies are not supported; use \
+                "a policy cannot grant access; use \
                  `tertulia queue grant QUEUE USER PERMISSIONS` instead",
             ));
         }

@@ -1,6 +1,7 @@
 #![allow(clippy::unwrap_used)]
 
 use super::*;
+use crate::json::VALUES_MAX;
 use serde_json::json;
 
 fn parse_body(body: &str) -> Result<(Action, Value), AwsError> {

@@ -44,7 +44,7 @@ const SCOPES: [(&str, DedupScope); 2] =
 const THROUGHPUT_LIMITS: [(&str, ThroughputLimit); 2] =
     [("perQueue", ThroughputLimit::PerQueue), ("perMessageGroupId", ThroughputLimit::PerGroup)];
 
-pub(super) fn is_fifo(config: &QueueConfig) -> bool {
+pub(crate) fn is_fifo(config: &QueueConfig) -> bool {
     config.ordering == Ordering::Group
 }
 
@@ -149,7 +149,11 @@ fn parse_number(name: &str, text: &str, range: RangeInclusive<i32>) -> Result<i3
     })
 }
 
-fn parse_choice<T: Copy>(name: &str, text: &str, choices: &[(&str, T)]) -> Result<T, AwsError> {
+pub(crate) fn parse_choice<T: Copy>(
+    name: &str,
+    text: &str,
+    choices: &[(&str, T)],
+) -> Result<T, AwsError> {
     let choice = choices.iter().find(|(label, _)| label.eq_ignore_ascii_case(text));
     choice.map(|(_, value)| *value).ok_or_else(|| {
         let labels: Vec<_> = choices.iter().map(|(label, _)| *label).collect();

@@ -5,12 +5,12 @@ use crate::attributes::{Attributes, attributes_md5, attributes_size, body_md5, t
 use crate::batch::{self, BatchResponse};
 use crate::call::{Call, in_range};
 use crate::error::AwsError;
+use crate::outgoing::{MessageIds, check_id, is_trace_header};
 use serde::{Deserialize, Serialize};
 use tertulia_base::env::run_cpu_bound;
-use tertulia_base::limits::{AWS_TRACE_HEADER_CHARS_MAX, KEY_CHARS_MAX};
+use tertulia_base::limits::AWS_TRACE_HEADER_CHARS_MAX;
 use tertulia_broker::messages::send::Due;
-use tertulia_broker::{BrokerError, Durability, Outcome, OutgoingMessage, SendStatus};
-use tertulia_dto::convert::format_uuid;
+use tertulia_broker::{Durability, OutgoingMessage, SendStatus};
 use tertulia_protocol::settings::QueueConfig;
 
 const DELAY_SECONDS_MAX: i32 = 900;
@@ -186,30 +186,9 @@ impl Message {
 impl Sent {
     /// Adds the ids of a stored message. Any other status is an error.
     fn complete(self, status: Option<SendStatus>, config: &QueueConfig) -> Result<Self, AwsError> {
-        match status {
-            Some(SendStatus::Stored { uuid, sequence_number, .. }) => Ok(Self {
-                message_id: format_uuid(uuid),
-                sequence_number: is_fifo(config).then(|| sequence_number.to_string()),
-                ..self
-            }),
-            Some(SendStatus::Failed(error)) => Err(error.into()),
-            Some(SendStatus::Unknown(_)) | None => {
-                Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown }.into())
-            }
-        }
+        let ids = MessageIds::new(status, is_fifo(config))?;
+        Ok(Self { message_id: ids.message_id, sequence_number: ids.sequence_number, ..self })
     }
-}
-
-fn check_id(parameter: &str, id: Option<String>) -> Result<Option<String>, AwsError> {
-    let is_valid = |id: &str| {
-        (1..=KEY_CHARS_MAX).contains(&id.len()) && id.bytes().all(|byte| byte.is_ascii_graphic())
-    };
-    if id.as_deref().is_none_or(is_valid) {
-        return Ok(id);
-    }
-    Err(AwsError::invalid_parameter_value(format!(
-        "{parameter} is invalid; use 1 to {KEY_CHARS_MAX} ASCII letters, digits and punctuation marks"
-    )))
 }
 
 /// Returns the trace header among the system attributes, if any.
@@ -227,9 +206,4 @@ fn trace_header(mut attributes: Attributes) -> Result<Option<String>, AwsError> 
              {AWS_TRACE_HEADER_CHARS_MAX} printable ASCII characters"
         ))),
     }
-}
-
-fn is_trace_header(text: &str) -> bool {
-    (1..=AWS_TRACE_HEADER_CHARS_MAX).contains(&text.len())
-        && text.bytes().all(|byte| matches!(byte, b' '..=b'~'))
 }

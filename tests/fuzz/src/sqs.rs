@@ -1,8 +1,10 @@
-//! Request bodies of the SQS API, in both protocols. Decoding a body allocates a bounded amount of
+//! Request bodies of SQS and SNS, in each protocol. Decoding a body allocates a bounded amount of
 //! memory, and a rejection is a short error that blames the sender.
 
 use super::with_alloc_limit;
 use bytes::Bytes;
+use tertulia_aws::error::AwsError;
+use tertulia_aws::sns;
 use tertulia_aws::sqs::dispatch::decode_only;
 
 /// Allowance in bytes for a form with the maximum number of parameters at the maximum depth.
@@ -21,14 +23,20 @@ pub fn check_json(input: &[u8]) {
 /// Interprets the input as a form, and then as the body of a message in a form.
 pub fn check_query(input: &[u8]) {
     is_accepted(None, input);
+    check_decoder(input, || sns::decode_only(input));
     let mut form = String::from("Action=SendMessage&QueueUrl=q&MessageBody=");
     form.extend(url::form_urlencoded::byte_serialize(input));
     assert_eq!(is_accepted(None, form.as_bytes()), std::str::from_utf8(input).is_ok());
 }
 
 fn is_accepted(target: Option<&[u8]>, body: &[u8]) -> bool {
+    check_decoder(body, || decode_only(target, Bytes::copy_from_slice(body)))
+}
+
+/// Returns whether `decode` accepts the body.
+fn check_decoder(body: &[u8], decode: impl FnOnce() -> Result<(), AwsError>) -> bool {
     let bytes_max = QUOTE_FACTOR * body.len() + TREE_ALLOWANCE_BYTES;
-    let result = with_alloc_limit(bytes_max, || decode_only(target, Bytes::copy_from_slice(body)));
+    let result = with_alloc_limit(bytes_max, decode);
     if let Err(error) = &result {
         assert!(error.is_sender_fault() && error.message.chars().count() < 1_000, "{error}");
     }
