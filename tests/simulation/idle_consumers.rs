@@ -15,6 +15,7 @@ use tokio::time::sleep;
 
 slow_tests! {
     message_wakes_one_consumer: run(count_calls_per_message);
+    consumer_that_keeps_up_makes_few_empty_attempts: run(poll_on_one_replica);
     consumers_leave_room_for_sends: run(send_past_consumers);
     long_polls_on_many_queues_share_calls: run(poll_many_queues);
     held_messages_wake_no_consumer: run(hold_messages);
@@ -56,9 +57,24 @@ fn run<F: Future<Output = TestResult> + 'static>(scenario: fn(Scenario) -> F) ->
 impl Scenario {
     /// Returns the number of data calls so far, which include all sends, receives and watches.
     fn calls(&self) -> u64 {
+        self.counter("tertulia_peer_calls_total{class=\"data\"} ")
+    }
+
+    fn counter(&self, prefix: &str) -> u64 {
         let text = self.metrics.render();
-        let name = "tertulia_peer_calls_total{class=\"data\"} ";
-        text.lines().find_map(|line| line.strip_prefix(name)).unwrap().parse().unwrap()
+        text.lines().find_map(|line| line.strip_prefix(prefix)).unwrap().parse().unwrap()
+    }
+
+    /// Returns the mean number of data calls for a message that is delivered on its own.
+    async fn calls_per_delivery(&self) -> TestResult<f64> {
+        self.deliver(QUEUE, 1).await?;
+        let before = self.calls();
+        for _ in 0..40 {
+            self.deliver(QUEUE, 1).await?;
+        }
+        let calls = (self.calls() - before) as f64 / 40.0;
+        println!("{calls} calls per delivery");
+        Ok(calls)
     }
 
     async fn calls_during(&self, duration: Duration) -> u64 {
@@ -147,6 +163,13 @@ async fn count_calls_per_message(it: Scenario) -> TestResult {
     let calls = it.calls() - before;
     assert!(calls < 20 * 8, "{calls} calls for 20 messages");
     it.deliver(QUEUE, 80).await
+}
+
+async fn poll_on_one_replica(it: Scenario) -> TestResult {
+    it.keep_polling(it.replicas[2], QUEUE.to_owned());
+    // The send and the lease take two calls each, and the receive one. An empty attempt adds three.
+    assert!(it.calls_per_delivery().await? < 7.5);
+    Ok(())
 }
 
 async fn send_past_consumers(it: Scenario) -> TestResult {

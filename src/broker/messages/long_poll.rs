@@ -50,12 +50,14 @@ impl<'a> LongPoll<'a> {
         let delay = PROBE_DELAY_MAX.min(wait / 2);
         // A retry must find the leases of the first attempt well before they expire.
         let urgent_probe_delay = URGENT_PROBE_DELAY.min(delay).min(lease / 8);
+        // A replica of a busy queue may just have missed a message.
+        let is_urgent = request.is_some() || !listener.is_idle();
         Self {
             listener,
             request,
             grants: request.map(|request| listener.grants(request)),
             probe: None,
-            first_probe_delay: if request.is_some() { urgent_probe_delay } else { delay },
+            first_probe_delay: if is_urgent { urgent_probe_delay } else { delay },
             urgent_probe_delay,
             next: if expects_nothing { Next::Check } else { Next::Attempt },
             is_confirmed: false,
@@ -89,6 +91,7 @@ impl<'a> LongPoll<'a> {
     /// Records an attempt that found no message.
     pub(super) fn record_empty(&mut self) {
         self.listener.set_woken(false);
+        self.listener.record_empty();
         self.probe = None;
         self.is_confirmed = true;
     }

@@ -259,15 +259,15 @@ impl Receiver {
         loop {
             let listen = self.listeners.listen(&info.stream, info.reader, side).await;
             let listener = self.errors.translate_result(&info.address, listen).await?;
-            if permit.is_none() && listener.is_idle() {
-                permit = self.wait_permits.try_acquire(caller.user);
-            }
-            // Either this receive or the one before it has already waited in vain.
-            let expects_nothing = permit.is_some();
             let id = request.key.as_deref().map(|key| {
                 let stream = info.stream.generation;
                 idempotent_requester_id(stream, info.reader, caller, key, request.from_dead)
             });
+            if permit.is_none() && (listener.is_idle() || listener.is_likely_empty(id)) {
+                permit = self.wait_permits.try_acquire(caller.user);
+            }
+            // Either this receive or a recent one has already found nothing.
+            let expects_nothing = permit.is_some();
             let lease_seconds = info.lease_seconds(request.lease_seconds).unsigned_abs();
             let lease = Duration::from_secs(lease_seconds.into());
             let remaining = until.saturating_duration_since(Instant::now());

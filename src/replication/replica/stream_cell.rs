@@ -152,6 +152,8 @@ pub struct Notifier {
     pub(crate) consumers: AtomicUsize,
     /// When a long poll last timed out, unless there has been a message since.
     idle_at: Mutex<Option<tokio::time::Instant>>,
+    /// When an attempt of a long poll last found no message.
+    pub(crate) empty_at: Mutex<Option<tokio::time::Instant>>,
     /// Held while one consumer reads messages from disk. Other consumers wait for its result.
     pub refill_lock: tokio::sync::Mutex<()>,
 }

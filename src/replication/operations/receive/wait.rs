@@ -27,9 +27,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::boxed;
 use tertulia_base::ids::{RequesterId, SubscriptionId};
+use tertulia_base::limits::COMPARE_INTERVAL;
 use tertulia_protocol::op::ReplicaError;
 use tertulia_protocol::stream::Stream;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 enum Waiter {
     Local(LocalWaiter),
@@ -124,6 +126,29 @@ impl MessageListener {
     /// one is unlikely to find any.
     pub fn is_idle(&self) -> bool {
         self.notifier().is_idle()
+    }
+
+    /// Records that an attempt found no message.
+    pub fn record_empty(&self) {
+        *self.notifier().empty_at.lock() = Some(Instant::now());
+    }
+
+    /// Returns whether the local replica has no message and no lease of `request`, and a recent
+    /// attempt found nothing on the other replicas either. The consumer then knows as much as one
+    /// that has been waiting since that attempt.
+    pub fn is_likely_empty(&self, request: Option<RequesterId>) -> bool {
+        let Waiter::Local(local) = &self.waiter else { return false };
+        let reader = self.target.reader;
+        let replica = self.listeners.coordinator.replica();
+        let has_no_lease = |id: RequesterId| {
+            replica.decide(&local.cell, reader, |it, now_ms| {
+                it.leased_to(reader, id, now_ms).is_empty()
+            })
+        };
+        let empty_at = *local.notifier.empty_at.lock();
+        empty_at.is_some_and(|at| at.elapsed() < COMPARE_INTERVAL)
+            && self.is_locally_empty()
+            && request.is_none_or(has_no_lease)
     }
 
     /// Asks the replicas whether a receive would return nothing: no new message if `wants_new` is
