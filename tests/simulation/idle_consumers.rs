@@ -16,6 +16,7 @@ use tokio::time::sleep;
 slow_tests! {
     message_wakes_one_consumer: run(count_calls_per_message);
     consumer_that_keeps_up_makes_few_empty_attempts: run(poll_on_one_replica);
+    consumers_on_all_replicas_rarely_race: run(poll_on_all_replicas);
     consumers_leave_room_for_sends: run(send_past_consumers);
     long_polls_on_many_queues_share_calls: run(poll_many_queues);
     held_messages_wake_no_consumer: run(hold_messages);
@@ -170,6 +171,17 @@ async fn poll_on_one_replica(it: Scenario) -> TestResult {
     // The send and the lease take two calls each, and the receive one. An empty attempt adds three.
     assert!(it.calls_per_delivery().await? < 7.5);
     Ok(())
+}
+
+async fn poll_on_all_replicas(it: Scenario) -> TestResult {
+    it.subscribe(it.replicas[0], QUEUE, 41).await;
+    for node in &it.replicas[1..] {
+        it.keep_polling(*node, QUEUE.to_owned());
+    }
+    // The send and the lease take two calls each. Two lost attempts would add six.
+    assert!(it.calls_per_delivery().await? < 7.0);
+    // The other consumers take over once those on the dispatcher are busy.
+    it.calls_per_delivery().await.map(drop)
 }
 
 async fn send_past_consumers(it: Scenario) -> TestResult {

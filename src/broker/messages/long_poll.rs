@@ -6,7 +6,9 @@ use futures_util::future::{BoxFuture, OptionFuture};
 use std::time::Duration;
 use tertulia_base::ids::RequesterId;
 use tertulia_replication::operations::receive::wait::{Grants, MessageListener};
+use tertulia_replication::quorum::coordinator::StreamRef;
 use tertulia_replication::replica::readiness::Readiness;
+use tokio::time::Instant;
 
 /// The longest delay of any probe. It is shorter than the keepalive interval of an event stream.
 const PROBE_DELAY_MAX: Duration = Duration::from_secs(10);
@@ -25,6 +27,8 @@ pub(super) struct LongPoll<'a> {
     first_probe_delay: Duration,
     urgent_probe_delay: Duration,
     next: Next,
+    /// When this node saw the message that the current attempt is for, if there was one.
+    seen_at: Option<Instant>,
     /// Whether a majority has had nothing to deliver at some point [EmptyRequiresMajority].
     is_confirmed: bool,
 }
@@ -60,6 +64,7 @@ impl<'a> LongPoll<'a> {
             first_probe_delay: if is_urgent { urgent_probe_delay } else { delay },
             urgent_probe_delay,
             next: if expects_nothing { Next::Check } else { Next::Attempt },
+            seen_at: None,
             is_confirmed: false,
         }
     }
@@ -75,6 +80,7 @@ impl<'a> LongPoll<'a> {
         };
         if readiness.needs_receive() {
             self.next = Next::Attempt;
+            self.seen_at = Some(Instant::now());
             return true;
         }
         self.listener.set_woken(false);
@@ -89,7 +95,10 @@ impl<'a> LongPoll<'a> {
     }
 
     /// Records an attempt that found no message.
-    pub(super) fn record_empty(&mut self) {
+    pub(super) fn record_empty(&mut self, stream: &StreamRef) {
+        if let Some(seen_at) = self.seen_at.take() {
+            self.listener.record_lost_race(stream, seen_at.elapsed());
+        }
         self.listener.set_woken(false);
         self.listener.record_empty();
         self.probe = None;
@@ -119,6 +128,9 @@ impl<'a> LongPoll<'a> {
             }
             () = wakeup => {
                 self.listener.set_woken(true);
+                if let Some(head_start) = self.listener.head_start() {
+                    tokio::time::sleep(head_start).await;
+                }
                 Next::Check
             }
         };

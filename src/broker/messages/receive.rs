@@ -302,7 +302,7 @@ impl Receiver {
                             .deliver(caller, source, &info, batch, handover, request.added_bytes)
                             .await;
                     }
-                    poll.record_empty();
+                    poll.record_empty(&info.stream);
                 }
                 if self.stopping.is_cancelled() {
                     return Ok(Vec::new());

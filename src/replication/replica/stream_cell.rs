@@ -154,6 +154,8 @@ pub struct Notifier {
     idle_at: Mutex<Option<tokio::time::Instant>>,
     /// When an attempt of a long poll last found no message.
     pub(crate) empty_at: Mutex<Option<tokio::time::Instant>>,
+    /// How long a new message is left to the consumers on other nodes, if they got the last one.
+    pub(crate) head_start: Mutex<Option<Duration>>,
     /// Held while one consumer reads messages from disk. Other consumers wait for its result.
     pub refill_lock: tokio::sync::Mutex<()>,
 }

@@ -33,6 +33,9 @@ use tertulia_protocol::stream::Stream;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+/// The longest time for which a consumer leaves a new message to those on other nodes.
+const HEAD_START_MAX: Duration = Duration::from_millis(5);
+
 enum Waiter {
     Local(LocalWaiter),
     Remote(RemoteWaiter),
@@ -112,9 +115,25 @@ impl MessageListener {
     /// Records that the consumer has leased messages, under the id `request` if it has a key.
     pub fn record_delivery(&self, request: Option<RequesterId>) {
         self.notifier().set_idle(false);
+        *self.notifier().head_start.lock() = None;
         if let Waiter::Remote(remote) = &self.waiter {
             remote.record_delivery(request);
         }
+    }
+
+    /// Records that an attempt spent `duration` on a message that this node knew of, but did not
+    /// get it.
+    pub fn record_lost_race(&self, stream: &StreamRef, duration: Duration) {
+        let is_outrun = !self.is_remote() && !self.listeners.coordinator.is_dispatcher(stream);
+        *self.notifier().head_start.lock() = is_outrun.then_some(duration.min(HEAD_START_MAX));
+    }
+
+    /// Returns how long a woken consumer should wait before it checks for a message. Every replica
+    /// wakes a consumer for the same message, and the one that is closest to the dispatcher usually
+    /// gets it. The others need no call to find that out once its lease has arrived.
+    pub fn head_start(&self) -> Option<Duration> {
+        let head_start = *self.notifier().head_start.lock();
+        head_start.filter(|_| self.readiness() == Readiness::Ready(1))
     }
 
     /// Records that the consumer's long poll has ended without a message.
