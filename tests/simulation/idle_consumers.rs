@@ -20,6 +20,7 @@ slow_tests! {
     consumers_leave_room_for_sends: run(send_past_consumers);
     long_polls_on_many_queues_share_calls: run(poll_many_queues);
     held_messages_wake_no_consumer: run(hold_messages);
+    empty_receive_skips_the_spare_unless_it_is_needed: run(receive_past_spare);
     wakeup_passes_to_a_remaining_consumer: run(leave);
     stream_notices_acknowledgments_through_other_nodes: run(acknowledge_elsewhere);
     suspect_is_reported_through_every_node: run(report_suspect);
@@ -250,6 +251,35 @@ async fn hold_messages(it: Scenario) -> TestResult {
     }
     sleep(2 * SECOND).await;
     assert_eq!(it.received.get(), 20);
+    Ok(())
+}
+
+async fn receive_past_spare(it: Scenario) -> TestResult {
+    let dispatcher = it.replicas[0];
+    let consume_one = async || {
+        it.send(dispatcher, QUEUE, 1).await?;
+        it.script.receive(dispatcher, QUEUE).await.map(|messages| assert_eq!(messages.len(), 1))
+    };
+    let path = format!("{QUEUE}/leases");
+    let receive = || it.script.post(dispatcher, &path, json!({ "wait_seconds": 0 }));
+    let repair_calls = || it.counter("tertulia_peer_calls_total{class=\"repair\"} ");
+    consume_one().await?;
+    sleep(2 * SECOND).await;
+    let mut calls = 0;
+    for _ in 0..40 {
+        consume_one().await?;
+        let before = repair_calls();
+        assert_eq!(receive().await?["messages"], json!([]));
+        calls += repair_calls() - before;
+    }
+    println!("{calls} calls for 40 empty receives");
+    assert!(calls < 70, "querying both peers takes 80 calls");
+    for node in it.replicas[1..].iter().copied() {
+        consume_one().await?;
+        it.script.inject(vec![Fault::Freeze { node, ms: 2_000 }]).await;
+        tokio::time::timeout(DELIVERY_TIME, receive()).await.expect("the receive has stalled")?;
+        sleep(5 * SECOND).await;
+    }
     Ok(())
 }
 

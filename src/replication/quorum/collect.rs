@@ -85,6 +85,14 @@ impl Coordinator {
         tokio::time::sleep(patience).await;
     }
 
+    /// If `node` is a spare, waits until the other replicas should have answered a majority read.
+    /// Reading from a spare forces the fsync that it has deferred.
+    pub(crate) async fn wait_if_spare(&self, stream: &StreamRef, node: NodeId) {
+        if let Some(read_at) = self.spares.read_at(&stream.view.replicas(), node) {
+            tokio::time::sleep_until(read_at).await;
+        }
+    }
+
     fn flush_spares(&self, spares: impl Iterator<Item = NodeId>, deadline: Deadline) {
         for peer in spares.filter_map(|node| self.deps.peers.get(node)) {
             metrics::counter!("tertulia_deferred_syncs_forced_total").increment(1);

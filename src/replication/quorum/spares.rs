@@ -108,6 +108,12 @@ impl Spares {
         SpareRound { started_at, flush_at, slowest, spares: Vec::new(), had_spares: false }
     }
 
+    /// Returns when a read that starts now should turn to `node`, or `None` if it is not a spare.
+    pub(super) fn read_at(&self, replicas: &[NodeId], node: NodeId) -> Option<Instant> {
+        let round = self.start_round(replicas);
+        round.slowest.contains(&node).then_some(round.flush_at)
+    }
+
     /// Makes a remote replica a spare for this round, if it is eligible. The caller must hold the
     /// permit during the call.
     pub(super) fn try_assign(

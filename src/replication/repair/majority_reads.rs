@@ -138,6 +138,7 @@ impl Repairer {
         }
         let Ok(cell) = self.replica.cell(stream.generation).await else { return false };
         let pull = |peer| async move {
+            self.coordinator.wait_if_spare(stream, peer).await;
             let report = self.sync_from(stream, peer, SyncMode::Foreground).await?;
             let is_complete = report.completeness == SourceCompleteness::Complete;
             Ok(WithLayout { value: is_complete, layout_version: report.layout_version })
