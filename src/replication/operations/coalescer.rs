@@ -7,7 +7,8 @@
 //!
 //! Clients that got their responses together send their next requests almost together. After a
 //! batch, the task therefore waits for them, but no longer than that batch took. Otherwise the
-//! first ones to arrive would take a round of their own.
+//! first ones to arrive would take a round of their own. After a large batch, that time starts with
+//! the first request, because consumers acknowledge in another lane before they receive again.
 //!
 //! `quorum::batching` merges the calls of different rounds to one replica, one layer down.
 
@@ -33,6 +34,10 @@ const ALONE_MAX: usize = 2;
 const GATHER_REQUESTS_MAX: usize = 64;
 /// The longest wait for more requests.
 const GATHER_WAIT_MAX: Duration = Duration::from_millis(5);
+/// After a batch of at least this size, an empty lane keeps batching for [`LINGER_ROUNDS`] times the
+/// duration of that batch.
+const LINGER_REQUESTS_MIN: usize = 4;
+const LINGER_ROUNDS: u32 = 4;
 
 /// A request and the channel for its outcome.
 pub(super) type QueuedRequest<R> = (R, oneshot::Sender<<R as Coalesce>::Outcome>);
@@ -172,21 +177,36 @@ impl<R: Coalesce> Coalescer<R> {
             }));
             // A batch that waits for an unresponsive replica must not block batches that do not
             // need that replica.
-            if timeout(COALESCE_WAIT_MAX, finished).await.is_ok()
-                && let Some(gathered) = self.expect_more(&key, count)
-            {
-                let _ = timeout(started_at.elapsed().min(GATHER_WAIT_MAX), gathered).await;
+            if timeout(COALESCE_WAIT_MAX, finished).await.is_ok() {
+                self.gather(&key, count, started_at.elapsed()).await;
             }
         }
     }
 
-    /// Returns a channel that closes once the clients of `served` requests have queued up again, or
-    /// `None` if they are not worth waiting for.
-    fn expect_more(&self, key: &R::Lane, served: usize) -> Option<oneshot::Receiver<()>> {
+    /// Waits for the clients of a batch of `served` requests, which took `duration`, to queue up
+    /// again.
+    async fn gather(&self, key: &R::Lane, served: usize, duration: Duration) {
+        let queued = self.lanes().get(key).map_or(0, |lane| lane.queue.len());
+        if served >= LINGER_REQUESTS_MIN
+            && let Some(first) = self.expect_length(key, 1)
+            && timeout(COALESCE_WAIT_MAX.min(LINGER_ROUNDS * duration), first).await.is_err()
+        {
+            return;
+        }
+        let length = (queued + served).min(GATHER_REQUESTS_MAX);
+        if length > 1
+            && let Some(gathered) = self.expect_length(key, length)
+        {
+            let _ = timeout(duration.min(GATHER_WAIT_MAX), gathered).await;
+        }
+    }
+
+    /// Returns a channel that closes once a lane has `length` queued requests, or `None` if it
+    /// already has them.
+    fn expect_length(&self, key: &R::Lane, length: usize) -> Option<oneshot::Receiver<()>> {
         let mut lanes = self.lanes();
         let lane = lanes.get_mut(key)?;
-        let length = (lane.queue.len() + served).min(GATHER_REQUESTS_MAX);
-        (length > lane.queue.len().max(1)).then(|| {
+        (length > lane.queue.len()).then(|| {
             let (wake, gathered) = oneshot::channel();
             lane.awaited = Some((length, wake));
             gathered
@@ -361,6 +381,17 @@ mod tests {
         };
         let sizes = join_all((0..5).map(client)).await;
         assert!(sizes.iter().all(|it| it[2..5] == [5; 3]), "{sizes:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn clients_that_return_after_a_round_elsewhere_share_a_batch() {
+        let coalescer = &Coalescer::new(Arc::new(SystemSpawn));
+        let burst = || join_all([(); 8].map(|()| coalescer.submit(request(1, 8_500, 10))));
+        burst().await;
+        tokio::time::sleep(Duration::from_millis(12)).await;
+        assert_eq!(burst().await, [Some(Some((8, 8))); 8]);
+        tokio::time::sleep(2 * COALESCE_WAIT_MAX).await;
+        assert!(coalescer.lanes().is_empty());
     }
 
     #[tokio::test(start_paused = true)]
