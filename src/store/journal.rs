@@ -1,4 +1,4 @@
-//! The journal. Each commit is one record, made durable by one write and one fsync.
+//! The journal. Each commit is one record, made durable by one fsync.
 //!
 //! The file consists of a header that identifies the store, followed by fixed-size segments.
 //! Records fill a segment from its start and are numbered consecutively. The tables store the
@@ -142,6 +142,19 @@ impl Journal {
         records
     }
 
+    /// See [`record::write`].
+    fn write_record(
+        &self,
+        number: u64,
+        changes: &mut Changes,
+        offset: u64,
+        fill_bytes: u64,
+    ) -> io::Result<()> {
+        record::write(&self.id, number, changes, offset, fill_bytes, |at, part| {
+            self.file.write(at, part)
+        })
+    }
+
     /// Writes and syncs a record of copied payloads at `offset` in a closed segment, and returns
     /// its size. Replaces the payloads in `changes` with pointers. Commits are numbered from 1 and
     /// this record is numbered 0, so it is never replayed.
@@ -152,11 +165,11 @@ impl Journal {
         changes: &mut Changes,
     ) -> io::Result<u64> {
         let position = self.start_of(segment) + offset;
-        let bytes = record::encode(&self.id, 0, changes, position);
-        assert!(offset + bytes.len() as u64 <= self.segment_bytes, "a record exceeds its segment");
-        self.file.write(position, &bytes)?;
+        let bytes = record::size(changes) as u64;
+        assert!(offset + bytes <= self.segment_bytes, "a record exceeds its segment");
+        self.write_record(0, changes, position, 0)?;
         self.file.sync()?;
-        Ok(bytes.len() as u64)
+        Ok(bytes)
     }
 
     /// Reads the records that have not been applied to the tables.
@@ -276,19 +289,20 @@ impl Appender {
     /// with pointers into the journal.
     pub(super) fn append(&mut self, changes: &mut Changes) -> io::Result<()> {
         let offset = self.journal.start_of(self.current.segment) + self.write_offset;
-        let mut bytes = record::encode(&self.journal.id, self.next_record, changes, offset);
-        let end = self.write_offset + bytes.len() as u64;
-        let is_short = bytes.len() <= SHORT_RECORD_BYTES_MAX;
+        let bytes = record::size(changes);
+        let end = self.write_offset + bytes as u64;
+        let is_short = bytes <= SHORT_RECORD_BYTES_MAX;
         self.short_record_streak =
             if is_short { self.short_record_streak.saturating_add(1) } else { 0 };
+        let mut fill_bytes = 0;
         if end >= self.current.allocated_bytes
             && self.short_record_streak >= SHORT_RECORDS_BEFORE_FILL
         {
             self.current.allocated_bytes = (end + FILL_BYTES).min(self.journal.segment_bytes);
-            bytes.resize((self.current.allocated_bytes - self.write_offset) as usize, 0);
+            fill_bytes = self.current.allocated_bytes - end;
         }
         self.current.allocated_bytes = self.current.allocated_bytes.max(end);
-        self.journal.file.write(offset, &bytes)?;
+        self.journal.write_record(self.next_record, changes, offset, fill_bytes)?;
         self.journal.file.sync()?;
         self.write_offset = end;
         self.next_record += 1;
@@ -304,7 +318,6 @@ impl Appender {
             return Ok(());
         }
         let offset = self.journal.start_of(self.current.segment) + self.write_offset;
-        let seal = record::encode(&self.journal.id, self.next_record, &mut Changes::new(), offset);
-        self.journal.file.write(offset, &seal)
+        self.journal.write_record(self.next_record, &mut Changes::new(), offset, 0)
     }
 }

@@ -7,12 +7,16 @@
 use super::Table;
 use super::codec::{self, Extent};
 use super::memtable::{Changes, RowValue};
+use std::io;
 
 /// The alignment of records. Each record starts on a new page, so that writing it never touches a
 /// page with older durable records.
 pub(super) const PAGE_BYTES: usize = 4096;
 /// Size of the header: checksum, store id, record number, index length and payload length.
 pub(super) const HEADER_BYTES: usize = 4 + 16 + 8 + 4 + 4;
+/// Payloads are written through a buffer of this size, which stays in the CPU's cache. It holds whole
+/// pages, because the kernel reads a page before it changes part of it.
+const BUFFER_BYTES: usize = 64 * PAGE_BYTES;
 const ROW_REMOVED: u8 = 0;
 const VALUE_IN_INDEX: u8 = 1;
 const VALUE_IN_PAYLOADS: u8 = 2;
@@ -66,12 +70,57 @@ pub(super) fn size(changes: &Changes) -> usize {
     (index + payloads).next_multiple_of(PAGE_BYTES)
 }
 
-/// Encodes a commit as the record to be written at `offset`. Replaces the payloads in `changes`
-/// with pointers into the record.
-pub(super) fn encode(id: &StoreId, number: u64, changes: &mut Changes, offset: u64) -> Vec<u8> {
+/// Writes bytes at a file position.
+type WriteAt<'a> = dyn FnMut(u64, &[u8]) -> io::Result<()> + 'a;
+
+/// Passes a record to the file in parts of `part_bytes`.
+struct RecordWriter<'a> {
+    buffer: Vec<u8>,
+    part_bytes: usize,
+    /// The file position of `buffer`.
+    offset: u64,
+    write_at: &'a mut WriteAt<'a>,
+}
+
+impl RecordWriter<'_> {
+    fn position(&self) -> u64 {
+        self.offset + self.buffer.len() as u64
+    }
+
+    fn push(&mut self, mut bytes: &[u8]) -> io::Result<()> {
+        while self.buffer.len() + bytes.len() > self.part_bytes {
+            let (first, rest) = bytes.split_at(self.part_bytes - self.buffer.len());
+            self.buffer.extend_from_slice(first);
+            (self.write_at)(self.offset, &self.buffer)?;
+            self.offset = self.position();
+            self.buffer.clear();
+            bytes = rest;
+        }
+        self.buffer.extend_from_slice(bytes);
+        Ok(())
+    }
+
+    /// Writes the last part, with zeros up to the file position `end`.
+    fn finish(mut self, end: u64) -> io::Result<()> {
+        self.buffer.resize((end - self.offset) as usize, 0);
+        (self.write_at)(self.offset, &self.buffer)
+    }
+}
+
+/// Writes a commit as the record at `offset`, followed by `fill_bytes` zeros. Replaces the payloads
+/// in `changes` with pointers into the record.
+pub(super) fn write(
+    id: &StoreId,
+    number: u64,
+    changes: &mut Changes,
+    offset: u64,
+    fill_bytes: u64,
+    mut write_at: impl FnMut(u64, &[u8]) -> io::Result<()>,
+) -> io::Result<()> {
     let (index_end, payload_bytes) = section_sizes(changes);
     let size = (index_end + payload_bytes).next_multiple_of(PAGE_BYTES);
-    let mut record = Vec::with_capacity(size);
+    let part_bytes = BUFFER_BYTES.max(index_end.next_multiple_of(PAGE_BYTES));
+    let mut record = Vec::with_capacity(size.min(part_bytes));
     let put_len = |record: &mut Vec<u8>, len: usize| record.extend((len as u32).to_le_bytes());
     record.extend([0; 4]);
     record.extend(id);
@@ -100,16 +149,16 @@ pub(super) fn encode(id: &StoreId, number: u64, changes: &mut Changes, offset: u
     }
     let checksum = crc32c::crc32c(&record[4..]);
     record[..4].copy_from_slice(&checksum.to_le_bytes());
+    let mut writer = RecordWriter { buffer: record, part_bytes, offset, write_at: &mut write_at };
     for (key, value) in changes.get_mut(&Table::Messages).into_iter().flatten() {
         let Some(RowValue::Inline(tag, bytes)) = &*value else { continue };
         let len = (codec::HEADER_BYTES + bytes.len()) as u32;
-        let extent = Extent { offset: offset + record.len() as u64, len };
-        record.extend(codec::header(key, *tag, bytes));
-        record.extend(bytes);
+        let extent = Extent { offset: writer.position(), len };
+        writer.push(&codec::header(key, *tag, bytes))?;
+        writer.push(bytes)?;
         *value = Some(RowValue::InJournal(extent));
     }
-    record.resize(size, 0);
-    record
+    writer.finish(offset + size as u64 + fill_bytes)
 }
 
 /// Reads the fields of a record in sequence.
@@ -188,6 +237,35 @@ mod tests {
         let messages = [(b"m".to_vec(), value(payload)), (b"gone".to_vec(), None)];
         let grants = [(b"g".to_vec(), value(vec![6]))];
         Changes::from([(Table::Messages, messages.into()), (Table::Grants, grants.into())])
+    }
+
+    fn encode(id: &StoreId, number: u64, changes: &mut Changes, offset: u64) -> Vec<u8> {
+        let mut record = Vec::new();
+        let append = |position: u64, part: &[u8]| {
+            assert_eq!(position, offset + record.len() as u64);
+            assert!(!part.is_empty() && part.len().is_multiple_of(PAGE_BYTES));
+            record.extend_from_slice(part);
+            Ok(())
+        };
+        write(id, number, changes, offset, 0, append).unwrap();
+        record
+    }
+
+    #[test]
+    fn large_record_is_written_in_whole_pages() {
+        let (index_end, payload_bytes) = section_sizes(&commit(Vec::new()));
+        let full = BUFFER_BYTES - index_end - payload_bytes;
+        for (payload, row) in [(full, 1), (full + 1, 1), (3 * full, 1), (full, 2 * BUFFER_BYTES)] {
+            let mut changes = commit((0..251).cycle().take(payload).collect());
+            let grants = changes.get_mut(&Table::Grants).unwrap();
+            *grants.values_mut().next().unwrap() = Some(RowValue::Inline(7, vec![6; row]));
+            let bytes = size(&changes);
+            let record = encode(&ID, 2, &mut changes, 8_192);
+            assert_eq!(record.len(), bytes);
+            let expected = JournalRecord { number: 2, changes, is_intact: true, bytes };
+            assert_eq!(parse(&ID, 2, &record, 8_192), Some(expected));
+            assert!(!parse(&ID, 2, &record[..bytes - PAGE_BYTES], 8_192).unwrap().is_intact);
+        }
     }
 
     #[test]
