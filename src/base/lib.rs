@@ -36,6 +36,7 @@ pub mod rules;
 pub mod shares;
 #[cfg(any(test, feature = "checks"))]
 pub mod sizes;
+pub mod spliced;
 pub mod tasks;
 mod tcp;
 pub mod workers;

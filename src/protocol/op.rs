@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{Generation, Incarnation, NodeId, RequesterId, SubscriptionId};
+use tertulia_base::spliced::Spliced;
 
 /// The outcome of a write. A missed majority does not prove that nothing was stored
 /// [RejectedMeansNotStored].
@@ -532,7 +533,7 @@ pub enum SettleVote {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
     /// Stores an encoded message.
-    PutMessage(Position, Vec<u8>),
+    PutMessage(Position, Spliced),
     /// Deletes a message that no reader needs anymore.
     DeleteMessage(Position),
     /// Marks a topic message as pending for a reader.

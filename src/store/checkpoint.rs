@@ -281,6 +281,7 @@ impl Checkpointer {
                     let mut stored = target.insert_reserve(&key[..], HEADER_BYTES + bytes.len())?;
                     codec::encode_into(stored.as_mut(), key, *tag, bytes);
                 }
+                Some(RowValue::Spliced(..)) => unreachable!("the writer replaces these values"),
                 None => drop(target.remove(&key[..])?),
             }
         }

@@ -42,17 +42,23 @@ fn checksum(tag: u8, key: &[u8], bytes: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c_append(crc, key), bytes)
 }
 
-/// Returns the bytes that precede a value.
-pub(super) fn header(key: &[u8], tag: u8, bytes: &[u8]) -> [u8; HEADER_BYTES] {
+/// Returns the bytes that precede the value that consists of `parts`.
+pub(super) fn header<'a>(
+    key: &[u8],
+    tag: u8,
+    parts: impl IntoIterator<Item = &'a [u8]>,
+) -> [u8; HEADER_BYTES] {
+    let mut parts = parts.into_iter();
+    let first = checksum(tag, key, parts.next().unwrap_or_default());
     let mut header = [tag; HEADER_BYTES];
-    header[1..].copy_from_slice(&checksum(tag, key, bytes).to_le_bytes());
+    header[1..].copy_from_slice(&parts.fold(first, crc32c::crc32c_append).to_le_bytes());
     header
 }
 
 /// Encodes a value into `out`, which must be `HEADER_BYTES` longer than `bytes`.
 pub(super) fn encode_into(out: &mut [u8], key: &[u8], tag: u8, bytes: &[u8]) {
     let (head, body) = out.split_at_mut(HEADER_BYTES);
-    head.copy_from_slice(&header(key, tag, bytes));
+    head.copy_from_slice(&header(key, tag, [bytes]));
     body.copy_from_slice(bytes);
 }
 

@@ -72,6 +72,7 @@ use std::time::Duration;
 use tertulia_base::boxed;
 use tertulia_base::env::{Disk, ScratchFile, Spawn};
 use tertulia_base::format::{FormatLevel, FormatReport, FormatTracker, UnsupportedLevel};
+use tertulia_base::spliced::Spliced;
 use thiserror::Error;
 use tokio::sync::{oneshot, watch};
 use writer::{StoreState, Submission, SweepStep, Writer, WriterCommand};
@@ -154,6 +155,8 @@ pub enum RowOp {
         /// The row's value.
         bytes: Vec<u8>,
     },
+    /// Like `Put`, for a row of [`Table::Messages`] whose payload is shared with the caller.
+    PutSpliced { key: Vec<u8>, tag: u8, bytes: Box<Spliced> },
     /// Deletes the row if it exists.
     Delete { table: Table, key: Vec<u8> },
 }
@@ -163,6 +166,7 @@ impl RowOp {
     pub fn bytes(&self) -> usize {
         match self {
             Self::Put { key, bytes, .. } => codec::HEADER_BYTES + key.len() + bytes.len(),
+            Self::PutSpliced { key, bytes, .. } => codec::HEADER_BYTES + key.len() + bytes.size(),
             Self::Delete { key, .. } => key.len(),
         }
     }

@@ -6,12 +6,15 @@ use super::search::{KeyRange, is_below};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
+use tertulia_base::spliced::Spliced;
 
 /// A row's new value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum RowValue {
     /// The tag and the bytes.
     Inline(u8, Vec<u8>),
+    /// A value of [`Table::Messages`] before its commit, which turns it into another variant.
+    Spliced(u8, Box<Spliced>),
     /// Only values of [`Table::Messages`] stay in the journal.
     InJournal(Extent),
 }
@@ -20,6 +23,7 @@ impl RowValue {
     pub(super) fn as_verified(&self) -> VerifiedValue<'_> {
         match self {
             Self::Inline(tag, bytes) => VerifiedValue::Inline(*tag, bytes),
+            Self::Spliced(..) => unreachable!("only committed rows are read"),
             Self::InJournal(extent) => VerifiedValue::InJournal(*extent),
         }
     }
@@ -29,6 +33,15 @@ impl RowValue {
 pub(super) type TableChanges = BTreeMap<Vec<u8>, Option<RowValue>>;
 /// The changes of one commit, or of several consecutive commits.
 pub(super) type Changes = BTreeMap<Table, TableChanges>;
+
+/// Makes all values contiguous, for a commit that bypasses the journal.
+pub(super) fn inline_payloads(changes: &mut Changes) {
+    for (_, value) in changes.get_mut(&Table::Messages).into_iter().flatten() {
+        if let Some(RowValue::Spliced(tag, bytes)) = value {
+            *value = Some(RowValue::Inline(*tag, bytes.to_vec()));
+        }
+    }
+}
 
 /// Merges `later` into `earlier`. For the same key, `later` wins.
 pub(super) fn merge_into(earlier: &mut Changes, later: Changes) {

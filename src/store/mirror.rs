@@ -97,7 +97,7 @@ fn summarize(
     let mut summary = Summary::default();
     let gaps = rebuild::walk(&database.begin_read()?, copy.definition(table), |key, stored| {
         if let Some(VerifiedValue::Inline(tag, bytes)) = codec::parse(key, stored) {
-            let header = codec::header(key, copy.tag(tag), bytes);
+            let header = codec::header(key, copy.tag(tag), [bytes]);
             summary.checksum = crc32c::crc32c_append(summary.checksum, &header);
         } else {
             summary.corrupt_rows += 1;

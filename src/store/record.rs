@@ -50,6 +50,10 @@ fn section_sizes(changes: &Changes) -> (usize, usize) {
                     index += 4;
                     payloads = payloads + codec::HEADER_BYTES + bytes.len();
                 }
+                Some(RowValue::Spliced(_, bytes)) => {
+                    index += 4;
+                    payloads = payloads + codec::HEADER_BYTES + bytes.size();
+                }
                 Some(RowValue::Inline(_, bytes)) => index += 1 + 4 + bytes.len(),
                 Some(RowValue::InJournal(_)) | None => {}
             }
@@ -100,6 +104,19 @@ impl RecordWriter<'_> {
         Ok(())
     }
 
+    /// Appends the value that consists of `parts`, and returns its location.
+    fn push_payload<'a>(
+        &mut self,
+        key: &[u8],
+        tag: u8,
+        parts: impl IntoIterator<Item = &'a [u8]> + Clone,
+    ) -> io::Result<Extent> {
+        let offset = self.position();
+        self.push(&codec::header(key, tag, parts.clone()))?;
+        parts.into_iter().try_for_each(|part| self.push(part))?;
+        Ok(Extent { offset, len: (self.position() - offset) as u32 })
+    }
+
     /// Writes the last part, with zeros up to the file position `end`.
     fn finish(mut self, end: u64) -> io::Result<()> {
         self.buffer.resize((end - self.offset) as usize, 0);
@@ -137,6 +154,10 @@ pub(super) fn write(
                     record.push(VALUE_IN_PAYLOADS);
                     put_len(&mut record, codec::HEADER_BYTES + bytes.len());
                 }
+                Some(RowValue::Spliced(_, bytes)) => {
+                    record.push(VALUE_IN_PAYLOADS);
+                    put_len(&mut record, codec::HEADER_BYTES + bytes.size());
+                }
                 Some(RowValue::Inline(tag, bytes)) => {
                     record.extend([VALUE_IN_INDEX, *tag]);
                     put_len(&mut record, bytes.len());
@@ -151,11 +172,11 @@ pub(super) fn write(
     record[..4].copy_from_slice(&checksum.to_le_bytes());
     let mut writer = RecordWriter { buffer: record, part_bytes, offset, write_at: &mut write_at };
     for (key, value) in changes.get_mut(&Table::Messages).into_iter().flatten() {
-        let Some(RowValue::Inline(tag, bytes)) = &*value else { continue };
-        let len = (codec::HEADER_BYTES + bytes.len()) as u32;
-        let extent = Extent { offset: writer.position(), len };
-        writer.push(&codec::header(key, *tag, bytes))?;
-        writer.push(bytes)?;
+        let extent = match &*value {
+            Some(RowValue::Inline(tag, bytes)) => writer.push_payload(key, *tag, [&bytes[..]])?,
+            Some(RowValue::Spliced(tag, bytes)) => writer.push_payload(key, *tag, bytes.parts())?,
+            Some(RowValue::InJournal(_)) | None => continue,
+        };
         *value = Some(RowValue::InJournal(extent));
     }
     writer.finish(offset + size as u64 + fill_bytes)

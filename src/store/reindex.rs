@@ -291,7 +291,7 @@ fn clear_corrupt_pointers(messages: &mut OpenTable) -> Result<BTreeSet<Vec<u8>>,
 }
 
 fn put_pending(pending: &mut OpenTable, key: &[u8], value: &[u8]) -> Result<(), redb::Error> {
-    let stored = [&codec::header(key, PENDING_TAG, value)[..], value].concat();
+    let stored = [&codec::header(key, PENDING_TAG, [value])[..], value].concat();
     pending.insert(key, &stored[..])?;
     Ok(())
 }

@@ -57,7 +57,7 @@ impl<'a> Relocator<'a> {
     pub(super) fn add(&mut self, key: &[u8], value: &RowValue) -> io::Result<()> {
         let stored;
         let value = match value {
-            RowValue::Inline(..) => Some(value.as_verified()),
+            RowValue::Inline(..) | RowValue::Spliced(..) => Some(value.as_verified()),
             RowValue::InJournal(extent) => {
                 stored = self.journal.payload(*extent).unwrap_or_default();
                 codec::parse(key, &stored)

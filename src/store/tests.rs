@@ -56,6 +56,23 @@ fn keys(rows: Vec<ScannedRow>) -> Vec<Vec<u8>> {
 }
 
 #[tokio::test]
+async fn spliced_row_is_read_back_even_if_it_exceeds_a_segment() {
+    let dir = TestDir::new();
+    let store = dir.start(0);
+    for size in [100, small_settings().segment_bytes as usize] {
+        let payload = vec![2_u8; size];
+        let expected = [&[1][..], &payload[..], &[3][..]].concat();
+        let mut row: Spliced = vec![1_u8].into();
+        row.push_shared(payload.into());
+        row.buffer_mut().push(3);
+        let op = RowOp::PutSpliced { key: b"a"[..].into(), tag: 7, bytes: Box::new(row) };
+        assert_eq!(op.bytes(), put(Table::Messages, b"a", &expected).bytes());
+        submit(&store, vec![op]).await.unwrap();
+        assert_eq!(value(&store, Table::Messages, b"a"), Some(expected));
+    }
+}
+
+#[tokio::test]
 async fn rows_and_stamp_survive_a_close() {
     let dir = TestDir::new();
     let store = dir.start(41);

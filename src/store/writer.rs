@@ -11,7 +11,7 @@ use super::database::{Rows, catch_panic};
 use super::header::Header;
 use super::index_file::IndexFile;
 use super::journal::Appender;
-use super::memtable::{Changes, RowValue};
+use super::memtable::{Changes, RowValue, inline_payloads};
 use super::online_rebuild::RebuildJob;
 use super::queue::{QueueReceiver, QueueSender, queue};
 use super::reads::ActiveReads;
@@ -256,6 +256,9 @@ impl Batch {
                 RowOp::Put { table, key, tag, bytes } => {
                     (table, key, Some(RowValue::Inline(tag, bytes)))
                 }
+                RowOp::PutSpliced { key, tag, bytes } => {
+                    (Table::Messages, key, Some(RowValue::Spliced(tag, bytes)))
+                }
                 RowOp::Delete { table, key } => (table, key, None),
             };
             changes.entry(table).or_default().insert(key, row);
@@ -419,6 +422,7 @@ impl Writer {
         }
         if !self.appender.fits(bytes) {
             let checkpointer = self.drain_journal().await?;
+            inline_payloads(&mut changes);
             let checkpointer = self.shared.checkpoint(checkpointer, &changes, Checkpoint::Direct);
             self.checkpointer = ready_checkpointer(checkpointer.ok_or(CHECKPOINT_FAILED)?);
             return Ok(());

@@ -412,6 +412,12 @@ mod tests {
         expected.extend(b"\x03xyz");
         expected.push(0);
         assert_eq!(stored.to_bytes(), expected);
+        let mut large = stored.clone();
+        Arc::make_mut(&mut large.envelope).ciphertext = vec![7; 1 << 16].into();
+        let row = large.to_row();
+        assert!(row.parts().any(|part| std::ptr::eq(part, &large.envelope.ciphertext[..])));
+        assert_eq!(row.size(), row.to_vec().len());
+        assert_eq!(StoredMessage::from_bytes(&row.to_vec()), Ok(large));
         assert_eq!(StoredMessage::from_bytes(&expected), Ok(stored));
         for len in 0..expected.len() {
             assert_eq!(StoredMessage::from_bytes(&expected[..len]), Err(DecodeError::Malformed));

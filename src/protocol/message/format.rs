@@ -9,11 +9,12 @@ use super::envelope::{
     StoredMessage,
 };
 use crate::failure::{FailureKind, LastError};
-use crate::fixed::{Decode, encode, fixed_enum, fixed_newtypes, fixed_struct};
+use crate::fixed::{Decode, Encode, encode, fixed_enum, fixed_newtypes, fixed_struct};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use tertulia_base::format::FormatLevel;
 use tertulia_base::ids::Generation;
+use tertulia_base::spliced::{SHARED_BYTES_MIN, Spliced};
 
 /// The typical encoded size of a [`Content`] in bytes, excluding [`Content::memory_size`].
 const CONTENT_BYTES: usize = 96;
@@ -155,21 +156,32 @@ impl Envelope {
 }
 
 impl StoredMessage {
-    /// Returns the stored encoding, which starts with the format byte.
-    pub fn to_bytes(&self) -> Vec<u8> {
+    /// Returns the stored encoding, which starts with the format byte. A large ciphertext is shared.
+    pub fn to_row(&self) -> Spliced {
         let Self { received_ms, envelope } = self;
         let Envelope { format, header, nonce, ciphertext, original } = &**envelope;
+        let encode_around = |before: &[&dyn Encode], after: &[&dyn Encode]| {
+            let is_shared = ciphertext.len() >= SHARED_BYTES_MIN;
+            let capacity = envelope.size_hint() - if is_shared { ciphertext.len() } else { 0 };
+            let mut row: Spliced = encode(before, capacity).into();
+            ciphertext.len().write_to(row.buffer_mut());
+            match is_shared {
+                true => row.push_shared(ciphertext.clone()),
+                false => row.buffer_mut().extend_from_slice(ciphertext),
+            }
+            after.iter().for_each(|value| value.write_to(row.buffer_mut()));
+            row
+        };
         match format {
-            Format::V1 => encode(
-                &[format, received_ms, header, nonce, ciphertext, original],
-                envelope.size_hint(),
-            ),
+            Format::V1 => encode_around(&[format, received_ms, header, nonce], &[original]),
             #[cfg(feature = "checks")]
-            Format::Test => encode(
-                &[format, header, nonce, ciphertext, original, received_ms],
-                envelope.size_hint(),
-            ),
+            Format::Test => encode_around(&[format, header, nonce], &[original, received_ms]),
         }
+    }
+
+    /// Returns [`Self::to_row`] in one buffer.
+    pub fn to_bytes(&self) -> Vec<u8> {
+        self.to_row().to_vec()
     }
 
     /// Decodes the output of `to_bytes`.

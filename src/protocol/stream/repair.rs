@@ -301,11 +301,11 @@ impl Stream {
         changes: &mut Vec<Change>,
     ) {
         self.corrupt.remove(&position);
-        let row = message.to_bytes();
+        let row = message.to_row();
         let old_size = u64::from(self.sizes.get(dot));
-        self.sizes.insert(dot, row.len());
+        self.sizes.insert(dot, row.size());
         for reader in self.readers.values_mut().filter(|reader| reader.pending.contains(dot)) {
-            reader.bytes = reader.bytes - old_size + row.len() as u64;
+            reader.bytes = reader.bytes - old_size + row.size() as u64;
         }
         changes.push(Change::PutMessage(position, row));
         // A request that detected corruption had picked the message, so put it back.

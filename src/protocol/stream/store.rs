@@ -348,8 +348,8 @@ impl Stream {
     ) {
         let header = &message.envelope.header;
         let position: Position = (header.hlc, header.dot);
-        let row = message.to_bytes();
-        let bytes = row.len();
+        let row = message.to_row();
+        let bytes = row.size();
         // A message that arrives late through repair does not count as an arrival, because the
         // dispatcher already counted it when it was sent.
         let is_fresh = message.age_ms(now_ms) == 0;

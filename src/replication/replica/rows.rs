@@ -288,9 +288,12 @@ pub fn row_ops(generation: Generation, stream: &Stream, changes: Vec<Change>) ->
         }
     };
     let op = |change| match change {
-        Change::PutMessage(position, bytes) => {
+        Change::PutMessage(position, row) => {
             let key = message_key(generation, position);
-            RowOp::Put { table: Table::Messages, key, tag: TAG, bytes }
+            match row.into_contiguous() {
+                Ok(bytes) => RowOp::Put { table: Table::Messages, key, tag: TAG, bytes },
+                Err(row) => RowOp::PutSpliced { key, tag: TAG, bytes: Box::new(row) },
+            }
         }
         Change::DeleteMessage(position) => {
             delete(Table::Messages, message_key(generation, position))

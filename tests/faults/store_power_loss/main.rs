@@ -60,6 +60,9 @@ fn apply(model: &mut Model, ops: &[RowOp]) {
     for op in ops {
         match op.clone() {
             RowOp::Put { table, key, bytes, .. } => drop(model.insert((table, key), bytes)),
+            RowOp::PutSpliced { key, bytes, .. } => {
+                drop(model.insert((Table::Messages, key), bytes.to_vec()))
+            }
             RowOp::Delete { table, key } => drop(model.remove(&(table, key))),
         }
     }

@@ -136,7 +136,9 @@ impl TestReplica {
         self.stream.trim();
         for change in changes {
             match change {
-                Change::PutMessage(position, bytes) => drop(self.messages.insert(position, bytes)),
+                Change::PutMessage(position, row) => {
+                    drop(self.messages.insert(position, row.to_vec()))
+                }
                 Change::DeleteMessage(position) => drop(self.messages.remove(&position)),
                 Change::PutPending(id, position) => drop(self.pending.insert((id, position))),
                 Change::DeletePending(id, position) => drop(self.pending.remove(&(id, position))),
