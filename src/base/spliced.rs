@@ -55,6 +55,11 @@ impl Spliced {
         self.payloads.push((self.buffer.len(), payload));
     }
 
+    /// Converts to a form whose clones share the buffer too.
+    pub fn freeze(self) -> Spliced<Bytes> {
+        Spliced { buffer: self.buffer.into(), payloads: self.payloads }
+    }
+
     /// Returns the buffer if it holds all the bytes.
     ///
     /// # Errors

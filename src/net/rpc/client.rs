@@ -18,6 +18,7 @@ use tertulia_base::boxed;
 use tertulia_base::env::{ByteStream, Spawn};
 use tertulia_base::format::FormatTracker;
 use tertulia_base::limits;
+use tertulia_base::spliced::Spliced;
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::codec::Framed;
@@ -27,6 +28,7 @@ use tokio_util::sync::CancellationToken;
 const OUTBOX_CAPACITY: usize = 256;
 
 type Frames = Framed<Box<dyn ByteStream>, FrameCodec>;
+type OutgoingFrame = Frame<Spliced<Bytes>>;
 type ReplySender = oneshot::Sender<Result<Bytes, RpcError>>;
 
 /// The calls on a connection that are waiting for a response.
@@ -100,7 +102,7 @@ pub struct PeerClient {
     class: Class,
     /// Limits in-flight repair calls. Further calls wait for a permit.
     permits: Semaphore,
-    outbox: mpsc::Sender<Frame>,
+    outbox: mpsc::Sender<OutgoingFrame>,
     next_id: AtomicU64,
     connection: Arc<Connection>,
 }
@@ -137,7 +139,7 @@ impl PeerClient {
         spawn: &dyn Spawn,
     ) -> Self {
         let (sink, frames) = Framed::new(stream, FrameCodec::new(format)).split();
-        let (outbox, outbox_rx) = mpsc::channel::<Frame>(OUTBOX_CAPACITY);
+        let (outbox, outbox_rx) = mpsc::channel::<OutgoingFrame>(OUTBOX_CAPACITY);
         let connection = Arc::new(Connection {
             in_flight: Mutex::new(Some(InFlightCalls::default())),
             is_waiting: Notify::new(),
@@ -184,6 +186,16 @@ impl PeerClient {
         &self,
         kind: u16,
         body: Bytes,
+        deadline: Duration,
+    ) -> Result<Bytes, RpcError> {
+        self.exchange(kind, body.into(), deadline).await
+    }
+
+    /// Like [`Self::call`], for a body with shared payloads.
+    pub(super) async fn exchange(
+        &self,
+        kind: u16,
+        body: Spliced<Bytes>,
         deadline: Duration,
     ) -> Result<Bytes, RpcError> {
         let started_at = Instant::now();
@@ -273,8 +285,8 @@ impl RpcClient for PeerClient {
 }
 
 async fn write_loop(
-    sink: SplitSink<Frames, Frame>,
-    outbox_rx: mpsc::Receiver<Frame>,
+    sink: SplitSink<Frames, OutgoingFrame>,
+    outbox_rx: mpsc::Receiver<OutgoingFrame>,
     guard: ConnectionGuard,
 ) {
     tokio::select! {
@@ -288,7 +300,7 @@ async fn write_loop(
 async fn read_loop(
     frames: SplitStream<Frames>,
     class: Class,
-    outbox: mpsc::WeakSender<Frame>,
+    outbox: mpsc::WeakSender<OutgoingFrame>,
     guard: ConnectionGuard,
 ) {
     let connection = &*guard.0;
@@ -303,7 +315,7 @@ async fn read_loop(
 
 async fn receive_frames(
     mut frames: SplitStream<Frames>,
-    outbox: mpsc::WeakSender<Frame>,
+    outbox: mpsc::WeakSender<OutgoingFrame>,
     connection: &Connection,
 ) {
     let idle_timeout = limits::PEER_IDLE_TIMEOUT;

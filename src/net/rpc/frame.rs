@@ -6,6 +6,7 @@ use std::io;
 use tertulia_base::format::{FormatLevel, FormatTracker};
 use tertulia_base::limits::FRAME_BYTES_MAX;
 use tertulia_base::rules::{Rule, rule_on};
+use tertulia_base::spliced::Spliced;
 use tokio_util::codec::{Decoder, Encoder, LengthDelimitedCodec};
 
 /// Maximum size of a frame without its body, with all varints at their longest.
@@ -56,37 +57,44 @@ pub enum Frame<Body = Bytes> {
     FormatLevel(FormatLevel),
 }
 
-impl Frame {
-    /// Appends the encoded frame to `out`, without a length prefix.
-    pub fn encode(&self, out: &mut BytesMut) {
-        let body_len = match self {
-            Self::Call { body, .. }
-            | Self::Response { body: Ok(body), .. }
-            | Self::Health { issues: body } => body.len(),
-            Self::Response { body: Err(_), .. }
-            | Self::Cancel { .. }
-            | Self::Heartbeat { .. }
-            | Self::FormatLevel(_) => 0,
-        };
-        out.reserve(body_len + HEADER_BYTES_MAX);
-        postcard::to_io(self, out.writer())
-            .expect("encoding a frame into a growable buffer cannot fail");
+impl<Body> Frame<Body> {
+    fn map_body<T>(self, convert: impl FnOnce(Body) -> T) -> Frame<T> {
+        match self {
+            Self::Call { id, kind, deadline_ms, heartbeat_ms, body } => {
+                Frame::Call { id, kind, deadline_ms, heartbeat_ms, body: convert(body) }
+            }
+            Self::Cancel { id } => Frame::Cancel { id },
+            Self::Response { id, body } => Frame::Response { id, body: body.map(convert) },
+            Self::Heartbeat { at_ms, round_trip_ms } => Frame::Heartbeat { at_ms, round_trip_ms },
+            Self::Health { issues } => Frame::Health { issues: convert(issues) },
+            Self::FormatLevel(level) => Frame::FormatLevel(level),
+        }
     }
 
+    /// Appends the encoded frame to `out`, without a length prefix.
+    pub fn encode(self, out: &mut BytesMut)
+    where
+        Body: Into<Spliced<Bytes>>,
+    {
+        // A body is always the last field, and is encoded as its length followed by its bytes.
+        let mut body = Spliced::<Bytes>::from(Bytes::new());
+        let header = self.map_body(|it| {
+            body = it.into();
+            body.size()
+        });
+        out.reserve(body.size() + HEADER_BYTES_MAX);
+        postcard::to_io(&header, (&mut *out).writer())
+            .expect("encoding a frame into a growable buffer cannot fail");
+        body.parts().for_each(|part| out.extend_from_slice(part));
+    }
+}
+
+impl Frame {
     /// Decodes a frame, or returns `None` if it is malformed. The body is a slice of `bytes`, not a
     /// copy.
     pub fn decode(bytes: &Bytes) -> Option<Self> {
-        let slice = |body| bytes.slice_ref(body);
-        Some(match postcard::from_bytes::<Frame<&[u8]>>(bytes).ok()? {
-            Frame::Call { id, kind, deadline_ms, heartbeat_ms, body } => {
-                Self::Call { id, kind, deadline_ms, heartbeat_ms, body: slice(body) }
-            }
-            Frame::Cancel { id } => Self::Cancel { id },
-            Frame::Response { id, body } => Self::Response { id, body: body.map(slice) },
-            Frame::Heartbeat { at_ms, round_trip_ms } => Self::Heartbeat { at_ms, round_trip_ms },
-            Frame::Health { issues } => Self::Health { issues: slice(issues) },
-            Frame::FormatLevel(level) => Self::FormatLevel(level),
-        })
+        let frame = postcard::from_bytes::<Frame<&[u8]>>(bytes).ok()?;
+        Some(frame.map_body(|body| bytes.slice_ref(body)))
     }
 }
 
@@ -117,14 +125,14 @@ impl FrameCodec {
     }
 }
 
-impl Encoder<Frame> for FrameCodec {
+impl<Body: Into<Spliced<Bytes>>> Encoder<Frame<Body>> for FrameCodec {
     type Error = io::Error;
 
-    fn encode(&mut self, frame: Frame, out: &mut BytesMut) -> io::Result<()> {
+    fn encode(&mut self, frame: Frame<Body>, out: &mut BytesMut) -> io::Result<()> {
         let level = self.format.current();
         if level > self.announced && rule_on(Rule::LevelPrecedesFrames) {
             self.announced = level;
-            self.encode(Frame::FormatLevel(level), out)?;
+            self.encode(Frame::<Body>::FormatLevel(level), out)?;
         }
         let start = out.len();
         out.put_u32(0);
@@ -221,7 +229,7 @@ mod tests {
         let mut sender = codec(next);
         let mut bytes = BytesMut::new();
         sender.format.raise(next).unwrap();
-        (1..=2).for_each(|id| sender.encode(Frame::Cancel { id }, &mut bytes).unwrap());
+        (1..=2).for_each(|id| sender.encode(Frame::<Bytes>::Cancel { id }, &mut bytes).unwrap());
         assert_eq!(bytes[..], [0, 0, 0, 3, 5, 99, 1, 0, 0, 0, 2, 1, 1, 0, 0, 0, 2, 1, 2]);
         for max in [FormatLevel::FIRST, next] {
             let mut receiver = codec(max);
@@ -232,7 +240,7 @@ mod tests {
 
     #[test]
     fn oversized_frame_is_not_written() {
-        let frame = Frame::Response { id: 1, body: Ok(vec![0; FRAME_BYTES_MAX].into()) };
+        let frame: Frame = Frame::Response { id: 1, body: Ok(vec![0; FRAME_BYTES_MAX].into()) };
         let mut bytes = BytesMut::from(&b"earlier frames"[..]);
         assert!(FrameCodec::new(FormatTracker::default()).encode(frame, &mut bytes).is_err());
         assert_eq!(&bytes[..], b"earlier frames");

@@ -19,6 +19,7 @@ use tertulia_base::backoff::Backoff;
 use tertulia_base::env::{Rng, Spawn};
 use tertulia_base::ids::NodeId;
 use tertulia_base::limits;
+use tertulia_base::spliced::Spliced;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -62,6 +63,16 @@ impl RpcClient for PeerLink {
         class: Class,
         kind: u16,
         body: Bytes,
+        deadline: Duration,
+    ) -> BoxFuture<'_, Result<Bytes, RpcError>> {
+        self.call_spliced(class, kind, body.into(), deadline)
+    }
+
+    fn call_spliced(
+        &self,
+        class: Class,
+        kind: u16,
+        body: Spliced<Bytes>,
         deadline: Duration,
     ) -> BoxFuture<'_, Result<Bytes, RpcError>> {
         let connection = self.connection(class);
@@ -243,7 +254,7 @@ impl ClassConnection {
     async fn call(
         self: &Arc<Self>,
         kind: u16,
-        body: Bytes,
+        body: Spliced<Bytes>,
         deadline: Duration,
     ) -> Result<Bytes, RpcError> {
         self.start();
@@ -253,13 +264,13 @@ impl ClassConnection {
         loop {
             let client = self.wait_for_client(connect_by).await.ok_or(RpcError::NotSent)?;
             let remaining = expires_at.saturating_duration_since(Instant::now());
-            match client.call(kind, body.clone(), remaining).await {
+            match client.exchange(kind, body.clone(), remaining).await {
                 // The connection just broke, so wait for the reconnect.
                 Err(RpcError::NotSent) if !client.is_open() && Instant::now() < connect_by => {}
                 result => {
                     let response_bytes = result.as_ref().map_or(0, Bytes::len);
                     self.calls.increment(1);
-                    self.bytes.increment((body.len() + response_bytes) as u64);
+                    self.bytes.increment((body.size() + response_bytes) as u64);
                     return result;
                 }
             }

@@ -55,6 +55,7 @@ use futures_util::{Sink, SinkExt as _};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use tertulia_base::limits;
+use tertulia_base::spliced::Spliced;
 use tokio::io::{AsyncRead, BufReader};
 use tokio::sync::mpsc;
 
@@ -111,6 +112,16 @@ pub trait RpcClient: Send + Sync {
         body: Bytes,
         deadline: Duration,
     ) -> BoxFuture<'_, Result<Bytes, RpcError>>;
+    /// Like [`Self::call`], for a body with shared payloads. The default implementation copies them.
+    fn call_spliced(
+        &self,
+        class: Class,
+        kind: u16,
+        body: Spliced<Bytes>,
+        deadline: Duration,
+    ) -> BoxFuture<'_, Result<Bytes, RpcError>> {
+        self.call(class, kind, body.to_vec().into(), deadline)
+    }
     /// Returns whether the peer is expected to respond. Returns `false` while the peer is known to
     /// be unreachable or unresponsive.
     fn is_up(&self) -> bool;
@@ -139,7 +150,7 @@ fn buffered<S: AsyncRead>(socket: S) -> BufReader<S> {
 
 /// Writes frames until all senders are dropped or the connection breaks. Frames that are ready
 /// together share one flush.
-async fn write_frames(mut sink: impl Sink<Frame> + Unpin, mut frames: mpsc::Receiver<Frame>) {
+async fn write_frames<F>(mut sink: impl Sink<F> + Unpin, mut frames: mpsc::Receiver<F>) {
     let mut is_batching = false;
     while let Some(frame) = frames.recv().await {
         if is_batching {

@@ -7,8 +7,9 @@ use parking_lot::RwLock;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tertulia_base::encode::encode;
+use tertulia_base::encode::encode_sharing;
 use tertulia_base::ids::NodeId;
+use tertulia_base::spliced::SHARED_BYTES_MIN;
 use tertulia_net::health::HealthTracker;
 use tertulia_net::rpc::{CallRejection as RpcRejection, Class, ClientPool, RpcClient, RpcError};
 use tertulia_protocol::op::{Request, VoterResponse};
@@ -160,13 +161,20 @@ impl RemotePeer {
     ) -> BoxFuture<'static, Result<VoterResponse, CallError>> {
         let client = self.client.clone();
         Box::pin(async move {
-            let body = encode(&*request, request.size_hint());
-            match client.call(Class::Data, kind, body.into(), timeout).await {
+            let body = encode_sharing(&*request, request.size_hint(), &large_payloads(&request));
+            match client.call_spliced(Class::Data, kind, body.freeze(), timeout).await {
                 Ok(bytes) => postcard::from_bytes(&bytes).map_err(|_| CallError::Lost),
                 Err(error) => Err(CallError::from_rpc(error)),
             }
         })
     }
+}
+
+/// Returns the ciphertexts that are worth sharing with the encoded request.
+fn large_payloads(request: &Request) -> Vec<&Bytes> {
+    let Request::Store(op) = request else { return Vec::new() };
+    let payloads = op.envelopes.iter().map(|envelope| &envelope.ciphertext);
+    payloads.filter(|payload| payload.len() >= SHARED_BYTES_MIN).collect()
 }
 
 impl Peer for RemotePeer {

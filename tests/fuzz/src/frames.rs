@@ -21,7 +21,7 @@ pub fn check(input: &[u8]) {
     let frame = with_alloc_limit(4 * input.len() + 1_024, || Frame::decode(&bytes));
     if let Some(frame) = frame {
         let mut bytes = BytesMut::new();
-        frame.encode(&mut bytes);
+        frame.clone().encode(&mut bytes);
         assert!(bytes.len() <= input.len());
         assert_eq!(Frame::decode(&bytes.freeze()), Some(frame));
     }
