@@ -13,6 +13,7 @@ use super::repair::{RepairRequest, RepairResponse};
 use super::replica::Replica;
 use super::replica::stream_cell::Side;
 use bytes::Bytes;
+use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::encode::{encode, encode_exact};
@@ -266,7 +267,7 @@ pub fn forward_handler(coordinator: &Arc<Coordinator>, operations: &Arc<Operatio
     Arc::new(move |body: Bytes, time_left: Duration| {
         let server = server.clone();
         Box::pin(async move {
-            let result = match postcard::from_bytes::<ForwardRequest>(&body) {
+            let result = match decode::<ForwardRequest>(body) {
                 Ok(operation) => server.run(operation, Deadline::forwarded(time_left)).await,
                 // The request is malformed and was not run.
                 Err(_) => Err(ReplicaError::Behind),
@@ -302,7 +303,7 @@ fn replica_handler(replica: Arc<Replica>, flush: Flush) -> Handler {
     Arc::new(move |body: Bytes, _time_left| {
         let replica = replica.clone();
         Box::pin(async move {
-            let Ok(request) = postcard::from_bytes::<Request>(&body) else {
+            let Ok(request) = decode::<Request>(body) else {
                 // The request is malformed. Reject it before writing anything.
                 return Some(encode_reply(&replica.reject(ReplicaError::ViewChanged)));
             };
@@ -310,6 +311,12 @@ fn replica_handler(replica: Arc<Replica>, flush: Flush) -> Handler {
             Some(encode_reply(&reply))
         })
     })
+}
+
+/// Decodes a request and releases its frame, so that the connection can reuse its read buffer while
+/// the request waits.
+fn decode<T: DeserializeOwned>(body: Bytes) -> postcard::Result<T> {
+    postcard::from_bytes(&body)
 }
 
 fn encode_reply(reply: &VoterResponse) -> Bytes {
