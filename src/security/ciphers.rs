@@ -39,6 +39,17 @@ pub(super) fn encrypt_into(
     let start = out.len();
     out.reserve(plaintext.len() + TAG_BYTES);
     out.extend_from_slice(plaintext);
+    encrypt_in_place(cipher, nonce, aad, out, start);
+}
+
+/// Encrypts the bytes of `out` from `start` on, and appends the tag.
+pub(super) fn encrypt_in_place(
+    cipher: &Aes256Gcm,
+    nonce: &[u8; NONCE_BYTES],
+    aad: &[u8],
+    out: &mut Vec<u8>,
+    start: usize,
+) {
     let tag = cipher
         .encrypt_inout_detached(nonce.into(), aad, (&mut out[start..]).into())
         .expect("the plaintext is far below the 64 GiB limit of AES-GCM");

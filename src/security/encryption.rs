@@ -1,7 +1,7 @@
 //! Message encryption with AES-256-GCM under subkeys of the stream's data key [OnlySubkeysEncrypt],
 //! and the keyed hashes of message content [ContentIsComparedByHash].
 
-use super::ciphers::{self, NONCE_BYTES};
+use super::ciphers::{self, NONCE_BYTES, TAG_BYTES};
 use super::keys::{self, DataKey};
 use aes_gcm::Aes256Gcm;
 use std::sync::Arc;
@@ -14,6 +14,10 @@ use tertulia_protocol::message::format::Format;
 /// The number of low sequence number bits that share a subkey. One subkey thus encrypts 2^20
 /// messages, far below NIST's limit of 2^32 for random nonces.
 const SUBKEY_SEQ_BITS: u32 = 20;
+
+/// The most unused capacity with which a plaintext's buffer is reused for the ciphertext, which is
+/// charged only for its length.
+const SPARE_BYTES_MAX: usize = 128;
 
 const MESSAGE_LABEL: &[u8; 18] = b"tertulia/1 message";
 const REASON_LABEL: &[u8; 17] = b"tertulia/1 reason";
@@ -44,7 +48,7 @@ pub fn encrypt_envelope(
     generation: Generation,
     header: Header,
     original: Option<Arc<Original>>,
-    plaintext: &[u8],
+    plaintext: Vec<u8>,
     rng: &dyn Rng,
 ) -> Envelope {
     let nonce = [0; NONCE_BYTES];
@@ -73,13 +77,18 @@ fn encrypt_message(
     key: &DataKey,
     dot: &Dot,
     aad: &[u8],
-    plaintext: &[u8],
+    mut plaintext: Vec<u8>,
     rng: &dyn Rng,
 ) -> Ciphertext {
     let nonce = rng.bytes();
-    let mut bytes = Vec::new();
+    let cipher = message_cipher(key, dot);
     let full_aad = associated_data(dot, aad);
-    ciphers::encrypt_into(&message_cipher(key, dot), &nonce, &full_aad, plaintext, &mut bytes);
+    if (TAG_BYTES..=SPARE_BYTES_MAX).contains(&(plaintext.capacity() - plaintext.len())) {
+        ciphers::encrypt_in_place(&cipher, &nonce, &full_aad, &mut plaintext, 0);
+        return Ciphertext { nonce, bytes: plaintext };
+    }
+    let mut bytes = Vec::new();
+    ciphers::encrypt_into(&cipher, &nonce, &full_aad, &plaintext, &mut bytes);
     Ciphertext { nonce, bytes }
 }
 
@@ -279,7 +288,7 @@ mod tests {
         ) {
             let key = fixed_key();
             let dot = dot(node, incarnation, seq);
-            let encrypted = encrypt_message(&key, &dot, &aad, &plaintext, &SystemRng);
+            let encrypted = encrypt_message(&key, &dot, &aad, plaintext.clone(), &SystemRng);
             prop_assert_eq!(encrypted.bytes.len(), plaintext.len() + 16);
             // Decrypt with a clone of the key, and with a key whose cache is empty.
             for key in [key.clone(), fixed_key()] {
@@ -291,7 +300,7 @@ mod tests {
         #[test]
         fn tampered_message_is_rejected(index in 0usize..(12 + 100 + 16), bit in 0u32..8) {
             let key = fixed_key();
-            let mut encrypted = encrypt_message(&key, &dot(1, 2, 3), b"a", &[9; 100], &SystemRng);
+            let mut encrypted = encrypt_message(&key, &dot(1, 2, 3), b"a", vec![9; 100], &SystemRng);
             match index.checked_sub(12) {
                 None => encrypted.nonce[index] ^= 1 << bit,
                 Some(index) => encrypted.bytes[index] ^= 1 << bit,
@@ -305,7 +314,7 @@ mod tests {
     fn wrong_dot_key_or_associated_data_is_rejected() {
         let key = fixed_key();
         let original = dot(1, 2, 3);
-        let encrypted = encrypt_message(&key, &original, b"ad", b"plain", &SystemRng);
+        let encrypted = encrypt_message(&key, &original, b"ad", b"plain".to_vec(), &SystemRng);
         let decrypt = |key: &DataKey, dot: &Dot, aad: &[u8]| {
             decrypt_message(key, dot, aad, &encrypted.nonce, &encrypted.bytes)
         };
@@ -344,7 +353,8 @@ mod tests {
         }
         // The reason uses a different key than the message, so the ciphertexts differ even with the
         // same nonce and associated data.
-        let message_bytes = encrypt_message(&key, &original, b"", b"why", &ConstantRng).bytes;
+        let message_bytes =
+            encrypt_message(&key, &original, b"", b"why".to_vec(), &ConstantRng).bytes;
         assert_ne!(
             encrypt_reason(&key, &original, &associated_data(&original, b""), b"why", &ConstantRng)
                 [12..],
@@ -353,10 +363,25 @@ mod tests {
     }
 
     #[test]
+    fn plaintext_buffer_is_reused_unless_it_is_oversized() {
+        let key = fixed_key();
+        let encrypt = |bytes| encrypt_message(&key, &dot(1, 2, 3), &[], bytes, &ConstantRng).bytes;
+        let plaintext = Content::new(Body::Text("x".repeat(1_000))).to_bytes();
+        let address = plaintext.as_ptr();
+        let mut oversized = plaintext.clone();
+        oversized.reserve(1_000);
+        let in_place = encrypt(plaintext);
+        assert_eq!(in_place.as_ptr(), address);
+        let copied = encrypt(oversized);
+        assert_eq!(copied.capacity(), copied.len());
+        assert_eq!(copied, in_place);
+    }
+
+    #[test]
     fn ciphertext_is_randomized_and_mac_is_deterministic() {
         let key = fixed_key();
-        let first = encrypt_message(&key, &dot(1, 2, 3), b"", b"plain", &SystemRng);
-        let second = encrypt_message(&key, &dot(1, 2, 3), b"", b"plain", &SystemRng);
+        let first = encrypt_message(&key, &dot(1, 2, 3), b"", b"plain".to_vec(), &SystemRng);
+        let second = encrypt_message(&key, &dot(1, 2, 3), b"", b"plain".to_vec(), &SystemRng);
         assert_ne!(first.nonce, second.nonce);
         assert_ne!(first.bytes, second.bytes);
         assert_eq!(content_mac(&key, &[b"plain"]), content_mac(&fixed_key(), &[b"plain"]));
@@ -371,8 +396,13 @@ mod tests {
     fn ciphertext_and_mac_match_golden_values() {
         let key = fixed_key();
         assert_eq!(hex(&content_mac(&key, &[b"ab", b"c"])), GOLDEN_MAC);
-        let encrypted =
-            encrypt_message(&key, &dot(1, 2, (3 << 20) | 4), b"ad", b"plain", &ConstantRng);
+        let encrypted = encrypt_message(
+            &key,
+            &dot(1, 2, (3 << 20) | 4),
+            b"ad",
+            b"plain".to_vec(),
+            &ConstantRng,
+        );
         assert_eq!(encrypted.nonce, [7; 12]);
         assert_eq!(hex(&encrypted.bytes), GOLDEN_CIPHERTEXT);
     }
@@ -453,7 +483,7 @@ mod tests {
                 generation,
                 golden_header(),
                 Some(Arc::new(original)),
-                &plaintext,
+                plaintext,
                 &ConstantRng
             ),
             *stored.envelope

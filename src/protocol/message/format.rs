@@ -16,8 +16,9 @@ use tertulia_base::format::FormatLevel;
 use tertulia_base::ids::Generation;
 use tertulia_base::spliced::{SHARED_BYTES_MIN, Spliced};
 
-/// The typical encoded size of a [`Content`] in bytes, excluding [`Content::memory_size`].
-const CONTENT_BYTES: usize = 96;
+/// The typical encoded size of a [`Content`] in bytes, excluding [`Content::memory_size`], plus
+/// room for the tag that encryption appends.
+const CONTENT_BYTES: usize = 112;
 
 /// Determines how an envelope's stored form, associated data and plaintext are encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -542,7 +542,7 @@ impl LinkMover {
             matched: Vec::new(),
             ..source.clone()
         };
-        let envelope = self.sends.encrypt_message(&link.target, header, original, &plaintext);
+        let envelope = self.sends.encrypt_message(&link.target, header, original, plaintext);
         Some(LinkCopy { position, envelope })
     }
 }

@@ -399,7 +399,7 @@ impl Sends {
             true => Some(Box::pin(self.await_fan_out_turn(stream)).await?),
             false => None,
         };
-        let plaintexts: Vec<Vec<u8>> = messages.iter().map(|m| m.content.to_bytes()).collect();
+        let mut plaintexts: Vec<Vec<u8>> = messages.iter().map(|m| m.content.to_bytes()).collect();
         let bytes = plaintexts.iter().map(|p| p.len() + ROW_BYTES).sum();
         let mac = |((sender, message), plaintext): (&(&Sender, &NewMessage), &Vec<u8>)| {
             if message.dedup.is_none() {
@@ -426,7 +426,7 @@ impl Sends {
                 let waited_ms = u64::from(is_topic && message.declines_delay());
                 let header =
                     Header { matched: matched[i].clone(), set_version, waited_ms, ..header };
-                self.encrypt_message(stream, header, original, &plaintexts[i])
+                self.encrypt_message(stream, header, original, std::mem::take(&mut plaintexts[i]))
             })
         })?;
         Ok((write, turn))
@@ -466,7 +466,7 @@ impl Sends {
         stream: &StreamRef,
         header: Header,
         original: Option<Arc<Original>>,
-        plaintext: &[u8],
+        plaintext: Vec<u8>,
     ) -> Arc<Envelope> {
         let rng = self.coordinator.rng();
         let format = Format::for_level(self.replica.store().format().current());

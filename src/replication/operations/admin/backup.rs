@@ -304,7 +304,7 @@ impl MessageBackup {
             matched: readers.filter(|it| *it != SubscriptionId::QUEUE).collect(),
             ..Header::new(*position, sender.id, mac)
         };
-        self.sends.encrypt_message(stream, header, None, &plaintext)
+        self.sends.encrypt_message(stream, header, None, plaintext)
     }
 
     async fn restore_states(
