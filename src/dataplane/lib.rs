@@ -12,5 +12,6 @@
 pub mod admin;
 pub mod messages;
 pub mod push;
+mod receive_json;
 pub mod settlements;
 pub mod topic_messages;

@@ -1,6 +1,7 @@
 //! Sending, receiving, browsing and purging the messages of a queue.
 
 use super::admin::page_response;
+use super::receive_json;
 use super::settlements::SettlementBatch;
 use poem_openapi::OpenApi;
 use std::time::Duration;
@@ -185,6 +186,7 @@ fn receive_response(
     let memory = messages.first().and_then(|message| message.memory.clone());
     let messages = messages.into_iter().map(ReceivedMessage::from_broker).collect();
     JsonResponse::with_messages(ReceiveResponse { messages, settlements }, bytes, memory)
+        .encoder(receive_json::encode)
 }
 
 /// Builds the response to a batch send, with one result per message. If no message was stored,

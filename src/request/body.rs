@@ -85,6 +85,9 @@ fn is_json(content_type: &str) -> bool {
         })
 }
 
+/// Appends a value to a buffer as JSON.
+pub type JsonEncoder<T> = fn(T, &mut Vec<u8>) -> serde_json::Result<()>;
+
 /// A successful response with a JSON body.
 pub struct JsonResponse<T> {
     status: StatusCode,
@@ -93,13 +96,21 @@ pub struct JsonResponse<T> {
     payload_bytes: usize,
     /// The memory reservation for those messages, held until they are encoded.
     _memory: Option<Arc<Reservation>>,
+    encoder: Option<JsonEncoder<T>>,
     value: T,
 }
 
 impl<T> JsonResponse<T> {
     /// Creates a 200 response.
     pub fn ok(value: T) -> Self {
-        Self { status: StatusCode::OK, etag: None, payload_bytes: 0, _memory: None, value }
+        Self {
+            status: StatusCode::OK,
+            etag: None,
+            payload_bytes: 0,
+            _memory: None,
+            encoder: None,
+            value,
+        }
     }
 
     /// Creates a 201 response.
@@ -123,6 +134,11 @@ impl<T> JsonResponse<T> {
         Self { payload_bytes, _memory: memory, ..Self::ok(value) }
     }
 
+    /// Replaces `serde_json` with a faster encoder that has the same output.
+    pub fn encoder(self, encoder: JsonEncoder<T>) -> Self {
+        Self { encoder: Some(encoder), ..self }
+    }
+
     /// Sets the `ETag` header to the field of the body that `field` selects.
     pub fn etag(mut self, field: fn(&T) -> &str) -> Self {
         self.etag = Some(format!("\"{}\"", field(&self.value)));
@@ -136,7 +152,11 @@ impl<T: Serialize + Send> IntoResponse for JsonResponse<T> {
         // for the response.
         let mut body = Vec::with_capacity(self.payload_bytes + RESPONSE_METADATA_BYTES);
         run_cpu_bound(self.payload_bytes, || {
-            serde_json::to_writer(&mut body, &self.value).expect("response types always serialize");
+            let result = match self.encoder {
+                Some(encode) => encode(self.value, &mut body),
+                None => serde_json::to_writer(&mut body, &self.value),
+            };
+            result.expect("response types always serialize");
             if body.capacity() > RESPONSE_OVERHEAD_BYTES {
                 body.shrink_to_fit();
             }

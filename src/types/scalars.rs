@@ -66,9 +66,16 @@ impl<'de> Deserialize<'de> for Time {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Base64(pub Bytes);
 
+impl Base64 {
+    /// Returns the encoded data.
+    pub fn to_text(&self) -> String {
+        STANDARD.encode(&self.0)
+    }
+}
+
 impl Serialize for Base64 {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&STANDARD.encode(&self.0))
+        serializer.serialize_str(&self.to_text())
     }
 }
 
