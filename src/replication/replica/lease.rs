@@ -96,7 +96,9 @@ impl Replica {
                     && stream.rate_allowance(op.reader, now_ms) == usize::MAX
                 {
                     let ready = stream.counts(op.reader).ready;
-                    cell.send_throttle.record_deliveries(granted as u64, ready);
+                    // One sample per request is enough, and keeps large batches cheap.
+                    let size = op.dots.first().map_or(0, |it| stream.sizes().get(it.position.1));
+                    cell.send_throttle.record_deliveries(granted as u64, size.into(), ready);
                 }
             }
             Ok((self.submit(admission, cell.generation, stream, changes), votes))

@@ -6,6 +6,9 @@
 //! A send waits while the number of ready messages is above a limit. The limit starts at the current
 //! backlog, and falls by one for every two deliveries. Each replica votes on all sends and leases, so
 //! the nodes need no coordination.
+//!
+//! The thresholds follow the size of the delivered messages. A few large ones saturate the CPU, and
+//! they gain little from being received in batches.
 
 use parking_lot::Mutex;
 use std::time::Duration;
@@ -16,14 +19,20 @@ use tokio::time::{Instant, timeout_at};
 const WINDOW: Duration = Duration::from_millis(200);
 /// Sends do not wait for consumers below this rate. A queue has to absorb what they cannot process.
 const DELIVERIES_PER_SECOND_MIN: u64 = 500;
-/// Nor do sends wait if they outnumber the deliveries by more than this factor.
+/// Consumers of large messages may reach this rate instead.
+const BYTES_PER_SECOND_MIN: u64 = 8 << 20;
+/// Sends do not wait if they outnumber the deliveries by more than this factor.
 const SENDS_PER_DELIVERY_MAX: u64 = 10;
 /// The limit stops falling at the deliveries of this many ms, or at [`BACKLOG_MIN`] messages.
 const BACKLOG_MS: u64 = 20;
 const BACKLOG_MIN: u64 = 64;
+/// Both are divided by the message size in these units, down to [`BACKLOG_MS_MIN`] and one message.
+const SIZE_UNIT_BYTES: u64 = 4 << 10;
+const BACKLOG_MS_MIN: u64 = 5;
 /// The longest wait of a send.
 const WAIT_MAX: Duration = Duration::from_millis(200);
 /// A send stops waiting after this long without a delivery. The consumers may be waiting for it.
+/// The time is extended to what one message takes at [`BYTES_PER_SECOND_MIN`].
 const IDLE_MAX: Duration = Duration::from_millis(50);
 
 /// The throttle of one queue.
@@ -35,11 +44,15 @@ pub(crate) struct SendThrottle {
     caught_up: Notify,
 }
 
+#[derive(Clone, Copy)]
 struct Window {
     started_at: Instant,
     ready_at_start: u64,
     deliveries: u64,
+    delivered_bytes: u64,
     last_delivery_at: Instant,
+    /// See [`IDLE_MAX`].
+    idle_max: Duration,
     /// The value at which `limit` stops falling.
     target: u64,
     /// `None` if the consumers were too slow in the previous window.
@@ -52,7 +65,9 @@ impl Window {
             started_at: now,
             ready_at_start: ready,
             deliveries: 0,
+            delivered_bytes: 0,
             last_delivery_at: now,
+            idle_max: IDLE_MAX,
             target: BACKLOG_MIN,
             limit: None,
         }
@@ -62,27 +77,35 @@ impl Window {
         let elapsed_ms = u64::try_from((now - self.started_at).as_millis()).unwrap_or(u64::MAX);
         let per_second = self.deliveries * 1_000 / elapsed_ms;
         let sends = (ready + self.deliveries).saturating_sub(self.ready_at_start);
-        let can_keep_up = per_second >= DELIVERIES_PER_SECOND_MIN
-            && sends <= self.deliveries * SENDS_PER_DELIVERY_MAX;
-        let target = (per_second * BACKLOG_MS / 1_000).max(BACKLOG_MIN);
+        let message_bytes = self.delivered_bytes / self.deliveries.max(1);
+        let is_fast = per_second >= DELIVERIES_PER_SECOND_MIN
+            || self.delivered_bytes * 1_000 / elapsed_ms >= BYTES_PER_SECOND_MIN;
+        let can_keep_up = is_fast && sends <= self.deliveries * SENDS_PER_DELIVERY_MAX;
+        let units = (message_bytes / SIZE_UNIT_BYTES).max(1);
+        let backlog_ms = (BACKLOG_MS / units).max(BACKLOG_MS_MIN);
+        let target = (per_second * backlog_ms / 1_000).max(BACKLOG_MIN.div_ceil(units));
+        let idle_max =
+            IDLE_MAX.max(Duration::from_millis(message_bytes * 1_000 / BYTES_PER_SECOND_MIN));
         // The limit follows a backlog that it does not control, for example when delayed messages
         // become due.
         let lowest = ready.saturating_sub(self.deliveries);
         let highest = ready + target;
         let limit = self.limit.unwrap_or(ready).clamp(lowest, highest).max(target);
-        Self { target, limit: can_keep_up.then_some(limit), ..Self::new(now, ready) }
+        Self { target, idle_max, limit: can_keep_up.then_some(limit), ..Self::new(now, ready) }
     }
 }
 
 impl SendThrottle {
-    /// Records that `count` messages were leased to a consumer, which left `ready` messages.
-    pub(super) fn record_deliveries(&self, count: u64, ready: u64) {
+    /// Records that `count` messages of about `message_bytes` each were leased to a consumer, which
+    /// left `ready` messages.
+    pub(super) fn record_deliveries(&self, count: u64, message_bytes: u64, ready: u64) {
         let mut guard = self.window.lock();
         let now = Instant::now();
         let window = guard.get_or_insert_with(|| Window::new(now, ready + count));
         let pairs = (window.deliveries % 2 + count) >> 1;
         window.limit = window.limit.map(|limit| limit.saturating_sub(pairs).max(window.target));
         window.deliveries += count;
+        window.delivered_bytes += count * message_bytes;
         window.last_delivery_at = now;
         if now - window.started_at >= WINDOW {
             *window = window.next(now, ready);
@@ -92,11 +115,10 @@ impl SendThrottle {
         }
     }
 
-    /// Returns the limit on ready messages and the time of the last delivery, if a limit applies.
-    fn limit(&self) -> Option<(u64, Instant)> {
-        let limit =
-            self.window.lock().as_ref().and_then(|it| Some((it.limit?, it.last_delivery_at)));
-        limit.filter(|(_, last_delivery_at)| last_delivery_at.elapsed() < WINDOW)
+    /// Returns the limit on ready messages and the current window, if a limit applies.
+    fn limit(&self) -> Option<(u64, Window)> {
+        let limit = self.window.lock().as_ref().and_then(|it| Some((it.limit?, *it)));
+        limit.filter(|(_, window)| window.last_delivery_at.elapsed() < WINDOW)
     }
 
     /// Accepts the current backlog, so that later sends do not have to make up for it.
@@ -128,8 +150,8 @@ impl SendThrottle {
         let deadline = started_at + timeout.min(WAIT_MAX);
         loop {
             let caught_up = self.caught_up.notified();
-            let Some((_, last_delivery_at)) = exceeded_limit() else { return };
-            let until = deadline.min(started_at.max(last_delivery_at) + IDLE_MAX);
+            let Some((_, window)) = exceeded_limit() else { return };
+            let until = deadline.min(started_at.max(window.last_delivery_at) + window.idle_max);
             if until <= Instant::now() {
                 return;
             }
@@ -146,18 +168,27 @@ mod tests {
 
     const TICK: Duration = Duration::from_millis(10);
 
-    /// A producer and a consumer, which each handle one batch per tick.
+    /// A producer, which sends one batch per tick, and a consumer.
     #[derive(Clone, Copy)]
     struct Load {
         backlog: u64,
         send_batch: u64,
         receive_batch: u64,
         receives: usize,
+        ticks_per_receive: u32,
+        message_bytes: u64,
         is_saturated: bool,
     }
 
-    const LOAD: Load =
-        Load { backlog: 0, send_batch: 60, receive_batch: 20, receives: 999, is_saturated: true };
+    const LOAD: Load = Load {
+        backlog: 0,
+        send_batch: 60,
+        receive_batch: 20,
+        receives: 999,
+        ticks_per_receive: 1,
+        message_bytes: 1_000,
+        is_saturated: true,
+    };
 
     struct Outcome {
         sent: u64,
@@ -184,10 +215,10 @@ mod tests {
         };
         let consumer = async {
             for _ in 0..load.receives {
-                sleep(TICK).await;
+                sleep(load.ticks_per_receive * TICK).await;
                 let count = load.receive_batch.min(ready.get());
                 ready.update(|it| it - count);
-                throttle.record_deliveries(count, ready.get());
+                throttle.record_deliveries(count, load.message_bytes, ready.get());
             }
         };
         tokio::join!(producer, consumer);
@@ -202,6 +233,24 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn backlog_of_large_messages_stays_at_a_few() {
+        let medium = Load { send_batch: 6, receive_batch: 3, message_bytes: 64 << 10, ..LOAD };
+        let large = Load {
+            send_batch: 1,
+            receive_batch: 2,
+            receives: 125,
+            ticks_per_receive: 8,
+            message_bytes: 1_000_000,
+            ..LOAD
+        };
+        for (load, backlog_max) in [(medium, 16), (large, 3)] {
+            let Outcome { sent, backlog, .. } = run(load).await;
+            assert!(backlog <= backlog_max, "{backlog}");
+            assert_eq!(sent - backlog, load.receives as u64 * load.receive_batch);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn sends_get_half_the_delivery_rate_while_a_backlog_drains() {
         let Outcome { sent, .. } = run(Load { backlog: 1_000_000, ..LOAD }).await;
         assert!((10_000..12_000).contains(&sent), "{sent}");
@@ -213,6 +262,10 @@ mod tests {
             ("idle CPU", Load { is_saturated: false, ..LOAD }),
             ("no consumer", Load { receives: 0, ..LOAD }),
             ("slow consumer", Load { send_batch: 10, receive_batch: 4, ..LOAD }),
+            (
+                "slow consumer of large messages",
+                Load { send_batch: 3, receive_batch: 1, message_bytes: 64 << 10, ..LOAD },
+            ),
             ("bulk load", Load { send_batch: 250, ..LOAD }),
             ("light load", Load { send_batch: 5, ..LOAD }),
         ] {
@@ -230,7 +283,7 @@ mod tests {
     async fn sends_do_not_make_up_for_a_backlog_from_before_saturation() {
         let throttle = SendThrottle::default();
         for _ in 0..30 {
-            throttle.record_deliveries(20, 0);
+            throttle.record_deliveries(20, 1_000, 0);
             sleep(TICK).await;
         }
         let started_at = Instant::now();
@@ -247,7 +300,7 @@ mod tests {
             let throttle = SendThrottle::default();
             let consumer = async {
                 for _ in 0..100 {
-                    throttle.record_deliveries(20, 5_000);
+                    throttle.record_deliveries(20, 1_000, 5_000);
                     sleep(TICK).await;
                 }
             };
