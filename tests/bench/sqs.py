@@ -46,6 +46,7 @@ class Native:
 
 class SqsJson:
     name = "SQS, JSON"
+    service = "sqs"
 
     def __init__(self, client, key):
         self.client, self.key = client, key
@@ -54,7 +55,7 @@ class SqsJson:
         """Returns the headers of a request with Signature Version 4."""
         now = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
         headers = dict(sorted(({"host": f"localhost:{self.client.port}", "x-amz-date": now} | headers).items()))
-        names, scope = ";".join(headers), f"{now[:8]}/us-east-1/sqs/aws4_request"
+        names, scope = ";".join(headers), f"{now[:8]}/us-east-1/{self.service}/aws4_request"
         lines = ["POST", "/", "", *map(":".join, headers.items()), "", names, hashlib.sha256(body.encode()).hexdigest()]
         digest = hashlib.sha256("\n".join(lines).encode()).hexdigest()
         signature = f"AWS4{self.key['secret_access_key']}".encode()
