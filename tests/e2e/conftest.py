@@ -2,7 +2,9 @@
 
 import contextlib
 import os
+import select
 import shutil
+import socket
 from pathlib import Path
 
 import pytest
@@ -133,6 +135,24 @@ def node_modules():
     directory = ROOT / "target/e2e/node_modules"
     assert directory.is_dir(), "the npm packages are missing: run `tests/e2e/run.sh --install-only`"
     return directory
+
+
+@pytest.fixture(scope="session")
+def frameworks():
+    """The directory into which run.sh installs the packages listed in sqs/frameworks. It has `venv` and `node_modules`."""
+    directory = ROOT / "target/e2e/frameworks"
+    assert directory.is_dir(), "the SNS frameworks are missing: run `tests/e2e/run.sh --install-only`"
+    return directory
+
+
+@pytest.fixture
+def tripwire():
+    """Environment variables that divert what an AWS SDK would send to Amazon. The test fails if anything is diverted."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        url = f"http://127.0.0.1:{listener.getsockname()[1]}"
+        # The SDK for JavaScript ignores proxies, but uses the general endpoint for a service that has none of its own.
+        yield {"AWS_ENDPOINT_URL": url, "http_proxy": url, "https_proxy": url, "no_proxy": "localhost,127.0.0.1"}
+        assert select.select([listener], [], [], 0)[0] == [], "a client sent a request that was not addressed to the broker"
 
 
 @pytest.fixture(scope="session")

@@ -14,7 +14,7 @@
 #
 # Missing programs are installed with apt. Python and npm packages go under target/e2e. Needs Python 3.11 or newer.
 # Debian has no packages for Kubernetes and Helm, so micromamba installs those there too. Without micromamba, test_helm.py
-# runs only if they are on the PATH.
+# runs only if they are on the PATH. It also installs OpenTofu, but only if test_opentofu.py is among the arguments.
 set -euo pipefail
 here=$(realpath "$(dirname "$0")")
 root=$(realpath "$here/../..")
@@ -42,37 +42,43 @@ install_programs() {
   "${sudo[@]}" env DEBIAN_FRONTEND=noninteractive apt-get install -qy --no-install-recommends ca-certificates "${missing[@]}"
 }
 
-# A copy of each package list records what has been installed.
+# install_packages LISTS PREFIX: a copy of each package list records what has been installed.
 install_packages() {
-  mkdir -p "$tools"
-  if ! cmp -s "$here/requirements.txt" "$tools/venv/requirements.txt"; then
-    python3 -m venv --clear "$tools/venv"
-    "$tools/venv/bin/python" -m pip install -q --disable-pip-version-check --no-compile -r "$here/requirements.txt"
-    cp "$here/requirements.txt" "$tools/venv"
+  local lists=$1 prefix=$2
+  mkdir -p "$prefix"
+  if ! cmp -s "$lists/requirements.txt" "$prefix/venv/requirements.txt"; then
+    python3 -m venv --clear "$prefix/venv"
+    "$prefix/venv/bin/python" -m pip install -q --disable-pip-version-check --no-compile -r "$lists/requirements.txt"
+    cp "$lists/requirements.txt" "$prefix/venv"
   fi
-  if ! cmp -s "$here/package.json" "$tools/node_modules/.installed.json"; then
-    cp "$here/package.json" "$tools"
-    npm install --prefix "$tools" --loglevel error --no-audit --no-fund --no-package-lock --ignore-scripts
-    cp "$here/package.json" "$tools/node_modules/.installed.json"
+  if ! cmp -s "$lists/package.json" "$prefix/node_modules/.installed.json"; then
+    cp "$lists/package.json" "$prefix"
+    npm install --prefix "$prefix" --loglevel error --no-audit --no-fund --no-package-lock --ignore-scripts
+    cp "$lists/package.json" "$prefix/node_modules/.installed.json"
   fi
+}
+
+# install_from_conda NAME PACKAGE...
+install_from_conda() {
+  local prefix=$tools/$1
+  shift
+  [ "$(cat "$prefix/.installed" 2>/dev/null)" != "$*" ] || return 0
+  rm -rf "$prefix"
+  micromamba create -qy -p "$prefix" -c conda-forge "$@"
+  echo "$*" >"$prefix/.installed"
 }
 
 # Adds the Helm tests to the ignored ones if their programs are not available.
 install_kubernetes() {
-  local packages='etcd=3.4.16 kubernetes-server=1.34.3 kubernetes-helm=4.2.0' prefix=$tools/kubernetes
   if command -v micromamba >/dev/null; then
-    if [ "$(cat "$prefix/.installed" 2>/dev/null)" != "$packages" ]; then
-      rm -rf "$prefix"
-      micromamba create -qy -p "$prefix" -c conda-forge $packages
-      echo "$packages" >"$prefix/.installed"
-    fi
+    install_from_conda kubernetes etcd=3.4.16 kubernetes-server=1.34.3 kubernetes-helm=4.2.0
   elif ! type etcd kube-apiserver kube-controller-manager helm &>/dev/null; then
     echo 'NOT CHECKED: the Helm chart, because neither micromamba nor the Kubernetes programs are installed'
     args+=("--ignore=$here/test_helm.py")
   fi
 }
 
-args=() markers= binary= install_only=false paths=("$here")
+args=() markers= binary= install_only=false opentofu=false paths=("$here")
 while [ $# -gt 0 ]; do
   case $1 in
     --install-only) install_only=true ;;
@@ -84,14 +90,19 @@ while [ $# -gt 0 ]; do
       args+=("$1")
       # An argument that names tests replaces the default, which is all of them.
       if [[ $(realpath -qe -- "${1%%::*}") == "$here"* ]]; then paths=(); fi
+      if [[ ${1%%::*} -ef $here/test_opentofu.py ]]; then opentofu=true; fi
       ;;
   esac
   shift
 done
 
 install_programs
-install_packages
-[ "$markers" = gate ] || install_kubernetes
+install_packages "$here" "$tools"
+if [ "$markers" != gate ]; then
+  install_packages "$here/sqs/frameworks" "$tools/frameworks"
+  install_kubernetes
+fi
+if $opentofu; then install_from_conda opentofu opentofu=1.11.5 terraform-provider-aws=6.46.0; fi
 if $install_only; then exit; fi
 if [ -z "$binary" ]; then
   (cd "$root" && cargo build --release --locked)

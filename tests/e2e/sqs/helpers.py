@@ -48,11 +48,11 @@ def _session():
     return boto3.Session()
 
 
-def boto_client(node, key, endpoint=None, attempts=1, **config):
+def boto_client(node, key, endpoint=None, attempts=1, service="sqs", **config):
     """Returns a boto3 client. By default it neither retries nor validates requests, so that the node sees bad input."""
     defaults = {"retries": {"mode": "standard", "total_max_attempts": attempts}, "parameter_validation": False, "proxies": {}}
     return _session().client(
-        "sqs", REGION, endpoint_url=endpoint or node.url, verify=str(node.ca_file), config=Config(**defaults | config),
+        service, REGION, endpoint_url=endpoint or node.url, verify=str(node.ca_file), config=Config(**defaults | config),
         aws_access_key_id=key["access_key_id"], aws_secret_access_key=key["secret_access_key"])
 
 
@@ -62,6 +62,7 @@ def client_environment(node, key, endpoint, directory):
         "PATH": os.environ["PATH"], "HOME": str(directory), "AWS_ENDPOINT_URL_SQS": endpoint, "AWS_REGION": REGION,
         "AWS_DEFAULT_REGION": REGION, "AWS_ACCESS_KEY_ID": key["access_key_id"], "AWS_SECRET_ACCESS_KEY": key["secret_access_key"],
         "AWS_CA_BUNDLE": str(node.ca_file), "NODE_EXTRA_CA_CERTS": str(node.ca_file), "AWS_MAX_ATTEMPTS": "20",
+        "AWS_ENDPOINT_URL_SNS": endpoint, "AWS_ENDPOINT_URL_STS": endpoint,
     }
 
 

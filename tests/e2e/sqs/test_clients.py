@@ -29,13 +29,13 @@ MESSAGES_PER_PHASE = 15
 TIMEOUT_SECONDS = 120
 
 
-def start_haproxy(sandbox, active, backups):
-    """Starts HAProxy with docker/haproxy.cfg, except that it uses only `active` while that is up. Returns its URL."""
+def start_haproxy(sandbox, active, backups=()):
+    """Starts HAProxy with docker/haproxy.cfg, except that it uses `backups` only if no `active` node is up. Returns its URL."""
     port = sandbox.allocate_ports()
-    config = (ROOT / "docker/haproxy.cfg").read_text().replace("/trust/ca.pem", str(active.ca_file))
+    config = (ROOT / "docker/haproxy.cfg").read_text().replace("/trust/ca.pem", str(active[0].ca_file))
     config = re.sub(r"(?m)^ +server .*\n", "", config).replace(":7400", f"127.0.0.1:{port}") + "    option allbackups\n"
-    for node in active, *backups:
-        config += f"    server {node.name} 127.0.0.1:{node.port}{'' if node is active else ' backup'}\n"
+    for node in *active, *backups:
+        config += f"    server {node.name} 127.0.0.1:{node.port}{'' if node in active else ' backup'}\n"
     (sandbox.directory / "haproxy.cfg").write_text(config)
     sandbox.spawn("haproxy", ["haproxy", "-f", "haproxy.cfg"])
     return f"https://localhost:{port}"
@@ -61,17 +61,26 @@ def prepare_application(sandbox, node_modules, node, key, endpoint):
     return directory, client_environment(node, key, endpoint, directory)
 
 
+def read_numbers(file):
+    return [int(line) for line in file.read_text().split("\n")[:-1]] if file.exists() else []
+
+
+def is_empty(sqs, queue):
+    counts = sqs.get_queue_attributes(QueueUrl=queue, AttributeNames=["All"])["Attributes"]
+    return all(count == "0" for name, count in counts.items() if name.startswith("ApproximateNumberOfMessages"))
+
+
 @pytest.mark.timeout(600)
-def test_clients_lose_nothing_and_keep_order_when_a_node_is_killed(sandbox, node_modules):
+def test_clients_lose_nothing_and_keep_order_when_a_node_is_killed(sandbox, node_modules, tripwire):
     victim, *survivors = sandbox.cluster(LOG__LEVEL="warn").start().nodes
     victim.register("alice", retry_interval=0.2)
-    endpoint, key = start_haproxy(sandbox, victim, survivors), create_key(victim)
+    endpoint, key = start_haproxy(sandbox, [victim], survivors), create_key(victim)
     sqs = boto_client(victim, key, endpoint, attempts=20)
     directory, env = prepare_application(sandbox, node_modules, victim, key, endpoint)
     queues, producers, consumers = [], {}, {}
 
     def spawn(name, command, queue_names):
-        return sandbox.spawn(name, command, env | {"QUEUES": queue_names, "GROUP_COUNT": str(GROUP_COUNT)}, cwd=directory)
+        return sandbox.spawn(name, command, env | tripwire | {"QUEUES": queue_names, "GROUP_COUNT": str(GROUP_COUNT)}, cwd=directory)
     for name, command in PROGRAMS.items():
         queues += [create_dispatched_queue(victim, sqs, name, fifo) for fifo in (False, True)]
         both = ",".join(queues[-2:])
@@ -81,8 +90,7 @@ def test_clients_lose_nothing_and_keep_order_when_a_node_is_killed(sandbox, node
             consumers[consumed] = spawn(f"{name}-consumer", [*command, "consume"], consumed)
 
     def numbers(queue, suffix):
-        file = directory / f"{queue}.{suffix}"
-        return [int(line) for line in file.read_text().split("\n")[:-1]] if file.exists() else []
+        return read_numbers(directory / f"{queue}.{suffix}")
 
     def wait_for_each_queue(description, condition):
         def pending():
@@ -99,11 +107,7 @@ def test_clients_lose_nothing_and_keep_order_when_a_node_is_killed(sandbox, node
     (directory / "stop").touch()
     assert {name: it.returncode for name, it in producers.items() if it.wait(TIMEOUT_SECONDS)} == {}
     wait_for_each_queue("every message is handled", lambda queue: set(numbers(queue, "handled")) == set(numbers(queue, "sent")))
-
-    def is_empty(queue):
-        counts = sqs.get_queue_attributes(QueueUrl=queue, AttributeNames=["All"])["Attributes"]
-        return all(count == "0" for name, count in counts.items() if name.startswith("ApproximateNumberOfMessages"))
-    wait_for_each_queue("every message is deleted", is_empty)
+    wait_for_each_queue("every message is deleted", lambda queue: is_empty(sqs, queue))
     for queue in queues:
         sent, handled = numbers(queue, "sent"), numbers(queue, "handled")
         print(f"{queue}: {len(sent)} messages, {len(handled) - len(sent)} redelivered")
