@@ -55,6 +55,8 @@ fn build_script() -> String {
             Kind::Integer { min, max, unit } => json!({ "kind": unit, "min": min, "max": max }),
             Kind::Boolean => json!({ "kind": "flag" }),
             Kind::QueueName => json!({ "kind": "queue" }),
+            Kind::Text { is_json: true, .. } => json!({ "kind": "json" }),
+            Kind::Text { .. } => json!({ "kind": "text" }),
             Kind::Choice { values, .. } => json!({ "kind": "choice", "values": values }),
         };
         row["name"] = setting.name.into();

@@ -9,7 +9,7 @@ use tertulia_protocol::record::Queue;
 use tertulia_request::context::RequestInfo;
 
 /// The account in every URL and ARN. All users share one namespace.
-pub(crate) const ACCOUNT_ID: &str = "000000000000";
+pub(crate) use tertulia_protocol::policy::ACCOUNT_ID;
 
 /// A request whose signature has been verified.
 pub(crate) struct Call<'a> {

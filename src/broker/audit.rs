@@ -14,10 +14,11 @@ pub use record::{AUDIT_TARGET, AuditClass, AuditOutcome, AuditRecord};
 
 use super::{BrokerError, Caller, Credential};
 use parking_lot::{Mutex, MutexGuard};
+use sha2::{Digest as _, Sha256};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
-use tertulia_protocol::settings::{Change, Config};
+use tertulia_protocol::settings::{Change, Config, Kind, Setting, Value};
 
 /// Logged in place of a missing value.
 const NONE: &str = "-";
@@ -376,7 +377,12 @@ pub fn log_node_action(
 pub(crate) fn format_update<T: Config>(change: &impl Change<Config = T>, config: &T) -> String {
     let altered = change.values().into_iter().filter_map(|(setting, new)| {
         let old = config.get(setting.tag).filter(|old| *old != new)?;
-        Some(format!("{}={old}->{new}", setting.name))
+        Some(format!(
+            "{}={}->{}",
+            setting.name,
+            format_value(setting, &old),
+            format_value(setting, &new)
+        ))
     });
     altered.collect::<Vec<_>>().join(" ")
 }
@@ -384,10 +390,22 @@ pub(crate) fn format_update<T: Config>(change: &impl Change<Config = T>, config:
 /// Formats the settings that `change` specifies, as `name=value`.
 pub(crate) fn format_settings(change: &impl Change) -> String {
     let given = change.values().into_iter().map(|(it, value)| {
-        let value = value.to_string();
+        let value = format_value(it, &value);
         format!("{}={}", it.name, if value.is_empty() { "" } else { safe_name(&value) })
     });
     given.collect::<Vec<_>>().join(" ")
+}
+
+/// Formats the value of a setting. Free text could be anything, so only the start of its hash is
+/// logged.
+fn format_value(setting: &Setting, value: &Value) -> String {
+    match (setting.kind, value) {
+        (Kind::Text { .. }, Value::Text(text)) if !text.is_empty() => {
+            let hash = Sha256::digest(text.as_bytes());
+            format!("sha256:{:08x}", u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]))
+        }
+        _ => value.to_string(),
+    }
 }
 
 fn format_object(kind: &str, name: &str) -> String {

@@ -72,6 +72,7 @@ pub use objects::ownership::OwnershipPolicy;
 pub use objects::queues::QueueDeclaration;
 pub use objects::subscriptions::SubscriptionChange;
 pub use objects::tags::{TagChange, Tags};
+pub use objects::topics::TopicDeclaration;
 pub use owner_error::OwnerError;
 pub use quota::Quota;
 pub use tertulia_protocol::failure::{FailureKind, LastError};
@@ -195,7 +196,7 @@ impl Broker {
         let ownership =
             Arc::new(Ownership::new(deps, &records, &access, &users, &lifecycle, &deletions));
         let usage = Arc::new(UsageTracker::new(deps, &access));
-        let links = Arc::new(Links::new(deps, &access, &lookup, &usage));
+        let links = Arc::new(Links::new(deps, &records, &access, &lookup, &usage));
         let sources = Arc::new(Sources::new(deps, &records, &access, &lookup, &lifecycle, &idle));
         let producer = Arc::new(Producer::new(deps, &records, &access, &lookup, &usage, &links));
         let receiver =

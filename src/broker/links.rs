@@ -11,6 +11,7 @@ use crate::BrokerDeps;
 use crate::access::Access;
 use crate::object::{Object, key_name, record_name};
 use crate::objects::lookup::Lookup;
+use crate::records::Records;
 use crate::usage::UsageTracker;
 use blocked::{BlockCause, Blockage, Blockages, BlockedLinks, LinkKey};
 use futures_util::future::{FutureExt as _, join_all};
@@ -25,7 +26,8 @@ use tertulia_metadata::Catalog;
 use tertulia_protocol::admission::Load;
 use tertulia_protocol::op::ReplicaError;
 use tertulia_protocol::record::{
-    DeletionState, Permission, Phase, Queue, Record, RecordKey, RecordState, Topic, Value, WorkKind,
+    DeletionState, Kind, Permission, Phase, Queue, Record, RecordKey, RecordState, Topic, Value,
+    WorkKind,
 };
 use tertulia_protocol::stream::{MessageId, Position};
 use tertulia_replication::maintenance::link_backlog::LinkBacklog;
@@ -97,6 +99,7 @@ struct TargetLimits {
 
 /// Forwards messages from subscriptions into queues, and dead letters to dead-letter queues.
 pub struct Links {
+    records: Arc<Records>,
     access: Arc<Access>,
     lookup: Arc<Lookup>,
     usage: Arc<UsageTracker>,
@@ -116,6 +119,7 @@ pub struct Links {
 impl Links {
     pub(crate) fn new(
         deps: &BrokerDeps,
+        records: &Arc<Records>,
         access: &Arc<Access>,
         lookup: &Arc<Lookup>,
         usage: &Arc<UsageTracker>,
@@ -127,6 +131,7 @@ impl Links {
             .link_status
             .set_link_probe(Box::new(move |stream| probe.report(stream)));
         Self {
+            records: records.clone(),
             access: access.clone(),
             lookup: lookup.clone(),
             usage: usage.clone(),
@@ -182,13 +187,27 @@ impl Links {
     }
 
     /// Returns whether a link from a subscription may still move messages or dead letters. This node
-    /// may have missed the lockout of its owner [CachedRecordsExpire].
+    /// may have missed the lockout of its owner, or a change of policy [CachedRecordsExpire].
     async fn is_approved(&self, link: &Link) -> bool {
         let found = self.catalog.subscription_by_generation(Generation(link.reader.0));
-        match found.and_then(|(_, record)| record.value.work(WorkKind::Link)) {
-            Some(work) => self.access.confirm_approved(work).await,
-            None => true,
+        let Some((key, record)) = found else { return true };
+        let Some(work) = record.value.work(WorkKind::Link) else { return true };
+        self.access.confirm_approved(work).await && self.confirm_policies(link, key, &record).await
+    }
+
+    /// Refreshes the policies of a subscription and of its queue. Returns whether that succeeded
+    /// and the queue still allows the topic.
+    async fn confirm_policies(&self, link: &Link, key: RecordKey, record: &Record) -> bool {
+        let Provenance::Topic(topic) = &link.provenance else { return true };
+        let Some(target) = record.subscription().and_then(|it| it.deliver_to.as_ref()) else {
+            return false;
+        };
+        let keys = [key, RecordKey::new(Kind::Queue, target.name.as_str())];
+        if self.records.refresh(&keys).await.is_err() {
+            return false;
         }
+        let queue = self.catalog.stream_record(target.generation);
+        queue.as_ref().and_then(|it| it.queue()).is_none_or(|it| it.config.allows_topic(topic))
     }
 
     /// Forwards newly published messages over all links of their topic. Messages that cannot be
@@ -512,7 +531,10 @@ impl Links {
             _ => SubscriptionId::QUEUE,
         };
         let link_key = LinkKey { reader, moves_dead_letters: true };
-        let Some(route) = DeadLetterRoute::of(&self.catalog, record) else {
+        let is_allowed = |route: &DeadLetterRoute| {
+            route.target.queue().is_some_and(|it| it.config.allows_dead_letters_of(key_name(key)))
+        };
+        let Some(route) = DeadLetterRoute::of(&self.catalog, record).filter(is_allowed) else {
             let cell = self.coordinator.replica().cell(source.generation).await.ok()?;
             let previous = self.blocked_links.get(source.generation, link_key);
             let has_dead_letters = cell.decide(|state| state.counts(reader).dead > 0);

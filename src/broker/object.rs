@@ -1,7 +1,7 @@
 //! The properties shared by queues and topics: a name, an owner, grants and a data key for
 //! messages.
 
-use crate::{BrokerError, BrokerResult, Caller, Entry};
+use crate::{BrokerError, BrokerResult, Caller, Entry, Tags};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tertulia_base::ids::UserId;
@@ -53,6 +53,10 @@ pub trait Object: Clone + Send + Sync {
     fn data_key(&self) -> &[u8];
     /// Returns the configured number of replicas.
     fn replicas(&self) -> i32;
+    /// Returns the key-value metadata that users have defined.
+    fn tags(&self) -> &Tags;
+    /// Returns the object with new tags.
+    fn with_tags(self, tags: Tags) -> Self;
     /// Returns the object with a new owner.
     fn with_owner(self, owner: UserId) -> Self;
     /// Returns the object with a new deletion state.
@@ -63,7 +67,7 @@ pub trait Object: Clone + Send + Sync {
 
 macro_rules! object {
     ($type:ident, $name:ident, $kind_name:literal, $field:literal, $any_permission:literal, $not_found:ident,
-        $owned:ident, [$($permission:ident),*]) => {
+        $owned:ident, $($tags:ident).+, [$($permission:ident),*]) => {
         impl Object for $type {
             const KIND: Kind = Kind::$type;
             const KIND_NAME: &'static str = $kind_name;
@@ -110,6 +114,13 @@ macro_rules! object {
             fn replicas(&self) -> i32 {
                 self.config.replicas
             }
+            fn tags(&self) -> &Tags {
+                &self.$($tags).+
+            }
+            fn with_tags(mut self, tags: Tags) -> Self {
+                self.$($tags).+ = tags;
+                self
+            }
             fn with_owner(self, owner: UserId) -> Self {
                 Self { owner, ..self }
             }
@@ -131,6 +142,7 @@ object!(
     "send, receive, browse or manage",
     QueueNotFound,
     queues_of,
+    tags,
     [Send, Receive, Browse, Manage]
 );
 object!(
@@ -141,6 +153,7 @@ object!(
     "publish, subscribe or manage",
     TopicNotFound,
     topics_of,
+    extension.tags,
     [Publish, Subscribe, Manage]
 );
 

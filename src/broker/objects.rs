@@ -119,10 +119,10 @@ impl Objects {
             is_created = latest.is_none_or(|latest| latest.state == RecordState::Free);
             if is_created {
                 self.access.check_creation::<T>(caller, name, owner)?;
-                let draft = draft(latest)?;
+                let step = self.access.write_if_supported(draft(latest)?)?;
                 let event = if T::KIND == Kind::Topic { "create_topic" } else { "create_queue" };
                 caller.audit(event, T::KIND_NAME, &record_name(key), settings);
-                return Ok(Step::Write(draft));
+                return Ok(step);
             }
             idle::require_not_expiring(latest)?;
             // An object that is being deleted keeps its name until its record is freed.

@@ -17,7 +17,7 @@ use tertulia_base::{boxed, tasks};
 use tertulia_metadata::Catalog;
 use tertulia_protocol::admission::{AtLimit, Load, Overdraft};
 use tertulia_protocol::op::ReplicaError;
-use tertulia_replication::maintenance::links::Link;
+use tertulia_replication::maintenance::links::{Link, Moved};
 use tertulia_replication::operations::admin::stats::MessageCounter;
 use tertulia_replication::operations::send::NewMessage;
 use tertulia_replication::quorum::coordinator::{Coordinator, StreamRef};
@@ -185,10 +185,12 @@ impl UsageTracker {
     pub(crate) async fn move_within_quotas(
         &self,
         link: &Link,
-        forward: impl Future<Output = Result<usize, ReplicaError>>,
+        forward: impl Future<Output = Result<Moved, ReplicaError>>,
     ) -> Result<Option<usize>, ReplicaError> {
         let queue = &link.target;
-        let Some(owner) = self.owner_storage_quotas(queue) else { return forward.await.map(Some) };
+        let Some(owner) = self.owner_storage_quotas(queue) else {
+            return Ok(Some(forward.await?.count));
+        };
         let meter = self.meter_for_amount(&owner, Amount::SMALLEST).await;
         let is_full = check_quotas(&owner, meter.borrow().total.plus(Amount::SMALLEST)).is_err();
         let overdrafts = meter.borrow().overdrafts.clone();
@@ -212,15 +214,15 @@ impl UsageTracker {
             }
         };
         let before = self.counter.totals(queue).await?;
-        let moved_count = forward.await?;
+        let moved = forward.await?;
         let bytes = self.counter.totals(queue).await.map_or(before.bytes, |it| it.bytes);
         update_silently(&meter, |meter| {
             meter.add(Amount {
-                messages: moved_count as u64,
+                messages: (moved.count - moved.filtered) as u64,
                 bytes: bytes.saturating_sub(before.bytes),
             })
         });
-        Ok(Some(moved_count))
+        Ok(Some(moved.count))
     }
 
     /// Returns a user's meter. Recounts first if `amount` would exceed a quota, because the meter

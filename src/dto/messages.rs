@@ -3,6 +3,7 @@
 use crate::convert::{FromBroker, IntoBroker, format_uuid, same_variants, to_i32};
 use crate::problem::Problem;
 use crate::validate::{Bound, Constraint, Validate, Violations, bound};
+use std::collections::BTreeMap;
 use tertulia_base::limits;
 use tertulia_broker::messages::send::Due;
 use tertulia_broker::{self as broker, Body, DeadLetterReason, SendStatus};
@@ -23,6 +24,24 @@ impl Validate for SendRequest {
         violations.check_count::<Self>("messages", self.messages.len());
         if self.messages.len() <= limits::SEND_BATCH_MAX {
             violations.check_each("messages", &self.messages);
+        }
+    }
+}
+
+/// Checks that each type belongs to an attribute whose value has that type.
+pub(crate) fn check_attribute_types(
+    types: Option<&BTreeMap<String, String>>,
+    attributes: Option<&BTreeMap<String, String>>,
+    violations: &mut Violations,
+) {
+    for (key, type_name) in types.into_iter().flatten() {
+        let message = match attributes.and_then(|it| it.get(key)) {
+            Some(value) => check_type(type_name, value).err().map(|error| error.to_string()),
+            None => Some("is not in attributes; add it there, or remove its type".to_owned()),
+        };
+        if let Some(message) = message {
+            let key: String = key.chars().take(40).collect();
+            violations.add("attribute_types", format!("attribute {key:?} {message}"), "type");
         }
     }
 }
@@ -59,16 +78,7 @@ impl Validate for OutgoingMessage {
         }
         violations.check_text::<Self>("content_type", self.content_type.as_deref());
         violations.check_map::<Self>("attributes", self.attributes.as_ref(), is_attribute_key);
-        for (key, type_name) in self.attribute_types.iter().flatten() {
-            let message = match self.attributes.as_ref().and_then(|it| it.get(key)) {
-                Some(value) => check_type(type_name, value).err().map(|error| error.to_string()),
-                None => Some("is not in attributes; add it there, or remove its type".to_owned()),
-            };
-            if let Some(message) = message {
-                let key: String = key.chars().take(40).collect();
-                violations.add("attribute_types", format!("attribute {key:?} {message}"), "type");
-            }
-        }
+        check_attribute_types(self.attribute_types.as_ref(), self.attributes.as_ref(), violations);
         violations.check_text::<Self>("aws_trace_header", self.aws_trace_header.as_deref());
         violations.check_text::<Self>("subject", self.subject.as_deref());
         violations.check_text::<Self>("routing_key", self.routing_key.as_deref());

@@ -74,7 +74,7 @@ impl<'de> DeserializeSeed<'de> for ValueSeed {
             }
             Kind::Integer { .. } => Value::Integer(i64::deserialize(deserializer)?),
             Kind::Boolean => Value::Boolean(bool::deserialize(deserializer)?),
-            Kind::QueueName => Value::Text(String::deserialize(deserializer)?),
+            Kind::QueueName | Kind::Text { .. } => Value::Text(String::deserialize(deserializer)?),
             Kind::Choice { values, .. } => match String::deserialize(deserializer)? {
                 text if values.contains(&text.as_str()) => Value::Text(text),
                 text => return Err(Error::unknown_variant(&text, values)),
@@ -110,11 +110,14 @@ fn to_json(value: Value) -> serde_json::Value {
     }
 }
 
-/// Returns the constraint on a setting's value, or `None` if any value of its type is valid.
+/// Returns the constraint on a setting's value, or `None` if no constraint describes the valid ones.
 pub fn constraint(setting: &Setting) -> Option<Constraint> {
     match setting.kind {
         Kind::Integer { min, max, .. } => Some(Constraint::Number(min, max)),
         Kind::QueueName => Some(Constraint::QueueNameOrEmpty),
+        Kind::Text { length_max, is_json, .. } => {
+            (!is_json).then_some(Constraint::Line(0, length_max))
+        }
         Kind::Boolean | Kind::Choice { .. } => None,
     }
 }
@@ -126,7 +129,10 @@ pub fn keywords(setting: &Setting) -> Vec<(&'static str, serde_json::Value)> {
             vec![("type", "integer".into()), ("format", format!("int{}", setting.bits).into())]
         }
         Kind::Boolean => vec![("type", "boolean".into())],
-        Kind::QueueName => vec![("type", "string".into())],
+        Kind::Text { length_max, is_json: true, .. } => {
+            vec![("type", "string".into()), ("maxLength", length_max.into())]
+        }
+        Kind::QueueName | Kind::Text { .. } => vec![("type", "string".into())],
         Kind::Choice { name, .. } => {
             vec![("allOf", json!([{ "$ref": format!("#/components/schemas/{name}") }]))]
         }

@@ -1,6 +1,7 @@
 //! Validation and conversions for subscriptions.
 
 use crate::convert::{FromBroker, IntoBroker};
+use crate::messages::check_attribute_types;
 use crate::settings;
 use crate::validate::{Bound, Constraint, Validate, Violations, bound};
 use serde::Deserializer;
@@ -88,26 +89,34 @@ impl Validate for SubscriptionFilter {
     }
 }
 
+/// The maximum length of a sample body, which every subscription of the topic may have to parse.
+const SAMPLE_BODY_CHARS_MAX: usize = 16_384;
+
 impl Validate for FilterTestRequest {
     const IS_BODY_OPTIONAL: bool = true;
     const BOUNDS: &'static [Bound] = &[
         bound("routing_key", Constraint::RoutingKey(limits::ROUTING_KEY_CHARS_MAX)),
         bound("attributes", Constraint::Map(limits::ATTRIBUTES_MAX, usize::MAX)),
+        bound("body", Constraint::Text(0, SAMPLE_BODY_CHARS_MAX)),
     ];
 
     fn validate(&self, violations: &mut Violations) {
         violations.check_text::<Self>("routing_key", self.routing_key.as_deref());
         violations.check_map::<Self>("attributes", self.attributes.as_ref(), is_attribute_key);
+        check_attribute_types(self.attribute_types.as_ref(), self.attributes.as_ref(), violations);
+        violations.check_text::<Self>("body", self.body.as_deref());
         violations.check_nested("filter", self.filter.as_ref());
     }
 }
 
 impl IntoBroker<FilterTest> for FilterTestRequest {
     fn into_broker(self) -> FilterTest {
-        let Self { routing_key, attributes, filter } = self;
+        let Self { routing_key, attributes, attribute_types, body, filter } = self;
         FilterTest {
             routing_key,
             attributes: attributes.unwrap_or_default(),
+            attribute_types: attribute_types.unwrap_or_default(),
+            body: body.unwrap_or_default(),
             filter: filter.map(IntoBroker::into_broker),
         }
     }

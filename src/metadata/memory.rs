@@ -1,11 +1,12 @@
 //! Estimates the memory that a record takes on every node.
 //!
-//! The estimate ignores settings, states and other fields of a small, bounded size. An update of
-//! those never counts as growth, so the memory budget cannot reject it.
+//! The estimate ignores states, settings other than texts, and other fields of a small, bounded
+//! size. An update of those never counts as growth, so the memory budget cannot reject it.
 
 use std::collections::BTreeMap;
 use tertulia_base::ids::UserId;
 use tertulia_protocol::record::{RecordState, Value, Webhook};
+use tertulia_protocol::settings::{Syntax, Text};
 
 /// The fixed part of a record, with its name and its entries in the catalog's indexes. A tombstone
 /// takes as much.
@@ -28,7 +29,7 @@ pub fn memory_charge(state: RecordState, value: &Value) -> Option<(UserId, usize
         }
         Value::Subscription(it) => {
             let bytes = it.filter.subscription_bytes() + webhook_bytes(it.webhook.as_deref());
-            return Some((it.owner, bytes));
+            return Some((it.owner, bytes + text_bytes(it.config.filter_policy.as_ref())));
         }
         Value::User(it) => {
             (it.id, it.pattern_grants.values().map(BTreeMap::len).sum::<usize>() * GRANT_BYTES)
@@ -39,14 +40,28 @@ pub fn memory_charge(state: RecordState, value: &Value) -> Option<(UserId, usize
             (it.user, patterns * GRANT_BYTES)
         }
         Value::Queue(it) => {
-            let tags: usize =
-                it.tags.iter().map(|(key, text)| TAG_BYTES + key.len() + text.len()).sum();
-            (it.owner, tags + it.grants.len() * GRANT_BYTES + webhook_bytes(it.webhook.as_deref()))
+            let bytes = tag_bytes(&it.tags)
+                + it.grants.len() * GRANT_BYTES
+                + webhook_bytes(it.webhook.as_deref())
+                + text_bytes(it.config.policy.as_ref())
+                + text_bytes(it.config.redrive_allow_policy.as_ref());
+            (it.owner, bytes)
         }
-        Value::Topic(it) => (it.owner, it.grants.len() * GRANT_BYTES),
+        Value::Topic(it) => {
+            let name_bytes = text_bytes(it.config.display_name.as_ref());
+            (it.owner, tag_bytes(&it.extension.tags) + it.grants.len() * GRANT_BYTES + name_bytes)
+        }
         Value::Schedule(it) => (it.sender, it.message.len()),
     };
     Some((user, RECORD_BYTES + bytes))
+}
+
+fn tag_bytes(tags: &BTreeMap<String, String>) -> usize {
+    tags.iter().map(|(key, text)| TAG_BYTES + key.len() + text.len()).sum()
+}
+
+fn text_bytes<T: Syntax>(text: Option<&Text<T>>) -> usize {
+    text.map_or(0, Text::memory_bytes)
 }
 
 fn webhook_bytes(webhook: Option<&Webhook>) -> usize {

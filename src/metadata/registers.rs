@@ -311,7 +311,13 @@ fn is_revocation(current: &Record, next: &Record) -> bool {
             next.state != RecordState::Live
         }
         (Value::Queue(old), Value::Queue(new)) => {
-            old.owner != new.owner || loses_permission(&old.grants, &new.grants)
+            old.owner != new.owner
+                || loses_permission(&old.grants, &new.grants)
+                || new.config.may_deny_more_than(&old.config)
+        }
+        // An outdated filter policy would drop messages that the subscriber now expects.
+        (Value::Subscription(old), Value::Subscription(new)) => {
+            new.config.filters_differently(&old.config)
         }
         (Value::Topic(old), Value::Topic(new)) => {
             old.owner != new.owner || loses_permission(&old.grants, &new.grants)

@@ -229,6 +229,7 @@ mod tests {
             created_ms: 1_000,
             updated_ms: 2_000,
             keep_epoch: 2,
+            extension: Default::default(),
         })
     }
 

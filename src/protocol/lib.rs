@@ -22,6 +22,7 @@ pub mod lease;
 pub mod message;
 pub mod op;
 pub mod paging;
+pub mod policy;
 pub mod quorum;
 pub mod record;
 pub mod register;

@@ -12,7 +12,8 @@ mod work;
 mod wrapped;
 
 pub use extensions::{
-    ApiKeyExtension, QueueExtension, ScheduleExtension, SubscriptionExtension, UserExtension,
+    ApiKeyExtension, QueueExtension, ScheduleExtension, SubscriptionExtension, TopicExtension,
+    UserExtension,
 };
 pub use identity::{ApiKey, NameLimits, Quotas, Session, User};
 pub use move_tasks::{CredentialId, MoveTask, MoveTaskState, MoveTasks, TaskCreator};
@@ -266,6 +267,8 @@ pub struct Topic {
     /// Incremented whenever `keep_seconds` changes from 0 or to 0, so that a stalled change cannot
     /// undo a later one [KeepEpochsOnlyIncrease].
     pub keep_epoch: u64,
+    #[serde(skip)]
+    pub extension: TopicExtension,
 }
 
 impl std::fmt::Debug for Topic {

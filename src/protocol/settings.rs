@@ -7,21 +7,28 @@
 //! The tag identifies the setting on disk and between nodes. Never change or reuse one. A stored record that lacks
 //! a tag gets the default, so the default of a new setting must keep the previous behavior. A new value of
 //! an existing choice is a new format: older nodes cannot decode a record that uses it.
+//!
+//! Tags from 40 on require format level 0.3, because version 0.2 would store them without enforcing them.
 
 mod group;
+mod policies;
 mod spec;
 #[cfg(test)]
 mod tests;
+mod text;
 
 pub use group::{Change, Config, Tags};
 pub use spec::{Difference, Kind, Setting, Unit, Value, Violation};
+pub use text::{DisplayName, Syntax, Text};
 
+use crate::policy::{FilterPolicy, QueuePolicy, RedriveAllowPolicy};
 use Kind::{Boolean, QueueName};
 use group::settings;
 use spec::{Field, bytes, choice, count, seconds};
 use tertulia_base::limits::{
     LEASE_SECONDS_MAX, MESSAGE_BYTES_MAX, REPLICAS_MAX, STREAM_BYTES_MAX, WAIT_SECONDS_MAX,
 };
+use text::text;
 
 const DAY_SECONDS: i64 = 86_400;
 const TEN_YEARS_SECONDS: i64 = 3_650 * DAY_SECONDS;
@@ -79,12 +86,26 @@ settings! {
         /// The number of replicas of each message, capped at the number of nodes.
         3 replicas: i32 = 3, count(1, REPLICAS_MAX as i64), immutable;
     }
+    // Subscriptions only.
+    subscription {
+        /// An Amazon SNS filter policy, as JSON text. Messages that do not match it are dropped instead of being
+        /// delivered to the queue. It requires a subscription that delivers to a queue. An empty string clears the
+        /// setting.
+        40 filter_policy: Option<Text<FilterPolicy>> = None, text::<FilterPolicy>();
+        /// Whether the filter policy applies to the attributes of a message or to its JSON body.
+        41 filter_policy_scope: FilterScope = FilterScope::Attributes, FilterScope::KIND;
+        /// Makes SQS clients receive each message wrapped in an Amazon SNS notification. It requires a subscription
+        /// that delivers to a queue.
+        42 envelope: bool = false, Boolean;
+    }
     // Topics only.
     topic {
         /// How long every published message is kept for replay, even if it has been acknowledged or matches no
         /// subscription. It counts from when the message is due, and must not exceed the retention. With 0,
         /// nothing is kept.
         21 keep_seconds: i32 = 0, seconds(0, TEN_YEARS_SECONDS);
+        /// A human-readable name. An empty string clears the setting.
+        43 display_name: Option<Text<DisplayName>> = None, text::<DisplayName>();
     }
     // Queues only.
     queue {
@@ -105,6 +126,22 @@ settings! {
         /// Which messages with the same deduplication id are duplicates: those of one sender (sender), those of
         /// all senders (queue), or those of all senders in one group (group).
         31 dedup_scope: DedupScope = DedupScope::Sender, DedupScope::KIND;
+        /// An Amazon SQS access policy, as JSON text, that lists the topics that may deliver to the queue.
+        /// Subscriptions to other topics are suspended. It grants no permissions. An empty string clears the setting.
+        44 policy: Option<Text<QueuePolicy>> = None, text::<QueuePolicy>();
+        /// An Amazon SQS redrive allow policy, as JSON text, that lists the queues that may use this one as their
+        /// dead-letter queue. An empty string clears the setting.
+        45 redrive_allow_policy: Option<Text<RedriveAllowPolicy>> = None, text::<RedriveAllowPolicy>();
+    }
+}
+
+choice! {
+    /// The part of a message that a filter policy applies to.
+    FilterScope {
+        /// The attributes, except binary ones.
+        Attributes = "attributes",
+        /// The body, which must be a JSON object.
+        Body = "body",
     }
 }
 

@@ -2,16 +2,16 @@
 
 use super::broker::RemoteBroker;
 use super::grants::GrantCommand;
-use super::parsers::{Choices, name, one_of, pair, query};
+use super::parsers::{Choices, name, one_of, query};
 use super::request::{CliRequest, ConfirmFlags};
 use super::retry_period;
-use super::settings::{ListFlags, SettingFlags};
+use super::settings::{ListFlags, SettingFlags, TagFlags};
 use super::table::Column;
 use crate::exit::CliError;
 use clap::Subcommand;
 use tertulia_client::Method;
 use tertulia_protocol::settings::QueueChange;
-use tertulia_types::queues::{DeletionMode, QueueConfig, TagChange};
+use tertulia_types::queues::{DeletionMode, QueueConfig};
 
 const COLUMNS: &[Column] = &[
     ("NAME", "/name"),
@@ -82,16 +82,7 @@ pub(super) enum QueueCommand {
         settings: SettingFlags<QueueChange, false>,
     },
     /// Set or remove a queue's tags; other tags are unchanged
-    Tag {
-        #[arg(value_parser = name)]
-        name: String,
-        /// Tags to add or overwrite
-        #[arg(value_name = "KEY=VALUE", value_parser = pair, required_unless_present = "remove")]
-        tags: Vec<(String, String)>,
-        /// Remove the tag with this key; can be repeated
-        #[arg(long, value_name = "KEY")]
-        remove: Vec<String>,
-    },
+    Tag(TagFlags),
     /// Delete a queue and its messages
     Delete {
         #[arg(value_parser = name)]
@@ -122,13 +113,7 @@ impl QueueCommand {
                 CliRequest::with_message(Method::PATCH, queue_path(&name), message)
                     .with_body(&QueueConfig { settings: settings.into_settings() })
             }
-            Self::Tag { name, tags, remove } => {
-                let change =
-                    TagChange { set: Some(tags.into_iter().collect()), remove: Some(remove) };
-                let path = format!("{}/tags", queue_path(&name));
-                CliRequest::with_message(Method::PATCH, path, format!("queue {name} updated"))
-                    .with_body(&change)
-            }
+            Self::Tag(flags) => flags.into_request("queue"),
             Self::Delete { name, messages, confirm_flags } => {
                 let message = match messages {
                     DeletionMode::Discard | DeletionMode::IfEmpty => "deleted",

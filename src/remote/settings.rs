@@ -1,6 +1,6 @@
-//! Flags shared by queues, topics and subscriptions: list filters and settings.
+//! Flags shared by queues, topics and subscriptions: list filters, tags and settings.
 
-use super::parsers::{name, query, seconds};
+use super::parsers::{name, pair, query, seconds};
 use super::request::CliRequest;
 use super::table::Column;
 use clap::builder::{
@@ -9,7 +9,9 @@ use clap::builder::{
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use serde_json::{Map, Value};
 use std::marker::PhantomData;
+use tertulia_client::Method;
 use tertulia_protocol::settings::{self, Change, Kind, Setting, Unit};
+use tertulia_types::queues::TagChange;
 use tertulia_types::settings::Settings;
 
 /// Filters for listing queues or topics.
@@ -30,6 +32,30 @@ impl ListFlags {
         let prefix = self.prefix.as_deref();
         let params = [("include", Some("stats")), ("owner", owner), ("prefix", prefix)];
         CliRequest::list(&format!("/v1/{kind}{}", query(&params)), columns)
+    }
+}
+
+/// The arguments that change the tags of a queue or topic.
+#[derive(Debug, Args)]
+pub(super) struct TagFlags {
+    #[arg(value_parser = name)]
+    name: String,
+    /// Tags to add or overwrite
+    #[arg(value_name = "KEY=VALUE", value_parser = pair, required_unless_present = "remove")]
+    tags: Vec<(String, String)>,
+    /// Remove the tag with this key; can be repeated
+    #[arg(long, value_name = "KEY")]
+    remove: Vec<String>,
+}
+
+impl TagFlags {
+    /// Builds the request. `kind` is `queue` or `topic`.
+    pub(super) fn into_request(self, kind: &str) -> CliRequest {
+        let Self { name, tags, remove } = self;
+        let change = TagChange { set: Some(tags.into_iter().collect()), remove: Some(remove) };
+        let path = format!("/v1/{kind}s/{name}/tags");
+        CliRequest::with_message(Method::PATCH, path, format!("{kind} {name} updated"))
+            .with_body(&change)
     }
 }
 
@@ -118,6 +144,9 @@ fn setting_arg(setting: &Setting) -> Arg {
         Kind::QueueName => {
             flag.value_name("QUEUE").value_parser(StringValueParser::new().map(Value::from))
         }
+        Kind::Text { is_json, .. } => flag
+            .value_name(if is_json { "JSON" } else { "TEXT" })
+            .value_parser(StringValueParser::new().map(Value::from)),
         Kind::Choice { values, .. } => {
             let values = PossibleValuesParser::new(values.iter().map(|it| it.replace('_', "-")));
             flag.value_name(setting.name.to_uppercase())

@@ -5,7 +5,7 @@ use super::grants::GrantCommand;
 use super::parsers::{Choices, if_given, name, one_of, pair, query};
 use super::request::{CliRequest, ConfirmFlags};
 use super::retry_period;
-use super::settings::{ListFlags, SettingFlags};
+use super::settings::{ListFlags, SettingFlags, TagFlags};
 use super::table::Column;
 use crate::exit::CliError;
 use clap::{Args, Subcommand};
@@ -27,6 +27,7 @@ const TOPIC_FIELDS: &[&str] = &[
     "owner",
     "created_at",
     "my_permissions",
+    "tags",
     "subscription_count",
     "stats/messages",
     "stats/bytes",
@@ -90,6 +91,8 @@ pub(super) enum TopicCommand {
         #[command(flatten)]
         settings: SettingFlags<TopicChange, false>,
     },
+    /// Set or remove a topic's tags; other tags are unchanged
+    Tag(TagFlags),
     /// Delete a topic, its subscriptions and their unsettled messages
     Delete {
         #[arg(value_parser = name)]
@@ -117,6 +120,7 @@ impl TopicCommand {
                 CliRequest::with_message(Method::PATCH, topic_path(&name), message)
                     .with_body(&TopicConfig { settings: settings.into_settings() })
             }
+            Self::Tag(flags) => flags.into_request("topic"),
             Self::Delete { name, confirm_flags } => CliRequest::with_message(
                 Method::DELETE,
                 topic_path(&name),

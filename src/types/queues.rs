@@ -22,13 +22,13 @@ pub struct QueueConfig {
     pub settings: Settings,
 }
 
-/// A change to some tags of a queue. The others stay as they are.
+/// A change to some tags of a queue or topic. The others stay as they are.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(poem_openapi::Object))]
 #[serde(deny_unknown_fields)]
 pub struct TagChange {
     /// The tags to add or overwrite. A key has 1 to 128 characters and a value up to 256, without
-    /// control characters. A queue can have 50 tags with a total size of 20 KiB.
+    /// control characters. A queue or topic can have 50 tags with a total size of 20 KiB.
     #[serde(default, deserialize_with = "non_null_string_map::<_, TAGS_MAX>")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub set: Option<BTreeMap<String, String>>,

@@ -70,6 +70,13 @@ pub struct FilterTestRequest {
     #[serde(default, deserialize_with = "non_null_string_map::<_, { limits::ATTRIBUTES_MAX }>")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub attributes: Option<BTreeMap<String, String>>,
+    /// The types of the sample's attributes, for filter policies. Default: `String`.
+    #[serde(default, deserialize_with = "non_null_string_map::<_, { limits::ATTRIBUTES_MAX }>")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub attribute_types: Option<BTreeMap<String, String>>,
+    /// The body of the sample message, for filter policies. Default: empty.
+    #[serde(default, deserialize_with = "non_null", skip_serializing_if = "Option::is_none")]
+    pub body: Option<String>,
     /// An additional filter to test. It does not have to belong to a subscription.
     #[serde(default, deserialize_with = "non_null_object")]
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -80,8 +87,8 @@ pub struct FilterTestRequest {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(poem_openapi::Object))]
 pub struct FilterTestResult {
-    /// The names of the subscriptions that match the message. Includes only subscriptions that you
-    /// can access.
+    /// The names of the subscriptions whose filter and filter policy match the message. Includes
+    /// only subscriptions that you can access.
     pub subscriptions: Vec<String>,
     /// Whether the message matches the request's `filter`. Omitted if the request had no filter.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -6,6 +6,7 @@ use crate::page::page;
 use crate::scalars::Time;
 use crate::settings::Settings;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// The settings of a topic. All fields are optional in requests. Responses include every setting
 /// that has a value.
@@ -28,7 +29,7 @@ pub struct TopicView {
     pub owner: String,
     /// The time at which the topic was created.
     pub created_at: Time,
-    /// The time at which the topic's settings or grants last changed.
+    /// The time at which the topic's settings, tags or grants last changed.
     pub updated_at: Time,
     /// The current version of the topic. Pass it in `If-Match` to make a request conditional.
     pub etag: String,
@@ -36,6 +37,9 @@ pub struct TopicView {
     pub my_permissions: Vec<Open<Permission>>,
     /// The complete settings of the topic. You can send this object back unchanged in a request.
     pub config: TopicConfig,
+    /// Key-value metadata that you define. Omitted if there is none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tags: Option<BTreeMap<String, String>>,
     /// The number of subscriptions, including those that you cannot access.
     pub subscription_count: i32,
     /// Storage statistics. Lists include this field only with `include=stats`.

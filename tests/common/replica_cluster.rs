@@ -334,6 +334,7 @@ async fn put_topic(registers: &Registers, wrapped_key: &[u8]) {
         created_ms: 0,
         updated_ms: 0,
         keep_epoch: 0,
+        extension: Default::default(),
     };
     let draft = Draft { generation: STREAM, state: RecordState::Live, value: Value::Topic(topic) };
     registers.change(RecordKey::new(Kind::Topic, "t"), 0, draft).await.unwrap();
@@ -1360,7 +1361,7 @@ impl ReplicaCluster {
         let mut positions =
             LinkBacklog::open(&maintenance.links, &link).await?.next_batch(u64::MAX).await?;
         positions.retain(|(_, dot)| filter(*dot));
-        self.run_and_wait_idle(maintenance.links.forward(&link, positions)).await
+        self.run_and_wait_idle(maintenance.links.forward(&link, positions)).await.map(|it| it.count)
     }
 
     /// Makes a node close the gaps in the sequence numbers of the forwarded messages.

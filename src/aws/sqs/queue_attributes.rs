@@ -22,10 +22,9 @@ pub(super) const COUNTS: [&str; 3] = [
 const FIFO_ONLY: [&str; 4] =
     ["FifoQueue", "ContentBasedDeduplication", "DeduplicationScope", "FifoThroughputLimit"];
 /// The attributes that are never set, because nothing would enforce them.
-const UNSUPPORTED: [&str; 4] =
-    ["Policy", "RedriveAllowPolicy", "KmsMasterKeyId", "KmsDataKeyReusePeriodSeconds"];
+const UNSUPPORTED: [&str; 2] = ["KmsMasterKeyId", "KmsDataKeyReusePeriodSeconds"];
 /// Each attribute that corresponds to a setting, and the name of that setting.
-const SETTINGS: [(&str, &str); 11] = [
+const SETTINGS: [(&str, &str); 13] = [
     ("VisibilityTimeout", "lease_seconds"),
     ("MessageRetentionPeriod", "retention_seconds"),
     ("DelaySeconds", "delay_seconds"),
@@ -33,6 +32,8 @@ const SETTINGS: [(&str, &str); 11] = [
     ("ReceiveMessageWaitTimeSeconds", "wait_seconds"),
     ("RedrivePolicy", "dead_letter_queue"),
     ("RedrivePolicy", "max_failures"),
+    ("Policy", "policy"),
+    ("RedriveAllowPolicy", "redrive_allow_policy"),
     ("FifoQueue", "ordering"),
     ("ContentBasedDeduplication", "content_dedup"),
     ("DeduplicationScope", "dedup_scope"),
@@ -102,8 +103,8 @@ pub(super) fn parse(
             _ if UNSUPPORTED.contains(&name) && text.is_empty() => {}
             _ if UNSUPPORTED.contains(&name) => {
                 return Err(reject(
-                    "is not supported; remove it. Grants control access, and messages are always \
-                     encrypted with the broker's own keys",
+                    "is not supported; remove it. Messages are always encrypted with the broker's \
+                     own keys",
                 ));
             }
             "VisibilityTimeout" => change.lease_seconds = number(0..=43_200)?,
@@ -116,6 +117,8 @@ pub(super) fn parse(
                 change.dead_letter_queue = Some(target);
                 change.max_failures = Some(max_failures);
             }
+            "Policy" => change.policy = Some(text.to_owned()),
+            "RedriveAllowPolicy" => change.redrive_allow_policy = Some(text.to_owned()),
             // Encryption cannot be disabled, and a queue's type cannot be changed.
             "SqsManagedSseEnabled" => parse_choice(name, text, &[("true", ())])?,
             "FifoQueue" => {
@@ -173,7 +176,7 @@ fn parse_redrive_policy(call: &Call<'_>, text: &str) -> Result<(String, i32), Aw
     /// Far longer than a valid policy. Parsed JSON takes much more memory than its text.
     const POLICY_BYTES_MAX: usize = 1_024;
 
-    if text.is_empty() {
+    if matches!(text, "" | "{}") {
         return Ok((String::new(), 0));
     }
     let parse = |text: &str| {
@@ -224,6 +227,10 @@ pub(super) fn describe(
             "maxReceiveCount": config.max_failures,
         });
         attributes.push(("RedrivePolicy", policy.to_string()));
+    }
+    attributes.extend(config.policy.as_ref().map(|it| ("Policy", it.as_str().to_owned())));
+    if let Some(policy) = &config.redrive_allow_policy {
+        attributes.push(("RedriveAllowPolicy", policy.as_str().to_owned()));
     }
     if is_fifo(config) {
         // SQS has no name for the scope `sender`.

@@ -114,6 +114,10 @@ fn translate(error: BrokerError) -> AwsError {
                 "set" => Some(named("Tags")),
                 "query.cursor" => Some(named("NextToken")),
                 "dead_letter_queue" => Some(named("RedrivePolicy")),
+                "redrive_allow_policy" => Some(named("RedriveAllowPolicy")),
+                "policy" => {
+                    Some(AwsError::invalid_attribute_value(format!("Policy: {}", it.message)))
+                }
                 "delay_seconds" | "retention_seconds" => Some(AwsError::invalid_attribute_value(
                     "DelaySeconds must not exceed MessageRetentionPeriod; change one of them",
                 )),

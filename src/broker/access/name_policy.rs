@@ -74,6 +74,15 @@ impl Access {
         require_level_0_3(self.format.current(), field)
     }
 
+    /// Returns the step that writes `draft`, unless it uses a setting for which the cluster's format
+    /// level is too low.
+    pub(crate) fn write_if_supported(&self, draft: Draft) -> BrokerResult<Step> {
+        if let Some(field) = draft.value.setting_of_level_0_3() {
+            self.require_upgrade(field)?;
+        }
+        Ok(Step::Write(draft))
+    }
+
     /// Fetches the policy if this node may have missed a change.
     pub(crate) async fn refresh_name_policy(&self) -> BrokerResult<()> {
         self.records.refresh(self.name_policy_key().as_slice()).await

@@ -13,6 +13,7 @@ use base16ct::lower::encode_string as hex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tertulia_base::boxed;
+use tertulia_base::format::FormatLevel;
 use tertulia_base::ids::{Generation, UserId};
 use tertulia_metadata::memory_charge;
 use tertulia_protocol::backup::definitions::{
@@ -256,7 +257,7 @@ impl Export<'_> {
         self.page.queues.push(exported::Queue {
             name,
             owner: self.user_name(*owner),
-            settings: to_settings::<QueueChange>(config),
+            settings: to_settings::<QueueChange>(config, self.backups.format.current()),
             grants: self.grants(grants),
             tags: tags.clone(),
             webhook: self.webhook(record, webhook.as_deref(), extension.webhook_approval)?,
@@ -269,6 +270,7 @@ impl Export<'_> {
             owner,
             config,
             grants,
+            extension,
             deletion: _,
             data_key: _,
             keep_epoch: _,
@@ -278,8 +280,9 @@ impl Export<'_> {
         self.page.topics.push(exported::Topic {
             name,
             owner: self.user_name(*owner),
-            settings: to_settings::<TopicChange>(config),
+            settings: to_settings::<TopicChange>(config, self.backups.format.current()),
             grants: self.grants(grants),
+            tags: extension.tags.clone(),
         });
     }
 
@@ -316,7 +319,7 @@ impl Export<'_> {
             topic: topic_name.to_owned(),
             name: name.to_owned(),
             owner: Some(owner),
-            settings: to_settings::<DeliveryChange>(config),
+            settings: to_settings::<DeliveryChange>(config, self.backups.format.current()),
             filter: Some(exported::Filter { routing_key, attributes }),
             start: start.map(str::to_owned),
             start_at_ms,
@@ -412,8 +415,9 @@ fn granted(grant: &Grant) -> Permissions {
     permission_names(permissions)
 }
 
-/// Returns all settings, so that an import does not depend on the defaults of its version.
-fn to_settings<C: Change>(config: &C::Config) -> Settings {
+/// Returns all settings, so that an import does not depend on the defaults of its version. Those
+/// above `level` are omitted, because a node that does not know them may get the import.
+fn to_settings<C: Change>(config: &C::Config, level: FormatLevel) -> Settings {
     let entry = |setting: &settings::Setting| {
         let value = match config.get(setting.tag)? {
             settings::Value::Integer(value) => Setting::Integer(value),
@@ -422,5 +426,5 @@ fn to_settings<C: Change>(config: &C::Config) -> Settings {
         };
         Some((setting.name.to_owned(), value))
     };
-    C::SETTINGS.iter().filter_map(entry).collect()
+    C::SETTINGS.iter().filter(|it| it.format_level() <= level).filter_map(entry).collect()
 }

@@ -268,7 +268,11 @@ impl Import<'_> {
             Value::Schedule(it) => it.updated_ms = self.now_ms,
             _ => {}
         }
-        Ok(Step::Write(Draft { generation, state: RecordState::Live, value }))
+        self.backups.access.write_if_supported(Draft {
+            generation,
+            state: RecordState::Live,
+            value,
+        })
     }
 
     fn suspend(&self, value: &mut Value, kind: WorkKind) -> BrokerResult<()> {

@@ -227,6 +227,7 @@ impl Definition for exported::Queue {
         let owner = import.object_owner(&self.name, self.owner.as_deref(), current)?;
         let change = parse_settings::<QueueChange>(&self.settings)?;
         let config = to_config(&change, current.map(|it| &it.config))?;
+        config.check_policy(&self.name)?;
         // The dead-letter queue need not exist: it may be imported later, or have been deleted.
         if config.dead_letter_queue.as_ref() == Some(&self.name) {
             return Err(invalid("a queue cannot be its own dead-letter queue; choose another"));
@@ -274,7 +275,7 @@ impl Definition for exported::Topic {
         let owner = import.object_owner(&self.name, self.owner.as_deref(), current)?;
         let change = parse_settings::<TopicChange>(&self.settings)?;
         let config = to_config(&change, current.map(|it| &it.config))?;
-        let topic = current.cloned().unwrap_or_else(|| Topic {
+        let mut topic = current.cloned().unwrap_or_else(|| Topic {
             owner,
             config: settings::TopicConfig::default(),
             deletion: DeletionState::NotRequested,
@@ -283,7 +284,10 @@ impl Definition for exported::Topic {
             created_ms: import.now_ms,
             updated_ms: import.now_ms,
             keep_epoch: 0,
+            extension: Default::default(),
         });
+        topic.extension.tags.extend(self.tags.clone());
+        tags::validate(&topic.extension.tags).map_err(|error| in_field("tags", error))?;
         let is_switched = (config.keep_seconds > 0) != (topic.config.keep_seconds > 0);
         let keep_epoch = topic.keep_epoch + u64::from(is_switched);
         import.with_grants(Topic { config, keep_epoch, ..topic }, &self.grants)
@@ -363,6 +367,7 @@ impl Definition for exported::Subscription {
                 extension: Default::default(),
             },
         };
+        subscription.config.check_link_settings(subscription.deliver_to.is_some())?;
         if subscription.deliver_to.is_some() && self.webhook.is_some() {
             return Err(invalid("`webhook` cannot be combined with `deliver_to`; remove one"));
         }

@@ -26,7 +26,7 @@ const GRACE: Duration = Duration::from_secs(10);
 pub(crate) enum BlockCause {
     /// The owner of the target has exhausted a quota.
     Quota,
-    /// The dead-letter queue does not exist, or has another owner.
+    /// The dead-letter queue does not exist, has another owner, or does not allow the source.
     NoTarget,
     /// Single messages were left behind.
     Skipped,
@@ -79,8 +79,8 @@ impl BlockCause {
                  unavailable; check the cluster status"
             ),
             Self::NoTarget => format!(
-                "{queue} does not exist or has another owner; create it, or change \
-                 `dead_letter_queue`"
+                "{queue} does not exist or has another owner, or its `redrive_allow_policy` denies \
+                 this source; create it, or change that policy or `dead_letter_queue`"
             ),
             Self::Skipped => format!(
                 "some messages cannot be moved to {queue}, because they await repair or have passed \

@@ -39,22 +39,15 @@ pub struct QueueDeclaration {
 impl QueueDeclaration {
     fn differences(&self, queue: &Queue) -> Vec<Difference> {
         let mut differences = self.change.differences(&queue.config);
-        let other_tag = self.tags.iter().find(|(key, value)| queue.tags.get(*key) != Some(*value));
-        differences.extend(other_tag.map(|(key, value)| Difference {
-            field: "tags",
-            requested: value.clone(),
-            actual: queue.tags.get(key).cloned().unwrap_or_default(),
-        }));
+        differences.extend(tags::difference(&self.tags, &queue.tags));
         differences
     }
 
     /// Returns the settings of a new queue.
-    fn config(&self) -> BrokerResult<QueueConfig> {
-        let mut change = self.defaults.clone();
-        for (setting, value) in self.change.values() {
-            change.set(setting.tag, value);
-        }
-        Ok(change.create()?)
+    fn config(&self, name: &str) -> BrokerResult<QueueConfig> {
+        let config = self.change.with_defaults(&self.defaults).create()?;
+        config.check_policy(name)?;
+        Ok(config)
     }
 }
 
@@ -103,12 +96,12 @@ impl Objects {
         };
         let draft = |previous: Option<&Arc<Record>>| {
             self.check_dead_letter_queue(&name, caller.user, dead_letter_queue)?;
-            self.require_send_permission(caller, dead_letter_queue)?;
+            self.require_dead_letter_access(caller, name.as_str(), dead_letter_queue)?;
             if dead_letter_queue.is_some_and(|name| !name.is_empty()) {
                 // Otherwise a key could read a queue by recreating it with a dead-letter queue.
                 require_scope(caller, Permission::Receive)?;
             }
-            self.new_queue_draft(caller, &declaration, previous)
+            self.new_queue_draft(caller, name.as_str(), &declaration, previous)
         };
         let key = queue_key(&name);
         let related = optional_queue_key(dead_letter_queue);
@@ -202,12 +195,14 @@ impl Objects {
             self.access.require(caller, name.as_str(), queue, Permission::Manage)?;
             check_if_match(if_match, latest)?;
             let config = change.update(&queue.config)?;
+            config.check_policy(name.as_str())?;
             if config.idle_seconds != queue.config.idle_seconds {
                 self.access.require_owner(caller, name.as_str(), queue)?;
             }
             self.check_dead_letter_queue(&name, queue.owner, change.dead_letter_queue.as_deref())?;
             if config.dead_letter_queue != queue.config.dead_letter_queue {
-                self.require_send_permission(caller, config.dead_letter_queue.as_deref())?;
+                let target = config.dead_letter_queue.as_deref();
+                self.require_dead_letter_access(caller, name.as_str(), target)?;
             }
             if affects_dead_letters(&queue.config, &config) {
                 self.access.require(caller, name.as_str(), queue, Permission::Receive)?;
@@ -216,14 +211,20 @@ impl Objects {
             if !is_changed {
                 return Ok(Step::Keep(Arc::clone(latest)));
             }
+            let next = Queue { config, ..queue.clone() };
+            let draft = next_version_draft(latest, next, self.clock.wall_ms());
+            let step = self.access.write_if_supported(draft)?;
             let detail = format_update(&change, &queue.config);
             caller.audit("update_queue", "queue", name.as_str(), &detail);
-            let next = Queue { config, ..queue.clone() };
-            Ok(Step::Write(next_version_draft(latest, next, self.clock.wall_ms())))
+            Ok(step)
         };
         let record = self.records.update_audited(caller, &key, related.as_slice(), rule).await?;
+        let policies = [&change.policy, &change.redrive_allow_policy];
         if is_changed {
             self.wake_consumers(record.generation, SubscriptionId::QUEUE).await;
+        } else if policies.into_iter().flatten().any(|it| !it.is_empty()) {
+            // This may be the retry of a request that has not reached all nodes.
+            self.records.wait_until_propagated(&key).await?;
         }
         to_entry(&key, record)
     }
@@ -283,16 +284,26 @@ impl Objects {
     }
 
     /// Requires the `send` permission on the dead-letter queue. Otherwise the caller could send to
-    /// that queue by dead-lettering messages [G6].
-    fn require_send_permission(
+    /// that queue by dead-lettering messages [G6]. Its redrive allow policy must also allow
+    /// `source`, which is a queue or `topic/subscription`.
+    pub(super) fn require_dead_letter_access(
         &self,
         caller: &Caller,
+        source: &str,
         dead_letter_queue: Option<&str>,
     ) -> BrokerResult<()> {
         let Some(name) = dead_letter_queue else { return Ok(()) };
         let record = QueueName::parse(name).ok().and_then(|name| self.catalog.queue(&name));
-        let queue = record.as_ref().and_then(|record| record.queue());
-        queue.map_or(Ok(()), |queue| self.access.require(caller, name, queue, Permission::Send))
+        let Some(queue) = record.as_ref().and_then(|record| record.queue()) else { return Ok(()) };
+        self.access.require(caller, name, queue, Permission::Send)?;
+        if queue.config.allows_dead_letters_of(source) {
+            return Ok(());
+        }
+        let message = format!(
+            "the redrive allow policy of `{name}` does not allow `{source}`; change that policy, or \
+             choose a different dead-letter queue"
+        );
+        Err(BrokerError::invalid("dead_letter_queue", "invalid", message))
     }
 
     /// Wakes the consumers waiting on this node and schedules maintenance, because new settings may
@@ -309,6 +320,7 @@ impl Objects {
     fn new_queue_draft(
         &self,
         caller: &Caller,
+        name: &str,
         declaration: &QueueDeclaration,
         previous: Option<&Arc<Record>>,
     ) -> BrokerResult<Draft> {
@@ -319,7 +331,7 @@ impl Objects {
             });
         }
         self.access.check_queue_quota(caller.user, 1)?;
-        let config = declaration.config()?;
+        let config = declaration.config(name)?;
         let rng = &*self.rng;
         let generation = match previous {
             Some(previous) if !rule_on(Rule::DataIsKeyedByGeneration) => previous.generation,
@@ -358,6 +370,8 @@ fn affects_dead_letters(before: &QueueConfig, after: &QueueConfig) -> bool {
     harmless.wait_seconds = after.wait_seconds;
     harmless.idle_seconds = after.idle_seconds;
     harmless.fifo_throughput_limit = after.fifo_throughput_limit;
+    harmless.policy = after.policy.clone();
+    harmless.redrive_allow_policy = after.redrive_allow_policy.clone();
     // These hold messages back, possibly until they expire.
     if !after.dead_letter_expired {
         harmless.paused = after.paused;

@@ -148,12 +148,15 @@ impl Subscriptions {
                     is_created = true;
                     let draft =
                         self.new_subscription_draft(caller, topic_record, topic, value, change)?;
+                    let step = self.access.write_if_supported(draft)?;
+                    let target = change.delivery.dead_letter_queue.as_deref();
+                    self.objects.require_dead_letter_access(caller, key_name(&key), target)?;
                     let on_topic = self.access.check_attachment(caller, Kind::Topic, topic)?;
                     violation = self.check_link(caller, change)?.or(on_topic);
                     let name = record_name(&key);
                     let detail = change.audit_detail();
                     caller.audit("create_subscription", "subscription", &name, &detail);
-                    Ok(Step::Write(draft))
+                    Ok(step)
                 }
             }
         };
@@ -269,26 +272,27 @@ impl Subscriptions {
             change.check_immutable(subscription)?;
             change.check_idle(subscription.deliver_to.is_some())?;
             let config = change.delivery.update(&subscription.config)?;
+            config.check_link_settings(subscription.deliver_to.is_some())?;
             is_changed = config != subscription.config;
             if !is_changed {
                 return Ok(Step::Keep(Arc::clone(latest)));
             }
             if config.dead_letter_queue != subscription.config.dead_letter_queue {
-                self.require_dead_letter_queue(
-                    caller,
-                    subscription.owner,
-                    config.dead_letter_queue.as_deref(),
-                )?;
+                let target = config.dead_letter_queue.as_deref();
+                self.require_dead_letter_queue(subscription.owner, target)?;
+                self.objects.require_dead_letter_access(caller, key_name(&resolved.key), target)?;
             }
             let updated_ms = self.clock.wall_ms();
             let next = Subscription { config, updated_ms, ..subscription.clone() };
             if next.config.dead_letter_queue != subscription.config.dead_letter_queue {
                 self.lookup.require_stored_grants(topic, &next)?;
             }
+            let draft = subscription_draft(latest.generation, RecordState::Live, next);
+            let step = self.access.write_if_supported(draft)?;
             let detail = format_update(&change.delivery, &subscription.config);
             let name = record_name(&resolved.key);
             caller.audit("update_subscription", "subscription", &name, &detail);
-            Ok(Step::Write(subscription_draft(latest.generation, RecordState::Live, next)))
+            Ok(step)
         };
         let related = optional_queue_key(change.delivery.dead_letter_queue.as_deref());
         let record =
@@ -296,6 +300,9 @@ impl Subscriptions {
         if is_changed {
             let reader = SubscriptionId::from_generation(record.generation);
             self.objects.wake_consumers(resolved.topic.generation, reader).await;
+        } else if change.delivery.filter_policy.is_some() {
+            // This may be the retry of a request that has not reached all nodes.
+            self.records.wait_until_propagated(&resolved.key).await?;
         }
         subscription_entry(name, record)
     }
@@ -382,7 +389,8 @@ impl Subscriptions {
             None => None,
         };
         let config = change.delivery.create()?;
-        self.require_dead_letter_queue(caller, caller.user, config.dead_letter_queue.as_deref())?;
+        config.check_link_settings(deliver_to.is_some())?;
+        self.require_dead_letter_queue(caller.user, config.dead_letter_queue.as_deref())?;
         self.check_subscription_limits(caller, topic_record.generation, topic)?;
         let now_ms = self.clock.wall_ms();
         check_start(change.start, topic, now_ms)?;
@@ -432,19 +440,13 @@ impl Subscriptions {
         self.access.check_link(caller, name, require_live(record.as_ref())?.1)
     }
 
-    /// Checks that the dead-letter queue belongs to the subscription's creator and that the caller
-    /// may send to it.
-    fn require_dead_letter_queue(
-        &self,
-        caller: &Caller,
-        owner: UserId,
-        name: Option<&str>,
-    ) -> BrokerResult<()> {
+    /// Checks that the dead-letter queue belongs to the subscription's creator.
+    fn require_dead_letter_queue(&self, owner: UserId, name: Option<&str>) -> BrokerResult<()> {
         let Some(name) = name else { return Ok(()) };
         let record = QueueName::parse(name).ok().and_then(|name| self.catalog.queue(&name));
         let queue = record.as_ref().and_then(|record| record.queue());
-        if let Some(queue) = queue.filter(|queue| queue.owner == owner) {
-            return self.access.require(caller, name, queue, Permission::Send);
+        if queue.is_some_and(|queue| queue.owner == owner) {
+            return Ok(());
         }
         let message = format!(
             "dead-letter queue `{name}` does not exist or is not owned by the subscription's \

@@ -1,20 +1,20 @@
-//! The tags of a queue: key-value metadata that users define.
+//! The tags of a queue or topic: key-value metadata that users define.
 
 use super::Objects;
 use crate::audit::safe_name;
-use crate::object::{covered_key, next_version_draft, require_live, to_entry};
+use crate::object::{Object, covered_key, next_version_draft, require_live, to_entry};
 use crate::records::Step;
-use crate::{BrokerError, BrokerResult, Caller, Entry, check_if_match};
+use crate::{BrokerError, BrokerResult, Caller, Difference, Entry, check_if_match};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::limits::{TAG_KEY_CHARS_MAX, TAG_VALUE_CHARS_MAX, TAGS_BYTES_MAX, TAGS_MAX};
-use tertulia_protocol::record::{Permission, Queue, Record};
+use tertulia_protocol::record::{Permission, Queue, Record, Topic};
 
 /// The values of tags, by key.
 pub type Tags = BTreeMap<String, String>;
 
-/// A change to some tags of a queue. The others stay as they are.
+/// A change to some tags of a queue or topic. The others stay as they are.
 #[derive(Clone, Debug, Default)]
 pub struct TagChange {
     /// The tags to add or overwrite.
@@ -39,41 +39,76 @@ impl Objects {
         change: TagChange,
         if_match: Option<&str>,
     ) -> BrokerResult<Entry<Queue>> {
+        self.update_tags(caller, name, change, if_match).await
+    }
+
+    /// Like [`Self::update_queue_tags`], for a topic. Requires format level 0.3.
+    ///
+    /// # Errors
+    /// `Invalid`, `TopicNotFound`, `Forbidden`, `PreconditionFailed`, `Overloaded`,
+    /// `NotEnoughReplicas`.
+    #[boxed]
+    pub async fn update_topic_tags(
+        &self,
+        caller: &Caller,
+        name: &str,
+        change: TagChange,
+        if_match: Option<&str>,
+    ) -> BrokerResult<Entry<Topic>> {
+        self.update_tags(caller, name, change, if_match).await
+    }
+
+    async fn update_tags<T: Object>(
+        &self,
+        caller: &Caller,
+        name: &str,
+        change: TagChange,
+        if_match: Option<&str>,
+    ) -> BrokerResult<Entry<T>> {
         let details =
             [format_keys("set", change.set.keys()), format_keys("remove", &change.remove)];
         let detail = details.join(" ");
         caller.audit_attempt(detail.trim());
-        let key = covered_key::<Queue>(caller, name)?;
+        let key = covered_key::<T>(caller, name)?;
         validate(&change.set)?;
         let rule = |latest: Option<&Arc<Record>>| {
-            let (latest, queue) = require_live::<Queue>(latest)?;
-            self.access.require(caller, name, queue, Permission::Manage)?;
+            let (latest, object) = require_live::<T>(latest)?;
+            self.access.require(caller, name, object, Permission::Manage)?;
             check_if_match(if_match, latest)?;
-            let mut tags = queue.tags.clone();
+            let mut tags = object.tags().clone();
             for removed in &change.remove {
                 tags.remove(removed);
             }
             tags.extend(change.set.clone());
-            if tags == queue.tags {
+            if tags == *object.tags() {
                 return Ok(Step::Keep(Arc::clone(latest)));
             }
             validate(&tags)?;
-            caller.audit("update_tags", "queue", name, detail.trim());
-            let next = Queue { tags, ..queue.clone() };
-            Ok(Step::Write(next_version_draft(latest, next, self.clock.wall_ms())))
+            let next = object.clone().with_tags(tags);
+            let draft = next_version_draft(latest, next, self.clock.wall_ms());
+            let step = self.access.write_if_supported(draft)?;
+            caller.audit("update_tags", T::KIND_NAME, name, detail.trim());
+            Ok(step)
         };
         to_entry(&key, self.records.update_audited(caller, &key, &[], rule).await?)
     }
 }
 
-/// Checks tags against the limits of one queue.
+/// Returns the first of the `requested` tags that `actual` does not have.
+pub(super) fn difference(requested: &Tags, actual: &Tags) -> Option<Difference> {
+    let (key, value) = requested.iter().find(|(key, value)| actual.get(*key) != Some(*value))?;
+    let actual = actual.get(key).cloned().unwrap_or_default();
+    Some(Difference { field: "tags", requested: value.clone(), actual })
+}
+
+/// Checks tags against the limits of one queue or topic.
 pub(crate) fn validate(tags: &Tags) -> BrokerResult<()> {
     let reject = |code, message: String| Err(BrokerError::invalid("set", code, message));
     let bytes: usize = tags.iter().map(|(key, value)| key.len() + value.len()).sum();
     if tags.len() > TAGS_MAX || bytes > TAGS_BYTES_MAX {
         let message = format!(
-            "a queue can have at most {TAGS_MAX} tags with a total of {TAGS_BYTES_MAX} bytes; \
-             remove some tags"
+            "a queue or topic can have at most {TAGS_MAX} tags with a total of {TAGS_BYTES_MAX} \
+             bytes; remove some tags"
         );
         return reject("length", message);
     }

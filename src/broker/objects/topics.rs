@@ -1,21 +1,47 @@
 //! Creates, reads and updates topics.
 
+use super::tags::{self, Tags};
 use super::{Declaration, Objects};
 use crate::access::permissions::{format_permissions, require_scope};
 use crate::audit::{format_settings, format_update};
 use crate::object::{Object, covered_key, next_version_draft, require_live, to_entry};
 use crate::records::Step;
-use crate::{BrokerError, BrokerResult, Caller, Entry, Page, check_if_match};
+use crate::{BrokerError, BrokerResult, Caller, Difference, Entry, Page, check_if_match};
 use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::ids::Generation;
 use tertulia_base::limits::TOPICS_PER_USER_MAX;
 use tertulia_metadata::Draft;
 use tertulia_protocol::record::{
-    DeletionState, Grant, Grantee, Permission, Record, RecordKey, RecordState, Topic, Value,
+    DeletionState, Grant, Grantee, Permission, Record, RecordKey, RecordState, Topic,
+    TopicExtension, Value,
 };
 use tertulia_protocol::settings::{Change as _, TopicChange};
 use tertulia_security::DataKey;
+
+/// A topic that should exist.
+#[derive(Clone, Debug, Default)]
+pub struct TopicDeclaration {
+    /// The settings that a new topic gets and that an existing topic must have.
+    pub change: TopicChange,
+    /// The settings that a new topic gets unless `change` specifies them.
+    pub defaults: TopicChange,
+    /// The tags that a new topic gets and that an existing topic must have, among others.
+    pub tags: Tags,
+    /// The user who must own the topic: a username, or `me`.
+    pub owner: Option<String>,
+    /// The permissions that a new topic grants to every user.
+    pub public_permissions: Vec<Permission>,
+}
+
+impl TopicDeclaration {
+    /// Returns the declared settings and tags that `topic` does not have.
+    pub fn differences(&self, topic: &Topic) -> Vec<Difference> {
+        let mut differences = self.change.differences(&topic.config);
+        differences.extend(tags::difference(&self.tags, &topic.extension.tags));
+        differences
+    }
+}
 
 impl Objects {
     /// Creates a topic owned by the caller. If the topic exists and the caller may manage it,
@@ -31,11 +57,12 @@ impl Objects {
         name: &str,
         change: TopicChange,
     ) -> BrokerResult<(bool, Entry<Topic>)> {
-        self.declare_topic(caller, name, change, None, &[]).await
+        let declaration = TopicDeclaration { change, ..TopicDeclaration::default() };
+        self.declare_topic(caller, name, declaration).await
     }
 
-    /// Like [`Self::put_topic`], but creates the topic with `public_permissions` granted to
-    /// every user. `owner` (a username or `me`) is the user who must own the topic.
+    /// Like [`Self::put_topic`], with tags, other defaults, an expected owner and public
+    /// permissions.
     ///
     /// # Errors
     /// Same as [`Self::put_topic`]. Also returns `OutOfScope` if the caller's API key lacks one of
@@ -45,26 +72,26 @@ impl Objects {
         &self,
         caller: &Caller,
         name: &str,
-        change: TopicChange,
-        owner: Option<&str>,
-        public_permissions: &[Permission],
+        declaration: TopicDeclaration,
     ) -> BrokerResult<(bool, Entry<Topic>)> {
-        caller.audit_attempt(&format_settings(&change));
+        let TopicDeclaration { change, public_permissions, .. } = &declaration;
+        let details = [format_settings(change), tags::format_keys("tags", declaration.tags.keys())];
+        let mut settings = details.join(" ").trim().to_owned();
+        caller.audit_attempt(&settings);
         public_permissions.iter().try_for_each(|permission| require_scope(caller, *permission))?;
         let key = Topic::key(name)?;
         require_scope(caller, Permission::Manage)?;
         change.validate()?;
-        let compare = |topic: &Topic| Ok(change.differences(&topic.config));
-        let mut settings = format_settings(&change);
+        tags::validate(&declaration.tags)?;
+        let compare = |topic: &Topic| Ok(declaration.differences(topic));
         if !public_permissions.is_empty() {
             let permissions = format_permissions(&public_permissions.iter().copied().collect());
             settings = format!("everyone={permissions} {settings}");
         }
-        let draft =
-            |_: Option<&Arc<Record>>| self.new_topic_draft(caller, &change, public_permissions);
-        let declaration =
-            Declaration { key: &key, owner, related: None, settings: settings.trim_end() };
-        let (is_created, entry) = self.put_object(caller, declaration, compare, draft).await?;
+        let draft = |_: Option<&Arc<Record>>| self.new_topic_draft(caller, &declaration);
+        let owner = declaration.owner.as_deref();
+        let common = Declaration { key: &key, owner, related: None, settings: settings.trim_end() };
+        let (is_created, entry) = self.put_object(caller, common, compare, draft).await?;
         self.lifecycle.apply_keep_setting(&entry.record).await?;
         Ok((is_created, entry))
     }
@@ -120,7 +147,6 @@ impl Objects {
             if config == topic.config {
                 return Ok(Step::Keep(Arc::clone(latest)));
             }
-            caller.audit("update_topic", "topic", name, &format_update(&change, &topic.config));
             let is_switched = (config.keep_seconds > 0) != (topic.config.keep_seconds > 0);
             if is_switched && is_discarding && config.keep_seconds > 0 {
                 let reason = "the topic is still discarding the messages that it kept; retry later";
@@ -128,7 +154,10 @@ impl Objects {
             }
             let keep_epoch = topic.keep_epoch + u64::from(is_switched);
             let next = Topic { config, keep_epoch, ..topic.clone() };
-            Ok(Step::Write(next_version_draft(latest, next, self.clock.wall_ms())))
+            let draft = next_version_draft(latest, next, self.clock.wall_ms());
+            let step = self.access.write_if_supported(draft)?;
+            caller.audit("update_topic", "topic", name, &format_update(&change, &topic.config));
+            Ok(step)
         };
         let record = self.records.update_audited(caller, &key, &[], rule).await?;
         // Also if nothing changed, because this may be the retry of an interrupted request.
@@ -159,9 +188,9 @@ impl Objects {
     fn new_topic_draft(
         &self,
         caller: &Caller,
-        change: &TopicChange,
-        public_permissions: &[Permission],
+        declaration: &TopicDeclaration,
     ) -> BrokerResult<Draft> {
+        let TopicDeclaration { change, defaults, tags, public_permissions, owner: _ } = declaration;
         if self.catalog.count_topics_of(caller.user) >= TOPICS_PER_USER_MAX {
             return Err(BrokerError::QuotaExceeded {
                 resource: "topics",
@@ -178,7 +207,7 @@ impl Objects {
             granted_ms: now_ms,
             grantee_name: "*".to_owned(),
         });
-        let config = change.create()?;
+        let config = change.with_defaults(defaults).create()?;
         let topic = Topic {
             owner: caller.user,
             keep_epoch: u64::from(config.keep_seconds > 0),
@@ -188,6 +217,7 @@ impl Objects {
             grants: public_grant.into_iter().map(|grant| (Grantee::Everyone, grant)).collect(),
             created_ms: now_ms,
             updated_ms: now_ms,
+            extension: TopicExtension { tags: tags.clone() },
         };
         Ok(Draft { generation, state: RecordState::Live, value: Value::Topic(topic) })
     }

@@ -93,6 +93,7 @@ fn topic(owner: u8) -> Value {
         created_ms: 1,
         updated_ms: 1,
         keep_epoch: 0,
+        extension: Default::default(),
     })
 }
 

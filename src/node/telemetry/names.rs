@@ -152,6 +152,8 @@ pub const METRICS: &[Metric] = &[
         "Total number of search requests rejected because too many were running on this node."),
     metric("tertulia_messages_forwarded_total", Counter, Count, &[],
         "Total number of messages forwarded from subscriptions to their target queues."),
+    metric("tertulia_messages_filtered_total", Counter, Count, &[],
+        "Total number of messages that subscriptions dropped because of their filter policies."),
     metric("tertulia_schedules", Gauge, Count, &[],
         "Number of unpaused schedules that this node runs."),
     metric("tertulia_schedule_ticks_total", Counter, Count, &["outcome"],

@@ -150,6 +150,7 @@ exported! {
         owner: Option<String>,
         settings: Settings,
         grants: Grants,
+        tags: BTreeMap<String, String>,
     }
 
     pub struct Subscription {

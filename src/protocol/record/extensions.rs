@@ -12,6 +12,7 @@ use crate::layout::versions::Layout;
 use crate::stream::SubscriptionSet;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::borrow::Cow::{self, Borrowed};
+use std::collections::BTreeMap;
 use tertulia_base::format::FormatLevel;
 use tertulia_base::ids::UserId;
 
@@ -53,6 +54,13 @@ pub struct QueueExtension {
     pub move_task_approval: Approval,
 }
 
+/// The fields of a [`Topic`] that require format level 0.3.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TopicExtension {
+    /// Key-value metadata that users define. The broker does not interpret it.
+    pub tags: BTreeMap<String, String>,
+}
+
 /// The stored and transmitted form of a [`Value`]. Variants may only be appended.
 #[derive(Serialize, Deserialize)]
 enum StoredValue<'a> {
@@ -73,12 +81,28 @@ enum StoredValue<'a> {
     ExtendedSchedule(Cow<'a, Schedule>, Cow<'a, ScheduleExtension>),
     ExtendedQueue(Cow<'a, Queue>, Cow<'a, QueueExtension>),
     NamePolicy(Cow<'a, NamePolicy>),
+    ExtendedTopic(Cow<'a, Topic>, Cow<'a, TopicExtension>),
 }
 
 impl Value {
     /// Returns the lowest format level at which this value may be written.
     pub fn format_level(&self) -> FormatLevel {
-        if self.is_extended() { FormatLevel::V0_3 } else { FormatLevel::FIRST }
+        let is_new = self.is_extended() || self.setting_of_level_0_3().is_some();
+        if is_new { FormatLevel::V0_3 } else { FormatLevel::FIRST }
+    }
+
+    /// Returns the name of a setting that is in use and requires format level 0.3.
+    pub fn setting_of_level_0_3(&self) -> Option<&'static str> {
+        match self {
+            Self::Queue(it) if it.config.policy.is_some() => Some("policy"),
+            Self::Queue(it) if it.config.redrive_allow_policy.is_some() => {
+                Some("redrive_allow_policy")
+            }
+            Self::Topic(it) if it.config.display_name.is_some() => Some("display_name"),
+            Self::Topic(it) if !it.extension.tags.is_empty() => Some("tags"),
+            Self::Subscription(it) => it.config.first_link_setting(),
+            _ => None,
+        }
     }
 
     fn is_extended(&self) -> bool {
@@ -88,6 +112,7 @@ impl Value {
             Self::Subscription(it) => it.extension != SubscriptionExtension::default(),
             Self::Schedule(it) => it.extension != ScheduleExtension::default(),
             Self::Queue(it) => it.extension != QueueExtension::default(),
+            Self::Topic(it) => it.extension != TopicExtension::default(),
             Self::NamePolicy(_) => true,
             _ => false,
         }
@@ -112,6 +137,9 @@ impl<'a> From<&'a Value> for StoredValue<'a> {
             }
             Value::Queue(it) if is_extended => {
                 Self::ExtendedQueue(Borrowed(it), Borrowed(&it.extension))
+            }
+            Value::Topic(it) if is_extended => {
+                Self::ExtendedTopic(Borrowed(it), Borrowed(&it.extension))
             }
             Value::Empty => Self::Empty,
             Value::User(it) => Self::User(Borrowed(it)),
@@ -156,6 +184,9 @@ impl StoredValue<'_> {
             }
             Self::ExtendedQueue(it, extension) => {
                 Value::Queue(Queue { extension: extension.into_owned(), ..it.into_owned() })
+            }
+            Self::ExtendedTopic(it, extension) => {
+                Value::Topic(Topic { extension: extension.into_owned(), ..it.into_owned() })
             }
             Self::ExtendedSchedule(it, extension) => {
                 Value::Schedule(Schedule { extension: extension.into_owned(), ..it.into_owned() })

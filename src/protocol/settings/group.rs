@@ -78,6 +78,15 @@ pub trait Change: Default {
         change
     }
 
+    /// Returns this change together with the settings that only `defaults` specifies.
+    fn with_defaults(&self, defaults: &Self) -> Self {
+        let mut change = Self::default();
+        for (setting, value) in defaults.values().into_iter().chain(self.values()) {
+            change.set(setting.tag, value);
+        }
+        change
+    }
+
     /// Returns the specified settings with their values, ordered by tag.
     fn values(&self) -> Vec<(&'static Setting, Value)> {
         let given = Self::SETTINGS.iter().filter_map(|it| Some((it, self.get(it.tag)?)));
@@ -89,7 +98,7 @@ pub trait Change: Default {
     /// Validates each specified value individually.
     ///
     /// # Errors
-    /// Returns one violation for each out-of-range number and each invalid name.
+    /// Returns one violation for each out-of-range number and each invalid name or text.
     fn validate(&self) -> Result<(), Vec<Violation>> {
         check_violations(
             self.values().iter().filter_map(|(setting, value)| setting.validate(value)),
@@ -99,7 +108,8 @@ pub trait Change: Default {
     /// Returns the specified settings whose value differs from that in `config`.
     fn differences(&self, config: &Self::Config) -> Vec<Difference> {
         let differing = self.values().into_iter().filter_map(|(setting, requested)| {
-            let actual = config.get(setting.tag).filter(|actual| *actual != requested)?.to_string();
+            let actual =
+                config.get(setting.tag).filter(|it| !setting.is_same(it, &requested))?.to_string();
             Some(Difference { field: setting.name, requested: requested.to_string(), actual })
         });
         differing.collect()
@@ -165,7 +175,10 @@ fn tag<C: Change>(name: &str) -> Option<u16> {
 
 fn apply<C: Change>(change: &C, mut config: C::Config) -> Result<C::Config, Vec<Violation>> {
     for (setting, value) in change.values() {
-        config.set(setting.tag, value);
+        // A text that does not parse cannot be set, and must not be skipped silently.
+        if !config.set(setting.tag, value) {
+            change.validate()?;
+        }
     }
     check_violations(limits::<C>().filter_map(
         |TaggedLimit { limit, lower_tag, upper_tag }| {
@@ -252,11 +265,11 @@ pub(super) fn deserialize<'de, C: Config, D: Deserializer<'de>>(
 macro_rules! settings {
     (
         delivery { $($delivery:tt)* } retention { $($retention:tt)* }
-        topic { $($topic:tt)* } queue { $($queue:tt)* }
+        subscription { $($subscription:tt)* } topic { $($topic:tt)* } queue { $($queue:tt)* }
     ) => {
         settings!(@object "queue" QueueConfig QueueChange { $($delivery)* $($retention)* $($queue)* });
         settings!(@object "topic" TopicConfig TopicChange { $($retention)* $($topic)* });
-        settings!(@object "subscription" SubscriptionConfig DeliveryChange { $($delivery)* });
+        settings!(@object "subscription" SubscriptionConfig DeliveryChange { $($delivery)* $($subscription)* });
         settings!(@subset delivery SubscriptionConfig { $($delivery)* });
         settings!(@subset retention TopicConfig { $($retention)* });
     };

@@ -2,7 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
+use tertulia_base::format::FormatLevel;
 use tertulia_base::names::QueueName;
+
+/// The lowest tag that version 0.2 does not know.
+const FIRST_TAG_OF_0_3: u16 = 40;
 
 /// One row of the settings table.
 #[derive(Debug)]
@@ -32,6 +36,15 @@ pub enum Kind {
     Boolean,
     /// The name of a queue, or the empty string for none.
     QueueName,
+    /// A text with a syntax of its own, or the empty string for none.
+    Text {
+        /// The maximum length: in bytes for JSON, and otherwise in characters.
+        length_max: usize,
+        /// Whether the text is a JSON document.
+        is_json: bool,
+        /// Returns the error message for an invalid text.
+        check: fn(&str) -> Result<(), String>,
+    },
     /// One of a fixed set of strings.
     Choice {
         /// The name of the enum in the OpenAPI document.
@@ -74,7 +87,7 @@ pub enum Value {
     Integer(i64),
     /// For [`Kind::Boolean`].
     Boolean(bool),
-    /// For [`Kind::QueueName`] and [`Kind::Choice`].
+    /// For [`Kind::QueueName`], [`Kind::Text`] and [`Kind::Choice`].
     Text(String),
 }
 
@@ -93,7 +106,7 @@ impl fmt::Display for Value {
 pub struct Violation {
     /// The setting's name.
     pub field: &'static str,
-    /// The error code: `range`, `name` or `immutable`.
+    /// The error code: `range`, `name`, `invalid`, `conflict` or `immutable`.
     pub code: &'static str,
     /// The error message.
     pub message: String,
@@ -122,6 +135,22 @@ impl Setting {
         Some((self.default)()).filter(|value| !value.is_unset())
     }
 
+    /// Returns the lowest format level at which every node knows the setting.
+    pub fn format_level(&self) -> FormatLevel {
+        if self.tag >= FIRST_TAG_OF_0_3 { FormatLevel::V0_3 } else { FormatLevel::FIRST }
+    }
+
+    /// Compares two valid values. In JSON, whitespace and the order of keys do not matter.
+    pub(super) fn is_same(&self, first: &Value, second: &Value) -> bool {
+        let parse = |value: &Value| match (self.kind, value) {
+            (Kind::Text { is_json: true, .. }, Value::Text(text)) => {
+                serde_json::from_str::<serde_json::Value>(text).ok()
+            }
+            _ => None,
+        };
+        first == second || parse(first).is_some_and(|json| parse(second) == Some(json))
+    }
+
     pub(super) fn validate(&self, value: &Value) -> Option<Violation> {
         let (code, message) = match (self.kind, value) {
             (Kind::Integer { min, max, .. }, Value::Integer(n)) if !(min..=max).contains(n) => {
@@ -129,6 +158,9 @@ impl Setting {
             }
             (Kind::QueueName, Value::Text(name)) if !name.is_empty() => {
                 ("name", QueueName::parse(name).err()?.to_string())
+            }
+            (Kind::Text { check, .. }, Value::Text(text)) if !text.is_empty() => {
+                ("invalid", check(text).err()?)
             }
             _ => return None,
         };

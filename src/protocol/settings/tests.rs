@@ -68,6 +68,7 @@ fn a_stored_value_of_the_wrong_type_is_an_error() {
         (1, Value::Integer(1 << 40)),
         (12, Value::Text("random".into())),
         (13, Value::Integer(0)),
+        (44, Value::Text("{".into())),
     ] {
         assert!(decode(std::slice::from_ref(&pair)).is_err(), "{pair:?}");
     }
@@ -86,6 +87,7 @@ fn every_setting_has_valid_default_and_round_trips() {
             }
             Kind::Boolean => vec![Value::Boolean(false), Value::Boolean(true)],
             Kind::QueueName => vec![Value::Text(String::new()), Value::Text("q".into())],
+            Kind::Text { .. } => vec![Value::Text(String::new())],
             Kind::Choice { values, .. } => {
                 values.iter().map(|it| Value::Text((*it).into())).collect()
             }
@@ -126,4 +128,17 @@ fn queues_and_subscriptions_reject_min_backoff_above_max() {
 fn the_default_minimum_backoff_yields_to_an_explicit_maximum() {
     let change = DeliveryChange { backoff_max_seconds: Some(0), ..Default::default() };
     assert_eq!(change.create().unwrap().backoff_min_seconds, 0);
+}
+
+#[test]
+fn a_policy_is_stored_as_text_and_compared_as_json() {
+    let change = |it: &str| DeliveryChange { filter_policy: Some(it.into()), ..Default::default() };
+    let policy = r#"{ "b": [1], "a": [2] }"#;
+    let bytes = encode(&change(policy).create().unwrap());
+    let config: SubscriptionConfig = postcard::from_bytes(&bytes).unwrap();
+    assert_eq!(config.filter_policy.as_ref().unwrap().as_str(), policy);
+    assert_eq!(change(r#"{"a":[2],"b":[1]}"#).differences(&config), []);
+    assert_eq!(change("").differences(&config).len(), 1);
+    assert_eq!(change("").update(&config).unwrap(), SubscriptionConfig::default());
+    assert_eq!(change("[]").update(&config).unwrap_err()[0].field, "filter_policy");
 }

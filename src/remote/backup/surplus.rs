@@ -89,9 +89,11 @@ impl Surplus {
             .collect();
         catalog.0.retain(|key, _| key.0 == Kind::User || is_needed(key) || streams.contains(key));
         for (_, definition) in catalog.0.iter_mut().filter(|(key, _)| !last.0.contains_key(*key)) {
-            // Tags can take many times the memory of their queue.
-            if let Definition::Queue(queue) = definition {
-                queue.tags.clear();
+            // Tags can take many times the memory of their queue or topic.
+            match definition {
+                Definition::Queue(queue) => queue.tags.clear(),
+                Definition::Topic(topic) => topic.tags.clear(),
+                _ => {}
             }
         }
     }

@@ -35,6 +35,15 @@ impl Link {
     }
 }
 
+/// The messages that one attempt has taken off a link's backlog.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Moved {
+    /// The number of messages that were copied, dead-lettered or filtered out.
+    pub count: usize,
+    /// How many of them did not match the filter policy.
+    pub filtered: usize,
+}
+
 /// Where a forwarded message came from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Provenance {

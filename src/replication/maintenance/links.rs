@@ -22,7 +22,7 @@ use tertulia_base::boxed;
 use tertulia_base::clock::Clock as _;
 use tertulia_base::format::FormatLevel;
 use tertulia_base::hlc::Hlc;
-use tertulia_base::ids::LinkId;
+use tertulia_base::ids::{Generation, LinkId, SubscriptionId};
 use tertulia_base::limits::{LINK_HOPS_MAX, RECEIVE_BYTES_MAX};
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::admission::Ingress;
@@ -36,11 +36,12 @@ use tertulia_protocol::message::envelope::{
 use tertulia_protocol::op::{
     Purpose, Reasons, ReleaseOutcome, ReplicaError, SettleAction, SettleItem, StoreOp,
 };
+use tertulia_protocol::policy::TooExpensive;
 use tertulia_protocol::stream::{MessageState, Position};
 use tertulia_security::encryption::{copy_mac, group_hash};
 use tokio::time::Instant;
 
-pub use super::link::{Link, Provenance};
+pub use super::link::{Link, Moved, Provenance};
 
 /// A copy to store in the target, with the position of its original.
 struct LinkCopy {
@@ -54,6 +55,8 @@ struct Batch {
     copies: Vec<LinkCopy>,
     /// The messages that the target can never accept, each with the reason.
     rejected: BTreeMap<Position, Reason>,
+    /// The messages that do not match the subscription's filter policy.
+    filtered: Vec<Position>,
 }
 
 /// What a copy depends on, apart from the link and the stored message.
@@ -119,20 +122,24 @@ impl LinkMover {
         &self,
         link: &Link,
         mut positions: Vec<Position>,
-    ) -> Result<usize, ReplicaError> {
+    ) -> Result<Moved, ReplicaError> {
         let keyed: Vec<KeyedId> = positions.iter().filter_map(|(_, dot)| dot.key()).collect();
         if !keyed.is_empty() {
             let source = link.source.with_new_deadline();
             let winners = self.repairer.stored_on_majority(&source, &keyed).await;
             positions.retain(|(_, dot)| dot.key().is_none_or(|key| winners.contains(&key)));
         }
-        if positions.is_empty() { Ok(0) } else { self.forward(link, positions).await }
+        if positions.is_empty() {
+            Ok(Moved::default())
+        } else {
+            self.forward(link, positions).await
+        }
     }
 
     /// Copies messages from the source to the target, then settles them in the source. Only ready
     /// messages are forwarded, or dead ones if this is a dead-letter link. A message that is too
-    /// large for the target becomes a dead letter of the source. Returns the number of messages
-    /// that were moved or dead-lettered. The others stay as they are.
+    /// large for the target becomes a dead letter of the source, and one that does not match the
+    /// filter policy is settled without a copy. The others stay as they are.
     ///
     /// # Errors
     /// Returns [`ReplicaError`] if the source is deleted or unreadable. Messages are moved in
@@ -143,13 +150,13 @@ impl LinkMover {
         &self,
         link: &Link,
         positions: Vec<Position>,
-    ) -> Result<usize, ReplicaError> {
+    ) -> Result<Moved, ReplicaError> {
         let cell = self.replica.cell(link.source.generation).await?;
         let mut pending = self.filter_movable_messages(link, &cell, &positions).await?;
         if link.ingress() == Ingress::DeadLetter {
             self.add_last_errors(link, &cell, &mut pending).await?;
         }
-        let mut moved = 0;
+        let mut moved = Moved::default();
         let mut result = Ok(());
         let mut blocked_groups = BTreeSet::new();
         while !pending.is_empty() && result.is_ok() {
@@ -162,18 +169,21 @@ impl LinkMover {
                 break;
             }
             let rest = pending.split_off(payloads.len());
-            let Batch { copies, rejected } = self.build_batch(
+            let Batch { copies, rejected, filtered } = self.build_batch(
                 link,
                 &cell,
                 pending.into_iter().zip(payloads),
                 &mut blocked_groups,
             );
-            moved += self.dead_letter_rejected(link, &cell, rejected).await?;
+            self.drop_filtered(link, &filtered).await?;
+            moved.filtered += filtered.len();
+            moved.count += filtered.len();
+            moved.count += self.dead_letter_rejected(link, &cell, rejected).await?;
             let count = copies.len();
             if !copies.is_empty() {
                 match self.move_copies(link, copies).await {
                     Ok(moved_now) => {
-                        moved += moved_now;
+                        moved.count += moved_now;
                         // Later messages must not overtake the ones that were not moved.
                         if moved_now < count && matches!(link.provenance, Provenance::Topic(_)) {
                             break;
@@ -184,8 +194,8 @@ impl LinkMover {
             }
             pending = rest;
         }
-        if moved > 0 {
-            self.compactor.record_forwarded_messages(&cell, link, moved);
+        if moved.count > moved.filtered {
+            self.compactor.record_forwarded_messages(&cell, link, moved.count - moved.filtered);
         }
         result.map(|()| moved)
     }
@@ -270,6 +280,15 @@ impl LinkMover {
         let Some(queue) = target.as_ref().and_then(|it| it.queue()) else {
             return batch;
         };
+        // Read for each batch, because the settings may have changed since the link was built.
+        let found = self.replica.catalog().subscription_by_generation(Generation(link.reader.0));
+        let subscription = found.as_ref().and_then(|(_, record)| record.subscription());
+        let is_delivery = link.ingress() == Ingress::Link && link.reader != SubscriptionId::QUEUE;
+        let settings = subscription.filter(|_| is_delivery).map(|it| &it.config);
+        if is_delivery && settings.is_none() {
+            // Without the record, it is unknown which messages the queue should get.
+            return batch;
+        }
         let policy = link.ingress().policy();
         let bytes_max = policy.message_bytes_max(queue.config.max_message_bytes);
         let delay_ms = policy.default_delay_ms(queue.config.delay_seconds);
@@ -287,7 +306,20 @@ impl LinkMover {
                 Payload::Found(_) | Payload::Skipped => None,
             };
             let count = batch.copies.len();
+            let is_accepted = match (settings, &decrypted) {
+                (Some(settings), Some(Some((content, _)))) => settings.accepts(content),
+                _ => Ok(true),
+            };
             match decrypted {
+                _ if is_accepted == Ok(false) => {
+                    batch.filtered.push(position);
+                    continue;
+                }
+                _ if is_accepted == Err(TooExpensive) => {
+                    let remedy =
+                        "simplify the policy and redrive the message, or delete the message";
+                    batch.rejected.insert(position, Reason(format!("{TooExpensive}; {remedy}")));
+                }
                 Some(Some((content, _))) if content.size() > bytes_max => {
                     let reason = format!(
                         "the message has {} bytes, but the target queue's max_message_bytes is \
@@ -320,6 +352,23 @@ impl LinkMover {
             tracing::warn!(%stream, limit = LINK_HOPS_MAX, "skipped messages that exceeded the link hop limit; check for a forwarding loop");
         }
         batch
+    }
+
+    /// Settles messages without copying them. Fails unless all are settled, because one that stays
+    /// may match a later policy, and must not be overtaken.
+    async fn drop_filtered(&self, link: &Link, positions: &[Position]) -> Result<(), ReplicaError> {
+        if positions.is_empty() {
+            return Ok(());
+        }
+        let items = positions.iter().map(|at| unleased_item(*at, SettleAction::Remove)).collect();
+        let outcomes = self.settlements.settle(&link.source, link.reader, items, false).await;
+        let count = outcomes.iter().filter(|it| **it == SettleOutcome::Done).count();
+        metrics::counter!("tertulia_messages_filtered_total").increment(count as u64);
+        match outcomes.into_iter().find(|it| *it != SettleOutcome::Done) {
+            Some(SettleOutcome::Rejected(error)) => Err(error),
+            Some(_) => Err(ReplicaError::Overloaded),
+            None => Ok(()),
+        }
     }
 
     /// Releases messages as poison, as any consumer would that cannot process them. Returns how

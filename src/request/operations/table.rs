@@ -369,6 +369,9 @@ operations! {
         body etag [200 "The updated topic."]
         [FORBIDDEN, TOPIC_NOT_FOUND, PRECONDITION_FAILED]
         "Omitted fields are left unchanged. `replicas` cannot be changed.";
+    update_topic_tags PATCH "/v1/topics/{topic}/tags" topics TopicPermission("manage");
+        body etag [200 "The updated topic."] [FORBIDDEN, TOPIC_NOT_FOUND, PRECONDITION_FAILED]
+        "Other tags are left unchanged, even if they are being changed concurrently.";
     delete_topic DELETE "/v1/topics/{topic}" topics TopicOwner;
         [204 "The topic, its subscriptions and their unsettled messages were deleted."]
         [NOT_OWNER, TOPIC_NOT_FOUND, NOT_EMPTY, PRECONDITION_FAILED]

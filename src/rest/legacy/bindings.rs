@@ -6,7 +6,7 @@
 use super::responses::MomError;
 use tertulia_broker::error::BrokerError;
 use tertulia_broker::object::EXCHANGE_PREFIX;
-use tertulia_broker::{Broker, Caller, Entry, SubscriptionChange, TopicChange};
+use tertulia_broker::{Broker, Caller, Entry, SubscriptionChange, TopicDeclaration};
 use tertulia_protocol::record::{Permission, Queue};
 
 /// Returns the name of the topic that backs an exchange.
@@ -100,11 +100,9 @@ pub(super) async fn ensure_exchange(
         // An existing topic keeps the permissions that its owner set.
         Ok(_) | Err(BrokerError::Forbidden { .. }) => {}
         Err(BrokerError::TopicNotFound) => {
-            let change = TopicChange::default();
-            let permissions = [Permission::Publish, Permission::Subscribe];
-            was_created(
-                broker.objects.declare_topic(caller, &topic, change, None, &permissions).await,
-            )?;
+            let public_permissions = vec![Permission::Publish, Permission::Subscribe];
+            let declaration = TopicDeclaration { public_permissions, ..Default::default() };
+            was_created(broker.objects.declare_topic(caller, &topic, declaration).await)?;
         }
         Err(other) => return Err(other.into()),
     }

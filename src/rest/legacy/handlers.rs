@@ -11,7 +11,7 @@ use tertulia_base::limits;
 use tertulia_broker::error::BrokerError;
 use tertulia_broker::{
     self as broker, Body, Broker, Caller, Credential, DeletionOutcome, Durability, MessagePolicy,
-    OutgoingMessage, QueueChange, SendStatus, SessionOptions, Source, TopicChange,
+    OutgoingMessage, QueueChange, SendStatus, SessionOptions, Source, TopicDeclaration,
 };
 use tertulia_dto::problem;
 use tertulia_protocol::record::Permission;
@@ -168,10 +168,9 @@ impl UserCall<'_> {
     async fn create_topic(&self) -> RouteResult {
         let name = self.topic();
         // As in the original API, any user may subscribe, but only the owner may publish.
-        let change = TopicChange::default();
-        let permissions = [Permission::Subscribe];
-        let result =
-            self.broker.objects.declare_topic(self.caller, name, change, None, &permissions).await;
+        let public_permissions = vec![Permission::Subscribe];
+        let declaration = TopicDeclaration { public_permissions, ..Default::default() };
+        let result = self.broker.objects.declare_topic(self.caller, name, declaration).await;
         let conflict = || MomError::new(403, format!("Ya existe un tópico con el nombre {name}."));
         require_created(result, conflict)?;
         Ok(MomResponse::new(format!("El tópico {name} está listo.")))

@@ -1,6 +1,7 @@
 //! Creating, listing, getting, updating and deleting topics, and managing their grants.
 
 use poem_openapi::OpenApi;
+use tertulia_broker::TopicDeclaration;
 use tertulia_dto::convert::{FromBroker, IntoBroker, to_page};
 use tertulia_dto::problem::Problem;
 use tertulia_dto::topics::topic_view;
@@ -10,6 +11,7 @@ use tertulia_request::params::{
     Cursor, GranteeSegment, IfMatch, Limit, Owner, Path, Prefix, Query, TopicSegment,
 };
 use tertulia_types::grants::{GrantPage, GrantRequest, GrantView};
+use tertulia_types::queues::TagChange;
 use tertulia_types::topics::{
     TopicConfig, TopicDeletionMode, TopicInclude, TopicPage, TopicStats, TopicView,
 };
@@ -33,10 +35,10 @@ impl TopicRoutes {
     ) -> Result<JsonResponse<TopicView>, Problem> {
         let broker = &auth.app.broker;
         let change = body.0.into_broker();
-        let (created, entry) = broker
-            .objects
-            .declare_topic(&auth.caller, &topic.0.0, change, owner.text(), &[])
-            .await?;
+        let owner = owner.text().map(str::to_owned);
+        let declaration = TopicDeclaration { change, owner, ..TopicDeclaration::default() };
+        let (created, entry) =
+            broker.objects.declare_topic(&auth.caller, &topic.0.0, declaration).await?;
         let view = topic_view(broker, &auth.caller, entry);
         Ok(JsonResponse::put(created, view).etag(|view| &view.etag))
     }
@@ -113,6 +115,27 @@ impl TopicRoutes {
         let change = body.0.into_broker();
         let entry =
             broker.objects.update_topic(&auth.caller, name, change, if_match.etag()).await?;
+        let view = topic_view(broker, &auth.caller, entry);
+        Ok(JsonResponse::ok(view).etag(|view| &view.etag))
+    }
+
+    /// Set and remove a topic's tags
+    #[oai(path = "/topics/:topic/tags", method = "patch", operation_id = "update_topic_tags")]
+    async fn update_tags(
+        &self,
+        auth: Auth,
+        /// The topic name.
+        topic: Path<TopicSegment>,
+        /// Perform the operation only if the current etag matches this value.
+        #[oai(name = "If-Match")]
+        if_match: IfMatch,
+        body: JsonBody<TagChange>,
+    ) -> Result<JsonResponse<TopicView>, Problem> {
+        let broker = &auth.app.broker;
+        let name = &topic.0.0;
+        let change = body.0.into_broker();
+        let entry =
+            broker.objects.update_topic_tags(&auth.caller, name, change, if_match.etag()).await?;
         let view = topic_view(broker, &auth.caller, entry);
         Ok(JsonResponse::ok(view).etag(|view| &view.etag))
     }

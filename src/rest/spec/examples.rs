@@ -34,7 +34,9 @@ pub fn request(operation: &str) -> Option<&'static str> {
         "create_api_key" => r#"{"name": "laptop"}"#,
         "put_queue" => "{}",
         "update_queue" => r#"{"lease_seconds": 60}"#,
-        "update_queue_tags" => r#"{"set": {"team": "billing"}, "remove": ["draft"]}"#,
+        "update_queue_tags" | "update_topic_tags" => {
+            r#"{"set": {"team": "billing"}, "remove": ["draft"]}"#
+        }
         "put_queue_grant" => r#"{"permissions": ["send", "receive"]}"#,
         "put_pattern_grant" => r#"{"permissions": ["send", "publish"]}"#,
         "put_reservation" => r#"{"owner": "alice"}"#,

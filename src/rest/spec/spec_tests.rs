@@ -187,6 +187,7 @@ fn request_examples_are_accepted() {
     assert_accepted::<grants::GrantRequest>("put_queue_grant");
     assert_accepted::<topics::TopicConfig>("put_topic");
     assert_accepted::<topics::TopicConfig>("update_topic");
+    assert_accepted::<queues::TagChange>("update_topic_tags");
     assert_accepted::<grants::GrantRequest>("put_topic_grant");
     assert_accepted::<subscriptions::SubscriptionConfig>("put_subscription");
     assert_accepted::<subscriptions::SubscriptionConfig>("update_subscription");

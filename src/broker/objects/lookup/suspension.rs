@@ -6,6 +6,9 @@ use crate::object::Object as _;
 use crate::{BrokerError, BrokerResult};
 use tertulia_protocol::record::{Permission, Subscription, Topic};
 
+const NOT_IN_POLICY: &str = "the target queue's policy does not allow this topic; add the topic to \
+                             the policy to resume delivery";
+
 impl Lookup {
     /// Returns the human-readable reason why delivery is suspended, or `None` if the subscription
     /// is active. The result depends on the creator's current permissions, not on those at creation
@@ -44,12 +47,13 @@ impl Lookup {
                  recreate the subscription with another queue",
             );
         };
-        let can_send =
-            self.access.user_has(subscription.owner, &target.name, queue, Permission::Send);
-        (!can_send).then_some(
-            "the subscription's creator lacks the `send` permission on the target queue; \
-             grant it to resume delivery",
-        )
+        if !self.access.user_has(subscription.owner, &target.name, queue, Permission::Send) {
+            return Some(
+                "the subscription's creator lacks the `send` permission on the target queue; \
+                 grant it to resume delivery",
+            );
+        }
+        (!queue.config.allows_topic(topic_name)).then_some(NOT_IN_POLICY)
     }
 
     /// Rejects settings that would suspend an OIDC user's subscription at once. The broker has no
@@ -60,7 +64,9 @@ impl Lookup {
         subscription: &Subscription,
     ) -> BrokerResult<()> {
         if self.access.is_oidc_user(subscription.owner)
-            && self.suspension_reason_by_name(topic, subscription).is_some()
+            && self
+                .suspension_reason_by_name(topic, subscription)
+                .is_some_and(|it| it != NOT_IN_POLICY)
         {
             let action = "authorize `deliver_to` or `dead_letter_queue` on a subscription unless \
                           the owner has also granted the permissions to its user";

@@ -2,7 +2,7 @@
 
 use super::Subscriptions;
 use crate::object::record_name;
-use crate::{BrokerError, BrokerResult, Caller};
+use crate::{Body, BrokerError, BrokerResult, Caller, Content};
 use std::collections::BTreeMap;
 use tertulia_base::boxed;
 use tertulia_protocol::filter::{KeyCache, Matcher};
@@ -15,6 +15,10 @@ pub struct FilterTest {
     pub routing_key: Option<String>,
     /// The message's attributes.
     pub attributes: BTreeMap<String, String>,
+    /// The types of the attributes that are not plain strings.
+    pub attribute_types: BTreeMap<String, String>,
+    /// The message's body.
+    pub body: String,
     /// An extra filter, which need not belong to any subscription.
     pub filter: Option<Filter>,
 }
@@ -41,6 +45,11 @@ impl Subscriptions {
             let key = test.routing_key.as_deref();
             !matcher.matches(key, &test.attributes, &mut KeyCache::new()).is_empty()
         };
+        let content = Content {
+            attributes: test.attributes.clone(),
+            attribute_types: test.attribute_types.clone(),
+            ..Content::new(Body::Binary(test.body.clone().into()))
+        };
         let mut names = Vec::new();
         // Compile one filter at a time, because a thousand large filters together would use tens of
         // megabytes.
@@ -48,10 +57,13 @@ impl Subscriptions {
             caller,
             &self.lookup.get_object::<Topic>(caller, topic).await?.record,
         ) {
-            if record.subscription().is_some_and(|it| is_match(&it.filter)) {
+            if record
+                .subscription()
+                .is_some_and(|it| is_match(&it.filter) && it.config.accepts(&content) == Ok(true))
+            {
                 names.push(record_name(&key).split_off(topic.len() + 1));
             }
-            tokio::task::coop::consume_budget().await;
+            tokio::task::yield_now().await;
         }
         Ok((names, test.filter.as_ref().map(is_match)))
     }

@@ -1,0 +1,50 @@
+//! The policy languages of Amazon SNS and SQS, as far as the broker enforces them.
+//!
+//! A policy is a setting, and is parsed whenever its record is decoded. A parser must therefore keep
+//! accepting every text that a release has accepted, and new syntax needs a new format level.
+
+mod arn;
+mod filter;
+mod queue;
+mod redrive;
+#[cfg(test)]
+mod tests;
+
+pub use filter::{FilterPolicy, TooExpensive};
+pub use queue::{ACCOUNT_ID, QueuePolicy};
+pub use redrive::RedriveAllowPolicy;
+
+use serde_json::Value;
+
+type Object = serde_json::Map<String, Value>;
+
+/// The length at which an error message cuts off the input that it quotes.
+const QUOTED_CHARS_MAX: usize = 64;
+
+fn parse_object(text: &str) -> Result<Object, String> {
+    match serde_json::from_str(text) {
+        Ok(Value::Object(object)) => Ok(object),
+        Ok(_) => Err("must be a JSON object".to_owned()),
+        Err(error) => Err(format!("must be a JSON object ({error})")),
+    }
+}
+
+fn reject_unknown_fields(object: &Object, known: &[&str]) -> Result<(), String> {
+    match object.keys().find(|key| !known.contains(&key.as_str())) {
+        Some(key) => Err(format!("{} is not supported; use only {}", quote(key), known.join(", "))),
+        None => Ok(()),
+    }
+}
+
+/// Returns the elements of an array, or any other value as the only element.
+fn one_or_many(value: &Value) -> &[Value] {
+    match value {
+        Value::Array(values) => values,
+        value => std::slice::from_ref(value),
+    }
+}
+
+fn quote(text: &str) -> String {
+    let start: String = text.chars().take(QUOTED_CHARS_MAX).collect();
+    format!("`{}`", start.escape_debug())
+}
