@@ -13,6 +13,7 @@ mod frames;
 mod gossip;
 mod intervals;
 mod names;
+mod policies;
 mod receipts;
 mod sqs;
 
@@ -24,15 +25,17 @@ use tertulia_security::{ClusterSecret, Keys};
 type CheckFn = fn(&[u8]);
 
 /// The name and the check function of each fuzz target.
-pub const TARGETS: [(&str, CheckFn); 11] = [
+pub const TARGETS: [(&str, CheckFn); 13] = [
     ("bodies", bodies::check),
     ("config", config::check),
     ("cursors", cursors::check),
+    ("filter_policies", policies::check_filter),
     ("filters", filters::check),
     ("frames", frames::check),
     ("gossip", gossip::check),
     ("intervals", intervals::check),
     ("names", names::check),
+    ("queue_policies", policies::check_queue),
     ("receipts", receipts::check),
     ("sqs_json", sqs::check_json),
     ("sqs_query", sqs::check_query),
