@@ -104,7 +104,7 @@ def test_wrong_credentials(node, key, signed, expires):
                              ({"access_key_id": other["access_key_id"]}, MISMATCH),
                              ({"access_key_id": "TK" + "0" * 32}, UNKNOWN_KEY), ({"access_key_id": "AKIA"}, UNKNOWN_KEY)]:
         assert send(node, sign(node.url, key | change, LIST, expires=expires)) == expected, change
-    assert result(signed.request("GET", LIST, expires=expires, service="sns")) == MISMATCH
+    assert result(signed.request("GET", LIST, expires=expires, service="sns")) == (400, "InvalidAction")
     assert node.client().request("GET", "/v1/queues", headers={"authorization": f"Bearer {key['secret_access_key']}"}).status == 401
 
 
