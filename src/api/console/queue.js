@@ -13,7 +13,7 @@ import { Schedules } from "./schedules.js";
 import { MessageSearch } from "./search.js";
 import { openSendMessage } from "./send.js";
 import { dangerCard, Grants, permissionBadges, QUEUE_SETTINGS, settingsCard } from "./settings.js";
-import { SUBSCRIPTION_SETTINGS, tagsCard } from "./settings.js";
+import { LINK_SETTINGS, SUBSCRIPTION_SETTINGS, tagsCard } from "./settings.js";
 import { loadSource, sourceHref, targetQueue } from "./source.js";
 import { isOwner, state, useLoad } from "./state.js";
 import { movedDeadLettersLink } from "./stats.js";
@@ -21,12 +21,14 @@ import { enumLabel, t } from "./text.js";
 import { openMove } from "./transfer.js";
 import { Webhook } from "./webhook.js";
 import { SourceWorkers } from "./workers.js";
-/** @import { SubscriptionFilter } from "tertulia-api" */
+/** @import { SubscriptionConfig } from "tertulia-api" */
 /** @import { Source } from "./source.js" */
 
-/** @param {SubscriptionFilter | undefined} filter */
-export function filterView({ routing_key: key = "", attributes = {} } = {}) {
+/** @param {SubscriptionConfig} config */
+export function filterView({ filter = {}, filter_policy: policy }) {
+  const { routing_key: key = "", attributes = {} } = filter;
   const conditions = [key, ...Object.entries(attributes).map(([name, value]) => `${name}=${value}`)].filter(Boolean);
+  if (policy) conditions.push(t("setting.filter_policy"));
   if (conditions.length === 0) return t("filter.all");
   return html`<div class="inline-list">${conditions.map(chip)}</div>`;
 }
@@ -151,7 +153,7 @@ function queueSummaryTab(source) {
       [t("created"), timestamp(view.created_at)],
       [t("consumersWaiting"), view.stats?.consumers_waiting],
       [t("counts"), t(view.stats?.approximate ? "counts.estimated" : "counts.exact")],
-      [t("filter"), "topic" in view && filterView(view.config.filter)],
+      [t("filter"), "topic" in view && filterView(view.config)],
       [t("deliversTo"), "topic" in view && view.config.deliver_to && link(view.config.deliver_to)],
       [t("setting.dead_letter_queue"), view.config.dead_letter_queue && link(view.config.dead_letter_queue)],
       [t("sources"), links && html`<div class="inline-list">${links}</div>`],
@@ -169,8 +171,10 @@ function queueSettingsTab(source) {
     : () => openDeleteQueue(view.name);
   // A subscription is visible only to its creator and the topic's owner, and both can delete it.
   const canDelete = !queue || isOwner(view);
-  return html`${settingsCard(queue ? QUEUE_SETTINGS : SUBSCRIPTION_SETTINGS, view, save)}
-    ${!("topic" in view) && tagsCard(view)}
+  const isLink = "topic" in view && view.config.deliver_to;
+  const subscriptionSettings = SUBSCRIPTION_SETTINGS.filter((row) => isLink || !LINK_SETTINGS.includes(row));
+  return html`${settingsCard(queue ? QUEUE_SETTINGS : subscriptionSettings, view, save)}
+    ${!("topic" in view) && tagsCard("queue", view)}
     ${dangerCard([
       can("manage") && [t("purge.lead"), button(t("purge"), () => openPurge(source), "danger")],
       canDelete && [

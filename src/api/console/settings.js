@@ -6,6 +6,7 @@ import { html } from "./lib.js";
 import { useLoad } from "./state.js";
 import { enumLabel, formatBytes, formatDuration, formatNumber, t } from "./text.js";
 /** @import { GrantView, Permission, QueueConfig, QueueView, SubscriptionConfig, TopicConfig } from "tertulia-api" */
+/** @import { TopicView } from "tertulia-api" */
 /** @import { FormValues } from "./forms.js" */
 /** @import { View } from "./lib.js" */
 /** @import { Loaded } from "./state.js" */
@@ -18,7 +19,7 @@ import { enumLabel, formatBytes, formatDuration, formatNumber, t } from "./text.
  * @template {Setting} [S=Setting]
  * @typedef {object} SettingRow
  * @property {S} name
- * @property {"seconds" | "bytes" | "count" | "flag" | "queue" | "choice"} kind
+ * @property {"seconds" | "bytes" | "count" | "flag" | "queue" | "choice" | "text" | "json"} kind
  * @property {boolean} immutable
  * @property {number} [min]
  * @property {number} [max]
@@ -40,6 +41,9 @@ export const QUEUE_SETTINGS = formSettings("QueueConfig");
 export const TOPIC_SETTINGS = formSettings("TopicConfig");
 /** @type {SettingRow<Setting & keyof SubscriptionConfig>[]} */
 export const SUBSCRIPTION_SETTINGS = formSettings("SubscriptionConfig");
+/** The settings that only a subscription with `deliver_to` can have. */
+export const LINK_SETTINGS = SUBSCRIPTION_SETTINGS.filter((row) =>
+  ["filter_policy", "filter_policy_scope", "envelope"].includes(row.name));
 
 /**
  * @param {SettingRow} row
@@ -49,6 +53,8 @@ function settingField({ name, kind, min = 0, max = 0, values = [] }, config) {
   const [value, label, hint] = [config[name], t(`setting.${name}`), t(`hint.${name}`)];
   if (typeof value === "boolean" || kind === "flag") return checkField(name, label, { hint, checked: value === true });
   if (kind === "queue") return field(name, label, { hint, value, input: { pattern: NAME_PATTERN } });
+  if (kind === "text") return field(name, label, { hint, value });
+  if (kind === "json") return field(name, label, { hint, value, rows: 5 });
   if (kind === "choice") {
     return field(name, label, { hint, value, options: values.map((option) => [option, enumLabel(name, option)]) });
   }
@@ -80,6 +86,10 @@ export function readSettings(rows, values, config = {}) {
     if (kind === "flag") return values.has(name) === Boolean(config[name]) ? undefined : values.has(name);
     // An empty string clears the setting.
     if (kind === "queue") return values.optional(name) ?? (config[name] && "");
+    if (kind === "text" || kind === "json") {
+      const text = values.optional(name) ?? "";
+      return text === String(config[name] ?? "").trim() ? undefined : text;
+    }
     return kind === "choice" ? values.optional(name) : values.number(name);
   }
   const changed = rows.filter((row) => read(row) !== undefined && read(row) !== config[row.name]);
@@ -94,6 +104,8 @@ function settingValue({ name, kind }, config) {
   const value = config[name];
   if (kind === "flag") return t(value ? "yes" : "no");
   if (kind === "queue") return value ? html`<a href="#/queues/${value}">${value}</a>` : t("none");
+  if (kind === "text") return value || t("none");
+  if (kind === "json") return value ? html`<pre class="snippet">${value}</pre>` : t("none");
   if (kind === "choice") return enumLabel(name, String(value));
   // A size or a count of 0 turns a limit off; a duration of 0 turns the feature off.
   if (!value) return t(kind === "seconds" ? "none" : "noLimit");
@@ -141,10 +153,17 @@ export function settingsCard(rows, { name, config, etag }, save) {
       <dd>${settingValue(row, config)}</dd></div>`)}</dl>`);
 }
 
-/** @param {QueueView} view */
-export function tagsCard({ name: queue, tags = {}, my_permissions: permissions }) {
+/**
+ * @param {"queue" | "topic"} kind
+ * @param {QueueView | TopicView} view
+ */
+export function tagsCard(kind, { name, tags = {}, my_permissions: permissions }) {
   /** @param {{set?: Record<string, string>, remove?: string[]}} body */
-  const save = (body) => call("patch", "/v1/queues/{queue}/tags", { path: { queue }, body }).then(() => t("saved"));
+  async function save(body) {
+    if (kind === "queue") await call("patch", "/v1/queues/{queue}/tags", { path: { queue: name }, body });
+    else await call("patch", "/v1/topics/{topic}/tags", { path: { topic: name }, body });
+    return t("saved");
+  }
   /** @param {string} [key] */
   const edit = (key) => showForm({
     title: key ? t("tag.of", { key }) : t("tag.new"),
@@ -156,7 +175,7 @@ export function tagsCard({ name: queue, tags = {}, my_permissions: permissions }
   /** @param {string} key */
   const remove = (key) => showForm({
     title: t("tag.of", { key }),
-    text: t("tag.removeText", { name: queue }),
+    text: t("tag.removeText", { name }),
     confirm: t("tag.remove"),
     danger: true,
     run: () => save({ remove: [key] }),

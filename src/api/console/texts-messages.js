@@ -412,6 +412,12 @@ export const MESSAGES_TEXTS = {
     "Comprueba qué suscripciones recibirían un mensaje. No se publica nada.",
   ],
   "filterTest.message": ["Test message", "Mensaje de prueba"],
+  "filterTest.bodyHint": ["Only filter policies use the body.", "Solo las políticas de filtro usan el cuerpo."],
+  "filterTest.types": ["Attribute types", "Tipos de los atributos"],
+  "filterTest.typesHint": [
+    "One per line, such as price=Number. The default is String.",
+    "Uno por línea, como precio=Number. El predeterminado es String.",
+  ],
   "filterTest.filter": ["New filter (optional)", "Filtro nuevo (opcional)"],
   "filterTest.run": ["Run test", "Ejecutar prueba"],
   "filterTest.matches": ["The new filter matches this message.", "El filtro nuevo coincide con este mensaje."],

@@ -9,6 +9,7 @@ import { filterView } from "./queue.js";
 import { Schedules } from "./schedules.js";
 import { openSendMessage } from "./send.js";
 import { dangerCard, Grants, permissionBadges, settingsCard, TOPIC_SETTINGS } from "./settings.js";
+import { LINK_SETTINGS, readSettings, settingsFields, tagsCard } from "./settings.js";
 import { sourceHref } from "./source.js";
 import { isOwner, useLoad } from "./state.js";
 import { deadLettersCell } from "./stats.js";
@@ -36,16 +37,18 @@ const openCreateSubscription = ({ name: topic, config }) => showForm({
     ${Boolean(config.keep_seconds) && field("start_at", t("subscription.startAt"), {
       hint: t("subscription.startAtHint"),
       input: { type: "datetime-local", step: 1 },
-    })}`,
+    })}
+    <details><summary>${t("settings.link")}</summary>${settingsFields(LINK_SETTINGS)}</details>`,
   confirm: t("create"),
   async run(values) {
     const subscription = values.text("name");
     const start = values.has("earliest") ? "earliest" : undefined;
     const time = values.optional("start_at");
     const start_at = time && new Date(time).toISOString();
+    const settings = readSettings(LINK_SETTINGS, values, { filter_policy_scope: "attributes" });
     await call("put", "/v1/topics/{topic}/subscriptions/{subscription}", {
       path: { topic, subscription },
-      body: { filter: readFilter(values), deliver_to: values.optional("deliver_to"), start, start_at },
+      body: { filter: readFilter(values), deliver_to: values.optional("deliver_to"), start, start_at, ...settings },
     });
     return t("create.done", { name: subscription });
   },
@@ -95,7 +98,7 @@ function Subscriptions({ view }) {
         ${row.status === "starting" && badge(t("subscription.starting"), "warn")}
         ${row.status === "blocked" && badge(t("subscription.blocked"), "bad")}
         ${row.status === "suspended" && badge(t("suspended"), "bad")}</div>` },
-      { head: t("filter"), style: "wide", cell: (row) => filterView(row.config.filter) },
+      { head: t("filter"), style: "wide", cell: (row) => filterView(row.config) },
       { head: t("deliversTo"), style: "wide", cell: ({ config: { deliver_to: to } }) =>
         (to ? html`<a href=${sourceHref(to)}>${to}</a>` : html`<span class="muted">–</span>`) },
       column("ready", "number"), column("leased", "number wide"), column("retrying", "number wide"),
@@ -109,8 +112,13 @@ function FilterTest({ topic }) {
   const [result, setResult] = useState(/** @type {FilterTestResult | null} */ (null));
   const { busy, error, submit } = useSubmit(async (values) => {
     setResult(null);
-    const message = { routing_key: values.optional("routing_key"), attributes: values.pairs("attributes") };
-    const body = { ...message, filter: readFilter(values) };
+    const body = {
+      routing_key: values.optional("routing_key"),
+      attributes: values.pairs("attributes"),
+      attribute_types: values.pairs("attribute_types"),
+      body: values.optional("body"),
+      filter: readFilter(values),
+    };
     setResult(await call("post", "/v1/topics/{topic}/filter-tests", { path: { topic }, body }));
   });
   const { subscriptions: names = [], filter_matches: matches } = result ?? {};
@@ -118,7 +126,9 @@ function FilterTest({ topic }) {
     <form class="stack padded" onSubmit=${submit} onInput=${() => setResult(null)}>
       ${fieldset(t("filterTest.message"), html`<div class="pairs">
         ${field("routing_key", t("routingKey"), { hint: t("routingKey.hint") })}
-        ${field("attributes", t("attributes"), { rows: 2, hint: t("attributes.hint") })}</div>`)}
+        ${field("attributes", t("attributes"), { rows: 2, hint: t("attributes.hint") })}
+        ${field("body", t("body"), { rows: 2, hint: t("filterTest.bodyHint") })}
+        ${field("attribute_types", t("filterTest.types"), { rows: 2, hint: t("filterTest.typesHint") })}</div>`)}
       ${fieldset(t("filterTest.filter"), filterFields())}
       <div>${submitButton(t("filterTest.run"), busy)}</div>
       ${errorAlert(error)}
@@ -166,6 +176,7 @@ function topicSettingsTab(view) {
   const deleteButton = button(t("topic.delete"), () => openDeleteTopic(topic), "danger");
   return html`${settingsCard(TOPIC_SETTINGS, view, view.my_permissions.includes("manage") && ((body, etag) =>
     call("patch", "/v1/topics/{topic}", { path: { topic }, body, header: { "If-Match": etag } })))}
+  ${tagsCard("topic", view)}
   ${dangerCard([isOwner(view) && [t("topic.deleteLead"), deleteButton]])}`;
 }
 

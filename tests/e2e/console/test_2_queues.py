@@ -356,6 +356,34 @@ def test_replay(admin_tab, api):
     api("DELETE", "topics/audit")
 
 
+def test_filter_policy_and_topic_tags(admin_tab, api):
+    api("PUT", "topics/sales", {})
+    api("PUT", "queues/large-sales", {})
+    policy, subscription = '{"total": [{"numeric": [">", 100]}]}', "topics/sales/subscriptions/large"
+    admin_tab.go("topics/sales", "sales")
+    admin_tab.open_dialog("New subscription", {"Name": "large", "Target queue": "large-sales"})
+    admin_tab.scope().get_by_text("Settings for delivery to a queue").click()
+    admin_tab.fill({"Filter policy": policy})
+    admin_tab.audit("filter-policy-form")
+    admin_tab.submit("Create", "Created large.")
+    admin_tab.select_tab("Settings")
+    admin_tab.open_dialog("Add tag", {"Key": "team", "Value": "shop"})
+    admin_tab.submit("Save", "Saved.")
+    assert api("GET", "topics/sales")["tags"] == {"team": "shop"}
+    admin_tab.select_tab("Summary")
+    admin_tab.click_link("large")
+    admin_tab.expect_text("Consumers waiting")
+    admin_tab.select_tab("Settings")
+    admin_tab.expect_text(policy)
+    admin_tab.audit("filter-policy")
+    admin_tab.open_dialog("Edit settings", {"Filter policy": ""})
+    admin_tab.submit("Save", "Saved.")
+    assert "filter_policy" not in api("GET", subscription)["config"]
+    admin_tab.go("topics", "Topics")
+    api("DELETE", "topics/sales")
+    api("DELETE", "queues/large-sales")
+
+
 def test_subscriptions(admin_tab, api):
     sports = "topics/news/subscriptions/sports"
     api.fail_messages(sports, 1, "offside")
