@@ -16,11 +16,12 @@ from ._values import Duration, body_fields, check_options, encode, timestamp, wh
 IMMUTABLE_SETTINGS = {"deliver_to", "filter", "ordering", "replicas", "start", "start_at"}
 # Only for suggestions. The broker decides what is valid, because a newer one has more settings.
 _SETTINGS = """
-    backoff_max_seconds backoff_min_seconds content_dedup dead_letter_expired
-    dead_letter_on_receive dead_letter_queue dedup_scope dedup_window_seconds delay_seconds
-    deliver_to filter idle_seconds keep_seconds lease_seconds max_bytes max_failures max_in_flight
-    max_in_flight_per_group max_message_bytes max_renewal_seconds ordering paused
-    rate_limit_messages rate_limit_seconds replicas retention_seconds start start_at wait_seconds
+    backoff_max_seconds backoff_min_seconds content_dedup dead_letter_expired dead_letter_on_receive
+    dead_letter_queue dedup_scope dedup_window_seconds delay_seconds deliver_to display_name
+    envelope filter filter_policy filter_policy_scope idle_seconds keep_seconds lease_seconds
+    max_bytes max_failures max_in_flight max_in_flight_per_group max_message_bytes
+    max_renewal_seconds ordering paused policy rate_limit_messages rate_limit_seconds
+    redrive_allow_policy replicas retention_seconds start start_at wait_seconds
 """
 
 

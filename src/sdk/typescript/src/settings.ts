@@ -24,6 +24,7 @@ const DELIVERY_NUMBERS = [
   "idleSeconds",
 ] as const;
 const DELIVERY_SETTINGS = [...DELIVERY_NUMBERS, "ordering", "deadLetterQueue", "paused"] as const;
+const LINK_SETTINGS = ["deliverTo", "filterPolicy", "filterPolicyScope", "envelope"] as const;
 
 /** The settings that cannot be changed after creation, as the broker names them. */
 export const IMMUTABLE_SETTINGS = [
@@ -56,12 +57,17 @@ export interface QueueConfig extends Owned, DeliveryConfig, Numbers<typeof STORA
   waitSeconds?: number;
   deadLetterExpired?: boolean;
   deadLetterOnReceive?: boolean;
+  /** An SQS access policy, as JSON text. */
+  policy?: string;
+  /** An SQS redrive allow policy, as JSON text. */
+  redriveAllowPolicy?: string;
   contentDedup?: boolean;
   dedupScope?: "sender" | "queue" | "group";
 }
 
 export interface TopicConfig extends Owned, Numbers<typeof STORAGE_NUMBERS> {
   keepSeconds?: number;
+  displayName?: string;
 }
 
 export interface SubscriptionConfig extends DeliveryConfig {
@@ -69,6 +75,10 @@ export interface SubscriptionConfig extends DeliveryConfig {
   start?: "new" | "earliest";
   startAt?: Date;
   deliverTo?: string;
+  /** An SNS filter policy, as JSON text. Like the next two settings, it requires `deliverTo`. */
+  filterPolicy?: string;
+  filterPolicyScope?: "attributes" | "body";
+  envelope?: boolean;
 }
 
 export interface ScheduleConfig extends Pick<PublishOptions, (typeof MESSAGE_OPTIONS)[number]> {
@@ -90,6 +100,8 @@ export function encodeQueue(config: QueueConfig): object {
     "waitSeconds",
     "deadLetterExpired",
     "deadLetterOnReceive",
+    "policy",
+    "redriveAllowPolicy",
     "contentDedup",
     "dedupScope",
     "owner",
@@ -98,12 +110,12 @@ export function encodeQueue(config: QueueConfig): object {
 }
 
 export function encodeTopic(config: TopicConfig): object {
-  checkOptions("ensureTopic", config, [...STORAGE_NUMBERS, "keepSeconds", "owner"]);
+  checkOptions("ensureTopic", config, [...STORAGE_NUMBERS, "keepSeconds", "displayName", "owner"]);
   return encode({ ...config, owner: undefined });
 }
 
 export function encodeSubscription(config: SubscriptionConfig): object {
-  const names = [...DELIVERY_SETTINGS, "filter", "start", "startAt", "deliverTo"] as const;
+  const names = [...DELIVERY_SETTINGS, "filter", "start", "startAt", ...LINK_SETTINGS] as const;
   checkOptions("ensureSubscription", config, names);
   const { filter } = config;
   if (filter) checkOptions("filter", filter, ["routingKey", "attributes"]);
