@@ -290,3 +290,18 @@ async fn tombstones_count_against_the_share_of_their_last_owner() {
     assert_eq!(used(), before);
     create_and_delete_key(&ana).await.unwrap();
 }
+
+#[tokio::test]
+async fn a_filter_policy_is_charged_with_its_parsed_form() {
+    let (broker, ana, _) = setup().await;
+    replica(&broker).store().format().raise(FormatLevel::V0_3).unwrap();
+    let subscribe = async |name: &str, values: usize| {
+        let mut change =
+            SubscriptionChange { deliver_to: Some("ana".into()), ..Default::default() };
+        let list = vec!["1"; values].join(",");
+        change.delivery.filter_policy = Some(format!(r#"{{"k":[{{"anything-but":[{list}]}}]}}"#));
+        broker.subscriptions.put_subscription(&ana, "ana", name, &change).await.map(drop)
+    };
+    assert!(lacks_memory(&subscribe("large", 8_000).await));
+    subscribe("small", 1).await.unwrap();
+}

@@ -52,9 +52,14 @@ EXPECTED_REJECTIONS = {
         r"is not a valid (attribute )?key; use 1 to 256",
         r"query\.attribute(_type)?: (must have the form KEY=VALUE|repeats a key)",
     ],
-    "limits on tags, which include those that the queue already has": [
+    "limits on tags, which include those that the queue or topic already has": [
         r"a tag must have a key of 1 to 128 characters",
-        r"a queue can have at most 50 tags",
+        r"a queue or topic can have at most 50 tags",
+    ],
+    "policies are strings with a syntax of their own": [
+        r"policy: must (be a JSON object|have a `Statement`|have at most \d+ bytes)",
+        r"`redrivePermission` must be",
+        r"must not contain the characters U\+FFFE",
     ],
     "a pattern that has no syntax common to all code generators": [r"must (not contain|contain no) control characters"],
     "a limit on the total length of several lists": [r"ack: the request must contain 1 to 1000 receipts in total, but it has \d+"],
@@ -76,6 +81,7 @@ EXPECTED_REJECTIONS = {
         r"node: the (new )?node (is|was not found in the cluster|belongs to another cluster)",
         r"new_node: (required|allowed only) when kind is `replace`",
         r"weight: (required|allowed only) when kind is `set_weight`",
+        r"`(filter_policy|filter_policy_scope|envelope)` requires `deliver_to`",
         r"`max_in_flight_per_group` requires fair ordering",
         r"cannot be changed after the \w+ is created",
         r"`(delay|backoff_min|keep)_seconds` \(\d+\) must not exceed",
