@@ -12,10 +12,12 @@ import pytest
 from harness import wait_until
 from harness.load import MIB, memory_limit_wrapper
 from harness.proxy import Interceptor
-from test_backup import DAY_SECONDS, api, bodies, fail, listing, numbered, run, send
+from test_backup import DAY_SECONDS, api, bodies, fail, listing, move_all, numbered, run, send
 
 # This character takes six bytes in JSON.
 ESCAPED = "\x01"
+# This letter takes four.
+WIDE = "\U0001d400"
 
 
 def start(sandbox, memory_mib=None, **settings):
@@ -154,32 +156,103 @@ def test_deletions_between_all_pages_fail_no_backup(sandbox, node, client):
     assert [it["name"] for it in call("GET", "topics")["items"]] == ["shared"]
 
 
+def recovery_queues(call):
+    return [f"queues/{it['name']}" for it in call("GET", "queues?prefix=tertulia-recovered-")["items"]]
+
+
 def test_replaced_subscriptions_do_not_add_up_beyond_the_limit(sandbox, node, client):
-    alice = api(node)
-    alice("PUT", "queues/empty", {})
-    alice("PUT", "queues/dead", {})
-    alice("PUT", "topics/t", {})
-    alice("PUT", "topics/t/subscriptions/redriven", {"dead_letter_queue": "dead"})
-    send(alice, "topics/t", numbered("d", 1))
-    fail(alice, "topics/t/subscriptions/redriven", 1, outcome="poison")
-    wait_until("the dead letter has moved", lambda: bodies(alice, "queues/dead"))
-    alice("DELETE", "topics/t/subscriptions/redriven")
-    define(alice, "subscriptions", [{"topic": "t", "name": f"s{it}"} for it in range(1000)])
+    """In each attempt, a link forwards its message after the target was read, and a subscription with a redrive takes its place."""
+    alice, attempts = api(node), itertools.count()
+    for path in ("queues/empty", "queues/target", "topics/t"):
+        alice("PUT", path, {})
+    for number in range(3):
+        alice("PUT", f"queues/dead{number}", {})
+        alice("PUT", f"topics/t/subscriptions/redriven{number}", {"dead_letter_queue": f"dead{number}"})
+        send(alice, "topics/t", [{"body": f"d{number}"}])
+        fail(alice, f"topics/t/subscriptions/redriven{number}", 1, outcome="poison")
+        wait_until("the dead letter has moved", lambda: bodies(alice, f"queues/dead{number}"))
+        alice("DELETE", f"topics/t/subscriptions/redriven{number}")
+    links = [{"topic": "t", "name": f"link{it}", "deliver_to": "target", "settings": {"paused": True}} for it in range(3)]
+    define(alice, "subscriptions", links + [{"topic": "t", "name": f"s{it}"} for it in range(997)])
     send(alice, "topics/t", numbered("m", 1))
+    pages = {}
 
     def hook(path, body, forward):
+        if body == {"kind": "queue", "name": "target"}:
+            return pages["target"]
         response = forward()
         if body == {"kind": "topic", "name": "t"}:
-            alice("DELETE", "queues/empty")
-            for old, new in ("s0", "new"), ("s1", "redriven"):
-                alice("DELETE", f"topics/t/subscriptions/{old}")
-                alice("PUT", f"topics/t/subscriptions/{new}", {})
-            alice("POST", "queues/dead/redrives", {})
+            number = next(attempts)
+            pages["target"] = client.request("POST", path, {"kind": "queue", "name": "target"})
+            alice("PATCH", f"topics/t/subscriptions/link{number}", {"paused": False})
+            wait_until("the link has forwarded its message", lambda: len(bodies(alice, "queues/target")) > number)
+            alice("DELETE", f"topics/t/subscriptions/link{number}")
+            alice("PUT", f"topics/t/subscriptions/redriven{number}", {})
+            alice("POST", f"queues/dead{number}/redrives", {})
+            if number == 2:
+                alice("DELETE", "queues/empty")
         return response
     call = copy(node, start(sandbox), hook)
-    assert bodies(call, "topics/t/subscriptions/s0", "topics/t/subscriptions/s999") == ["m0", "m0"]
-    assert bodies(call, "topics/t/subscriptions/redriven") == ["d0"]
-    assert [it["name"] for it in call("GET", "queues")["items"]] == ["dead"]
+    call("PATCH", "topics/t/subscriptions/link2", {"paused": False})
+    wait_until("the target has the message of each link", lambda: bodies(call, "queues/target") == ["m0"] * 3)
+    assert bodies(call, "topics/t/subscriptions/s0", "topics/t/subscriptions/s996") == ["m0", "m0"]
+    assert call("GET", "queues?prefix=empty")["items"] == []
+    [recovered] = recovery_queues(call)
+    call("DELETE", "topics/t/subscriptions/link2")
+    call("PUT", "topics/t/subscriptions/redriven2", {})
+    call("POST", f"{recovered}/redrives", {})
+    assert [bodies(call, f"topics/t/subscriptions/redriven{it}") for it in range(3)] == [["d0"], ["d1"], ["d2"]]
+
+
+@pytest.mark.root
+def test_deleted_objects_do_not_add_up_beyond_the_memory_budget(sandbox):
+    source, generations = start(sandbox, 256), itertools.count()
+    alice, bob, topics = api(source), add_user(source, "bob"), []
+    attributes = {f"k{it:0255}": "v" * 1024 for it in range(32)}
+    alice("PUT", "topics/z", {})
+    alice("PUT", "topics/z/subscriptions/s", {"filter": {"attributes": attributes}})
+    send(alice, "topics/z", numbered("a", 1, attributes=attributes))
+
+    def hook(path, body, forward):
+        """Before each listing, Bob replaces subscriptions that take a third of the budget for records."""
+        if path == "/v1/definitions/exports" and "cursor" not in body:
+            while topics:
+                bob("DELETE", f"{topics.pop()}?messages=discard")
+            for _ in range(8):
+                topics.append(f"topics/t{next(generations)}")
+                bob("PUT", topics[-1], {})
+                for number in range(4):
+                    bob("PUT", f"{topics[-1]}/subscriptions/s{number}", {"filter": {"attributes": attributes}})
+                send(bob, topics[-1], numbered("b", 1, attributes=attributes))
+        return forward()
+    call = copy(source, start(sandbox, 256), hook)
+    assert bodies(call, "topics/z/subscriptions/s", "topics/t0/subscriptions/s0") == ["a0", "b0"]
+
+
+@pytest.mark.parametrize("replacements, tag_count, expected", [(1, 0, "q1"), (1, 50, "q1"), (3, 50, "tertulia-recovered-")])
+def test_message_that_moves_to_a_new_queue_is_kept(sandbox, node, client, replacements, tag_count, expected):
+    """With its tags, the new queue does not fit next to the deleted one."""
+    bob, pending = add_user(node, "bob"), list(range(replacements))
+    bob("PUT", "queues/q0", {})
+    send(bob, "queues/q0", numbered("m", 1))
+    is_first_pass = threading.Event()
+
+    def hook(path, body, forward):
+        if path == "/v1/cluster/owner-rules":
+            is_first_pass.set()
+        elif path == "/v1/backup/exports" and pending and is_first_pass.is_set():
+            is_first_pass.clear()
+            old, new = body["name"], f"q{pending.pop(0) + 1}"
+            tags = {f"{it}{WIDE * 120}": WIDE * 256 for it in range(tag_count)}
+            define(api(node), "queues", [{"name": new, "owner": "bob", "tags": tags}])
+            move_all(bob, old, new)
+            bob("DELETE", f"queues/{old}")
+        return forward()
+    call = copy(node, start(sandbox), hook)
+    [queue] = call("GET", "queues")["items"]
+    assert queue["name"].startswith(expected) and queue["owner"] == "bob" and not queue["config"]["paused"]
+    assert bodies(call, f"queues/{queue['name']}") == ["m0"]
+    assert list(sandbox.directory.glob("*.partial")) == []
 
 
 @pytest.mark.gate

@@ -13,7 +13,7 @@ use super::catalog::Catalog;
 use super::definition::{Definition, Kind};
 use super::file::{Chunk, NewBackup, Summary};
 use super::restore::markers;
-use super::surplus::Surplus;
+use super::selection::{Selection, subscription_key};
 use super::{CONCURRENCY, call, owner_rules, patiently, post};
 use crate::broker::RemoteBroker;
 use crate::exit::CliError;
@@ -33,6 +33,8 @@ use tertulia_types::operations::ClusterView;
 
 /// A message that is moved at most twice during a backup cannot evade three passes [G31].
 const PASSES: usize = 3;
+/// A backup that needs a recovery queue starts over, except in the last attempt.
+const ATTEMPTS_MAX: usize = 3;
 /// How long before a pass a move that overlaps it may have taken its timestamp, in ms. It far
 /// exceeds the duration of a move and the skew of clocks.
 const MARGIN_MS: u64 = 60_000;
@@ -54,8 +56,27 @@ struct Output {
     streams: BTreeMap<Stream, Seen>,
     /// No later pass returns a moved message from before this time.
     repeats_from_ms: u64,
-    surplus: Surplus,
+    selection: Selection,
     warnings: BTreeSet<String>,
+}
+
+impl Output {
+    fn write(
+        &mut self,
+        catalog: &Catalog,
+        (kind, name): Stream,
+        mut messages: Vec<Message>,
+    ) -> anyhow::Result<()> {
+        let key = (Kind::from(kind), name.clone());
+        let recovered = self.selection.add_messages(catalog, &key, &mut messages);
+        for (name, messages) in recovered {
+            self.backup.write(&Chunk::Messages { kind: StreamKind::Queue, name, messages })?;
+        }
+        if !messages.is_empty() {
+            self.backup.write(&Chunk::Messages { kind, name, messages })?;
+        }
+        Ok(())
+    }
 }
 
 /// The messages of a stream that are in the backup, and that a later pass may return again.
@@ -69,8 +90,8 @@ struct Seen {
 
 impl Seen {
     /// Records a message, and returns whether the backup lacks it.
-    fn add(&mut self, message: &mut Message, is_first_read: bool, repeats_from_ms: u64) -> bool {
-        let id = message.moved_id.take().filter(|_| message.order.0 >= repeats_from_ms);
+    fn add(&mut self, message: &Message, is_first_read: bool, repeats_from_ms: u64) -> bool {
+        let id = message.moved_id.clone().filter(|_| message.order.0 >= repeats_from_ms);
         let is_new_dead_letter = message.content.dead_letter.as_ref().is_some_and(|it| {
             let key = (&message.content.uuid, message.order, &it.source, it.dead_lettered_at_ms);
             self.dead_letters.insert(self.hasher.hash_one(key))
@@ -130,17 +151,35 @@ async fn write_backup(
     path: &Path,
     passphrase: &str,
 ) -> Result<(Summary, BTreeSet<String>), CliError> {
+    let mut attempts = 1;
+    loop {
+        if let Some(result) = attempt(broker, path, passphrase, attempts == ATTEMPTS_MAX).await? {
+            return Ok(result);
+        }
+        attempts += 1;
+    }
+}
+
+/// Returns `None`, and leaves no file, if the backup should start over.
+async fn attempt(
+    broker: &RemoteBroker,
+    path: &Path,
+    passphrase: &str,
+    is_last: bool,
+) -> Result<Option<(Summary, BTreeSet<String>)>, CliError> {
     let (mut catalog, mut started_ms) = fetch_catalog(broker).await?;
+    let backup =
+        NewBackup::create(path, passphrase, started_ms, owner_rules::fetch(broker).await?)?;
+    let selection = Selection::new(&catalog, &backup.manifest.id);
     let output = RefCell::new(Output {
-        backup: NewBackup::create(path, passphrase, started_ms, owner_rules::fetch(broker).await?)?,
+        backup,
         streams: BTreeMap::new(),
         repeats_from_ms: started_ms.saturating_sub(2 * MARGIN_MS),
-        surplus: Surplus::default(),
+        selection,
         warnings: BTreeSet::new(),
     });
     let mut previous_ms = started_ms;
     let mut changes = Changes::default();
-    let first_keys: BTreeSet<_> = catalog.0.keys().cloned().collect();
     let mut last = Catalog::default();
     for _ in 0..PASSES {
         let since_ms = previous_ms.saturating_sub(MARGIN_MS);
@@ -159,17 +198,21 @@ async fn write_backup(
                 Ok::<_, CliError>(())
             });
             try_join_all(workers).await?;
+            if !is_last && output.borrow().selection.has_recovery_queues() {
+                return Ok(None);
+            }
         }
         let (latest, now_ms) = fetch_catalog(broker).await?;
         changes.merge(&mut catalog, &latest);
+        output.borrow_mut().selection.update(&catalog, &latest);
         last = latest;
         previous_ms = started_ms;
         started_ms = now_ms;
     }
-    let Output { backup, surplus, mut warnings, .. } = output.into_inner();
-    warnings.extend(surplus.remove(&mut catalog, &first_keys, &last));
+    let Output { backup, selection, mut warnings, .. } = output.into_inner();
+    warnings.extend(selection.finish(&mut catalog, &last));
     warnings.extend(changes.replaced.into_iter().chain(changes.rerouted));
-    Ok((backup.finish(catalog)?, warnings))
+    Ok(Some((backup.finish(catalog)?, warnings)))
 }
 
 /// Groups the streams so that links and dead letters lead only to later groups.
@@ -311,17 +354,13 @@ async fn read_stream(
             output.borrow_mut().warnings.insert(replaced_warning(catalog_kind, &name, definition));
             break;
         }
-        if !messages.is_empty() {
-            output.borrow_mut().surplus.record_messages(catalog_kind, &name, &messages);
-        }
-        messages.retain_mut(|it| seen.add(it, is_first_read, repeats_from_ms));
-        if !messages.is_empty() {
-            output.borrow_mut().backup.write(&Chunk::Messages {
-                kind,
-                name: name.clone(),
-                messages,
-            })?;
-        }
+        // A redrive into a subscription that is not listed yet is left to the next pass.
+        messages.retain(|message| {
+            let mut keys = message.deliveries.iter().filter_map(|it| subscription_key(&name, it));
+            message.moved_id.is_none() || keys.all(|it| catalog.0.contains_key(&it))
+        });
+        messages.retain(|it| seen.add(it, is_first_read, repeats_from_ms));
+        output.borrow_mut().write(catalog, stream.clone(), messages)?;
         let Some(cursor) = next_cursor else { break };
         body.cursor = Some(cursor);
     }

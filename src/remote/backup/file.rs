@@ -143,7 +143,7 @@ pub(super) struct NewBackup {
     writer: Writer<File>,
     temporary: Temporary,
     path: PathBuf,
-    manifest: Manifest,
+    pub(super) manifest: Manifest,
     messages: usize,
     bytes: u64,
     progress: ProgressBar,

@@ -8,7 +8,7 @@ mod file;
 mod loader;
 mod owner_rules;
 mod restore;
-mod surplus;
+mod selection;
 
 pub(super) use definitions::{DefinitionsCommand, DefinitionsFile};
 
