@@ -156,6 +156,37 @@ def test_new_work_does_not_use_an_object_that_conflicts_with_a_reservation(sandb
     put(shop, 201, "topics/shop.events/subscriptions/trusted", deliver_to="shop.pay")
 
 
+def test_imported_work_does_not_use_an_object_that_conflicts_with_a_reservation(node, client, shop, mallory):
+    for kind in PERMISSIONS:
+        create_shared(mallory, f"{kind}/shop.pay")
+    put(shop, 201, "topics/shop.events")
+    put(shop, 201, "topics/shop.pay/subscriptions/old")
+    schedule = {"name": "s", "cron": "0 0 29 2 *", "message": {"body": "tick"}, "sender": "shop"}
+    webhook = {"url": "https://example.invalid/", "secret": "whsec_" + "A" * 32, "creator": "shop"}
+    work = [{"subscriptions": [{"topic": "shop.events", "name": "link", "owner": "shop", "deliver_to": "shop.pay"}]},
+            {"subscriptions": [{"topic": "shop.pay", "name": "new"}]},
+            {"subscriptions": [{"topic": "shop.pay", "name": "old", "webhook": webhook}]},
+            {"queues": [{"name": "shop.pay", "owner": "mallory", "webhook": webhook}]},
+            {"schedules": [schedule | {"queue": "shop.pay"}]}, {"schedules": [schedule | {"topic": "shop.pay"}]}]
+
+    def import_(status, lists, **options):
+        return client.expect(status, "POST", "/v1/definitions/imports", {"definitions": lists} | options)
+    import_(422, work[0] | {"reservations": [{"pattern": "shop.*", "owner": "shop"}]})
+    assert reservations(client) == {}
+    reserve(client, "shop.*", "shop")
+    import_(204, {"schedules": [schedule | {"queue": "shop.pay", "sender": "mallory"}]})
+    for lists in work:
+        assert "`shop.pay` belongs to user `mallory`" in import_(422, lists)["detail"]
+        import_(204, lists, dry_run=True, restore=True)
+        import_(204, lists | {"reservations": [{"pattern": "shop.pay*", "owner": "mallory"}]}, dry_run=True)
+    # In the second round, the work is no longer new.
+    for enforced in False, True:
+        client.expect(200, "PUT", RULES, {"enforced": enforced})
+        for lists in work:
+            import_(204, lists)
+        assert violations(node, "declaration", "logged") == len(work)
+
+
 def test_reservation_covers_legacy_exchanges(node, client, shop, mallory):
     create_shared(mallory, "topics/exchange.shop.old")
     assert reserve(client, "shop.*", "shop")["conflicts"] == [{"kind": "topic", "name": "exchange.shop.old", "owner": "mallory"}]

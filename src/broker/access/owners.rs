@@ -161,13 +161,25 @@ impl Access {
         name: &str,
     ) -> BrokerResult<Option<OwnerError>> {
         let Some(holder) = self.reserved_for(kind, name) else { return Ok(None) };
+        self.check_conflict(kind, name, |owner| {
+            owner == holder || owner == caller.user || caller.bound_owner() == Some(owner)
+        })
+    }
+
+    /// Like [`Self::check_attachment`] for a reserved name, given the owners that may have it.
+    pub(crate) fn check_conflict(
+        &self,
+        kind: Kind,
+        name: &str,
+        is_trusted: impl FnOnce(UserId) -> bool,
+    ) -> BrokerResult<Option<OwnerError>> {
         let record = self.catalog.live(&RecordKey::new(kind, name));
         let (kind, owner) = match record.as_ref().map(|it| &it.value) {
             Some(Value::Queue(queue)) => (Queue::KIND_NAME, queue.owner),
             Some(Value::Topic(topic)) => (Topic::KIND_NAME, topic.owner),
             _ => return Ok(None),
         };
-        if owner == holder || owner == caller.user || caller.bound_owner() == Some(owner) {
+        if is_trusted(owner) {
             return Ok(None);
         }
         let owner = self.user_name(owner);

@@ -66,6 +66,8 @@ pub(super) struct Import<'a> {
     pub(super) now_ms: u64,
     pub(super) request: &'a Definitions,
     pub(super) is_restore: bool,
+    /// Whether this is the pass that only validates the request.
+    pub(super) is_validation: bool,
     /// During validation, the users, queues and topics in the request. They count as existing.
     declared: BTreeSet<RecordKey>,
 }
@@ -134,20 +136,21 @@ impl Backups {
         self.access.refresh_name_policy().await?;
         let ImportOptions { is_dry_run, is_restore } = options;
         let now_ms = self.clock.wall_ms();
-        let new_import = |declared| Import {
+        let new_import = |declared: Option<BTreeSet<RecordKey>>| Import {
             backups: self,
             caller,
             now_ms,
             request: definitions,
             is_restore,
-            declared,
+            is_validation: declared.is_some(),
+            declared: declared.unwrap_or_default(),
         };
         let users = definitions.users.iter().map(|it| (Kind::User, &it.name));
         let queues = definitions.queues.iter().map(|it| (Kind::Queue, &it.name));
         let topics = definitions.topics.iter().map(|it| (Kind::Topic, &it.name));
         let declared = users.chain(queues).chain(topics);
-        let validation =
-            new_import(declared.map(|(kind, name)| RecordKey::new(kind, name.as_str())).collect());
+        let keys = declared.map(|(kind, name)| RecordKey::new(kind, name.as_str()));
+        let validation = new_import(Some(keys.collect()));
         if validation.validate(definitions).is_err() {
             // This node may have missed a recent change [NotFoundRequiresQuorum].
             self.sync_catalog().await?;
@@ -157,7 +160,7 @@ impl Backups {
             caller.audit("validate_definitions", "cluster", "definitions", "");
             return Ok(());
         }
-        let import = new_import(BTreeSet::new());
+        let import = new_import(None);
         let mut unpropagated = BTreeSet::new();
         for kind in in_order(definitions) {
             let mut writes = Vec::new();
@@ -214,11 +217,6 @@ pub(super) fn quota_change(user: &User) -> QuotaChange {
 }
 
 impl Import<'_> {
-    /// Returns whether this is the pass that validates the request's queues and topics.
-    pub(super) fn is_validation(&self) -> bool {
-        !self.declared.is_empty()
-    }
-
     fn validate(&self, definitions: &Definitions) -> BrokerResult<()> {
         let mut violations = Vec::new();
         for definition in in_order(definitions).into_iter().flatten() {

@@ -143,6 +143,7 @@ impl Import<'_> {
     fn webhook(
         &self,
         definition: Option<&exported::Webhook>,
+        (kind, name): (Kind, &str),
         key: &DataKey,
         current: Option<Box<Webhook>>,
     ) -> BrokerResult<Option<Box<Webhook>>> {
@@ -191,6 +192,9 @@ impl Import<'_> {
             return Ok(current);
         }
         let creator = creator.unwrap_or_else(|| self.caller.to_webhook_creator());
+        if current.is_none_or(|it| it.creator.user != creator.user) {
+            self.check_attachment(creator.user, kind, name)?;
+        }
         let revision = Generation::random(rng);
         let updated_ms = self.now_ms;
         let endpoint = endpoint.encrypt(key, revision, rng);
@@ -251,7 +255,9 @@ impl Definition for exported::Queue {
         queue.tags.extend(self.tags.clone());
         tags::validate(&queue.tags).map_err(|error| in_field("tags", error))?;
         let key = import.backups.unwrap_key(id, &queue.data_key)?;
-        queue.webhook = import.webhook(self.webhook.as_ref(), &key, queue.webhook.take())?;
+        let parent = (Kind::Queue, self.name.as_str());
+        queue.webhook =
+            import.webhook(self.webhook.as_ref(), parent, &key, queue.webhook.take())?;
         import.with_grants(queue, &self.grants)
     }
 }
@@ -371,8 +377,15 @@ impl Definition for exported::Subscription {
         if subscription.deliver_to.is_some() && self.webhook.is_some() {
             return Err(invalid("`webhook` cannot be combined with `deliver_to`; remove one"));
         }
+        if current.is_none() {
+            import.check_attachment(subscription.owner, Kind::Topic, &self.topic)?;
+            if let Some(queue) = &self.deliver_to {
+                import.check_attachment(subscription.owner, Kind::Queue, queue)?;
+            }
+        }
+        let parent = (Kind::Topic, self.topic.as_str());
         subscription.webhook =
-            import.webhook(self.webhook.as_ref(), &key, subscription.webhook.take())?;
+            import.webhook(self.webhook.as_ref(), parent, &key, subscription.webhook.take())?;
         Ok(Value::Subscription(subscription))
     }
 }
@@ -476,6 +489,9 @@ impl Definition for exported::Schedule {
         if let Some(name) = &self.sender {
             schedule.sender = import.former_user_id(name)?;
             schedule.sender_name = name.clone();
+        }
+        if !matches!(current, Some(Value::Schedule(it)) if it.sender == schedule.sender) {
+            import.check_attachment(schedule.sender, kind, parent)?;
         }
         Ok(Value::Schedule(schedule))
     }

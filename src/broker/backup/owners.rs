@@ -1,4 +1,4 @@
-//! Imports reservations, and checks the owners of imported queues and topics.
+//! Imports reservations, and checks the owners of the queues and topics that an import uses.
 
 use super::import::{Definition, Import, invalid};
 use crate::access::name_policy::{POLICY_GENERATION, find_reservation, precedence, to_policy};
@@ -9,7 +9,7 @@ use crate::{BrokerError, BrokerResult, OwnerError};
 use tertulia_base::ids::{Generation, UserId};
 use tertulia_base::names::NamePattern;
 use tertulia_protocol::backup::definitions as exported;
-use tertulia_protocol::record::{RecordKey, UserRef, Value};
+use tertulia_protocol::record::{Kind, RecordKey, UserRef, Value};
 
 impl Definition for exported::Reservation {
     fn label(&self) -> (&'static str, String) {
@@ -81,7 +81,7 @@ impl Import<'_> {
             }
             to_invalid(error)
         })?;
-        if let Some(violation) = violation.filter(|_| self.is_validation()) {
+        if let Some(violation) = violation.filter(|_| self.is_validation) {
             self.caller.log_violation(name, &violation);
         }
         Ok(())
@@ -96,16 +96,7 @@ impl Import<'_> {
                 "user `{owner}` may not create queues or topics; change `owner`, set the user's `can_create`, or import with the `restore` option"
             )));
         }
-        let stored = access.with_name_policy(|policy| {
-            let (prefix, holder) = find_reservation(policy, T::KIND, name)?;
-            Some((prefix.clone(), access.user_name(holder.id).unwrap_or_default()))
-        });
-        let rank = |prefix: &str| precedence(prefix, T::KIND, name);
-        let requested = self.request.reservations.iter().filter_map(|it| {
-            let prefix = it.pattern.strip_suffix('*')?;
-            rank(prefix).map(|_| (prefix.to_owned(), it.owner.clone()))
-        });
-        match stored.into_iter().chain(requested).max_by_key(|(prefix, _)| rank(prefix.as_str())) {
+        match self.reservation(T::KIND, name) {
             Some((prefix, holder)) if holder != owner => {
                 let holder = describe_user(Some(holder.as_str()).filter(|it| !it.is_empty()));
                 Err(invalid(format!(
@@ -114,6 +105,40 @@ impl Import<'_> {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Checks that a new subscription, schedule or webhook of `user` does not use another user's queue
+    /// or topic that conflicts with a reservation. One that the request creates cannot conflict.
+    pub(super) fn check_attachment(
+        &self,
+        user: UserId,
+        kind: Kind,
+        name: &str,
+    ) -> BrokerResult<()> {
+        let reservation = self.reservation(kind, name).filter(|_| !self.is_restore);
+        let Some((_, holder)) = reservation else { return Ok(()) };
+        let access = &self.backups.access;
+        let is_trusted = |owner: UserId| owner == user || access.user_name(owner) == Some(holder);
+        let violation = access.check_conflict(kind, name, is_trusted).map_err(to_invalid)?;
+        if let Some(violation) = violation.filter(|_| !self.is_validation) {
+            self.caller.log_violation(name, &violation);
+        }
+        Ok(())
+    }
+
+    /// Returns the reserved prefix that will apply to a name after the import, and its owner's name.
+    fn reservation(&self, kind: Kind, name: &str) -> Option<(String, String)> {
+        let access = &self.backups.access;
+        let stored = access.with_name_policy(|policy| {
+            let (prefix, holder) = find_reservation(policy, kind, name)?;
+            Some((prefix.clone(), access.user_name(holder.id).unwrap_or_default()))
+        });
+        let rank = |prefix: &str| precedence(prefix, kind, name);
+        let requested = self.request.reservations.iter().filter_map(|it| {
+            let prefix = it.pattern.strip_suffix('*')?;
+            rank(prefix).map(|_| (prefix.to_owned(), it.owner.clone()))
+        });
+        stored.into_iter().chain(requested).max_by_key(|(prefix, _)| rank(prefix.as_str()))
     }
 }
 
