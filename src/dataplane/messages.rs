@@ -65,16 +65,9 @@ impl MessageRoutes {
     async fn send_raw(
         &self,
         auth: Auth,
-        /// The queue name.
         queue: Path<QueueSegment>,
-        /// How many replicas must store the message before the response is sent. Default:
-        /// `quorum`.
         durability: Query<Durability>,
-        /// Identifies this request. If it is retried with the same key within the queue's
-        /// `dedup_window_seconds`, the message is stored only once. The key must have 1 to 128
-        /// visible ASCII characters.
-        #[oai(name = "Idempotency-Key")]
-        key: IdempotencyKey,
+        #[oai(name = "Idempotency-Key")] key: IdempotencyKey,
         message: RawMessage,
     ) -> Result<JsonResponse<SendResponse>, Problem> {
         let batch = JsonBody(SendRequest { messages: vec![message.0] });

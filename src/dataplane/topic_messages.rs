@@ -89,18 +89,10 @@ impl TopicMessageRoutes {
     async fn publish_raw(
         &self,
         auth: Auth,
-        /// The topic name.
         topic: Path<TopicSegment>,
-        /// How many replicas must store the message before the response is sent. Default:
-        /// `quorum`.
         durability: Query<Durability>,
-        /// Whether to reject a message that matches no subscription. Default: `false`.
         require_route: Query<RequireRoute>,
-        /// Identifies this request. If it is retried with the same key within the topic's
-        /// `dedup_window_seconds`, the message is stored only once. The key must have 1 to 128
-        /// visible ASCII characters.
-        #[oai(name = "Idempotency-Key")]
-        key: IdempotencyKey,
+        #[oai(name = "Idempotency-Key")] key: IdempotencyKey,
         message: RawMessage,
     ) -> Result<JsonResponse<PublishResponse>, Problem> {
         let batch = JsonBody(SendRequest { messages: vec![message.0] });

@@ -1,5 +1,5 @@
-//! Describes the query parameters of the operations that take a raw message. They are derived from
-//! the fields of `OutgoingMessage`, so both have the same descriptions and bounds.
+//! Describes the parameters of the operations that take a raw message. They are derived from those of
+//! a batch and from the fields of `OutgoingMessage`, so they have the same descriptions and bounds.
 
 use super::assemble::{map, to_value};
 use serde_json::json;
@@ -10,14 +10,23 @@ use tertulia_request::raw_message::MESSAGE_PARAMETERS;
 const ATTRIBUTE: &str = "An attribute, as `KEY=VALUE`. Repeat the parameter for each attribute.";
 const ATTRIBUTE_TYPE: &str = "The type of an attribute, as `KEY=TYPE`. The type is `String`, \
     `Number` or `Binary`, as in the `attribute_types` of a batch. Default: `String`.";
+const PAIR_PATTERN: &str = "^[^=]+=";
 
-/// Appends the message's parameters to those that the handlers declare.
+/// Gives each operation the parameters of its batch operation, followed by those of the message.
 pub(super) fn add_parameters(document: &mut Value) {
-    let fields = document["components"]["schemas"]["OutgoingMessage"]["properties"].clone();
+    let schemas = &mut document["components"]["schemas"];
+    schemas["Timestamp"] = map([
+        ("type", "string".into()),
+        ("format", "date-time".into()),
+        ("description", "An RFC 3339 timestamp.".into()),
+    ]);
+    let fields = schemas["OutgoingMessage"]["properties"].clone();
     for op in OPERATIONS.iter().filter(|op| op.takes_raw_message()) {
-        let parameters = document["paths"][op.path]["post"]["parameters"].as_sequence_mut();
-        let parameters = parameters.expect("the path has a parameter");
+        let batch_path = op.path.replace("/raw-messages", "/messages");
+        let shared = document["paths"][batch_path.as_str()]["post"]["parameters"].as_sequence();
+        let mut parameters = shared.expect("the path has a parameter").clone();
         parameters.extend(MESSAGE_PARAMETERS.iter().map(|name| parameter(name, &fields)));
+        document["paths"][op.path]["post"]["parameters"] = Value::Sequence(parameters);
     }
 }
 
@@ -28,6 +37,12 @@ fn parameter(name: &str, fields: &Value) -> Value {
         _ => fields[name].clone(),
     };
     let description = schema.as_mapping_mut().and_then(|it| it.shift_remove("description"));
+    if schema["format"] == "date-time" {
+        // Given the format directly, openapi-generator's Rust client takes a time, and does not write
+        // it as RFC 3339. With this equivalent schema, it takes a string.
+        let timestamp = json!({ "$ref": "#/components/schemas/Timestamp" });
+        schema = to_value(&json!({ "type": "string", "allOf": [timestamp] }));
+    }
     map([
         ("name", name.into()),
         ("schema", schema),
@@ -38,5 +53,6 @@ fn parameter(name: &str, fields: &Value) -> Value {
 }
 
 fn pairs_schema(description: &str) -> Value {
-    to_value(&json!({ "type": "array", "items": { "type": "string" }, "description": description }))
+    let items = json!({ "type": "string", "pattern": PAIR_PATTERN });
+    to_value(&json!({ "type": "array", "items": items, "description": description }))
 }
