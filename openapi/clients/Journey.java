@@ -26,11 +26,13 @@ import dev.tertulia.client.model.SubscriptionFilter;
 import java.net.URI;
 import java.net.http.HttpClient;
 import java.net.http.HttpRequest;
+import java.net.http.HttpRequest.BodyPublishers;
 import java.net.http.HttpResponse.BodyHandlers;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.security.KeyStore;
 import java.security.cert.CertificateFactory;
+import java.time.OffsetDateTime;
 import javax.net.ssl.SSLContext;
 import javax.net.ssl.TrustManagerFactory;
 
@@ -93,7 +95,7 @@ public class Journey {
     var three = clientFor(args[3], token);
 
     // Send through the first node, then receive and extend the lease through the second.
-    new QueuesApi(one).putQueue("orders", new QueueConfig().leaseSeconds(60));
+    new QueuesApi(one).putQueue("orders", null, new QueueConfig().leaseSeconds(60));
     var send = new SendRequest().addMessagesItem(new OutgoingMessage().body("two coffees"));
     var sent = new MessagesApi(one).sendMessages("orders", send, null, "order-17");
     check(sent.getResults().get(0).getStatus().equals("stored"), sent);
@@ -111,7 +113,7 @@ public class Journey {
     new MessagesApi(three).ackMessage("orders", receipt);
 
     // Publish through the first node and receive through the third.
-    new TopicsApi(three).putTopic("news", null);
+    new TopicsApi(three).putTopic("news", null, null);
     var filter = new SubscriptionFilter().routingKey("sports.#");
     var subscriptions = new SubscriptionsApi(three);
     subscriptions.putSubscription("news", "sports", new SubscriptionConfig().filter(filter));
@@ -123,6 +125,20 @@ public class Journey {
     message = received.getMessages().get(0);
     check(message.getBody().equals("goal"), message);
     new SubscriptionsApi(one).ackSubscriptionMessage("news", "sports", message.getReceipt());
+
+    // Send a file. The generated method would send its path, so an interceptor sets the body.
+    var file = Files.write(dir.resolve("logo.png"), new byte[] {(byte) 0x89, 'P', 'N', 'G'});
+    var body = BodyPublishers.ofFile(file);
+    var uploader = clientFor(args[1], token);
+    uploader.setRequestInterceptor(uploader.getRequestInterceptor().andThen(it -> it.POST(body)));
+    var due = OffsetDateTime.parse("2020-01-01T00:00:00+02:00");
+    new MessagesApi(uploader)
+        .sendRawMessage(
+            "orders", file.toFile(), null, null, null, null, null, null, null, null, null, due,
+            null, null);
+    message = new MessagesApi(three).receiveMessages("orders", null, options).getMessages().get(0);
+    check(message.getBodyBase64().equals("iVBORw=="), message);
+    new MessagesApi(three).ackMessage("orders", message.getReceipt());
 
     // Receive a pushed message from an event stream.
     new MessagesApi(one).sendMessages("orders", send, null, null);

@@ -9,7 +9,7 @@ use std::error::Error;
 use std::path::Path;
 use tertulia_client::apis::configuration::Configuration;
 use tertulia_client::apis::messages_api::{
-    ack_message, extend_lease, receive_messages, send_messages,
+    ack_message, extend_lease, receive_messages, send_messages, send_raw_message,
 };
 use tertulia_client::apis::queues_api::put_queue;
 use tertulia_client::apis::sessions_api::{create_session, delete_current_session};
@@ -69,7 +69,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     // Send through the first node, then receive and extend the lease through the second.
     let config = QueueConfig { lease_seconds: Some(60), ..QueueConfig::new() };
-    put_queue(&one, "orders", Some(config)).await?;
+    put_queue(&one, "orders", None, Some(config)).await?;
     let coffees =
         OutgoingMessage { body: Some("two coffees".to_owned()), ..OutgoingMessage::new() };
     let send = SendRequest::new(vec![coffees]);
@@ -90,7 +90,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     ack_message(&three, "orders", receipt).await?;
 
     // Publish through the first node and receive through the third.
-    put_topic(&three, "news", None).await?;
+    put_topic(&three, "news", None, None).await?;
     let filter =
         SubscriptionFilter { routing_key: Some("sports.#".to_owned()), ..Default::default() };
     let sports = SubscriptionConfig { filter: Some(Box::new(filter)), ..Default::default() };
@@ -112,6 +112,14 @@ async fn main() -> Result<(), Box<dyn Error>> {
     // Receive a pushed message from an event stream.
     send_messages(&one, "orders", send, None, None).await?;
     assert_eq!(first_message(&three, "orders").await?.body.as_deref(), Some("two coffees"));
+
+    // Send a file as a raw body.
+    let file = dir.join("ca.pem");
+    let due = Some("2020-01-01T00:00:00+02:00");
+    send_raw_message(
+        &one, "orders", file, None, None, None, None, None, None, None, None, None, due, None, None,
+    )
+    .await?;
 
     // Log out. This revokes the token on every node.
     delete_current_session(&one).await?;

@@ -63,7 +63,7 @@ token = session.token.get_secret_value()
 one, two, three = (client_for(url, token) for url in urls)
 
 # Send through the first node, then receive and extend the lease through the second.
-QueuesApi(one).put_queue("orders", QueueConfig(lease_seconds=60))
+QueuesApi(one).put_queue("orders", queue_config=QueueConfig(lease_seconds=60))
 sent = SendRequest(messages=[OutgoingMessage(body="two coffees")])
 result = MessagesApi(one).send_messages("orders", sent, idempotency_key="order-17")
 assert result.results[0].status == "stored", result
