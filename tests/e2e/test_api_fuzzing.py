@@ -50,7 +50,7 @@ EXPECTED_REJECTIONS = {
     "reservations share the schema of patterns, which includes exact names": [r"a reservation is a prefix followed by"],
     "constraints on the keys of a map": [
         r"is not a valid (attribute )?key; use 1 to 256",
-        r"query\.attribute(_type)?: (must have the form KEY=VALUE|repeats a key)",
+        r"query\.attribute(_type)?: repeats a key",
     ],
     "limits on tags, which include those that the queue or topic already has": [
         r"a tag must have a key of 1 to 128 characters",

@@ -322,10 +322,11 @@ def check_parameters(client, auth):
                 client.problem(PATH_PARAMETER_CODES.get(name, "validation-failed"), method,
                                path_of(operation, {name: "%FF"}), value, auth)
             elif parameter["in"] == "query":
+                schema = resolve(client.document, schema.get("allOf", [schema])[0])
                 out_of_bounds = [v for v in out_of_bounds_values(schema) if schema["type"] != "boolean" or v != "true"]
-                # As in a JSON body, these fields of a message may contain any character.
-                control = [] if name in ("routing_key", "group_id", "dedup_id") else ["%00"]
-                for invalid in [str(v) for v in out_of_bounds] + control + ["%FF"]:
+                # As in a JSON body, these fields of a message may contain any character. See `test_raw_messages.py`.
+                is_free_text = operation.path.endswith("/raw-messages") and name in ("routing_key", "group_id", "dedup_id")
+                for invalid in [str(v) for v in out_of_bounds] + ([] if is_free_text else ["%00"]) + ["%FF"]:
                     expect_invalid(f"?{name}={invalid}", f"query.{name}")
                 valid = {"limit": "5", "cursor": "AAAA"}.get(name) or schema.get("enum", ["a"])[0]
                 expect_invalid(f"?{name}={valid}&{name}={valid}", f"query.{name}")

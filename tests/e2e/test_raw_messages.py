@@ -94,6 +94,14 @@ def test_the_query_sets_the_other_fields(target):
     assert [it["body"] for it in target.receive()] == ["overdue"]
 
 
+def test_a_null_character_is_kept_on_either_route(target):
+    fields = dict.fromkeys(["routing_key", "group_id", "dedup_id"], "a\0b")
+    target.send(201, query="?" + "&".join(f"{name}=a%00b" for name in fields))
+    retry = target.client.expect(201, "POST", f"{target.path}/messages", {"messages": [{"body": "x"} | fields]})
+    assert retry["results"][0]["status"] == "duplicate"
+    assert [{name: it[name] for name in fields} for it in target.receive()] == [fields]
+
+
 def test_a_retry_is_a_duplicate_on_either_route(target):
     key = {"idempotency-key": "order-17"}
     responses = [target.send(201, headers=key), target.send(201, headers=key),

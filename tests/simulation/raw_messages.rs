@@ -39,8 +39,9 @@ pub fn encode(target: &str, body: &Value) -> Encoded {
 
 fn query_pairs(name: &str, value: &Value) -> Vec<String> {
     match value.as_object() {
-        Some(attributes) => {
-            attributes.iter().map(|(key, it)| format!("attribute={key}={}", unquoted(it))).collect()
+        Some(entries) => {
+            let singular = name.trim_end_matches('s');
+            entries.iter().map(|(key, it)| format!("{singular}={key}={}", unquoted(it))).collect()
         }
         None => vec![format!("{name}={}", unquoted(value))],
     }

@@ -75,7 +75,10 @@ fn document_uses_only_widely_supported_features() {
             );
         }
         let format = fields.get("format").and_then(Value::as_str).unwrap_or("int32");
-        let is_raw_body = format == "binary" && path.ends_with("/application/octet-stream/schema");
+        let is_raw_body = format == "binary"
+            && path.ends_with(
+                "/raw-messages/post/requestBody/content/application/octet-stream/schema",
+            );
         assert!(
             is_raw_body || ["int32", "int64", "double", "date-time", "password"].contains(&format),
             "{format} at {path}"

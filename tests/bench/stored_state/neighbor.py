@@ -148,4 +148,5 @@ def noisy_neighbor(run):
     for it in results:
         assert not it["failed_requests"], f"{it['load']}: {it['failed_requests']} requests of the steady user failed"
         assert it["memory_mib"] < run.options.memory_limit_mib, f"{it['load']}: a node used {it['memory_mib']} MiB"
+        assert it["accepted"] or it is quiet, f"{it['load']}: no request of the load was accepted"
     assert not run.sandbox.panics(), run.sandbox.panics()

@@ -34,7 +34,7 @@ const EXEMPT: &[(&str, &str)] = &[
         "is stored and returned, but never interpreted",
         "update_queue_tags complete_backup sqs:TagQueue sqs:UntagQueue sqs.Tags sqs.TagKeys \
          *.body_base64 *.content_type *.attribute_types *.traceparent *.aws_trace_header *.reason \
-         *?attribute_type *?aws_trace_header *.subject *?subject \
+         *.subject *?subject \
          sqs.MessageAttributes sqs.MessageSystemAttributes sqs.DataType sqs.StringValue \
          sqs.BinaryValue sqs.FifoThroughputLimit setting.fifo_throughput_limit",
     ),

@@ -58,7 +58,11 @@ impl Generator {
         // Two bursts exceed the batch size of a transfer.
         let is_burst = self.next_number < 120 && self.has(Feature::Bursts);
         let count = if is_burst { 60 } else { self.pick(&[1, 2, 4, 6]) };
-        let messages: Vec<_> = (0..count).map(|_| self.message()).collect();
+        let mut messages: Vec<_> = (0..count).map(|_| self.message()).collect();
+        if count == 1 && messages[0].get("attributes").is_some() {
+            messages[0]["attribute_types"] = json!({ "k": "String" });
+            messages[0]["aws_trace_header"] = json!("Root=1");
+        }
         let query = match self.rng.below(10) {
             0 => "?durability=all",
             1 => "?durability=quorum",
