@@ -116,7 +116,7 @@ impl Validate for RescheduleRequest {
         match (self.delay_seconds, self.deliver_at) {
             (None, None) => violations.add(
                 "delay_seconds",
-                "either delay_seconds or deliver_at is required",
+                "specify either delay_seconds or deliver_at",
                 "required",
             ),
             (Some(_), Some(_)) => violations.add(

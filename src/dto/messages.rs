@@ -66,7 +66,7 @@ impl Validate for OutgoingMessage {
         match (&self.body, &self.body_base64) {
             (Some(_), None) | (None, Some(_)) => {}
             (None, None) => {
-                violations.add("body", "either body or body_base64 is required", "required")
+                violations.add("body", "specify either body or body_base64", "required")
             }
             (Some(_), Some(_)) => {
                 violations.add(

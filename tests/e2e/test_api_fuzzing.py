@@ -141,8 +141,6 @@ def node(open_sandbox):
 def run_schemathesis(sandbox, node, document, options):
     """Runs Schemathesis and returns its report's events. The exit code is ignored, because some failures are expected."""
     report = sandbox.directory / "report"
-    # Otherwise Schemathesis guesses constraints from error messages, and expects them although the document lacks them.
-    (sandbox.directory / "schemathesis.toml").write_text("[phases.fuzzing.error-feedback]\nenabled = false\n")
     command = [
         sys.executable, "-m", "schemathesis.cli", "run", f"{node.url}/{document}",
         "--tls-verify", node.ca_file, "--auth", f"{ADMIN}:{PASSWORD}",

@@ -365,7 +365,7 @@ pub fn problem(code: Code) -> Problem {
     let mut problem = match code {
         codes::VALIDATION_FAILED => Problem::from_violations(vec![FieldViolation {
             field: "messages[0].body".to_owned(),
-            message: "either body or body_base64 is required".to_owned(),
+            message: "specify either body or body_base64".to_owned(),
             code: "required",
         }]),
         codes::NOT_ENOUGH_REPLICAS => Problem::not_enough_replicas(Some(Outcome::Unknown)),
