@@ -470,7 +470,7 @@ fn record_request(
     .increment(1);
     metrics::histogram!("tertulia_http_request_duration_seconds", "route" => route)
         .record(elapsed.as_secs_f64());
-    let user = ctx.user.get().map_or("-", String::as_str);
+    let user = ctx.user.get().map_or("-", |name| name.as_str());
     let duration_us = elapsed.as_micros();
     let request_id = ctx.request_id.as_str();
     // Probes, scrapes and successful message operations are logged only at debug level. Metrics

@@ -24,6 +24,7 @@ pub mod files;
 pub mod format;
 pub mod hlc;
 pub mod ids;
+pub mod inline;
 pub mod invariant;
 pub mod limits;
 pub mod memory;

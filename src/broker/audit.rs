@@ -18,6 +18,7 @@ use sha2::{Digest as _, Sha256};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
+use tertulia_base::inline::InlineStr;
 use tertulia_protocol::settings::{Change, Config, Kind, Setting, Value};
 
 /// Logged in place of a missing value.
@@ -31,7 +32,7 @@ const NAME_BYTES_MAX: usize = 257;
 #[derive(Debug)]
 pub struct AuditTrail {
     address: IpAddr,
-    request_id: String,
+    request_id: InlineStr,
     state: Mutex<State>,
 }
 
@@ -92,7 +93,7 @@ impl AuditTrail {
         operation: &'static str,
         is_always_recorded: bool,
         address: IpAddr,
-        request_id: String,
+        request_id: InlineStr,
     ) -> Arc<Self> {
         let state = Mutex::new(State { operation, is_always_recorded, ..State::default() });
         Arc::new(Self { address, request_id, state })
@@ -248,7 +249,7 @@ impl AuditTrail {
             user,
             credential,
             address: self.address.to_canonical().to_string(),
-            request_id: self.request_id.clone(),
+            request_id: self.request_id.as_str().to_owned(),
             count: 1,
             ..AuditRecord::default()
         }

@@ -52,7 +52,7 @@ impl From<IpAddr> for RequestOrigin {
     fn from(address: IpAddr) -> Self {
         Self {
             address,
-            audit: AuditTrail::new("-", false, address, "-".to_owned()),
+            audit: AuditTrail::new("-", false, address, "-".into()),
             is_local: true,
             worker: None,
         }

@@ -195,7 +195,7 @@ async fn r6_evicted_stream_is_persisted_before_reload() {
         header: stream.header(),
         reader: SubscriptionId::QUEUE,
         requester: RequesterId([1; 16]),
-        holder: "ana".to_owned(),
+        holder: "ana".into(),
         purpose: Purpose::Deliver,
         counter: 0,
         duration_ms: 60_000,

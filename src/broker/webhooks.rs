@@ -341,7 +341,7 @@ impl Webhooks {
     /// Returns the caller that a webhook acts as, if it may receive according to this node's records.
     fn webhook_caller(&self, source: Source<'_>, creator: &TaskCreator) -> BrokerResult<Caller> {
         let address = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
-        let audit = AuditTrail::new("run_webhook", false, address, "-".to_owned());
+        let audit = AuditTrail::new("run_webhook", false, address, "-".into());
         let origin = RequestOrigin { address, audit, is_local: false, worker: None };
         let caller =
             self.access.task_caller(creator, &origin).ok_or(BrokerError::Unauthenticated)?;

@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{Generation, Incarnation, LinkId, NodeId, SubscriptionId, UserId};
+use tertulia_base::inline::InlineStr;
 use tertulia_base::names::Zone;
 
 /// A type with a fixed encoding.
@@ -145,7 +146,7 @@ macro_rules! decode_with_postcard {
 }
 
 encode_scalars!(bool, u8, u16, u32, u64, usize, i64);
-decode_with_postcard!(bool, u8, u32, u64, usize, i64, String, Bytes);
+decode_with_postcard!(bool, u8, u32, u64, usize, i64, String, InlineStr, Bytes);
 fixed_newtypes!(Generation, Incarnation, LinkId, NodeId, SubscriptionId, UserId);
 fixed_struct!(Encode + Decode for Hlc { wall_ms, logical, node });
 
@@ -161,6 +162,12 @@ impl Encode for Bytes {
 }
 
 impl Encode for String {
+    fn write_to(&self, out: &mut Vec<u8>) {
+        write_bytes(self.as_bytes(), out);
+    }
+}
+
+impl Encode for InlineStr {
     fn write_to(&self, out: &mut Vec<u8>) {
         write_bytes(self.as_bytes(), out);
     }

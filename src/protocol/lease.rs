@@ -11,6 +11,7 @@ use crate::time::Moment;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 use tertulia_base::ids::RequesterId;
+use tertulia_base::inline::InlineStr;
 use tertulia_base::rules::{Rule, rule_on};
 
 /// The reader settings that affect leases. They may change at any time.
@@ -181,7 +182,7 @@ pub struct GrantRow {
     /// The request's fencing token.
     pub counter: u64,
     /// The name of the user who sent the request.
-    pub holder: String,
+    pub holder: InlineStr,
     /// The lease state of each granted message.
     pub attempts: Vec<Attempt>,
     /// The previous lease states of the messages that had been leased before. They are restored if

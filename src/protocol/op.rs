@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{Generation, Incarnation, NodeId, RequesterId, SubscriptionId};
+use tertulia_base::inline::InlineStr;
 use tertulia_base::spliced::Spliced;
 
 /// The outcome of a write. A missed majority does not prove that nothing was stored
@@ -69,7 +70,7 @@ pub struct LeaseOp {
     /// A unique id for each receive request [ReceiveAttemptsHaveUniqueIds].
     pub requester: RequesterId,
     /// The name of the requesting user. It is empty for the broker's own leases.
-    pub holder: String,
+    pub holder: InlineStr,
     pub purpose: Purpose,
     /// The ballot's counter, which is the fencing token [FencingTokensIncrease].
     pub counter: u64,

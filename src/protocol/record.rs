@@ -28,6 +28,7 @@ use crate::stream::SubscriptionSet;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tertulia_base::ids::{Generation, UserId};
+use tertulia_base::inline::InlineBytes;
 use tertulia_base::names::NamePattern;
 
 /// The kind of a record. The discriminants are persisted, so variants may only be appended.
@@ -63,7 +64,7 @@ pub enum Kind {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RecordKey {
     pub kind: Kind,
-    pub name: Vec<u8>,
+    pub name: InlineBytes<30>,
 }
 
 impl RecordKey {
@@ -78,8 +79,8 @@ impl RecordKey {
     }
 
     /// Creates a key from a kind and a name.
-    pub fn new(kind: Kind, name: impl Into<Vec<u8>>) -> Self {
-        Self { kind, name: name.into() }
+    pub fn new(kind: Kind, name: impl AsRef<[u8]>) -> Self {
+        Self { kind, name: name.as_ref().into() }
     }
 }
 

@@ -29,7 +29,7 @@ pub fn new_trail(
             _ if route.is_some_and(|it| it.template == WEBSOCKET_PATH) => ("connect", false),
             _ => ("-", false),
         };
-    AuditTrail::new(operation, is_always_recorded, address, request_id.to_owned())
+    AuditTrail::new(operation, is_always_recorded, address, request_id.into())
 }
 
 /// Writes a request's record when it is dropped, unless the handler is still running.
@@ -59,7 +59,7 @@ impl Drop for RequestAudit<'_> {
         if let Some(call) = self.ctx.mom {
             describe_legacy_parameters(trail, call.op, &self.ctx.query);
         } else if let Some(route) = self.route {
-            let user = self.ctx.user.get().map(String::as_str);
+            let user = self.ctx.user.get().map(|name| name.as_str());
             describe_path(trail, route.template, self.uri.path(), user);
         }
     }

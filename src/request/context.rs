@@ -11,6 +11,7 @@ use std::net::IpAddr;
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+use tertulia_base::inline::InlineStr;
 use tertulia_base::limits;
 use tertulia_base::workers::WorkerIdentity;
 use tertulia_broker::audit::AuditTrail;
@@ -42,7 +43,7 @@ pub struct RequestInfo {
     /// routes that require authentication.
     pub admitted: OnceLock<(Caller, Instant)>,
     /// The caller's name for the access log. Set after authentication.
-    pub user: OnceLock<String>,
+    pub user: OnceLock<InlineStr>,
     /// Collects the request's audit record.
     pub audit: Arc<AuditTrail>,
     pub deadline: ResponseDeadline,
@@ -138,7 +139,7 @@ impl RequestInfo {
 
     /// Names the authenticated caller in the access log and in the audit record.
     pub fn set_caller(&self, caller: &Caller) {
-        let _ = self.user.set(caller.name.to_string());
+        let _ = self.user.set(caller.name.as_str().into());
         // Most requests are not recorded. If one turns out to be, `admitted` supplies the caller.
         if !self.requires_auth() || self.audit.may_be_recorded() {
             caller.audit_trail();

@@ -1109,7 +1109,8 @@ impl ReplicaCluster {
 
     /// Makes node 0 coordinate a send for another user. Waits only for a majority of the replicas.
     pub async fn send_as_user(&self, user: u8, message: NewMessage) -> StoreOutcome {
-        let sender = Sender { id: UserId([user; 16]), name: format!("user-{user}") };
+        let sender =
+            Sender { id: UserId([user; 16]), name: format!("user-{user}").as_str().into() };
         let operations = &self.0.members[0].operations;
         let stream = self.forwarded_stream_ref(0);
         operations.sends.send(&stream, &sender, vec![message], false).await.remove(0)

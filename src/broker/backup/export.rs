@@ -89,7 +89,7 @@ impl Backups {
                 room -= 1;
                 bytes += memory_charge(record.state, &record.value).map_or(0, |(_, bytes)| bytes);
                 if room == 0 || bytes >= PAGE_BYTES_MAX {
-                    let position = [[index].as_slice(), &key.name].concat();
+                    let position = [[index].as_slice(), key.name.as_slice()].concat();
                     next = Some(paginator.encode_cursor(&self.keys, &position));
                     break 'page;
                 }

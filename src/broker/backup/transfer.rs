@@ -321,7 +321,7 @@ impl Backups {
         let id = user.and_then(|it| Some(it.user()?.id)).unwrap_or(UserId([0; 16]));
         Ok(RestoredMessage {
             position: (Hlc { wall_ms, logical, node: NodeId(0) }, dot),
-            sender: Sender { id, name: sender },
+            sender: Sender { id, name: sender.as_str().into() },
             sent_ms: sent_at_ms,
             entered_ms: queued_at_ms.unwrap_or(0).max(sent_at_ms),
             due_ms: due_at_ms,
@@ -399,7 +399,7 @@ fn to_messages(
     content.first_id = Some(content.uuid(stream, dot));
     let mut message = Message {
         order: (order_hlc.wall_ms, order_hlc.logical),
-        sender: sender_name,
+        sender: sender_name.into(),
         sent_at_ms: sent_ms,
         content: content.into(),
         queued_at_ms: (waited_ms > 0).then_some(entered_ms),

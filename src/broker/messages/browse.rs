@@ -189,7 +189,7 @@ impl Browsing {
             first_due_ms: delay_ms.map(|ms| snapshot.header.entered_ms().saturating_add(ms)),
             first_received_ms: content.dead_letter.as_ref().and_then(|it| it.first_received_ms),
             content,
-            sender: snapshot.header.sender_name,
+            sender: snapshot.header.sender_name.into(),
             sent_ms: snapshot.header.sent_ms,
             receive_count: i32::try_from(snapshot.receive_count).unwrap_or(i32::MAX),
             failure_count: i32::try_from(snapshot.failure_count).unwrap_or(i32::MAX),

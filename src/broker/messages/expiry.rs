@@ -215,7 +215,7 @@ impl Maintainer {
         };
         let filter = |_: &RecordKey, _: &Record| true;
         let page = self.catalog.page(kind, b"", after.as_deref(), STREAMS_PER_SCAN, &filter);
-        let last = page.last().map(|(key, _)| key.name.clone());
+        let last = page.last().map(|(key, _)| key.name.to_vec());
         let is_last_page = page.len() < STREAMS_PER_SCAN;
         for (_, record) in page {
             if self.stopping.is_cancelled() {

@@ -381,7 +381,7 @@ impl Receiver {
         let reader = info.reader;
         let options = ReceiveOptions {
             reader,
-            holder: caller.name.to_string(),
+            holder: caller.name.as_str().into(),
             requester: key
                 .map(|key| idempotent_requester_id(stream, reader, caller, key, request.from_dead)),
             from_dead: request.from_dead,
@@ -541,7 +541,7 @@ impl Receiver {
             lease_remaining_ms: receipt.is_some().then_some(saturating_i32(remaining_ms)),
             receipt,
             content,
-            sender: header.sender_name,
+            sender: header.sender_name.into(),
             sent_ms: header.sent_ms,
             first_received_ms: lease.first_received_ms.max(header.sent_ms),
             receive_count: saturating_i32(u64::from(lease.receive_count)),

@@ -15,6 +15,7 @@ use sha2::{Digest as _, Sha256};
 use std::sync::Arc;
 use tertulia_base::env::{Clock, run_cpu_bound};
 use tertulia_base::ids::UserId;
+use tertulia_base::inline::InlineBytes;
 use tertulia_base::names::TopicName;
 use tertulia_base::{boxed, limits};
 use tertulia_protocol::admission::Ingress;
@@ -338,7 +339,7 @@ impl Producer {
         if accepted.is_empty() {
             return Vec::new();
         }
-        let sender = Sender { id: caller.user, name: caller.name.to_string() };
+        let sender = Sender { id: caller.user, name: caller.name.as_str().into() };
         let wait_for_all = durability == Durability::All;
         self.sends.send(&target.stream, &sender, accepted, wait_for_all).await
     }
@@ -508,13 +509,15 @@ fn check_unique_dedup_ids(messages: &[OutgoingMessage]) -> BrokerResult<()> {
 
 /// Encodes the delay and TTL of a send for its content hash. The bytes must not change, or a retry
 /// would conflict with its original.
-fn encode_requested_times(due: Due, ttl_ms: u64) -> Vec<u8> {
+fn encode_requested_times(due: Due, ttl_ms: u64) -> InlineBytes {
     let (kind, due_ms): (u8, u64) = match due {
         Due::Default => (0, 0),
         Due::After(seconds) => (1, u64::try_from(seconds).unwrap_or(0) * 1_000),
         Due::At(at_ms) => (2, at_ms),
     };
-    postcard::to_stdvec(&(kind, due_ms, ttl_ms)).expect("integers are always serializable")
+    let mut buffer = [0; 21];
+    let encoded = postcard::to_slice(&(kind, due_ms, ttl_ms), &mut buffer);
+    InlineBytes::from(&*encoded.expect("a varint has at most 10 bytes"))
 }
 
 #[cfg(test)]

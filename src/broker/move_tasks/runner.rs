@@ -74,7 +74,8 @@ struct Run {
 impl Run {
     fn new(key: RecordKey, task: MoveTask) -> Self {
         let address = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
-        let audit = AuditTrail::new("run_move_task", false, address, task.id.to_string());
+        let audit =
+            AuditTrail::new("run_move_task", false, address, task.id.to_string().as_str().into());
         audit.set_claim(Some(&task.creator.user_name), "-".to_owned());
         let origin = RequestOrigin { address, audit, is_local: false, worker: None };
         Self {

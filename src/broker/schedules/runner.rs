@@ -342,7 +342,7 @@ impl Schedules {
             ..self.producer.to_new_message(schedule.sender, &parent.target, message.into(), None, 0)
         }];
         self.usage.charge_owner(parent.target.owner, &messages).await?;
-        let sender = Sender { id: schedule.sender, name: schedule.sender_name.clone() };
+        let sender = Sender { id: schedule.sender, name: schedule.sender_name.as_str().into() };
         let outcomes = self.sends.send(&parent.target.stream, &sender, messages, false).await;
         if let Some(topic) = parent.record.topic() {
             self.links.forward_published_messages(&parent.record, topic, &outcomes, None).await;

@@ -343,14 +343,14 @@ async fn page_lists_live_records_by_kind_and_prefix_in_order() {
     put(&registers, &key(Kind::Queue, "b"), queue(1, 0)).await;
     put(&registers, &key(Kind::User, "a0"), user(1, false)).await;
     free(&registers, &key(Kind::Queue, "a001")).await;
-    let names = |prefix: &str,
-                 after: Option<&str>,
-                 limit,
-                 filter: &dyn Fn(&RecordKey, &Record) -> bool| {
-        let after = after.map(str::as_bytes);
-        let page = catalog.page(Kind::Queue, prefix.as_bytes(), after, limit, filter);
-        page.into_iter().map(|(key, _)| String::from_utf8(key.name).unwrap()).collect::<Vec<_>>()
-    };
+    let names =
+        |prefix: &str, after: Option<&str>, limit, filter: &dyn Fn(&RecordKey, &Record) -> bool| {
+            let after = after.map(str::as_bytes);
+            let page = catalog.page(Kind::Queue, prefix.as_bytes(), after, limit, filter);
+            page.into_iter()
+                .map(|(key, _)| String::from_utf8(key.name.to_vec()).unwrap())
+                .collect::<Vec<_>>()
+        };
     let accept_all = |_: &RecordKey, _: &Record| true;
     assert_eq!(names("a", None, 3, &accept_all), ["a000", "a002", "a003"]);
     assert_eq!(names("a", Some("a598"), 3, &accept_all), ["a599"]);
@@ -361,7 +361,7 @@ async fn page_lists_live_records_by_kind_and_prefix_in_order() {
     assert_eq!(names("", None, 1_000, &accept_all).len(), 600);
     // The scan spans more than one batch, and the filter may read the catalog.
     let late_names =
-        |key: &RecordKey, _: &Record| catalog.live(key).is_some() && key.name >= b"a550".to_vec();
+        |key: &RecordKey, _: &Record| catalog.live(key).is_some() && key.name[..] >= b"a550"[..];
     assert_eq!(names("a", None, 2, &late_names), ["a550", "a551"]);
 }
 

@@ -67,7 +67,7 @@ impl JoinHandler {
 
     /// Decides a request and writes its audit record.
     async fn handle(&self, request: JoinRequest) -> JoinResponse {
-        let trail = AuditTrail::new("join", true, request.addr.ip(), "-".to_owned());
+        let trail = AuditTrail::new("join", true, request.addr.ip(), "-".into());
         let _guard = trail.guard();
         trail.set_identity(NODE_USER, "cluster_secret".to_owned());
         trail.set_object("node", &request.node.to_string());

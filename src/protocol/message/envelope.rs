@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{Generation, LinkId, SubscriptionId, UserId};
+use tertulia_base::inline::InlineStr;
 
 /// The maximum encoded size of an envelope's fixed fields, in bytes.
 const HEADER_BYTES: usize = 305;
@@ -212,7 +213,7 @@ pub struct Header {
     /// The user who sent the message.
     pub sender: UserId,
     /// The sender's name at the time of the send.
-    pub sender_name: String,
+    pub sender_name: InlineStr,
     /// The timestamp that determines the message's position in the dispatch order.
     pub hlc: Hlc,
     /// When the message was sent, in ms on the cluster clock.
@@ -253,7 +254,7 @@ impl Header {
         Self {
             dot,
             sender,
-            sender_name: String::new(),
+            sender_name: InlineStr::default(),
             hlc,
             sent_ms: hlc.wall_ms,
             waited_ms: 0,
@@ -349,7 +350,7 @@ impl Header {
 
     /// Returns an upper estimate of the encoded size, in bytes.
     fn size_hint(&self) -> usize {
-        HEADER_BYTES + self.sender_name.len() + size_of_val(&self.matched[..])
+        HEADER_BYTES + self.sender_name.as_bytes().len() + size_of_val(&self.matched[..])
     }
 }
 

@@ -314,7 +314,7 @@ impl Stream {
         let new_grant = || GrantEntry {
             counter,
             message_count: 0,
-            holder: op.holder.as_str().into(),
+            holder: op.holder.clone(),
             unchecked_since_ms: Some(now_ms),
         };
         let mut grant = reader.grants.get(&op.requester).cloned().unwrap_or_else(new_grant);

@@ -195,7 +195,7 @@ impl LoadedStream {
         }
         // A row with no remaining messages is left for the next settlement to overwrite. It has no
         // effect, except that its fencing token is remembered.
-        let holder = row.holder.as_str().into();
+        let holder = row.holder.clone();
         let grant =
             GrantEntry { counter: row.counter, message_count, holder, unchecked_since_ms: Some(0) };
         reader.grants.insert(requester, grant);

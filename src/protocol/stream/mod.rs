@@ -420,7 +420,7 @@ impl Stream {
     pub fn lease_holder(&self, id: SubscriptionId, dot: Dot) -> Option<&str> {
         let reader = self.readers.get(&id)?;
         let grant = reader.attempts.get(&dot)?.grant?;
-        reader.grants.get(&grant).map(|grant| &*grant.holder)
+        reader.grants.get(&grant).map(|grant| grant.holder.as_str())
     }
 
     /// Returns a message's delivery metadata, or `None` if it has no delay, TTL, group or priority.

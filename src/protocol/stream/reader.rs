@@ -24,9 +24,9 @@ use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
-use std::sync::Arc;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{RequesterId, SubscriptionId};
+use tertulia_base::inline::InlineStr;
 
 /// The delay, TTL, group and priority of a message. Stored only if it has at least one of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -121,7 +121,7 @@ impl AttemptEntry {
 pub(super) struct GrantEntry {
     pub(super) counter: u64,
     pub(super) message_count: usize,
-    pub(super) holder: Arc<str>,
+    pub(super) holder: InlineStr,
     /// When the grant started waiting for a check against the other replicas, in ms on the service
     /// clock. `None` means that the check is complete [RejectAbandonedBallots].
     pub(super) unchecked_since_ms: Option<u64>,
@@ -524,7 +524,7 @@ impl Reader {
         };
         let displaced = attempts.iter().filter_map(displaced).collect();
         let counter = grant.counter;
-        let holder = grant.holder.to_string();
+        let holder = grant.holder.clone();
         Some(GrantRow { counter, holder, attempts, previous: displaced })
     }
 

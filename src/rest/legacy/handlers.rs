@@ -98,7 +98,7 @@ async fn log_in(params: &Parameters, context: &RequestContext) -> Result<Login, 
         Box::pin(context.app.broker.credentials.log_in(name, password, options, context.origin()))
             .await?;
     let user = session.user_name.clone();
-    let _ = context.user.set(user.clone());
+    let _ = context.user.set(user.as_str().into());
     Ok(Login { user, session })
 }
 

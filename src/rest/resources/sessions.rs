@@ -29,7 +29,7 @@ impl SessionRoutes {
         let name = &request.username;
         let password = request.password.as_str();
         let session = broker.credentials.log_in(name, password, options, ctx.origin()).await?;
-        let _ = ctx.user.set(session.user_name.clone());
+        let _ = ctx.user.set(session.user_name.as_str().into());
         Ok(JsonResponse::created(SessionCreated::from_broker(session)))
     }
 

@@ -44,7 +44,7 @@ impl Users {
     /// administrator. The setup token is valid for only one user.
     pub(super) async fn remove_unless_first_admin(&self, name: &UserName) -> BrokerResult<()> {
         let id = self.catalog.user(name).and_then(|record| Some(record.user()?.id));
-        let first = self.catalog.get(&RecordKey::new(Kind::FirstAdmin, Vec::new()));
+        let first = self.catalog.get(&RecordKey::new(Kind::FirstAdmin, ""));
         match (first.as_ref().map(|record| &record.value), id) {
             (Some(Value::FirstAdmin(first)), Some(id))
                 if *first != id && self.catalog.user_by_id(*first).is_some() =>
@@ -138,8 +138,7 @@ impl Users {
             let value = Value::FirstAdmin(candidate);
             Ok(Step::Write(Draft { generation, state: RecordState::Live, value }))
         };
-        let first =
-            self.records.update(&RecordKey::new(Kind::FirstAdmin, Vec::new()), rule).await?;
+        let first = self.records.update(&RecordKey::new(Kind::FirstAdmin, ""), rule).await?;
         if (is_first_choice || is_overdue)
             && let Value::FirstAdmin(first) = first.value
             && let Some((name, _)) = self.catalog.user_by_id(first)

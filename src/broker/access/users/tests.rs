@@ -38,7 +38,7 @@ async fn only_first_user_becomes_admin() {
     let broker = broker();
     assert!(user(&broker, "root").await.is_admin);
     assert!(!user(&broker, "ana").await.is_admin);
-    let first = broker.records.catalog.get(&RecordKey::new(Kind::FirstAdmin, Vec::new())).unwrap();
+    let first = broker.records.catalog.get(&RecordKey::new(Kind::FirstAdmin, "")).unwrap();
     let root = broker.records.catalog.user(&UserName::parse("root").unwrap()).unwrap();
     assert_eq!(first.value, Value::FirstAdmin(root.user().unwrap().id));
 }
@@ -62,7 +62,7 @@ async fn first_admin_promotion_completes_after_crash() {
     let name = UserName::parse("ana").unwrap();
     broker.users.create_user(&name, PASSWORD, InitialRole::Trusted, CLIENT_IP).await.unwrap();
     let ana = broker.records.catalog.user(&name).unwrap().user().unwrap().id;
-    let key = RecordKey::new(Kind::FirstAdmin, Vec::new());
+    let key = RecordKey::new(Kind::FirstAdmin, "");
     broker.credentials.add_credential(&key, Value::FirstAdmin(ana)).await.unwrap();
     *broker.users.no_admin_since_ms.lock() = Some(0);
     assert!(!user(&broker, "eva").await.is_admin);

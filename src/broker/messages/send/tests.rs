@@ -168,9 +168,9 @@ async fn delays_outlast_the_retention() {
 
 #[test]
 fn requested_times_match_golden_bytes() {
-    assert_eq!(encode_requested_times(Due::Default, 0), [0, 0, 0]);
-    assert_eq!(encode_requested_times(Due::After(1), 5), [1, 232, 7, 5]);
-    assert_eq!(encode_requested_times(Due::At(3), 5), [2, 3, 5]);
+    assert_eq!(*encode_requested_times(Due::Default, 0), [0, 0, 0]);
+    assert_eq!(*encode_requested_times(Due::After(1), 5), [1, 232, 7, 5]);
+    assert_eq!(*encode_requested_times(Due::At(3), 5), [2, 3, 5]);
 }
 
 fn grouped(text: &str, group: &str, dedup_id: Option<&str>) -> OutgoingMessage {

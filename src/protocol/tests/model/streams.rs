@@ -189,7 +189,7 @@ pub(crate) fn lease(
         header: HEADER,
         reader: READER,
         requester: requester(request),
-        holder: String::new(),
+        holder: "".into(),
         purpose: Purpose::Deliver,
         counter: counter.into(),
         duration_ms: LEASE_MS,

@@ -212,7 +212,7 @@ impl InternalLeases {
             header: stream.header(),
             reader,
             requester,
-            holder: String::new(),
+            holder: "".into(),
             purpose,
             counter,
             duration_ms: LEASE_MS,

@@ -4,6 +4,7 @@ use crate::replica::stream_cell::Side;
 use serde::{Deserialize, Serialize};
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{RequesterId, SubscriptionId};
+use tertulia_base::inline::InlineStr;
 use tertulia_protocol::failure::LastError;
 use tertulia_protocol::lease::DeadLetterRecord;
 use tertulia_protocol::message::envelope::{Content, Header};
@@ -15,7 +16,7 @@ use tertulia_protocol::stream::Position;
 pub struct ReceiveOptions {
     pub reader: SubscriptionId,
     /// Name of the requesting user.
-    pub holder: String,
+    pub holder: InlineStr,
     /// The id of a request that the client may repeat. If `None`, a random id is generated
     /// [ReceiveAttemptsHaveUniqueIds, KeyedReceiveIsIdempotent].
     pub requester: Option<RequesterId>,

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{SubscriptionId, UserId};
+use tertulia_base::inline::{InlineBytes, InlineStr};
 use tertulia_protocol::admission::Ingress;
 use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow, Dot, KeyedId};
 use tertulia_protocol::message::envelope::{Content, Original};
@@ -15,7 +16,7 @@ use tertulia_protocol::stream::MessageId;
 pub struct Sender {
     pub id: UserId,
     /// The user's name at the time of the send.
-    pub name: String,
+    pub name: InlineStr,
 }
 
 /// Identifies repeated attempts to store the same message.
@@ -52,7 +53,7 @@ pub struct NewMessage {
     /// The timing options as specified in the request. Deduplication compares them along with the
     /// content [ContentIsComparedByHash]. The first byte is 0 if the request has no delay or
     /// delivery time.
-    pub requested_times: Vec<u8>,
+    pub requested_times: InlineBytes,
     /// Restricts delivery to one subscription, so that a dead letter returns only to the
     /// subscription it came from.
     pub only_subscription: Option<SubscriptionId>,
@@ -70,7 +71,7 @@ impl NewMessage {
             ignores_mismatch: false,
             delay_ms: 0,
             ttl_ms: 0,
-            requested_times: Vec::new(),
+            requested_times: InlineBytes::default(),
             only_subscription: None,
             requires_route: false,
         }

@@ -32,7 +32,7 @@ async fn g1_g8_coalesced_sends_keep_senders_keys_and_outcomes() {
         deliveries.extend(batch);
     }
     assert_eq!(deliveries.len(), 20);
-    assert!(deliveries.iter().all(|it| it.content == content(&it.header.sender_name)));
+    assert!(deliveries.iter().all(|it| it.content == content(it.header.sender_name.as_str())));
 }
 
 /// The other two replicas form a majority on their own. If they could respond before the local

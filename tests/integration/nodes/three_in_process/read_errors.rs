@@ -47,7 +47,7 @@ async fn read_after_fault(
                 header,
                 reader: QUEUE,
                 requester: RequesterId([9; 16]),
-                holder: String::new(),
+                holder: "".into(),
                 purpose: Purpose::Expire,
                 counter: 1,
                 duration_ms: LEASE_MS,
