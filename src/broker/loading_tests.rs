@@ -185,7 +185,7 @@ async fn r6_evicted_stream_is_persisted_before_reload() {
     // Keep the disk busy for a while.
     let row = |n: u8| RowOp::Put {
         table: Table::Messages,
-        key: vec![n],
+        key: vec![n].into(),
         tag: 1,
         bytes: vec![n; 1 << 20],
     };

@@ -46,7 +46,7 @@ impl From<NoSpace> for Unavailable {
 /// Returns the write that stores an acceptor state under a row key.
 pub(super) fn put(key: Vec<u8>, state: &Acceptor) -> RowOp {
     let bytes = postcard::to_stdvec(state).expect("serializing an acceptor state cannot fail");
-    RowOp::Put { table: Table::Acceptors, key, tag: FORMAT, bytes }
+    RowOp::Put { table: Table::Acceptors, key: key.into(), tag: FORMAT, bytes }
 }
 
 /// Converts any store read error.
@@ -270,7 +270,7 @@ impl Acceptors {
                 continue;
             }
             floor = floor.join(Floor { version, ballot: state.promised });
-            let delete = |table| RowOp::Delete { table, key: rows::row_key(&key) };
+            let delete = |table| RowOp::Delete { table, key: rows::row_key(&key).into() };
             ops.extend([delete(Table::Records), delete(Table::Acceptors)]);
             removed.push((key, version));
         }
@@ -343,8 +343,9 @@ impl Acceptors {
             let is_stale =
                 |row_key: &Vec<u8>| rows::record_key(row_key).is_ok_and(|key| is_stale(&key));
             let stale = keys.into_iter().map(|(key, _)| key).filter(is_stale);
-            let ops: Vec<RowOp> =
-                stale.map(|key| RowOp::Delete { table: Table::Acceptors, key }).collect();
+            let ops: Vec<RowOp> = stale
+                .map(|key| RowOp::Delete { table: Table::Acceptors, key: key.into() })
+                .collect();
             if !ops.is_empty() {
                 let bytes = ops.iter().map(RowOp::bytes).sum();
                 let admission = self.store.admit(WriteClass::Reserve, bytes)?;

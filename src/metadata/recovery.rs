@@ -99,7 +99,7 @@ pub fn recover_as_single_node(
             lost.insert(display_name(key));
         }
         let Some((key, record)) = key.zip(record.map(Arc::new)) else {
-            let delete = |table| RowOp::Delete { table, key: row_key.clone() };
+            let delete = |table| RowOp::Delete { table, key: row_key.clone().into() };
             ops.extend([Table::Records, Table::Acceptors].map(delete));
             continue;
         };
@@ -328,7 +328,7 @@ mod tests {
         let unreadable = RecordKey::new(Kind::User, "eva");
         let corrupt_row = |table| {
             let key = rows::row_key(&unreadable);
-            RowOp::Put { table, key, tag: rows::FORMAT, bytes: vec![0xff; 3] }
+            RowOp::Put { table, key: key.into(), tag: rows::FORMAT, bytes: vec![0xff; 3] }
         };
         let rows = vec![
             record_row(&orders, &record(4, draft.value.clone())),

@@ -140,7 +140,7 @@ impl Registers {
 }
 
 fn delete(table: Table, key: &RecordKey) -> RowOp {
-    RowOp::Delete { table, key: rows::row_key(key) }
+    RowOp::Delete { table, key: rows::row_key(key).into() }
 }
 
 /// Returns whether this node has deleted all data of a free name. The data must go first, because
@@ -372,7 +372,7 @@ mod tests {
         // While the disk is busy with this row, the acceptor's write for the name stays pending.
         let bytes = vec![0; 4 << 20];
         let admission = node2.client.deps.store.admit(WriteClass::Reserve, bytes.len()).unwrap();
-        let row = RowOp::Put { table: Table::Node, key: b"big".to_vec(), tag: 1, bytes };
+        let row = RowOp::Put { table: Table::Node, key: b"big".to_vec().into(), tag: 1, bytes };
         let large_write = node2.client.deps.store.submit(admission, vec![row]);
         let mut pending_vote =
             Box::pin(client.acceptors.execute(&key, WriteClass::Reserve, |_| Ok::<_, ()>(())));

@@ -84,7 +84,10 @@ mod tests {
         let key = rows::row_key(key);
         let bytes = vec![0xff; 3];
         let admission = store.admit(WriteClass::Reserve, 0).unwrap();
-        store.submit(admission, vec![RowOp::Put { table, key, tag: 1, bytes }]).await.unwrap();
+        store
+            .submit(admission, vec![RowOp::Put { table, key: key.into(), tag: 1, bytes }])
+            .await
+            .unwrap();
     }
 
     /// With two acceptors, a majority needs both.

@@ -46,7 +46,7 @@ pub(super) async fn end(
     if let Err(error) = detach_leases(&startup.store, spawn, downtime_ms, &is_only).await {
         tracing::warn!(%error, "failed to detach some leases; they may count as failed deliveries");
     }
-    startup.put(vec![RowOp::Delete { table: Table::Node, key: STOPPED_KEY.to_vec() }]).await
+    startup.put(vec![RowOp::Delete { table: Table::Node, key: STOPPED_KEY.into() }]).await
 }
 
 /// Returns the expiry times, on the service clock, of the leases that have ended since `stopped`.

@@ -184,7 +184,7 @@ pub(super) fn read_optional<T: DeserializeOwned>(row: Result<Option<Row>, ReadEr
 
 pub(super) fn put(key: &[u8], row: &impl Serialize) -> RowOp {
     let bytes = encode_exact(row);
-    RowOp::Put { table: Table::Node, key: key.to_vec(), tag: FORMAT, bytes }
+    RowOp::Put { table: Table::Node, key: key.into(), tag: FORMAT, bytes }
 }
 
 #[cfg(test)]

@@ -302,7 +302,7 @@ impl SurvivorData {
         // The stored starts and addresses refer to nodes that are no longer members.
         let starts = layout.former_members.iter().map(|node| identity::peer_start_key(*node));
         let stale_keys = starts.chain([ADDRESSES_KEY.to_vec(), STARTS_KEY.to_vec()]);
-        ops.extend(stale_keys.map(|key| RowOp::Delete { table: Table::Node, key }));
+        ops.extend(stale_keys.map(|key| RowOp::Delete { table: Table::Node, key: key.into() }));
         let stamp_row = Arc::new(move |commit| Stamp { commit, ..stamp }.put());
         let options = StoreOptions { reserve_bytes: 0, stamp: stamp_row };
         let store = store.start(&*deps.spawn, options, stamp.commit);

@@ -6,7 +6,6 @@
 //! sparser segments are copied together into another segment (`relocator`). A segment without
 //! payloads is free once the checkpoint that records this is durable.
 
-use super::Table;
 use super::codec::{self, Extent, HEADER_BYTES};
 use super::database::{Rows, definition};
 use super::journal::{Journal, JournalPosition, SegmentNumber};
@@ -16,6 +15,7 @@ use super::paged_file::BLOCK_BYTES;
 use super::record::message_bytes;
 use super::relocator::{Relocator, Target};
 use super::schema::{mirror_position_row, position_row, segment_row};
+use super::{RowKey, Table};
 use redb::WriteTransaction;
 use std::collections::{BTreeMap, BTreeSet};
 use tertulia_base::limits::SPARSE_SEGMENTS_MAX;
@@ -225,7 +225,7 @@ impl Checkpointer {
         // An unreadable segment stays in use until its messages are removed.
         for record in rows.journal.records(segment, 0).unwrap_or_default() {
             let payloads = journal_payloads(&record.changes);
-            messages.extend(payloads.map(|(key, extent)| (key.clone(), extent)));
+            messages.extend(payloads.map(|(key, extent)| (key.to_vec(), extent)));
         }
         let messages = rows.filter_referenced(messages);
         if messages.len() as u64 > rows_max {
@@ -234,7 +234,12 @@ impl Checkpointer {
             return None;
         }
         self.evacuated.insert(segment);
-        Some(messages.into_iter().map(|(key, it)| (key, Some(RowValue::InJournal(it)))).collect())
+        Some(
+            messages
+                .into_iter()
+                .map(|(key, it)| (key.into(), Some(RowValue::InJournal(it))))
+                .collect(),
+        )
     }
 
     /// Advances the journal position, replacing the segments that the checkpoint closes with the
@@ -261,7 +266,7 @@ impl Checkpointer {
         transaction: &WriteTransaction,
         journal: &Journal,
         table: Table,
-        rows: impl Iterator<Item = (&'a Vec<u8>, &'a Option<RowValue>)>,
+        rows: impl Iterator<Item = (&'a RowKey, &'a Option<RowValue>)>,
     ) -> Result<(), redb::Error> {
         let mut target = transaction.open_table(definition(table))?;
         for (key, value) in rows {
@@ -346,7 +351,7 @@ fn dense_segments(journal: &Journal, changes: &Changes) -> BTreeSet<SegmentNumbe
 }
 
 /// Returns the key and extent of each message in `changes` whose payload is in the journal.
-pub(super) fn journal_payloads(changes: &Changes) -> impl Iterator<Item = (&Vec<u8>, Extent)> {
+pub(super) fn journal_payloads(changes: &Changes) -> impl Iterator<Item = (&RowKey, Extent)> {
     changes.get(&Table::Messages).into_iter().flatten().filter_map(|(key, value)| match value {
         Some(RowValue::InJournal(extent)) => Some((key, *extent)),
         _ => None,

@@ -155,7 +155,7 @@ impl Rows {
             // The memtable may have further changes after the last of the `limit` rows copied from
             // it.
             let is_truncated = recent.values().flatten().count() == limit;
-            let last = recent.keys().next_back().filter(|_| is_truncated).cloned();
+            let last = recent.keys().next_back().filter(|_| is_truncated).map(|key| key.to_vec());
             let to = last.as_deref().map_or(to, Bound::Included);
             let rows = &open_table(transaction, copy, table)?;
             let journal = &self.journal;
@@ -236,7 +236,7 @@ impl Rows {
                     // A corrupt page may be out of order, so make sure that the next step advances.
                     return Ok((found, (key > from).then(|| key.to_vec())));
                 }
-                found.insert(key.to_vec(), None);
+                found.insert(key.into(), None);
                 bytes += stored.len();
             }
             Ok((found, None))

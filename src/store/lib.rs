@@ -72,6 +72,7 @@ use std::time::Duration;
 use tertulia_base::boxed;
 use tertulia_base::env::{Disk, ScratchFile, Spawn};
 use tertulia_base::format::{FormatLevel, FormatReport, FormatTracker, UnsupportedLevel};
+use tertulia_base::inline::InlineBytes;
 use tertulia_base::spliced::Spliced;
 use thiserror::Error;
 use tokio::sync::{oneshot, watch};
@@ -143,22 +144,25 @@ impl Table {
     }
 }
 
+/// The key of a changed row. It has room for the keys that every message needs.
+pub type RowKey = InlineBytes<78>;
+
 /// A change to one row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RowOp {
     /// Inserts or overwrites the row.
     Put {
         table: Table,
-        key: Vec<u8>,
+        key: RowKey,
         /// Identifies the format of `bytes`.
         tag: u8,
         /// The row's value.
         bytes: Vec<u8>,
     },
     /// Like `Put`, for a row of [`Table::Messages`] whose payload is shared with the caller.
-    PutSpliced { key: Vec<u8>, tag: u8, bytes: Box<Spliced> },
+    PutSpliced { key: RowKey, tag: u8, bytes: Box<Spliced> },
     /// Deletes the row if it exists.
-    Delete { table: Table, key: Vec<u8> },
+    Delete { table: Table, key: RowKey },
 }
 
 impl RowOp {
@@ -174,7 +178,7 @@ impl RowOp {
 
 /// Returns the op that clears the marker that [`OpenStore::has_data_loss`] reports.
 pub fn clear_data_loss() -> RowOp {
-    RowOp::Delete { table: Table::Node, key: schema::DATA_LOSS_KEY.to_vec() }
+    RowOp::Delete { table: Table::Node, key: schema::DATA_LOSS_KEY.into() }
 }
 
 /// Builds a commit's stamp row from its commit number. See [`StoreOptions::stamp`].

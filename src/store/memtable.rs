@@ -1,8 +1,8 @@
 //! Rows that are durable in the journal but not yet in the tables. Reads check here first.
 
-use super::Table;
 use super::codec::{Extent, VerifiedValue};
 use super::search::{KeyRange, is_below};
+use super::{RowKey, Table};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ impl RowValue {
 }
 
 /// The new values of a table's rows. `None` deletes the row.
-pub(super) type TableChanges = BTreeMap<Vec<u8>, Option<RowValue>>;
+pub(super) type TableChanges = BTreeMap<RowKey, Option<RowValue>>;
 /// The changes of one commit, or of several consecutive commits.
 pub(super) type Changes = BTreeMap<Table, TableChanges>;
 

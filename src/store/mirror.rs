@@ -177,7 +177,8 @@ pub(super) fn restore_rows(rows: &Rows) -> Result<(), redb::Error> {
     for (table, key) in corrupt {
         if let Err(ReadError::Corrupt(_)) = rows.get_from_copy(RowCopy::Table, table, &key) {
             let Ok(Some(row)) = rows.get_from_copy(RowCopy::Mirror, table, &key) else { continue };
-            let change = (key.clone(), Some(RowValue::Inline(row.tag, row.bytes.to_vec())));
+            let change =
+                (key.as_slice().into(), Some(RowValue::Inline(row.tag, row.bytes.to_vec())));
             rows.commit(|transaction| put_rows(transaction, table, &[change].into()))?;
             report_restored(table);
         }

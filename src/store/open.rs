@@ -138,7 +138,7 @@ fn read_own_rows(database: &Database, copy: RowCopy) -> Result<Option<TableChang
                 return Ok(None);
             }
             // A corrupt key may collide with the key of an intact row.
-            let entry = rows.entry(key).or_default();
+            let entry = rows.entry(key.into()).or_default();
             *entry = value.or(entry.take());
         }
         Ok((rows.len() as u64 == table.len()?).then_some(rows))

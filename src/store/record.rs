@@ -148,7 +148,7 @@ pub(super) fn write(
         for (key, value) in rows {
             record.push(table.number());
             put_len(&mut record, key.len());
-            record.extend(key);
+            record.extend_from_slice(key);
             match value {
                 Some(RowValue::Inline(_, bytes)) if *table == Table::Messages => {
                     record.push(VALUE_IN_PAYLOADS);
@@ -240,7 +240,7 @@ pub(super) fn parse(
             }
             _ => return None,
         };
-        changes.entry(table).or_default().insert(key.to_vec(), value);
+        changes.entry(table).or_default().insert(key.into(), value);
     }
     let bytes = (index_end + payload_bytes).next_multiple_of(PAGE_BYTES);
     Some(JournalRecord { number, changes, is_intact, bytes })
@@ -253,10 +253,14 @@ mod tests {
 
     const ID: StoreId = [9; 16];
 
+    fn key(bytes: &[u8]) -> crate::RowKey {
+        bytes.into()
+    }
+
     fn commit(payload: Vec<u8>) -> Changes {
         let value = |bytes| Some(RowValue::Inline(7, bytes));
-        let messages = [(b"m".to_vec(), value(payload)), (b"gone".to_vec(), None)];
-        let grants = [(b"g".to_vec(), value(vec![6]))];
+        let messages = [(key(b"m"), value(payload)), (key(b"gone"), None)];
+        let grants = [(key(b"g"), value(vec![6]))];
         Changes::from([(Table::Messages, messages.into()), (Table::Grants, grants.into())])
     }
 
@@ -301,7 +305,7 @@ mod tests {
         assert_eq!((&page[4..20], &page[HEADER_BYTES..end]), (&ID[..], &index[..]));
         let extent = Extent { offset: 8_192 + end as u64, len: 7 };
         assert_eq!(changes[&Table::Messages][&b"m"[..]], Some(RowValue::InJournal(extent)));
-        let only_message = [(b"m".to_vec(), Some(RowValue::Inline(7, vec![5, 5])))];
+        let only_message = [(key(b"m"), Some(RowValue::Inline(7, vec![5, 5])))];
         let (head, payloads) = section_sizes(&[(Table::Messages, only_message.into())].into());
         assert_eq!((head + payloads - HEADER_BYTES) as u64, message_bytes(b"m", 7));
         let expected = JournalRecord { number: 2, changes, is_intact: true, bytes: PAGE_BYTES };

@@ -265,7 +265,7 @@ impl Reindexer<'_> {
                     && self.lost.iter().any(|range| range.contains(Table::Pending, key))
                     && pending.get(&key[..])?.is_some()
                 {
-                    deleted.insert(key.clone());
+                    deleted.insert(key.to_vec());
                 }
             }
         }

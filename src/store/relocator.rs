@@ -69,7 +69,7 @@ impl<'a> Relocator<'a> {
         if size > self.journal.segment_bytes / 8 {
             // Such payloads could leave a new segment so empty that it would be evacuated again, so
             // they go into the tables.
-            self.moved.insert(key.to_vec(), value);
+            self.moved.insert(key.into(), value);
             return Ok(());
         }
         if self.pending_bytes >= RECORD_BYTES || !self.fits(size) {
@@ -81,7 +81,7 @@ impl<'a> Relocator<'a> {
             self.used.insert(segment);
             *self.target = Some(Target { segment, written_bytes: 0 });
         }
-        self.pending.insert(key.to_vec(), value);
+        self.pending.insert(key.into(), value);
         self.pending_bytes += size;
         Ok(())
     }

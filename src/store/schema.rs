@@ -7,7 +7,7 @@ use super::journal::{Journal, JournalPosition, SegmentNumber};
 use super::memtable::{RowValue, TableChanges};
 use super::paged_file::HEADERS_BYTES;
 use super::record::PAGE_BYTES;
-use super::{OpenError, Table, mirror};
+use super::{OpenError, RowKey, Table, mirror};
 use redb::{Database, ReadableDatabase, TableHandle};
 use std::collections::BTreeMap;
 use tertulia_base::encode::encode;
@@ -27,10 +27,10 @@ pub(super) const DATA_LOSS_KEY: &[u8] = b"data-loss";
 /// The format tag of the store's own rows.
 const TAG: u8 = 1;
 
-type OwnRow = (Vec<u8>, Option<RowValue>);
+type OwnRow = (RowKey, Option<RowValue>);
 
 pub(super) fn own_row(key: &[u8], bytes: Vec<u8>) -> OwnRow {
-    (key.to_vec(), Some(RowValue::Inline(TAG, bytes)))
+    (key.into(), Some(RowValue::Inline(TAG, bytes)))
 }
 
 pub(super) fn position_row(position: &JournalPosition) -> OwnRow {
@@ -44,7 +44,7 @@ pub(super) fn mirror_position_row(position: &JournalPosition) -> OwnRow {
 /// Returns the row for a closed segment, or its deletion if `live_bytes` is `None`.
 pub(super) fn segment_row(segment: SegmentNumber, live_bytes: Option<u64>) -> OwnRow {
     let value = live_bytes.map(|bytes| RowValue::Inline(TAG, bytes.to_le_bytes().to_vec()));
-    ([SEGMENT_KEY_PREFIX, &segment.to_be_bytes()].concat(), value)
+    ([SEGMENT_KEY_PREFIX, &segment.to_be_bytes()].concat().into(), value)
 }
 
 fn value_bytes(value: &Option<RowValue>) -> Option<&[u8]> {

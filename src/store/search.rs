@@ -157,13 +157,14 @@ pub(super) fn merge<T: RowView>(
     let mut merged = Vec::new();
     let mut intact = 0;
     while intact < limit {
-        let is_next = |(key, _): &FoundRow<T>| recent.peek().is_none_or(|(other, _)| key < other);
+        let is_next =
+            |(key, _): &FoundRow<T>| recent.peek().is_none_or(|(other, _)| key[..] < other[..]);
         let (key, row) = match scanned.next_if(is_next) {
             Some(row) => row,
             None => {
                 let Some((key, value)) = recent.next() else { break };
                 let row = load(journal, table, &key, value.as_verified())?;
-                (key, row)
+                (key.to_vec(), row)
             }
         };
         intact += usize::from(row.is_ok());

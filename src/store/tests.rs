@@ -4,11 +4,11 @@ use tertulia_base::env::SystemSpawn;
 use tertulia_base::os;
 
 fn put(table: Table, key: &[u8], bytes: &[u8]) -> RowOp {
-    RowOp::Put { table, key: key.to_vec(), tag: 7, bytes: bytes.to_vec() }
+    RowOp::Put { table, key: key.into(), tag: 7, bytes: bytes.to_vec() }
 }
 
 fn delete(table: Table, key: &[u8]) -> RowOp {
-    RowOp::Delete { table, key: key.to_vec() }
+    RowOp::Delete { table, key: key.into() }
 }
 
 fn options() -> StoreOptions {

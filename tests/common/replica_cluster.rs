@@ -285,7 +285,7 @@ fn single_node_registers(node: NodeId, store: &Store) -> Arc<Registers> {
 }
 
 fn stamp_row() -> RowOp {
-    RowOp::Put { table: Table::Node, key: b"stamp".to_vec(), tag: 1, bytes: vec![0] }
+    RowOp::Put { table: Table::Node, key: b"stamp".to_vec().into(), tag: 1, bytes: vec![0] }
 }
 
 /// Writes the record of a queue with three replicas to one node's registers.
@@ -804,7 +804,7 @@ impl ReplicaCluster {
     pub fn hold_commits(&self, node: usize) {
         self.0.disks[node].hold_sync();
         let store = self.0.members[node].replica.store();
-        let op = RowOp::Delete { table: Table::Messages, key: vec![u8::MAX; 64] };
+        let op = RowOp::Delete { table: Table::Messages, key: vec![u8::MAX; 64].into() };
         drop(store.submit(store.admit(WriteClass::Reserve, op.bytes()).unwrap(), vec![op]));
     }
 
@@ -845,7 +845,8 @@ impl ReplicaCluster {
     pub async fn lose_rows(&self, node: usize, table: Table) -> usize {
         let store = self.0.members[node].replica.store();
         let rows = store.keys(table, Bound::Unbounded, Bound::Unbounded, 100).unwrap();
-        let ops: Vec<_> = rows.into_iter().map(|(key, _)| RowOp::Delete { table, key }).collect();
+        let ops: Vec<_> =
+            rows.into_iter().map(|(key, _)| RowOp::Delete { table, key: key.into() }).collect();
         let count = ops.len();
         let bytes = ops.iter().map(RowOp::bytes).sum();
         store.submit(store.admit(WriteClass::Reserve, bytes).unwrap(), ops).await.unwrap();
@@ -888,7 +889,7 @@ impl ReplicaCluster {
         let truncate = |(key, row): ScannedRow| {
             let Row { tag, bytes } = row.unwrap();
             let bytes = bytes[..bytes.len() / 2].to_vec();
-            RowOp::Put { table, key, tag, bytes }
+            RowOp::Put { table, key: key.into(), tag, bytes }
         };
         let ops: Vec<RowOp> = rows.into_iter().map(truncate).collect();
         let bytes = ops.iter().map(RowOp::bytes).sum();

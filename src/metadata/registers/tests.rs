@@ -323,7 +323,7 @@ async fn corrupt_row_is_an_error_not_absent() {
     put(&registers, &key(Kind::Queue, "orders"), queue(1, 1)).await;
     let op = RowOp::Put {
         table: Table::Records,
-        key: rows::row_key(&key(Kind::User, "ana")),
+        key: rows::row_key(&key(Kind::User, "ana")).into(),
         tag: rows::FORMAT,
         bytes: vec![1, 2, 3],
     };

@@ -39,7 +39,7 @@ impl IndexRules for StreamIndexes {
             return Vec::new();
         }
         let readers = possible_readers(rows, stream, key);
-        readers.into_iter().map(|reader| unsettled_key(stream, reader, position)).collect()
+        readers.into_iter().map(|reader| unsettled_key(stream, reader, position).to_vec()).collect()
     }
 
     /// A deletion records an acknowledgment, unless the replica moved away. It may then have come

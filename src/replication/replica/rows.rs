@@ -10,7 +10,7 @@ use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_protocol::message::envelope::Envelope;
 use tertulia_protocol::op::Change;
 use tertulia_protocol::stream::{Position, Sizes, Stream};
-use tertulia_store::{RowOp, Table};
+use tertulia_store::{RowKey, RowOp, Table};
 
 /// The format tag of the current row version.
 pub const TAG: u8 = 1;
@@ -21,8 +21,6 @@ pub const ROW_BYTES: usize = 160;
 pub fn stored_bytes(envelope: &Envelope) -> usize {
     envelope.ciphertext.len() + (1 + envelope.header.matched.len()) * ROW_BYTES
 }
-/// The maximum key length in bytes.
-const KEY_BYTES_MAX: usize = 112;
 /// The buffer size for the small rows that accompany a message, such as its delivery metadata and
 /// lease.
 const SMALL_ROW_BYTES: usize = 96;
@@ -32,25 +30,25 @@ const KEYED: u8 = 1;
 const DERIVED: u8 = 2;
 
 /// Appends `dot` in an order-preserving encoding.
-fn push_dot(key: &mut Vec<u8>, dot: Dot) {
-    let push_numbers = |node: NodeId, incarnation: Incarnation, seq: u64, key: &mut Vec<u8>| {
-        key.extend(node.0.to_be_bytes());
-        key.extend(incarnation.0.to_be_bytes());
-        key.extend(seq.to_be_bytes());
+fn push_dot(key: &mut RowKey, dot: Dot) {
+    let push_numbers = |node: NodeId, incarnation: Incarnation, seq: u64, key: &mut RowKey| {
+        key.extend_from_slice(&node.0.to_be_bytes());
+        key.extend_from_slice(&incarnation.0.to_be_bytes());
+        key.extend_from_slice(&seq.to_be_bytes());
     };
     match dot {
         Dot::Sequenced { node, incarnation, seq } => {
-            key.push(SEQUENCED);
+            key.extend_from_slice(&[SEQUENCED]);
             push_numbers(node, incarnation, seq, key);
         }
         Dot::Keyed(id) => {
-            key.push(KEYED);
-            key.extend(id.0);
+            key.extend_from_slice(&[KEYED]);
+            key.extend_from_slice(&id.0);
         }
         Dot::Derived { link, hop, node, incarnation, seq } => {
-            key.push(DERIVED);
-            key.extend(link.0);
-            key.push(hop);
+            key.extend_from_slice(&[DERIVED]);
+            key.extend_from_slice(&link.0);
+            key.extend_from_slice(&[hop]);
             push_numbers(node, incarnation, seq, key);
         }
     }
@@ -98,27 +96,29 @@ impl KeyParser<'_> {
     }
 }
 
-fn push_position(key: &mut Vec<u8>, position: Position) {
+fn push_position(key: &mut RowKey, position: Position) {
     let (hlc, dot) = position;
-    key.extend(hlc.wall_ms.to_be_bytes());
-    key.extend(hlc.logical.to_be_bytes());
-    key.extend(hlc.node.0.to_be_bytes());
+    key.extend_from_slice(&hlc.wall_ms.to_be_bytes());
+    key.extend_from_slice(&hlc.logical.to_be_bytes());
+    key.extend_from_slice(&hlc.node.0.to_be_bytes());
     push_dot(key, dot);
 }
 
+/// Returns the key of a stream's metadata row, with which all its other keys start.
+fn stream_key(stream: Generation) -> RowKey {
+    stream.0.as_slice().into()
+}
+
 /// Returns the key of a message.
-pub fn message_key(stream: Generation, position: Position) -> Vec<u8> {
-    let mut key = Vec::with_capacity(KEY_BYTES_MAX);
-    key.extend(stream.0);
+pub fn message_key(stream: Generation, position: Position) -> RowKey {
+    let mut key = stream_key(stream);
     push_position(&mut key, position);
     key
 }
 
 /// Returns the key that marks a message as unsettled for one reader of a topic.
-pub fn unsettled_key(stream: Generation, reader: SubscriptionId, position: Position) -> Vec<u8> {
-    let mut key = Vec::with_capacity(KEY_BYTES_MAX);
-    key.extend(stream.0);
-    key.extend(reader.0);
+pub fn unsettled_key(stream: Generation, reader: SubscriptionId, position: Position) -> RowKey {
+    let mut key = reader_key(stream, reader);
     push_position(&mut key, position);
     key
 }
@@ -159,33 +159,30 @@ pub fn parse_sizes_key(key: &[u8]) -> Option<Dot> {
 }
 
 /// Returns the key of a message's delivery metadata (its times and group).
-pub fn meta_key(stream: Generation, dot: Dot) -> Vec<u8> {
-    let mut key = Vec::with_capacity(KEY_BYTES_MAX);
-    key.extend(stream.0);
+pub fn meta_key(stream: Generation, dot: Dot) -> RowKey {
+    let mut key = stream_key(stream);
     push_dot(&mut key, dot);
     key
 }
 
 /// Returns the key of a row of message sizes.
-pub fn sizes_key(stream: Generation, dot: Dot) -> Vec<u8> {
+pub fn sizes_key(stream: Generation, dot: Dot) -> RowKey {
     meta_key(stream, dot)
 }
 
 /// Returns the key of a keyed message's deduplication entry.
-pub fn dedup_entry_key(stream: Generation, id: KeyedId) -> Vec<u8> {
-    [stream.0, id.0].concat()
+pub fn dedup_entry_key(stream: Generation, id: KeyedId) -> RowKey {
+    [stream.0, id.0].as_flattened().into()
 }
 
 /// Returns the key of the row that stores the leases granted to a request.
-pub fn grant_key(stream: Generation, reader: SubscriptionId, requester: RequesterId) -> Vec<u8> {
-    [stream.0, reader.0, requester.0].concat()
+pub fn grant_key(stream: Generation, reader: SubscriptionId, requester: RequesterId) -> RowKey {
+    [stream.0, reader.0, requester.0].as_flattened().into()
 }
 
 /// Returns the key of a message's lease state.
-pub fn attempt_key(stream: Generation, reader: SubscriptionId, dot: Dot) -> Vec<u8> {
-    let mut key = Vec::with_capacity(KEY_BYTES_MAX);
-    key.extend(stream.0);
-    key.extend(reader.0);
+pub fn attempt_key(stream: Generation, reader: SubscriptionId, dot: Dot) -> RowKey {
+    let mut key = reader_key(stream, reader);
     push_dot(&mut key, dot);
     key
 }
@@ -194,9 +191,9 @@ pub fn attempt_key(stream: Generation, reader: SubscriptionId, dot: Dot) -> Vec<
 const REASON_SUFFIX: u8 = 0xff;
 
 /// Returns the key of a message's last failure reason.
-pub fn reason_key(stream: Generation, reader: SubscriptionId, dot: Dot) -> Vec<u8> {
+pub fn reason_key(stream: Generation, reader: SubscriptionId, dot: Dot) -> RowKey {
     let mut key = attempt_key(stream, reader, dot);
-    key.push(REASON_SUFFIX);
+    key.extend_from_slice(&[REASON_SUFFIX]);
     key
 }
 
@@ -208,8 +205,8 @@ pub fn parse_reason_key(key: &[u8]) -> Option<(SubscriptionId, Dot)> {
 }
 
 /// Returns the key of a reader's stored state.
-pub fn reader_key(stream: Generation, reader: SubscriptionId) -> Vec<u8> {
-    [stream.0, reader.0].concat()
+pub fn reader_key(stream: Generation, reader: SubscriptionId) -> RowKey {
+    [stream.0, reader.0].as_flattened().into()
 }
 
 /// Returns the key of a stream's subscription set.
@@ -252,21 +249,21 @@ pub fn stream_range(stream: Generation) -> (Vec<u8>, Vec<u8>) {
 
 /// Returns the key range of a reader in a table keyed by stream and reader.
 pub fn reader_range(stream: Generation, reader: SubscriptionId) -> (Vec<u8>, Vec<u8>) {
-    let first = reader_key(stream, reader);
+    let first = reader_key(stream, reader).to_vec();
     let mut end = first.clone();
     end.extend([0xff; 80]);
     (first, end)
 }
 
 /// Returns the operation that encodes and writes a row.
-pub fn put(table: Table, key: Vec<u8>, row: &impl Serialize) -> RowOp {
+pub fn put(table: Table, key: impl Into<RowKey>, row: &impl Serialize) -> RowOp {
     let bytes = encode(row, SMALL_ROW_BYTES);
-    RowOp::Put { table, key, tag: TAG, bytes }
+    RowOp::Put { table, key: key.into(), tag: TAG, bytes }
 }
 
 /// Returns the operation that deletes a row.
-pub fn delete(table: Table, key: Vec<u8>) -> RowOp {
-    RowOp::Delete { table, key }
+pub fn delete(table: Table, key: impl Into<RowKey>) -> RowOp {
+    RowOp::Delete { table, key: key.into() }
 }
 
 /// Converts the changes of a decision to row operations.
@@ -333,7 +330,7 @@ pub fn row_ops(generation: Generation, stream: &Stream, changes: Vec<Change>) ->
         Change::DeleteReason(reader, dot) => {
             delete(Table::Attempts, reason_key(generation, reader, dot))
         }
-        Change::PutMeta => put(Table::Streams, generation.0.to_vec(), &stream.meta()),
+        Change::PutMeta => put(Table::Streams, stream_key(generation), &stream.meta()),
         Change::PutContextLog(index, dots) => {
             put(Table::Streams, context_log_key(generation, index), &dots)
         }
@@ -387,7 +384,7 @@ mod tests {
             prop_assert_eq!(parse_reason_key(&reason_key(stream, reader, a.1)), Some((reader, a.1)));
             prop_assert_eq!(parse_reason_key(&attempt_key(stream, reader, a.1)), None);
             let (from, to) = stream_range(stream);
-            prop_assert!(from <= x && x <= to);
+            prop_assert!(from[..] <= x[..] && x[..] <= to[..]);
         }
 
         #[test]

@@ -375,7 +375,7 @@ pub fn deletions(store: &Store, stream: Generation, limit: usize) -> Result<Vec<
             break;
         }
         let keys = store.keys(table, Bound::Included(&first), Bound::Included(&last), remaining)?;
-        ops.extend(keys.into_iter().map(|(key, _)| RowOp::Delete { table, key }));
+        ops.extend(keys.into_iter().map(|(key, _)| RowOp::Delete { table, key: key.into() }));
     }
     Ok(ops)
 }
@@ -428,7 +428,7 @@ pub fn short_lived_deletions(
             _ => cursor = ScanCursor { table_index: cursor.table_index + 1, after: None },
         }
         let stale = keys.into_iter().map(|(key, _)| key).filter(|key| is_short_lived(table, key));
-        ops.extend(stale.map(|key| RowOp::Delete { table, key }));
+        ops.extend(stale.map(|key| RowOp::Delete { table, key: key.into() }));
     }
     Ok((ops, (cursor.table_index < STREAM_TABLES.len()).then_some(cursor)))
 }
@@ -476,12 +476,12 @@ mod tests {
     use tertulia_base::hlc::Hlc;
     use tertulia_base::ids::{Incarnation, NodeId};
     use tertulia_protocol::crdt::dot::Dot;
-    use tertulia_store::{FileDisk, WriteClass, scratch, scratch_at};
+    use tertulia_store::{FileDisk, RowKey, WriteClass, scratch, scratch_at};
 
     const STREAM: Generation = Generation([7; 16]);
 
-    fn put(table: Table, key: Vec<u8>, bytes: Vec<u8>) -> RowOp {
-        RowOp::Put { table, key, tag: TAG, bytes }
+    fn put(table: Table, key: impl Into<RowKey>, bytes: Vec<u8>) -> RowOp {
+        RowOp::Put { table, key: key.into(), tag: TAG, bytes }
     }
 
     async fn write(store: &Store, ops: Vec<RowOp>) {

@@ -88,7 +88,8 @@ async fn r9_store_starts_deletes_and_compacts_on_externally_filled_disk() {
     assert_eq!(store.admit(WriteClass::Growth, 1).unwrap_err(), NoSpace::DiskFull);
     for n in 0..1_999_u32 {
         disk.fill_up();
-        let removal = RowOp::Delete { table: Table::Messages, key: n.to_be_bytes().to_vec() };
+        let removal =
+            RowOp::Delete { table: Table::Messages, key: n.to_be_bytes().to_vec().into() };
         let ops = vec![removal, put(Table::Grants, &n.to_be_bytes(), &[1; 100])];
         submit(&store, WriteClass::Reserve, ops).unwrap().await.unwrap();
     }

@@ -27,7 +27,7 @@ const STAMP_KEY: &[u8] = b"stamp";
 const POSITION_KEY: &[u8] = b"hot";
 
 fn put(table: Table, key: &[u8], bytes: &[u8]) -> RowOp {
-    RowOp::Put { table, key: key.to_vec(), tag: 1, bytes: bytes.to_vec() }
+    RowOp::Put { table, key: key.to_vec().into(), tag: 1, bytes: bytes.to_vec() }
 }
 
 fn open(disk: &FaultDisk) -> Result<OpenStore, OpenError> {
@@ -59,11 +59,13 @@ type Model = BTreeMap<(Table, Vec<u8>), Vec<u8>>;
 fn apply(model: &mut Model, ops: &[RowOp]) {
     for op in ops {
         match op.clone() {
-            RowOp::Put { table, key, bytes, .. } => drop(model.insert((table, key), bytes)),
-            RowOp::PutSpliced { key, bytes, .. } => {
-                drop(model.insert((Table::Messages, key), bytes.to_vec()))
+            RowOp::Put { table, key, bytes, .. } => {
+                drop(model.insert((table, key.to_vec()), bytes))
             }
-            RowOp::Delete { table, key } => drop(model.remove(&(table, key))),
+            RowOp::PutSpliced { key, bytes, .. } => {
+                drop(model.insert((Table::Messages, key.to_vec()), bytes.to_vec()))
+            }
+            RowOp::Delete { table, key } => drop(model.remove(&(table, key.to_vec()))),
         }
     }
 }
@@ -85,7 +87,7 @@ fn random_ops(rng: &mut Xorshift) -> Vec<RowOp> {
         let table = *TABLES.get(rng.below(6) as usize).unwrap_or(&Table::Messages);
         let key = rng.below(60).to_be_bytes();
         match rng.below(4) {
-            0 => RowOp::Delete { table, key: key.to_vec() },
+            0 => RowOp::Delete { table, key: key.to_vec().into() },
             _ => {
                 let len = [10, 700, 3000, 9000][rng.below(4) as usize];
                 put(table, &key, &vec![rng.below(256) as u8; len])
@@ -349,7 +351,7 @@ async fn r9_full_disk_rejects_growth_but_accepts_settlements() {
     let free_bytes = disk.journal().free_bytes().unwrap();
     for n in 0..rows {
         let ops = vec![
-            RowOp::Delete { table: Table::Messages, key: n.to_be_bytes().to_vec() },
+            RowOp::Delete { table: Table::Messages, key: n.to_be_bytes().to_vec().into() },
             put(Table::Grants, &n.to_be_bytes(), b"settled"),
         ];
         submit(&store, WriteClass::Reserve, ops).unwrap().await.unwrap();

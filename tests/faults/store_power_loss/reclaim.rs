@@ -34,7 +34,8 @@ async fn image_with_wasteful_tables() -> Vec<u8> {
     commit(&store, (1..=28).map(|n| put(Table::Grants, &[n], &vec![n; 1_000_000]))).await;
     commit(&store, (0..100).map(message).chain([put(Table::Streams, b"s", b"a stream's row")]))
         .await;
-    commit(&store, (1..28).map(|n| RowOp::Delete { table: Table::Grants, key: vec![n] })).await;
+    commit(&store, (1..28).map(|n| RowOp::Delete { table: Table::Grants, key: vec![n].into() }))
+        .await;
     store.close().await;
     disk.image()
 }

@@ -32,7 +32,7 @@ fn reopen(disk: &FaultDisk) -> Result<OpenStore, OpenError> {
 }
 
 fn delete(n: u32) -> RowOp {
-    RowOp::Delete { table: Table::Messages, key: key(n) }
+    RowOp::Delete { table: Table::Messages, key: key(n).into() }
 }
 
 /// Returns a store whose payloads are in their original segment, relocated, and in the tables.

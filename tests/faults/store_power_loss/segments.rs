@@ -25,7 +25,7 @@ pub fn message(n: u32) -> RowOp {
 }
 
 pub fn removal(n: u32) -> RowOp {
-    RowOp::Delete { table: Table::Messages, key: n.to_be_bytes().to_vec() }
+    RowOp::Delete { table: Table::Messages, key: n.to_be_bytes().to_vec().into() }
 }
 
 pub async fn commit(store: &Store, ops: impl IntoIterator<Item = RowOp>) {

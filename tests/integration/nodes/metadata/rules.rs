@@ -80,7 +80,7 @@ async fn f28_queue_unknown_to_acceptors_is_not_deleted() {
         };
         cluster.eventually(node, async |_| vote().is_some_and(has_accepted)).await;
         let key = vote().unwrap();
-        let row = RowOp::Delete { table: Table::Acceptors, key };
+        let row = RowOp::Delete { table: Table::Acceptors, key: key.into() };
         let admission = store.admit(WriteClass::Reserve, row.bytes()).unwrap();
         store.submit(admission, vec![row]).await.unwrap();
     }
