@@ -246,7 +246,7 @@ impl Rows {
 
     /// Makes a commit visible once it is durable in the journal. Returns the number of rows changed
     /// in its segment so far.
-    pub(super) fn insert(&self, changes: Changes) -> usize {
+    pub(super) fn insert(&self, changes: &mut Changes) -> usize {
         self.memtable.write().insert(changes)
     }
 

@@ -149,8 +149,9 @@ impl Journal {
         changes: &mut Changes,
         offset: u64,
         fill_bytes: u64,
+        buffer: &mut Vec<u8>,
     ) -> io::Result<()> {
-        record::write(&self.id, number, changes, offset, fill_bytes, |at, part| {
+        record::write(&self.id, number, changes, offset, fill_bytes, buffer, |at, part| {
             self.file.write(at, part)
         })
     }
@@ -167,7 +168,7 @@ impl Journal {
         let position = self.start_of(segment) + offset;
         let bytes = record::size(changes) as u64;
         assert!(offset + bytes <= self.segment_bytes, "a record exceeds its segment");
-        self.write_record(0, changes, position, 0)?;
+        self.write_record(0, changes, position, 0, &mut Vec::new())?;
         self.file.sync()?;
         Ok(bytes)
     }
@@ -184,7 +185,7 @@ impl Journal {
         }
         let last = records.iter().map(|record| record.number).max();
         let mut unapplied = Unapplied { next_record: position.next_record, ..Unapplied::default() };
-        for JournalRecord { number, changes, is_intact, .. } in records {
+        for JournalRecord { number, mut changes, is_intact, .. } in records {
             if number < unapplied.next_record {
                 continue;
             }
@@ -194,7 +195,7 @@ impl Journal {
             // It follows that only the last record can be torn by a power loss. In any other
             // record, a bad payload is corruption.
             if is_intact || Some(number) < last {
-                merge_into(&mut unapplied.changes, changes);
+                merge_into(&mut unapplied.changes, &mut changes);
             }
         }
         Ok(unapplied)
@@ -242,6 +243,8 @@ pub(super) struct Appender {
     write_offset: u64,
     next_record: u64,
     is_sealed: bool,
+    /// Reused for every record.
+    buffer: Vec<u8>,
     /// The number of consecutive short records at the end of the journal.
     short_record_streak: u32,
 }
@@ -258,6 +261,7 @@ impl Appender {
             write_offset: 0,
             next_record,
             is_sealed: true,
+            buffer: Vec::new(),
             short_record_streak: 0,
         }
     }
@@ -302,7 +306,13 @@ impl Appender {
             fill_bytes = self.current.allocated_bytes - end;
         }
         self.current.allocated_bytes = self.current.allocated_bytes.max(end);
-        self.journal.write_record(self.next_record, changes, offset, fill_bytes)?;
+        self.journal.write_record(
+            self.next_record,
+            changes,
+            offset,
+            fill_bytes,
+            &mut self.buffer,
+        )?;
         self.journal.file.sync()?;
         self.write_offset = end;
         self.next_record += 1;
@@ -318,6 +328,12 @@ impl Appender {
             return Ok(());
         }
         let offset = self.journal.start_of(self.current.segment) + self.write_offset;
-        self.journal.write_record(self.next_record, &mut Changes::new(), offset, 0)
+        self.journal.write_record(
+            self.next_record,
+            &mut Changes::new(),
+            offset,
+            0,
+            &mut self.buffer,
+        )
     }
 }

@@ -43,10 +43,11 @@ pub(super) fn inline_payloads(changes: &mut Changes) {
     }
 }
 
-/// Merges `later` into `earlier`. For the same key, `later` wins.
-pub(super) fn merge_into(earlier: &mut Changes, later: Changes) {
-    for (table, rows) in later {
-        earlier.entry(table).or_default().extend(rows);
+/// Moves the rows of `later` into `earlier`. For the same key, `later` wins.
+pub(super) fn merge_into(earlier: &mut Changes, later: &mut Changes) {
+    for (table, rows) in later.iter_mut().filter(|(_, rows)| !rows.is_empty()) {
+        // Popping leaves the map its root node, so that the next small commit allocates nothing.
+        earlier.entry(*table).or_default().extend(std::iter::from_fn(|| rows.pop_first()));
     }
 }
 
@@ -60,8 +61,8 @@ pub(super) struct Memtable {
 }
 
 impl Memtable {
-    /// Adds a commit and returns the number of rows changed in the active segment so far.
-    pub(super) fn insert(&mut self, changes: Changes) -> usize {
+    /// Takes a commit's rows, and returns the number of rows changed in the active segment so far.
+    pub(super) fn insert(&mut self, changes: &mut Changes) -> usize {
         merge_into(&mut self.active, changes);
         self.active.values().map(BTreeMap::len).sum()
     }

@@ -79,7 +79,7 @@ type WriteAt<'a> = dyn FnMut(u64, &[u8]) -> io::Result<()> + 'a;
 
 /// Passes a record to the file in parts of `part_bytes`.
 struct RecordWriter<'a> {
-    buffer: Vec<u8>,
+    buffer: &'a mut Vec<u8>,
     part_bytes: usize,
     /// The file position of `buffer`.
     offset: u64,
@@ -95,7 +95,7 @@ impl RecordWriter<'_> {
         while self.buffer.len() + bytes.len() > self.part_bytes {
             let (first, rest) = bytes.split_at(self.part_bytes - self.buffer.len());
             self.buffer.extend_from_slice(first);
-            (self.write_at)(self.offset, &self.buffer)?;
+            (self.write_at)(self.offset, self.buffer.as_slice())?;
             self.offset = self.position();
             self.buffer.clear();
             bytes = rest;
@@ -118,49 +118,52 @@ impl RecordWriter<'_> {
     }
 
     /// Writes the last part, with zeros up to the file position `end`.
-    fn finish(mut self, end: u64) -> io::Result<()> {
+    fn finish(&mut self, end: u64) -> io::Result<()> {
         self.buffer.resize((end - self.offset) as usize, 0);
-        (self.write_at)(self.offset, &self.buffer)
+        (self.write_at)(self.offset, self.buffer.as_slice())
     }
 }
 
 /// Writes a commit as the record at `offset`, followed by `fill_bytes` zeros. Replaces the payloads
-/// in `changes` with pointers into the record.
+/// in `changes` with pointers into the record. `record` is a scratch buffer.
 pub(super) fn write(
     id: &StoreId,
     number: u64,
     changes: &mut Changes,
     offset: u64,
     fill_bytes: u64,
+    record: &mut Vec<u8>,
     mut write_at: impl FnMut(u64, &[u8]) -> io::Result<()>,
 ) -> io::Result<()> {
     let (index_end, payload_bytes) = section_sizes(changes);
     let size = (index_end + payload_bytes).next_multiple_of(PAGE_BYTES);
     let part_bytes = BUFFER_BYTES.max(index_end.next_multiple_of(PAGE_BYTES));
-    let mut record = Vec::with_capacity(size.min(part_bytes));
+    record.clear();
+    record.shrink_to(part_bytes);
+    record.reserve_exact(size.min(part_bytes));
     let put_len = |record: &mut Vec<u8>, len: usize| record.extend((len as u32).to_le_bytes());
     record.extend([0; 4]);
     record.extend(id);
     record.extend(number.to_le_bytes());
-    put_len(&mut record, index_end - HEADER_BYTES);
-    put_len(&mut record, payload_bytes);
+    put_len(record, index_end - HEADER_BYTES);
+    put_len(record, payload_bytes);
     for (table, rows) in &*changes {
         for (key, value) in rows {
             record.push(table.number());
-            put_len(&mut record, key.len());
+            put_len(record, key.len());
             record.extend_from_slice(key);
             match value {
                 Some(RowValue::Inline(_, bytes)) if *table == Table::Messages => {
                     record.push(VALUE_IN_PAYLOADS);
-                    put_len(&mut record, codec::HEADER_BYTES + bytes.len());
+                    put_len(record, codec::HEADER_BYTES + bytes.len());
                 }
                 Some(RowValue::Spliced(_, bytes)) => {
                     record.push(VALUE_IN_PAYLOADS);
-                    put_len(&mut record, codec::HEADER_BYTES + bytes.size());
+                    put_len(record, codec::HEADER_BYTES + bytes.size());
                 }
                 Some(RowValue::Inline(tag, bytes)) => {
                     record.extend([VALUE_IN_INDEX, *tag]);
-                    put_len(&mut record, bytes.len());
+                    put_len(record, bytes.len());
                     record.extend(bytes);
                 }
                 Some(RowValue::InJournal(_)) => unreachable!("a commit is encoded only once"),
@@ -272,7 +275,7 @@ mod tests {
             record.extend_from_slice(part);
             Ok(())
         };
-        write(id, number, changes, offset, 0, append).unwrap();
+        write(id, number, changes, offset, 0, &mut vec![0xff; 9], append).unwrap();
         record
     }
 

@@ -212,10 +212,12 @@ impl WriterMetrics {
     }
 }
 
-/// The submissions of one commit, in order.
+/// The submissions of one commit, in order. The writer reuses it for every commit.
 #[derive(Default)]
 struct Batch {
     submissions: Vec<Submission>,
+    /// The rows of the submissions while they are committed. Otherwise all its tables are empty.
+    changes: Changes,
     rows: usize,
     bytes: usize,
     /// Whether the batch contains more than internal writes.
@@ -238,8 +240,11 @@ impl Batch {
         self.submissions.push(next);
     }
 
-    /// Resolves the tickets with the commit number.
+    /// Resolves the tickets with the commit number, which empties the batch.
     fn resolve(&mut self, number: u64) {
+        self.rows = 0;
+        self.bytes = 0;
+        self.is_external = false;
         for Submission { reply_tx, admission, .. } in self.submissions.drain(..) {
             drop(admission);
             // An error means that the caller dropped its ticket and is not waiting.
@@ -248,8 +253,7 @@ impl Batch {
     }
 
     /// Collects all ops by table and key. The last op on a key wins.
-    fn take_changes(&mut self, stamp: RowOp) -> Changes {
-        let mut changes = Changes::new();
+    fn collect_changes(&mut self, stamp: RowOp) {
         let ops = self.submissions.iter_mut().flat_map(|submission| submission.ops.drain(..));
         for op in ops.chain([stamp]) {
             let (table, key, row) = match op {
@@ -261,9 +265,8 @@ impl Batch {
                 }
                 RowOp::Delete { table, key } => (table, key, None),
             };
-            changes.entry(table).or_default().insert(key, row);
+            self.changes.entry(table).or_default().insert(key, row);
         }
-        changes
     }
 }
 
@@ -307,7 +310,8 @@ impl Writer {
     /// Writes until the store is closed or dropped, or fails.
     async fn run(mut self) {
         self.metrics.record_queue(&self.shared.space);
-        while let Some(mut batch) = self.next_batch().await {
+        let mut batch = Batch::default();
+        while self.fill_batch(&mut batch).await.is_some() {
             self.shared.space.refresh(WRITER_REFRESH_INTERVAL);
             self.metrics.record_queue(&self.shared.space);
             if let Err(reason) = self.write(&mut batch).await {
@@ -323,8 +327,7 @@ impl Writer {
 
     /// Waits for a wakeup and takes the queued submissions, possibly none. Returns `None` once the
     /// queue is closed and empty.
-    async fn next_batch(&mut self) -> Option<Batch> {
-        let mut batch = Batch::default();
+    async fn fill_batch(&mut self, batch: &mut Batch) -> Option<()> {
         match self.deferred.take() {
             Some(deferred) => batch.push(deferred),
             None => self.queue.wait().await?,
@@ -346,7 +349,7 @@ impl Writer {
             batch.push(next);
         }
         self.is_contended = batch.submissions.len() > 1;
-        Some(batch)
+        Some(())
     }
 
     fn handle_command(&mut self, command: WriterCommand) -> Option<Submission> {
@@ -393,10 +396,10 @@ impl Writer {
         let mut number = self.shared.last_commit.load(Ordering::Acquire);
         if batch.rows > 0 {
             number += 1;
-            let changes =
-                catch_panic(|| Ok::<_, Infallible>(batch.take_changes((self.stamp)(number))))?;
+            let stamp = catch_panic(|| Ok::<_, Infallible>((self.stamp)(number)))?;
+            batch.collect_changes(stamp);
             let started = Instant::now();
-            self.commit(changes).await?;
+            self.commit(&mut batch.changes).await?;
             self.metrics.record_commit(batch.rows, batch.bytes, started.elapsed());
             self.shared.last_commit.store(number, Ordering::Release);
             if batch.is_external {
@@ -413,21 +416,22 @@ impl Writer {
         Ok(())
     }
 
-    /// Makes changes durable and visible.
-    async fn commit(&mut self, mut changes: Changes) -> Result<(), String> {
-        let bytes = record::size(&changes);
+    /// Makes changes durable and visible, and leaves no rows in `changes`.
+    async fn commit(&mut self, changes: &mut Changes) -> Result<(), String> {
+        let bytes = record::size(changes);
         if !self.appender.fits(bytes) {
             self.is_busy = true;
             self.rotate_segment().await?;
         }
         if !self.appender.fits(bytes) {
             let checkpointer = self.drain_journal().await?;
+            let mut changes = std::mem::take(changes);
             inline_payloads(&mut changes);
             let checkpointer = self.shared.checkpoint(checkpointer, &changes, Checkpoint::Direct);
             self.checkpointer = ready_checkpointer(checkpointer.ok_or(CHECKPOINT_FAILED)?);
             return Ok(());
         }
-        catch_panic(|| self.appender.append(&mut changes))?;
+        catch_panic(|| self.appender.append(changes))?;
         let mut messages = changes.get(&Table::Messages).into_iter().flatten();
         self.segment.frees_space |= messages.any(|(_, value)| value.is_none());
         self.segment.rows = self.shared.rows.insert(changes);
