@@ -13,6 +13,8 @@ const CACHED_LEAVES: usize = 2;
 ///
 /// A lookup keeps its pages in memory until the next change or [`Paged::trim`].
 pub struct PagedMap<K: Key, V: Value> {
+    /// An empty map may keep a small leaf until the next eviction, because the maps of a queue without
+    /// a backlog become empty after every message.
     root: Option<Link<K, V>>,
     len: usize,
     tree: Tree,
@@ -48,9 +50,11 @@ impl<K: Key, V: Value> PagedMap<K, V> {
     }
 
     fn visit(&self) -> Option<&Link<K, V>> {
-        let root = self.root.as_ref()?;
+        if self.len == 0 {
+            return None;
+        }
         self.tree.pager.count_visit();
-        Some(root)
+        self.root.as_ref()
     }
 
     pub fn get(&self, key: &K) -> Option<&V> {
@@ -118,7 +122,7 @@ impl<K: Key, V: Value> PagedMap<K, V> {
         let value = root.remove(key, &self.tree)?;
         self.len -= 1;
         match self.len {
-            0 => self.root = None,
+            0 if !root.is_small_leaf() => self.root = None,
             _ => root.collapse(&self.tree),
         }
         Some(value)
@@ -201,6 +205,9 @@ impl<K: Key, V: Value> Paged for PagedMap<K, V> {
     }
 
     fn evict(&mut self, eviction: &mut Eviction) -> bool {
+        if self.len == 0 {
+            self.root = None;
+        }
         let Some(root) = &mut self.root else { return true };
         self.hand = root.evict(self.hand.as_deref(), eviction, &self.tree.pager).map(Box::new);
         self.hand.is_none()

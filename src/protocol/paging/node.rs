@@ -21,7 +21,7 @@ pub(super) struct Tree {
     pub(super) gained: AtomicUsize,
 }
 
-/// A reference to a subtree, which is never empty. At least one of `page` and `node` is set.
+/// A reference to a subtree. Only a root can be empty. At least one of `page` and `node` is set.
 pub(super) struct Link<K, V> {
     /// The stored copy. A change frees it, along with the copies of all ancestors.
     page: Option<PageId>,
@@ -201,6 +201,12 @@ impl<K: Key, V: Value> Link<K, V> {
         self.node.get().map(Box::as_ref)
     }
 
+    /// Returns whether this is a leaf in memory that has room for only a few entries.
+    pub(super) fn is_small_leaf(&self) -> bool {
+        const ENTRIES_MAX: usize = 4;
+        self.height == 0 && self.cached().is_some_and(|it| it.entries.capacity() <= ENTRIES_MAX)
+    }
+
     /// Returns the node, after reading it if necessary.
     pub(super) fn load(&self, tree: &Tree) -> &Node<K, V> {
         let node = self.node.get_or_init(|| {
@@ -279,7 +285,7 @@ impl<K: Key, V: Value> Link<K, V> {
         Inserted::Split(sibling.children[0].0, Self::new(sibling, height, tree))
     }
 
-    /// Removes an entry. The caller must drop this link if that was the last one.
+    /// Removes an entry. If that was the last one, the parent must drop this link.
     pub(super) fn remove(&mut self, key: &K, tree: &Tree) -> Option<V> {
         self.load(tree);
         let node = self.node.get_mut()?;

@@ -157,3 +157,15 @@ fn lost_page_is_never_mistaken_for_an_absent_key() {
         catch_unwind(AssertUnwindSafe(|| set.contains(&0))).expect_err("the lookup returned");
     assert!(payload.is::<PageLost>());
 }
+
+#[test]
+fn eviction_frees_the_leaf_of_an_empty_map() {
+    let pager = Pager::default();
+    let mut map = PagedMap::<u32, u32>::new(&pager);
+    map.insert(1, 1);
+    map.remove(&1);
+    assert_eq!(map.iter().next(), None);
+    assert_ne!(pager.cached_bytes(), 0);
+    map.evict_all();
+    assert_eq!(pager.cached_bytes(), 0);
+}
