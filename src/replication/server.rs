@@ -16,7 +16,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use std::time::Duration;
-use tertulia_base::encode::{encode, encode_exact};
+use tertulia_base::encode::encode_exact;
 use tertulia_base::ids::{RequesterId, SubscriptionId};
 use tertulia_base::limits::WATCH_TIMEOUT;
 use tertulia_base::rules::{Rule, rule_on};
@@ -24,9 +24,6 @@ use tertulia_net::rpc::Handler;
 use tertulia_protocol::op::{ReplicaError, Request, VoterResponse};
 use tertulia_protocol::record::Record;
 use tertulia_store::Flush;
-
-/// The approximate size of a reply for 100 messages, in bytes.
-const REPLY_BYTES: usize = 512;
 
 /// Runs the operations that other nodes forward to this one.
 struct ForwardServer {
@@ -320,5 +317,6 @@ fn decode<T: DeserializeOwned>(body: Bytes) -> postcard::Result<T> {
 }
 
 fn encode_reply(reply: &VoterResponse) -> Bytes {
-    encode(reply, REPLY_BYTES).into()
+    // `Bytes` would need a second allocation to remember unused capacity.
+    encode_exact(reply).into()
 }

@@ -2,6 +2,7 @@
 //! set during a change.
 
 use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
 use std::sync::Arc;
 use tertulia_base::ids::NodeId;
 
@@ -90,6 +91,14 @@ impl View {
             }
         }
         replicas
+    }
+
+    /// Like [`Self::replicas`], but allocates only during a layout change.
+    pub fn borrowed_replicas(&self) -> Cow<'_, [NodeId]> {
+        match self.sets() {
+            [set] => Cow::Borrowed(set.as_slice()),
+            _ => Cow::Owned(self.replicas()),
+        }
     }
 
     /// Returns the view with only the old set. A read quorum of that set knows everything decided

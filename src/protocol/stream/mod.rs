@@ -232,6 +232,11 @@ impl Stream {
         StreamMeta { context: self.context.clone(), seal: self.seal.clone() }
     }
 
+    /// Returns a value that is encoded like [`Self::meta`], without copying the context.
+    pub fn borrowed_meta(&self) -> (&DotSet, &Option<Seal>) {
+        (&self.context, &self.seal)
+    }
+
     /// Returns a reader's metadata row.
     pub fn reader_meta(&self, id: SubscriptionId) -> ReaderMeta {
         let to_meta = |reader: &Reader| ReaderMeta {

@@ -34,6 +34,7 @@ use failover::final_result;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join_all};
 use std::borrow::Cow;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::backoff::Backoff;
@@ -107,7 +108,7 @@ impl Receives {
         if options.max_per_group > 1 {
             return Box::pin(self.route(stream, options, acks)).await;
         }
-        let mut unsent = acks.items.clone();
+        let mut are_acks_decided = false;
         // A batch may run out of messages before it gets to this receive. Joining the next batch is
         // much cheaper than a round of its own.
         for _ in 0..UNSERVED_BATCHES_MAX {
@@ -115,7 +116,7 @@ impl Receives {
                 receives: self.clone(),
                 stream: stream.clone(),
                 options: options.clone(),
-                acks: unsent.clone(),
+                acks: if are_acks_decided { Vec::new() } else { acks.items.clone() },
             };
             if !is_small(&receive) {
                 break;
@@ -126,15 +127,13 @@ impl Receives {
             };
             // An acknowledgment in doubt is sent again, so that it keeps its group blocked
             // [AcksPrecedeTheNextLease].
-            if !outcomes.contains(&SettleOutcome::Unknown) {
-                unsent.clear();
-            }
+            are_acks_decided |= !outcomes.contains(&SettleOutcome::Unknown);
             acks.record(outcomes);
             if let Some(received) = received {
                 return received;
             }
         }
-        let acks = if unsent.is_empty() { &mut CarriedAcks::default() } else { acks };
+        let acks = if are_acks_decided { &mut CarriedAcks::default() } else { acks };
         Box::pin(self.route(stream, options, acks)).await
     }
 
@@ -200,7 +199,7 @@ impl Receives {
         requester: RequesterId,
         acks: &mut CarriedAcks,
     ) -> Result<LeasedBatch, ReceiveError> {
-        let receiving = self.lease_next(stream, options, requester);
+        let receiving = pin!(self.lease_next(stream, options, requester));
         if acks.items.is_empty() {
             return receiving.await;
         }
@@ -215,7 +214,7 @@ impl Receives {
         );
         // The first poll records the acknowledgments in this replica, so the receive already sees
         // the messages that they unblock.
-        let (outcomes, received) = futures_util::future::join(settling, Box::pin(receiving)).await;
+        let (outcomes, received) = futures_util::future::join(settling, receiving).await;
         let is_in_doubt = outcomes.contains(&SettleOutcome::Unknown);
         acks.record(outcomes);
         let batch = received?;

@@ -254,10 +254,8 @@ impl Batcher {
 }
 
 /// Sends a batch as one call, and splits the response among its requests.
-async fn send_batch(peer: &dyn Peer, node: NodeId, calls: Vec<PeerCall>) {
-    let (calls, expired): (Vec<_>, Vec<_>) =
-        calls.into_iter().partition(|call| !call.deadline.remaining().is_zero());
-    for call in expired {
+async fn send_batch(peer: &dyn Peer, node: NodeId, mut calls: Vec<PeerCall>) {
+    for call in calls.extract_if(.., |call| call.deadline.remaining().is_zero()) {
         call.respond(node, Err(CallError::NotSent));
     }
     let response = match &calls[..] {

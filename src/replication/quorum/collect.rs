@@ -3,8 +3,8 @@
 use super::coordinator::{Coordinator, StreamRef};
 use super::deadline::Deadline;
 use super::peers::CallError;
-use super::responses::{NodeResponse, ResponseReceiver};
-use super::spares::SpareRound;
+use super::responses::{ResponseReceiver, Responses};
+use super::spares::{NodeList, SpareRound};
 use std::time::Duration;
 use tertulia_base::ids::NodeId;
 use tertulia_base::rules::{Rule, rule_on};
@@ -29,16 +29,15 @@ impl Coordinator {
         on_response: &mut (dyn FnMut(NodeId, Result<Response, CallError>) -> bool + Send),
     ) {
         let expires_at = Instant::now() + stream.deadline.remaining();
-        let mut pending = replicas.to_vec();
+        let mut pending = NodeList::from_slice(replicas);
         let mut failed = Vec::new();
-        let mut process =
-            |pending: &mut Vec<_>, failed: &mut Vec<_>, responses: Vec<NodeResponse>| {
-                responses.into_iter().any(|(node, response)| {
-                    pending.retain(|n| *n != node);
-                    failed.extend(response.is_err().then_some(node));
-                    on_response(node, response)
-                })
-            };
+        let mut process = |pending: &mut NodeList, failed: &mut Vec<_>, responses: Responses| {
+            responses.into_iter().any(|(node, response)| {
+                pending.retain(|n| *n != node);
+                failed.extend(response.is_err().then_some(node));
+                on_response(node, response)
+            })
+        };
         let mut may_give_up = false;
         while !pending.is_empty() {
             let flush_at = round.as_ref().filter(|it| it.has_spares()).map(|it| it.flush_at);
@@ -54,7 +53,7 @@ impl Coordinator {
                 break;
             }
             if process(&mut pending, &mut failed, responses.unwrap_or_default()) {
-                return round.map_or((), |it| self.spares.finish_round(&it, replicas, pending));
+                return round.map_or((), |it| self.spares.finish_round(&it, replicas, &pending));
             }
             let has_responded = |node: &&NodeId| !pending.contains(node) && !failed.contains(node);
             may_give_up = patience.is_some()

@@ -251,13 +251,13 @@ impl Coordinator {
             on_response(node, response)
         };
         let local_node = self.deps.replica.node();
-        let replicas = stream.view.replicas();
+        let replicas = stream.view.borrowed_replicas();
         let deadline = stream.deadline;
         let to_response = |reply: Result<VoterResponse, StoreFailed>| match reply {
             Ok(reply) => Ok(reply.response),
             Err(StoreFailed) => Err(CallError::Lost),
         };
-        if replicas == [local_node] {
+        if *replicas == [local_node] {
             let reply = tokio::time::timeout(deadline.remaining(), local).await;
             on_response(local_node, reply.map_or(Err(CallError::Lost), to_response));
             return has_view_mismatch;
@@ -267,8 +267,8 @@ impl Coordinator {
         {
             // This node is in the view but has no vote in the active layout, so it does not call
             // other nodes either [OnlyReplicasVote].
-            for node in replicas {
-                on_response(node, Ok(Response::Rejected(error)));
+            for node in replicas.iter() {
+                on_response(*node, Ok(Response::Rejected(error)));
             }
             return has_view_mismatch;
         }

@@ -3,6 +3,7 @@
 
 use super::peers::CallError;
 use parking_lot::Mutex;
+use smallvec::SmallVec;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 use tertulia_base::ids::NodeId;
@@ -11,9 +12,12 @@ use tertulia_protocol::op::Response;
 /// One replica's response, or the reason why there is none.
 pub(crate) type NodeResponse = (NodeId, Result<Response, CallError>);
 
+/// Responses in order of arrival.
+pub(crate) type Responses = SmallVec<[NodeResponse; 3]>;
+
 #[derive(Default)]
 struct ResponseQueue {
-    responses: Vec<NodeResponse>,
+    responses: Responses,
     /// The number of responses still needed to wake the coordinator.
     missing: usize,
     waker: Option<Waker>,
@@ -52,7 +56,7 @@ impl ResponseSender {
 impl ResponseReceiver {
     /// Waits for at least one response, and returns all that arrived since the last call, in order
     /// of arrival.
-    pub(crate) async fn next(&mut self) -> Vec<NodeResponse> {
+    pub(crate) async fn next(&mut self) -> Responses {
         std::future::poll_fn(|context| {
             let mut state = self.0.lock();
             if state.missing == 0 && !state.responses.is_empty() {
@@ -67,7 +71,7 @@ impl ResponseReceiver {
     }
 
     /// Returns the queued responses, even if they were too few to wake the receiver.
-    pub(crate) fn into_remaining(self) -> Vec<NodeResponse> {
+    pub(crate) fn into_remaining(self) -> Responses {
         std::mem::take(&mut self.0.lock().responses)
     }
 }
@@ -90,10 +94,10 @@ mod tests {
         assert!(receiver.next().boxed().poll_unpin(&mut context).is_pending());
         sender.send((NodeId(2), LOST));
         let responses = receiver.next().now_or_never().unwrap_or_default();
-        assert_eq!(responses, [(NodeId(1), LOST), (NodeId(2), LOST)]);
+        assert_eq!(responses[..], [(NodeId(1), LOST), (NodeId(2), LOST)]);
         assert!(receiver.next().boxed().poll_unpin(&mut context).is_pending());
         sender.send((NodeId(3), LOST));
-        assert_eq!(receiver.next().now_or_never(), Some(vec![(NodeId(3), LOST)]));
+        assert_eq!(receiver.next().now_or_never().unwrap_or_default()[..], [(NodeId(3), LOST)]);
     }
 
     #[tokio::test]
@@ -112,6 +116,6 @@ mod tests {
     fn responses_below_threshold_are_not_lost() {
         let (sender, receiver) = response_channel(2);
         sender.send((NodeId(1), LOST));
-        assert_eq!(receiver.into_remaining(), [(NodeId(1), LOST)]);
+        assert_eq!(receiver.into_remaining()[..], [(NodeId(1), LOST)]);
     }
 }

@@ -11,6 +11,7 @@
 
 use super::batching::PeerCall;
 use parking_lot::Mutex;
+use smallvec::SmallVec;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,10 +36,13 @@ const FLUSH_LATENCY_FACTOR: u32 = 2;
 /// The minimum time between two flushes of the same spare.
 const FLUSH_INTERVAL_MIN: Duration = Duration::from_millis(5);
 
+/// Some of the replicas of a stream.
+pub(super) type NodeList = SmallVec<[NodeId; 3]>;
+
 /// Statistics from the recent rounds of one replica set.
 struct RoundStats {
     /// The replicas that had not responded when the outcome became certain.
-    slowest: Vec<NodeId>,
+    slowest: NodeList,
     /// The moving average of the round duration.
     average: Duration,
     /// When the last round without spares ended.
@@ -58,9 +62,9 @@ pub(super) struct SpareRound {
     /// When the next flush is due.
     pub(super) flush_at: Instant,
     /// The replicas that are eligible as spares.
-    slowest: Vec<NodeId>,
+    slowest: NodeList,
     /// The replicas that were called as spares and may still be deferring their fsync.
-    spares: Vec<NodeId>,
+    spares: NodeList,
     had_spares: bool,
 }
 
@@ -80,7 +84,7 @@ impl SpareRound {
     pub(super) fn next_flush(&mut self) -> Vec<NodeId> {
         let age = self.started_at.elapsed();
         self.flush_at = self.started_at + age + age.max(FLUSH_INTERVAL_MIN);
-        if age < SPARE_SYNC_DELAY { self.spares.clone() } else { std::mem::take(&mut self.spares) }
+        if age < SPARE_SYNC_DELAY { self.spares.to_vec() } else { self.spares.drain(..).collect() }
     }
 }
 
@@ -105,7 +109,7 @@ impl Spares {
         let (slowest, average) =
             recent.map(|it| (it.slowest.clone(), it.average)).unwrap_or_default();
         let flush_at = started_at + average * FLUSH_LATENCY_FACTOR;
-        SpareRound { started_at, flush_at, slowest, spares: Vec::new(), had_spares: false }
+        SpareRound { started_at, flush_at, slowest, spares: NodeList::new(), had_spares: false }
     }
 
     /// Returns when a read that starts now should turn to `node`, or `None` if it is not a spare.
@@ -131,16 +135,15 @@ impl Spares {
     }
 
     /// Records a round whose outcome became certain before the `pending` replicas had responded.
-    pub(super) fn finish_round(
-        &self,
-        round: &SpareRound,
-        replicas: &[NodeId],
-        pending: Vec<NodeId>,
-    ) {
+    pub(super) fn finish_round(&self, round: &SpareRound, replicas: &[NodeId], pending: &[NodeId]) {
         let now = Instant::now();
         let mut stats = self.stats.lock();
         let elapsed = (now - round.started_at).min(SPARE_SYNC_DELAY);
-        let slowest = if 2 * pending.len() < replicas.len() { pending } else { Vec::new() };
+        let slowest = if 2 * pending.len() < replicas.len() {
+            NodeList::from_slice(pending)
+        } else {
+            NodeList::new()
+        };
         let Some(entry) = stats.get_mut(replicas) else {
             stats.retain(|_, it| now < it.measured_at + 2 * RESELECTION_INTERVAL);
             stats.insert(
@@ -170,7 +173,7 @@ mod tests {
         let mut round = spares.start_round(&NODES);
         NODES.into_iter().for_each(|node| drop(spares.try_assign(&mut round, node)));
         advance(ROUND_TIME).await;
-        spares.finish_round(&round, &NODES, pending.to_vec());
+        spares.finish_round(&round, &NODES, pending);
         round.next_flush()
     }
 
@@ -194,7 +197,7 @@ mod tests {
         let spares = Spares::default();
         let first = spares.start_round(&NODES);
         advance(20 * SPARE_SYNC_DELAY).await;
-        spares.finish_round(&first, &NODES, NODES[2..].to_vec());
+        spares.finish_round(&first, &NODES, &NODES[2..]);
         assert_eq!(
             spares.start_round(&NODES).flush_at,
             Instant::now() + FLUSH_LATENCY_FACTOR * SPARE_SYNC_DELAY
@@ -223,7 +226,7 @@ mod tests {
         let permits: Vec<_> = (0..2 * CALLS_MAX).filter_map(try_assign).collect();
         assert_eq!(permits.len(), CALLS_MAX);
         advance(2 * RESELECTION_INTERVAL).await;
-        spares.finish_round(&spares.start_round(&NODES[1..]), &NODES[1..], Vec::new());
+        spares.finish_round(&spares.start_round(&NODES[1..]), &NODES[1..], &[]);
         assert_eq!(spares.stats.lock().len(), 1);
     }
 }

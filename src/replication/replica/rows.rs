@@ -2,7 +2,7 @@
 //! queue never scans past deleted messages.
 
 use serde::Serialize;
-use std::collections::BTreeSet;
+use smallvec::SmallVec;
 use tertulia_base::encode::encode;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{Generation, Incarnation, LinkId, NodeId, RequesterId, SubscriptionId};
@@ -275,8 +275,9 @@ pub fn row_ops(generation: Generation, stream: &Stream, changes: Vec<Change>) ->
         }
         _ => None,
     };
-    let mut sizes = BTreeSet::new();
-    sizes.extend(changes.iter().filter_map(size_row));
+    let mut sizes: SmallVec<[Dot; 8]> = changes.iter().filter_map(size_row).collect();
+    sizes.sort_unstable();
+    sizes.dedup();
     let size_op = |dot| {
         let key = sizes_key(generation, dot);
         match stream.sizes().encode_row(dot) {
@@ -330,7 +331,7 @@ pub fn row_ops(generation: Generation, stream: &Stream, changes: Vec<Change>) ->
         Change::DeleteReason(reader, dot) => {
             delete(Table::Attempts, reason_key(generation, reader, dot))
         }
-        Change::PutMeta => put(Table::Streams, stream_key(generation), &stream.meta()),
+        Change::PutMeta => put(Table::Streams, stream_key(generation), &stream.borrowed_meta()),
         Change::PutContextLog(index, dots) => {
             put(Table::Streams, context_log_key(generation, index), &dots)
         }

@@ -132,14 +132,13 @@ impl Replica {
         if let Some(at_ms) = next {
             self.deps.timers.set(cell, at_ms);
         }
+        let queued = op.envelopes.iter().filter(|it| it.header.set_version == 0).count();
+        if queued > 0 {
+            cell.notify(SubscriptionId::QUEUE, Side::Ready, queued);
+        }
         let mut counts: BTreeMap<SubscriptionId, usize> = BTreeMap::new();
-        for header in op.envelopes.iter().map(|envelope| &envelope.header) {
-            if header.set_version == 0 {
-                *counts.entry(SubscriptionId::QUEUE).or_default() += 1;
-            }
-            for id in &header.matched {
-                *counts.entry(*id).or_default() += 1;
-            }
+        for id in op.envelopes.iter().flat_map(|envelope| &envelope.header.matched) {
+            *counts.entry(*id).or_default() += 1;
         }
         for (id, count) in counts {
             cell.notify(id, Side::Ready, count);

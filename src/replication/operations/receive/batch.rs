@@ -136,7 +136,10 @@ impl LeasedBatch {
 
     /// Splits off the first `count` messages, or all if there are fewer, for another client.
     pub(super) fn split_off(&mut self, count: usize) -> Self {
-        let deliveries = self.deliveries.drain(..count.min(self.deliveries.len())).collect();
+        let deliveries = match count < self.deliveries.len() {
+            true => self.deliveries.drain(..count).collect(),
+            false => std::mem::take(&mut self.deliveries),
+        };
         Self {
             settlements: self.settlements.clone(),
             stream: self.stream.clone(),
