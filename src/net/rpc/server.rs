@@ -18,7 +18,8 @@ use tertulia_base::env::{ByteStream, Spawn};
 use tertulia_base::format::FormatTracker;
 use tertulia_base::limits;
 use tertulia_base::tasks::catch_interruption;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::oneshot::error::TryRecvError;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_util::codec::Framed;
 use tokio_util::sync::CancellationToken;
@@ -27,7 +28,8 @@ use tokio_util::sync::CancellationToken;
 /// response body, or `None` if it failed partway. The future is dropped when the time expires.
 pub type Handler = Arc<dyn Fn(Bytes, Duration) -> BoxFuture<'static, Option<Bytes>> + Send + Sync>;
 
-type RunningCalls = Arc<Mutex<BTreeMap<u64, CancellationToken>>>;
+/// Removing a call's entry cancels the call.
+type RunningCalls = Arc<Mutex<BTreeMap<u64, oneshot::Sender<()>>>>;
 
 /// Serves one connection until it closes, dispatching calls to `handlers` by kind. On a control
 /// connection, also reports this node's issues from `health`. Dropping the future cancels all
@@ -173,10 +175,7 @@ impl Jobs {
 
     /// Cancels a call and frees its slot immediately, because the next call may follow at once.
     fn cancel(&self, id: u64) {
-        let mut running = self.running.lock();
-        if let Some(cancel) = running.remove(&id) {
-            cancel.cancel();
-        }
+        self.running.lock().remove(&id);
     }
 
     fn count(&self) -> usize {
@@ -192,9 +191,9 @@ impl Jobs {
             Err(_) => self.permits.clone().acquire_owned().await.expect("the semaphore stays open"),
         };
         let running = self.running.clone();
-        let cancel = self.cancel.child_token();
-        running.lock().insert(id, cancel.clone());
-        Job { id, running, cancel, outbox: self.outbox.clone(), permit }
+        let (entry, canceled) = oneshot::channel();
+        running.lock().insert(id, entry);
+        Job { id, running, canceled, outbox: self.outbox.clone(), permit }
     }
 
     fn is_running(&self, id: u64) -> bool {
@@ -205,31 +204,32 @@ impl Jobs {
 impl Drop for Jobs {
     fn drop(&mut self) {
         self.cancel.cancel();
+        self.running.lock().clear();
     }
 }
 
 struct Job {
     id: u64,
     running: RunningCalls,
-    cancel: CancellationToken,
+    canceled: oneshot::Receiver<()>,
     outbox: mpsc::Sender<Frame>,
     permit: OwnedSemaphorePermit,
 }
 
 impl Job {
-    async fn run(self, work: BoxFuture<'static, Option<Bytes>>, deadline: Duration) {
+    async fn run(mut self, work: BoxFuture<'static, Option<Bytes>>, deadline: Duration) {
         let work = catch_interruption(work);
         let response = tokio::select! {
             // After a pause, a call is often read together with its cancellation.
             biased;
-            () = self.cancel.cancelled() => None,
+            _ = &mut self.canceled => None,
             response = tokio::time::timeout(deadline, work) => response.ok().flatten().flatten(),
         };
         drop(self.permit);
         {
             // A canceled call is already unregistered, and its id may belong to a new call.
             let mut running = self.running.lock();
-            if !self.cancel.is_cancelled() {
+            if self.canceled.try_recv() == Err(TryRecvError::Empty) {
                 running.remove(&self.id);
             }
         }
