@@ -1,6 +1,7 @@
 //! Newtypes for identifiers, so that one kind cannot be passed in place of another.
 
 use base64::Engine as _;
+use base64::display::Base64Display;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -59,7 +60,7 @@ macro_rules! random_id {
 
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str(&URL_SAFE_NO_PAD.encode(self.0))
+                fmt::Display::fmt(&Base64Display::new(&self.0, &URL_SAFE_NO_PAD), f)
             }
         }
 

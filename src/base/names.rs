@@ -50,11 +50,19 @@ macro_rules! name {
             /// # Errors
             /// Returns a [`NameError`] that identifies the violated constraint.
             pub fn parse(text: &str) -> Result<Self, NameError> {
+                Self::check(text).map(|()| Self(text.into()))
+            }
+
+            /// Validates a name without copying it.
+            ///
+            /// # Errors
+            /// Same as [`Self::parse`].
+            pub fn check(text: &str) -> Result<(), NameError> {
                 validate(text)?;
                 if $reserved.contains(&text) {
                     return Err(NameError::Reserved);
                 }
-                Ok(Self(text.into()))
+                Ok(())
             }
 
             pub fn as_str(&self) -> &str {

@@ -85,9 +85,8 @@ macro_rules! object {
                 Value::$type(self)
             }
             fn key(name: &str) -> BrokerResult<RecordKey> {
-                let name = $name::parse(name);
-                let name = name.map_err(|e| BrokerError::invalid($field, "name", e.to_string()))?;
-                Ok(RecordKey::new(Kind::$type, name.as_str()))
+                $name::check(name).map_err(|e| BrokerError::invalid($field, "name", e.to_string()))?;
+                Ok(RecordKey::new(Kind::$type, name))
             }
             fn owned_by(catalog: &Catalog, user: UserId) -> Vec<(RecordKey, Arc<Record>)> {
                 let owned = catalog.$owned(user).into_iter();

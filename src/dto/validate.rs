@@ -100,7 +100,6 @@ pub trait Validate: DeserializeOwned + Send {
 /// Collects the validation errors of a request.
 #[derive(Default)]
 pub struct Violations {
-    prefix: String,
     errors: Vec<FieldViolation>,
 }
 
@@ -116,33 +115,36 @@ impl Violations {
     /// Records a violation for `field`, unless the limit on violations has been reached.
     pub fn add(&mut self, field: &str, message: impl Into<String>, code: &'static str) {
         if self.errors.len() < VIOLATIONS_MAX {
-            let field = format!("{}{field}", self.prefix);
+            let field = field.to_owned();
             self.errors.push(FieldViolation { field, message: message.into(), code });
         }
     }
 
     /// Validates each item of a list.
     pub fn check_each<T: Validate>(&mut self, field: &str, items: &[T]) {
-        let prefix_len = self.prefix.len();
         for (index, item) in items.iter().enumerate() {
             if self.errors.len() >= VIOLATIONS_MAX {
                 return;
             }
-            use std::fmt::Write as _;
-            let _ = write!(self.prefix, "{field}[{index}].");
+            let first = self.errors.len();
             item.validate(self);
-            self.prefix.truncate(prefix_len);
+            self.add_prefix(first, format_args!("{field}[{index}]"));
         }
     }
 
     /// Validates a nested object, if present.
     pub fn check_nested<T: Validate>(&mut self, field: &str, object: Option<&T>) {
         let Some(object) = object else { return };
-        let prefix_len = self.prefix.len();
-        self.prefix.push_str(field);
-        self.prefix.push('.');
+        let first = self.errors.len();
         object.validate(self);
-        self.prefix.truncate(prefix_len);
+        self.add_prefix(first, format_args!("{field}"));
+    }
+
+    /// Names the enclosing field in the violations from index `first` on.
+    fn add_prefix(&mut self, first: usize, parent: std::fmt::Arguments<'_>) {
+        for error in &mut self.errors[first..] {
+            error.field = format!("{parent}.{}", error.field);
+        }
     }
 
     /// Validates an integer field of `T`, if present.

@@ -115,11 +115,11 @@ fn check_id(field: &str, text: &str) -> Result<(), Problem> {
 
 segments! {
     /// A queue name.
-    QueueSegment, |text| check_name("path.queue", QueueName::parse(text)), name_schema();
+    QueueSegment, |text| check_name("path.queue", QueueName::check(text)), name_schema();
     /// A topic name.
-    TopicSegment, |text| check_name("path.topic", TopicName::parse(text)), name_schema();
+    TopicSegment, |text| check_name("path.topic", TopicName::check(text)), name_schema();
     /// A subscription name.
-    SubscriptionSegment, |text| check_name("path.subscription", SubscriptionName::parse(text)), name_schema();
+    SubscriptionSegment, |text| check_name("path.subscription", SubscriptionName::check(text)), name_schema();
     /// A schedule name.
     ScheduleSegment, |text| check_name("path.schedule", ScheduleName::parse(text)), name_schema();
     /// A username, or `me`. Apart from that reserved name, usernames and queue names are alike.

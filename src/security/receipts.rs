@@ -107,8 +107,9 @@ impl ReceiptCipher {
         if text.len() > RECEIPT_CHARS_MAX {
             return None;
         }
-        let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
-        let (header, ciphertext) = bytes.split_first_chunk::<HEADER_BYTES>()?;
+        let mut buffer = [0_u8; RECEIPT_CHARS_MAX];
+        let len = URL_SAFE_NO_PAD.decode_slice(text, &mut buffer).ok()?;
+        let (header, ciphertext) = buffer[..len].split_first_chunk::<HEADER_BYTES>()?;
         let (id, counter) = read_header(header)?;
         let decrypt = |cipher: &Aes256Gcm| {
             ciphers::decrypt(cipher, &nonce_of(counter), &associated_data(header), ciphertext)

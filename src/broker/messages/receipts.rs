@@ -3,15 +3,14 @@
 
 use super::sources::{Address, SourceInfo};
 use serde::{Deserialize, Serialize};
-use tertulia_base::encode::encode;
 use tertulia_base::ids::{Generation, RequesterId, SubscriptionId};
 use tertulia_protocol::op::{SettleAction, SettleItem};
 use tertulia_protocol::stream::Position;
 use tertulia_replication::operations::admin::workers::Job;
 use tertulia_security::ReceiptCipher;
 
-/// The approximate size of a receipt before encryption.
-const ENCODED_BYTES_HINT: usize = 160;
+/// An upper bound for the size of a receipt before encryption, with every integer at its longest.
+const ENCODED_BYTES_MAX: usize = 192;
 
 /// The plaintext of a receipt. Its fields must not change, because receipts stay valid across
 /// upgrades.
@@ -41,7 +40,7 @@ pub struct Receipt {
 impl Receipt {
     /// Returns the opaque string that is sent to the client.
     pub fn encrypt(&self, cipher: &ReceiptCipher) -> String {
-        cipher.encrypt(&encode(self, ENCODED_BYTES_HINT))
+        encrypt(cipher, self)
     }
 
     /// Decrypts a receipt issued by any node of this cluster. Returns `None` for any other string.
@@ -52,7 +51,7 @@ impl Receipt {
     /// Like [`Self::encrypt`], but appends the time of the delivery (wall clock, ms), so that any
     /// node can tell the age of a worker's job. Every release ignores trailing bytes in a receipt.
     pub(super) fn encrypt_job(&self, cipher: &ReceiptCipher, started_ms: u64) -> String {
-        cipher.encrypt(&encode(&(self, started_ms), ENCODED_BYTES_HINT))
+        encrypt(cipher, &(self, started_ms))
     }
 
     /// Returns the job for a receipt of the given source. It starts at `now_ms` if the receipt lacks
@@ -84,7 +83,12 @@ impl Receipt {
     }
 }
 
+fn encrypt(cipher: &ReceiptCipher, fields: &impl Serialize) -> String {
+    let mut buffer = [0; ENCODED_BYTES_MAX];
+    cipher.encrypt(postcard::to_slice(fields, &mut buffer).expect("a receipt has a bounded size"))
+}
+
 /// Returns the fingerprint of a source's name, as stored in receipts.
 pub fn fingerprint(address: &Address) -> u32 {
-    crc32c::crc32c(address.to_string().as_bytes())
+    crc32c::crc32c(address.as_str().as_bytes())
 }

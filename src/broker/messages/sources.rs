@@ -10,6 +10,7 @@ use crate::objects::lookup::subscriptions::subscription_keys;
 use crate::records::Records;
 use crate::{BrokerDeps, BrokerError, BrokerResult, Caller};
 use futures_util::FutureExt as _;
+use smallvec::SmallVec;
 use std::sync::Arc;
 use tertulia_base::ids::{SubscriptionId, UserId};
 use tertulia_base::names::{QueueName, TopicName};
@@ -64,10 +65,12 @@ impl<'a> Source<'a> {
     }
 
     /// Returns the keys of the source's metadata records.
-    pub(crate) fn keys(self) -> BrokerResult<Vec<RecordKey>> {
+    pub(crate) fn keys(self) -> BrokerResult<SmallVec<[RecordKey; 2]>> {
         match self {
-            Self::Queue(name) => Ok(vec![Queue::key(name)?]),
-            Self::Subscription { topic, name } => subscription_keys(topic, name).map(Vec::from),
+            Self::Queue(name) => Ok(SmallVec::from_iter([Queue::key(name)?])),
+            Self::Subscription { topic, name } => {
+                subscription_keys(topic, name).map(SmallVec::from_buf)
+            }
         }
     }
 }
@@ -82,6 +85,14 @@ pub enum Address {
 }
 
 impl Address {
+    pub fn as_str(&self) -> &str {
+        match self {
+            Self::Queue(name) => name.as_str(),
+            Self::Topic(name) => name.as_str(),
+            Self::Subscription(name) => name,
+        }
+    }
+
     /// Returns the object kind used in the audit log.
     pub fn kind(&self) -> &'static str {
         match self {
@@ -94,11 +105,7 @@ impl Address {
 
 impl std::fmt::Display for Address {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Queue(name) => f.write_str(name.as_str()),
-            Self::Topic(name) => f.write_str(name.as_str()),
-            Self::Subscription(name) => f.write_str(name),
-        }
+        f.write_str(self.as_str())
     }
 }
 
