@@ -21,6 +21,7 @@ mod docs;
 mod file;
 mod middleware;
 mod pacing;
+mod request_metrics;
 mod startup;
 
 pub use startup::StartupEndpoint;
@@ -102,8 +103,9 @@ fn endpoint_with(deps: ApiDeps, handlers: middleware::Dispatch) -> BoxEndpoint<'
         slots: RequestSlots::default(),
         spawn: deps.spawn,
     };
-    middleware::ApiEndpoint { app: Arc::new(app), handlers, pacer: pacing::Pacer::default() }
-        .boxed()
+    let pacer = pacing::Pacer::default();
+    let metrics = request_metrics::RequestMetrics::default();
+    middleware::ApiEndpoint { app: Arc::new(app), handlers, pacer, metrics }.boxed()
 }
 
 #[cfg(test)]

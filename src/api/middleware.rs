@@ -8,6 +8,7 @@
 use super::admission;
 use super::cors;
 use super::pacing::{self, Pacer};
+use super::request_metrics::RequestMetrics;
 use futures_util::FutureExt;
 use poem::http::header::{
     ALLOW, AUTHORIZATION, CACHE_CONTROL, CONNECTION, CONTENT_LENGTH, COOKIE, EXPECT, HeaderName,
@@ -63,6 +64,7 @@ pub(super) struct ApiEndpoint {
     pub(super) app: Arc<ApiState>,
     pub(super) handlers: Dispatch,
     pub(super) pacer: Pacer,
+    pub(super) metrics: RequestMetrics,
 }
 
 impl Endpoint for ApiEndpoint {
@@ -108,7 +110,7 @@ impl Endpoint for ApiEndpoint {
         }
         add_common_headers(&mut response, &ctx, origin, use_hsts);
         audit::set_status(&ctx.audit, response.status());
-        record_request(&method, route, &ctx, response.status(), started);
+        record_request(&self.metrics, &method, route, &ctx, response.status(), started);
         Ok(response)
     }
 }
@@ -452,6 +454,7 @@ fn add_common_headers(
 /// Records metrics and logs the request. Uses the route template instead of the path, which may
 /// contain a receipt.
 fn record_request(
+    metrics: &RequestMetrics,
     method: &Method,
     route: Option<MatchedPath>,
     ctx: &RequestContext,
@@ -463,13 +466,7 @@ fn record_request(
     let elapsed = started.elapsed();
     let method = method_label(method);
     let status = status.as_u16();
-    metrics::counter!(
-        "tertulia_http_requests_total",
-        "method" => method, "route" => route, "status" => status.to_string()
-    )
-    .increment(1);
-    metrics::histogram!("tertulia_http_request_duration_seconds", "route" => route)
-        .record(elapsed.as_secs_f64());
+    metrics.record(method, route, status, elapsed);
     let user = ctx.user.get().map_or("-", |name| name.as_str());
     let duration_us = elapsed.as_micros();
     let request_id = ctx.request_id.as_str();

@@ -383,14 +383,14 @@ impl Producer {
             validations.into_iter().map(to_status).map(|status| SendResult { status }).collect();
         let has_status =
             |predicate: fn(&SendStatus) -> bool| results.iter().any(|r| predicate(&r.status));
-        let outcome = if has_status(|status| matches!(status, SendStatus::Stored { .. })) {
-            "stored"
+        let counter = if has_status(|status| matches!(status, SendStatus::Stored { .. })) {
+            metrics::counter!("tertulia_sends_total", "outcome" => "stored")
         } else if has_status(|status| matches!(status, SendStatus::Unknown(_))) {
-            "unknown"
+            metrics::counter!("tertulia_sends_total", "outcome" => "unknown")
         } else {
-            "failed"
+            metrics::counter!("tertulia_sends_total", "outcome" => "failed")
         };
-        metrics::counter!("tertulia_sends_total", "outcome" => outcome).increment(1);
+        counter.increment(1);
         results
     }
 }
