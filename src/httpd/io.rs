@@ -17,7 +17,7 @@ use std::time::Duration;
 use tertulia_base::limits::SMALL_HEAD_BYTES_MAX;
 use tertulia_base::memory::{Account, Reservation};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::time::Sleep;
+use tokio::time::{Instant, Sleep};
 
 /// How much an HTTP/2 connection reads before it yields. The `h2` crate decodes all that it can
 /// read before it returns the first request, and none of that is charged yet.
@@ -72,7 +72,9 @@ struct HeaderTimer {
     /// The number of requests that had started at the last read. Comparing it with the current
     /// count reveals a request that started and finished between two reads.
     started_at_last_read: usize,
-    /// Runs while a head is incomplete.
+    /// When the current head must be complete.
+    expires_at: Option<Instant>,
+    /// Starts at the second read of a head, which most heads do not need.
     timer: Option<Pin<Box<Sleep>>>,
     /// Bytes read since the current head started.
     bytes: usize,
@@ -91,6 +93,7 @@ impl HeaderTimer {
         let requests = self.tracker.started_count();
         if requests != self.started_at_last_read {
             self.started_at_last_read = requests;
+            self.expires_at = None;
             self.timer = None;
             self.bytes = 0;
         }
@@ -98,10 +101,13 @@ impl HeaderTimer {
             return Poll::Pending;
         }
         self.bytes = self.bytes.saturating_add(bytes);
-        if self.timer.is_none() && bytes > 0 {
-            self.timer = Some(Box::pin(tokio::time::sleep(self.timeout)));
-        }
-        self.timer.as_mut().map_or(Poll::Pending, |timer| timer.as_mut().poll(cx))
+        let Some(expires_at) = self.expires_at else {
+            self.expires_at = (bytes > 0).then(|| Instant::now() + self.timeout);
+            return Poll::Pending;
+        };
+        let timer =
+            self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(expires_at)));
+        timer.as_mut().poll(cx)
     }
 }
 
@@ -172,8 +178,14 @@ impl<S> GuardedStream<S> {
         tracker: RequestTracker,
         on_head_error: HeadErrorHandler,
     ) {
-        self.headers =
-            Some(HeaderTimer { timeout, tracker, started_at_last_read: 0, timer: None, bytes: 0 });
+        self.headers = Some(HeaderTimer {
+            timeout,
+            tracker,
+            started_at_last_read: 0,
+            expires_at: None,
+            timer: None,
+            bytes: 0,
+        });
         self.on_head_error = Some(on_head_error);
     }
 
