@@ -123,7 +123,7 @@ impl ForwardServer {
         }
         Ok(ForwardResult::Received(
             received.map(LeasedBatch::into_deliveries),
-            acks.into_outcomes(),
+            acks.into_outcomes().into_vec(),
         ))
     }
 

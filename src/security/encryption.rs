@@ -6,6 +6,7 @@ use super::keys::{self, DataKey};
 use aes_gcm::Aes256Gcm;
 use std::sync::Arc;
 use tertulia_base::ids::{Generation, Incarnation, NodeId, UserId};
+use tertulia_base::inline::InlineBytes;
 use tertulia_base::rng::Rng;
 use tertulia_protocol::crdt::dot::{DedupKey, Dot};
 use tertulia_protocol::message::envelope::{Content, Envelope, GroupHash, Header, Original};
@@ -229,13 +230,12 @@ fn derive_cipher(key: &DataKey, id: SubkeyId) -> Aes256Gcm {
 
 /// Builds the associated data from a label, the full dot (the subkey covers only part of it) and
 /// the caller's fields.
-fn associated_data(dot: &Dot, aad: &[u8]) -> Vec<u8> {
-    const SEQUENCED_DOT_BYTES: usize = 1 + 3 * 8;
-    let mut full_aad = Vec::with_capacity(MESSAGE_LABEL.len() + SEQUENCED_DOT_BYTES + aad.len());
+fn associated_data(dot: &Dot, aad: &[u8]) -> InlineBytes<254> {
+    let mut full_aad = InlineBytes::<254>::default();
     full_aad.extend_from_slice(MESSAGE_LABEL);
     match *dot {
         Dot::Sequenced { node, incarnation, seq } => {
-            full_aad.push(0);
+            full_aad.extend_from_slice(&[0]);
             full_aad.extend_from_slice(&node.0.to_be_bytes());
             full_aad.extend_from_slice(&incarnation.0.to_be_bytes());
             full_aad.extend_from_slice(&seq.to_be_bytes());

@@ -1162,7 +1162,7 @@ impl ReplicaCluster {
         let options = receive_options(SubscriptionId::QUEUE, None, 1, 60_000);
         let received =
             self.run_and_wait_idle(operations.receives.receive(&stream, &options, &mut acks)).await;
-        (acks.into_outcomes(), received.map(LeasedBatch::into_deliveries))
+        (acks.into_outcomes().into_vec(), received.map(LeasedBatch::into_deliveries))
     }
 
     /// Receives one message on the first node. A coalesced batch is limited to `bytes_max`.

@@ -24,6 +24,7 @@ use tertulia_protocol::op::{self, Reasons, ReleaseOutcome, SettleAction, SettleI
 use tertulia_protocol::record::Permission;
 use tertulia_protocol::settings::Ordering;
 use tertulia_protocol::stream::{MessageId, MessageState};
+use tertulia_replication::operations::PerMessage;
 use tertulia_replication::operations::admin::browse::Browser;
 use tertulia_replication::operations::admin::purge::Purger;
 use tertulia_replication::operations::admin::workers::{Activity, WorkerHandle};
@@ -114,14 +115,18 @@ struct PendingSettlements {
     /// late item has expired.
     on_time: Vec<(usize, SettleItem)>,
     late: Vec<(usize, SettleItem)>,
-    results: Vec<Option<SettleOutcome>>,
+    results: PerMessage<Option<SettleOutcome>>,
     started_ms: u64,
     /// Set if the caller is a named worker.
     worker: Option<WorkerHandle>,
 }
 
 impl PendingSettlements {
-    fn record(&mut self, indexes: Vec<usize>, outcomes: Vec<SettleOutcome>) {
+    fn record(
+        &mut self,
+        indexes: PerMessage<usize>,
+        outcomes: impl IntoIterator<Item = SettleOutcome>,
+    ) {
         for (i, outcome) in indexes.into_iter().zip(outcomes) {
             self.results[i] = Some(outcome);
         }
@@ -285,7 +290,7 @@ impl Settler {
             return Ok((statuses, self.receiver.receive(caller, source, request, || ()).await));
         }
         metrics::counter!("tertulia_receives_total").increment(1);
-        let (indexes, items): (Vec<_>, Vec<_>) = pending.on_time.drain(..).unzip();
+        let (indexes, items): (PerMessage<_>, Vec<_>) = pending.on_time.drain(..).unzip();
         let info = pending.info.clone();
         let mut acks = CarriedAcks::new(items);
         let leased =
@@ -344,7 +349,7 @@ impl Settler {
                 batch.push((i, item));
             }
         }
-        let results = vec![None; settlements.len()];
+        let results = PerMessage::from_elem(None, settlements.len());
         let worker =
             self.sources.worker(caller, &info).filter(|_| permission == Permission::Receive);
         Ok(PendingSettlements {
@@ -364,7 +369,7 @@ impl Settler {
             [(take(&mut pending.on_time), false), (take(&mut pending.late), true)]
         {
             let reasons = self.encrypt_reasons(&pending.info, &pending.settlements, &batch);
-            let (indexes, items): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
+            let (indexes, items): (PerMessage<_>, Vec<_>) = batch.into_iter().unzip();
             let stream = &pending.info.stream;
             let reader = pending.info.reader;
             let request =

@@ -14,6 +14,7 @@
 
 use crate::quorum::coordinator::StreamRef;
 use futures_util::future::BoxFuture;
+use smallvec::SmallVec;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -71,7 +72,9 @@ pub(super) type EarlyOutcomes<'a, T> = dyn FnMut(&dyn Fn(usize) -> Option<T>) + 
 
 /// The requests in a batch that still await a response, each with the index range of its messages
 /// in the batch.
-pub(super) struct PendingRequests<T>(Vec<(Range<usize>, oneshot::Sender<Vec<T>>)>);
+pub(super) struct PendingRequests<T>(SmallVec<[PendingRequest<T>; 1]>);
+
+type PendingRequest<T> = (Range<usize>, oneshot::Sender<Vec<T>>);
 
 impl<T> PendingRequests<T> {
     /// Takes each request's message count and response channel, in batch order.

@@ -49,6 +49,9 @@ use settle::Settlements;
 use settle::internal_leases::InternalLeases;
 use std::sync::Arc;
 
+/// One value for each message of a request. Most requests have a single message.
+pub type PerMessage<T> = smallvec::SmallVec<[T; 1]>;
+
 /// The components that run client operations.
 pub struct Operations {
     pub pacer: Arc<Pacer>,

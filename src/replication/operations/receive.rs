@@ -17,6 +17,7 @@ mod keyed;
 mod rejected_grants;
 pub mod wait;
 
+use super::PerMessage;
 use super::coalescer::{Coalesce, Coalescer, QueuedRequest, is_small};
 use super::disk_reader::{DiskReader, Payload};
 use super::forward::{Forwarded, Forwarder};
@@ -594,7 +595,7 @@ impl Coalesce for CoalescedReceive {
     /// The messages, and the outcomes of the acknowledgments. `None` means that the batch got fewer
     /// messages than requested and none was left for this receive. More may be available, so the
     /// receive retries before it returns an empty result [EmptyRequiresMajority].
-    type Outcome = (Option<Result<LeasedBatch, ReceiveError>>, Vec<SettleOutcome>);
+    type Outcome = (Option<Result<LeasedBatch, ReceiveError>>, PerMessage<SettleOutcome>);
 
     fn lane(&self) -> Self::Lane {
         let options = ReceiveOptions { max: 0, requester: None, ..self.options.clone() };
@@ -610,7 +611,7 @@ impl Coalesce for CoalescedReceive {
     }
 
     fn timeout_outcome(&self) -> Self::Outcome {
-        (Some(Err(ReceiveError::NoQuorum)), Vec::new())
+        (Some(Err(ReceiveError::NoQuorum)), PerMessage::new())
     }
 
     fn run(mut batch: Vec<QueuedRequest<Self>>) -> BoxFuture<'static, ()> {

@@ -17,6 +17,7 @@ mod memory;
 pub mod throttling;
 mod votes;
 
+use super::PerMessage;
 use super::coalescer::{
     Coalesce, Coalescer, EarlyOutcomes, PendingRequests, QueuedRequest, is_small,
 };
@@ -399,7 +400,8 @@ impl Sends {
             true => Some(Box::pin(self.await_fan_out_turn(stream)).await?),
             false => None,
         };
-        let mut plaintexts: Vec<Vec<u8>> = messages.iter().map(|m| m.content.to_bytes()).collect();
+        let mut plaintexts: PerMessage<Vec<u8>> =
+            messages.iter().map(|m| m.content.to_bytes()).collect();
         let bytes = plaintexts.iter().map(|p| p.len() + ROW_BYTES).sum();
         let mac = |((sender, message), plaintext): (&(&Sender, &NewMessage), &Vec<u8>)| {
             if message.dedup.is_none() {
@@ -408,7 +410,7 @@ impl Sends {
             let content = message.content.dedup_bytes(plaintext);
             send_mac(&stream.key, content, sender.id, &message.requested_times)
         };
-        let macs: Vec<[u8; 32]> =
+        let macs: PerMessage<[u8; 32]> =
             run_cpu_bound(bytes, || entries.iter().zip(&plaintexts).map(mac).collect());
         let id_source = |i: usize| {
             let is_routed = !is_topic || !matched[i].is_empty();
@@ -417,7 +419,7 @@ impl Sends {
                 messages[i].content.group.is_some(),
             )
         };
-        let id_sources: Vec<_> = (0..messages.len()).map(id_source).collect();
+        let id_sources: PerMessage<_> = (0..messages.len()).map(id_source).collect();
         let write = run_cpu_bound(bytes, || {
             replica.originate(&cell, stream.header(), &id_sources, |i, assigned| {
                 let (sender, message) = entries[i];

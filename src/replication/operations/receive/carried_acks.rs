@@ -1,25 +1,27 @@
 //! Acknowledgments that a receive carries. They travel to the dispatcher with the receive, and from
 //! there to the replicas together with its lease request, so both take one round trip.
 
+use crate::operations::PerMessage;
 use crate::operations::settle::SettleOutcome;
+use smallvec::smallvec;
 use tertulia_protocol::op::{ReplicaError, SettleItem};
 
 /// Acknowledgments of leases that have not expired, and their outcomes so far.
 #[derive(Clone, Debug, Default)]
 pub struct CarriedAcks {
     pub(super) items: Vec<SettleItem>,
-    outcomes: Vec<SettleOutcome>,
+    outcomes: PerMessage<SettleOutcome>,
 }
 
 impl CarriedAcks {
     /// Wraps acknowledgments that have not been sent anywhere yet.
     pub fn new(items: Vec<SettleItem>) -> Self {
-        let outcomes = vec![SettleOutcome::Rejected(ReplicaError::Overloaded); items.len()];
+        let outcomes = smallvec![SettleOutcome::Rejected(ReplicaError::Overloaded); items.len()];
         Self { items, outcomes }
     }
 
     /// Returns one outcome per acknowledgment, in order.
-    pub fn into_outcomes(self) -> Vec<SettleOutcome> {
+    pub fn into_outcomes(self) -> PerMessage<SettleOutcome> {
         self.outcomes
     }
 
@@ -49,9 +51,9 @@ mod tests {
     #[test]
     fn g7_only_a_success_follows_an_attempt_that_may_have_been_recorded() {
         let rejected = Rejected(ReplicaError::DiskFull);
-        let outcomes = vec![Unknown, Unknown, Unknown, Done, rejected, rejected];
+        let outcomes = smallvec![Unknown, Unknown, Unknown, Done, rejected, rejected];
         let mut acks = CarriedAcks { items: Vec::new(), outcomes };
         acks.record([Done, Lost, rejected, Unknown, Lost, Unknown]);
-        assert_eq!(acks.into_outcomes(), [Done, Unknown, Unknown, Done, Lost, Unknown]);
+        assert_eq!(acks.into_outcomes()[..], [Done, Unknown, Unknown, Done, Lost, Unknown]);
     }
 }

@@ -3,6 +3,7 @@
 use super::batch::{DecryptedBatch, DecryptedMessage, LeasedBatch, order_hlc};
 use super::rejected_grants::VoteHints;
 use super::{Delivery, Lease, ReceiveAttempt, ReceiveError, ReceiveOptions, Receives};
+use crate::operations::PerMessage;
 use crate::quorum::coordinator::{QuorumRequest, StreamRef};
 use crate::replica::StoreFailed;
 use crate::replica::stream_cell::{Side, StreamCell};
@@ -100,7 +101,7 @@ impl Receives {
     ) -> Result<LeasedBatch, ReceiveError> {
         let stream_ref = batch.stream.clone();
         let view = stream_ref.view.clone();
-        let mut tallies: Vec<Tally> =
+        let mut tallies: PerMessage<Tally> =
             batch.deliveries.iter().map(|_| Tally::new(view.clone())).collect();
         let mut voters = Tally::new(view.clone());
         let mut hints = VoteHints::default();
