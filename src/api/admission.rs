@@ -10,6 +10,7 @@ use tertulia_base::limits::RESPONSE_OVERHEAD_BYTES;
 use tertulia_base::memory::{Account, MemoryFull, Reservation, attach_reservation};
 use tertulia_broker::Caller;
 use tertulia_dto::problem::{self, Problem};
+use tertulia_httpd::body::buffered_bytes;
 use tertulia_request::auth::authenticate_header;
 use tertulia_request::body::EventStream;
 use tertulia_request::context::RequestContext;
@@ -82,7 +83,7 @@ pub(super) async fn charge_response(
         return Ok(());
     }
     // The body is already in memory.
-    let bytes = response.take_body().into_bytes().await.unwrap_or_default();
+    let bytes = buffered_bytes(response.take_body()).await.unwrap_or_default();
     if bytes.is_empty() {
         return Ok(());
     }

@@ -6,12 +6,13 @@
 
 use super::upgrade::ConnectionTasks;
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt as _};
-use poem::error::ResponseError;
+use futures_util::StreamExt as _;
+use http_body_util::BodyDataStream;
+use http_body_util::combinators::BoxBody;
+use poem::error::{ReadBodyError, ResponseError};
 use poem::http::{StatusCode, header};
 use poem::{Body, Request};
 use std::io;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::boxed;
@@ -185,7 +186,7 @@ impl BodyReader {
         limit: usize,
         reservation: &mut Reservation,
     ) -> Result<Bytes, BodyError> {
-        let mut frames: BodyFrames = Box::pin(body.into_bytes_stream());
+        let mut frames = BodyFrames::new(body.into());
         let declared = declared_bytes(request);
         if declared.is_some_and(|bytes| bytes > limit) {
             // A client that sent `Expect: 100-continue` sees the error first and sends no body.
@@ -230,7 +231,7 @@ impl BodyReader {
 /// the client lose the response.
 #[boxed]
 pub async fn discard(body: Body) {
-    drain(Box::pin(body.into_bytes_stream()), BodyOptions::default()).await;
+    drain(BodyFrames::new(body.into()), BodyOptions::default()).await;
 }
 
 async fn drain(mut frames: BodyFrames, options: BodyOptions) {
@@ -246,7 +247,23 @@ async fn drain(mut frames: BodyFrames, options: BodyOptions) {
     let _ = tokio::time::timeout(options.discard_timeout, read_all).await;
 }
 
-type BodyFrames = Pin<Box<dyn Stream<Item = io::Result<Bytes>> + Send>>;
+/// Returns the bytes of a body that is already in memory. Unlike [`Body::into_bytes`], this does not
+/// allocate for a single frame.
+///
+/// # Errors
+/// Returns the body's own error.
+#[inline]
+pub async fn buffered_bytes(body: Body) -> Result<Bytes, ReadBodyError> {
+    let mut frames = BodyFrames::new(body.into());
+    let mut bytes = Bytes::new();
+    while let Some(frame) = frames.next().await {
+        let frame = frame.map_err(ReadBodyError::Io)?;
+        bytes = if bytes.is_empty() { frame } else { [&bytes[..], &frame[..]].concat().into() };
+    }
+    Ok(bytes)
+}
+
+type BodyFrames = BodyDataStream<BoxBody<Bytes, io::Error>>;
 
 /// Returns the request's `Content-Length`, if present.
 fn declared_bytes(request: &Request) -> Option<usize> {

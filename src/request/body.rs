@@ -18,6 +18,7 @@ use tertulia_base::memory::Reservation;
 use tertulia_dto::decode::{Nulls, decode_with};
 use tertulia_dto::problem::Problem;
 use tertulia_dto::validate::Validate;
+use tertulia_httpd::body::buffered_bytes;
 use tertulia_types::codes;
 
 /// The content type of request bodies and of successful JSON responses.
@@ -55,7 +56,7 @@ impl<'a, T: Validate + Type + 'static> ApiExtractor<'a> for JsonBody<T> {
             return Err(unsupported_media_type().into());
         }
         // The middleware has already read the body and enforced its size limit.
-        let bytes = body.take()?.into_bytes().await?;
+        let bytes = buffered_bytes(body.take()?).await?;
         if is_json_type.is_none() && !bytes.is_empty() {
             return Err(unsupported_media_type().into());
         }

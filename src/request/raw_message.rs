@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use tertulia_base::env::run_cpu_bound;
 use tertulia_dto::problem::Problem;
 use tertulia_dto::validate::Violations;
+use tertulia_httpd::body::buffered_bytes;
 use tertulia_httpd::uri::percent_decode;
 use tertulia_types::codes;
 use tertulia_types::messages::OutgoingMessage;
@@ -62,7 +63,7 @@ impl<'a> ApiExtractor<'a> for RawMessage {
         }
         let fields = read_fields(request)?;
         // The middleware has already read the body and enforced its size limit.
-        let bytes = body.take()?.into_bytes().await?;
+        let bytes = buffered_bytes(body.take()?).await?;
         let message = if site::has_media_type(request, OCTET_STREAM) {
             OutgoingMessage { body_base64: Some(Base64(bytes)), ..fields }
         } else {
