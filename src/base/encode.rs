@@ -1,6 +1,7 @@
 //! Fast serialization for values that are written to disk or the network thousands of times per
 //! second.
 
+use crate::inline::{INLINE_ROW_BYTES, RowBytes};
 use crate::spliced::Spliced;
 use bytes::Bytes;
 use postcard::ser_flavors::{Flavor, Size};
@@ -20,6 +21,16 @@ pub fn encode<T: Serialize + ?Sized>(value: &T, capacity: usize) -> Vec<u8> {
 /// payloads each time that the buffer grows.
 pub fn encode_exact<T: Serialize + ?Sized>(value: &T) -> Vec<u8> {
     encode(value, postcard::serialize_with_flavor(value, Size::default()).unwrap_or(0))
+}
+
+/// Like [`encode`], but does not allocate for a short row.
+pub fn encode_row<T: Serialize>(value: &T) -> RowBytes {
+    const CAPACITY: usize = 96;
+    let mut buffer = [0; INLINE_ROW_BYTES];
+    match postcard::to_slice(value, &mut buffer) {
+        Ok(bytes) => RowBytes::from(&*bytes),
+        Err(_) => encode(value, CAPACITY).into(),
+    }
 }
 
 /// Like [`encode`], but shares `payloads` instead of copying them. They are fields of `value`, in the

@@ -1,4 +1,4 @@
-//! Strings for keys and names, which need no allocation unless they are unusually long.
+//! Strings for keys, names and rows, which need no allocation while they are short.
 //!
 //! They compare and hash like slices, and have the same postcard encoding as `Vec<u8>` and `String`.
 //! Unlike a `SmallVec`, they have only two bytes of overhead, and a clone is a plain copy.
@@ -10,15 +10,19 @@ use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::ops::Deref;
 
-/// A byte string of any length, which is stored inline if it has at most `N` bytes. The default
-/// makes it as large as a `Vec`.
+/// A byte string of any length, which is stored inline if it has at most `N` bytes. A value
+/// below the default saves no space.
 #[derive(Clone)]
-pub struct InlineBytes<const N: usize = 22>(Storage<N>);
+pub struct InlineBytes<const N: usize = 30>(Storage<N>);
+
+/// The value of a row. The short rows that accompany every commit fit inline.
+pub type RowBytes = InlineBytes<INLINE_ROW_BYTES>;
+pub(crate) const INLINE_ROW_BYTES: usize = 46;
 
 #[derive(Clone)]
 enum Storage<const N: usize> {
     Inline { len: u8, buffer: [u8; N] },
-    Heap(Box<[u8]>),
+    Heap(Vec<u8>),
 }
 
 impl<const N: usize> InlineBytes<N> {
@@ -30,7 +34,6 @@ impl<const N: usize> InlineBytes<N> {
         }
     }
 
-    /// Appends bytes. Beyond `N` bytes, every call allocates.
     #[inline]
     pub fn extend_from_slice(&mut self, bytes: &[u8]) {
         const { assert!(N <= u8::MAX as usize) };
@@ -39,13 +42,14 @@ impl<const N: usize> InlineBytes<N> {
                 buffer[usize::from(*len)..][..bytes.len()].copy_from_slice(bytes);
                 *len += bytes.len() as u8;
             }
-            _ => self.extend_on_heap(bytes),
+            Storage::Inline { .. } => self.move_to_heap(bytes),
+            Storage::Heap(heap) => heap.extend_from_slice(bytes),
         }
     }
 
     #[cold]
-    fn extend_on_heap(&mut self, bytes: &[u8]) {
-        self.0 = Storage::Heap([self.as_slice(), bytes].concat().into_boxed_slice());
+    fn move_to_heap(&mut self, suffix: &[u8]) {
+        self.0 = Storage::Heap([self.as_slice(), suffix].concat());
     }
 }
 
@@ -66,7 +70,7 @@ impl<const N: usize> From<&[u8]> for InlineBytes<N> {
 
 impl<const N: usize> From<Vec<u8>> for InlineBytes<N> {
     fn from(bytes: Vec<u8>) -> Self {
-        Self::from(bytes.as_slice())
+        if bytes.len() <= N { Self::from(bytes.as_slice()) } else { Self(Storage::Heap(bytes)) }
     }
 }
 
@@ -131,7 +135,7 @@ impl<'de, const N: usize> Deserialize<'de> for InlineBytes<N> {
     }
 }
 
-/// An immutable string of any length, which is stored inline if it has at most 22 bytes.
+/// An immutable string of any length, which is stored inline if it has at most 30 bytes.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct InlineStr(InlineBytes);
 
@@ -183,7 +187,7 @@ mod tests {
 
     #[test]
     fn encodings_equal_those_of_the_standard_types() {
-        for len in [0, 1, 11, 12, 200] {
+        for len in [0, 1, 15, 16, 200] {
             let text = "é".repeat(len);
             let encoded = encode(&(&text, text.as_bytes().to_vec()), 0);
             let inline: (InlineStr, InlineBytes) = (text.as_str().into(), text.as_bytes().into());

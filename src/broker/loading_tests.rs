@@ -187,7 +187,7 @@ async fn r6_evicted_stream_is_persisted_before_reload() {
         table: Table::Messages,
         key: vec![n].into(),
         tag: 1,
-        bytes: vec![n; 1 << 20],
+        bytes: vec![n; 1 << 20].into(),
     };
     let admission = replica.store().admit(WriteClass::Growth, 12 << 20).unwrap();
     drop(replica.store().submit(admission, (0..12).map(row).collect()));

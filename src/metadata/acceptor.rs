@@ -46,7 +46,7 @@ impl From<NoSpace> for Unavailable {
 /// Returns the write that stores an acceptor state under a row key.
 pub(super) fn put(key: Vec<u8>, state: &Acceptor) -> RowOp {
     let bytes = postcard::to_stdvec(state).expect("serializing an acceptor state cannot fail");
-    RowOp::Put { table: Table::Acceptors, key: key.into(), tag: FORMAT, bytes }
+    RowOp::Put { table: Table::Acceptors, key: key.into(), tag: FORMAT, bytes: bytes.into() }
 }
 
 /// Converts any store read error.

@@ -391,7 +391,8 @@ impl Registers {
 
     async fn persist_progress(&self, key: &[u8], version: u64) -> Result<(), ChangeError> {
         let bytes = postcard::to_stdvec(&version).expect("serializing an integer cannot fail");
-        let row = RowOp::Put { table: Table::Node, key: key.into(), tag: FORMAT, bytes };
+        let row =
+            RowOp::Put { table: Table::Node, key: key.into(), tag: FORMAT, bytes: bytes.into() };
         let overloaded = |_| ChangeError::NotStored("too many writes are waiting for the disk");
         let store = &self.client.deps.store;
         let admission = store.admit(WriteClass::Reserve, row.bytes()).map_err(overloaded)?;

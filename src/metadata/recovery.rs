@@ -328,7 +328,7 @@ mod tests {
         let unreadable = RecordKey::new(Kind::User, "eva");
         let corrupt_row = |table| {
             let key = rows::row_key(&unreadable);
-            RowOp::Put { table, key: key.into(), tag: rows::FORMAT, bytes: vec![0xff; 3] }
+            RowOp::Put { table, key: key.into(), tag: rows::FORMAT, bytes: vec![0xff; 3].into() }
         };
         let rows = vec![
             record_row(&orders, &record(4, draft.value.clone())),

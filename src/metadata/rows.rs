@@ -71,7 +71,7 @@ pub(super) fn put(key: &RecordKey, record: &Record) -> RowOp {
         Kind::Layout => (Table::Node, LAYOUT_KEY.to_vec()),
         _ => (Table::Records, row_key(key)),
     };
-    RowOp::Put { table, key: key.into(), tag: FORMAT, bytes: encode(record) }
+    RowOp::Put { table, key: key.into(), tag: FORMAT, bytes: encode(record).into() }
 }
 
 /// Reads the decided layout, or `None` if the initial layout is still active. A corrupt row is an

@@ -372,7 +372,12 @@ mod tests {
         // While the disk is busy with this row, the acceptor's write for the name stays pending.
         let bytes = vec![0; 4 << 20];
         let admission = node2.client.deps.store.admit(WriteClass::Reserve, bytes.len()).unwrap();
-        let row = RowOp::Put { table: Table::Node, key: b"big".to_vec().into(), tag: 1, bytes };
+        let row = RowOp::Put {
+            table: Table::Node,
+            key: b"big".to_vec().into(),
+            tag: 1,
+            bytes: bytes.into(),
+        };
         let large_write = node2.client.deps.store.submit(admission, vec![row]);
         let mut pending_vote =
             Box::pin(client.acceptors.execute(&key, WriteClass::Reserve, |_| Ok::<_, ()>(())));

@@ -53,5 +53,5 @@ pub(super) fn read(row: Option<Row>) -> Result<Floor, RegistersOpenError> {
 /// Returns the write that stores a floor.
 pub(super) fn put(floor: &Floor) -> RowOp {
     let bytes = postcard::to_stdvec(floor).expect("serializing a floor cannot fail");
-    RowOp::Put { table: Table::Node, key: KEY.into(), tag: FORMAT, bytes }
+    RowOp::Put { table: Table::Node, key: KEY.into(), tag: FORMAT, bytes: bytes.into() }
 }

@@ -85,7 +85,10 @@ mod tests {
         let bytes = vec![0xff; 3];
         let admission = store.admit(WriteClass::Reserve, 0).unwrap();
         store
-            .submit(admission, vec![RowOp::Put { table, key: key.into(), tag: 1, bytes }])
+            .submit(
+                admission,
+                vec![RowOp::Put { table, key: key.into(), tag: 1, bytes: bytes.into() }],
+            )
             .await
             .unwrap();
     }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use tertulia_base::clock::ServiceStamp;
-use tertulia_base::encode::encode_exact;
+use tertulia_base::encode::encode_row;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{Incarnation, NodeId};
 use tertulia_protocol::layout::bootstrap::BootstrapState;
@@ -183,7 +183,7 @@ pub(super) fn read_optional<T: DeserializeOwned>(row: Result<Option<Row>, ReadEr
 }
 
 pub(super) fn put(key: &[u8], row: &impl Serialize) -> RowOp {
-    let bytes = encode_exact(row);
+    let bytes = encode_row(row);
     RowOp::Put { table: Table::Node, key: key.into(), tag: FORMAT, bytes }
 }
 
@@ -199,11 +199,11 @@ mod tests {
             cluster_name: "t".into(),
         };
         let RowOp::Put { bytes, .. } = identity.put() else { panic!("expected a put") };
-        assert_eq!(bytes, [1, 1, 2, 1, b't']);
+        assert_eq!(*bytes, [1, 1, 2, 1, b't']);
         let service = ServiceStamp { service_ms: 3, boottime_ms: 4, kernel_boot_id: 5 };
         let hlc = Hlc { wall_ms: 6, logical: 7, node: NodeId(1) };
         let stamp = Stamp { incarnation: Incarnation(1), commit: 2, service, hlc };
         let RowOp::Put { bytes, .. } = stamp.put() else { panic!("expected a put") };
-        assert_eq!(bytes, [1, 2, 3, 4, 5, 6, 7, 1]);
+        assert_eq!(*bytes, [1, 2, 3, 4, 5, 6, 7, 1]);
     }
 }

@@ -64,7 +64,7 @@ pub enum Kind {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RecordKey {
     pub kind: Kind,
-    pub name: InlineBytes<30>,
+    pub name: InlineBytes,
 }
 
 impl RecordKey {

@@ -72,7 +72,7 @@ use std::time::Duration;
 use tertulia_base::boxed;
 use tertulia_base::env::{Disk, ScratchFile, Spawn};
 use tertulia_base::format::{FormatLevel, FormatReport, FormatTracker, UnsupportedLevel};
-use tertulia_base::inline::InlineBytes;
+use tertulia_base::inline::{InlineBytes, RowBytes};
 use tertulia_base::spliced::Spliced;
 use thiserror::Error;
 use tokio::sync::{oneshot, watch};
@@ -157,7 +157,7 @@ pub enum RowOp {
         /// Identifies the format of `bytes`.
         tag: u8,
         /// The row's value.
-        bytes: Vec<u8>,
+        bytes: RowBytes,
     },
     /// Like `Put`, for a row of [`Table::Messages`] whose payload is shared with the caller.
     PutSpliced { key: RowKey, tag: u8, bytes: Box<Spliced> },

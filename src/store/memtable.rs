@@ -6,13 +6,14 @@ use super::{RowKey, Table};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
+use tertulia_base::inline::RowBytes;
 use tertulia_base::spliced::Spliced;
 
 /// A row's new value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum RowValue {
     /// The tag and the bytes.
-    Inline(u8, Vec<u8>),
+    Inline(u8, RowBytes),
     /// A value of [`Table::Messages`] before its commit, which turns it into another variant.
     Spliced(u8, Box<Spliced>),
     /// Only values of [`Table::Messages`] stay in the journal.
@@ -38,7 +39,7 @@ pub(super) type Changes = BTreeMap<Table, TableChanges>;
 pub(super) fn inline_payloads(changes: &mut Changes) {
     for (_, value) in changes.get_mut(&Table::Messages).into_iter().flatten() {
         if let Some(RowValue::Spliced(tag, bytes)) = value {
-            *value = Some(RowValue::Inline(*tag, bytes.to_vec()));
+            *value = Some(RowValue::Inline(*tag, bytes.to_vec().into()));
         }
     }
 }

@@ -178,7 +178,7 @@ pub(super) fn restore_rows(rows: &Rows) -> Result<(), redb::Error> {
         if let Err(ReadError::Corrupt(_)) = rows.get_from_copy(RowCopy::Table, table, &key) {
             let Ok(Some(row)) = rows.get_from_copy(RowCopy::Mirror, table, &key) else { continue };
             let change =
-                (key.as_slice().into(), Some(RowValue::Inline(row.tag, row.bytes.to_vec())));
+                (key.as_slice().into(), Some(RowValue::Inline(row.tag, row.bytes.to_vec().into())));
             rows.commit(|transaction| put_rows(transaction, table, &[change].into()))?;
             report_restored(table);
         }

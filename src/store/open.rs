@@ -129,7 +129,7 @@ fn read_own_rows(database: &Database, copy: RowCopy) -> Result<Option<TableChang
             let (key, stored) = entry?;
             let value = match codec::parse(key.value(), stored.value()) {
                 Some(VerifiedValue::Inline(tag, bytes)) => {
-                    Some(RowValue::Inline(copy.tag(tag), bytes.to_vec()))
+                    Some(RowValue::Inline(copy.tag(tag), bytes.into()))
                 }
                 _ => None,
             };

@@ -164,7 +164,7 @@ pub(super) fn write(
                 Some(RowValue::Inline(tag, bytes)) => {
                     record.extend([VALUE_IN_INDEX, *tag]);
                     put_len(record, bytes.len());
-                    record.extend(bytes);
+                    record.extend_from_slice(bytes);
                 }
                 Some(RowValue::InJournal(_)) => unreachable!("a commit is encoded only once"),
                 None => record.push(ROW_REMOVED),
@@ -231,7 +231,7 @@ pub(super) fn parse(
         let value = match index.array()? {
             [ROW_REMOVED] => None,
             [VALUE_IN_INDEX] => {
-                Some(RowValue::Inline(index.array::<1>()?[0], index.bytes()?.to_vec()))
+                Some(RowValue::Inline(index.array::<1>()?[0], index.bytes()?.into()))
             }
             [VALUE_IN_PAYLOADS] if table == Table::Messages => {
                 let len = index.length()?;
@@ -261,7 +261,7 @@ mod tests {
     }
 
     fn commit(payload: Vec<u8>) -> Changes {
-        let value = |bytes| Some(RowValue::Inline(7, bytes));
+        let value = |bytes: Vec<u8>| Some(RowValue::Inline(7, bytes.into()));
         let messages = [(key(b"m"), value(payload)), (key(b"gone"), None)];
         let grants = [(key(b"g"), value(vec![6]))];
         Changes::from([(Table::Messages, messages.into()), (Table::Grants, grants.into())])
@@ -286,7 +286,7 @@ mod tests {
         for (payload, row) in [(full, 1), (full + 1, 1), (3 * full, 1), (full, 2 * BUFFER_BYTES)] {
             let mut changes = commit((0..251).cycle().take(payload).collect());
             let grants = changes.get_mut(&Table::Grants).unwrap();
-            *grants.values_mut().next().unwrap() = Some(RowValue::Inline(7, vec![6; row]));
+            *grants.values_mut().next().unwrap() = Some(RowValue::Inline(7, vec![6; row].into()));
             let bytes = size(&changes);
             let record = encode(&ID, 2, &mut changes, 8_192);
             assert_eq!(record.len(), bytes);
@@ -308,7 +308,7 @@ mod tests {
         assert_eq!((&page[4..20], &page[HEADER_BYTES..end]), (&ID[..], &index[..]));
         let extent = Extent { offset: 8_192 + end as u64, len: 7 };
         assert_eq!(changes[&Table::Messages][&b"m"[..]], Some(RowValue::InJournal(extent)));
-        let only_message = [(key(b"m"), Some(RowValue::Inline(7, vec![5, 5])))];
+        let only_message = [(key(b"m"), Some(RowValue::Inline(7, vec![5, 5].into())))];
         let (head, payloads) = section_sizes(&[(Table::Messages, only_message.into())].into());
         assert_eq!((head + payloads - HEADER_BYTES) as u64, message_bytes(b"m", 7));
         let expected = JournalRecord { number: 2, changes, is_intact: true, bytes: PAGE_BYTES };

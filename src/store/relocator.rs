@@ -65,7 +65,7 @@ impl<'a> Relocator<'a> {
         };
         let Some(VerifiedValue::Inline(tag, bytes)) = value else { return Ok(()) };
         let size = record::message_bytes(key, HEADER_BYTES + bytes.len());
-        let value = Some(RowValue::Inline(tag, bytes.to_vec()));
+        let value = Some(RowValue::Inline(tag, bytes.into()));
         if size > self.journal.segment_bytes / 8 {
             // Such payloads could leave a new segment so empty that it would be evacuated again, so
             // they go into the tables.

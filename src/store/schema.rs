@@ -30,7 +30,7 @@ const TAG: u8 = 1;
 type OwnRow = (RowKey, Option<RowValue>);
 
 pub(super) fn own_row(key: &[u8], bytes: Vec<u8>) -> OwnRow {
-    (key.into(), Some(RowValue::Inline(TAG, bytes)))
+    (key.into(), Some(RowValue::Inline(TAG, bytes.into())))
 }
 
 pub(super) fn position_row(position: &JournalPosition) -> OwnRow {
@@ -43,13 +43,13 @@ pub(super) fn mirror_position_row(position: &JournalPosition) -> OwnRow {
 
 /// Returns the row for a closed segment, or its deletion if `live_bytes` is `None`.
 pub(super) fn segment_row(segment: SegmentNumber, live_bytes: Option<u64>) -> OwnRow {
-    let value = live_bytes.map(|bytes| RowValue::Inline(TAG, bytes.to_le_bytes().to_vec()));
+    let value = live_bytes.map(|bytes| RowValue::Inline(TAG, bytes.to_le_bytes().to_vec().into()));
     ([SEGMENT_KEY_PREFIX, &segment.to_be_bytes()].concat().into(), value)
 }
 
 fn value_bytes(value: &Option<RowValue>) -> Option<&[u8]> {
     match value {
-        Some(RowValue::Inline(TAG, bytes)) => Some(bytes),
+        Some(RowValue::Inline(TAG, bytes)) => Some(bytes.as_slice()),
         _ => None,
     }
 }

@@ -50,8 +50,12 @@ pub fn scratch() -> Store {
 pub fn scratch_at(path: &std::path::Path) -> Store {
     let disk = FileDisk::open(path).expect("failed to open the store's files");
     let open = Store::open(Arc::new(disk), &small_settings()).expect("failed to open the store");
-    let stamp =
-        || RowOp::Put { table: Table::Node, key: b"stamp".to_vec().into(), tag: 1, bytes: vec![0] };
+    let stamp = || RowOp::Put {
+        table: Table::Node,
+        key: b"stamp".to_vec().into(),
+        tag: 1,
+        bytes: vec![0].into(),
+    };
     let options = StoreOptions { reserve_bytes: 0, stamp: Arc::new(move |_| stamp()) };
     open.start(&tertulia_base::env::SystemSpawn, options, 0)
 }

@@ -4,7 +4,7 @@ use tertulia_base::env::SystemSpawn;
 use tertulia_base::os;
 
 fn put(table: Table, key: &[u8], bytes: &[u8]) -> RowOp {
-    RowOp::Put { table, key: key.into(), tag: 7, bytes: bytes.to_vec() }
+    RowOp::Put { table, key: key.into(), tag: 7, bytes: bytes.to_vec().into() }
 }
 
 fn delete(table: Table, key: &[u8]) -> RowOp {

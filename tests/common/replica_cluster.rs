@@ -285,7 +285,7 @@ fn single_node_registers(node: NodeId, store: &Store) -> Arc<Registers> {
 }
 
 fn stamp_row() -> RowOp {
-    RowOp::Put { table: Table::Node, key: b"stamp".to_vec().into(), tag: 1, bytes: vec![0] }
+    RowOp::Put { table: Table::Node, key: b"stamp".to_vec().into(), tag: 1, bytes: vec![0].into() }
 }
 
 /// Writes the record of a queue with three replicas to one node's registers.
@@ -889,7 +889,7 @@ impl ReplicaCluster {
         let truncate = |(key, row): ScannedRow| {
             let Row { tag, bytes } = row.unwrap();
             let bytes = bytes[..bytes.len() / 2].to_vec();
-            RowOp::Put { table, key: key.into(), tag, bytes }
+            RowOp::Put { table, key: key.into(), tag, bytes: bytes.into() }
         };
         let ops: Vec<RowOp> = rows.into_iter().map(truncate).collect();
         let bytes = ops.iter().map(RowOp::bytes).sum();

@@ -325,7 +325,7 @@ async fn corrupt_row_is_an_error_not_absent() {
         table: Table::Records,
         key: rows::row_key(&key(Kind::User, "ana")).into(),
         tag: rows::FORMAT,
-        bytes: vec![1, 2, 3],
+        bytes: vec![1, 2, 3].into(),
     };
     let admission = store.admit(WriteClass::Growth, 10).unwrap();
     store.submit(admission, vec![op]).await.unwrap();

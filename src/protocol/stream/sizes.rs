@@ -7,6 +7,7 @@ use crate::crdt::context::DotSet;
 use crate::crdt::dot::{Dot, KeyedId, Origin};
 use crate::paging::{Paged, PagedMap, Pager};
 use serde::{Deserialize, Serialize};
+use tertulia_base::inline::RowBytes;
 
 /// The number of bytes per size in a row.
 const SIZE_BYTES: usize = size_of::<u32>();
@@ -208,7 +209,7 @@ impl Sizes {
     /// Encodes a row, or returns `None` if none of its messages is stored. The row starts with the
     /// block index of the first stored message, followed by the sizes from that message to the last
     /// stored one, with 0 for each gap.
-    pub fn encode_row(&self, key: Dot) -> Option<Vec<u8>> {
+    pub fn encode_row(&self, key: Dot) -> Option<RowBytes> {
         let sizes = match (key.origin(), key) {
             (Some(block), _) => self.blocks.get(&block)?.sizes(),
             (None, Dot::Keyed(id)) => std::slice::from_ref(self.keyed.get(&id)?),
@@ -216,10 +217,12 @@ impl Sizes {
         };
         let first = sizes.iter().position(|size| *size > 0)?;
         let last = sizes.iter().rposition(|size| *size > 0)?;
-        let mut bytes = Vec::with_capacity(1 + (last - first + 1) * SIZE_BYTES);
-        bytes.push(u8::try_from(first).ok()?);
-        bytes.extend(sizes[first..=last].iter().flat_map(|size| size.to_le_bytes()));
-        Some(bytes)
+        let mut buffer = [0_u8; 1 + BLOCK_LEN as usize * SIZE_BYTES];
+        buffer[0] = u8::try_from(first).ok()?;
+        for (field, size) in buffer[1..].chunks_exact_mut(SIZE_BYTES).zip(&sizes[first..=last]) {
+            field.copy_from_slice(&size.to_le_bytes());
+        }
+        Some(RowBytes::from(&buffer[..1 + (last - first + 1) * SIZE_BYTES]))
     }
 
     /// Decodes a row and adds its sizes. Returns `false` if the row is malformed.

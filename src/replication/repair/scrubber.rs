@@ -115,7 +115,7 @@ impl Repairer {
         replica.corruption().set_last_scrub(now_ms);
         let key = LAST_PASS_KEY.to_vec();
         let bytes = now_ms.to_le_bytes().to_vec();
-        let row = RowOp::Put { table: Table::Node, key: key.into(), tag: 1, bytes };
+        let row = RowOp::Put { table: Table::Node, key: key.into(), tag: 1, bytes: bytes.into() };
         // If this row is lost, the node merely scrubs earlier than necessary after a restart.
         if let Ok(admission) = replica.store().admit(WriteClass::Reserve, row.bytes()) {
             drop(replica.store().submit_internal(admission, vec![row]));

@@ -3,9 +3,10 @@
 
 use serde::Serialize;
 use smallvec::SmallVec;
-use tertulia_base::encode::encode;
+use tertulia_base::encode::encode_row;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{Generation, Incarnation, LinkId, NodeId, RequesterId, SubscriptionId};
+use tertulia_base::inline::RowBytes;
 use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_protocol::message::envelope::Envelope;
 use tertulia_protocol::op::Change;
@@ -21,9 +22,6 @@ pub const ROW_BYTES: usize = 160;
 pub fn stored_bytes(envelope: &Envelope) -> usize {
     envelope.ciphertext.len() + (1 + envelope.header.matched.len()) * ROW_BYTES
 }
-/// The buffer size for the small rows that accompany a message, such as its delivery metadata and
-/// lease.
-const SMALL_ROW_BYTES: usize = 96;
 
 const SEQUENCED: u8 = 0;
 const KEYED: u8 = 1;
@@ -257,7 +255,7 @@ pub fn reader_range(stream: Generation, reader: SubscriptionId) -> (Vec<u8>, Vec
 
 /// Returns the operation that encodes and writes a row.
 pub fn put(table: Table, key: impl Into<RowKey>, row: &impl Serialize) -> RowOp {
-    let bytes = encode(row, SMALL_ROW_BYTES);
+    let bytes = encode_row(row);
     RowOp::Put { table, key: key.into(), tag: TAG, bytes }
 }
 
@@ -289,7 +287,9 @@ pub fn row_ops(generation: Generation, stream: &Stream, changes: Vec<Change>) ->
         Change::PutMessage(position, row) => {
             let key = message_key(generation, position);
             match row.into_contiguous() {
-                Ok(bytes) => RowOp::Put { table: Table::Messages, key, tag: TAG, bytes },
+                Ok(bytes) => {
+                    RowOp::Put { table: Table::Messages, key, tag: TAG, bytes: bytes.into() }
+                }
                 Err(row) => RowOp::PutSpliced { key, tag: TAG, bytes: Box::new(row) },
             }
         }
@@ -298,7 +298,7 @@ pub fn row_ops(generation: Generation, stream: &Stream, changes: Vec<Change>) ->
         }
         Change::PutPending(reader, position) => {
             let key = unsettled_key(generation, reader, position);
-            RowOp::Put { table: Table::Pending, key, tag: TAG, bytes: Vec::new() }
+            RowOp::Put { table: Table::Pending, key, tag: TAG, bytes: RowBytes::default() }
         }
         Change::DeletePending(reader, position) => {
             delete(Table::Pending, unsettled_key(generation, reader, position))
@@ -325,7 +325,7 @@ pub fn row_ops(generation: Generation, stream: &Stream, changes: Vec<Change>) ->
         }
         Change::PutReason(reader, dot, ciphertext) => {
             let key = reason_key(generation, reader, dot);
-            let bytes = ciphertext.into();
+            let bytes = RowBytes::from(&ciphertext[..]);
             RowOp::Put { table: Table::Attempts, key, tag: TAG, bytes }
         }
         Change::DeleteReason(reader, dot) => {

@@ -481,7 +481,7 @@ mod tests {
     const STREAM: Generation = Generation([7; 16]);
 
     fn put(table: Table, key: impl Into<RowKey>, bytes: Vec<u8>) -> RowOp {
-        RowOp::Put { table, key: key.into(), tag: TAG, bytes }
+        RowOp::Put { table, key: key.into(), tag: TAG, bytes: bytes.into() }
     }
 
     async fn write(store: &Store, ops: Vec<RowOp>) {
@@ -509,7 +509,11 @@ mod tests {
         let bytes = postcard::to_stdvec(&meta).unwrap();
         ops.push(put(Table::Streams, STREAM.0.to_vec(), bytes));
         for block in [1, 300, 600].map(|seq| Sizes::row_key(dot(seq))) {
-            ops.push(put(Table::Sizes, sizes_key(STREAM, block), sizes.encode_row(block).unwrap()));
+            ops.push(put(
+                Table::Sizes,
+                sizes_key(STREAM, block),
+                sizes.encode_row(block).unwrap().to_vec(),
+            ));
         }
         write(&store, ops).await;
         let mut intact = load_queue(&store).unwrap();

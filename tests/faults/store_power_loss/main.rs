@@ -27,7 +27,7 @@ const STAMP_KEY: &[u8] = b"stamp";
 const POSITION_KEY: &[u8] = b"hot";
 
 fn put(table: Table, key: &[u8], bytes: &[u8]) -> RowOp {
-    RowOp::Put { table, key: key.to_vec().into(), tag: 1, bytes: bytes.to_vec() }
+    RowOp::Put { table, key: key.to_vec().into(), tag: 1, bytes: bytes.to_vec().into() }
 }
 
 fn open(disk: &FaultDisk) -> Result<OpenStore, OpenError> {
@@ -60,7 +60,7 @@ fn apply(model: &mut Model, ops: &[RowOp]) {
     for op in ops {
         match op.clone() {
             RowOp::Put { table, key, bytes, .. } => {
-                drop(model.insert((table, key.to_vec()), bytes))
+                drop(model.insert((table, key.to_vec()), bytes.to_vec()))
             }
             RowOp::PutSpliced { key, bytes, .. } => {
                 drop(model.insert((Table::Messages, key.to_vec()), bytes.to_vec()))

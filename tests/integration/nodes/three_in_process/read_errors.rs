@@ -117,7 +117,7 @@ async fn set_format(cluster: &ReplicaCluster, node: usize, format: u8) {
     for (key, row) in rows {
         let Row { tag, bytes } = row.unwrap();
         let bytes = [&[format][..], &bytes[1..]].concat();
-        let op = RowOp::Put { table: Table::Messages, key: key.into(), tag, bytes };
+        let op = RowOp::Put { table: Table::Messages, key: key.into(), tag, bytes: bytes.into() };
         let admission = store.admit(WriteClass::Reserve, op.bytes()).unwrap();
         store.submit(admission, vec![op]).await.unwrap();
     }
