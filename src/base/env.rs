@@ -5,7 +5,7 @@
 pub use super::clock::Clock;
 pub use super::rng::Rng;
 
-use crate::tasks::TaskRunner;
+use crate::tasks::WatchedTask;
 use futures_util::future::BoxFuture;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -176,9 +176,9 @@ pub trait BlockFile: Send + Sync + std::fmt::Debug {
 pub trait Spawn: Send + Sync {
     /// Spawns an asynchronous task.
     fn task(&self, task: BoxFuture<'static, ()>);
-    /// Spawns a task whose panic `runner` reports. Overriding this saves an allocation per task.
-    fn watched_task(&self, task: BoxFuture<'static, ()>, runner: Arc<TaskRunner>) {
-        self.task(Box::pin(async move { _ = runner.catch(task).await }));
+    /// Spawns a task whose panic is reported. Overriding this saves an allocation per task.
+    fn watched_task(&self, task: WatchedTask) {
+        self.task(Box::pin(task.run()));
     }
     /// Runs disk-bound or CPU-bound work on the blocking thread pool.
     fn blocking(&self, work: Box<dyn FnOnce() + Send>);
@@ -318,8 +318,8 @@ impl Spawn for SystemSpawn {
         tokio::spawn(task);
     }
 
-    fn watched_task(&self, task: BoxFuture<'static, ()>, runner: Arc<TaskRunner>) {
-        tokio::spawn(async move { _ = runner.catch(task).await });
+    fn watched_task(&self, task: WatchedTask) {
+        tokio::spawn(task.run());
     }
 
     fn blocking(&self, work: Box<dyn FnOnce() + Send>) {

@@ -20,7 +20,7 @@ mod tests;
 pub use panics::{
     PANIC_REPORT_TIME, Panicked, catch_interruption, fail_if_poisoned, interrupt, is_interruption,
 };
-pub use spawner::OnStop;
+pub use spawner::{OnStop, WatchedTask};
 pub use status::TaskState;
 pub use step::{Step, Task, Wake, changed};
 

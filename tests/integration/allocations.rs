@@ -13,7 +13,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use tertulia_base::env::{Spawn, SystemSpawn};
 use tertulia_base::limits::SEGMENT_BYTES;
-use tertulia_base::tasks::TaskRunner;
+use tertulia_base::tasks::WatchedTask;
 use tokio::runtime::{Builder, Runtime};
 
 const SAMPLES: usize = 24;
@@ -39,8 +39,8 @@ impl Spawn for SingleThread {
         tokio::spawn(task);
     }
 
-    fn watched_task(&self, task: BoxFuture<'static, ()>, runner: Arc<TaskRunner>) {
-        SystemSpawn.watched_task(task, runner);
+    fn watched_task(&self, task: WatchedTask) {
+        SystemSpawn.watched_task(task);
     }
 
     fn blocking(&self, work: Box<dyn FnOnce() + Send>) {

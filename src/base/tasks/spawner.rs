@@ -7,6 +7,7 @@ use futures_util::future::BoxFuture;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use tokio::sync::oneshot;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
 /// What happens to spawned work when the node stops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,18 +20,36 @@ pub enum OnStop {
     Finish,
 }
 
+/// Work that runs once, with the runner that reports its panic and cancels it.
+pub struct WatchedTask {
+    work: BoxFuture<'static, ()>,
+    runner: Arc<TaskRunner>,
+    /// Set if an orderly stop lets the work finish.
+    _unfinished: Option<TaskTrackerToken>,
+    /// Set if a stop cancels the work.
+    running: Option<TaskTrackerToken>,
+}
+
+impl WatchedTask {
+    pub(crate) async fn run(mut self) {
+        let work = self.runner.catch(&mut self.work);
+        if self.running.is_some() {
+            self.runner.canceled.run_until_cancelled(work).await;
+        } else {
+            _ = work.await;
+        }
+    }
+}
+
 impl TaskRunner {
     /// Spawns work that runs once.
     pub fn spawn(self: &Arc<Self>, on_stop: OnStop, work: BoxFuture<'static, ()>) {
-        let runner = self.clone();
-        if on_stop == OnStop::Ignore {
-            return self.spawn.watched_task(work, runner);
-        }
-        let unfinished = (on_stop == OnStop::Finish).then(|| self.unfinished.token());
-        self.spawn.task(Box::pin(self.running.track_future(async move {
-            runner.canceled.run_until_cancelled(runner.catch(work)).await;
-            drop(unfinished);
-        })));
+        self.spawn.watched_task(WatchedTask {
+            work,
+            runner: self.clone(),
+            _unfinished: (on_stop == OnStop::Finish).then(|| self.unfinished.token()),
+            running: (on_stop != OnStop::Ignore).then(|| self.running.token()),
+        });
     }
 
     /// Spawns work that must not be left half done. It continues if the receiver is dropped, and an
