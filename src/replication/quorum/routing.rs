@@ -2,6 +2,7 @@
 //! delivers them.
 
 use super::coordinator::{Coordinator, StreamRef};
+use super::spares::NodeList;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -117,7 +118,7 @@ impl Coordinator {
             return Route::Local;
         }
         nodes.retain(|node| *node != replica.node());
-        Route::Remote(nodes)
+        Route::Remote(nodes.into_vec())
     }
 
     /// Routes an operation to the dispatcher, which is the first replica in preference order that
@@ -133,7 +134,7 @@ impl Coordinator {
             nodes.truncate(index);
             nodes.retain(|node| self.is_up(*node));
         }
-        if nodes.is_empty() { Route::Local } else { Route::Remote(nodes) }
+        if nodes.is_empty() { Route::Local } else { Route::Remote(nodes.into_vec()) }
     }
 
     /// Returns whether this node is the dispatcher of a stream.
@@ -143,9 +144,9 @@ impl Coordinator {
 
     /// Returns the replicas sorted by their availability, then by whether they have disk space,
     /// then by preference order. Includes this node only if its replica is healthy.
-    fn replicas_by_preference(&self, stream: &StreamRef) -> Vec<NodeId> {
+    fn replicas_by_preference(&self, stream: &StreamRef) -> NodeList {
         let local_node = self.deps.replica.node();
-        let mut nodes = stream.view.replicas();
+        let mut nodes = NodeList::from_slice(&stream.view.borrowed_replicas());
         nodes.retain(|node| *node != local_node || self.is_replica(stream));
         let full = self.full_disks(stream);
         // `is_up` reads the health too, so the health must not stay borrowed.
