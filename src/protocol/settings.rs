@@ -104,6 +104,11 @@ settings! {
         /// subscription. It counts from when the message is due, and must not exceed the retention. With 0,
         /// nothing is kept.
         21 keep_seconds: i32 = 0, seconds(0, TEN_YEARS_SECONDS);
+        /// Deduplicates a message that has no deduplication id by the SHA-256 hash of its body.
+        46 content_dedup: bool = false, Boolean;
+        /// Which messages with the same deduplication id are duplicates: those of one publisher (sender), those of
+        /// all publishers (queue), or those of all publishers in one group (group).
+        47 dedup_scope: DedupScope = DedupScope::Sender, DedupScope::KIND;
         /// A human-readable name. An empty string clears the setting.
         43 display_name: Option<Text<DisplayName>> = None, text::<DisplayName>();
     }

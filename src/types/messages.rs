@@ -59,7 +59,7 @@ pub struct OutgoingMessage {
     pub priority: Option<i32>,
     /// A deduplication id. Messages sent with the same id within the queue's `dedup_window_seconds`
     /// are stored only once. It overrides the request's `Idempotency-Key` for this message. The
-    /// queue's `dedup_scope` determines which messages are compared.
+    /// queue's or topic's `dedup_scope` determines which messages are compared.
     #[serde(default, deserialize_with = "non_null", skip_serializing_if = "Option::is_none")]
     pub dedup_id: Option<String>,
     /// The delay before the message becomes ready, in seconds. The retention period starts after

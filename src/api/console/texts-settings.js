@@ -169,7 +169,7 @@ export const SETTINGS_TEXTS = {
   "filter_policy_scope.attributes": ["Attributes", "Atributos"],
   "filter_policy_scope.body": ["Body", "Cuerpo"],
   "dedup_scope.sender": ["Per sender", "Por remitente"],
-  "dedup_scope.queue": ["Whole queue", "Toda la cola"],
+  "dedup_scope.queue": ["All senders", "Todos los remitentes"],
   "dedup_scope.group": ["Per group", "Por grupo"],
   "ordering.best_effort": ["Best effort", "Aproximado"],
   "ordering.group": ["Strict per group", "Estricto por grupo"],

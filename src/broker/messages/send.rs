@@ -144,8 +144,8 @@ impl SendTarget {
             config: topic.config.clone(),
             delay_seconds: 0,
             purges: 0,
-            content_dedup: false,
-            dedup_scope: DedupScope::Sender,
+            content_dedup: topic.config.content_dedup && topic.config.dedup_window_seconds > 0,
+            dedup_scope: topic.config.dedup_scope,
         })
     }
 

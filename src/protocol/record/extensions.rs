@@ -9,6 +9,7 @@ use super::{
     Value,
 };
 use crate::layout::versions::Layout;
+use crate::settings::DedupScope;
 use crate::stream::SubscriptionSet;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::borrow::Cow::{self, Borrowed};
@@ -99,6 +100,8 @@ impl Value {
                 Some("redrive_allow_policy")
             }
             Self::Topic(it) if it.config.display_name.is_some() => Some("display_name"),
+            Self::Topic(it) if it.config.content_dedup => Some("content_dedup"),
+            Self::Topic(it) if it.config.dedup_scope != DedupScope::Sender => Some("dedup_scope"),
             Self::Topic(it) if !it.extension.tags.is_empty() => Some("tags"),
             Self::Subscription(it) => it.config.first_link_setting(),
             _ => None,
