@@ -6,6 +6,7 @@
 mod idle;
 mod lagging;
 mod late_sends;
+mod link_settings;
 mod load;
 mod memory;
 mod outdated_layouts;

@@ -7,7 +7,7 @@
 pub mod action;
 mod attributes;
 pub(crate) mod error;
-mod names;
+pub(crate) mod names;
 mod publish;
 mod query;
 mod subscriptions;

@@ -8,7 +8,7 @@ use tertulia_dto::convert::format_uuid;
 
 const FIFO_SUFFIX: &str = ".fifo";
 
-pub(super) fn is_fifo(topic: &str) -> bool {
+pub(crate) fn is_fifo(topic: &str) -> bool {
     topic.ends_with(FIFO_SUFFIX)
 }
 

@@ -3,6 +3,7 @@
 
 use crate::attributes::{ENCODING_ATTRIBUTE, is_xml_text};
 use crate::call::Call;
+use crate::sns::names;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
@@ -110,7 +111,7 @@ pub(super) fn added_bytes(content: &Content) -> usize {
 /// names if the caller may not see the topic.
 pub(super) fn render(call: &Call<'_>, content: &Content, notification: &Notification) -> String {
     let topic = content.topic.as_deref().unwrap_or_default();
-    let is_fifo = topic.ends_with(".fifo");
+    let is_fifo = names::is_fifo(topic);
     let base_url = call.base_url;
     let subscription = call.subscription_arn(topic, &notification.subscription);
     let mut message_attributes = attributes(content);

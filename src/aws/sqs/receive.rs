@@ -5,6 +5,7 @@ use super::queue_attributes::is_fifo;
 use crate::attributes::{Attributes, attributes_md5, body_md5, take_payload};
 use crate::call::{Call, in_range};
 use crate::error::AwsError;
+use crate::sns::names::is_fifo as is_fifo_topic;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -158,6 +159,8 @@ impl ReceiveMessageRequest {
         // duplicate if a client sent it back.
         let dedup_id =
             dead_letter.map(|_| format_uuid(message.uuid)).or_else(|| content.dedup_id.clone());
+        // As in SNS, the groups of a FIFO topic do not reach a standard queue.
+        let hides_group = !is_fifo && content.topic.as_deref().is_some_and(is_fifo_topic);
         let attributes = [
             ("SenderId", Some(message.sender.clone())),
             ("SentTimestamp", Some(message.sent_ms.to_string())),
@@ -165,7 +168,7 @@ impl ReceiveMessageRequest {
             ("ApproximateFirstReceiveTimestamp", Some(first_ms.to_string())),
             ("SequenceNumber", is_fifo.then(|| message.sequence_number.to_string())),
             ("MessageDeduplicationId", dedup_id.filter(|_| is_fifo)),
-            ("MessageGroupId", content.group.clone()),
+            ("MessageGroupId", content.group.clone().filter(|_| !hides_group)),
             ("AWSTraceHeader", content.aws_trace_header.clone()),
             ("DeadLetterQueueSourceArn", source.map(|name| call.queue_arn(name))),
         ];

@@ -33,6 +33,7 @@ use tertulia_protocol::lease::Attempt;
 use tertulia_protocol::message::envelope::{
     Content, Envelope, GroupHash, Header, Original, Reason,
 };
+use tertulia_protocol::message::extension::Notification;
 use tertulia_protocol::op::{
     Purpose, Reasons, ReleaseOutcome, ReplicaError, SettleAction, SettleItem, StoreOp,
 };
@@ -289,6 +290,9 @@ impl LinkMover {
             // Without the record, it is unknown which messages the queue should get.
             return batch;
         }
+        let notifier = found.as_ref().filter(|_| settings.is_some_and(|it| it.envelope));
+        let notifier =
+            notifier.and_then(|(key, _)| str::from_utf8(&key.name).ok()?.rsplit('/').next());
         let policy = link.ingress().policy();
         let bytes_max = policy.message_bytes_max(queue.config.max_message_bytes);
         let delay_ms = policy.default_delay_ms(queue.config.delay_seconds);
@@ -330,7 +334,8 @@ impl LinkMover {
                 }
                 Some(Some((content, message))) => {
                     let header = &message.envelope.header;
-                    batch.copies.extend(self.build_copy(link, source, header, content, delay_ms));
+                    let copy = self.build_copy(link, source, header, content, delay_ms, notifier);
+                    batch.copies.extend(copy);
                     has_loop |= batch.copies.len() == count;
                 }
                 // This link may be the message's only reader. Unless the corruption is recorded
@@ -531,6 +536,7 @@ impl LinkMover {
 
     /// Builds the copy of a message, or returns `None` if it exceeds the hop limit. The dot and
     /// content hash depend only on the message and the link, so all nodes build the same copy.
+    /// `notifier` is the subscription's name if it has the `envelope` setting.
     fn build_copy(
         &self,
         link: &Link,
@@ -538,6 +544,7 @@ impl LinkMover {
         source: &Header,
         content: Content,
         default_delay_ms: u64,
+        notifier: Option<&str>,
     ) -> Option<LinkCopy> {
         let dead_letter = attempt.and_then(|it| it.dead_letter);
         let hop = source.hop + 1;
@@ -547,7 +554,17 @@ impl LinkMover {
         }
         let mac = copy_mac(&link.target.key, &content, source);
         let content = match &link.provenance {
-            Provenance::Topic(topic) => Content { topic: Some(topic.clone()), ..content },
+            Provenance::Topic(topic) => {
+                let notification = notifier.map(|name| {
+                    Box::new(Notification {
+                        subscription: name.to_owned(),
+                        uuid: content.uuid(link.source.generation, source.dot),
+                        hlc: order_hlc.unwrap_or(source.hlc),
+                        published_ms: source.sent_ms,
+                    })
+                });
+                Content { topic: Some(topic.clone()), notification, ..content }
+            }
             Provenance::DeadLetter(source_name) => {
                 let earlier = content.dead_letter.as_ref();
                 let info =
