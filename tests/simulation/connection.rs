@@ -189,14 +189,18 @@ impl Connection {
         self.send(build_request(api_request), timeout).await
     }
 
-    /// Sends any HTTP request, without writing it to the trace.
+    /// Sends any HTTP request, without writing it to the trace. XML is returned as a string.
     pub async fn send(&mut self, request: Request<Full<Bytes>>, timeout: Duration) -> Reply {
         let Some(mut sender) = self.connect().await else { return Reply::NotSent };
         let exchange = async {
             let response = sender.send_request(request).await.ok()?;
             let status = response.status().as_u16();
             let body = response.into_body().collect().await.ok()?.to_bytes();
-            Some(Reply::Response(status, serde_json::from_slice(&body).unwrap_or(Value::Null)))
+            let value = match body.starts_with(b"<") {
+                true => Value::from(String::from_utf8_lossy(&body)),
+                false => serde_json::from_slice(&body).unwrap_or(Value::Null),
+            };
+            Some(Reply::Response(status, value))
         };
         match tokio::time::timeout(timeout, exchange).await {
             Ok(Some(reply)) => {

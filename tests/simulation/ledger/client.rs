@@ -1,5 +1,6 @@
-//! Sends calls over HTTP, as signed SQS requests, or as WebSocket frames.
+//! Sends calls over HTTP, as signed AWS requests, or as WebSocket frames.
 
+use super::query;
 use super::step::{ADMIN, Call, Protocol, text};
 use crate::clock::wall_ms;
 use crate::connection::{Connection, EventStream, HTTP_PORT, Reply};
@@ -89,15 +90,20 @@ impl Client {
     /// Sends a request, and waits for a node to accept the connection if necessary.
     async fn http(&mut self, call: &Call, token: &str) -> Reply {
         let encoded = encode(&call.target, &call.body);
-        let body = &encoded.body;
+        let is_sns = call.protocol == Protocol::Sns;
+        let body =
+            if is_sns { query::form(&call.target, &call.body) } else { encoded.body.clone() };
         for _ in 0..30 {
             let head = match call.protocol {
                 Protocol::Http(method) => http_head(method, call, &encoded, token),
-                _ => sqs_head(&call.target, body, &self.keys[call.user]),
+                _ => aws_head(call, &body, &self.keys[call.user]),
             };
             let request = head.header("host", "node").body(Full::new(Bytes::from(body.clone())));
             match self.connection.send(request.unwrap(), RESPONSE_TIMEOUT).await {
                 Reply::NotSent => sleep(Duration::from_secs(1)).await,
+                Reply::Response(status, Value::String(xml)) if is_sns => {
+                    return Reply::Response(status, query::parse_response(&xml));
+                }
                 reply => return reply,
             }
         }
@@ -180,17 +186,26 @@ fn http_head(method: &str, call: &Call, encoded: &Encoded, token: &str) -> Build
 }
 
 /// Signs a request with AWS Signature Version 4.
-fn sqs_head(action: &str, body: &str, key: &Value) -> Builder {
+fn aws_head(call: &Call, body: &str, key: &Value) -> Builder {
     let hex = |bytes: &[u8]| bytes.iter().map(|it| format!("{it:02x}")).collect::<String>();
     let hash = |text: &str| hex(digest::digest(&digest::SHA256, text.as_bytes()).as_ref());
     let sign = |key: Vec<u8>, text: &str| {
         hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), text.as_bytes()).as_ref().to_vec()
     };
     let date = timestamp(wall_ms()).replace(['-', ':'], "");
-    let scope = format!("{}/us-east-1/sqs/aws4_request", &date[..8]);
-    let target = format!("AmazonSQS.{action}");
-    let names = "host;x-amz-date;x-amz-target";
-    let headers = format!("host:node\nx-amz-date:{date}\nx-amz-target:{target}\n");
+    let mut head = Request::post("/");
+    let mut names = "host;x-amz-date";
+    let mut headers = format!("host:node\nx-amz-date:{date}\n");
+    let (service, content_type) = if call.protocol == Protocol::Sqs {
+        let target = format!("AmazonSQS.{}", call.target);
+        names = "host;x-amz-date;x-amz-target";
+        headers += &format!("x-amz-target:{target}\n");
+        head = head.header("x-amz-target", target);
+        ("sqs", "application/x-amz-json-1.0")
+    } else {
+        ("sns", "application/x-www-form-urlencoded")
+    };
+    let scope = format!("{}/us-east-1/{service}/aws4_request", &date[..8]);
     let canonical = format!("POST\n/\n\n{headers}\n{names}\n{}", hash(body));
     let string_to_sign = format!("AWS4-HMAC-SHA256\n{date}\n{scope}\n{}", hash(&canonical));
     let secret = format!("AWS4{}", text(&key["secret_access_key"])).into_bytes();
@@ -199,9 +214,7 @@ fn sqs_head(action: &str, body: &str, key: &Value) -> Builder {
     let authorization = format!(
         "AWS4-HMAC-SHA256 Credential={id}/{scope}, SignedHeaders={names}, Signature={signature}"
     );
-    Request::post("/")
-        .header("content-type", "application/x-amz-json-1.0")
+    head.header("content-type", content_type)
         .header("x-amz-date", date)
-        .header("x-amz-target", target)
         .header("authorization", authorization)
 }

@@ -12,7 +12,7 @@ use regex::Regex;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use tertulia_aws::sqs::action::Action;
+use tertulia_aws::{sns, sqs};
 use tertulia_protocol::settings::{Change as _, QueueChange, TopicChange};
 
 /// Why a point needs no generator, and the points. `*` stands for any prefix or suffix. An exempt
@@ -22,7 +22,7 @@ const EXEMPT: &[(&str, &str)] = &[
         "only reads",
         "get* list_* browse_* export_* test_filters stream_events check_ok_to_stop sqs:Get* sqs:List* \
          search_* sqs.QueueNamePrefix sqs.MaxResults sqs.NextToken sqs.Account sqs.MessageAttributeNames \
-         sqs.MessageSystemAttributeNames",
+         sqs.MessageSystemAttributeNames sns:Get* sns:List* sns.NextToken",
     ),
     (
         "decides only whether a client may make a request",
@@ -36,9 +36,14 @@ const EXEMPT: &[(&str, &str)] = &[
          *.body_base64 *.content_type *.attribute_types *.traceparent *.aws_trace_header *.reason \
          *.subject *?subject \
          sqs.MessageAttributes sqs.MessageSystemAttributes sqs.DataType sqs.StringValue \
-         sqs.BinaryValue sqs.FifoThroughputLimit setting.fifo_throughput_limit",
+         sqs.BinaryValue sqs.FifoThroughputLimit setting.fifo_throughput_limit \
+         update_topic_tags *.display_name sns:*Resource sns.ResourceArn sns.Tag* sns.Key sns.Value",
     ),
-    ("is always rejected", "sqs:AddPermission sqs:RemovePermission *ListValues"),
+    (
+        "is always rejected",
+        "sqs:AddPermission sqs:RemovePermission *ListValues sns.PhoneNumber \
+         sns.DataProtectionPolicy",
+    ),
     ("affects only when a schedule creates a message", "ScheduleConfig.time_zone"),
     ("changes only the list of workers", "*_heartbeat"),
     ("deletes only reports of disk corruption", "clear_losses"),
@@ -78,25 +83,33 @@ fn pascal_case(name: &str) -> String {
     words.map(|word| word[..1].to_uppercase() + &word[1..]).collect()
 }
 
-/// The SQS API has no schema, so its fields and queue attributes come from its source.
-fn sqs_points() -> Points {
-    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/src/aws/sqs");
+/// An AWS API has no schema, so its fields and queue attributes come from its source, which includes
+/// `shared_source`.
+fn aws_fields(service: &str, shared_source: &str) -> Points {
+    let directory = format!("{}/src/aws/{service}", env!("CARGO_MANIFEST_DIR"));
     let paths = std::fs::read_dir(directory).unwrap().map(|it| it.unwrap().path());
-    let source: String = paths.filter(|it| it.is_file()).map(read).collect();
+    let source = paths.filter(|it| it.is_file()).map(read).collect::<String>() + shared_source;
     let requests =
         captures(r"(?s)\n#\[derive\([^)]*Deserialize[^{;]*\{(.*?)\n\}", &source).concat();
     let fields = captures(r"\n    (?:pub[^ ]* )?([a-z_0-9]+): ", &requests);
     let table = captures(r"(?s)const SETTINGS: (.*?)\n\];", &source).concat();
     let attributes = captures(r#"\("([A-Za-z]+)""#, &table);
-    let names = fields.iter().chain(&attributes).map(|it| format!("sqs.{}", pascal_case(it)));
-    names.chain(Action::ALL.iter().map(|it| format!("sqs:{}", it.name()))).collect()
+    fields.iter().chain(&attributes).map(|it| format!("{service}.{}", pascal_case(it))).collect()
 }
 
-fn add_sqs_fields(value: &Value, points: &mut Points) {
-    items(value).iter().for_each(|item| add_sqs_fields(item, points));
+fn aws_points() -> Points {
+    let mut points = aws_fields("sqs", &read("src/aws/attributes.rs"));
+    points.extend(aws_fields("sns", ""));
+    points.extend(sqs::action::Action::ALL.iter().map(|it| format!("sqs:{}", it.name())));
+    points.extend(sns::action::Action::ALL.iter().map(|it| format!("sns:{}", it.name())));
+    points
+}
+
+fn add_aws_fields(service: &str, value: &Value, points: &mut Points) {
+    items(value).iter().for_each(|item| add_aws_fields(service, item, points));
     for (name, field) in value.as_object().into_iter().flatten() {
-        points.insert(format!("sqs.{name}"));
-        add_sqs_fields(field, points);
+        points.insert(format!("{service}.{name}"));
+        add_aws_fields(service, field, points);
     }
 }
 
@@ -148,7 +161,7 @@ impl Api {
     }
 
     fn all_points(&self) -> Points {
-        let mut points = sqs_points();
+        let mut points = aws_points();
         points.extend(self.operations.keys().cloned());
         for (id, operation) in self.operations.iter().filter(|(id, _)| !is_exempt(id)) {
             self.walk(id, self.body_schema(id), None, &mut points);
@@ -171,7 +184,8 @@ impl Api {
         let id = call.operation();
         match protocol {
             Protocol::Http(_) => self.walk(&id, self.body_schema(&id), Some(body), points),
-            Protocol::Sqs => add_sqs_fields(body, points),
+            Protocol::Sqs => add_aws_fields("sqs", body, points),
+            Protocol::Sns => add_aws_fields("sns", body, points),
             Protocol::WebSocket => {}
         }
         let sent = Call { target: encode(&call.target, body).target, ..call.clone() };

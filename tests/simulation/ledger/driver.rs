@@ -146,8 +146,9 @@ impl Driver {
     async fn execute(&mut self, call: Call) -> Checked<Option<Value>> {
         let operation = call.operation();
         let effect = Effect::of(&operation);
-        // A request to discard must not excuse the loss of earlier or later messages.
-        let discards = matches!(effect, Effect::Purge | Effect::Delete | Effect::DeleteUser);
+        // A request to discard or filter must not excuse the loss of earlier or later messages.
+        let discards = matches!(effect, Effect::Purge | Effect::Delete | Effect::DeleteUser)
+            || (operation == "update_subscription" && call.body["filter_policy"].is_string());
         let replays = call.body.get("start").or(call.body.get("start_at")).is_some();
         if discards || replays {
             self.audit().await?;

@@ -5,6 +5,7 @@
 
 mod messages;
 mod objects;
+mod sns;
 mod sqs;
 
 use super::step::{Call, Protocol, Step, USERS};
@@ -19,6 +20,8 @@ enum Feature {
     Topics,
     Replay,
     Sqs,
+    Sns,
+    Policies,
     Legacy,
     Streams,
     Webhooks,
@@ -57,6 +60,8 @@ const FEATURES: &[(Feature, u64, &[Action])] = &[
     (Feature::Topics, 60, &[Generator::send]),
     (Feature::Replay, 20, &[Generator::replay]),
     (Feature::Sqs, 30, &[Generator::sqs_work, Generator::sqs_work, Generator::sqs_resend]),
+    (Feature::Sns, 25, &[Generator::sns_configure]),
+    (Feature::Policies, 25, &[Generator::change_policy, Generator::change_policy]),
     (Feature::Legacy, 10, &[Generator::legacy, Generator::legacy]),
     (Feature::Streams, 15, &[Generator::stream, Generator::websocket]),
     (Feature::Webhooks, 10, &[Generator::webhook]),
@@ -175,7 +180,11 @@ impl Generator {
         let suffix = if self.has(Feature::Sqs) && self.has(Feature::Groups) { ".fifo" } else { "" };
         let count = self.pick(&[2, 2, 3]);
         self.queues = (0..count).map(|index| queue(&format!("q{index}{suffix}"))).collect();
-        let name = if self.uses(Feature::Legacy) { "exchange.t" } else { "t" };
+        let name = match self.has(Feature::Legacy) {
+            true => self.pick(&["exchange.t", "t"]),
+            false if self.has(Feature::Sns) && self.has(Feature::Groups) => "t.fifo",
+            false => "t",
+        };
         self.topic = format!("topics/{name}");
         if self.has(Feature::Topics) {
             let count = self.pick(&[1, 2, 2, 3]);

@@ -1,8 +1,9 @@
 //! Runs random histories of requests against simulated nodes, and checks two laws:
 //!
 //! - **Conservation** ([`model`]): in each queue or subscription that should get it, a confirmed
-//!   message is still there, or was acknowledged, discarded on request, or expired as configured
-//!   and counted. Once acknowledged, it never returns ([`finality`]).
+//!   message is still there, or was acknowledged, discarded on request, rejected by a filter
+//!   policy, or expired as configured and counted. Once acknowledged, it never returns
+//!   ([`finality`]).
 //! - **Progress** (`driver::progress`): once producers stop, consumers can empty the broker without
 //!   any limit being raised.
 //!
@@ -16,6 +17,7 @@ mod finality;
 mod generator;
 mod model;
 mod process;
+mod query;
 mod step;
 mod topology;
 

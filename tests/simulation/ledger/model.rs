@@ -61,6 +61,7 @@ pub struct Stored {
     pub lifetime: Lifetime,
     /// The end of a delay or backoff in progress, or 0.
     pub due_ms: u64,
+    pub has_attribute: bool,
 }
 
 /// Something that the broker may do to messages.
@@ -75,6 +76,11 @@ pub enum Allowance {
         retention_ms: u64,
     },
     Discard(Place),
+    /// Drop the messages of a link that have the attribute, or those that lack it.
+    Filter {
+        location: Location,
+        has_attribute: bool,
+    },
     /// End the delays in a place early.
     Reschedule(Place),
     /// Give old messages to a new subscription.
@@ -92,6 +98,8 @@ struct Entry {
 pub struct Ledger {
     entries: BTreeMap<Label, Vec<Entry>>,
     confirmed: BTreeSet<Label>,
+    /// The messages with the attribute that filter policies test.
+    with_attribute: BTreeSet<Label>,
     /// The places in which each message was acknowledged or deleted.
     settled: BTreeMap<Label, BTreeSet<Place>>,
     /// The originals whose copies have already arrived. A crash can interrupt a transfer there, and
@@ -108,6 +116,10 @@ impl Ledger {
         self.confirmed.insert(label.to_owned());
         let entry = Entry { location, lifetime, missing_since_ms: None };
         self.entries.entry(label.to_owned()).or_default().push(entry);
+    }
+
+    pub fn note_attribute(&mut self, label: &str, has_attribute: bool) {
+        self.with_attribute.extend(has_attribute.then(|| label.to_owned()));
     }
 
     pub fn is_confirmed(&self, label: &str) -> bool {
@@ -162,6 +174,11 @@ impl Ledger {
             if let Some(target) = topology.link_target(place) {
                 allow(Allowance::Transfer { from: live(), to: Location::live(&target) });
             }
+            for has_attribute in [true, false] {
+                if topology.filters_out(place, has_attribute) {
+                    allow(Allowance::Filter { location: live(), has_attribute });
+                }
+            }
             allow(match topology.dead_letter_queue(place) {
                 Some(target) => Allowance::Transfer { from: dead(), to: Location::live(&target) },
                 None => Allowance::Expire { location: dead(), retention_ms },
@@ -197,6 +214,11 @@ impl Ledger {
             || self.allowances.contains_key(&Allowance::Discard(place.clone()))
     }
 
+    fn may_be_filtered(&self, label: &str, at: &Location) -> bool {
+        let has_attribute = self.with_attribute.contains(label);
+        self.allowances.contains_key(&Allowance::Filter { location: at.clone(), has_attribute })
+    }
+
     fn may_expire(&self, at: &Location, lifetime: Lifetime, now_ms: u64) -> bool {
         self.allowances.keys().any(|it| {
             matches!(it, Allowance::Expire { location, retention_ms }
@@ -219,8 +241,9 @@ impl Ledger {
                         lifetimes[i] = Some(lifetimes[i].unwrap_or(lifetime).earliest(lifetime));
                         is_explained = true;
                     }
-                    is_explained =
-                        is_explained || self.was_removed_on_request(label, &location.place);
+                    is_explained = is_explained
+                        || self.was_removed_on_request(label, &location.place)
+                        || self.may_be_filtered(label, location);
                 }
                 if !is_explained {
                     next.entry(label.clone()).or_default().push(Entry {
@@ -233,6 +256,7 @@ impl Ledger {
         }
         let has_replay = self.allowances.contains_key(&Allowance::Replay);
         for (message, lifetime) in stored.iter().zip(lifetimes) {
+            self.note_attribute(&message.label, message.has_attribute);
             let mut lifetime = lifetime.unwrap_or(message.lifetime);
             if has_replay || !self.confirmed.contains(&message.label) {
                 lifetime = lifetime.earliest(message.lifetime);
@@ -313,6 +337,22 @@ mod tests {
         ledger.confirm("m", location, Lifetime { retained_from_ms: 0, ttl_ends_ms: u64::MAX });
         ledger.reconcile(&[], now_ms);
         ledger.check(counted).err().map(|it| it.kind)
+    }
+
+    #[test]
+    fn filter_policy_explains_only_messages_that_do_not_match() {
+        let link = "topics/t/subscriptions/s";
+        let config = json!({ "filter_policy": crate::ledger::topology::WITH_ATTRIBUTE });
+        let topology = Topology(BTreeMap::from([(link.to_owned(), json!({ "config": config }))]));
+        for is_match in [true, false] {
+            let mut ledger = Ledger::default();
+            ledger.allow_settings(&topology, 0);
+            let lifetime = Lifetime { retained_from_ms: 60_000, ttl_ends_ms: u64::MAX };
+            ledger.confirm("m", Location::live(link), lifetime);
+            ledger.note_attribute("m", is_match);
+            ledger.reconcile(&[], 0);
+            assert_eq!(ledger.check(0).is_err(), is_match);
+        }
     }
 
     #[test]

@@ -26,6 +26,7 @@ pub enum Protocol {
     /// `/v1` or a legacy route, with the method.
     Http(&'static str),
     Sqs,
+    Sns,
     WebSocket,
 }
 
@@ -35,7 +36,7 @@ pub enum Protocol {
 pub struct Call {
     pub user: &'static str,
     pub protocol: Protocol,
-    /// The path and query, the SQS action, or the `op` of a frame.
+    /// The path and query, the AWS action, or the `op` of a frame.
     pub target: String,
     /// What the request applies to.
     pub place: Place,
@@ -58,11 +59,12 @@ impl Call {
         Self { user, ..self }
     }
 
-    /// Returns the OpenAPI operation id, `sqs:ACTION` or `ws:OP`.
+    /// Returns the OpenAPI operation id, `sqs:ACTION`, `sns:ACTION` or `ws:OP`.
     pub fn operation(&self) -> String {
         let path = self.target.split('?').next().unwrap();
         match self.protocol {
             Protocol::Sqs => format!("sqs:{path}"),
+            Protocol::Sns => format!("sns:{path}"),
             Protocol::WebSocket => format!("ws:{path}"),
             Protocol::Http(method) if path.starts_with("/v1/") => {
                 let operation = route(method, path).and_then(|it| it.operation);

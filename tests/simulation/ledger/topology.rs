@@ -7,6 +7,14 @@ use std::collections::BTreeMap;
 /// messages that it keeps for replay.
 pub type Place = String;
 
+/// The filter policies in use. Messages have either the attribute `k=a` or none.
+pub const WITH_ATTRIBUTE: &str = r#"{"k":["a"]}"#;
+pub const WITHOUT_ATTRIBUTE: &str = r#"{"k":[{"exists":false}]}"#;
+
+pub fn has_attribute(message: &Value) -> bool {
+    message["attributes"]["k"] == "a"
+}
+
 pub fn queue(name: &str) -> Place {
     format!("queues/{name}")
 }
@@ -92,6 +100,17 @@ impl Topology {
         let mut attributes = filter["attributes"].as_object().into_iter().flatten();
         (key.is_null() || *key == message["routing_key"])
             && attributes.all(|(name, value)| message["attributes"][name] == *value)
+    }
+
+    /// Returns whether a link's filter policy rejects a message. No body is JSON, so none matches.
+    pub fn filters_out(&self, place: &str, has_attribute: bool) -> bool {
+        match self.setting(place, "filter_policy").as_str() {
+            None | Some("") => false,
+            Some(_) if self.setting(place, "filter_policy_scope") == "body" => true,
+            Some(WITH_ATTRIBUTE) => !has_attribute,
+            Some(WITHOUT_ATTRIBUTE) => has_attribute,
+            Some(policy) => panic!("unknown filter policy {policy}"),
+        }
     }
 
     /// Returns the places that must get a message that is sent to a queue or topic.

@@ -6,7 +6,7 @@ use crate::faults::Fault;
 use crate::ledger::Violation;
 use crate::ledger::model::{Allowance, Lifetime, Location, Stored};
 use crate::ledger::step::{Call, items, label_of, text};
-use crate::ledger::topology::{Topology, is_queue, name_of, topic_of};
+use crate::ledger::topology::{Topology, has_attribute, is_queue, name_of, topic_of};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -52,6 +52,7 @@ pub fn copies_of(message: &Value, stream: &str) -> Vec<Stored> {
                 ttl_ends_ms: message["expires_at_ms"].as_u64().unwrap_or(u64::MAX),
             },
             due_ms: due_ms.filter(|ms| !is_dead && *ms > wall_ms()).unwrap_or(0),
+            has_attribute: has_attribute(&message["content"]),
         }
     };
     if is_queue(stream) {

@@ -7,7 +7,7 @@ use crate::connection::Reply;
 use crate::ledger::finality::{Delivery, Scope};
 use crate::ledger::model::{Allowance, Lifetime, Location};
 use crate::ledger::step::{Call, Protocol, REUSED_KEY, USERS, items, label_of, text};
-use crate::ledger::topology::{Place, is_queue, is_topic, name_of, queue, topic_of};
+use crate::ledger::topology::{Place, has_attribute, is_queue, is_topic, name_of, queue, topic_of};
 use serde_json::{Value, json};
 use std::fmt;
 
@@ -48,6 +48,8 @@ impl Effect {
             | "sendMessage"
             | "ws:send"
             | "ws:publish"
+            | "sns:Publish"
+            | "sns:PublishBatch"
             | "sqs:SendMessage"
             | "sqs:SendMessageBatch" => Self::Send,
             "receive_messages" | "stream_messages" | "consumeMessage" | "ws:subscribe"
@@ -69,6 +71,8 @@ impl Effect {
             | "delete_subscription"
             | "deleteQueue"
             | "deleteTopic"
+            | "sns:DeleteTopic"
+            | "sns:Unsubscribe"
             | "sqs:DeleteQueue" => Self::Delete,
             "delete_user" => Self::DeleteUser,
             "put_queue"
@@ -82,6 +86,10 @@ impl Effect {
             | "createTopic"
             | "subscribeToTopic"
             | "vinculateQueue"
+            | "sns:CreateTopic"
+            | "sns:Subscribe"
+            | "sns:SetTopicAttributes"
+            | "sns:SetSubscriptionAttributes"
             | "sqs:CreateQueue"
             | "sqs:SetQueueAttributes" => Self::Configure,
             "put_queue_schedule" | "put_topic_schedule" | "put_queue_webhook" | "put_webhook" => {
@@ -128,21 +136,30 @@ impl Exchange {
         wall_ms() + if self.is_unknown() { UNKNOWN_OUTCOME_MS } else { 0 }
     }
 
-    /// Returns the entries of an SQS request, each with whether it succeeded.
-    fn sqs_entries(&self) -> Vec<(&Value, bool)> {
+    /// Returns the entries of an SQS or SNS request, each with whether it succeeded.
+    fn aws_entries(&self) -> Vec<(&Value, bool)> {
         let successful = items(&self.response["Successful"]);
         let succeeded = |entry: &Value| successful.iter().any(|it| it["Id"] == entry["Id"]);
-        match self.call.body["Entries"].as_array() {
+        let body = &self.call.body;
+        match body["Entries"].as_array().or(body["PublishBatchRequestEntries"].as_array()) {
             Some(entries) => entries.iter().map(|it| (it, succeeded(it))).collect(),
-            None => vec![(&self.call.body, self.is_confirmed())],
+            None => vec![(body, self.is_confirmed())],
         }
     }
 
     /// Returns the messages whose send was confirmed, in the form of `/v1`.
     fn sent_messages(&self) -> Vec<Value> {
         if self.call.protocol == Protocol::Sqs {
-            let sent = self.sqs_entries().into_iter().filter(|(_, is_sent)| *is_sent);
+            let sent = self.aws_entries().into_iter().filter(|(_, is_sent)| *is_sent);
             let convert = |it: &Value| json!({ "body": it["MessageBody"], "delay_seconds": it["DelaySeconds"] });
+            return sent.map(|(entry, _)| convert(entry)).collect();
+        }
+        if self.call.protocol == Protocol::Sns {
+            let sent = self.aws_entries().into_iter().filter(|(_, is_sent)| *is_sent);
+            let convert = |it: &Value| {
+                let attributes = json!({ "k": it["MessageAttributes"]["k"]["StringValue"] });
+                json!({ "body": unwrap_body(&it["Message"], "sqs"), "attributes": attributes })
+            };
             return sent.map(|(entry, _)| convert(entry)).collect();
         }
         if let Some(body) = self.call.parameter("message").filter(|_| self.is_confirmed()) {
@@ -162,10 +179,18 @@ impl Exchange {
         if self.response["empty"] == false {
             return vec![json!({ "body": self.response["message"] })];
         }
-        let convert = |it: &Value| json!({ "body": it["Body"], "receipt": it["ReceiptHandle"] });
+        let convert = |it: &Value| {
+            let body = unwrap_body(&it["Body"], "Message");
+            json!({ "body": body, "receipt": it["ReceiptHandle"] })
+        };
         let from_sqs = items(&self.response["Messages"]).iter().map(convert);
         from_sqs.chain(items(&self.response["messages"]).iter().cloned()).collect()
     }
+}
+
+/// Returns a plain body as it is, and otherwise the field of the JSON object that wraps it.
+fn unwrap_body(body: &Value, field: &str) -> Value {
+    serde_json::from_str::<Value>(text(body)).map_or_else(|_| body.clone(), |it| it[field].clone())
 }
 
 /// The fields of a response that the history shows.
@@ -255,6 +280,7 @@ impl Driver {
             Effect::Restore if exchange.is_confirmed() => {
                 let messages = items(&call.body["messages"]).iter();
                 for copy in messages.flat_map(|it| copies_of(it, &call.place)) {
+                    self.ledger.note_attribute(&copy.label, copy.has_attribute);
                     self.ledger.confirm(&copy.label, copy.location, copy.lifetime);
                 }
             }
@@ -302,6 +328,7 @@ impl Driver {
                 ttl_ends_ms: after("ttl_seconds").unwrap_or(u64::MAX),
             };
             let label = label_of(&message["body"]);
+            self.ledger.note_attribute(label, has_attribute(&message));
             for place in self.topology.recipients(target, &message) {
                 self.ledger.confirm(label, Location::live(&place), lifetime);
             }
@@ -395,7 +422,7 @@ impl Driver {
 
     fn record_sqs_delete(&mut self, exchange: &Exchange) {
         let place = &exchange.call.place;
-        for (entry, is_done) in exchange.sqs_entries() {
+        for (entry, is_done) in exchange.aws_entries() {
             let is_rejected = |it: &Value| it["Id"] == entry["Id"] && it["SenderFault"] == true;
             if items(&exchange.response["Failed"]).iter().any(is_rejected) {
                 continue;

@@ -58,6 +58,11 @@ impl Driver {
             if topology.setting(place, "paused") == true {
                 self.require(&Call::v1("PATCH", place, "", json!({ "paused": false }))).await?;
             }
+            for policy in ["policy", "redrive_allow_policy"] {
+                if topology.setting(place, policy).is_string() {
+                    self.require(&Call::v1("PATCH", place, "", json!({ policy: "" }))).await?;
+                }
+            }
             if topology.field(place, "status") != "suspended" {
                 continue;
             }

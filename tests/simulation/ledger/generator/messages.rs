@@ -55,6 +55,9 @@ impl Generator {
         if is_queue(&place) && self.uses(Feature::Sqs) {
             return self.sqs_send(&place);
         }
+        if !is_queue(&place) && self.uses(Feature::Sns) {
+            return self.sns_publish(&place);
+        }
         // Two bursts exceed the batch size of a transfer.
         let is_burst = self.next_number < 120 && self.has(Feature::Bursts);
         let count = if is_burst { 60 } else { self.pick(&[1, 2, 4, 6]) };

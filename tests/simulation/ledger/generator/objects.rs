@@ -28,6 +28,10 @@ impl Generator {
             }
             return;
         }
+        if is_topic(place) && self.uses(Feature::Sns) {
+            self.sns_create(place);
+            return self.call("PATCH", place, "", config);
+        }
         if self.has(Feature::Groups) && !is_topic(place) {
             config["ordering"] = json!(self.pick(&["group", "group", "fair", "best_effort"]));
             if config["ordering"] == "fair" {
@@ -46,6 +50,7 @@ impl Generator {
         if place.ends_with('0') || (place.ends_with('2') && self.chance(50)) {
             config["deliver_to"] = json!(name_of(&target));
             config.as_object_mut().unwrap().remove("idle_seconds");
+            self.link_settings(&mut config);
         }
         if self.chance(25) {
             let filters = [json!({ "routing_key": "a" }), json!({ "attributes": { "k": "a" } })];
@@ -94,10 +99,6 @@ impl Generator {
             if self.uses(Feature::Delays) {
                 self.maybe(&mut config, "delay_seconds", &[0, 3, 40]);
             }
-            if self.has(Feature::Keys) {
-                self.maybe(&mut config, "content_dedup", &[true, false]);
-                self.maybe(&mut config, "dedup_scope", &["sender", "queue", "group"]);
-            }
         }
         config
     }
@@ -117,6 +118,8 @@ impl Generator {
         }
         if self.has(Feature::Keys) {
             self.maybe(config, "dedup_window_seconds", &[0, 5, 30, 600]);
+            self.maybe(config, "content_dedup", &[true, false]);
+            self.maybe(config, "dedup_scope", &["sender", "queue", "group"]);
         }
     }
 
@@ -241,6 +244,8 @@ impl Generator {
         if is_queue(&place) && self.uses(Feature::Sqs) {
             let action = self.pick(&["PurgeQueue", "DeleteQueue"]);
             self.sqs(action, &place, json!({}));
+        } else if (is_topic(&place) || place.ends_with("/s0")) && self.uses(Feature::Sns) {
+            self.sns_delete(&place);
         } else if !is_topic(&place) && self.chance(50) {
             return self.call("DELETE", &place, "/messages", Value::Null);
         } else {

@@ -5,11 +5,11 @@ use crate::ledger::step::{Call, Protocol};
 use crate::ledger::topology::name_of;
 use serde_json::{Value, json};
 
-fn arn(place: &str) -> String {
+pub(super) fn arn(place: &str) -> String {
     format!("arn:aws:sqs:us-east-1:000000000000:{}", name_of(place))
 }
 
-fn is_fifo(place: &str) -> bool {
+pub(super) fn is_fifo(place: &str) -> bool {
     place.ends_with(".fifo")
 }
 
