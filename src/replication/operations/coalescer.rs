@@ -46,7 +46,7 @@ pub(super) type QueuedRequest<R> = (R, oneshot::Sender<<R as Coalesce>::Outcome>
 /// A request that can be coalesced with others.
 pub(super) trait Coalesce: Sized + Send + 'static {
     /// Only requests in the same lane share a batch.
-    type Lane: Ord + Clone + Send;
+    type Lane: Ord + Clone + Send + Sync;
     type Outcome: Send;
 
     fn lane(&self) -> Self::Lane;
