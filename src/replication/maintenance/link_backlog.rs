@@ -5,7 +5,6 @@ use super::links::{Link, LinkMover};
 use crate::replica::stream_cell::{Side, StreamCell};
 use std::sync::Arc;
 use tertulia_base::boxed;
-use tertulia_base::clock::Clock as _;
 use tertulia_base::limits::TRANSFER_MESSAGES_MAX;
 use tertulia_protocol::admission::Ingress;
 use tertulia_protocol::op::ReplicaError;
