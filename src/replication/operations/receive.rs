@@ -206,13 +206,13 @@ impl Receives {
         }
         let items = acks.items.clone();
         let on_early = &mut |_: &dyn Fn(_) -> _| {};
-        let settling = self.settlements.settle_round(
+        let settling = pin!(self.settlements.settle_round(
             stream,
             options.reader,
             items,
             Round::RecordWithReceive,
-            on_early,
-        );
+            on_early
+        ));
         // The first poll records the acknowledgments in this replica, so the receive already sees
         // the messages that they unblock.
         let (outcomes, received) = futures_util::future::join(settling, receiving).await;
@@ -334,7 +334,9 @@ impl Receives {
                     limit.into_iter().for_each(Limit::record);
                     return Ok(self.empty_batch(stream, options));
                 }
-                let sync = self.repairer.sync_with_quorum(stream, oldest_sync(limit, checked_at));
+                let sync = Box::pin(
+                    self.repairer.sync_with_quorum(stream, oldest_sync(limit, checked_at)),
+                );
                 tokio::select! {
                     biased;
                     // Only once, because other receives may keep taking the new messages.

@@ -540,8 +540,8 @@ impl Sends {
             let tallies = new_tallies(&stream, &op, &votes, false);
             let request = Arc::new(Request::Store(op));
             let local = self.coordinator.local_vote(request.clone());
-            let (next, is_still_stale) =
-                self.run_round(&stream, request, tallies, local, all_replicas, on_early).await;
+            let round = self.run_round(&stream, request, tallies, local, all_replicas, on_early);
+            let (next, is_still_stale) = Box::pin(round).await;
             is_stale = is_still_stale;
             stored =
                 stored.into_iter().zip(next).map(|(first, next)| first.followed_by(next)).collect();

@@ -131,11 +131,11 @@ impl Receives {
         let mut reporters = leased.into_values().chain(long_delays.map(|(_, node)| node));
         // The votes include this replica's own.
         if let Some(peer) = reporters.find(|node| *node != replica.node()) {
-            self.skip_peer_leases(&cell, peer, reader).await;
+            Box::pin(self.skip_peer_leases(&cell, peer, reader)).await;
         }
         if is_behind {
             // If a replica does not respond, the next rejection triggers a retry.
-            let _ = self.repairer.sync_with_quorum(&batch.stream, Instant::now()).await;
+            let _ = Box::pin(self.repairer.sync_with_quorum(&batch.stream, Instant::now())).await;
         }
     }
 

@@ -36,7 +36,7 @@ impl Sends {
         {
             return true;
         }
-        self.repairer.sync_subscription_set(stream, cell).await
+        Box::pin(self.repairer.sync_subscription_set(stream, cell)).await
     }
 
     /// Replicates keyed messages. A message whose key is taken locally is not sent to any replica,
