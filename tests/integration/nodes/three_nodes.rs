@@ -143,13 +143,13 @@ async fn g19_cluster_tolerates_stopped_node_and_reconnects() {
     assert!(matches!(outcome, StoreOutcome::Done { copies: 2, .. }), "{outcome:?}");
     cluster.start_node(2).await;
     assert!(cluster.node(2).incarnation() > before);
+    // A node counts as alive once the connections of all call classes are restored.
+    let is_alive = async || cluster.node(0).replication().coordinator.peers().is_up(cluster.ids[2]);
+    eventually("node 0 considers node 2 alive", Duration::from_secs(30), is_alive).await;
     // Only node 2 was restarted. A send that waits for all replicas shows that node 0 can reach it
     // again.
     let outcome = cluster.send(0, "two", true).await;
     assert!(matches!(outcome, StoreOutcome::Done { copies: 3, .. }), "{outcome:?}");
-    // A node counts as alive once the connections of all call classes are restored.
-    let is_alive = async || cluster.node(0).replication().coordinator.peers().is_up(cluster.ids[2]);
-    eventually("node 0 considers node 2 alive", Duration::from_secs(30), is_alive).await;
     // The restarted node can also reach its peers.
     cluster.wait_for_peers(cluster.node(2)).await;
     let outcome = cluster.send(2, "three", true).await;
