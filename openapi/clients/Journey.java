@@ -135,7 +135,7 @@ public class Journey {
     new MessagesApi(uploader)
         .sendRawMessage(
             "orders", file.toFile(), null, null, null, null, null, null, null, null, null, due,
-            null, null);
+            null, null, null);
     message = new MessagesApi(three).receiveMessages("orders", null, options).getMessages().get(0);
     check(message.getBodyBase64().equals("iVBORw=="), message);
     new MessagesApi(three).ackMessage("orders", message.getReceipt());

@@ -117,7 +117,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let file = dir.join("ca.pem");
     let due = Some("2020-01-01T00:00:00+02:00");
     send_raw_message(
-        &one, "orders", file, None, None, None, None, None, None, None, None, None, due, None, None,
+        &one, "orders", file, None, None, None, None, None, None, None, None, None, due, None,
+        None, None,
     )
     .await?;
 
