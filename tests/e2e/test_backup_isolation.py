@@ -12,12 +12,10 @@ import pytest
 from harness import wait_until
 from harness.load import MIB, memory_limit_wrapper
 from harness.proxy import Interceptor
-from test_backup import DAY_SECONDS, api, bodies, fail, listing, move_all, numbered, run, send
+from test_backup import DAY_SECONDS, api, bodies, fail, listing, numbered, run, send
 
 # This character takes six bytes in JSON.
 ESCAPED = "\x01"
-# This letter takes four.
-WIDE = "\U0001d400"
 
 
 def start(sandbox, memory_mib=None, **settings):
@@ -229,29 +227,29 @@ def test_deleted_objects_do_not_add_up_beyond_the_memory_budget(sandbox):
     assert bodies(call, "topics/z/subscriptions/s", "topics/t0/subscriptions/s0") == ["a0", "b0"]
 
 
-@pytest.mark.parametrize("replacements, tag_count, expected", [(1, 0, "q1"), (1, 50, "q1"), (3, 50, "tertulia-recovered-")])
-def test_message_that_moves_to_a_new_queue_is_kept(sandbox, node, client, replacements, tag_count, expected):
-    """With its tags, the new queue does not fit next to the deleted one."""
-    bob, pending = add_user(node, "bob"), list(range(replacements))
-    bob("PUT", "queues/q0", {})
-    send(bob, "queues/q0", numbered("m", 1))
-    is_first_pass = threading.Event()
+@pytest.mark.parametrize("attempts, tag_count, is_recovered", [(3, 0, False), (1, 30, False), (3, 30, True)])
+def test_messages_that_move_to_new_queues_are_kept(sandbox, node, client, attempts, tag_count, is_recovered):
+    """In some attempts, Bob deletes a queue and moves messages to ten new ones. With tags, not all of them fit."""
+    bob, pending = add_user(node, "bob"), list(range(attempts))
+    tags, messages = {str(it): "v" * 256 for it in range(tag_count)}, numbered("m", 30)
+    for name in ("source", *(f"old{it}" for it in pending)):
+        bob("PUT", f"queues/{name}", {})
+    send(bob, "queues/source", messages)
 
     def hook(path, body, forward):
-        if path == "/v1/cluster/owner-rules":
-            is_first_pass.set()
-        elif path == "/v1/backup/exports" and pending and is_first_pass.is_set():
-            is_first_pass.clear()
-            old, new = body["name"], f"q{pending.pop(0) + 1}"
-            tags = {f"{it}{WIDE * 120}": WIDE * 256 for it in range(tag_count)}
-            define(api(node), "queues", [{"name": new, "owner": "bob", "tags": tags}])
-            move_all(bob, old, new)
-            bob("DELETE", f"queues/{old}")
+        if body == {"kind": "queue", "name": "source"} and pending:
+            number = pending.pop()
+            bob("DELETE", f"queues/old{number}")
+            queues = [{"name": f"new{number}-{it}", "owner": "bob", "tags": tags} for it in range(10)]
+            define(api(node), "queues", queues)
+            for queue in queues:
+                bob("POST", "queues/source/moves", {"to": queue["name"], "max_messages": 1})
         return forward()
     call = copy(node, start(sandbox), hook)
-    [queue] = call("GET", "queues")["items"]
-    assert queue["name"].startswith(expected) and queue["owner"] == "bob" and not queue["config"]["paused"]
-    assert bodies(call, f"queues/{queue['name']}") == ["m0"]
+    queues = call("GET", "queues")["items"]
+    assert bodies(call, *(f"queues/{it['name']}" for it in queues)) == sorted(it["body"] for it in messages)
+    assert len(queues) > 10 and {(it["owner"], it["config"]["paused"]) for it in queues} == {("bob", False)}
+    assert len(recovery_queues(call)) == is_recovered
     assert list(sandbox.directory.glob("*.partial")) == []
 
 
