@@ -108,7 +108,8 @@ impl Topology {
             None | Some("") => false,
             Some(_) if self.setting(place, "filter_policy_scope") == "body" => true,
             Some(WITH_ATTRIBUTE) => !has_attribute,
-            Some(WITHOUT_ATTRIBUTE) => has_attribute,
+            // As in SNS, a message without any attributes matches no policy, not even this one.
+            Some(WITHOUT_ATTRIBUTE) => true,
             Some(policy) => panic!("unknown filter policy {policy}"),
         }
     }
