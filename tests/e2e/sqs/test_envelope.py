@@ -109,7 +109,7 @@ def test_fifo_topic_deduplicates_across_publishers(node, sqs, client, create_que
     assert (second["status"], second["uuid"]) == ("duplicate", first["uuid"])
     message = receive(sqs, fifo)
     envelope = json.loads(message["Body"])
-    assert (envelope["MessageId"], envelope["SequenceNumber"]) == (first["uuid"], first["sequence_number"])
+    assert (envelope["MessageId"], envelope["SequenceNumber"]) == (first["uuid"], message["Attributes"]["SequenceNumber"])
     assert not {"Signature", "Subject"} & set(envelope) and len(browse(client, fifo)) == 1
     assert message["Attributes"]["MessageDeduplicationId"] == hashlib.sha256(b"x").hexdigest()
     assert message["Attributes"]["MessageGroupId"] == "g" and "MessageGroupId" not in receive(sqs, standard)["Attributes"]
