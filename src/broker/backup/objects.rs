@@ -143,7 +143,8 @@ impl Import<'_> {
     fn webhook(
         &self,
         definition: Option<&exported::Webhook>,
-        (kind, name): (Kind, &str),
+        kind: Kind,
+        name: &str,
         key: &DataKey,
         current: Option<Box<Webhook>>,
     ) -> BrokerResult<Option<Box<Webhook>>> {
@@ -255,9 +256,13 @@ impl Definition for exported::Queue {
         queue.tags.extend(self.tags.clone());
         tags::validate(&queue.tags).map_err(|error| in_field("tags", error))?;
         let key = import.backups.unwrap_key(id, &queue.data_key)?;
-        let parent = (Kind::Queue, self.name.as_str());
-        queue.webhook =
-            import.webhook(self.webhook.as_ref(), parent, &key, queue.webhook.take())?;
+        queue.webhook = import.webhook(
+            self.webhook.as_ref(),
+            Kind::Queue,
+            &self.name,
+            &key,
+            queue.webhook.take(),
+        )?;
         import.with_grants(queue, &self.grants)
     }
 }
@@ -383,9 +388,13 @@ impl Definition for exported::Subscription {
                 import.check_attachment(subscription.owner, Kind::Queue, queue)?;
             }
         }
-        let parent = (Kind::Topic, self.topic.as_str());
-        subscription.webhook =
-            import.webhook(self.webhook.as_ref(), parent, &key, subscription.webhook.take())?;
+        subscription.webhook = import.webhook(
+            self.webhook.as_ref(),
+            Kind::Topic,
+            &self.topic,
+            &key,
+            subscription.webhook.take(),
+        )?;
         Ok(Value::Subscription(subscription))
     }
 }

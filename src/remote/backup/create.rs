@@ -64,7 +64,8 @@ impl Output {
     fn write(
         &mut self,
         catalog: &Catalog,
-        (kind, name): Stream,
+        kind: StreamKind,
+        name: String,
         mut messages: Vec<Message>,
     ) -> anyhow::Result<()> {
         let key = (Kind::from(kind), name.clone());
@@ -360,7 +361,7 @@ async fn read_stream(
             message.moved_id.is_none() || keys.all(|it| catalog.0.contains_key(&it))
         });
         messages.retain(|it| seen.add(it, is_first_read, repeats_from_ms));
-        output.borrow_mut().write(catalog, stream.clone(), messages)?;
+        output.borrow_mut().write(catalog, kind, name.clone(), messages)?;
         let Some(cursor) = next_cursor else { break };
         body.cursor = Some(cursor);
     }
