@@ -34,10 +34,15 @@ impl Generator {
         self.sns(if is_topic(place) { "DeleteTopic" } else { "Unsubscribe" }, place, json!({}));
     }
 
-    /// Adds a subscription, or changes an attribute of the topic or its first link.
+    /// Adds a subscription, or changes or recreates the topic or its first link.
     pub(super) fn sns_configure(&mut self) {
         let Some(link) = self.subscriptions.first().cloned() else { return };
         let topic = self.topic.clone();
+        if self.chance(25) {
+            let place = self.pick(&[topic, link]);
+            self.sns_delete(&place);
+            return self.create_all();
+        }
         let flag = self.pick(&["true", "false"]);
         let (name, value) = self.pick(&[
             ("RawMessageDelivery", flag),
