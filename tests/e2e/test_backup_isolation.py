@@ -154,6 +154,36 @@ def test_deletions_between_all_pages_fail_no_backup(sandbox, node, client):
     assert [it["name"] for it in call("GET", "topics")["items"]] == ["shared"]
 
 
+def test_schedule_that_is_listed_twice_fails_no_backup(sandbox, node, client):
+    """Schedules are listed by the random generation of their queue, so a recreated queue can move to a later page."""
+    alice, schedule = api(node), {"cron": "0 0 29 2 *", "message": {"body": "x"}}
+    queues, listed_twice = [{"name": f"q{it}"} for it in range(40)], set()
+    schedules = [schedule | {"queue": it["name"], "name": f"s{number}"} for it in queues for number in range(8)]
+    define(alice, "queues", queues)
+    define(alice, "schedules", schedules)
+    listed = set()
+
+    def hook(path, body, forward):
+        response = forward()
+        if path != "/v1/definitions/exports" or listed_twice:
+            return response
+        if "cursor" not in body:
+            listed.clear()
+        page = {(it["queue"], it["name"]) for it in response.json["definitions"].get("schedules", [])}
+        listed_twice.update(listed & page)
+        if page and not listed:
+            recreated = {queue for queue, _ in page}
+            for name in recreated:
+                alice("DELETE", f"queues/{name}")
+                alice("PUT", f"queues/{name}", {})
+            define(alice, "schedules", [it for it in schedules if it["queue"] in recreated])
+        listed.update(page)
+        return response
+    call = copy(node, start(sandbox), hook)
+    assert listed_twice
+    assert len(call("GET", "queues")["items"]) == len(queues)
+
+
 def recovery_queues(call):
     return [f"queues/{it['name']}" for it in call("GET", "queues?prefix=tertulia-recovered-")["items"]]
 

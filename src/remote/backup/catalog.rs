@@ -57,7 +57,10 @@ impl Catalog {
             let time_ms = loop {
                 let page: ExportPage =
                     call(broker, &post("/v1/definitions/exports", &request)).await?.json()?;
-                catalog.extend(page.definitions)?;
+                // A schedule is listed again if its queue or topic is recreated between two pages.
+                let mut part = Self::default();
+                part.extend(page.definitions)?;
+                catalog.0.extend(part.0);
                 let time_ms = *first_time_ms.get_or_insert(page.time_ms);
                 request.cursor = page.next_cursor;
                 if request.cursor.is_none() {
