@@ -7,7 +7,8 @@
 //! read only such messages, and a message can evade a pass only by moving during it.
 //!
 //! A new dead-letter route can lead to a queue that has been read already. The remaining passes then
-//! read that queue in full, and add the dead letters that the backup lacks.
+//! read that queue in full, and add the dead letters that the backup lacks. So they do for a cycle of
+//! routes, which concurrent updates can create.
 
 use super::catalog::Catalog;
 use super::definition::{Definition, Kind};
@@ -25,7 +26,6 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};
 use std::path::Path;
-use tertulia_base::limits::LINK_HOPS_MAX;
 use tertulia_protocol::backup::Message;
 use tertulia_protocol::stream::StreamKind;
 use tertulia_types::backup::{self as api, MessagesExportRequest};
@@ -184,7 +184,9 @@ async fn attempt(
     let mut last = Catalog::default();
     for _ in 0..PASSES {
         let since_ms = previous_ms.saturating_sub(MARGIN_MS);
-        for streams in stages(&catalog) {
+        let (stages, cyclic) = stages(&catalog);
+        changes.stale_queues.extend(cyclic.into_iter().map(str::to_owned));
+        for streams in stages {
             let streams = RefCell::new(streams.into_iter());
             let next = &|| streams.borrow_mut().next();
             let output = &output;
@@ -216,26 +218,32 @@ async fn attempt(
     Ok(Some((backup.finish(catalog)?, warnings)))
 }
 
-/// Groups the streams so that links and dead letters lead only to later groups.
-fn stages(catalog: &Catalog) -> Vec<Vec<Stream>> {
-    let mut depths: BTreeMap<&str, u8> =
-        catalog.of(Kind::Queue).map(|(name, _)| (name, 1)).collect();
-    for (_, mut queue) in catalog.of(Kind::Queue) {
-        // No message follows more links than this, even in a cycle.
-        for depth in 2..=LINK_HOPS_MAX + 1 {
-            let name = queue.dead_letter_queue();
-            let Some(next) = catalog.get(Kind::Queue, name) else { break };
-            depths.entry(name).and_modify(|it| *it = depth.max(*it));
-            queue = next;
+/// Groups the streams so that links and dead letters lead only to later groups. Also returns the
+/// queues whose dead letters go round in a cycle, which form the last group.
+fn stages(catalog: &Catalog) -> (Vec<Vec<Stream>>, BTreeSet<&str>) {
+    let names = |kind| catalog.of(kind).map(|(name, _)| name);
+    let target = |name: &str| catalog.dead_letter_queue(catalog.get(Kind::Queue, name)?);
+    // The number of sources that have no group yet, by dead-letter queue.
+    let mut waiting: BTreeMap<&str, usize> = BTreeMap::new();
+    for name in names(Kind::Queue).filter_map(target) {
+        *waiting.entry(name).or_default() += 1;
+    }
+    let to_queue = |name: &&str| (StreamKind::Queue, (*name).to_owned());
+    let topics = names(Kind::Topic).map(|name| (StreamKind::Topic, name.to_owned()));
+    let mut stages: Vec<Vec<Stream>> = vec![topics.collect()];
+    let mut ready: Vec<&str> = names(Kind::Queue).filter(|it| !waiting.contains_key(it)).collect();
+    while !ready.is_empty() {
+        stages.push(ready.iter().map(to_queue).collect());
+        for name in std::mem::take(&mut ready).into_iter().filter_map(target) {
+            match waiting.remove(name) {
+                Some(sources @ 2..) => _ = waiting.insert(name, sources - 1),
+                _ => ready.push(name),
+            }
         }
     }
-    let mut stages: BTreeMap<u8, Vec<Stream>> = BTreeMap::new();
-    let topics = catalog.of(Kind::Topic).map(|(name, _)| (0, StreamKind::Topic, name));
-    let queues = depths.into_iter().map(|(name, depth)| (depth, StreamKind::Queue, name));
-    for (depth, kind, name) in topics.chain(queues) {
-        stages.entry(depth).or_default().push((kind, name.to_owned()));
-    }
-    stages.into_values().collect()
+    stages.push(waiting.keys().map(to_queue).collect());
+    stages.retain(|it| !it.is_empty());
+    (stages, waiting.into_keys().collect())
 }
 
 /// Names an object and its owner in a warning.
@@ -387,14 +395,23 @@ mod tests {
 
     fn names(catalog: &Catalog) -> Vec<String> {
         let join = |stage: Vec<Stream>| stage.into_iter().map(|(_, name)| name).collect();
-        stages(catalog).into_iter().map(join).collect()
+        stages(catalog).0.into_iter().map(join).collect()
     }
 
     #[test]
     fn h109_sources_are_read_before_their_destinations() {
         let chain = catalog(&[("a", ""), ("b", "a"), ("c", "b"), ("d", "a"), ("e", "deleted")]);
         assert_eq!(names(&chain), ["z", "cde", "b", "a"]);
-        assert_eq!(names(&catalog(&[("a", "b"), ("b", "a")])), ["z", "ab"]);
+        let cycle = catalog(&[("a", "b"), ("b", "a"), ("c", "a")]);
+        assert_eq!(names(&cycle), ["z", "c", "ab"]);
+        assert_eq!(Vec::from_iter(stages(&cycle).1), ["a", "b"]);
+    }
+
+    #[test]
+    fn chain_of_routes_can_be_longer_than_the_path_of_any_message() {
+        let chain: Vec<&str> = "l k j i h g f e d c b a ".split(' ').collect();
+        let routes: Vec<_> = chain.windows(2).map(|it| (it[0], it[1])).collect();
+        assert_eq!(names(&catalog(&routes)).concat(), "zlkjihgfedcba");
     }
 
     #[test]
