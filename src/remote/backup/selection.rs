@@ -87,9 +87,9 @@ impl Selection {
         messages.retain_mut(|message| {
             let is_transferred =
                 message.moved_id.take().is_some() || message.content.dead_letter.is_some();
-            let mut refused = None;
+            let mut refused = Vec::new();
             if stream.0 == Kind::Queue && is_transferred && !self.select(catalog, stream) {
-                refused = Some(stream.clone());
+                refused.push(stream.clone());
             }
             message.deliveries.retain(|delivery| {
                 let Some(key) = subscription_key(&stream.1, delivery) else { return true };
@@ -97,10 +97,10 @@ impl Selection {
                 if !is_needed || !catalog.0.contains_key(&key) || self.select(catalog, &key) {
                     return true;
                 }
-                refused = Some(key);
+                refused.push(key);
                 false
             });
-            if let Some(key) = refused {
+            for key in refused {
                 let queue = self.recovery_queue(owner_of(catalog, &key));
                 recovered.entry(queue).or_default().push(to_dead_letter(message, key.1));
             }
@@ -243,24 +243,25 @@ mod tests {
         Message { deliveries: numbers.map(delivery).collect(), ..Message::default() }
     }
 
-    /// Adds a message, and returns its source if it goes to a recovery queue.
-    fn add(selection: &mut Selection, catalog: &Catalog, message: Message) -> Option<String> {
+    /// Adds a message, and returns the sources of its copies in a recovery queue.
+    fn add(selection: &mut Selection, catalog: &Catalog, message: Message) -> String {
         let topic = (Kind::Topic, "t".to_owned());
         let recovered = selection.add_messages(catalog, &topic, &mut vec![message]);
-        Some(recovered.into_values().flatten().next()?.content.dead_letter?.source)
+        let copies = recovered.into_values().flatten();
+        copies.map(|it| it.content.dead_letter.unwrap().source).collect::<Vec<_>>().join(" ")
     }
 
     #[test]
     fn new_subscription_replaces_only_a_deleted_one_without_messages() {
         let first = listing(0..MAX);
         let mut selection = Selection::new(&first, "id");
-        assert_eq!(add(&mut selection, &first, message(0..1)), None);
+        assert_eq!(add(&mut selection, &first, message(0..1)), "");
         let last = listing(2..MAX + 2);
         let mut catalog = listing(0..MAX + 2);
         selection.update(&catalog, &last);
         let redriven = |it: usize| Message { moved_id: Some(String::new()), ..message(it..it + 1) };
-        assert_eq!(add(&mut selection, &catalog, redriven(MAX + 1)), None);
-        assert_eq!(add(&mut selection, &catalog, redriven(MAX)), Some(format!("t/{MAX}")));
+        assert_eq!(add(&mut selection, &catalog, redriven(MAX + 1)), "");
+        assert_eq!(add(&mut selection, &catalog, redriven(MAX)), format!("t/{MAX}"));
         selection.finish(&mut catalog, &last);
         let is_omitted = |it: &usize| catalog.get(Kind::Subscription, &format!("t/{it}")).is_none();
         assert_eq!((0..MAX + 2).filter(is_omitted).collect::<Vec<_>>(), [1, MAX]);
@@ -269,9 +270,9 @@ mod tests {
 
     #[test]
     fn first_listing_can_exceed_the_limit() {
-        let first = listing(0..MAX + 1);
+        let first = listing(0..MAX + 2);
         let mut selection = Selection::new(&first, "id");
-        assert_eq!(add(&mut selection, &first, message(1..MAX + 1)), None);
-        assert_eq!(add(&mut selection, &first, message(0..2)), Some("t/0".to_owned()));
+        assert_eq!(add(&mut selection, &first, message(2..MAX + 2)), "");
+        assert_eq!(add(&mut selection, &first, message(0..3)), "t/0 t/1");
     }
 }
