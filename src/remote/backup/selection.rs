@@ -33,8 +33,8 @@ pub(super) struct Selection {
     initial: BTreeSet<Key>,
     /// The number of selected subscriptions, by topic.
     subscription_counts: BTreeMap<String, usize>,
-    /// The users with a definition that the latest listing lacks, or has in another form. Any other
-    /// user's definitions are all in that listing, so they fit.
+    /// The users whose new definitions are limited. Any other user's definitions are all in the
+    /// latest listing, so they fit.
     changed_owners: BTreeSet<String>,
     /// How much of [`ADDED_BYTES_MAX`] each user has used.
     added_bytes: BTreeMap<String, usize>,
@@ -63,6 +63,11 @@ impl Selection {
                 Some(owner) => self.changed_owners.extend([owner.to_owned()]),
                 None => self.changed_owners.extend(changed.users().into_iter().cloned()),
             }
+        }
+        // Any user may have taken the memory of the deleted definitions that the backup keeps.
+        let deleted = self.selected.iter().filter(|it| !latest.0.contains_key(*it));
+        if deleted.map(|it| json_bytes(&catalog.0[it])).sum::<usize>() > ADDED_BYTES_MAX {
+            self.changed_owners.extend(catalog.of(Kind::User).map(|(name, _)| name.to_owned()));
         }
     }
 
@@ -266,6 +271,28 @@ mod tests {
         let is_omitted = |it: &usize| catalog.get(Kind::Subscription, &format!("t/{it}")).is_none();
         assert_eq!((0..MAX + 2).filter(is_omitted).collect::<Vec<_>>(), [1, MAX]);
         assert!(catalog.get(Kind::Queue, "tertulia-recovered-id-1").is_some());
+    }
+
+    #[test]
+    fn deleted_definitions_limit_the_new_ones_of_other_users() {
+        let queues = |owner: &str| {
+            let queue = |it| json!({ "name": format!("{owner}{it:0100}"), "owner": owner });
+            let mut lists = json!({ "users": [{ "name": "a" }, { "name": "b" }] });
+            lists["queues"] = (0..1_000).map(queue).collect();
+            let mut catalog = Catalog::default();
+            catalog.extend(lists).unwrap();
+            catalog
+        };
+        let mut catalog = queues("a");
+        let mut selection = Selection::new(&catalog, "id");
+        for key in catalog.0.keys().filter(|it| it.0 == Kind::Queue) {
+            selection.add_messages(&catalog, key, &mut vec![Message::default()]);
+        }
+        let last = queues("b");
+        catalog.0.extend(last.0.clone());
+        selection.update(&catalog, &last);
+        assert_eq!(selection.finish(&mut catalog, &last).len(), 1);
+        assert!((1_001..2_000).contains(&catalog.of(Kind::Queue).count()));
     }
 
     #[test]
