@@ -384,7 +384,10 @@ def test_oidc_token_cannot_grant_to_its_own_user_and_can_be_locked_out(sandbox):
         carol.expect(statuses[1], "DELETE", f"/v1/users/bob?owned=transfer&new_owner={owner}")
     carol.expect(201, "PUT", "/v1/queues/own", {})
     carol.expect(200, "PUT", "/v1/queues/own/grants/*", grant)
-    assert len(alice.expect(200, "POST", "/v1/users/oidc.carol/lockout")["grants"]["items"]) == 4
+    carol.expect(200, "PATCH", "/v1/queues/a", {"dead_letter_queue": "b"})
+    lockout = alice.expect(200, "POST", "/v1/users/oidc.carol/lockout")
+    assert len(lockout["grants"]["items"]) == 4
+    assert [it["resource"] for it in lockout["work"]["items"]] == ["queues/a/dead-letter-queue"]
     carol.expect(401, "GET", "/v1/users/me")
     alice.expect(200, "PATCH", "/v1/users/oidc.carol", {"disabled": False})
     carol.expect(200, "GET", "/v1/users/me")

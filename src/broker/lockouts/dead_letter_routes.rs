@@ -17,13 +17,17 @@ impl Lockouts {
     pub(super) fn dead_letter_routes(&self, account: &Account) -> Vec<WorkItem> {
         let found = self.catalog.user_by_id(account.id);
         let Some(user) = found.as_ref().and_then(|(_, it)| it.user()) else { return Vec::new() };
+        // The permissions in an OIDC token are not stored, so its user may have set any route.
+        let may_set_any = user.admin || user.is_oidc();
         let describe = |key: &RecordKey, record: &Record| {
             let name = key_name(key);
             let updated_ms = match &record.value {
-                Value::Queue(it) if self.access.holds(user, name, it, Permission::Manage) => {
+                Value::Queue(it)
+                    if may_set_any || self.access.holds(user, name, it, Permission::Manage) =>
+                {
                     it.updated_ms
                 }
-                Value::Subscription(it) if user.admin || it.owner == user.id => it.updated_ms,
+                Value::Subscription(it) if may_set_any || it.owner == user.id => it.updated_ms,
                 _ => return None,
             };
             Some(WorkItem {
