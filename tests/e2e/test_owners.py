@@ -113,12 +113,14 @@ def test_every_way_to_create_is_checked(sandbox, rule):
         bob.expect(403, "POST", f"/{route}")
     with raises("AccessDenied", 403):
         boto_client(node, create_key(node, "bob")).create_queue(QueueName="new")
+    with raises("AuthorizationError", 403):
+        boto_client(node, create_key(node, "bob"), service="sns").create_topic(Name="new")
     for kind in PERMISSIONS:
         import_file(node, 1, **{kind: [{"name": "new", "owner": "bob"}]})
         assert [it["name"] for it in admin.expect(200, "GET", f"/v1/{kind}")["items"]] == ["old"]
     admin.expect(409, "DELETE", "/v1/users/oidc.carol?owned=transfer&new_owner=bob")
     put(bob, 200, "queues/old")
-    assert violations(node, rule, "rejected") == 8
+    assert violations(node, rule, "rejected") == 9
 
 
 def test_cluster_whose_first_user_has_a_token_enforces_the_rules(sandbox):
@@ -254,6 +256,8 @@ def test_bound_key_reaches_only_its_owner(node, shop, mallory):
     url = boto_client(node, create_key(node, "shop", owner="mallory")).create_queue(QueueName="theirs")["QueueUrl"]
     with raises("AccessDenied", 403):
         boto_client(node, key).send_message(QueueUrl=url, MessageBody="a")
+    with raises("AuthorizationError", 403):
+        boto_client(node, key, service="sns").publish(TopicArn="arn:aws:sns:us-east-1:000000000000:theirs", Message="a")
     put(with_key(node, "shop", owner="mallory"), 403, "queues/new")
 
 
