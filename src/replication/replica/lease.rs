@@ -96,9 +96,10 @@ impl Replica {
                     && stream.rate_allowance(op.reader, now_ms) == usize::MAX
                 {
                     let ready = stream.counts(op.reader).ready;
-                    // One sample per request is enough, and keeps large batches cheap.
-                    let size = op.dots.first().map_or(0, |it| stream.sizes().get(it.position.1));
-                    cell.send_throttle.record_deliveries(granted as u64, size.into(), ready);
+                    let size = |dot| u64::from(stream.sizes().get(dot));
+                    let bytes: u64 = op.dots.iter().map(|it| size(it.position.1)).sum();
+                    let mean_bytes = bytes / op.dots.len() as u64;
+                    cell.send_throttle.record_deliveries(granted as u64, mean_bytes, ready);
                 }
             }
             Ok((self.submit(admission, cell.generation, stream, changes), votes))
