@@ -89,21 +89,28 @@ impl Validate for SubscriptionFilter {
     }
 }
 
-/// The maximum length of a sample body, which every subscription of the topic may have to parse.
-const SAMPLE_BODY_CHARS_MAX: usize = 16_384;
+/// The maximum length of a sample's body and of its arrays, which every subscription of the topic may
+/// have to parse.
+const SAMPLE_CHARS_MAX: usize = 16_384;
 
 impl Validate for FilterTestRequest {
     const IS_BODY_OPTIONAL: bool = true;
     const BOUNDS: &'static [Bound] = &[
         bound("routing_key", Constraint::RoutingKey(limits::ROUTING_KEY_CHARS_MAX)),
         bound("attributes", Constraint::Map(limits::ATTRIBUTES_MAX, usize::MAX)),
-        bound("body", Constraint::Text(0, SAMPLE_BODY_CHARS_MAX)),
+        bound("body", Constraint::Text(0, SAMPLE_CHARS_MAX)),
     ];
 
     fn validate(&self, violations: &mut Violations) {
         violations.check_text::<Self>("routing_key", self.routing_key.as_deref());
         violations.check_map::<Self>("attributes", self.attributes.as_ref(), is_attribute_key);
         check_attribute_types(self.attribute_types.as_ref(), self.attributes.as_ref(), violations);
+        let arrays = self.attribute_types.iter().flatten().filter(|(_, it)| *it == "String.Array");
+        let values = arrays.filter_map(|(key, _)| self.attributes.as_ref()?.get(key));
+        if values.map(|it| it.chars().count()).sum::<usize>() > SAMPLE_CHARS_MAX {
+            let message = format!("the arrays must total at most {SAMPLE_CHARS_MAX} characters");
+            violations.add("attributes", message, "length");
+        }
         violations.check_text::<Self>("body", self.body.as_deref());
         violations.check_nested("filter", self.filter.as_ref());
     }

@@ -95,6 +95,14 @@ def test_message_that_is_too_costly_to_match_is_kept_as_a_dead_letter(broker):
     assert delivered(broker) == [body]
 
 
+def test_filter_test_limits_what_each_subscription_has_to_parse(broker):
+    array = json.dumps([0] * 3_000)
+    sample = {"attributes": {"a": array, "b": array}, "attribute_types": {"a": "String.Array"}}
+    call(broker, 200, "POST", f"{TOPIC}/filter-tests", sample)
+    sample["attribute_types"]["b"] = "String.Array"
+    assert "16384 characters" in call(broker, 422, "POST", f"{TOPIC}/filter-tests", sample)["detail"]
+
+
 def test_queue_policy_holds_messages_until_it_allows_their_topic(broker):
     call(broker, 200, "PATCH", QUEUE, {"policy": allow("sports")})
     publish(broker, "red")
