@@ -20,6 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::clock::Clock as _;
+use tertulia_base::env::run_cpu_bound;
 use tertulia_base::format::FormatLevel;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{Generation, LinkId, SubscriptionId};
@@ -170,12 +171,14 @@ impl LinkMover {
                 break;
             }
             let rest = pending.split_off(payloads.len());
-            let Batch { copies, rejected, filtered } = self.build_batch(
-                link,
-                &cell,
-                pending.into_iter().zip(payloads),
-                &mut blocked_groups,
-            );
+            let size = |payload: &Payload| match payload {
+                Payload::Found(message) => message.envelope.ciphertext.len(),
+                Payload::Missing | Payload::Skipped => 0,
+            };
+            let bytes = payloads.iter().map(size).sum();
+            let read = pending.into_iter().zip(payloads);
+            let build = || self.build_batch(link, &cell, read, &mut blocked_groups);
+            let Batch { copies, rejected, filtered } = run_cpu_bound(bytes, build);
             self.drop_filtered(link, &filtered).await?;
             moved.filtered += filtered.len();
             moved.count += filtered.len();
