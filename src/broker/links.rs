@@ -186,13 +186,30 @@ impl Links {
         subscriptions.iter().filter_map(to_link).collect()
     }
 
-    /// Returns whether a link from a subscription may still move messages or dead letters. This node
-    /// may have missed the lockout of its owner, or a change of policy [CachedRecordsExpire].
+    /// Returns whether a link may still move messages or dead letters. This node may have missed the
+    /// lockout of its owner, or a change of policy [CachedRecordsExpire].
     async fn is_approved(&self, link: &Link) -> bool {
+        if let Provenance::DeadLetter(source) = &link.provenance
+            && !self.confirm_redrive_policy(source, link.target.generation).await
+        {
+            return false;
+        }
         let found = self.catalog.subscription_by_generation(Generation(link.reader.0));
         let Some((key, record)) = found else { return true };
         let Some(work) = record.value.work(WorkKind::Link) else { return true };
         self.access.confirm_approved(work).await && self.confirm_policies(link, key, &record).await
+    }
+
+    /// Refreshes the record of a dead-letter queue. Returns whether that succeeded and the queue
+    /// still allows the source.
+    async fn confirm_redrive_policy(&self, source: &str, target: Generation) -> bool {
+        let Some((key, _)) = self.catalog.stream_by_generation(target) else { return false };
+        if self.records.refresh(&[key]).await.is_err() {
+            return false;
+        }
+        let record = self.catalog.stream_record(target);
+        let queue = record.as_ref().and_then(|it| it.queue());
+        queue.is_some_and(|it| it.config.allows_dead_letters_of(source))
     }
 
     /// Refreshes the policies of a subscription and of its queue. Returns whether that succeeded
