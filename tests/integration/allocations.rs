@@ -27,9 +27,9 @@ type Cost = [u64; 2];
 /// acknowledgment. The first row has about 10% of slack, and the second has more because it overlaps
 /// more background work. One more copy of the body would exceed the last row.
 const BUDGETS: [(usize, usize, [Cost; 2]); 3] = [
-    (1, 1_024, [[255, 128_000], [350, 148_000]]),
-    (100, 1_024, [[40, 54_000], [37, 41_000]]),
-    (1, 65_536, [[335, 2_015_000], [360, 440_000]]),
+    (1, 1_024, [[168, 92_000], [220, 108_000]]),
+    (100, 1_024, [[30, 47_000], [28, 33_000]]),
+    (1, 65_536, [[245, 1_390_000], [240, 410_000]]),
 ];
 
 struct SingleThread;
