@@ -31,6 +31,9 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(8), Duration::from_m
 const PREEMPTED_ROUND_TRIPS: u32 = 6;
 const PREEMPTED_PAUSE_MAX: Duration = Duration::from_secs(1);
 
+/// The versions that a deletion takes at least: one to seal the record, and one to free it.
+const DELETION_VERSIONS: u64 = 2;
+
 pub(super) enum RoundResult<T> {
     Done(T),
     /// An acceptor has promised a higher ballot.
@@ -119,8 +122,27 @@ pub(super) fn to_outcome(
     }
     // Only one record is decided per version, so if this one has the proposed version, the proposal
     // lost.
-    let may_have_won = was_proposed && record.version > proposal.record.version;
+    let may_have_won = was_proposed
+        && record.version > proposal.record.version
+        && may_follow(&record, proposal.record);
     Outcome::Lost { record, may_have_won }
+}
+
+/// Returns whether `later` can have been decided after `earlier`. A queue, topic or subscription is
+/// sealed and then freed before its name is reused, so the next two versions have its generation.
+/// The loser of two concurrent creations thus knows that it lost, even if the winner's record has
+/// been updated since, as that of a new subscription always is.
+fn may_follow(later: &Record, earlier: &Record) -> bool {
+    let is_sealed_before_reuse = match (&earlier.value, &later.value) {
+        (Value::Queue(_), Value::Queue(_)) | (Value::Topic(_), Value::Topic(_)) => true,
+        // A subscription to a deleted topic is replaced in one step.
+        (Value::Subscription(old), Value::Subscription(new)) => old.topic == new.topic,
+        _ => false,
+    };
+    !is_sealed_before_reuse
+        || earlier.state != RecordState::Live
+        || later.generation == earlier.generation
+        || later.version > earlier.version + DELETION_VERSIONS
 }
 
 impl AcceptorClient {

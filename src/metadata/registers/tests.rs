@@ -15,6 +15,7 @@ use tertulia_protocol::settings::QueueConfig;
 use tertulia_protocol::settings::{SubscriptionConfig, TopicConfig};
 use tertulia_store::{Row, RowOp, Store, Table};
 
+mod outcomes;
 mod subscriptions;
 
 const NODE: NodeId = NodeId(1);
