@@ -179,7 +179,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Messages cannot be moved to a linked queue or dead-letter queue."
-          next_step: The nodes' logs name the source and the reason, such as a full queue, a quota or a full disk. So does its `status_detail`.
+          next_step: The nodes' logs name the source and the reason, such as a full queue, a quota or a suspension. So does its `status_detail`.
           runbook: docs/alerts.md#tertulialinkblocked
 
       - alert: TertuliaMessagesExpired

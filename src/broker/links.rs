@@ -6,6 +6,7 @@
 //! checked on every forward.
 
 pub(crate) mod blocked;
+mod suspended;
 
 use crate::BrokerDeps;
 use crate::access::Access;
@@ -17,6 +18,7 @@ use blocked::{BlockCause, Blockage, Blockages, BlockedLinks, LinkKey};
 use futures_util::future::{FutureExt as _, join_all};
 use sha2::{Digest as _, Sha256};
 use std::sync::Arc;
+use suspended::SuspendedLinks;
 use tertulia_base::boxed;
 use tertulia_base::env::{Clock, Rng};
 use tertulia_base::ids::{Generation, LinkId, SubscriptionId};
@@ -114,6 +116,7 @@ pub struct Links {
     rng: Arc<dyn Rng>,
     stopping: CancellationToken,
     blocked_links: Arc<BlockedLinks>,
+    suspended_links: SuspendedLinks,
 }
 
 impl Links {
@@ -146,6 +149,7 @@ impl Links {
             rng: deps.rng.clone(),
             stopping: deps.stopping.clone(),
             blocked_links,
+            suspended_links: SuspendedLinks::default(),
         }
     }
 
@@ -161,10 +165,11 @@ impl Links {
         let subscription = record.subscription()?;
         let target = subscription.deliver_to.as_ref()?;
         let (topic_name, _) = key_name(key).split_once('/')?;
-        let is_inactive = subscription.phase != Phase::Active
-            || subscription.config.paused
-            || self.lookup.suspension_reason(topic_name, topic, subscription).is_some();
-        if is_inactive {
+        if subscription.phase != Phase::Active || subscription.config.paused {
+            return None;
+        }
+        if let Some(reason) = self.lookup.suspension_reason(topic_name, topic, subscription) {
+            self.record_suspension(key, record.generation, topic_record.generation, reason);
             return None;
         }
         let queue_record = self.catalog.stream_record(target.generation)?;
@@ -349,9 +354,9 @@ impl Links {
         }
     }
 
-    /// Returns the number of links that this node reports as blocked.
+    /// Returns the number of links that this node reports as blocked or suspended.
     pub(crate) fn count_blocked(&self) -> usize {
-        self.blocked_links.count()
+        self.blocked_links.count() + self.count_suspended()
     }
 
     /// Forgets the blocked links of a stream that this node no longer dispatches.

@@ -108,7 +108,10 @@ def test_queue_policy_holds_messages_until_it_allows_their_topic(broker):
     publish(broker, "red")
     link = call(broker, 200, "GET", LINK)
     assert (link["status"], link["stats"]["ready"], receive(broker, QUEUE)) == ("suspended", 1, [])
+    assert broker.metric_sum("tertulia_links_blocked") == 1
+    wait_until("the reason is logged", lambda: "policy does not allow this topic" in broker.log())
     cli(broker, "queue", "update", "inbox", "--policy", allow("ne*"))
+    assert broker.metric_sum("tertulia_links_blocked") == 0
     assert delivered(broker) == ["red0"]
 
 

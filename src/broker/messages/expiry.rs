@@ -44,6 +44,7 @@ struct Failure {
 struct MaintenanceTask {
     maintainer: Arc<Maintainer>,
     health: watch::Receiver<ClusterHealth>,
+    changes: watch::Receiver<u64>,
     scan_at: Instant,
     cursor: Option<(Kind, Vec<u8>)>,
     /// Each scan retries these streams, so an entry is eventually removed or reported.
@@ -103,6 +104,7 @@ impl Task for MaintenanceTask {
             () = self.maintainer.coordinator.replica().maintenance_queue().signal.notified() => {}
             // This node may have become the dispatcher of messages that were left unforwarded.
             () = changed(&mut self.health) => self.maintainer.links.schedule_linked_topics(),
+            () = changed(&mut self.changes) => self.maintainer.links.check_suspended_links(),
         }
     }
 }
@@ -139,6 +141,7 @@ impl Maintainer {
             MaintenanceTask {
                 maintainer: self.clone(),
                 health: self.coordinator.peers().health().subscribe(),
+                changes: self.catalog.watch_changes(),
                 scan_at: Instant::now(),
                 cursor: None,
                 failures: BTreeMap::new(),

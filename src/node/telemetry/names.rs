@@ -183,7 +183,7 @@ pub const METRICS: &[Metric] = &[
     metric("tertulia_move_tasks_failed_total", Counter, Count, &[],
         "Total number of move tasks that failed on this node."),
     metric("tertulia_links_blocked", Gauge, Count, &[],
-        "Number of links that cannot move their messages to a target queue or dead-letter queue. Each is counted by one node."),
+        "Number of links that are suspended or cannot move their messages to a target queue or dead-letter queue. Each is counted by one node."),
     metric("tertulia_link_loops_total", Counter, Count, &[],
         "Total number of messages not forwarded to a target queue because they reached the hop limit."),
     metric("tertulia_messages_expired_total", Counter, Count, &[],
