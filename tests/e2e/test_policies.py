@@ -115,6 +115,15 @@ def test_queue_policy_holds_messages_until_it_allows_their_topic(broker):
     assert delivered(broker) == ["red0"]
 
 
+def test_link_resumes_without_waiting_for_the_periodic_scan(broker):
+    """The scan visits a topic every ten seconds, so it cannot end both of two consecutive polls."""
+    for _ in range(2):
+        call(broker, 200, "PATCH", QUEUE, {"policy": allow("sports")})
+        publish(broker, "red")
+        call(broker, 200, "PATCH", QUEUE, {"policy": allow("news")})
+        assert bodies(receive(broker, QUEUE, wait_seconds=5, auto_ack=True)) == ["red0"]
+
+
 def test_redrive_allow_policy_applies_to_new_and_existing_sources(broker):
     route = {"dead_letter_queue": "inbox"}
     call(broker, 201, "PUT", "queues/jobs", route | {"max_failures": 1})

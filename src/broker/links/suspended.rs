@@ -34,9 +34,16 @@ impl Links {
         links.len()
     }
 
-    /// Forgets the links that are no longer suspended.
+    /// Forgets the links that are no longer suspended, and runs them. The dispatcher may not know
+    /// yet that they were suspended, so this node does not leave that to it [CoordinatorsRunLinks].
     pub(crate) fn check_suspended_links(&self) {
-        self.suspended_links.lock().retain(|link, _| self.is_suspended(*link));
+        self.suspended_links.lock().retain(|link, topic| {
+            let is_suspended = self.is_suspended(*link);
+            if !is_suspended {
+                self.coordinator.replica().maintenance_queue().push_published(*topic);
+            }
+            is_suspended
+        });
     }
 
     /// Returns whether a subscription is live and not paused, but suspended.
