@@ -103,8 +103,8 @@ export const MESSAGES_TEXTS = {
     "Esta cola ya no acepta mensajes y se eliminará cuando esté vacía.",
   ],
   "warning.suspended": [
-    "Delivery is suspended until the subscription's creator regains access or an administrator resumes it.",
-    "La entrega está suspendida hasta que su creador recupere el acceso o un administrador la reanude.",
+    "This subscription is suspended, so it delivers no messages.",
+    "Esta suscripción está suspendida, así que no entrega mensajes.",
   ],
   "subscription.blocked": ["Blocked", "Bloqueada"],
   "warning.linkBlocked": [

@@ -49,7 +49,7 @@ def test_stale_subscription(admin_tab, api):
 
 
 def test_blocked_link(admin_tab, api):
-    """The queue is full, and one message is too large for it."""
+    """The queue is full, and one message is too large for it. Then its policy suspends the link."""
     link = "topics/uploads/subscriptions/link"
     api("PUT", "topics/uploads", {})
     api("PUT", "queues/tiny", {"max_bytes": 10, "max_message_bytes": 5})
@@ -67,6 +67,11 @@ def test_blocked_link(admin_tab, api):
     assert api("GET", link)["stats"]["dead"] == 0
     admin_tab.go("topics/uploads", "uploads")
     admin_tab.expect_text("Blocked")
+    statement = {"Effect": "Allow", "Principal": "*", "Action": "sqs:SendMessage", "Resource": "arn:aws:sqs:*:*:tiny",
+                 "Condition": {"ArnLike": {"aws:SourceArn": "arn:aws:sns:*:*:other"}}}
+    api("PATCH", "queues/tiny", {"policy": json.dumps({"Statement": statement})})
+    admin_tab.go(link, "link")
+    admin_tab.expect_text("add the topic to the policy", "is suspended, so it delivers no messages")
     admin_tab.go("topics", "Topics")
     for path in "topics/uploads", "queues/tiny":
         api("DELETE", f"{path}?messages=discard")
