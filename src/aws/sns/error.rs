@@ -45,7 +45,7 @@ pub(crate) fn translate(error: AwsError) -> AwsError {
 
 /// Converts an error of `CreateTopic`.
 pub(super) fn from_create_topic(error: BrokerError) -> AwsError {
-    let converted = AwsError::from(error.clone());
+    let converted = AwsError::from(error.clone().with_aws_remedy());
     match error {
         BrokerError::ConfigConflict(differences) => conflict(converted, "Topic", &differences),
         BrokerError::Owner(_) => denied(converted),

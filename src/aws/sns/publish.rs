@@ -13,7 +13,7 @@ use serde_json::Value;
 use tertulia_base::env::run_cpu_bound;
 use tertulia_base::limits::{ATTRIBUTES_MAX, SUBJECT_CHARS_MAX};
 use tertulia_broker::{Content, Due, Durability, Entry, OutgoingMessage, SendStatus};
-use tertulia_protocol::record::Topic;
+use tertulia_protocol::record::{Permission, Topic};
 
 /// The maximum size of a message or a batch, unless the topic's limit was raised through `/v1`.
 pub(super) const MESSAGE_BYTES_MAX: i32 = 256 << 10;
@@ -53,7 +53,7 @@ pub(super) async fn publish(call: &Call<'_>, request: Message) -> Result<Message
         (None, Some(arn)) => parse_topic(call, "TargetArn", arn)?,
         _ => return Err(AwsError::invalid_parameter("set exactly one of TopicArn and TargetArn")),
     };
-    let topic = call.broker.objects.get_topic(call.caller, name).await?;
+    let topic = call.broker.objects.get_topic_for(call.caller, name, Permission::Publish).await?;
     let message = request.prepare(call, &topic)?;
     let status = store(call, &topic.name, vec![message]).await?.pop();
     MessageIds::new(status, is_fifo(&topic.name))
@@ -64,7 +64,7 @@ pub(super) async fn publish_batch(
     request: BatchRequest,
 ) -> Result<Value, AwsError> {
     let name = parse_topic(call, "TopicArn", &request.topic_arn)?;
-    let topic = call.broker.objects.get_topic(call.caller, name).await?;
+    let topic = call.broker.objects.get_topic_for(call.caller, name, Permission::Publish).await?;
     let entries = request.publish_batch_request_entries;
     batch::check_ids(entries.iter().map(|entry| entry.id.as_str()))?;
     let mut ids = Vec::new();

@@ -11,7 +11,7 @@ use crate::sqs;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tertulia_broker::{BrokerError, DeliveryChange, Entry, FieldViolation, SubscriptionChange};
-use tertulia_protocol::record::Subscription;
+use tertulia_protocol::record::{Permission, Subscription};
 use tertulia_protocol::settings::Ordering;
 
 /// `ReturnSubscriptionArn` makes no difference, because a subscription needs no confirmation.
@@ -34,7 +34,7 @@ pub(super) async fn subscribe(
         Some(queue) => names::audit_subscription(call, topic, &subscription_name(queue)),
         None => call.ctx.audit.set_object("topic", topic),
     }
-    call.broker.objects.get_topic(call.caller, topic).await?;
+    call.broker.objects.get_topic_for(call.caller, topic, Permission::Subscribe).await?;
     if !request.protocol.eq_ignore_ascii_case("sqs") {
         return Err(AwsError::invalid_parameter(
             "the only supported Protocol is `sqs`; subscribe a queue instead",
@@ -48,7 +48,7 @@ pub(super) async fn subscribe(
         deliver_to: Some(queue.to_owned()),
         ..SubscriptionChange::default()
     };
-    let target = call.broker.objects.get_queue(call.caller, queue).await;
+    let target = call.broker.objects.get_queue_for(call.caller, queue, Permission::Send).await;
     if sqs::is_fifo(&target.map_err(error::from_subscribe)?.value.config) && !is_fifo(topic) {
         return Err(AwsError::invalid_parameter(
             "Endpoint is a FIFO queue, which cannot subscribe to a standard SNS topic; use a \

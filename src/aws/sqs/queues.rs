@@ -54,7 +54,8 @@ pub(super) async fn create_queue(
     let defaults = queue_attributes::defaults(is_fifo);
     let tags = request.tags.unwrap_or_default();
     let declaration = QueueDeclaration { change, defaults, tags, owner: None };
-    call.broker.objects.declare_queue(call.caller, name, declaration).await.map_err(translate)?;
+    let result = call.broker.objects.declare_queue(call.caller, name, declaration).await;
+    result.map_err(|error| translate(error.with_aws_remedy()))?;
     Ok(QueueUrlResponse { queue_url: call.queue_url(name) })
 }
 

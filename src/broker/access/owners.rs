@@ -16,6 +16,25 @@ const UNEXPECTED_OWNER: &str = "the request or its API key names another owner, 
 const NOT_SHARED: &str = "choose another name, or ask its owner for the `manage` permission";
 const UNNAMED_OWNER: &str = "if you trust that user, pass its name as `owner` or use an API key \
                              that is bound to it, and otherwise choose another name";
+const NO_PERMISSION: &str = "choose another name, or ask its owner for any permission on it";
+const NOT_RESERVED: &str = "if you trust that user, ask an administrator to reserve the name for \
+                            them, and otherwise choose another name";
+
+impl BrokerError {
+    /// Adapts the remedy for a failed declaration to SQS and SNS. They have no `owner` parameter,
+    /// and `CreateTopic` does not require `manage`.
+    #[must_use]
+    pub fn with_aws_remedy(mut self) -> Self {
+        if let Self::Owner(OwnerError::Taken { kind, remedy, .. }) = &mut self {
+            *remedy = match *remedy {
+                UNNAMED_OWNER => NOT_RESERVED,
+                NOT_SHARED if *kind == Topic::KIND_NAME => NO_PERMISSION,
+                other => other,
+            };
+        }
+        self
+    }
+}
 
 impl Caller {
     /// Returns the user to whose queues and topics the caller's API key is bound, if it is.

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use tertulia_base::ids::Generation;
 use tertulia_metadata::Catalog;
 use tertulia_protocol::op;
-use tertulia_protocol::record::{Record, RecordKey, RecordState, Topic, Value};
+use tertulia_protocol::record::{Permission, Record, RecordKey, RecordState, Topic, Value};
 use tertulia_replication::quorum::coordinator::{Coordinator, StreamRef};
 
 /// Finds queues, topics, subscriptions and their streams. It changes nothing.
@@ -61,6 +61,21 @@ impl Lookup {
     ) -> BrokerResult<Entry<T>> {
         let authorize =
             |_: &Record, object: &T| self.access.require_any_permission(caller, name, object);
+        let (key, record) = self.find_object(caller, name, authorize).await?;
+        to_entry(&key, record)
+    }
+
+    /// Like [`Self::get_object`], but the error for a caller without access names `permission`.
+    pub(crate) async fn get_object_for<T: Object>(
+        &self,
+        caller: &Caller,
+        name: &str,
+        permission: Permission,
+    ) -> BrokerResult<Entry<T>> {
+        let authorize = |_: &Record, object: &T| {
+            let result = self.access.require_any_permission(caller, name, object);
+            result.or_else(|_| self.access.require(caller, name, object, permission))
+        };
         let (key, record) = self.find_object(caller, name, authorize).await?;
         to_entry(&key, record)
     }

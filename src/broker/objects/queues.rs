@@ -119,6 +119,20 @@ impl Objects {
         self.lookup.get_object(caller, name).await
     }
 
+    /// Like [`Self::get_queue`], but an error names the permission that the caller will need next.
+    ///
+    /// # Errors
+    /// Same as [`Self::get_queue`].
+    #[boxed]
+    pub async fn get_queue_for(
+        &self,
+        caller: &Caller,
+        name: &str,
+        permission: Permission,
+    ) -> BrokerResult<Entry<Queue>> {
+        self.lookup.get_object_for(caller, name, permission).await
+    }
+
     /// Lists the queues on which the caller has any permission, sorted by name. `owner` (a username
     /// or `me`) restricts the list to one owner; an unknown owner yields an empty list.
     ///

@@ -105,6 +105,20 @@ impl Objects {
         self.lookup.get_object(caller, name).await
     }
 
+    /// Like [`Self::get_topic`], but an error names the permission that the caller will need next.
+    ///
+    /// # Errors
+    /// Same as [`Self::get_topic`].
+    #[boxed]
+    pub async fn get_topic_for(
+        &self,
+        caller: &Caller,
+        name: &str,
+        permission: Permission,
+    ) -> BrokerResult<Entry<Topic>> {
+        self.lookup.get_object_for(caller, name, permission).await
+    }
+
     /// Lists the topics on which the caller has any permission, sorted by name. `owner` (a username
     /// or `me`) restricts the list to one owner; an unknown owner yields an empty list.
     ///

@@ -115,6 +115,26 @@ def test_declaring_another_users_topic_requires_trust(node, owner):
             client.create_topic(Name=f"{name}-new")
 
 
+def test_errors_name_a_remedy_that_works(node, owner):
+    def message(action, **request):
+        with pytest.raises(ClientError) as caught:
+            action(**request)
+        return caught.value.response["Error"]["Message"]
+    name = unique_name("team")
+    topic = {"TopicArn": owner.create_topic(Name=name)["TopicArn"]}
+    endpoint = {"Protocol": "sqs", "Endpoint": queue_arn(name)}
+    put(node, "olga", f"queues/{name}")
+    bob = connect(node, "bob")
+    assert "the `publish` permission" in message(bob.publish, **topic, Message="a")
+    assert "the `subscribe` permission" in message(bob.subscribe, **topic, **endpoint)
+    assert "for any permission" in message(bob.create_topic, Name=name)
+    put(node, "olga", f"topics/{name}/grants/bob", permissions=["subscribe"])
+    assert "the `send` permission" in message(bob.subscribe, **topic, **endpoint)
+    assert "reserve the name" in message(bob.create_topic, Name=name)
+    put(node, "olga", f"queues/{name}/grants/bob", permissions=["manage"])
+    assert "reserve the name" in message(boto_client(node, create_key(node, "bob")).create_queue, QueueName=name)
+
+
 def test_subscribing_another_users_queue_requires_manage(node, owner):
     name = unique_name("topic")
     request = {"TopicArn": owner.create_topic(Name=name)["TopicArn"]} | new_endpoint(node, "bob")
