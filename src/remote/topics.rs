@@ -42,6 +42,8 @@ const SUBSCRIPTION_COLUMNS: &[Column] = &[
     ("ROUTING KEY", "/config/filter/routing_key"),
     ("ATTRIBUTES", "/config/filter/attributes"),
     ("DELIVERS TO", "/config/deliver_to"),
+    // Last, because it can be long.
+    ("FILTER POLICY", "/config/filter_policy"),
 ];
 const SUBSCRIPTION_FIELDS: &[&str] = &[
     "topic",

@@ -91,6 +91,7 @@ def test_message_that_is_too_costly_to_match_is_kept_as_a_dead_letter(broker):
     publish(broker, "red", body=body)
     wait_for_value("it is dead", lambda: call(broker, 200, "GET", LINK)["stats"]["dead"], 1)
     call(broker, 200, "PATCH", LINK, {"filter_policy": '{"k": ["a"]}'})
+    assert '{"k": ["a"]}' in cli(broker, "subscription", "list", "news")
     cli(broker, "redrive", "news/link")
     assert delivered(broker) == [body]
 
