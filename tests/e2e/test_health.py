@@ -5,14 +5,12 @@ Needs HAProxy and openssl. The tests marked `root` mount small disks in a privat
 
 import collections
 import contextlib
-import ctypes
 import json
 import os
 import re
 import shutil
 import socket
 import subprocess
-import tempfile
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -20,10 +18,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from harness import MIB, NETWORK_ERRORS, PASSWORD, ROOT, Client, basic_auth, wait_until
+from harness.disks import fill_disk, mount
 from harness.load import memory_limit_wrapper
 
 RESTART_ROUNDS = 10
-CLONE_NEWNS = 0x20000
 
 
 def add_admin_and_queue(node):
@@ -53,24 +51,8 @@ def nodes(cluster):
 
 @pytest.fixture
 def disk(sandbox):
-    """A small file system. It is mounted in a private namespace, so it cannot outlive a test process that is killed."""
-    assert ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNS) == 0, os.strerror(ctypes.get_errno())
-    subprocess.run(["mount", "--make-rprivate", "/"], check=True)
-    path = sandbox.directory / "disk"
-    path.mkdir()
-    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=400m,nr_inodes=64", "tmpfs", path], check=True)
-    yield path
-    subprocess.run(["umount", "--lazy", path], check=True)
-
-
-def fill_disk(directory, free_bytes=0):
-    """Fills a disk until only `free_bytes` are free. If that is 0, also uses up the inodes."""
-    with contextlib.suppress(OSError), open(f"{directory}/filler", "ab", 0) as filler:
-        while (free := shutil.disk_usage(directory).free) > free_bytes:
-            filler.write(bytes(min(free - free_bytes, MIB)))
-    with contextlib.suppress(OSError):
-        while not free_bytes:
-            os.close(tempfile.mkstemp(dir=directory)[0])
+    """A small file system."""
+    return mount(sandbox, "-t", "tmpfs", "-o", "size=400m,nr_inodes=64", "tmpfs")
 
 
 @pytest.mark.root

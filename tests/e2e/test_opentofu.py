@@ -10,8 +10,8 @@ import re
 import pytest
 
 from harness import ROOT
+from harness.haproxy import HAProxy
 from sqs.helpers import boto_client, client_environment, create_key
-from sqs.test_clients import start_haproxy
 from sqs.test_guide import example
 
 TOOLS = ROOT / "target/e2e/opentofu"
@@ -23,7 +23,7 @@ TIMEOUT_SECONDS = 600
 def test_configuration_applies_without_drift(sandbox, cluster, tripwire):
     node = cluster.nodes[0]
     key = create_key(node)
-    env = client_environment(node, key, start_haproxy(sandbox, cluster.nodes), sandbox.directory) | tripwire
+    env = client_environment(node, key, HAProxy(sandbox, cluster.nodes).url, sandbox.directory) | tripwire
     sns, sqs = (boto_client(node, key, attempts=5, service=service) for service in ("sns", "sqs"))
     # With an override, OpenTofu needs neither `init` nor a registry.
     [provider] = TOOLS.glob("plugins/*/hashicorp/aws/*/*")

@@ -15,6 +15,12 @@ START_TIMEOUT_SECONDS = 60
 STOP_TIMEOUT_SECONDS = 20
 
 
+def process_memory(process, field="VmRSS"):
+    """Returns a field of a running process's status in bytes."""
+    status = Path(f"/proc/{process.pid}/status").read_text()
+    return int(re.search(rf"{field}:\s*(\d+)", status)[1]) * 1024
+
+
 class Node:
     """A node that can be stopped and restarted. Create it with `Sandbox.node`.
 
@@ -139,8 +145,7 @@ class Node:
 
     def memory(self, field="VmRSS"):
         """Returns the resident memory in bytes, or its peak if `field` is `VmHWM`."""
-        status = Path(f"/proc/{self.process.pid}/status").read_text()
-        return int(re.search(rf"{field}:\s*(\d+)", status)[1]) * 1024
+        return process_memory(self.process, field)
 
     def store_bytes(self):
         """Returns the disk space allocated to the store, excluding the ballast file."""

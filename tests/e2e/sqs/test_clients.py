@@ -6,14 +6,14 @@ handles messages. It appends each number to `QUEUE.sent` once the send has succe
 deletes the message. The programs leave all retries to their libraries.
 """
 
-import re
 import shutil
 import sys
 from pathlib import Path
 
 import pytest
 
-from harness import ROOT, wait_until
+from harness import wait_until
+from harness.haproxy import HAProxy
 
 from .helpers import boto_client, client_environment, create_key, prepare_libraries, queue_name, unique_name
 
@@ -27,18 +27,6 @@ GROUP_COUNT = 3
 # The number of messages that pass through each queue before the kill, and again after it.
 MESSAGES_PER_PHASE = 15
 TIMEOUT_SECONDS = 120
-
-
-def start_haproxy(sandbox, active, backups=()):
-    """Starts HAProxy with docker/haproxy.cfg, except that it uses `backups` only if no `active` node is up. Returns its URL."""
-    port = sandbox.allocate_ports()
-    config = (ROOT / "docker/haproxy.cfg").read_text().replace("/trust/ca.pem", str(active[0].ca_file))
-    config = re.sub(r"(?m)^ +server .*\n", "", config).replace(":7400", f"127.0.0.1:{port}") + "    option allbackups\n"
-    for node in *active, *backups:
-        config += f"    server {node.name} 127.0.0.1:{node.port}{'' if node in active else ' backup'}\n"
-    (sandbox.directory / "haproxy.cfg").write_text(config)
-    sandbox.spawn("haproxy", ["haproxy", "-f", "haproxy.cfg"])
-    return f"https://localhost:{port}"
 
 
 def create_dispatched_queue(node, sqs, prefix, fifo):
@@ -74,7 +62,7 @@ def is_empty(sqs, queue):
 def test_clients_lose_nothing_and_keep_order_when_a_node_is_killed(sandbox, node_modules, tripwire):
     victim, *survivors = sandbox.cluster(LOG__LEVEL="warn").start().nodes
     victim.register("alice", retry_interval=0.2)
-    endpoint, key = start_haproxy(sandbox, [victim], survivors), create_key(victim)
+    endpoint, key = HAProxy(sandbox, [victim], survivors).url, create_key(victim)
     sqs = boto_client(victim, key, endpoint, attempts=20)
     directory, env = prepare_application(sandbox, node_modules, victim, key, endpoint)
     queues, producers, consumers = [], {}, {}

@@ -15,9 +15,10 @@ from pathlib import Path
 import pytest
 
 from harness import wait_until
+from harness.haproxy import HAProxy
 
 from .helpers import boto_client, client_environment, create_key
-from .test_clients import is_empty, read_numbers, start_haproxy
+from .test_clients import is_empty, read_numbers
 
 PLAN = {
     "colors": ["red", "blue"], "groups": 3, "interval": 0.1, "visibility": 3, "receives": 5,
@@ -111,7 +112,7 @@ def test_clients_get_exactly_the_matching_messages_when_a_node_is_killed(sandbox
     client = nodes[0].register("alice", retry_interval=0.2)
     by_id = {node.client("alice", retry_interval=0.2).expect(200, "GET", "/v1/cluster")["node"]: node for node in nodes}
     key = create_key(nodes[0])
-    endpoint = start_haproxy(sandbox, nodes)
+    endpoint = HAProxy(sandbox, nodes).url
     sqs = boto_client(nodes[0], key, endpoint, attempts=20)
     env = client_environment(nodes[0], key, endpoint, sandbox.directory) | tripwire
 
