@@ -51,4 +51,5 @@ jobs:
           path: |
             target/ci/full/*.log
             target/ci/full/rounds
+            target/ci/full/soak
             tests/fuzz/artifacts
