@@ -82,6 +82,8 @@ def snapshot(directory):
 class Load:
     """Runs a producer and consumer on each node. They never retry, so every failed request is in `failures`."""
 
+    PAUSE_SECONDS = 0.05
+
     def __init__(self, nodes):
         self.sent, self.received, self.failures = set(), set(), []
         self._numbers, self._pool, self._workers = itertools.count(), concurrent.futures.ThreadPoolExecutor(len(nodes)), {}
@@ -102,16 +104,19 @@ class Load:
 
     def _work(self, node, stopped, has_worked):
         with contextlib.closing(node.client("alice", keep_alive=True, timeout=30)) as client:
-            while not stopped.wait(0.05):
+            while not stopped.wait(self.PAUSE_SECONDS):
                 try:
-                    for queue in QUEUES:
-                        body = f"{queue}/{next(self._numbers)}"
-                        client.expect(201, "POST", f"{queue}/messages", {"messages": [{"body": body}]})
-                        self.sent.add(body)
-                    self.consume(client, LIVE)
+                    self.step(client, next(self._numbers))
                     has_worked.set()
                 except (AssertionError, *NETWORK_ERRORS) as error:
                     self.failures.append(f"{node.name}: {error!r}")
+
+    def step(self, client, number):
+        for queue in QUEUES:
+            body = f"{queue}/{number}"
+            client.expect(201, "POST", f"{queue}/messages", {"messages": [{"body": body}]})
+            self.sent.add(body)
+        self.consume(client, LIVE)
 
     def consume(self, client, queue):
         if messages := client.expect(200, "POST", f"{queue}/leases", {"max_messages": 100, "lease_seconds": 15})["messages"]:
@@ -194,8 +199,13 @@ class TrackedBacklog(Backlog):
 
     def add(self, batches):
         for _ in range(batches):
-            self.bodies += [f"{self.next_batch}.{index}" for index in range(BATCH)]
+            first = self.next_batch
             self.fill(BATCH)
+            bodies = [f"{number}.{index}" for number in range(first, self.next_batch) for index in range(BATCH)]
+            self.bodies += bodies[1::2] if self.kind.has_gaps else bodies
+
+    def wait_for_size(self):
+        wait_for_value(self.target, self.size, len(self.bodies), timeout=TIMEOUT_SECONDS, interval=0.2)
 
     def browse(self):
         messages, cursor = [], ""
@@ -233,10 +243,13 @@ class TrackedBacklog(Backlog):
             # Every key is remembered, even that of a deleted message.
             batches, self.next_batch = self.next_batch, 0
             self.fill(batches * BATCH)
-        wait_for_value(self.target, self.size, len(self.bodies))
+        self.verify_messages()
+
+    def verify_messages(self):
+        self.wait_for_size()
         if self.kind.state != "ready":
             assert not self.client.expect(200, "POST", f"{self.source}/leases", {})["messages"], self.name
-        messages = self.browse() if self.name == "delayed" else self.drain()
+        messages = self.browse() if self.kind.state == "delayed" else self.drain()
         assert sorted(it["body"] for it in messages) == sorted(self.bodies), self.name
         priorities = [it.get("priority", 0) for it in messages]
         assert priorities == sorted(priorities, reverse=True)
@@ -252,7 +265,7 @@ def test_paged_backlogs_can_be_changed_during_a_rollback(sandbox, old, new):
     """The old binary creates the node, which keeps that format level. It may therefore be any release from 0.2.0 on."""
     node = install(sandbox.node(), old).start()
     node.register("alice")
-    backlogs = [TrackedBacklog(name, node).create() for name, kind in KINDS.items() if not kind.has_gaps]
+    backlogs = [TrackedBacklog(name, node).create() for name in KINDS]
 
     def run_with(binary, action, is_paged):
         node.kill()
@@ -260,7 +273,7 @@ def test_paged_backlogs_can_be_changed_during_a_rollback(sandbox, old, new):
         # Load all backlogs first, so that they compete for the cache.
         for backlog in backlogs:
             backlog.connect(node)
-            wait_for_value(backlog.target, backlog.size, len(backlog.bodies))
+            backlog.wait_for_size()
         for backlog in backlogs:
             action(backlog)
         if is_paged:
