@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-pytest.register_assert_rewrite("contract", "console.helpers")
+pytest.register_assert_rewrite("contract", "console.helpers", "upgrade_features")
 
 from harness import ROOT, Sandbox, exit_on_sigterm  # noqa: E402
 
@@ -19,7 +19,7 @@ LONGEST_FIRST = [
     "console", "test_api_fuzzing", "test_generated_clients", "sdk", "test_swagger_ui", "test_security", "test_guides", "sqs",
     "test_health", "test_helm", "test_hints", "test_schedules", "test_partial_failures", "test_rotation", "test_consume",
     "test_streams", "test_webhooks", "test_backup", "test_expectations", "test_stats", "test_scheduling", "test_scripts",
-    "test_upgrade", "test_artifacts", "test_golden", "test_problems",
+    "test_upgrade_from_0_2", "test_upgrade", "test_artifacts", "test_golden", "test_problems",
 ]
 LOG_TAIL_LINES = 25
 CHROMIUM_FLAGS = [
