@@ -191,9 +191,12 @@ cargo_test() {
     cargo test --locked --no-fail-fast "$@"
 }
 
-# e2e BINARY PYTEST_ARGUMENT...
-e2e() {
+# counted_pytest COMMAND...
+counted_pytest() {
   counted '/^=+ .* in [0-9.]+s/ {
     for (i = 2; i < NF; i++) if ($i ~ /^passed/) passed += $(i - 1); else if ($i ~ /^(failed|error)/) failed += $(i - 1)
-  }' tests/e2e/run.sh --binary "$@" --durations 40
+  }' "$@"
 }
+
+# e2e BINARY PYTEST_ARGUMENT...
+e2e() { counted_pytest tests/e2e/run.sh --binary "$@" --durations 40; }
