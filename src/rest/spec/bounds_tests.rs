@@ -26,11 +26,10 @@ fn samples(constraint: Constraint, template: &Value) -> (Vec<Value>, Vec<Value>)
             (vec![text(min), text(max)], invalid)
         }
         Constraint::Line(min, max) => {
-            let invalid = ["", "a\nb", "\0", "\u{7f}", "\u{9f}"].map(Value::from);
-            (
-                vec![text(min), text(max), json!("é \u{a0}")],
-                [invalid.to_vec(), vec![text(max + 1)]].concat(),
-            )
+            let mut invalid = ["a\nb", "\0", "\u{7f}", "\u{9f}"].map(Value::from).to_vec();
+            invalid.push(text(max + 1));
+            invalid.extend(min.checked_sub(1).map(text));
+            (vec![text(min), text(max), json!("é \u{a0}")], invalid)
         }
         Constraint::RoutingKey(max) => {
             let invalid = vec![text(max + 1), json!(""), json!("a..b"), json!(".a"), json!("a.")];
