@@ -223,7 +223,7 @@ pub fn start(shared: &Rc<Shared>, seed: u64, nodes: usize) -> Vec<JoinHandle<()>
             spawn_local(retries::on_queue(session(15))),
             spawn_local(scheduling::run([50, 51, 52].map(session), nodes)),
             spawn_local(replay::run([80, 81, 82].map(session))),
-            spawn_local(tags::run([40, 41].map(session))),
+            spawn_local(tags::run("queues/tagged", [40, 41].map(session))),
             spawn_local(webhooks::run([70, 71].map(session))),
             spawn_local(credentials::run(session(33), Connection::new(shared, seed, 434, nodes))),
         ]);
@@ -233,6 +233,7 @@ pub fn start(shared: &Rc<Shared>, seed: u64, nodes: usize) -> Vec<JoinHandle<()>
             spawn_local(keys::race([5, 6, 7].map(session))),
             spawn_local(timers::run([8, 9].map(session))),
             spawn_local(order::run([10, 11].map(session))),
+            spawn_local(tags::run("topics/tagged", [42, 43].map(session))),
             spawn_local(management::manage_queue(session(13))),
             spawn_local(management::delete_topics(session(14))),
             spawn_local(retries::on_subscription(session(16))),

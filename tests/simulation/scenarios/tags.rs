@@ -1,5 +1,5 @@
-//! Two clients change the tags of one queue concurrently. A tag whose addition was acknowledged
-//! must be in every later version of the queue, until its client tries to remove it.
+//! Two clients change the tags of one queue or topic concurrently. A tag whose addition was
+//! acknowledged must be in every later version, until its client tries to remove it.
 
 use super::Session;
 use common::reply::Reply;
@@ -8,19 +8,23 @@ use serde_json::json;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 
-const QUEUE: &str = "queues/tagged";
 const ROUNDS: usize = 8;
 /// The number of rounds after which a client removes a tag.
 const LIFETIME_ROUNDS: usize = 3;
 
-pub(super) async fn run([first, second]: [Session; 2]) {
+pub(super) async fn run(path: &str, [first, second]: [Session; 2]) {
     let present = RefCell::new(BTreeSet::new());
-    tokio::join!(change_tags(first, "a", &present), change_tags(second, "b", &present));
+    tokio::join!(change_tags(first, path, "a", &present), change_tags(second, path, "b", &present));
 }
 
 /// Adds a new tag in each round and removes an old one. `present` holds the keys that must exist.
-async fn change_tags(mut session: Session, prefix: &str, present: &RefCell<BTreeSet<String>>) {
-    session.0.put(QUEUE, &json!({})).await;
+async fn change_tags(
+    mut session: Session,
+    path: &str,
+    prefix: &str,
+    present: &RefCell<BTreeSet<String>>,
+) {
+    session.0.put(path, &json!({})).await;
     for round in LIFETIME_ROUNDS..LIFETIME_ROUNDS + ROUNDS {
         if !session.is_running() {
             return;
@@ -29,12 +33,12 @@ async fn change_tags(mut session: Session, prefix: &str, present: &RefCell<BTree
         present.borrow_mut().remove(&old);
         let before = present.borrow().clone();
         let body = json!({ "set": { new.as_str(): "" }, "remove": [old] });
-        let reply = session.call(Method::PATCH, &format!("{QUEUE}/tags"), Some(body)).await;
-        if let Reply::Response(200, queue) = reply {
+        let reply = session.call(Method::PATCH, &format!("{path}/tags"), Some(body)).await;
+        if let Reply::Response(200, object) = reply {
             let mut present = present.borrow_mut();
             for key in before.intersection(&present).chain([&new]) {
-                if queue["tags"].get(key).is_none() {
-                    session.record_violation(format!("tag_lost: {key} in {}", queue["tags"]));
+                if object["tags"].get(key).is_none() {
+                    session.record_violation(format!("tag_lost: {key} in {}", object["tags"]));
                 }
             }
             present.insert(new);
