@@ -65,7 +65,7 @@ pub enum Action {
     Release {
         outcome: ReleaseOutcome,
         /// The delay before redelivery. `None` means no delay, or the backoff after a failure. It is
-        /// clamped to between 0 and the retention period.
+        /// clamped to between 0 and ten years.
         delay_seconds: Option<i32>,
     },
 }
