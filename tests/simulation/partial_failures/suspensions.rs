@@ -46,7 +46,7 @@ async fn suspend_during_partition(script: Rc<Script>, route: Route) -> TestResul
         let name = format!("q{number}");
         let queue = format!("/queues/{name}");
         script.put(0, &queue, json!({})).await?;
-        let (entrance, link, due_field) = match route {
+        let (origin, link, due_field) = match route {
             Route::Link => {
                 let topic = format!("/topics/t{number}");
                 let link = format!("{topic}/subscriptions/link");
@@ -69,7 +69,7 @@ async fn suspend_during_partition(script: Rc<Script>, route: Route) -> TestResul
         }
         let due = Instant::now() + DELAY;
         let request = json!({ "messages": [{ "body": "late", due_field: DELAY.as_secs() }] });
-        script.post(0, &format!("{entrance}/messages"), request).await?;
+        script.post(0, &format!("{origin}/messages"), request).await?;
         sleep(WARM_UP).await;
         let result = suspend_without(&script, &minority, route, &queue).await;
         if result.is_ok() {
