@@ -24,6 +24,7 @@ use super::coalescer::{
 use super::forward::Forwarder;
 use super::pacing::{Pacer, Turn};
 use crate::quorum::coordinator::{Coordinator, QuorumRequest, StreamRef};
+use crate::quorum::layout_retry::may_be_layout_error;
 use crate::quorum::peers::CallError;
 use crate::quorum::routing::Route;
 use crate::repair::Repairer;
@@ -549,8 +550,8 @@ impl Sends {
         stored
     }
 
-    /// Runs one round on the replicas. Also returns whether the round must be repeated because a
-    /// replica is in a different view.
+    /// Runs one round on the replicas. Also returns whether the round is worth repeating during a
+    /// layout change, because a replica is in a different view or has yet to catch up.
     async fn run_round(
         &self,
         stream: &StreamRef,
@@ -561,6 +562,8 @@ impl Sends {
         on_early: &mut EarlyOutcomes<'_, StoreOutcome>,
     ) -> (Vec<StoreOutcome>, bool) {
         let mut lacks_memory = false;
+        // A topic's subscriptions may be on a majority of the previous view only.
+        let mut is_catching_up = false;
         // If a replica has seen sequence numbers that this node never allocated, it would mistake
         // the next messages for duplicates. Such numbers are skipped [IgnoreUnallocatedSequences].
         let mut max_unallocated = 0;
@@ -582,6 +585,7 @@ impl Sends {
                     },
                     Ok(Response::Rejected(error)) => {
                         lacks_memory |= *error == ReplicaError::MemoryLimit;
+                        is_catching_up |= may_be_layout_error(*error);
                         tally.reject(node, *error);
                     }
                     Err(CallError::NotSent) => {
@@ -611,7 +615,7 @@ impl Sends {
         if lacks_memory && outcomes.contains(&StoreOutcome::Unknown) {
             self.replica.pause_sends(stream.generation);
         }
-        (outcomes, is_stale && !is_done)
+        (outcomes, (is_stale || is_catching_up) && !is_done)
     }
 
     async fn skip_sequences(&self, stream: &StreamRef, max_sequence: u64) {
