@@ -28,8 +28,9 @@ def test_every_text_is_translated_and_used():
     values = set(re.findall(r'"([\w-]+)"', source)) | set(re.findall(r'[`"]([\w-]+)(?=[`"])', api))
     # The values of an enum setting are labeled `SETTING.VALUE`.
     schemas = json.loads(api)["components"]["schemas"]
-    choices = {f"{name}.{value}" for name, setting in schemas["QueueConfig"]["properties"].items()
-               for part in setting.get("allOf", []) for value in schemas[part["$ref"].rpartition("/")[2]]["enum"]}
+    settings = schemas["QueueConfig"]["properties"] | schemas["SubscriptionConfig"]["properties"]
+    choices = {f"{name}.{value}" for name, setting in settings.items()
+               for part in setting.get("allOf", []) for value in schemas[part["$ref"].rpartition("/")[2]].get("enum", [])}
     for key, english, spanish in entries:
         placeholders = [set(re.findall(r"{(\w+)}", it)) for it in (english, spanish)]
         assert placeholders[0] == placeholders[1], f"{key}: the placeholders differ"

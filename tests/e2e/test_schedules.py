@@ -256,7 +256,8 @@ def test_limits_of_an_api_key_apply(nodes, kind, send):
 @pytest.mark.parametrize(("kind", "send"), KINDS)
 @pytest.mark.gate
 def test_run_now_sends_as_the_caller_and_is_not_a_tick(nodes, kind, send):
-    source = create(nodes, kind, "run", content_dedup=True)
+    source = create(nodes, kind, "run")
+    call(nodes[0], 200, "PATCH", target_of(source), {"content_dedup": True})
     node, user, path = nodes[0], f"runner-of-{kind}", f"{target_of(source)}/schedules/job"
     client = add_user(node, user)
     assert call(node, 404, "POST", f"{path}/runs")["code"] == "schedule-not-found"

@@ -121,13 +121,15 @@ def test_redrive_policy(sqs, create_queue):
     first = sqs.list_dead_letter_source_queues(QueueUrl=target, MaxResults=1)
     second = sqs.list_dead_letter_source_queues(QueueUrl=target, MaxResults=1, NextToken=first["NextToken"])
     assert first["queueUrls"] + second["queueUrls"] == sources and "NextToken" not in second
-    for policy in ("{}", redrive_policy(target, 0), redrive_policy(target, 1_001), redrive_policy("missing", 1),
+    for policy in ('{"maxReceiveCount": 1}', redrive_policy(target, 0), redrive_policy(target, 1_001), redrive_policy("missing", 1),
                    redrive_policy(sources[0], 1), redrive_policy(create_queue(fifo=True), 1)):
         with raises("InvalidParameterValue"):
             sqs.set_queue_attributes(QueueUrl=sources[0], Attributes={"RedrivePolicy": policy})
     sqs.set_queue_attributes(QueueUrl=sources[0], Attributes={"RedrivePolicy": ""})
     assert "RedrivePolicy" not in attributes(sqs, sources[0])
     assert sqs.list_dead_letter_source_queues(QueueUrl=target)["queueUrls"] == sources[1:]
+    sqs.set_queue_attributes(QueueUrl=sources[1], Attributes={"RedrivePolicy": "{}"})
+    assert "RedrivePolicy" not in attributes(sqs, sources[1])
 
 
 def test_a_dead_letter_queue_counts_its_messages_as_available(sqs, create_queue):
