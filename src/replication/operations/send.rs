@@ -380,7 +380,10 @@ impl Sends {
         let is_topic =
             replica.bounds(stream.generation).is_some_and(|(kind, _)| kind == StreamKind::Topic);
         let is_keyed = messages.iter().any(|message| message.dedup.is_some());
-        if is_topic && is_keyed && !self.confirm_subscriptions(stream, &cell).await {
+        if is_topic
+            && (is_keyed || self.coordinator.is_layout_changing(stream))
+            && !self.confirm_subscriptions(stream, &cell).await
+        {
             return Err(ReplicaError::Overloaded);
         }
         let (set_version, matched) = match is_topic {

@@ -22,10 +22,13 @@ impl Sends {
     /// This costs one round trip to the other replicas, which is shared by all callers that were
     /// already waiting.
     ///
-    /// Only keyed messages need this. A keyed message evaluated against an outdated set is rejected
+    /// Keyed messages always need this. A keyed message evaluated against an outdated set is rejected
     /// by a majority, but stays on this replica and spreads through repair. The retry is then
     /// reported as a duplicate, and a reader that joined before the first attempt never gets the
     /// message [KeyedPublishSeesAllReaders]. The retry of an unkeyed message is a new message.
+    ///
+    /// During a layout change, a healthy replica misses a set that was activated in another view,
+    /// so every publish needs this in order not to fail [OperationsFollowTheLayout].
     pub(super) async fn confirm_subscriptions(
         &self,
         stream: &StreamRef,
