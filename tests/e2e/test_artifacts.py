@@ -226,7 +226,7 @@ def test_pytest_fixture_needs_only_pip_install(sandbox, artifacts):
 
     run(*install, "tertulia")
     assert "install the tertulia-binary wheel" in run_tests()
-    assert f"Successfully installed tertulia-binary-{VERSION}" in run(*install, "tertulia[binary]")
+    assert f"Successfully installed tertulia-binary-{VERSION}" in run(*install, "tertulia-binary")
     assert "= 2 passed in" in run_tests()
     assert "cannot find missing; correct" in run_tests(TERTULIA_BINARY="missing")
 
