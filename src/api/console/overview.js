@@ -108,10 +108,26 @@ async function loadSuspendedLinks() {
   const scan = /** @type {const} */ ({ kind: "subscription", sort: "oldest_age", limit: SCAN_ROWS });
   const { items } = await call("get", "/v1/stats", { query: scan });
   const topics = [...new Set(items.map(({ name }) => name.split("/")[0] ?? ""))].slice(0, MAX_LINK_TOPICS);
-  const pages = await Promise.allSettled(topics.map((topic) =>
-    call("get", "/v1/topics/{topic}/subscriptions", { path: { topic }, query: { limit: MAX_LINKS_PER_TOPIC } })));
-  return pages.flatMap((page) => (page.status === "fulfilled" ? page.value.items : []))
-    .filter(({ status, config }) => status === "suspended" && config.deliver_to && !config.paused);
+  return Promise.all(topics.map(loadLinkIssues));
+}
+
+/**
+ * @param {string} topic
+ * @returns {Promise<() => Issue[]>}
+ */
+async function loadLinkIssues(topic) {
+  try {
+    const query = { limit: MAX_LINKS_PER_TOPIC };
+    const { items } = await call("get", "/v1/topics/{topic}/subscriptions", { path: { topic }, query });
+    const links = items.filter(({ status, config }) => status === "suspended" && config.deliver_to && !config.paused);
+    return () => links.map(suspendedLinkIssue);
+  } catch (error) {
+    const isOutOfReach = errorCode(error) === "forbidden" || errorCode(error)?.endsWith("not-found");
+    return () => (isOutOfReach ? [] : [{
+      kind: "unchecked", tone: "warn", name: `topics/${topic}`, title: t("issue.unchecked", { name: topic }),
+      remedy: t("remedy.unchecked"), href: `#/topics/${topic}`, link: t("open"),
+    }]);
+  }
 }
 
 /**
@@ -186,7 +202,7 @@ export function OverviewPage() {
   const loaded = useLoad(loadOverviewStats, []);
   const { cluster, totals } = state;
   const [oldest, , , largest] = loaded.data ?? [];
-  const suspended = useLoad(loadSuspendedLinks, [], DIAGNOSIS_SECONDS).data?.map(suspendedLinkIssue);
+  const suspended = useLoad(loadSuspendedLinks, [], DIAGNOSIS_SECONDS).data?.flatMap((describe) => describe());
   const suspects = findSuspects(loaded.data?.flatMap(({ items }) => items) ?? [])
     .filter((name) => !suspended?.some((issue) => issue.name === name));
   const names = suspects.slice(0, MAX_DIAGNOSES).sort();

@@ -322,6 +322,11 @@ export const COMMON_TEXTS = {
     "Check whether the subscription is suspended, or the target queue is full or was deleted.",
     "Comprueba si la suscripción está suspendida, o si la cola de destino está llena o se eliminó.",
   ],
+  "issue.unchecked": [
+    "The subscriptions of “{name}” could not be checked",
+    "No se pudieron comprobar las suscripciones de «{name}»",
+  ],
+  "remedy.unchecked": ["Open the topic to see why.", "Abre el tópico para ver el motivo."],
   "issue.unknown": ["“{name}” has old or failing messages", "«{name}» tiene mensajes antiguos o con errores"],
   "remedy.unknown": [
     "Its details could not be loaded. Open it to see why.",

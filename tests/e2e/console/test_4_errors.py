@@ -77,6 +77,11 @@ def test_blocked_link(admin_tab, api):
     admin_tab.audit("overview-suspended-link")
     api("PATCH", link, {"paused": True})
     expect(admin_tab.main).not_to_contain_text("“uploads/link” is suspended")
+    listing = "**/v1/topics/uploads/subscriptions*"
+    admin_tab.page.route(listing, lambda route: route.fulfill(status=500))
+    admin_tab.expect_text("The subscriptions of “uploads” could not be checked")
+    admin_tab.audit("overview-unchecked-topic")
+    admin_tab.page.unroute(listing)
     admin_tab.go("topics", "Topics")
     for path in "topics/uploads", "queues/tiny":
         api("DELETE", f"{path}?messages=discard")
