@@ -227,10 +227,9 @@ impl Stream {
         let mut result = Availability { subscriptions, ..Availability::default() };
         let mut budget = AVAILABLE_MAX;
         for (origin, first, last) in dots.ranges() {
-            for (mut next, last) in self.seen_between(origin, first, last) {
+            'seen: for (mut next, last) in self.seen_between(origin, first, last) {
                 for seq in self.sizes.stored_between(origin, next, last) {
                     result.settled.insert_range(origin, next, seq - 1);
-                    next = seq + 1;
                     match self.is_pending_for_any(origin.dot(seq)) {
                         true => result.pending.insert(origin.dot(seq)),
                         false => result.settled.insert(origin.dot(seq)),
@@ -239,6 +238,8 @@ impl Stream {
                     if budget == 0 {
                         return result;
                     }
+                    let Some(after) = seq.checked_add(1) else { continue 'seen };
+                    next = after;
                 }
                 result.settled.insert_range(origin, next, last);
             }
@@ -250,10 +251,11 @@ impl Stream {
     /// of origins that `dots` retires.
     pub fn unseen(&self, dots: &DotSet) -> DotSet {
         let mut unseen = DotSet::new();
-        for (origin, mut next, last) in dots.ranges().filter(|range| range.1 > 0) {
+        'ranges: for (origin, mut next, last) in dots.ranges().filter(|range| range.1 > 0) {
             for seen in self.seen_between(origin, next, last) {
                 unseen.insert_range(origin, next, seen.0 - 1);
-                next = seen.1 + 1;
+                let Some(after) = seen.1.checked_add(1) else { continue 'ranges };
+                next = after;
             }
             unseen.insert_range(origin, next, last);
         }

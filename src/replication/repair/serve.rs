@@ -13,7 +13,9 @@ use tertulia_base::limits::{FAN_OUT_ROWS_MAX, PULL_BYTES_MAX, PULL_MESSAGES_MAX}
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_protocol::op::ReplicaError;
-use tertulia_protocol::stream::{Location, MIN_DOT, Position, RepairMessage, Stream};
+use tertulia_protocol::stream::{
+    CHUNKS_PER_CALL_MAX, Location, MIN_DOT, Position, RepairMessage, Stream,
+};
 
 /// The number of positions scanned at a time for a pull. Finding a position costs as much as
 /// reading its message.
@@ -60,7 +62,9 @@ fn query_state(
     now_ms: u64,
 ) -> RepairResponse {
     match request {
-        RepairRequest::Describe(_, chunks, windows) => {
+        RepairRequest::Describe(_, chunks, windows)
+            if chunks.len().max(windows.len()) <= CHUNKS_PER_CALL_MAX =>
+        {
             RepairResponse::Description(Box::new(state.describe(&chunks, &windows)))
         }
         RepairRequest::Availability(_, dots) => {

@@ -1,6 +1,7 @@
 //! Checks the incremental hashes and the change log against full computations. The randomized tests
 //! call this between their steps.
 use super::harness::*;
+use crate::crdt::context::DotSet;
 use crate::message::envelope::Header;
 use crate::op::{ReleaseOutcome, SettleAction};
 use crate::stream::chunk_hashes::ChunkHashes;
@@ -238,4 +239,15 @@ proptest! {
             }
         }
     }
+}
+
+#[test]
+fn range_of_a_peer_may_end_at_the_highest_sequence_number() {
+    let mut replica = TestReplica::new();
+    replica.send(1);
+    let (origin, _) = replica.receive(1, 1_000, 0)[0].position.1.origin().unwrap();
+    let mut all = DotSet::new();
+    all.insert_range(origin, 1, u64::MAX);
+    replica.stream.context.insert_range(origin, 1, u64::MAX);
+    assert!(replica.stream.unseen(&all).is_empty());
 }
