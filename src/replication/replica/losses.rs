@@ -69,6 +69,10 @@ pub struct LossReport {
 }
 
 impl LossReport {
+    fn unknown(resource: String) -> Self {
+        Self { resource, loss: Loss::unknown(), corrupt: DotSet::new() }
+    }
+
     /// Returns the number of messages that are gone or corrupt.
     pub fn lost_messages(&self) -> u64 {
         self.loss.messages + self.corrupt.len()
@@ -89,8 +93,11 @@ impl LossReports {
         let from = Bound::Included(KEY_PREFIX);
         let mut reports = BTreeMap::new();
         for (key, row) in store.scan(Table::Node, from, Bound::Excluded(KEYS_END), usize::MAX)? {
-            let stream = key.last_chunk().copied().map(Generation);
-            reports.extend(stream.zip(postcard::from_bytes(&row?.bytes).ok()));
+            let Some(stream) = key.last_chunk().copied().map(Generation) else { continue };
+            // The row proves a loss, even if it does not say which.
+            let report = postcard::from_bytes(&row?.bytes)
+                .unwrap_or_else(|_| LossReport::unknown(stream.to_string()));
+            reports.insert(stream, report);
         }
         Ok(Self(Mutex::new(reports)))
     }
@@ -115,8 +122,7 @@ impl LossReports {
 
     /// Reports at startup that records may be missing, and returns the write that persists that.
     pub fn add_metadata_loss(&self) -> RowOp {
-        let resource = "metadata".to_owned();
-        let report = LossReport { resource, loss: Loss::unknown(), corrupt: DotSet::new() };
+        let report = LossReport::unknown("metadata".to_owned());
         let op = put(Table::Node, report_key(METADATA), &report);
         self.lock().insert(METADATA, report);
         op
