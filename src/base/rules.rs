@@ -253,7 +253,9 @@ rules! {
         SuspectsAreDeliveredAlone = "R61",
     }
     /// Rules for receives. A simulated cluster runs with and without the rule.
-    RECEIVES: 5 = {
+    RECEIVES: 6 = {
+        /// A replica ends a lease that a majority has replaced with a later state.
+        MajorityEndsStaleLeases = "F112",
         /// Each keyed receive of a coalesced batch gets its own grant.
         KeyedReceivesAreNotMerged = "F83",
         /// A lease of 0 seconds starts as an ordinary lease, which is shortened once a majority has
@@ -267,7 +269,7 @@ rules! {
         SkippedMessagesCountAsInFlight = "F56",
     }
     /// Rules for links and moves. A simulated cluster runs with and without the rule.
-    TRANSFERS: 7 = {
+    TRANSFERS: 8 = {
         /// A move task waits for leased messages, which a failed dispatcher may have left behind.
         MoveTasksWaitForLeases = "F55",
         /// A link pins a keyed message on a majority before it copies the message.
@@ -280,6 +282,8 @@ rules! {
         MovesStopBetweenMessages = "F46",
         /// A node that a move needs for a quorum delays an orderly stop until the batch is done.
         MovesDelayShutdown = "F108",
+        /// A move repeats a lease that it lost to a lagging replica, and supplies the payload.
+        MovesSupplyPayloads = "F114",
         /// The replica that stores a forwarded publish also delivers it to linked queues.
         CoordinatorsRunLinks = "F45",
     }
@@ -290,9 +294,11 @@ rules! {
         SendsProbeLowMemory = "F111",
     }
     /// Rules for layout changes. A simulated cluster runs with and without the rule.
-    LAYOUTS: 1 = {
+    LAYOUTS: 2 = {
         /// An operation that fails while the layout changes is repeated in the current view.
         OperationsFollowTheLayout = "F107",
+        /// A replica that rejects a release asks the other replicas whether they have recorded it.
+        RejectedReleasesAreFetched = "F113",
     }
     /// Rules for syncing records. Its unit tests run with the rule disabled.
     SYNC: 1 = {

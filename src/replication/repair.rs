@@ -26,6 +26,7 @@ pub mod schedule;
 pub(super) mod scrub;
 mod scrubber;
 mod serve;
+mod stale_leases;
 pub(super) mod wire;
 
 use super::quorum::coordinator::{Coordinator, StreamRef};
@@ -44,7 +45,6 @@ use tertulia_base::ids::{NodeId, SubscriptionId};
 use tertulia_base::limits::{PULL_BYTES_MAX, PULL_MESSAGES_MAX};
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{Dot, KeyedId};
-use tertulia_protocol::lease::LeaseState;
 use tertulia_protocol::op::{Change, ReplicaError};
 use tertulia_protocol::stream::{KeyedSummary, OrderKey, RepairMessage, SetFingerprint, Stream};
 use tertulia_store::WriteClass;
@@ -274,26 +274,6 @@ impl Repairer {
                 ((), state.merge_messages(&messages, now_ms))
             })
             .await?;
-        Ok(())
-    }
-
-    /// Ends the leases on `dots` that a peer has recorded as released or dead-lettered.
-    pub(crate) async fn fetch_releases(
-        &self,
-        cell: &Arc<StreamCell>,
-        peer: NodeId,
-        reader: SubscriptionId,
-        dots: DotSet,
-    ) -> Result<(), RepairError> {
-        let request = requests::Attempts { stream: cell.generation, reader, dots };
-        let mut attempts = self.call_peer(peer, request).await?;
-        attempts.retain(|attempt| !matches!(attempt.state, LeaseState::Leased { .. }));
-        if !attempts.is_empty() {
-            let bytes = attempts.len() * ROW_BYTES;
-            let merge =
-                |state: &mut Stream, now_ms| ((), state.merge_releases(reader, &attempts, now_ms));
-            self.replica.apply_repair(cell, WriteClass::Reserve, bytes, merge).await?;
-        }
         Ok(())
     }
 

@@ -19,6 +19,7 @@ mod lease;
 pub(super) mod load;
 mod load_slot;
 pub mod losses;
+mod missed_releases;
 pub(super) mod missing;
 mod paging;
 mod purge;
@@ -41,6 +42,7 @@ use budget::MemoryBudget;
 use cache::LoadedStreams;
 use corruption::CorruptionTracker;
 use load::LoadPermits;
+use missed_releases::MissedReleases;
 use parking_lot::Mutex;
 use repair_queue::RepairQueue;
 use rows::{ROW_BYTES, row_ops};
@@ -122,6 +124,7 @@ pub struct Replica {
     maintenance_queue: Arc<MaintenanceQueue>,
     active: Arc<ActiveCells>,
     repair_queue: RepairQueue,
+    pub(super) missed_releases: MissedReleases,
     pub(super) slots: Mutex<SlotDigests>,
     /// The number of change logs started so far.
     log_count: AtomicU64,
@@ -151,6 +154,7 @@ impl Replica {
             maintenance_queue: Arc::default(),
             active: Arc::default(),
             repair_queue: RepairQueue::default(),
+            missed_releases: MissedReleases::default(),
             slots: Mutex::default(),
             log_count: AtomicU64::new(0),
             log_entries_max: AtomicUsize::new(CHANGE_LOG_ENTRIES_MAX),
@@ -215,6 +219,11 @@ impl Replica {
     /// Returns this node's id.
     pub fn node(&self) -> NodeId {
         self.deps.node
+    }
+
+    /// Returns this node's current incarnation.
+    pub fn incarnation(&self) -> Incarnation {
+        self.deps.incarnation
     }
 
     /// Returns the durable clock for leases and retention.
@@ -496,16 +505,19 @@ impl Replica {
         op: &SettleOp,
         flush: Flush,
     ) -> Result<(Ticket, Response), ReplicaError> {
-        let cell = self.cell_for(&op.header).await?;
+        let on_rejection = |_: &ReplicaError| self.missed_releases.record(op, &[]);
+        let cell = self.cell_for(&op.header).await.inspect_err(on_rejection)?;
         let reason_bytes: usize =
             op.reasons.values().map(|ciphertext| ROW_BYTES + ciphertext.len()).sum();
         let bytes = op.items.len() * ROW_BYTES + reason_bytes;
-        let admission = self.admit(WriteClass::Reserve, bytes)?.with_flush(flush);
+        let admission =
+            self.admit(WriteClass::Reserve, bytes).inspect_err(on_rejection)?.with_flush(flush);
         let wall_ms = self.deps.hlc.wall_ms();
         let (ticket, votes) = self.decide(&cell, op.reader, |stream, now_ms| {
             let (votes, changes) = stream.settle(op, now_ms, wall_ms)?;
             Ok((self.submit(admission, cell.generation, stream, changes), votes))
         })?;
+        self.missed_releases.record(op, &votes);
         Ok((ticket, Response::Settled(votes)))
     }
 

@@ -27,6 +27,13 @@ slow_tests! {
             Err(error) if error.contains("Response(503") => Ok(()),
             other => Err(format!("expected a 503, got {other:?}")),
         };
+    h158_release_reaches_a_dispatcher_in_another_view: {
+        let run = || directed::run_with_joiners(4, 3, SECOND, release_during_growth);
+        run().and_then(|()| match without(Rule::RejectedReleasesAreFetched, run) {
+            Err(error) if error.contains("hidden") => Ok(()),
+            other => Err(format!("expected a hidden message, got {other:?}")),
+        })
+    };
     growth_from_one_node_fails_no_request: grow_with_several_seeds(1, 4);
     growth_to_nine_nodes_fails_no_request: grow_with_several_seeds(3, 9);
 }
@@ -70,6 +77,47 @@ async fn grow_under_load(script: Rc<Script>, seed: u64, members: usize) -> TestR
     let (grown, results) = tokio::join!(growth, clients);
     let failures: Vec<_> = results.into_iter().filter_map(Result::err).collect();
     if failures.is_empty() { grown } else { Err(failures.join("\n")) }
+}
+
+/// The first node has a slow disk, so it activates each layout late, and rejects releases that the
+/// other replicas accept. It must deliver these messages again long before their leases expire.
+async fn release_during_growth(script: Rc<Script>) -> TestResult {
+    const MESSAGES: usize = 100;
+    let receive_all = async |queue: &str| {
+        let request = json!({ "max_messages": MESSAGES, "lease_seconds": 29 });
+        let response = script.post(1, &format!("{queue}/leases"), request).await?;
+        TestResult::Ok(response["messages"].as_array().unwrap().clone())
+    };
+    let mut queues = Vec::new();
+    for queue in (0..8).map(|number| format!("/queues/q{number}")) {
+        script.put(1, &queue, json!({})).await?;
+        if script.replicas(&queue).await?[0] == 0 {
+            let messages = json!({ "messages": vec![json!({ "body": "m" }); MESSAGES] });
+            script.post(1, &format!("{queue}/messages"), messages).await?;
+            queues.push(queue);
+        }
+    }
+    script.heal().await;
+    script.inject(vec![Fault::SlowCommits { node: 0, commit_ms: 200, ms: UNTIL_HEALED_MS }]).await;
+    let release_and_receive = async |queue: &String| {
+        let mut is_grown = false;
+        loop {
+            let messages = receive_all(queue).await?;
+            if messages.len() < MESSAGES {
+                return Err(format!("{queue} has {} hidden messages", MESSAGES - messages.len()));
+            } else if is_grown {
+                return Ok(());
+            }
+            for message in messages {
+                let path = format!("{}/releases", lease_path(queue, &message));
+                script.post(1, &path, json!({ "outcome": "requeue" })).await?;
+                sleep(SECOND / 20).await;
+            }
+            is_grown = script.get(3, "/readyz").await.is_ok();
+            sleep(SECOND).await;
+        }
+    };
+    join_all(queues.iter().map(release_and_receive)).await.into_iter().collect()
 }
 
 /// Clients that each have a queue or topic of their own, and send each request to a random node.

@@ -4,8 +4,8 @@ use super::reader::{AttemptEntry, GrantEntry, MessageState};
 use super::{Position, Stream};
 use crate::crdt::dot::Dot;
 use crate::lease::{Attempt, DeadLetterRecord, LeaseState, decide_lease};
-use crate::message::envelope::{DeadLetterReason, Envelope};
-use crate::op::{Change, Failures, LeaseOp, LeaseVote, Purpose, ReplicaError, SealScope};
+use crate::message::envelope::{DeadLetterReason, Envelope, StoredMessage};
+use crate::op::{Change, Failures, LeaseDot, LeaseOp, LeaseVote, Purpose, ReplicaError, SealScope};
 use std::sync::Arc;
 use tertulia_base::ids::{RequesterId, SubscriptionId};
 use tertulia_base::invariant;
@@ -62,6 +62,16 @@ impl Stream {
             self.raise_counter(id, counter);
         }
         counter
+    }
+
+    /// Adds a message to an item of a lease request, for a replica that lacks it
+    /// [GrantsRequirePayload].
+    pub fn attach_payload(&self, id: SubscriptionId, item: &mut LeaseDot, stored: &StoredMessage) {
+        item.envelope = Some(stored.envelope.clone());
+        item.retained_from_ms = self.retained_from_ms(stored);
+        if id != SubscriptionId::QUEUE {
+            item.pending = self.pending_readers(item.position.1);
+        }
     }
 
     /// Votes on a lease request and records the grants.

@@ -11,11 +11,13 @@ use super::settle::SettleContext;
 use super::{MIN_DOT, Position, ReaderFlag, Stream};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::Dot;
+use crate::layout::view::View;
 use crate::lease::{Attempt, LeaseState};
 use crate::op::{Change, ReplicaError, SettleAction, SettleItem};
-
+use crate::quorum::is_quorum;
+use std::collections::BTreeMap;
 use std::ops::Bound;
-use tertulia_base::ids::{RequesterId, SubscriptionId};
+use tertulia_base::ids::{NodeId, RequesterId, SubscriptionId};
 use tertulia_base::limits::{OPERATION_TIMEOUT, WITHDRAWN_REQUESTS_MAX};
 use tertulia_base::rules::{Rule, rule_on};
 
@@ -146,6 +148,37 @@ impl Stream {
         changes
     }
 
+    /// Ends the leases that a majority of `view` has replaced, according to the lease states of
+    /// `peers` [MajorityEndsStaleLeases]. A replica never again accepts a lease once it has a
+    /// released or dead state with at least that fencing token.
+    pub fn end_replaced_leases(
+        &mut self,
+        id: SubscriptionId,
+        view: &View,
+        peers: &[(NodeId, Vec<Attempt>)],
+        now_ms: u64,
+    ) -> Vec<Change> {
+        let mut ended = BTreeMap::<Dot, Vec<(NodeId, Attempt)>>::new();
+        for (node, attempts) in peers {
+            for it in attempts.iter().filter(|it| !matches!(it.state, LeaseState::Leased { .. })) {
+                ended.entry(it.position.1).or_default().push((*node, *it));
+            }
+        }
+        let mut changes = Vec::new();
+        for (dot, states) in ended {
+            let Some(&lease) = self.attempt(id, dot).filter(|it| it.is_leased(now_ms)) else {
+                continue;
+            };
+            let (nodes, later): (_, Vec<_>) =
+                states.into_iter().filter(|(_, it)| it.counter >= lease.counter).unzip();
+            if is_quorum(view, &nodes) && rule_on(Rule::MajorityEndsStaleLeases) {
+                self.put_attempt(id, end_lease(lease, &later), now_ms, &mut changes);
+                changes.extend(self.merge_dead_letter_states(id, &later, now_ms));
+            }
+        }
+        changes
+    }
+
     fn undo_grants(
         &mut self,
         id: SubscriptionId,
@@ -217,6 +250,20 @@ impl Stream {
         reader.leave_grant(grant, changes);
         reader.raise_floor(undone.counter, changes);
         self.reindex(id, position, now_ms);
+    }
+}
+
+/// Returns the state of a lease that has ended, with the counts of the `later` states of a majority.
+fn end_lease(lease: Attempt, later: &[Attempt]) -> Attempt {
+    let comparable = later.iter().filter(|it| it.redrives == lease.redrives);
+    Attempt {
+        // The votes on the next lease report any backoff [DeadlinesRequireMajority].
+        state: lease.dead_letter.map_or(LeaseState::Released { ready_ms: 0 }, |_| LeaseState::Dead),
+        receive_count: later.iter().map(|it| it.receive_count).fold(0, u32::max),
+        failure_count: comparable.map(|it| it.failure_count).fold(lease.failure_count, u32::max),
+        is_move: false,
+        is_detached: false,
+        ..lease.without_holder()
     }
 }
 

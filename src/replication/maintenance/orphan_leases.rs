@@ -1,11 +1,13 @@
 //! Finds and drops orphaned grants, which are leases that this replica granted but a majority did
 //! not. Such a grant would otherwise hide its messages until it expires [RejectAbandonedBallots].
+//! So would a lease whose release this replica has missed.
 
 use crate::quorum::coordinator::{Coordinator, StreamRef};
 use crate::repair::{ATTEMPTS_MAX, Repairer};
 use crate::replica::Replica;
 use crate::replica::rows::ROW_BYTES;
 use crate::replica::stream_cell::StreamCell;
+use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,13 +15,18 @@ use std::time::Duration;
 use tertulia_base::boxed;
 use tertulia_base::ids::{NodeId, RequesterId, SubscriptionId};
 use tertulia_base::limits::GRANT_CHECK_AGE;
-use tertulia_base::tasks::{Step, TaskRunner, Wake};
+use tertulia_base::tasks::{Step, Task, TaskRunner, Wake};
 use tertulia_protocol::op::{Request, Response};
 use tertulia_protocol::quorum::is_read_quorum;
 use tertulia_protocol::stream::ReaderFlag;
 use tertulia_store::WriteClass;
 
 const TASK: &str = "orphan_leases";
+const RELEASES_TASK: &str = "missed_releases";
+/// How long the other replicas get to record a release that this one has rejected.
+const RELEASE_CHECK_DELAY: Duration = Duration::from_millis(200);
+/// Maximum number of readers whose releases are checked concurrently.
+const RELEASE_CHECKS_MAX: usize = 8;
 /// Number of grants checked per batch.
 const GRANTS_PER_BATCH: usize = 256;
 /// How long the other replicas have to respond.
@@ -41,8 +48,10 @@ impl OrphanLeases {
         })
     }
 
-    /// Starts the task that periodically checks old grants.
+    /// Starts the tasks that check old grants and rejected releases.
     pub fn start_grant_checks(self: Arc<Self>, tasks: &Arc<TaskRunner>) {
+        let this = self.clone();
+        tasks.start(RELEASES_TASK, move || ReleaseCheck(this.clone()));
         tasks.start_fn(TASK, Wake::after(GRANT_CHECK_AGE / 2), self, |it| async move {
             let is_voter = it.coordinator.layouts().is_voter();
             let undecided = if is_voter { it.check_grants(GRANT_CHECK_AGE).await } else { 0 };
@@ -102,22 +111,14 @@ impl OrphanLeases {
         threshold: Duration,
     ) {
         let replica = &self.replica;
-        let local_node = replica.node();
         let threshold_ms = u64::try_from(threshold.as_millis()).unwrap_or(u64::MAX);
         for reader in cell.decide(|state| state.readers_with(ReaderFlag::Leases)) {
             let beyond_ms = replica.service_clock().now_ms().saturating_add(threshold_ms);
             let long_leases =
                 cell.decide(|state| state.next_long_leases(reader, beyond_ms, ATTEMPTS_MAX));
-            if long_leases.is_empty() {
-                continue;
-            }
-            let peers = stream.view.replicas().into_iter().filter(|node| *node != local_node);
-            let fetch =
-                |peer| self.repairer.fetch_releases(cell, peer, reader, long_leases.clone());
-            // An unresponsive replica is queried again in the next round.
-            for error in join_all(peers.map(fetch)).await.into_iter().filter_map(Result::err) {
-                tracing::debug!(%error, "failed to merge finished leases from a peer");
-            }
+            self.repairer
+                .end_stale_leases(&stream.with_new_deadline(), cell, reader, &long_leases)
+                .await;
         }
     }
 
@@ -187,5 +188,28 @@ impl OrphanLeases {
             let changes = stream.drop_grant(reader, requester, counter, now_ms);
             replica.submit(admission, cell.generation, stream, changes)
         });
+    }
+}
+
+/// Fetches the releases that the local replica has rejected [RejectedReleasesAreFetched].
+struct ReleaseCheck(Arc<OrphanLeases>);
+
+impl Task for ReleaseCheck {
+    async fn step(&mut self) -> Step {
+        let OrphanLeases { coordinator, replica, repairer } = &*self.0;
+        let missed = replica.missed_releases.take();
+        tokio::time::sleep(RELEASE_CHECK_DELAY).await;
+        let check = |((generation, reader), dots)| async move {
+            let Some(stream) = coordinator.find_stream(generation) else { return };
+            let Some(cell) = replica.loaded_cell(generation) else { return };
+            let ending = repairer.end_stale_leases(&stream, &cell, reader, &dots);
+            _ = replica.tasks().isolate(RELEASES_TASK, generation, ending).await;
+        };
+        futures_util::stream::iter(missed).for_each_concurrent(RELEASE_CHECKS_MAX, check).await;
+        Step::next(Wake::EVENT)
+    }
+
+    async fn event(&mut self) {
+        self.0.replica.missed_releases.wait().await;
     }
 }

@@ -90,7 +90,8 @@ impl Operations {
         let pacer = Pacer::new(coordinator.replica().spawn().clone());
         let sends = Sends::new(coordinator, repairer, &forwarder, &pacer);
         let settlements = Settlements::new(coordinator, repairer);
-        let internal_leases = InternalLeases::new(coordinator, &forwarder, &settlements);
+        let internal_leases =
+            InternalLeases::new(coordinator, repairer, &forwarder, &disk_reader, &settlements);
         let browser = Browser::new(coordinator, repairer, &forwarder, &disk_reader);
         let history = HistoryReader::new(coordinator, repairer, &forwarder, &disk_reader);
         let replica_status = ReplicaStatus::new(coordinator, repairer);

@@ -214,15 +214,16 @@ impl Repairer {
             let WithLayout { value: dead, layout_version } =
                 self.dead_letters_on(peer, cell, reader).await?;
             let Some(dead) = dead else { return Ok(WithLayout { value: false, layout_version }) };
-            self.end_missed_leases(cell, peer, reader, &dead).await?;
-            let agrees = self.replica.with_state(cell, |state, now_ms| {
+            let missed: DotSet = self.replica.with_state(cell, |state, now_ms| {
                 let is_in_use = |it: &Attempt| it.dead_letter.is_some() && it.is_leased(now_ms);
-                dead.iter().all(|dot| {
-                    state.is_settled(reader, dot)
-                        || state.attempt(reader, dot).is_some_and(is_in_use)
-                })
+                let is_missed = |dot: &Dot| {
+                    !state.is_settled(reader, *dot)
+                        && !state.attempt(reader, *dot).is_some_and(is_in_use)
+                };
+                dead.iter().filter(is_missed).collect()
             });
-            Ok(WithLayout { value: agrees, layout_version })
+            self.end_stale_leases(stream, cell, reader, &missed).await;
+            Ok(WithLayout { value: missed.is_empty(), layout_version })
         };
         // If one peer disagrees and the other hangs, the caller needs time for another attempt.
         let deadline = Instant::now() + stream.deadline.remaining() / 2;
@@ -231,25 +232,6 @@ impl Repairer {
         // This replica is part of the majority, so its state must be durable too.
         responses.is_some_and(|it| majority_agrees(&it))
             && matches!(timeout_at(deadline, self.replica.store().barrier()).await, Ok(Ok(_)))
-    }
-
-    /// Ends the leases under which a peer's dead letters were released, if this replica still has
-    /// them. Repair leaves leased messages alone, so they could not be redriven until they expire.
-    async fn end_missed_leases(
-        &self,
-        cell: &Arc<StreamCell>,
-        peer: NodeId,
-        reader: SubscriptionId,
-        dead: &DotSet,
-    ) -> Result<(), RepairError> {
-        let leased: DotSet = self.replica.with_state(cell, |state, now_ms| {
-            let is_missed = |it: &Attempt| it.dead_letter.is_none() && it.is_leased(now_ms);
-            dead.iter().filter(|dot| state.attempt(reader, *dot).is_some_and(is_missed)).collect()
-        });
-        if leased.is_empty() {
-            return Ok(());
-        }
-        self.fetch_releases(cell, peer, reader, leased).await
     }
 
     /// Returns a reader's dead letters on a peer, or `None` if there are too many.

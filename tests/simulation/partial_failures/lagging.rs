@@ -9,6 +9,7 @@ use hyper::Method;
 use serde_json::{Value, json};
 use std::rc::Rc;
 use std::time::Duration;
+use tertulia_base::limits::GRANT_CHECK_AGE;
 use tertulia_base::rules::Rule;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -21,6 +22,12 @@ slow_tests! {
         check_rule(3, redrive_up_to_limit, Rule::RedrivesRequireMajority, "nothing remains");
     h117_redrive_finds_a_dead_letter_that_is_still_leased_on_the_dispatcher:
         directed::run(3, MONITOR_INTERVAL, redrive_behind_stale_lease);
+    h157_redrive_finds_a_dead_letter_after_a_missed_delivery:
+        check_rule(3, redrive_after_missed_delivery, Rule::MajorityEndsStaleLeases, "503");
+    h157_message_is_redelivered_after_a_missed_delivery:
+        check_rule(3, receive_after_missed_delivery, Rule::MajorityEndsStaleLeases, "hidden");
+    h159_move_does_not_skip_a_message_that_a_replica_lacks:
+        check_rule(3, move_past_lagging_replica, Rule::MovesSupplyPayloads, "skipped");
     h124_redrive_is_not_complete_after_a_failed_sync:
         check_rule(1, redrive_on_failing_disk, Rule::RedrivesRequireMajority, "nothing remains");
     h118_move_keeps_a_concurrent_reschedule:
@@ -74,8 +81,18 @@ async fn wait_for_period(window: Duration) -> Instant {
 }
 
 async fn poison(script: &Script, node: usize, queue: &str, delivery: &Value) -> TestResult<Value> {
+    release(script, node, queue, delivery, "poison").await
+}
+
+async fn release(
+    script: &Script,
+    node: usize,
+    queue: &str,
+    delivery: &Value,
+    outcome: &str,
+) -> TestResult<Value> {
     let path = format!("{queue}/leases/{}/releases", delivery["receipt"].as_str().unwrap());
-    script.post(node, &path, json!({ "outcome": "poison" })).await
+    script.post(node, &path, json!({ "outcome": outcome })).await
 }
 
 /// The queue has a dead letter from another queue, which uses up `max_messages`. The dispatcher
@@ -117,6 +134,57 @@ async fn redrive_behind_stale_lease(script: Rc<Script>) -> TestResult {
     let report = script.post(c, &format!("{QUEUE}/redrives"), json!({})).await?;
     assert_eq!((&report["moved_count"], &report["remaining_count"]), (&json!(1), &json!(0)));
     assert_eq!(script.receive(c, QUEUE).await?, ["m"]);
+    Ok(())
+}
+
+/// The dispatcher misses the release of a long lease, and a second delivery that ends with
+/// `outcome`. Returns the dispatcher.
+async fn miss_delivery(script: &Script, outcome: &str) -> TestResult<usize> {
+    let [a, b, _] = create(script, json!({})).await?;
+    send_one(script, a, json!({ "body": "m" })).await?;
+    let first = lease(script, a, json!({ "lease_seconds": 3_600 })).await?;
+    // Otherwise the grant would later be dropped as an orphan.
+    sleep(2 * GRANT_CHECK_AGE).await;
+    cut_off(script, a).await;
+    sleep(5 * WARM_UP).await;
+    release(script, b, QUEUE, &first[0], "requeue").await?;
+    release(script, b, QUEUE, &lease(script, b, json!({})).await?[0], outcome).await?;
+    script.heal().await;
+    sleep(2 * GRANT_CHECK_AGE).await;
+    Ok(a)
+}
+
+async fn redrive_after_missed_delivery(script: Rc<Script>) -> TestResult {
+    let node = miss_delivery(&script, "poison").await?;
+    script.post(node, &format!("{QUEUE}/redrives"), json!({})).await?;
+    assert_eq!(script.receive(node, QUEUE).await?, ["m"]);
+    Ok(())
+}
+
+async fn receive_after_missed_delivery(script: Rc<Script>) -> TestResult {
+    let node = miss_delivery(&script, "failed").await?;
+    let leased = lease(&script, node, json!({ "wait_seconds": 10 })).await?;
+    let message = leased.first().ok_or("the message stays hidden")?;
+    assert_eq!((&message["receive_count"], &message["failure_count"]), (&json!(3), &json!(1)));
+    Ok(())
+}
+
+/// C misses a send, and returns as B goes down. A move needs its vote before it has caught up.
+async fn move_past_lagging_replica(script: Rc<Script>) -> TestResult {
+    let [a, b, c] = create(&script, json!({})).await?;
+    script.put(a, TARGET, json!({})).await?;
+    for _ in 0..ROUNDS {
+        keep_only_down(&script, c).await;
+        send_one(&script, a, json!({ "body": "m" })).await?;
+        script.heal().await;
+        script.inject(vec![Fault::Kill { node: b, down_ms: UNTIL_HEALED_MS }]).await;
+        let path = format!("{QUEUE}/moves");
+        let move_all = async || script.post(a, &path, json!({ "to": "target" })).await;
+        let report = eventually(30 * WARM_UP, move_all).await?;
+        if report["moved_count"] != 1 {
+            return Err(format!("the move skipped a ready message: {report}"));
+        }
+    }
     Ok(())
 }
 

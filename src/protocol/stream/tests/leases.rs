@@ -2,9 +2,10 @@
 use super::harness::*;
 use super::repairs::replica_pair;
 use crate::crdt::dot::KeyedId;
+use crate::layout::view::{View, ViewId};
 use crate::op::{LeaseDot, LeaseOp, LeaseVote, Purpose, ReleaseOutcome, SettleAction};
 use crate::stream::*;
-use tertulia_base::ids::{Incarnation, RequesterId};
+use tertulia_base::ids::{Incarnation, NodeId, RequesterId};
 
 /// Builds a lease request for one message.
 fn lease_op(requester: u8, counter: u64, dot: LeaseDot, duration_ms: u64) -> LeaseOp {
@@ -111,4 +112,37 @@ fn f87_read_ignores_a_lease_that_a_later_delivery_has_replaced() {
         current.settle(second, last_action, 2);
         assert_eq!(state_on_stale(&current), expected);
     }
+}
+
+#[test]
+fn f112_lease_ends_only_if_a_majority_has_replaced_it() {
+    let view = View::new(ViewId::NONE, vec![(0..3).map(NodeId).collect()]);
+    let mut stale = TestReplica::new();
+    let mut current = TestReplica::new();
+    stale.send(1);
+    current.send(1);
+    let [_, first] = [&mut stale, &mut current].map(|replica| {
+        let first = replica.receive(1, 1_000, 0)[0];
+        replica.settle(first, REQUEUE, 0);
+        first
+    });
+    let state_of = |replica: &TestReplica| *replica.stream.attempt(Q, first.position.1).unwrap();
+    let earlier = state_of(&current);
+    stale.receive(1, 1_000, 1);
+    let second = current.receive(1, 1_000, 1)[0];
+    current.settle(second, REQUEUE, 1);
+    let third = current.receive(1, 1_000, 2)[0];
+    let leased = state_of(&current);
+    let poison = SettleAction::Release { outcome: ReleaseOutcome::Poison, delay_ms: None };
+    current.settle(third, poison, 2);
+    let dead = state_of(&current);
+    // A later lease proves nothing while it can still be withdrawn.
+    for other in [None, Some(earlier), Some(leased), Some(dead)] {
+        assert!(state_of(&stale).is_leased(2));
+        let peers = [(NodeId(1), vec![dead]), (NodeId(2), Vec::from_iter(other))];
+        let changes = stale.stream.end_replaced_leases(Q, &view, &peers, 2);
+        stale.commit(changes);
+    }
+    assert!(state_of(&stale).is_dead(2));
+    assert_eq!(state_of(&stale).receive_count, 3);
 }

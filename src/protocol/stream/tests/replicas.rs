@@ -3,6 +3,7 @@
 use super::harness::*;
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::KeyedId;
+use crate::layout::view::{View, ViewId};
 use crate::message::envelope::{Envelope, StoredMessage};
 use crate::op::{
     LeaseDot, LeaseOp, LeaseVote, Purpose, SettleAction, SettleItem, SettleVote, StoreVote,
@@ -11,7 +12,7 @@ use crate::stream::*;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use std::collections::BTreeSet;
-use tertulia_base::ids::RequesterId;
+use tertulia_base::ids::{NodeId, RequesterId};
 
 mod batches;
 mod convergence;
@@ -36,6 +37,7 @@ enum Step {
     Settle { index: usize, action_code: u8, mask: u8 },
     Repair { node: usize, peer: usize },
     CheckLeases { node: usize, peer: usize },
+    EndReplacedLeases { node: usize, mask: u8 },
     DeadLetter { node: usize, mask: u8 },
     Redrive { node: usize, mask: u8 },
     Retry { node: usize, mask: u8, settle_mask: u8 },
@@ -61,6 +63,8 @@ fn step() -> impl Strategy<Value = Step> {
             .prop_map(|(index, action_code, mask)| Step::Settle { index, action_code, mask }),
         4 => (node.clone(), node.clone()).prop_map(|(node, peer)| Step::Repair { node, peer }),
         3 => (node.clone(), node.clone()).prop_map(|(node, peer)| Step::CheckLeases { node, peer }),
+        3 => (node.clone(), mask.clone())
+            .prop_map(|(node, mask)| Step::EndReplacedLeases { node, mask }),
         1 => (node.clone(), mask.clone()).prop_map(|(node, mask)| Step::DeadLetter { node, mask }),
         1 => (node.clone(), mask.clone()).prop_map(|(node, mask)| Step::Redrive { node, mask }),
         2 => (node.clone(), mask.clone(), mask.clone())
@@ -390,6 +394,18 @@ impl Cluster {
         self.replicas[node].commit(changes);
     }
 
+    /// Ends the leases on replica `node` that the replicas in `mask` have replaced.
+    fn end_replaced_leases(&mut self, node: usize, mask: u8) {
+        let view = View::new(ViewId::NONE, vec![(0..3).map(NodeId).collect()]);
+        let leases = self.replicas[node].stream.next_long_leases(Q, self.now_ms, 100);
+        let states = |peer: usize| {
+            (NodeId(peer as u64), self.replicas[peer].stream.export_attempts(Q, &leases, 100))
+        };
+        let peers: Vec<_> = select_nodes(None, mask).map(states).collect();
+        let changes = self.replicas[node].stream.end_replaced_leases(Q, &view, &peers, self.now_ms);
+        self.replicas[node].commit(changes);
+    }
+
     fn sweep(&mut self, node: usize) {
         let replica = &mut self.replicas[node];
         for id in replica.stream.unswept_readers() {
@@ -458,6 +474,7 @@ impl Cluster {
             Step::Repair { node, peer } if node != peer => self.repair(node, peer),
             Step::Repair { .. } => {}
             Step::CheckLeases { node, peer } => self.check_leases(node, peer),
+            Step::EndReplacedLeases { node, mask } => self.end_replaced_leases(node, mask),
             Step::DeadLetter { node, mask } => {
                 if let Some(position) = self.next_due(node) {
                     self.lease(node, Purpose::DeadLetter, position, mask, 7);

@@ -9,7 +9,7 @@ use crate::replica::StoreFailed;
 use crate::replica::stream_cell::{Side, StreamCell};
 use std::sync::Arc;
 use tertulia_base::clock::Clock as _;
-use tertulia_base::ids::{RequesterId, SubscriptionId};
+use tertulia_base::ids::RequesterId;
 use tertulia_protocol::failure::Failure;
 use tertulia_protocol::lease::Attempt;
 use tertulia_protocol::op::{
@@ -193,11 +193,7 @@ fn with_payload(cell: &StreamCell, op: &LeaseOp, messages: &[DecryptedMessage]) 
     let mut op = op.clone();
     cell.decide(|state| {
         for (dot, m) in op.dots.iter_mut().zip(messages) {
-            dot.envelope = Some(m.stored.envelope.clone());
-            dot.retained_from_ms = state.retained_from_ms(&m.stored);
-            if op.reader != SubscriptionId::QUEUE {
-                dot.pending = state.pending_readers(dot.position.1);
-            }
+            state.attach_payload(op.reader, dot, &m.stored);
         }
     });
     op

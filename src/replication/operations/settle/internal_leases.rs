@@ -2,14 +2,17 @@
 //! messages [MaintenanceRequiresLease].
 
 use super::{Settlements, unleased_item};
+use crate::operations::disk_reader::{DiskReader, Payload};
 use crate::operations::forward::{Forwarder, calls};
 use crate::quorum::coordinator::{Coordinator, QuorumRequest, StreamRef};
 use crate::quorum::routing::Route;
+use crate::repair::Repairer;
 use crate::replica::Replica;
 use crate::replica::stream_cell::StreamCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tertulia_base::ids::{NodeId, RequesterId, SubscriptionId};
+use tertulia_base::limits::PULL_BYTES_MAX;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::op::{
     LeaseDot, LeaseOp, LeaseVote, Purpose, ReplicaError, Request, Response, SettleAction,
@@ -17,11 +20,14 @@ use tertulia_protocol::op::{
 };
 use tertulia_protocol::quorum::Tally;
 use tertulia_protocol::stream::Position;
+use tokio::time::{Instant, timeout};
 
 /// Number of messages processed per batch.
 pub(crate) const BATCH_MESSAGES: usize = 500;
 /// Duration of an internal lease.
 const LEASE_MS: u64 = 30_000;
+/// How often a move repeats a lease: once for a missing payload, and once for a low fencing token.
+const MOVE_RETRIES_MAX: usize = 2;
 /// An expiry is postponed only if it is at least this far away on other replicas, in ms. Replicas
 /// normally agree to within the clock skew.
 const POSTPONE_MS_MIN: u64 = 1_000;
@@ -37,7 +43,11 @@ struct LeaseRound {
     error: Option<ReplicaError>,
     /// Whether a replica rejected the fencing token as too low.
     is_outbid: bool,
-    has_quorum: bool,
+    /// The lost messages that another round may win, because a replica lacked the payload or
+    /// required a higher fencing token.
+    undecided: Vec<Position>,
+    /// Whether a majority voted, and no message was lost while a replica was in another view.
+    is_conclusive: bool,
     /// The shortest time, in ms, after which a replica that rejected a message would accept it.
     due_in_ms: BTreeMap<Position, u64>,
 }
@@ -46,20 +56,26 @@ struct LeaseRound {
 pub(crate) struct InternalLeases {
     coordinator: Arc<Coordinator>,
     replica: Arc<Replica>,
+    repairer: Arc<Repairer>,
     forwarder: Arc<Forwarder>,
+    disk_reader: Arc<DiskReader>,
     settlements: Arc<Settlements>,
 }
 
 impl InternalLeases {
     pub(crate) fn new(
         coordinator: &Arc<Coordinator>,
+        repairer: &Arc<Repairer>,
         forwarder: &Arc<Forwarder>,
+        disk_reader: &Arc<DiskReader>,
         settlements: &Arc<Settlements>,
     ) -> Arc<Self> {
         Arc::new(Self {
             coordinator: coordinator.clone(),
             replica: coordinator.replica().clone(),
+            repairer: repairer.clone(),
             forwarder: forwarder.clone(),
+            disk_reader: disk_reader.clone(),
             settlements: settlements.clone(),
         })
     }
@@ -108,7 +124,7 @@ impl InternalLeases {
             return Ok(Vec::new());
         }
         let LeaseRound { won, lost, error, due_in_ms, is_outbid, .. } =
-            self.lease_round(stream, reader, &positions, purpose).await?;
+            self.lease_round(stream, reader, &positions, &[], purpose).await?;
         // A ballot that was too low says nothing about whether a majority agrees on the expiry.
         if purpose.needs_expiry_check() && !is_outbid && rule_on(Rule::RejectedExpiryIsPostponed) {
             let due = |it: &SettleItem| Some((it.position, *due_in_ms.get(&it.position)?));
@@ -172,29 +188,97 @@ impl InternalLeases {
         {
             return result;
         }
-        let mut round = self.lease_round(stream, reader, &positions, Purpose::Move).await?;
-        if round.is_outbid && round.won.is_empty() {
-            // This replica had missed some leases. It has now learned their fencing tokens, so try
-            // again.
-            self.settlements.settle(stream, reader, round.lost, false).await;
-            round = self.lease_round(stream, reader, &positions, Purpose::Move).await?;
+        let mut won = Vec::new();
+        if let Err(error) = self.lease_until_decided(stream, reader, &positions, &mut won).await {
+            won.iter_mut().for_each(|lease| lease.action = SettleAction::Withdraw);
+            self.withdraw_before_retry(stream, reader, won).await;
+            return Err(error);
         }
-        if !round.has_quorum && self.coordinator.is_layout_changing(stream) {
-            // The next attempt must not find the messages leased [OperationsFollowTheLayout].
-            self.settlements.settle(stream, reader, round.lost.clone(), false).await;
+        Ok(won)
+    }
+
+    /// Leases messages for a move, and adds their handles to `won`. The client is told that the
+    /// others are in use, so a lagging replica must not decide the vote [MovesSupplyPayloads].
+    async fn lease_until_decided(
+        &self,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+        positions: &[Position],
+        won: &mut Vec<SettleItem>,
+    ) -> Result<(), ReplicaError> {
+        let mut undecided = self.move_round(stream, reader, positions, &[], won).await?;
+        for _ in 0..MOVE_RETRIES_MAX {
+            if undecided.is_empty() {
+                break;
+            }
+            // This replica may be the one that lacks a message.
+            let sync = Box::pin(self.repairer.sync_with_quorum(stream, Instant::now()));
+            if timeout(stream.deadline.remaining(), sync).await != Ok(true) {
+                return Err(ReplicaError::Behind);
+            }
+            let mut rest = std::mem::take(&mut undecided);
+            while !rest.is_empty() {
+                let payloads =
+                    self.disk_reader.read_payloads(stream, rest.clone(), PULL_BYTES_MAX).await;
+                let count =
+                    payloads.iter().take_while(|it| !matches!(it, Payload::Skipped)).count();
+                if count == 0 {
+                    return Err(ReplicaError::Overloaded);
+                }
+                let batch: Vec<_> = rest.drain(..count).collect();
+                undecided.extend(self.move_round(stream, reader, &batch, &payloads, won).await?);
+            }
         }
-        self.settlements.withdraw_items(stream, reader, round.lost);
-        match round.has_quorum {
-            true => Ok(round.won),
+        Ok(())
+    }
+
+    /// Runs one round of [`Self::lease_until_decided`], and returns the undecided messages.
+    async fn move_round(
+        &self,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+        positions: &[Position],
+        payloads: &[Payload],
+        won: &mut Vec<SettleItem>,
+    ) -> Result<Vec<Position>, ReplicaError> {
+        let round = self.lease_round(stream, reader, positions, payloads, Purpose::Move).await?;
+        won.extend(round.won);
+        let will_retry = match round.is_conclusive {
+            true => !round.undecided.is_empty(),
+            false => self.coordinator.is_layout_changing(stream),
+        };
+        match will_retry {
+            true => self.withdraw_before_retry(stream, reader, round.lost).await,
+            false => self.settlements.withdraw_items(stream, reader, round.lost),
+        }
+        match round.is_conclusive {
+            true => Ok(round.undecided),
             false => Err(round.error.unwrap_or(ReplicaError::Overloaded)),
         }
     }
 
+    /// Waits until a majority has recorded withdrawals, so that the next attempt does not find the
+    /// messages leased. They are also retried in the background, in case this fails.
+    async fn withdraw_before_retry(
+        &self,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+        items: Vec<SettleItem>,
+    ) {
+        if !items.is_empty() {
+            self.settlements.withdraw_items(stream, reader, items.clone());
+            self.settlements.settle(stream, reader, items, false).await;
+        }
+    }
+
+    /// Requests leases once. `payloads` belong to the first `positions`, and go only to the
+    /// replicas that lack one.
     async fn lease_round(
         &self,
         stream: &StreamRef,
         reader: SubscriptionId,
         positions: &[Position],
+        payloads: &[Payload],
         purpose: Purpose,
     ) -> Result<LeaseRound, ReplicaError> {
         let stream = &*self.coordinator.with_current_view(stream);
@@ -208,7 +292,7 @@ impl InternalLeases {
             (state.allocate_counter(reader, replica.next_counter(state, reader)), failures)
         });
         let requester = RequesterId::random(self.coordinator.rng());
-        let request = Arc::new(Request::Lease(LeaseOp {
+        let op = LeaseOp {
             header: stream.header(),
             reader,
             requester,
@@ -218,7 +302,10 @@ impl InternalLeases {
             duration_ms: LEASE_MS,
             dots: positions.iter().copied().map(LeaseDot::without_payload).collect(),
             failures,
-        }));
+        };
+        let fallback = with_payloads(&cell, &op, payloads).map(Request::Lease).map(Arc::new);
+        let request =
+            QuorumRequest { fallback, ..QuorumRequest::new(Arc::new(Request::Lease(op))) };
         let mut voters = Tally::new(stream.view.clone());
         let ack = |position: &Position| SettleItem {
             requester,
@@ -230,13 +317,17 @@ impl InternalLeases {
         let mut error = None;
         let mut highest_counter = 0;
         let mut due_in_ms = BTreeMap::new();
-        let local = self.coordinator.local_vote(request.clone());
-        self.coordinator
-            .broadcast(stream, QuorumRequest::new(request), local, |node, response| {
+        let mut retriable = BTreeSet::new();
+        let local = self.coordinator.local_vote(request.request.clone());
+        let has_view_mismatch = self
+            .coordinator
+            .broadcast(stream, request, local, |node, response| {
                 if let Ok(Response::Leased(votes)) = response {
                     voters.record_yes(node);
                     highest_counter = highest_counter.max(count_votes(&mut leases, node, &votes));
                     record_due_times(&mut due_in_ms, positions, &votes);
+                    let voted = positions.iter().zip(votes);
+                    retriable.extend(voted.filter(|it| is_retriable(it.1)).map(|it| *it.0));
                 } else {
                     if let Ok(Response::Rejected(rejection)) = response {
                         error = Some(rejection);
@@ -253,14 +344,41 @@ impl InternalLeases {
         let (won, lost): (Vec<_>, Vec<_>) =
             leases.into_iter().partition(|(_, tally)| tally.has_quorum());
         let won = won.into_iter().map(|(ack, _)| ack).collect();
-        let lost = lost
+        let undecided = lost
+            .iter()
+            .map(|(ack, _)| ack.position)
+            .filter(|position| retriable.contains(position))
+            .collect();
+        let lost: Vec<_> = lost
             .into_iter()
             .map(|(ack, _)| SettleItem { action: SettleAction::Withdraw, ..ack })
             .collect();
         let is_outbid = highest_counter > 0;
-        let has_quorum = voters.has_quorum();
-        Ok(LeaseRound { won, lost, error, is_outbid, has_quorum, due_in_ms })
+        let is_conclusive = voters.has_quorum() && (lost.is_empty() || !has_view_mismatch);
+        Ok(LeaseRound { won, lost, error, is_outbid, undecided, is_conclusive, due_in_ms })
     }
+}
+
+/// Returns a lease request with `payloads` attached, or `None` if there are none.
+fn with_payloads(cell: &StreamCell, op: &LeaseOp, payloads: &[Payload]) -> Option<LeaseOp> {
+    if payloads.is_empty() || !rule_on(Rule::MovesSupplyPayloads) {
+        return None;
+    }
+    let mut op = op.clone();
+    cell.decide(|state| {
+        for (item, payload) in op.dots.iter_mut().zip(payloads) {
+            if let Payload::Found(stored) = payload
+                && state.is_pending(op.reader, item.position.1)
+            {
+                state.attach_payload(op.reader, item, stored);
+            }
+        }
+    });
+    Some(op)
+}
+
+fn is_retriable(vote: LeaseVote) -> bool {
+    matches!(vote, LeaseVote::NeedsPayload | LeaseVote::LowBallot { .. })
 }
 
 /// Records the time after which a replica would accept each message that it rejected, unless
