@@ -147,8 +147,8 @@ async fn produce(run: &Run, mut producer: Producer, ticks: Option<Arc<Mutex<Inte
     }
 }
 
-/// Waits for the warm-up, and longer while the backlog grows. Until it reaches its limit, the
-/// producers take CPU time from the consumers that they do not get in the steady state.
+/// Waits for the warm-up, and longer while the backlog grows or shrinks. Until then, the producers
+/// get more or less CPU time than in the steady state.
 async fn warm_up(run: &Run) {
     let minimum = Duration::from_secs_f64(run.options.warm_up);
     let deadline = Instant::now() + minimum + WARM_UP_EXTENSION_MAX;
@@ -159,8 +159,9 @@ async fn warm_up(run: &Run) {
         sleep(step).await;
         let after = run.ledger.totals();
         let confirmed = after.confirmed - before.confirmed;
-        let is_growing = (after.delivered - before.delivered) * 10 < confirmed * 9;
-        if run.options.consumers == 0 || !is_growing {
+        let delivered = after.delivered - before.delivered;
+        let is_steady = confirmed.min(delivered) * 10 >= confirmed.max(delivered) * 9;
+        if run.options.consumers == 0 || is_steady {
             return;
         }
     }
