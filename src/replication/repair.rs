@@ -26,7 +26,7 @@ pub mod schedule;
 pub(super) mod scrub;
 mod scrubber;
 mod serve;
-mod stale_leases;
+pub(super) mod stale_leases;
 pub(super) mod wire;
 
 use super::quorum::coordinator::{Coordinator, StreamRef};

@@ -3,6 +3,7 @@
 //! So would a lease whose release this replica has missed.
 
 use crate::quorum::coordinator::{Coordinator, StreamRef};
+use crate::repair::stale_leases::Evidence;
 use crate::repair::{ATTEMPTS_MAX, Repairer};
 use crate::replica::Replica;
 use crate::replica::rows::ROW_BYTES;
@@ -116,9 +117,9 @@ impl OrphanLeases {
             let beyond_ms = replica.service_clock().now_ms().saturating_add(threshold_ms);
             let long_leases =
                 cell.decide(|state| state.next_long_leases(reader, beyond_ms, ATTEMPTS_MAX));
-            self.repairer
-                .end_stale_leases(&stream.with_new_deadline(), cell, reader, &long_leases)
-                .await;
+            let stream = stream.with_new_deadline();
+            let evidence = Evidence::BestAvailable;
+            self.repairer.end_stale_leases(&stream, cell, reader, &long_leases, evidence).await;
         }
     }
 
@@ -202,7 +203,8 @@ impl Task for ReleaseCheck {
         let check = |((generation, reader), dots)| async move {
             let Some(stream) = coordinator.find_stream(generation) else { return };
             let Some(cell) = replica.loaded_cell(generation) else { return };
-            let ending = repairer.end_stale_leases(&stream, &cell, reader, &dots);
+            let ending =
+                repairer.end_stale_leases(&stream, &cell, reader, &dots, Evidence::Majority);
             _ = replica.tasks().isolate(RELEASES_TASK, generation, ending).await;
         };
         futures_util::stream::iter(missed).for_each_concurrent(RELEASE_CHECKS_MAX, check).await;

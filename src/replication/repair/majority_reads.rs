@@ -4,6 +4,7 @@
 use super::calls::{Responses, is_outdated};
 use super::pull::SyncMode;
 use super::requests::{self, Request, WithLayout};
+use super::stale_leases::Evidence;
 use super::{ATTEMPTS_MAX, RepairError, Repairer, SourceCompleteness};
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::stream_cell::StreamCell;
@@ -222,7 +223,7 @@ impl Repairer {
                 };
                 dead.iter().filter(is_missed).collect()
             });
-            self.end_stale_leases(stream, cell, reader, &missed).await;
+            self.end_stale_leases(stream, cell, reader, &missed, Evidence::BestAvailable).await;
             Ok(WithLayout { value: missed.is_empty(), layout_version })
         };
         // If one peer disagrees and the other hangs, the caller needs time for another attempt.

@@ -15,19 +15,30 @@ use tertulia_protocol::lease::{Attempt, LeaseState};
 use tertulia_protocol::stream::Stream;
 use tertulia_store::WriteClass;
 
+/// What it takes to end a lease.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Evidence {
+    /// A majority has replaced it [MajorityEndsStaleLeases].
+    Majority,
+    /// The same or, if a replica does not respond, any peer has recorded its release
+    /// [OnlyHoldersRelease]. That is a last resort: the release may have missed a majority, and its
+    /// retry would then not set the delay on this replica.
+    BestAvailable,
+}
+
 impl Repairer {
-    /// Ends the local leases on `dots` that a peer has recorded as released [OnlyHoldersRelease], or
-    /// that a majority has replaced [MajorityEndsStaleLeases]. If too few replicas respond, the
-    /// leases stay.
+    /// Ends the local leases on `dots` that are over according to the other replicas.
     pub(crate) async fn end_stale_leases(
         &self,
         stream: &StreamRef,
         cell: &Arc<StreamCell>,
         reader: SubscriptionId,
         dots: &DotSet,
+        evidence: Evidence,
     ) {
         for batch in self.filter_leased(cell, reader, dots).chunks(ATTEMPTS_MAX) {
-            self.end_stale_batch(stream, cell, reader, &batch.iter().copied().collect()).await;
+            let dots = batch.iter().copied().collect();
+            self.end_stale_batch(stream, cell, reader, &dots, evidence).await;
         }
     }
 
@@ -37,6 +48,7 @@ impl Repairer {
         cell: &Arc<StreamCell>,
         reader: SubscriptionId,
         dots: &DotSet,
+        evidence: Evidence,
     ) {
         let query = |node| async move {
             if node == self.replica.node() {
@@ -46,23 +58,25 @@ impl Repairer {
                 requests::Attempts { stream: cell.generation, reader, dots: dots.clone() };
             let mut ended = self.call_with_layout(node, cell.generation, request).await?;
             ended.value.retain(|attempt| !matches!(attempt.state, LeaseState::Leased { .. }));
-            if !ended.value.is_empty() {
-                let bytes = ended.value.len() * ROW_BYTES;
-                let merge = |state: &mut Stream, now_ms| {
-                    ((), state.merge_releases(reader, &ended.value, now_ms))
-                };
-                self.replica.apply_repair(cell, WriteClass::Reserve, bytes, merge).await?;
-            }
             Ok(ended)
         };
-        let is_enough =
-            |_: &Responses<Vec<Attempt>>| self.filter_leased(cell, reader, dots).is_empty();
-        let read = self.read_majority(stream, stream.deadline.expires_at(), query, is_enough);
-        let has_ended_leases = |it: &Responses<Vec<Attempt>>| it.has_majority(|it| !it.is_empty());
-        let Some(Responses { view, values }) = read.await.filter(has_ended_leases) else { return };
-        let bytes = values.iter().map(|(_, attempts)| attempts.len() * ROW_BYTES).sum();
+        let have_all_ended = |responses: &Responses<Vec<Attempt>>| {
+            responses.has_majority(|ended| ended.len() as u64 == dots.len())
+        };
+        let read = self.read_majority(stream, stream.deadline.expires_at(), query, have_all_ended);
+        let Some(responses) = read.await else { return };
+        let trusts_any_peer = evidence == Evidence::BestAvailable && !responses.is_complete();
+        let Responses { view, values } = responses;
+        let bytes = values.iter().map(|(_, ended)| ended.len() * ROW_BYTES).sum();
+        if bytes == 0 {
+            return;
+        }
         let merge = |state: &mut Stream, now_ms| {
-            ((), state.end_replaced_leases(reader, &view, &values, now_ms))
+            let mut changes = state.end_replaced_leases(reader, &view, &values, now_ms);
+            for (_, ended) in values.iter().filter(|_| trusts_any_peer) {
+                changes.extend(state.merge_releases(reader, ended, now_ms));
+            }
+            ((), changes)
         };
         if let Err(error) = self.replica.apply_repair(cell, WriteClass::Reserve, bytes, merge).await
         {

@@ -26,6 +26,8 @@ slow_tests! {
         check_rule(3, redrive_after_missed_delivery, Rule::MajorityEndsStaleLeases, "503");
     h157_message_is_redelivered_after_a_missed_delivery:
         check_rule(3, receive_after_missed_delivery, Rule::MajorityEndsStaleLeases, "hidden");
+    h157_repeated_release_sets_its_delay:
+        directed::run(3, MONITOR_INTERVAL, repeat_delayed_release);
     h159_move_does_not_skip_a_message_that_a_replica_lacks:
         check_rule(3, move_past_lagging_replica, Rule::MovesSupplyPayloads, "skipped");
     h124_redrive_is_not_complete_after_a_failed_sync:
@@ -166,6 +168,26 @@ async fn receive_after_missed_delivery(script: Rc<Script>) -> TestResult {
     let leased = lease(&script, node, json!({ "wait_seconds": 10 })).await?;
     let message = leased.first().ok_or("the message stays hidden")?;
     assert_eq!((&message["receive_count"], &message["failure_count"]), (&json!(3), &json!(1)));
+    Ok(())
+}
+
+/// Only B records the first attempt of a release. The others must not copy it without its delay.
+async fn repeat_delayed_release(script: Rc<Script>) -> TestResult {
+    let [a, b, _] = create(&script, json!({})).await?;
+    send_one(&script, a, json!({ "body": "m" })).await?;
+    let leased = lease(&script, a, json!({ "lease_seconds": 3_600 })).await?;
+    let path = format!("{QUEUE}/leases/{}/releases", leased[0]["receipt"].as_str().unwrap());
+    let request = json!({ "outcome": "requeue", "delay_seconds": 600 });
+    sleep(2 * GRANT_CHECK_AGE).await;
+    cut_off(&script, b).await;
+    assert!(script.post(b, &path, request.clone()).await.is_err());
+    // Otherwise its connections would deliver the release after the partition.
+    script.inject(vec![Fault::Kill { node: b, down_ms: 500 }]).await;
+    sleep(2 * GRANT_CHECK_AGE).await;
+    script.heal().await;
+    sleep(2 * GRANT_CHECK_AGE).await;
+    script.post(b, &path, request).await?;
+    assert!(script.receive(a, QUEUE).await?.is_empty(), "the message is early");
     Ok(())
 }
 

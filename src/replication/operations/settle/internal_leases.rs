@@ -46,7 +46,7 @@ struct LeaseRound {
     /// The lost messages that another round may win, because a replica lacked the payload or
     /// required a higher fencing token.
     undecided: Vec<Position>,
-    /// Whether a majority voted, and no message was lost while a replica was in another view.
+    /// Whether a majority voted, and no message was lost because a replica was in another view.
     is_conclusive: bool,
     /// The shortest time, in ms, after which a replica that rejected a message would accept it.
     due_in_ms: BTreeMap<Position, u64>,
@@ -208,14 +208,7 @@ impl InternalLeases {
     ) -> Result<(), ReplicaError> {
         let mut undecided = self.move_round(stream, reader, positions, &[], won).await?;
         for _ in 0..MOVE_RETRIES_MAX {
-            if undecided.is_empty() {
-                break;
-            }
-            // This replica may be the one that lacks a message.
-            let sync = Box::pin(self.repairer.sync_with_quorum(stream, Instant::now()));
-            if timeout(stream.deadline.remaining(), sync).await != Ok(true) {
-                return Err(ReplicaError::Behind);
-            }
+            self.fetch_missing(stream, &undecided).await?;
             let mut rest = std::mem::take(&mut undecided);
             while !rest.is_empty() {
                 let payloads =
@@ -230,6 +223,21 @@ impl InternalLeases {
             }
         }
         Ok(())
+    }
+
+    /// Catches up with a majority if this replica lacks one of the messages.
+    async fn fetch_missing(
+        &self,
+        stream: &StreamRef,
+        positions: &[Position],
+    ) -> Result<(), ReplicaError> {
+        let cell = self.replica.cell(stream.generation).await?;
+        if cell.inspect(|state| positions.iter().all(|it| state.is_known(it.1))) {
+            return Ok(());
+        }
+        let sync = Box::pin(self.repairer.sync_with_quorum(stream, Instant::now()));
+        let is_synced = timeout(stream.deadline.remaining(), sync).await == Ok(true);
+        is_synced.then_some(()).ok_or(ReplicaError::Behind)
     }
 
     /// Runs one round of [`Self::lease_until_decided`], and returns the undecided messages.
@@ -349,12 +357,13 @@ impl InternalLeases {
             .map(|(ack, _)| ack.position)
             .filter(|position| retriable.contains(position))
             .collect();
-        let lost: Vec<_> = lost
+        let are_losses_final = !has_view_mismatch || lost.iter().all(|(_, it)| it.is_rejected());
+        let is_conclusive = voters.has_quorum() && are_losses_final;
+        let lost = lost
             .into_iter()
             .map(|(ack, _)| SettleItem { action: SettleAction::Withdraw, ..ack })
             .collect();
         let is_outbid = highest_counter > 0;
-        let is_conclusive = voters.has_quorum() && (lost.is_empty() || !has_view_mismatch);
         Ok(LeaseRound { won, lost, error, is_outbid, undecided, is_conclusive, due_in_ms })
     }
 }
