@@ -18,7 +18,7 @@ use tertulia_protocol::op::{
     LeaseDot, LeaseOp, LeaseVote, Purpose, ReplicaError, Request, Response, SettleAction,
     SettleItem,
 };
-use tertulia_protocol::quorum::Tally;
+use tertulia_protocol::quorum::{Tally, is_quorum};
 use tertulia_protocol::stream::Position;
 use tokio::time::{Instant, timeout};
 
@@ -26,7 +26,8 @@ use tokio::time::{Instant, timeout};
 pub(crate) const BATCH_MESSAGES: usize = 500;
 /// Duration of an internal lease.
 const LEASE_MS: u64 = 30_000;
-/// How often a move repeats a lease: once for a missing payload, and once for a low fencing token.
+/// How often a move repeats a lease while the layout is stable: once for a missing payload, and once
+/// for a low fencing token.
 const MOVE_RETRIES_MAX: usize = 2;
 /// An expiry is postponed only if it is at least this far away on other replicas, in ms. Replicas
 /// normally agree to within the clock skew.
@@ -43,11 +44,9 @@ struct LeaseRound {
     error: Option<ReplicaError>,
     /// Whether a replica rejected the fencing token as too low.
     is_outbid: bool,
-    /// The lost messages that another round may win, because a replica lacked the payload or
-    /// required a higher fencing token.
+    /// The lost messages that no majority has found unavailable, so another round may win them.
     undecided: Vec<Position>,
-    /// Whether a majority voted, and no message was lost because a replica was in another view.
-    is_conclusive: bool,
+    has_quorum: bool,
     /// The shortest time, in ms, after which a replica that rejected a message would accept it.
     due_in_ms: BTreeMap<Position, u64>,
 }
@@ -207,7 +206,14 @@ impl InternalLeases {
         won: &mut Vec<SettleItem>,
     ) -> Result<(), ReplicaError> {
         let mut undecided = self.move_round(stream, reader, positions, &[], won).await?;
-        for _ in 0..MOVE_RETRIES_MAX {
+        let mut layout_retry = self.coordinator.layout_retry();
+        let mut retries = 0;
+        while !undecided.is_empty() {
+            let stream = &*self.coordinator.with_current_view(stream);
+            if retries >= MOVE_RETRIES_MAX && layout_retry.next_round(stream).await.is_none() {
+                break;
+            }
+            retries += 1;
             self.fetch_missing(stream, &undecided).await?;
             let mut rest = std::mem::take(&mut undecided);
             while !rest.is_empty() {
@@ -251,7 +257,7 @@ impl InternalLeases {
     ) -> Result<Vec<Position>, ReplicaError> {
         let round = self.lease_round(stream, reader, positions, payloads, Purpose::Move).await?;
         won.extend(round.won);
-        let will_retry = match round.is_conclusive {
+        let will_retry = match round.has_quorum {
             true => !round.undecided.is_empty(),
             false => self.coordinator.is_layout_changing(stream),
         };
@@ -259,7 +265,7 @@ impl InternalLeases {
             true => self.withdraw_before_retry(stream, reader, round.lost).await,
             false => self.settlements.withdraw_items(stream, reader, round.lost),
         }
-        match round.is_conclusive {
+        match round.has_quorum {
             true => Ok(round.undecided),
             false => Err(round.error.unwrap_or(ReplicaError::Overloaded)),
         }
@@ -325,17 +331,17 @@ impl InternalLeases {
         let mut error = None;
         let mut highest_counter = 0;
         let mut due_in_ms = BTreeMap::new();
-        let mut retriable = BTreeSet::new();
+        let mut unavailable_on = vec![BTreeSet::new(); positions.len()];
         let local = self.coordinator.local_vote(request.request.clone());
-        let has_view_mismatch = self
-            .coordinator
+        self.coordinator
             .broadcast(stream, request, local, |node, response| {
                 if let Ok(Response::Leased(votes)) = response {
                     voters.record_yes(node);
                     highest_counter = highest_counter.max(count_votes(&mut leases, node, &votes));
                     record_due_times(&mut due_in_ms, positions, &votes);
-                    let voted = positions.iter().zip(votes);
-                    retriable.extend(voted.filter(|it| is_retriable(it.1)).map(|it| *it.0));
+                    for (nodes, vote) in unavailable_on.iter_mut().zip(votes) {
+                        nodes.extend(is_unavailable(vote).then_some(node));
+                    }
                 } else {
                     if let Ok(Response::Rejected(rejection)) = response {
                         error = Some(rejection);
@@ -349,22 +355,22 @@ impl InternalLeases {
             .await;
         // The next ballot must exceed the highest that other replicas have seen.
         cell.decide(|state| state.raise_counter(reader, highest_counter));
+        // New replicas may have copied a lease without its release, so only the old ones count.
+        let old_set = stream.view.old_set_only();
+        let undecided = (leases.iter().zip(&unavailable_on))
+            .filter(|((_, tally), nodes)| !tally.has_quorum() && !is_quorum(&old_set, nodes))
+            .map(|((ack, _), _)| ack.position)
+            .collect();
         let (won, lost): (Vec<_>, Vec<_>) =
             leases.into_iter().partition(|(_, tally)| tally.has_quorum());
         let won = won.into_iter().map(|(ack, _)| ack).collect();
-        let undecided = lost
-            .iter()
-            .map(|(ack, _)| ack.position)
-            .filter(|position| retriable.contains(position))
-            .collect();
-        let are_losses_final = !has_view_mismatch || lost.iter().all(|(_, it)| it.is_rejected());
-        let is_conclusive = voters.has_quorum() && are_losses_final;
+        let has_quorum = voters.has_quorum();
         let lost = lost
             .into_iter()
             .map(|(ack, _)| SettleItem { action: SettleAction::Withdraw, ..ack })
             .collect();
         let is_outbid = highest_counter > 0;
-        Ok(LeaseRound { won, lost, error, is_outbid, undecided, is_conclusive, due_in_ms })
+        Ok(LeaseRound { won, lost, error, is_outbid, undecided, has_quorum, due_in_ms })
     }
 }
 
@@ -386,8 +392,10 @@ fn with_payloads(cell: &StreamCell, op: &LeaseOp, payloads: &[Payload]) -> Optio
     Some(op)
 }
 
-fn is_retriable(vote: LeaseVote) -> bool {
-    matches!(vote, LeaseVote::NeedsPayload | LeaseVote::LowBallot { .. })
+/// Returns whether a vote rejects a lease because of the message's state.
+fn is_unavailable(vote: LeaseVote) -> bool {
+    use LeaseVote::{Granted, LowBallot, NeedsPayload};
+    !matches!(vote, Granted { .. } | NeedsPayload | LowBallot { .. })
 }
 
 /// Records the time after which a replica would accept each message that it rejected, unless
