@@ -125,8 +125,8 @@ impl MessageCounter {
             }
         }
         let Some(first) = reports.first() else { return Err(last_error) };
-        let counts = |stats: &Stats| (stats.depth.messages, stats.depth.bytes);
-        let is_equal = |other: &Stats| counts(other) == counts(first);
+        // Sizes may differ for good, because a row includes a reading of its replica's own clock.
+        let is_equal = |other: &Stats| other.depth.messages == first.depth.messages;
         Ok(QuorumStats {
             stats: median(&reports),
             is_estimate: reports.len() < count || !reports.iter().all(is_equal),
