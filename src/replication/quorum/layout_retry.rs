@@ -68,7 +68,8 @@ impl LayoutRetry<'_> {
     where
         F: Future<Output = Result<T, ReplicaError>>,
     {
-        let mut stream = stream.clone();
+        // An earlier step of the request may have outlasted its view.
+        let mut stream = self.coordinator.with_current_view(stream).into_owned();
         loop {
             let error = match attempt(stream.clone()).await {
                 Err(error) if may_be_layout_error(error) => error,

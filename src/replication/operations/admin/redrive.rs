@@ -61,7 +61,17 @@ impl Redriver {
         max: usize,
     ) -> Result<RedriveResult, ReplicaError> {
         let attempt = |stream| async move { self.redrive_in_view(&stream, reader, max).await };
-        self.coordinator.follow_layout(stream, attempt).await
+        let stream = self.coordinator.with_current_view(stream);
+        let result = self.coordinator.follow_layout(&stream, attempt).await?;
+        // A node that has lost the stream meanwhile can confirm nothing [OperationsFollowTheLayout].
+        if result.moved == 0
+            && result.remaining > 0
+            && let Some(next) = self.coordinator.layout_retry().next_route(&stream).await
+        {
+            // An error would claim that the first attempt has changed nothing.
+            return Ok(self.coordinator.follow_layout(&next, attempt).await.unwrap_or(result));
+        }
+        Ok(result)
     }
 
     async fn redrive_in_view(
