@@ -294,11 +294,13 @@ rules! {
         SendsProbeLowMemory = "F111",
     }
     /// Rules for layout changes. A simulated cluster runs with and without the rule.
-    LAYOUTS: 2 = {
+    LAYOUTS: 3 = {
         /// An operation that fails while the layout changes is repeated in the current view.
         OperationsFollowTheLayout = "F107",
         /// A replica that rejects a release asks the other replicas whether they have recorded it.
         RejectedReleasesAreFetched = "F113",
+        /// A replica applies a withdrawal from another view, although it does not vote on it.
+        WithdrawalsIgnoreViews = "F115",
     }
     /// Rules for syncing records. Its unit tests run with the rule disabled.
     SYNC: 1 = {

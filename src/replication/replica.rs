@@ -64,8 +64,8 @@ use tertulia_base::shares::leaves_room;
 use tertulia_base::tasks::{self, TaskRunner};
 use tertulia_metadata::{Catalog, Layouts};
 use tertulia_protocol::op::{
-    Change, OpHeader, ReplicaError, Request, Response, Seal, SettleOp, SubscriptionOp, Voter,
-    VoterResponse,
+    Change, OpHeader, ReplicaError, Request, Response, Seal, SettleOp, SettleVote, SubscriptionOp,
+    Voter, VoterResponse,
 };
 use tertulia_protocol::paging::PageCache;
 use tertulia_protocol::stream::{StoreLimits, Stream, StreamKind};
@@ -505,20 +505,30 @@ impl Replica {
         op: &SettleOp,
         flush: Flush,
     ) -> Result<(Ticket, Response), ReplicaError> {
-        let on_rejection = |_: &ReplicaError| self.missed_releases.record(op, &[]);
-        let cell = self.cell_for(&op.header).await.inspect_err(on_rejection)?;
+        let result = self.cell_for(&op.header).await.and_then(|cell| self.settle(&cell, op, flush));
+        self.missed_releases.record(op, result.as_ref().map_or(&[], |(_, votes)| votes));
+        if matches!(result, Err(ReplicaError::ViewChanged)) {
+            // If this fails, the grants are dropped later as orphans.
+            _ = Box::pin(self.withdraw_without_vote(op)).await;
+        }
+        result.map(|(ticket, votes)| (ticket, Response::Settled(votes)))
+    }
+
+    fn settle(
+        &self,
+        cell: &Arc<StreamCell>,
+        op: &SettleOp,
+        flush: Flush,
+    ) -> Result<(Ticket, Vec<SettleVote>), ReplicaError> {
         let reason_bytes: usize =
             op.reasons.values().map(|ciphertext| ROW_BYTES + ciphertext.len()).sum();
         let bytes = op.items.len() * ROW_BYTES + reason_bytes;
-        let admission =
-            self.admit(WriteClass::Reserve, bytes).inspect_err(on_rejection)?.with_flush(flush);
+        let admission = self.admit(WriteClass::Reserve, bytes)?.with_flush(flush);
         let wall_ms = self.deps.hlc.wall_ms();
-        let (ticket, votes) = self.decide(&cell, op.reader, |stream, now_ms| {
+        self.decide(cell, op.reader, |stream, now_ms| {
             let (votes, changes) = stream.settle(op, now_ms, wall_ms)?;
             Ok((self.submit(admission, cell.generation, stream, changes), votes))
-        })?;
-        self.missed_releases.record(op, &votes);
-        Ok((ticket, Response::Settled(votes)))
+        })
     }
 
     async fn handle_subscription(

@@ -41,8 +41,8 @@ use tertulia_protocol::layout::versions::Layout;
 use tertulia_protocol::message::envelope::{Body, Content, Envelope, Header};
 use tertulia_protocol::message::format::Format;
 use tertulia_protocol::op::{
-    LeaseDot, LeaseOp, LeaseVote, OpHeader, Purpose, ReplicaError, Request, Response, Seal,
-    SealScope, SettleAction, SettleItem, StoreOp, VoterResponse,
+    LeaseDot, LeaseOp, LeaseVote, OpHeader, Purpose, Reasons, ReplicaError, Request, Response,
+    Seal, SealScope, SettleAction, SettleItem, SettleOp, StoreOp, VoterResponse,
 };
 use tertulia_protocol::record::{
     DeletionState, Filter, Kind, Queue, Record, RecordKey, RecordState, Topic, Value,
@@ -941,6 +941,27 @@ impl ReplicaCluster {
             Response::Leased(votes) => votes[0],
             other => panic!("{other:?}"),
         }
+    }
+
+    /// Withdraws the lease of [`Self::lease_only_at`], in the same view.
+    pub async fn withdraw_only_at(&self, node: usize, position: Position) -> Response {
+        let Member { replica, stream, .. } = &self.0.members[node];
+        let item = SettleItem {
+            position,
+            requester: RequesterId([9; 16]),
+            counter: 1,
+            receive_count: 0,
+            failure_count: 0,
+            action: SettleAction::Withdraw,
+        };
+        let op = SettleOp {
+            header: stream.header(),
+            reader: SubscriptionId::QUEUE,
+            check_only: false,
+            items: vec![item],
+            reasons: Reasons::new(),
+        };
+        replica.handle(&Request::Settle(op)).await.unwrap().response
     }
 
     /// Returns the nodes that replicate the stream, in preference order, and the remaining nodes.

@@ -23,19 +23,20 @@ const WAIT_SECONDS: u64 = 10;
 slow_tests! {
     h151_growth_fails_no_request: grow(1, 3, 5);
     h151_growth_fails_requests_without_retries:
-        match without(Rule::OperationsFollowTheLayout, || grow(1, 3, 5)) {
-            Err(error) if error.contains("Response(503") => Ok(()),
-            other => Err(format!("expected a 503, got {other:?}")),
-        };
+        fails_without(Rule::OperationsFollowTheLayout, "Response(503", || grow(1, 3, 5));
     h158_release_reaches_a_dispatcher_in_another_view: {
         let run = || directed::run_with_joiners(4, 3, SECOND, release_during_growth);
-        run().and_then(|()| match without(Rule::RejectedReleasesAreFetched, run) {
-            Err(error) if error.contains("hidden") => Ok(()),
-            other => Err(format!("expected a hidden message, got {other:?}")),
-        })
+        run().and_then(|()| fails_without(Rule::RejectedReleasesAreFetched, "hidden", run))
     };
     growth_from_one_node_fails_no_request: grow_with_several_seeds(1, 4);
     growth_to_nine_nodes_fails_no_request: grow_with_several_seeds(3, 9);
+}
+
+fn fails_without(rule: Rule, symptom: &str, run: fn() -> TestResult) -> TestResult {
+    match without(rule, run) {
+        Err(error) if error.contains(symptom) => Ok(()),
+        other => Err(format!("expected {symptom:?} without {rule:?}, got {other:?}")),
+    }
 }
 
 fn grow_with_several_seeds(from: usize, to: usize) -> TestResult {

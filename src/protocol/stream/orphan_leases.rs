@@ -164,6 +164,8 @@ impl Stream {
                 ended.entry(it.position.1).or_default().push((*node, *it));
             }
         }
+        // Every lease needs a majority of the old set, and a new replica may have no state yet.
+        let old_set = view.old_set_only();
         let mut changes = Vec::new();
         for (dot, states) in ended {
             let Some(&lease) = self.attempt(id, dot).filter(|it| it.is_leased(now_ms)) else {
@@ -171,7 +173,7 @@ impl Stream {
             };
             let (nodes, later): (_, Vec<_>) =
                 states.into_iter().filter(|(_, it)| it.counter >= lease.counter).unzip();
-            if is_quorum(view, &nodes) && rule_on(Rule::MajorityEndsStaleLeases) {
+            if is_quorum(&old_set, &nodes) && rule_on(Rule::MajorityEndsStaleLeases) {
                 self.put_attempt(id, end_lease(lease, &later), now_ms, &mut changes);
                 changes.extend(self.merge_dead_letter_states(id, &later, now_ms));
             }

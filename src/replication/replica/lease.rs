@@ -5,10 +5,12 @@ use super::stream_cell::StreamCell;
 use super::{Replica, StoreFailed};
 use std::sync::Arc;
 use tertulia_base::ids::{RequesterId, SubscriptionId};
+use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::crdt::dot::Dot;
 use tertulia_protocol::message::envelope::Envelope;
 use tertulia_protocol::op::{
-    LeaseOp, LeaseVote, OpHeader, Purpose, ReplicaError, Response, VoterResponse,
+    LeaseOp, LeaseVote, OpHeader, Purpose, ReplicaError, Response, SettleAction, SettleOp,
+    VoterResponse,
 };
 use tertulia_protocol::stream::Stream;
 use tertulia_store::{Flush, Ticket, WriteClass};
@@ -86,6 +88,7 @@ impl Replica {
                     stream.allocate_counter(op.reader, self.next_counter(stream, op.reader));
             }
             let (votes, changes) = stream.lease(op, now_ms, wall_ms)?;
+            self.missed_releases.record_conflicts(op, &votes);
             let granted = votes.iter().filter(|it| matches!(it, LeaseVote::Granted { .. })).count();
             if granted > 0 {
                 cell.keyed_receives.notify_granted(op.requester);
@@ -205,12 +208,38 @@ impl Replica {
         reader: SubscriptionId,
         requester: RequesterId,
     ) -> Result<(Ticket, Response), ReplicaError> {
-        let cell = self.cell_for(header).await?;
+        let cell = self.cell_for_withdrawal(header).await?;
         let admission = self.admit(WriteClass::Reserve, WITHDRAWAL_BYTES)?;
         let ticket = self.decide(&cell, reader, |stream, now_ms| {
             let changes = stream.withdraw_request(reader, requester, now_ms)?;
             Ok(self.submit(admission, cell.generation, stream, changes))
         })?;
+        self.check_view(header)?;
         Ok((ticket, Response::BallotsRejected(vec![true])))
+    }
+
+    /// Applies the withdrawals among settlements that were sent in another view. They are not
+    /// repeated once a majority has recorded them, but this may be the replica that has the grant.
+    pub(super) async fn withdraw_without_vote(&self, op: &SettleOp) -> Result<(), ReplicaError> {
+        let mut op = op.clone();
+        op.items.retain(|item| item.action == SettleAction::Withdraw);
+        if op.items.is_empty() {
+            return Ok(());
+        }
+        let cell = self.cell_for_withdrawal(&op.header).await?;
+        self.settle(&cell, &op, Flush::Now).map(drop)
+    }
+
+    /// A withdrawal only counts in this node's view, but is valid in any [WithdrawalsIgnoreViews].
+    async fn cell_for_withdrawal(
+        &self,
+        header: &OpHeader,
+    ) -> Result<Arc<StreamCell>, ReplicaError> {
+        match self.cell_for(header).await {
+            Err(ReplicaError::ViewChanged) if rule_on(Rule::WithdrawalsIgnoreViews) => {
+                self.cell(header.stream).await
+            }
+            result => result,
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! Tracks the releases that this replica has rejected and a majority may have accepted
+//! Tracks the releases that this replica may have missed
 //! [RejectedReleasesAreFetched].
 
 use parking_lot::Mutex;
@@ -7,7 +7,7 @@ use tertulia_base::ids::{Generation, SubscriptionId};
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::Dot;
-use tertulia_protocol::op::{SettleAction, SettleOp, SettleVote};
+use tertulia_protocol::op::{LeaseOp, LeaseVote, SettleAction, SettleOp, SettleVote};
 use tokio::sync::Notify;
 
 /// Maximum number of releases that wait to be checked. The periodic check finds the others.
@@ -24,19 +24,30 @@ impl MissedReleases {
     /// Records the releases in `op` that `votes` does not accept. A rejected request has no votes.
     pub(super) fn record(&self, op: &SettleOp, votes: &[SettleVote]) {
         use SettleAction::{Interrupt, Redrive, Release, Reschedule};
-        if op.check_only || !rule_on(Rule::RejectedReleasesAreFetched) {
-            return;
-        }
-        for (i, item) in op.items.iter().enumerate() {
+        for (i, item) in op.items.iter().enumerate().filter(|_| !op.check_only) {
             if matches!(item.action, Release { .. } | Interrupt | Reschedule { .. } | Redrive)
                 && votes.get(i) != Some(&SettleVote::Accepted)
             {
-                let mut messages = self.messages.lock();
-                if messages.len() < RELEASES_MAX {
-                    messages.push((op.header.stream, op.reader, item.position.1));
-                    self.added.notify_one();
-                }
+                self.add(op.header.stream, op.reader, item.position.1);
             }
+        }
+    }
+
+    /// Records the messages that are leased on this replica, although the sender of `op` found them
+    /// available.
+    pub(super) fn record_conflicts(&self, op: &LeaseOp, votes: &[LeaseVote]) {
+        for (item, vote) in op.dots.iter().zip(votes) {
+            if *vote == LeaseVote::AlreadyLeased {
+                self.add(op.header.stream, op.reader, item.position.1);
+            }
+        }
+    }
+
+    fn add(&self, stream: Generation, reader: SubscriptionId, dot: Dot) {
+        let mut messages = self.messages.lock();
+        if messages.len() < RELEASES_MAX && rule_on(Rule::RejectedReleasesAreFetched) {
+            messages.push((stream, reader, dot));
+            self.added.notify_one();
         }
     }
 

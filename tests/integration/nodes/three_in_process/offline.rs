@@ -1,10 +1,11 @@
 //! Tests a replica that was offline and missed lease changes and settlements. It is the stream's
 //! first replica, so it resumes dispatching as soon as it returns.
 
-use super::{LEASE_MS, NewMessage, SettleOutcome};
+use super::{LEASE_MS, NewMessage, SettleOutcome, position_of};
 use common::replica_cluster::{ReplicaCluster, content};
 use std::time::Duration;
-use tertulia_protocol::op::{ReleaseOutcome, SettleAction};
+use tertulia_base::rules::{Rule, without};
+use tertulia_protocol::op::{ReleaseOutcome, ReplicaError, Response, SettleAction};
 use tertulia_replication::operations::receive::Delivery;
 
 /// Number of messages whose leases the replica misses. It exceeds the number that a single receive
@@ -130,4 +131,25 @@ async fn h65_f36_receive_fails_over_if_dispatcher_cannot_reach_peers() {
     for node in entry_nodes {
         assert!(cluster.receive_at(node, 1, LEASE_MS).await.unwrap().is_empty());
     }
+}
+
+/// Only the dispatcher grants a lease, and it is in another view when the lease is withdrawn.
+#[test]
+fn h160_f115_withdrawal_reaches_a_replica_in_another_view() {
+    let count_leases = async || {
+        let cluster = ReplicaCluster::start().await;
+        let (replicas, _) = cluster.replicas_and_others();
+        let position = position_of(&cluster.send("one", true).await);
+        cluster.lease_only_at(replicas[0], position, LEASE_MS).await;
+        cluster.advance_layout_at(replicas[0]);
+        let response = cluster.withdraw_only_at(replicas[0], position).await;
+        assert_eq!(response, Response::Rejected(ReplicaError::ViewChanged));
+        cluster.leased_count(replicas[0]).await
+    };
+    let run = || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(count_leases())
+    };
+    assert_eq!(run(), 0);
+    assert_eq!(without(Rule::WithdrawalsIgnoreViews, run), 1);
 }
