@@ -126,7 +126,8 @@ class Tenant:
         # An import sends no challenge, so the host need not exist.
         self.paths.append(f"{self.queue('pushed')}/push")
         webhook = {"url": "https://example.invalid/hook", "secret": f"whsec_{new_secret()}", "max_in_flight": 3, "timeout_seconds": 4}
-        self.admin("POST", "definitions/imports", {"definitions": {"queues": [{"name": f"{self.name}-pushed", "webhook": webhook}]}})
+        queue = {"name": f"{self.name}-pushed", "owner": self.name, "webhook": webhook}
+        self.admin("POST", "definitions/imports", {"definitions": {"queues": [queue]}})
 
     def create_topic(self):
         topic = f"topics/{self.name}"
