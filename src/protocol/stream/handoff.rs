@@ -337,7 +337,7 @@ impl LeaseSnapshot {
     }
 
     /// Translates the times in a lease state to this replica's clock.
-    pub(super) fn to_local_clock(&self, remote: &Attempt, now_ms: u64) -> Attempt {
+    pub fn to_local_clock(&self, remote: &Attempt, now_ms: u64) -> Attempt {
         let shift = |at_ms: u64| match at_ms.checked_sub(self.now_ms) {
             Some(remaining_ms) => now_ms.saturating_add(remaining_ms),
             None => now_ms.saturating_sub(self.now_ms - at_ms),

@@ -6,13 +6,14 @@
 //! rejects its ballot and then reports that. The grant is dropped once so many replicas have
 //! rejected it that it cannot have a majority.
 
+use super::deadlines::inherit_change_time;
 use super::reader::{AttemptEntry, Reader};
 use super::settle::SettleContext;
 use super::{MIN_DOT, Position, ReaderFlag, Stream};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::Dot;
 use crate::layout::view::View;
-use crate::lease::{Attempt, LeaseState};
+use crate::lease::{Attempt, LeaseState, merge_attempts};
 use crate::op::{Change, ReplicaError, SettleAction, SettleItem};
 use crate::quorum::is_quorum;
 use std::collections::BTreeMap;
@@ -150,7 +151,7 @@ impl Stream {
 
     /// Ends the leases that a majority of `view` has replaced, according to the lease states of
     /// `peers` [MajorityEndsStaleLeases]. A replica never again accepts a lease once it has a
-    /// released or dead state with at least that fencing token.
+    /// released or dead state with at least that fencing token. Times are on the local clock.
     pub fn end_replaced_leases(
         &mut self,
         id: SubscriptionId,
@@ -174,11 +175,30 @@ impl Stream {
             let (nodes, later): (_, Vec<_>) =
                 states.into_iter().filter(|(_, it)| it.counter >= lease.counter).unzip();
             if is_quorum(&old_set, &nodes) && rule_on(Rule::MajorityEndsStaleLeases) {
-                self.put_attempt(id, end_lease(lease, &later), now_ms, &mut changes);
+                let released = self.copy_release(id, lease, &later, now_ms);
+                let next = released.unwrap_or_else(|| end_lease(lease, &later));
+                self.put_attempt(id, next, now_ms, &mut changes);
                 changes.extend(self.merge_dead_letter_states(id, &later, now_ms));
             }
         }
         changes
+    }
+
+    /// Returns the latest release that supersedes a lease, with its holder and delay. It may not have
+    /// reached a majority of a new replica set yet, so its retry must be accepted.
+    fn copy_release(
+        &self,
+        id: SubscriptionId,
+        lease: Attempt,
+        later: &[Attempt],
+        now_ms: u64,
+    ) -> Option<Attempt> {
+        let release =
+            later.iter().filter(|it| it.supersedes(&lease)).max_by_key(|it| it.counter)?;
+        let release = Attempt { position: lease.position, ..*release };
+        let release = self.readers.get(&id)?.import_attempt(release, now_ms);
+        let merged = merge_attempts(Some(lease), release, now_ms)?;
+        Some(inherit_change_time(merged, [Some(release), Some(lease)]))
     }
 
     fn undo_grants(

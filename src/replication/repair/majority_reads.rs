@@ -11,7 +11,7 @@ use crate::replica::stream_cell::StreamCell;
 use futures_util::future::try_join;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use tertulia_base::ids::{Incarnation, LinkId, NodeId, SubscriptionId};
+use tertulia_base::ids::{Generation, Incarnation, LinkId, NodeId, SubscriptionId};
 use tertulia_base::limits::OPERATION_TIMEOUT;
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{DedupWindow, Dot, KeyedId};
@@ -46,23 +46,31 @@ impl Repairer {
             return Ok(BTreeMap::new());
         }
         let dots: &DotSet = &positions.iter().map(|position| position.1).collect();
-        let query = |node| async move {
-            let stream = stream.generation;
-            let states = self.call_with_layout(
-                node,
-                stream,
-                requests::Attempts { stream, reader, dots: dots.clone() },
-            );
-            // This page is empty, but has the clock reading that the lease states refer to.
-            let clock =
-                self.call_replica(node, requests::Leases { stream, reader, after: Some(MAX_DOT) });
-            let (WithLayout { value: mut attempts, layout_version }, page) =
-                try_join(states, clock).await?;
-            attempts.sort_unstable_by_key(|it| it.position.1);
-            Ok(WithLayout { value: LeaseSnapshot { attempts, ..page }, layout_version })
-        };
+        let query = |node| self.lease_states_on(node, stream.generation, reader, dots);
         let read = self.read_majority(stream, stream.deadline.expires_at(), query, |_| true);
         Ok(read.await.ok_or(ReplicaError::Behind)?.values.into_iter().collect())
+    }
+
+    /// Returns the lease states of some messages on one replica.
+    pub(super) async fn lease_states_on(
+        &self,
+        node: NodeId,
+        stream: Generation,
+        reader: SubscriptionId,
+        dots: &DotSet,
+    ) -> Result<WithLayout<LeaseSnapshot>, RepairError> {
+        let states = self.call_with_layout(
+            node,
+            stream,
+            requests::Attempts { stream, reader, dots: dots.clone() },
+        );
+        // This page is empty, but has the clock reading that the lease states refer to.
+        let clock =
+            self.call_replica(node, requests::Leases { stream, reader, after: Some(MAX_DOT) });
+        let (WithLayout { value: mut attempts, layout_version }, page) =
+            try_join(states, clock).await?;
+        attempts.sort_unstable_by_key(|it| it.position.1);
+        Ok(WithLayout { value: LeaseSnapshot { attempts, ..page }, layout_version })
     }
 
     /// Returns the keyed messages among `ids` that a majority stores. No conflicting message can

@@ -2,7 +2,7 @@
 //! these would stay hidden here until their leases expire.
 
 use super::calls::Responses;
-use super::requests::{self, WithLayout};
+use super::requests::WithLayout;
 use super::{ATTEMPTS_MAX, Repairer};
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::rows::ROW_BYTES;
@@ -54,18 +54,22 @@ impl Repairer {
             if node == self.replica.node() {
                 return Ok(WithLayout { value: Vec::new(), layout_version: self.layout_version() });
             }
-            let request =
-                requests::Attempts { stream: cell.generation, reader, dots: dots.clone() };
-            let mut ended = self.call_with_layout(node, cell.generation, request).await?;
-            ended.value.retain(|attempt| !matches!(attempt.state, LeaseState::Leased { .. }));
-            Ok(ended)
+            let WithLayout { value: states, layout_version } =
+                self.lease_states_on(node, cell.generation, reader, dots).await?;
+            let now_ms = self.replica.service_clock().now_ms();
+            let has_ended = |it: &&Attempt| !matches!(it.state, LeaseState::Leased { .. });
+            let ended = states.attempts.iter().filter(has_ended);
+            let value = ended.map(|it| states.to_local_clock(it, now_ms)).collect();
+            Ok(WithLayout { value, layout_version })
         };
         let have_all_ended = |responses: &Responses<Vec<Attempt>>| {
             responses.has_majority(|ended| ended.len() as u64 == dots.len())
         };
         let read = self.read_majority(stream, stream.deadline.expires_at(), query, have_all_ended);
         let Some(responses) = read.await else { return };
-        let trusts_any_peer = evidence == Evidence::BestAvailable && !responses.is_complete();
+        let trusts_any_peer = evidence == Evidence::BestAvailable
+            && !responses.is_complete()
+            && !have_all_ended(&responses);
         let Responses { view, values } = responses;
         let bytes = values.iter().map(|(_, ended)| ended.len() * ROW_BYTES).sum();
         if bytes == 0 {

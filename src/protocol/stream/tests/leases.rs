@@ -3,6 +3,7 @@ use super::harness::*;
 use super::repairs::replica_pair;
 use crate::crdt::dot::KeyedId;
 use crate::layout::view::{View, ViewId};
+use crate::lease::{Attempt, LeaseState};
 use crate::op::{LeaseDot, LeaseOp, LeaseVote, Purpose, ReleaseOutcome, SettleAction};
 use crate::stream::*;
 use tertulia_base::ids::{Incarnation, NodeId, RequesterId};
@@ -145,4 +146,18 @@ fn f112_lease_ends_only_if_a_majority_has_replaced_it() {
     }
     assert!(state_of(&stale).is_dead(2));
     assert_eq!(state_of(&stale).receive_count, 3);
+}
+
+#[test]
+fn f112_copied_release_keeps_its_holder_and_delay() {
+    let view = View::new(ViewId::NONE, vec![(0..3).map(NodeId).collect()]);
+    let mut replica = TestReplica::new();
+    replica.send(1);
+    let dot = replica.receive(1, 1_000, 0)[0].position.1;
+    let state = LeaseState::Released { ready_ms: 5_000 };
+    let released = Attempt { state, ..*replica.stream.attempt(Q, dot).unwrap() };
+    let peers = [1, 2].map(|node| (NodeId(node), vec![released]));
+    replica.stream.end_replaced_leases(Q, &view, &peers, 1);
+    let copy = replica.stream.attempt(Q, dot).unwrap();
+    assert_eq!((copy.requester, copy.state), (released.requester, state));
 }

@@ -64,12 +64,13 @@ impl Redriver {
         let stream = self.coordinator.with_current_view(stream);
         let result = self.coordinator.follow_layout(&stream, attempt).await?;
         // A node that has lost the stream meanwhile can confirm nothing [OperationsFollowTheLayout].
-        if result.moved == 0
+        if max > 0
+            && result.moved == 0
             && result.remaining > 0
             && let Some(next) = self.coordinator.layout_retry().next_route(&stream).await
         {
-            // An error would claim that the first attempt has changed nothing.
-            return Ok(self.coordinator.follow_layout(&next, attempt).await.unwrap_or(result));
+            // The first attempt may have had an effect, so this one neither redrives nor fails.
+            return Ok(self.redrive_in_view(&next, reader, 0).await.unwrap_or(result));
         }
         Ok(result)
     }

@@ -196,8 +196,8 @@ impl InternalLeases {
         Ok(won)
     }
 
-    /// Leases messages for a move, and adds their handles to `won`. The client is told that the
-    /// others are in use, so a lagging replica must not decide the vote [MovesSupplyPayloads].
+    /// Leases messages for a move, and adds their handles to `won`. The others are reported as
+    /// in use, so a lagging replica must not decide the vote [MovesSupplyPayloads].
     async fn lease_until_decided(
         &self,
         stream: &StreamRef,
@@ -211,6 +211,9 @@ impl InternalLeases {
         while !undecided.is_empty() {
             let stream = &*self.coordinator.with_current_view(stream);
             if retries >= MOVE_RETRIES_MAX && layout_retry.next_round(stream).await.is_none() {
+                if self.coordinator.is_layout_changing(stream) {
+                    return Err(ReplicaError::ViewChanged);
+                }
                 break;
             }
             retries += 1;
