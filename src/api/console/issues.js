@@ -12,9 +12,9 @@ import { enumLabel, formatNumber, t } from "./text.js";
 /** Most severe first: data at risk, then work that has stopped, work that is slow, and what may be intended. */
 const ISSUE_KINDS = /** @type {const} */ ([
   "down", "corrupt", "diskFull", "diskLow", "suspect", "blocked", "failing", "expiring", "hanging", "missing", "idle",
-  "suspended", "undelivered", "blockedByLease", "unknown", "deadLetters", "lagging", "clockAhead", "clockBehind",
-  "slow", "limited", "groupLimited", "rateLimited", "paused", "replicating", "changing", "nonMember", "formerMember",
-  "other", "moreWaiting", "moreDeadLetters",
+  "suspended", "undelivered", "blockedByLease", "unknown", "unchecked", "deadLetters", "lagging", "clockAhead",
+  "clockBehind", "slow", "limited", "groupLimited", "rateLimited", "paused", "replicating", "changing", "nonMember",
+  "formerMember", "other", "moreWaiting", "moreDeadLetters",
 ]);
 /** With more issues than this, each kind is collapsed to one line. */
 const MAX_EXPANDED_ISSUES = 4;
