@@ -193,8 +193,12 @@ impl Stream {
         later: &[Attempt],
         now_ms: u64,
     ) -> Option<Attempt> {
-        let release =
-            later.iter().filter(|it| it.supersedes(&lease)).max_by_key(|it| it.counter)?;
+        // A peer may have copied the same release without its delay [OnlyHoldersRelease].
+        let rank = |it: &&Attempt| match it.state {
+            LeaseState::Released { ready_ms } => (it.counter, ready_ms),
+            _ => (it.counter, 0),
+        };
+        let release = later.iter().filter(|it| it.supersedes(&lease)).max_by_key(rank)?;
         let release = Attempt { position: lease.position, ..*release };
         let release = self.readers.get(&id)?.import_attempt(release, now_ms);
         let merged = merge_attempts(Some(lease), release, now_ms)?;

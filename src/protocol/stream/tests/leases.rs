@@ -156,7 +156,8 @@ fn f112_copied_release_keeps_its_holder_and_delay() {
     let dot = replica.receive(1, 1_000, 0)[0].position.1;
     let state = LeaseState::Released { ready_ms: 5_000 };
     let released = Attempt { state, ..*replica.stream.attempt(Q, dot).unwrap() };
-    let peers = [1, 2].map(|node| (NodeId(node), vec![released]));
+    let without_delay = Attempt { state: LeaseState::Released { ready_ms: 0 }, ..released };
+    let peers = [(NodeId(1), vec![released]), (NodeId(2), vec![without_delay])];
     replica.stream.end_replaced_leases(Q, &view, &peers, 1);
     let copy = replica.stream.attempt(Q, dot).unwrap();
     assert_eq!((copy.requester, copy.state), (released.requester, state));
