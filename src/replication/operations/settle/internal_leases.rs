@@ -9,7 +9,7 @@ use crate::quorum::routing::Route;
 use crate::repair::Repairer;
 use crate::replica::Replica;
 use crate::replica::stream_cell::StreamCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use tertulia_base::ids::{NodeId, RequesterId, SubscriptionId};
 use tertulia_base::limits::PULL_BYTES_MAX;
@@ -18,7 +18,7 @@ use tertulia_protocol::op::{
     LeaseDot, LeaseOp, LeaseVote, Purpose, ReplicaError, Request, Response, SettleAction,
     SettleItem,
 };
-use tertulia_protocol::quorum::{Tally, is_quorum};
+use tertulia_protocol::quorum::Tally;
 use tertulia_protocol::stream::Position;
 use tokio::time::{Instant, timeout};
 
@@ -334,7 +334,8 @@ impl InternalLeases {
         let mut error = None;
         let mut highest_counter = 0;
         let mut due_in_ms = BTreeMap::new();
-        let mut unavailable_on = vec![BTreeSet::new(); positions.len()];
+        // New replicas may have copied a lease without its release, so only the old ones count.
+        let mut unavailable = vec![Tally::new(stream.view.old_set_only()); positions.len()];
         let local = self.coordinator.local_vote(request.request.clone());
         self.coordinator
             .broadcast(stream, request, local, |node, response| {
@@ -342,8 +343,11 @@ impl InternalLeases {
                     voters.record_yes(node);
                     highest_counter = highest_counter.max(count_votes(&mut leases, node, &votes));
                     record_due_times(&mut due_in_ms, positions, &votes);
-                    for (nodes, vote) in unavailable_on.iter_mut().zip(votes) {
-                        nodes.extend(is_unavailable(vote).then_some(node));
+                    for (tally, vote) in unavailable.iter_mut().zip(votes) {
+                        match is_unavailable(vote) {
+                            true => tally.record_yes(node),
+                            false => tally.record_no(node),
+                        }
                     }
                 } else {
                     if let Ok(Response::Rejected(rejection)) = response {
@@ -351,17 +355,21 @@ impl InternalLeases {
                     }
                     voters.record_lost(node);
                     leases.iter_mut().for_each(|(_, tally)| tally.record_lost(node));
+                    unavailable.iter_mut().for_each(|tally| tally.record_lost(node));
                 }
                 voters.outcome().is_some()
-                    && leases.iter().all(|(_, tally)| tally.outcome().is_some())
+                    && leases.iter().zip(&unavailable).all(|((_, granted), unavailable)| {
+                        granted.has_quorum()
+                            || granted.outcome().is_some() && unavailable.outcome().is_some()
+                    })
             })
             .await;
         // The next ballot must exceed the highest that other replicas have seen.
         cell.decide(|state| state.raise_counter(reader, highest_counter));
-        // New replicas may have copied a lease without its release, so only the old ones count.
-        let old_set = stream.view.old_set_only();
-        let undecided = (leases.iter().zip(&unavailable_on))
-            .filter(|((_, tally), nodes)| !tally.has_quorum() && !is_quorum(&old_set, nodes))
+        let undecided = (leases.iter().zip(&unavailable))
+            .filter(|((_, granted), unavailable)| {
+                !granted.has_quorum() && !unavailable.has_quorum()
+            })
             .map(|((ack, _), _)| ack.position)
             .collect();
         let (won, lost): (Vec<_>, Vec<_>) =
