@@ -15,6 +15,7 @@ export const ISSUE_TEXTS = {
   "issueGroup.undelivered": ["Not delivering", "Sin entregas"],
   "issueGroup.blockedByLease": ["Blocked by a lease", "Bloqueo por una reserva"],
   "issueGroup.unknown": ["Not diagnosed", "Sin diagnóstico"],
+  "issueGroup.unchecked": ["Not checked", "Sin comprobar"],
   "issueGroup.deadLetters": ["Dead letters", "Mensajes fallidos"],
   "issueGroup.lagging": ["Lagging replicas", "Réplicas atrasadas"],
   "issueGroup.clockAhead": ["Clock ahead", "Reloj adelantado"],
