@@ -108,12 +108,12 @@ def summary(results):
 
 
 def chart(title, results, label, path, unit=""):
-    """Returns a bar chart of the field at `path`, with a pair of bars for each row."""
+    """Returns a bar chart of the field at `path`, with a pair of bars for each row that has no fixed rate."""
     series = dict(zip(COLORS, [builds(results)[-1], RABBITMQ]))
     rows = {label(key): {broker: median(runs[name], *path) for broker, name in series.items()}
-            for key, runs in results["runs"].items()}
-    left = 30 + 7 * max(map(len, rows))
-    scale = 400 / max(value for values in rows.values() for value in values.values())
+            for key, runs in results["runs"].items() if not (key in WORKLOADS and WORKLOADS[key].has_fixed_rate)}
+    left = 30 + 7 * max(map(len, rows), default=0)
+    scale = 400 / max((value for values in rows.values() for value in values.values()), default=1)
     shapes = [f'<text x="16" y="26" font-weight="bold">{escape(title)}</text>']
     for n, (broker, color) in enumerate(COLORS.items()):
         shapes.append(f'<rect x="{left + 100 * n}" y="40" width="12" height="12" fill="{color}"/>'
