@@ -35,6 +35,7 @@ use tertulia_net::rpc;
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow};
 use tertulia_protocol::crdt::dot::{Dot, Origin};
+use tertulia_protocol::layout::changes::LayoutCommand;
 use tertulia_protocol::layout::members::InitialLayout;
 use tertulia_protocol::layout::placement::Placement;
 use tertulia_protocol::layout::versions::Layout;
@@ -108,6 +109,7 @@ pub struct Link {
     is_duplicating: AtomicBool,
     is_spoofed: AtomicBool,
     drops_next_response: AtomicBool,
+    vote_delay: Mutex<Duration>,
     response_count: AtomicUsize,
     /// The size of the largest repair request so far, in bytes.
     max_repair_bytes: AtomicUsize,
@@ -127,6 +129,7 @@ impl Link {
             is_duplicating: AtomicBool::new(false),
             is_spoofed: AtomicBool::new(false),
             drops_next_response: AtomicBool::new(false),
+            vote_delay: Mutex::default(),
             response_count: AtomicUsize::new(0),
             max_repair_bytes: AtomicUsize::new(0),
             repair_calls: Mutex::default(),
@@ -178,6 +181,10 @@ impl Peer for LinkPeer {
                 assert_eq!(summarize(&second.response), summarize(&reply.clone()?.response));
             }
             link.wait_until(|| !link.is_held.load(Ordering::SeqCst)).await;
+            let delay = *link.vote_delay.lock().unwrap();
+            if !delay.is_zero() {
+                tokio::time::sleep(delay).await;
+            }
             let mut reply = reply?;
             if link.is_spoofed.load(Ordering::SeqCst) {
                 reply.voter.node = NodeId(99);
@@ -655,12 +662,31 @@ impl ReplicaCluster {
 
     /// Activates the next version of the layout, with the same members, on one node only.
     pub fn advance_layout_at(&self, node: usize) {
-        let layouts = self.0.members[node].coordinator.layouts();
-        let mut layout = layouts.current().layout.clone();
+        let mut layout = self.0.members[node].coordinator.layouts().current().layout.clone();
         layout.version += 1;
+        self.activate_layout_at(node, layout);
+    }
+
+    /// Puts all nodes into the joint phase of draining `node`. No data is copied.
+    pub async fn start_draining(&self, node: usize) {
+        let current = self.0.members[node].coordinator.layouts().current();
+        let drain = LayoutCommand::Drain(NodeId(node as u64));
+        let mut layout = current.layout.apply(drain, |_| false).unwrap();
+        for copier in Placement::new(&layout).copiers() {
+            layout = layout.mark_copied(copier).unwrap();
+        }
+        let start_version = layout.change.as_ref().unwrap().start_version;
+        for (node, Member { registers, coordinator, .. }) in self.0.members.iter().enumerate() {
+            self.activate_layout_at(node, layout.clone());
+            registers.mark_change_cleanup_done(coordinator.layouts(), start_version).await.unwrap();
+        }
+    }
+
+    fn activate_layout_at(&self, node: usize, layout: Layout) {
         let version = layout.version;
         let value = Value::Layout(layout);
-        layouts.activate(&Record { version, generation: STREAM, state: RecordState::Live, value });
+        let record = Record { version, generation: STREAM, state: RecordState::Live, value };
+        self.0.members[node].coordinator.layouts().activate(&record);
     }
 
     /// Makes a node act as if the layout had just changed.
@@ -677,6 +703,11 @@ impl ReplicaCluster {
     /// Holds the responses from `to` to `from`.
     pub fn hold_between(&self, from: usize, to: usize) {
         self.0.members[from].links[to].is_held.store(true, Ordering::SeqCst);
+    }
+
+    /// Delays every vote that `to` returns to `from`.
+    pub fn delay_votes_between(&self, from: usize, to: usize, delay: Duration) {
+        *self.0.members[from].links[to].vote_delay.lock().unwrap() = delay;
     }
 
     /// Drops the response to the next operation that `from` forwards to `to`.

@@ -111,6 +111,21 @@ async fn h117_f85_redrive_on_one_replica_is_not_complete() {
     assert_eq!(redrive(&cluster).await, (0, 0));
 }
 
+/// The first attempt redrives a message on one replica only, so its outcome is unknown.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn redrive_that_is_repeated_for_a_layout_change_keeps_its_limit() {
+    let cluster = ReplicaCluster::start().await;
+    for _ in 0..3 {
+        cluster.send("poison", true).await;
+        poison(&cluster).await;
+    }
+    cluster.disconnect(2);
+    cluster.record_transition_at(2);
+    let (operations, stream) = cluster.operations_at(2);
+    let result = operations.redriver.redrive(&stream, SubscriptionId::QUEUE, 1).await.unwrap();
+    assert_eq!((result.moved, result.remaining), (0, 2));
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f85_replica_redrives_a_dead_letter_that_it_missed() {
     let (cluster, _) = miss_dead_lettering().await;

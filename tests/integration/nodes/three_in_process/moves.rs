@@ -1,7 +1,8 @@
-//! Tests moves of messages that were rescheduled after the move had read them.
+//! Tests moves and reschedules of messages on which the replicas disagree.
 
 use super::*;
 use tertulia_base::clock::Clock;
+use tertulia_protocol::op::ReplicaError;
 use tertulia_replication::operations::admin::moves::{Move, MoveOutcome, RescheduleOutcome};
 use tertulia_replication::operations::send::Sender;
 
@@ -38,4 +39,45 @@ async fn h118_f86_move_keeps_the_latest_schedule() {
             cluster.advance_time(Duration::from_millis(HOUR_MS + 60_000));
         }
     }
+}
+
+/// Makes a message ready now, with `node` as the coordinator.
+async fn reschedule_at(
+    cluster: &ReplicaCluster,
+    node: usize,
+    position: Position,
+) -> Result<RescheduleOutcome, ReplicaError> {
+    let (operations, stream) = cluster.operations_at(node);
+    let stream = stream.with_new_deadline();
+    operations.mover.reschedule(&stream, position, cluster.clock(node).wall_ms(), 0, false).await
+}
+
+/// One old replica grants the lease, one has an orphan lease, and the third is down.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f114_split_vote_in_the_joint_phase_is_an_error() {
+    let cluster = ReplicaCluster::with_nodes(4).await;
+    let (replicas, _) = cluster.replicas_and_others();
+    let position =
+        position_of(&cluster.send_at(replicas[0], NewMessage::new(content("m")), true).await);
+    cluster.lease_only_at(replicas[1], position, LEASE_MS).await;
+    cluster.disconnect(replicas[2]);
+    cluster.start_draining(replicas[2]).await;
+    let outcome = reschedule_at(&cluster, replicas[0], position).await;
+    assert_eq!(outcome, Err(ReplicaError::ViewChanged));
+}
+
+/// The new replicas reject the lease before the leaving one has voted, but only its vote shows that
+/// a majority of the old replicas has leased the message.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f114_lease_round_waits_for_a_slow_old_replica() {
+    let cluster = ReplicaCluster::with_nodes(4).await;
+    let (replicas, _) = cluster.replicas_and_others();
+    let [missed, holder, leaving] = replicas.try_into().unwrap();
+    cluster.start_draining(leaving).await;
+    let position = position_of(&cluster.send_at(missed, NewMessage::new(content("m")), true).await);
+    cluster.disconnect(missed);
+    assert_eq!(cluster.receive_at(holder, 1, LEASE_MS).await.unwrap().len(), 1);
+    cluster.reconnect(missed).await;
+    cluster.delay_votes_between(missed, leaving, Duration::from_millis(100));
+    assert_eq!(reschedule_at(&cluster, missed, position).await, Ok(RescheduleOutcome::Busy));
 }
