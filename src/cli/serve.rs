@@ -116,10 +116,13 @@ pub(super) fn load_secret(settings: &Settings) -> Result<ClusterSecret, CliError
     let has_secret = from_environment.is_some()
         || file.is_some()
         || settings.data_dir.join(data_dir::SECRET_FILE).exists();
-    if settings.cluster.join.is_some() && !has_secret {
+    // A secret that this node generated could never match that of its peers.
+    if !has_secret && !settings.other_seeds().is_empty() && !data_dir::has_data(&settings.data_dir)
+    {
         let error = anyhow!(
             "joining a cluster requires its secret; copy a member's secret (by default the file \
-             `secret` in its data directory) and pass it with `--secret-file FILE`"
+             `secret` in its data directory) and pass it with `--secret-file FILE`. For a new \
+             cluster, generate one secret for all nodes with `openssl rand -base64 32`"
         );
         return Err(CliError::new(CONFIGURATION, error));
     }

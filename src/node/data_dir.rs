@@ -1,6 +1,7 @@
 //! The data directory. An existing directory is accepted only if it is empty or holds Tertulia
 //! data, and is never cleaned up automatically.
 
+use crate::config::SECRET_VARIABLE;
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
@@ -146,12 +147,12 @@ pub fn move_store_aside(dir: &Path, target: &Path) -> Result<(), DataDirError> {
     Ok(())
 }
 
-/// Loads the cluster secret from `configured` (`TERTULIA_SECRET`), `file` or the data directory, in
-/// that order. Generates one in the data directory if none exists.
+/// Loads the cluster secret from `configured` (`TERTULIA_SECRET`) or `file`, or else from the data
+/// directory. Generates one there if none exists.
 ///
 /// # Errors
-/// Returns [`DataDirError::Secret`] if the secret is missing or invalid. The error never includes
-/// the secret.
+/// Returns [`DataDirError::Secret`] if the secret is missing or invalid, or if `configured` and
+/// `file` differ. The error never includes the secret.
 pub fn load_secret(
     dir: &Path,
     configured: Option<Zeroizing<String>>,
@@ -174,12 +175,24 @@ pub(super) fn read_secret(
     configured: Option<Zeroizing<String>>,
     file: Option<&Path>,
 ) -> Result<Option<ClusterSecret>, DataDirError> {
-    if let Some(text) = configured {
-        return parse_secret(&text, Path::new("TERTULIA_SECRET")).map(Some);
+    let parse = |text: Zeroizing<String>| parse_secret(&text, Path::new(SECRET_VARIABLE));
+    let configured = configured.map(parse).transpose()?;
+    if configured.is_some() && file.is_none() {
+        return Ok(configured);
     }
     let path = file.map_or_else(|| dir.join(SECRET_FILE), Path::to_owned);
     match fs::read_to_string(&path) {
-        Ok(text) => parse_secret(&Zeroizing::new(text), &path).map(Some),
+        Ok(text) => {
+            let secret = parse_secret(&Zeroizing::new(text), &path)?;
+            if configured.is_some_and(|it| it.to_base64() != secret.to_base64()) {
+                let reason = format!(
+                    "the secret in this file differs from {SECRET_VARIABLE}; unset that variable or \
+                     secret_file"
+                );
+                return Err(DataDirError::Secret { path, reason });
+            }
+            Ok(Some(secret))
+        }
         Err(error) if error.kind() == io::ErrorKind::NotFound && file.is_none() => {
             if has_data(dir) {
                 let reason = "the secret file is missing, and the existing data cannot be decrypted \
@@ -237,5 +250,17 @@ mod tests {
         let short = Zeroizing::new("c2hvcnQ=".to_owned());
         let error = load_secret(dir.path(), Some(short), None, &SystemRng).err().unwrap();
         assert!(!error.to_string().contains("c2hvcnQ"), "{error}");
+    }
+
+    #[test]
+    fn secrets_in_the_environment_and_in_a_file_must_match() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("elsewhere");
+        let secret = ClusterSecret::generate(&SystemRng).to_base64();
+        fs::write(&file, format!("{}\n", *secret)).unwrap();
+        let load = |text| load_secret(dir.path(), Some(text), Some(&file), &SystemRng);
+        assert_eq!(load(secret.clone()).unwrap().to_base64(), secret);
+        let error = load(ClusterSecret::generate(&SystemRng).to_base64()).err().unwrap();
+        assert!(error.to_string().contains("differs from TERTULIA_SECRET"), "{error}");
     }
 }

@@ -114,6 +114,11 @@ def test_mistakes_are_explained(sandbox):
     member = sandbox.node().start()
     join, secret = ["--join", address(member)], ["--secret-file", member.data_dir / "secret"]
     expect_exit(sandbox.node(), CONFIGURATION, "requires its secret", *join)
+    seeded = sandbox.node(CLUSTER__BOOTSTRAP_EXPECT=2)
+    seeded.settings["CLUSTER__SEEDS"] = f"{address(member)},{address(seeded)}"
+    expect_exit(seeded, CONFIGURATION, "requires its secret")
+    assert not (seeded.data_dir / "secret").exists()
+    expect_exit(sandbox.node(SECRET=new_secret()), CONFIGURATION, "differs from TERTULIA_SECRET", *join, *secret)
     expect_exit(sandbox.node(SECRET=new_secret()), CONFIGURATION, "different secret", *join)
     expect_exit(sandbox.node(), CONFIGURATION, "not a cluster port", "--join", f"127.0.0.1:{member.port}", *secret)
     expect_exit(sandbox.node(), CONFIGURATION, "other machines cannot reach", "--join", "192.0.2.1:7421", *secret)
