@@ -105,11 +105,22 @@ pub fn run() -> u8 {
         // The reader closed the pipe, as `head` does, so there is nothing to report.
         Err(CliError { code, error }) if is_broken_pipe(&error) => (code, String::new()),
         Err(CliError { code, error }) => {
-            (code, suggest::complete_all(&format!("tertulia: {error:#}\n")))
+            (code, suggest::complete_all(&format!("tertulia: {}\n", describe(&error))))
         }
     };
     tertulia_node::telemetry::flush_log(&exit_message);
     code
+}
+
+/// Joins the messages of an error and its causes. Many errors already quote their cause.
+fn describe(error: &anyhow::Error) -> String {
+    let mut text = error.to_string();
+    for cause in error.chain().skip(1).map(ToString::to_string) {
+        if !text.contains(&cause) {
+            text = format!("{text}: {cause}");
+        }
+    }
+    text
 }
 
 fn dispatch(cli: Cli) -> Result<(), CliError> {
@@ -174,6 +185,14 @@ fn completions(shell: Shell) -> Result<(), CliError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn cause_is_printed_once() {
+        let cause = || anyhow::anyhow!("permission denied");
+        let expected = "cannot open: permission denied";
+        assert_eq!(describe(&cause().context("cannot open")), expected);
+        assert_eq!(describe(&cause().context(expected)), expected);
+    }
 
     #[test]
     fn only_cluster_recover_is_a_recovery() {
