@@ -32,7 +32,7 @@ use std::path::{Path, PathBuf};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SettingsError {
     /// The key is not a known setting.
-    #[error("{origin}: unknown setting `{key}`; valid settings are {}", known_keys().join(", "))]
+    #[error("{origin}: unknown setting `{key}`; {}", unknown_key_remedy(key))]
     UnknownKey {
         key: String,
         /// The source that specified the key.
@@ -54,6 +54,17 @@ pub enum SettingsError {
         /// The I/O or TOML parse error.
         reason: String,
     },
+}
+
+/// A top-level setting at the end of a file ends up in the file's last section.
+fn unknown_key_remedy(key: &str) -> String {
+    let known = known_keys();
+    match key.rsplit_once('.') {
+        Some((_, name)) if known.contains(&name) => {
+            format!("`{name}` belongs to no section, so move it above the first one")
+        }
+        _ => format!("valid settings are {}", known.join(", ")),
+    }
 }
 
 /// Loads the settings. `config_file` is the `--config` flag, and `environment` is

@@ -249,6 +249,7 @@ fn unknown_settings_are_rejected() {
         message.contains("TERTULIA_HTTP_LISTEN") && message.contains("`http_listen`"),
         "{message}"
     );
+    assert!(load_error("[http]\nsecret_file = \"a\"", &[]).contains("move it above the first"));
     assert!(load_error("http = 3", &[]).contains("unknown setting `http`"));
     assert!(load_error("[htp]\na = 1", &[]).contains("unknown setting `htp`"));
     assert!(load_error("data_dir = \"/elsewhere\"", &[]).contains("another data directory"));
