@@ -205,9 +205,9 @@ impl ChangeCommand {
             Self::Exclude(flags) => change(LayoutChangeKind::Exclude, flags.node, flags.dry_run),
         };
         let path = "/v1/cluster/layout/changes".to_owned();
-        CliRequest::new(Method::POST, path, |response| Ok(format_change(&response.json()?)))
-            .with_body(&body)
-            .retryable(true)
+        let note = if body.dry_run == Some(true) { "dry run: nothing was changed\n" } else { "" };
+        let format = move |response: &Response| Ok(format_change(&response.json()?) + note);
+        CliRequest::new(Method::POST, path, format).with_body(&body).retryable(true)
     }
 }
 

@@ -720,7 +720,7 @@ def test_replacing_members(sandbox, shell):
     victim.spawn()
     status = shell.wait_for(STALE_STATUS.find(stale), "is not a member and")
     new = re.search(r"(?m)^(\w{16}) .* non_member ", status)[1]
-    shell.ok(ADD_NODE.find(status) + " --dry-run")
+    assert "nothing was changed" in shell.ok(ADD_NODE.find(status) + " --dry-run")
     shell.ok(REPLACE_WITH_NODE.find(status, OLD=old) + " --dry-run")
     shell.ok(REPLACE_INSTEAD.find(majority, OLD=old, NEW=new) + " --dry-run")
     shell.ok(STALE_REPLACE.find(stale, OLD=old, NEW=new))
