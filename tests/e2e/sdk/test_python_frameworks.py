@@ -8,10 +8,10 @@ import shutil
 import signal
 import textwrap
 from pathlib import Path
-from types import SimpleNamespace
 
 import httpx
 import pytest
+from packaging.requirements import Requirement
 
 from harness import ROOT, run_concurrently
 
@@ -34,7 +34,8 @@ def handle(message):
 @pytest.fixture(scope="module")
 def python(packages):
     installation = Installation(packages, "python-frameworks")
-    installation._link_dependencies(SimpleNamespace(requires=FRAMEWORKS))
+    for name in FRAMEWORKS:
+        installation.link(Requirement(name))
     return installation.python
 
 
