@@ -293,7 +293,27 @@ impl Deletions {
     ) -> BrokerResult<()> {
         let value = object.with_deletion(deletion).into_value();
         let sealed = self.write_record(key, record, RecordState::Sealed, value).await?;
-        self.complete_deletion::<T>(key, &sealed).await.map_err(to_unknown_outcome)
+        self.complete_own_deletion::<T>(key, &sealed).await
+    }
+
+    /// Runs the remaining steps for the request that sealed the record. Another node may finish
+    /// them first, and the replicas then reject this node's requests.
+    async fn complete_own_deletion<T: Object>(
+        &self,
+        key: &RecordKey,
+        sealed: &Arc<Record>,
+    ) -> BrokerResult<()> {
+        let result = self.complete_deletion::<T>(key, sealed).await.map_err(to_unknown_outcome);
+        let is_deleted = async || {
+            let is_gone = |latest: Arc<Record>| {
+                latest.generation != sealed.generation || latest.state == RecordState::Free
+            };
+            self.records.confirm(key).await.is_ok() && self.catalog.get(key).is_none_or(is_gone)
+        };
+        match result {
+            Err(BrokerError::NotEnoughReplicas { .. }) if is_deleted().await => Ok(()),
+            result => result,
+        }
     }
 
     async fn drain<T: Object>(

@@ -67,6 +67,19 @@ fn assert_in_use(error: &BrokerError, expected: &str) {
 }
 
 #[tokio::test]
+async fn deletion_succeeds_if_another_node_has_finished_it() {
+    let Fixture { broker, .. } = Fixture::new().await;
+    let deletions = &broker.deletions;
+    let key = RecordKey::new(Kind::Queue, "jobs");
+    let record = deletions.catalog.live(&key).unwrap();
+    let value = record.queue().unwrap().clone().with_deletion(DeletionState::Discard).into_value();
+    let sealed = deletions.write_record(&key, &record, RecordState::Sealed, value).await.unwrap();
+    assert_eq!(deletions.finish_deletions().await, None);
+    assert!(deletions.complete_deletion::<Queue>(&key, &sealed).await.is_err());
+    assert_eq!(deletions.complete_own_deletion::<Queue>(&key, &sealed).await, Ok(()));
+}
+
+#[tokio::test]
 async fn transfer_keeps_subscriptions() {
     let fixture = Fixture::new().await;
     let Fixture { broker, ana, .. } = &fixture;
