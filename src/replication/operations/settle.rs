@@ -13,6 +13,7 @@ use crate::repair::Repairer;
 use crate::replica::Replica;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use smallvec::SmallVec;
 use std::borrow::Cow;
 use std::sync::Arc;
 use tertulia_base::boxed;
@@ -99,38 +100,40 @@ impl Settlements {
     ) -> Vec<SettleOutcome> {
         let current = self.coordinator.with_current_view(stream);
         let stream = &*current;
-        if !self.coordinator.is_missing_a_replica(stream)
-            || items.iter().any(|it| !matches!(it.action, SettleAction::Ack | SettleAction::Remove))
-        {
+        if items.iter().any(|it| !matches!(it.action, SettleAction::Ack | SettleAction::Remove)) {
             return self.settle_once(stream, reader, items, is_late, reasons).await;
         }
-        Box::pin(self.settle_with_catch_up(stream, reader, items, is_late, reasons)).await
+        let acks = SmallVec::<[_; 1]>::from_slice(&items);
+        let outcomes = self.settle_once(stream, reader, items, is_late, reasons).await;
+        // The replica may have stopped during the round.
+        if !outcomes.contains(&SettleOutcome::Unknown)
+            || !self.coordinator.is_missing_a_replica(stream)
+            || !self.coordinator.is_replica(stream)
+        {
+            return outcomes;
+        }
+        Box::pin(self.retry_after_catch_up(stream, reader, &acks, is_late, outcomes)).await
     }
 
-    /// Acknowledges while a replica is unreachable, so that this replica's vote may be needed. It
-    /// abstains on a message that it has not received yet [KeyedAckRequiresMessage], so an unknown
-    /// outcome is retried once after catching up.
-    async fn settle_with_catch_up(
+    /// Repeats the acknowledgments with an unknown outcome once, after catching up. While a replica
+    /// is unreachable, this one's vote is needed, but it abstains on a message that it has not
+    /// received yet [KeyedAckRequiresMessage], and rejects while it has a competing grant.
+    async fn retry_after_catch_up(
         self: &Arc<Self>,
         stream: &StreamRef,
         reader: SubscriptionId,
-        items: Vec<SettleItem>,
+        items: &[SettleItem],
         is_late: bool,
-        reasons: Reasons,
+        mut outcomes: Vec<SettleOutcome>,
     ) -> Vec<SettleOutcome> {
-        let mut outcomes =
-            self.settle_once(stream, reader, items.clone(), is_late, reasons.clone()).await;
-        if !outcomes.contains(&SettleOutcome::Unknown) || !self.coordinator.is_replica(stream) {
-            return outcomes;
-        }
         let catch_up = self.repairer.sync_with_quorum(stream, Instant::now());
         if timeout(stream.deadline.remaining().min(CATCH_UP_DELAY), catch_up).await != Ok(true) {
             return outcomes;
         }
         let unknown =
             outcomes.iter_mut().zip(items).filter(|(it, _)| **it == SettleOutcome::Unknown);
-        let (unknown, items): (Vec<_>, Vec<_>) = unknown.unzip();
-        let retried = self.settle_once(stream, reader, items, is_late, reasons).await;
+        let (unknown, items): (Vec<_>, Vec<SettleItem>) = unknown.unzip();
+        let retried = self.settle_once(stream, reader, items, is_late, Reasons::new()).await;
         // The first round may have been recorded, so only a success changes the outcome [G7].
         for (outcome, _) in
             unknown.into_iter().zip(retried).filter(|it| it.1 == SettleOutcome::Done)

@@ -10,7 +10,9 @@ use tertulia_base::limits::{OPERATION_TIMEOUT, SEND_IDS_PER_SECOND_MAX, SEND_IDS
 use tertulia_net::health::HealthIssue;
 use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow, Dot};
 use tertulia_protocol::message::envelope::Content;
+use tertulia_protocol::op::SettleAction;
 use tertulia_replication::operations::send::{Dedup, NewMessage, StoreOutcome};
+use tertulia_replication::operations::settle::SettleOutcome;
 use tokio::time::timeout;
 
 /// Shorter than an operation's deadline, which would end the wait for a frozen node anyway.
@@ -148,4 +150,23 @@ async fn f39_stream_without_room_for_ids_accepts_forwarded_sends() {
     cluster.remember_keys_at(replicas[0], SEND_IDS_PER_STREAM_MAX).await;
     assert!(matches!(id_of(&send().await).dot(), Dot::Sequenced { .. }));
     assert_eq!(cluster.count(replicas[1]).await, 2);
+}
+
+/// Node 2 has missed a keyed message, and learns only during its acknowledgment that node 0 is gone.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ack_succeeds_if_a_replica_stops_during_its_round() {
+    let cluster = ReplicaCluster::start().await;
+    cluster.disconnect(2);
+    cluster.coordinate_at(0, keyed("k", "m")).await;
+    let lease = cluster.receive_at(0, 1, LEASE_MS).await.unwrap()[0].lease;
+    cluster.reconnect(2).await;
+    cluster.disconnect(0);
+    cluster.hold_between(2, 1);
+    let notice_stop = async {
+        cluster.wait_for_response_between(2, 1).await;
+        cluster.health(2).set(HealthIssue::Unreachable(NodeId(0)), true);
+        cluster.release_between(2, 1);
+    };
+    let ack = cluster.settle_at(2, lease.to_settle_item(SettleAction::Ack), false);
+    assert_eq!(tokio::join!(ack, notice_stop).0, SettleOutcome::Done);
 }
