@@ -24,8 +24,8 @@ pub const REQUESTS_IN_FLIGHT_MAX: usize = 2_048;
 /// requests get 503 `overloaded`. Metric `tertulia_consumers_waiting`.
 pub const CONSUMERS_WAITING_MAX: usize = 20_000;
 /// Maximum number of parameters in a query string or form. A request with more gets 422
-/// `validation-failed`.
-pub const PARAMETERS_MAX: usize = 32;
+/// `validation-failed`. A raw message needs two for each attribute, and one for each other field.
+pub const PARAMETERS_MAX: usize = 2 * ATTRIBUTES_MAX + 32;
 /// Maximum size of a request's headers. A larger request gets 431 `too-large`. Metric
 /// `tertulia_http_rejected_total`.
 pub const HEADER_BYTES_MAX: usize = 64 << 10;

@@ -237,13 +237,13 @@ class Findings:
 
 
 def is_early_close(error):
-    """Returns whether the node closed the connection while Schemathesis was still writing a large settlement.
+    """Returns whether the node closed the connection while Schemathesis was still writing a large body.
 
     Schemathesis repeats a successful request without credentials. The node then responds with 401 and closes the
     connection without reading the body.
     """
     is_closed = error and error["value"]["type"] in ("SSLError", "ConnectionError")
-    return is_closed and error["phase"] == "coverage" and error["label"].endswith(("/settlements", "/leases"))
+    return is_closed and error["phase"] == "coverage" and error["label"].endswith(("/settlements", "/leases", "/filter-tests"))
 
 
 # The separate group lets a long campaign fuzz both documents at the same time.

@@ -94,6 +94,14 @@ def test_the_query_sets_the_other_fields(target):
     assert [it["body"] for it in target.receive()] == ["overdue"]
 
 
+@pytest.mark.gate
+def test_the_query_has_room_for_every_attribute_and_its_type(target):
+    query = "".join(f"&attribute=a{n}={n}&attribute_type=a{n}=Number" for n in range(32))
+    target.send(201, query="?group_id=g&priority=7&dedup_id=d&ttl_seconds=600&subject=s&durability=all" + query)
+    [message] = target.receive()
+    assert len(message["attributes"]) == len(message["attribute_types"]) == 32
+
+
 def test_a_null_character_is_kept_on_either_route(target):
     fields = dict.fromkeys(["routing_key", "group_id", "dedup_id"], "a\0b")
     target.send(201, query="?" + "&".join(f"{name}=a%00b" for name in fields))
