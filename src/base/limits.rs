@@ -486,6 +486,9 @@ pub const HANDOFF_BACKOFF: Duration = Duration::from_millis(500);
 /// How long a new layout may take to reach all healthy nodes. One that misses the broadcast learns
 /// it from its next poll [OperationsFollowTheLayout].
 pub const LAYOUT_PROPAGATION_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a new subscription set may take to reach all replicas of a topic without failing a
+/// publish. A change to the subscriptions of a busy topic takes this long [SubscriptionSetsOverlap].
+pub const SUBSCRIPTION_OVERLAP: Duration = Duration::from_millis(200);
 /// How long a layout change may block a quorum by waiting for a member that only the change needs.
 /// After that, the change is rolled back to its first phase.
 pub const ROLLBACK_AFTER: Duration = Duration::from_secs(2);

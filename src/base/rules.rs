@@ -287,6 +287,16 @@ rules! {
         /// The replica that stores a forwarded publish also delivers it to linked queues.
         CoordinatorsRunLinks = "F45",
     }
+    /// Rules for changing a queue or topic under load. A simulated cluster runs with and without the
+    /// rule.
+    RECONFIGURATION: 3 = {
+        /// A replica reads the record if a forwarded operation names a newer one.
+        NewerRecordsAreFetched = "F118",
+        /// While a subscription set is activated, a replica accepts publishes with either set.
+        SubscriptionSetsOverlap = "F116",
+        /// A replica confirms an activation only once it rejects publishes with an older set.
+        ActivationsEndTheOverlap = "F117",
+    }
     /// Rules for the memory budget. A simulated cluster runs with and without the rule.
     MEMORY: 1 = {
         /// While another replica is low on memory, a coordinator asks a majority before it stores

@@ -152,6 +152,7 @@ impl Repairer {
                 ((), replica.complete_removals(state, changes, now_ms))
             })
             .await?;
+        cell.notify_set_installed();
         Ok(())
     }
 

@@ -21,6 +21,7 @@ mod load_slot;
 pub mod losses;
 mod missed_releases;
 pub(super) mod missing;
+mod overlap;
 mod paging;
 mod purge;
 pub(super) mod read;
@@ -43,6 +44,7 @@ use cache::LoadedStreams;
 use corruption::CorruptionTracker;
 use load::LoadPermits;
 use missed_releases::MissedReleases;
+use overlap::end_overlap;
 use parking_lot::Mutex;
 use repair_queue::RepairQueue;
 use rows::{ROW_BYTES, row_ops};
@@ -546,25 +548,38 @@ impl Replica {
         let now_ms = self.deps.service_clock.now_ms();
         let version = header.record_version;
         let rules = |id| settings::reader_rules(&self.deps.catalog, cell.generation, id);
+        let mut overlap = None;
         let apply = |stream: &mut Stream| {
-            let (response, changes) = match op {
+            let changes = match op {
                 SubscriptionOp::Purge(..) => unreachable!("a purge has returned above"),
                 SubscriptionOp::Put(set) => {
+                    let oldest_version = stream.oldest_set_version();
+                    let is_new = set.version > stream.subscriptions().version;
                     let changes = stream.put_subscriptions(version, set, &rules, now_ms)?;
-                    (Response::Applied, self.complete_removals(stream, changes, now_ms))
+                    if is_new && cell.set_changes.needs_overlap() {
+                        stream.accept_sets_from(oldest_version);
+                        overlap = Some(set.version);
+                    } else {
+                        end_overlap(stream, set.version);
+                    }
+                    self.complete_removals(stream, changes, now_ms)
                 }
                 SubscriptionOp::Backfill(id, positions) => {
                     self.admit_backfill(&cell, stream)?;
-                    (Response::Applied, stream.backfill(version, *id, positions, now_ms)?)
+                    stream.backfill(version, *id, positions, now_ms)?
                 }
             };
-            Ok((self.submit(admission, cell.generation, stream, changes), response))
+            Ok(self.submit(admission, cell.generation, stream, changes))
         };
         let (result, readers) = cell.decide(|stream| stream.track_readers(apply));
-        let (ticket, response) = result?;
+        let ticket = result?;
+        cell.notify_set_installed();
         cell.notify_readers(&readers);
         cell.schedule_maintenance();
-        Ok((ticket, response))
+        if let Some(version) = overlap {
+            cell.wait_out_overlap(version).await;
+        }
+        Ok((ticket, Response::Applied))
     }
 
     async fn handle_seal(

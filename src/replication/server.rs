@@ -5,7 +5,7 @@ use super::operations::receive::carried_acks::CarriedAcks;
 use super::operations::receive::{LeasedBatch, ReceiveError, ReceiveOptions};
 use super::operations::send::{NewMessage, SendParams, Sender};
 use super::operations::wire::{ForwardRequest, ForwardResult, StreamVersion};
-use super::quorum::coordinator::{Coordinator, StreamRef};
+use super::quorum::coordinator::{CATCH_UP_DELAY, Coordinator, StreamRef};
 use super::quorum::deadline::Deadline;
 use super::quorum::peers::{REPLICA_CALL, SPARE_CALL};
 use super::quorum::spares::SPARE_SYNC_DELAY;
@@ -17,7 +17,7 @@ use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::encode::encode_exact;
-use tertulia_base::ids::{RequesterId, SubscriptionId};
+use tertulia_base::ids::{Generation, RequesterId, SubscriptionId};
 use tertulia_base::limits::WATCH_TIMEOUT;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_net::rpc::Handler;
@@ -41,7 +41,13 @@ impl ForwardServer {
         target: StreamVersion,
         deadline: Deadline,
     ) -> Result<StreamRef, ReplicaError> {
-        let stream = self.coordinator.find_stream(target.generation).ok_or(ReplicaError::Behind)?;
+        let find = || self.coordinator.find_stream(target.generation).ok_or(ReplicaError::Behind);
+        let mut stream = find()?;
+        if stream.record_version < target.record_version && rule_on(Rule::NewerRecordsAreFetched) {
+            // Boxed so that this rare read does not increase the size of every operation's future.
+            Box::pin(self.fetch_record(target.generation)).await;
+            stream = find()?;
+        }
         self.coordinator.preload(&stream).await;
         let is_replica = self.coordinator.is_replica(&stream);
         let is_older =
@@ -50,6 +56,15 @@ impl ForwardServer {
             return Err(ReplicaError::Behind);
         }
         Ok(StreamRef { deadline, ..stream })
+    }
+
+    /// Tries to learn a change that has not reached this node yet. The other replicas may not have it
+    /// either [NewerRecordsAreFetched].
+    async fn fetch_record(&self, stream: Generation) {
+        if let Some((key, _)) = self.replica.catalog().stream_by_generation(stream) {
+            let read = self.coordinator.deps.registers.confirm(&key);
+            _ = tokio::time::timeout(CATCH_UP_DELAY, read).await;
+        }
     }
 
     /// Returns whether a receive failed for a reason specific to this replica, in which case the

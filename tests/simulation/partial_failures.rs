@@ -12,6 +12,7 @@ mod memory;
 mod outdated_layouts;
 mod purges;
 mod receives;
+mod reconfiguration;
 mod replay;
 mod schedules;
 mod suspensions;

@@ -18,6 +18,10 @@ use tertulia_protocol::backup::definitions::{Definitions, User};
 use tertulia_protocol::record::{Approval, Kind, Record, RecordKey, RecordState, Value, WorkKind};
 use tertulia_security::DataKey;
 
+/// Activations compete for their topic's subscription set, but those on a busy topic also wait
+/// [SubscriptionSetsOverlap].
+const CONCURRENT_ACTIVATIONS_MAX: usize = 10;
+
 /// The maximum number of invalid definitions that one response reports.
 const VIOLATIONS_MAX: usize = 20;
 /// The id of a deleted user, or of one that a dry run would create.
@@ -167,12 +171,17 @@ impl Backups {
             for definition in kind {
                 writes.push(import.write(definition));
             }
-            // Concurrent writes share commits, but subscriptions would compete for their set.
-            for written in join_all(writes).await {
-                let Written { key, record, must_propagate } = written?;
-                self.lifecycle.ensure_active(&key, record).await?;
-                unpropagated.extend(must_propagate.then_some(key));
+            // Concurrent writes share commits.
+            let written = join_all(writes).await.into_iter().collect::<BrokerResult<Vec<_>>>()?;
+            for batch in written.chunks(CONCURRENT_ACTIVATIONS_MAX) {
+                let activations =
+                    batch.iter().map(|it| self.lifecycle.ensure_active(&it.key, it.record.clone()));
+                for result in join_all(activations).await {
+                    result?;
+                }
             }
+            unpropagated
+                .extend(written.into_iter().filter(|it| it.must_propagate).map(|it| it.key));
         }
         // While a node is offline, each wait takes seconds, so all of them must overlap.
         let mut waits = Vec::new();

@@ -304,6 +304,7 @@ impl Stream {
             deny_list: DenyList::default(),
             arrivals: None,
             seal: loaded.meta.seal,
+            oldest_set_version: loaded.subscriptions.version,
             subscriptions: Arc::new(loaded.subscriptions.into()),
             readers: Readers::default(),
             pending_counts: PendingCounts::new(&pager),

@@ -187,6 +187,9 @@ pub struct Stream {
     admitted: BTreeMap<KeyedId, Option<KeyedId>>,
     seal: Option<Seal>,
     subscriptions: Arc<ActiveSet>,
+    /// The oldest subscription set with which a publish is accepted. It is the current one, except
+    /// during an activation [SubscriptionSetsOverlap]. Not persisted.
+    oldest_set_version: u64,
     readers: Readers,
     pending_counts: PendingCounts,
     /// Delivery metadata of the messages that have a delay, TTL, group or priority.
@@ -245,6 +248,16 @@ impl Stream {
             max_forgotten_move: reader.moves.max_forgotten,
         };
         self.readers.get(&id).map(to_meta).unwrap_or_default()
+    }
+
+    /// Returns the version of the oldest subscription set with which a publish is accepted.
+    pub fn oldest_set_version(&self) -> u64 {
+        self.oldest_set_version
+    }
+
+    /// Sets [`Self::oldest_set_version`], until the next set is installed.
+    pub fn accept_sets_from(&mut self, version: u64) {
+        self.oldest_set_version = version;
     }
 
     /// Returns the current subscription set.

@@ -333,6 +333,7 @@ impl Stream {
         let removed: Vec<SubscriptionId> =
             self.readers.keys().filter(|id| !set.filters.contains_key(id)).copied().collect();
         self.subscriptions = Arc::new(set.clone().into());
+        self.oldest_set_version = set.version;
         let mut changes = vec![Change::PutSubscriptions];
         let pager = self.pager().clone();
         for id in set.filters.keys() {

@@ -116,7 +116,7 @@ impl Stream {
             let header = &envelope.header;
             // The message was matched against an older subscription set, so it may have missed a
             // subscription [SubscriptionSetsAreVersioned].
-            if self.kind == StreamKind::Topic && header.set_version < self.subscriptions.version {
+            if self.kind == StreamKind::Topic && header.set_version < self.oldest_set_version {
                 return Err(ReplicaError::StaleSubscriptions);
             }
             // The message was matched against a newer subscription set. If it were stored now, a

@@ -116,6 +116,10 @@ impl Replica {
                     .filter(|it| it.applies_to_retry_at(sent_ms));
                 envelopes.push(encrypt(i, Assignment { position, sent_ms, dedup, first_attempt }));
             }
+            // The coordinator can still evaluate the filters again, so it needs no overlap.
+            if envelopes.iter().any(|it| it.header.set_version < stream.subscriptions().version) {
+                return Err(ReplicaError::StaleSubscriptions);
+            }
             let op = StoreOp { header, envelopes, closed: DotSet::new() };
             let admission = self.admit_messages(cell, stream, &op, Role::Coordinator)?;
             let (votes, changes) = stream.store(&op, bounds, now_ms, cache_payloads)?;
@@ -174,6 +178,10 @@ impl Replica {
             }
         }
         let cell = self.cell(op.header.stream).await?;
+        // Only the messages of a topic have a set version.
+        if let Some(version @ 1..) = op.envelopes.iter().map(|it| it.header.set_version).max() {
+            cell.wait_for_set(version).await;
+        }
         let (_, bounds) = self.bounds(cell.generation).ok_or(ReplicaError::Sealed)?;
         self.check_same_content(&cell, op).await?;
         let cache_payloads = self.budget().can_cache_payloads();

@@ -5,6 +5,7 @@ use super::budget::{Charge, MemoryBudget};
 use super::compaction::CompactionSchedule;
 use super::keyed_receives::KeyedReceives;
 use super::missing::MissingMessages;
+use super::overlap::SetChanges;
 use super::paging::{OwnedStream, report_lost_page};
 use super::routes::Routes;
 use super::send_throttle::SendThrottle;
@@ -206,6 +207,7 @@ pub struct StreamCell {
     pub(crate) majority_sync: SharedRead,
     /// Fetches the subscription set from a majority.
     pub(crate) subscriptions_sync: SharedRead,
+    pub(super) set_changes: SetChanges,
     /// When leases were last fetched from another replica. Locked during the fetch.
     pub(crate) leases_fetched_at: tokio::sync::Mutex<Option<tokio::time::Instant>>,
     /// Held while messages are dead-lettered. Two concurrent rounds would block each other's
@@ -265,6 +267,7 @@ impl StreamCell {
             send_throttle: SendThrottle::default(),
             majority_sync: SharedRead::default(),
             subscriptions_sync: SharedRead::default(),
+            set_changes: SetChanges::default(),
             leases_fetched_at: tokio::sync::Mutex::default(),
             dead_letter_lock: tokio::sync::Mutex::default(),
             backfill_cursors: Mutex::default(),
