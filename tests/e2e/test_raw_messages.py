@@ -95,7 +95,7 @@ def test_the_query_sets_the_other_fields(target):
 
 
 @pytest.mark.gate
-def test_the_query_has_room_for_every_attribute_and_its_type(target):
+def test_the_query_can_set_the_maximum_number_of_attributes(target):
     query = "".join(f"&attribute=a{n}={n}&attribute_type=a{n}=Number" for n in range(32))
     target.send(201, query="?group_id=g&priority=7&dedup_id=d&ttl_seconds=600&subject=s&durability=all" + query)
     [message] = target.receive()
