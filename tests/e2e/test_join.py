@@ -114,11 +114,6 @@ def test_mistakes_are_explained(sandbox):
     member = sandbox.node().start()
     join, secret = ["--join", address(member)], ["--secret-file", member.data_dir / "secret"]
     expect_exit(sandbox.node(), CONFIGURATION, "requires its secret", *join)
-    seeded = sandbox.node(CLUSTER__BOOTSTRAP_EXPECT=2)
-    seeded.settings["CLUSTER__SEEDS"] = f"{address(member)},{address(seeded)}"
-    expect_exit(seeded, CONFIGURATION, "requires its secret")
-    assert not (seeded.data_dir / "secret").exists()
-    expect_exit(sandbox.node(SECRET=new_secret()), CONFIGURATION, "differs from TERTULIA_SECRET", *join, *secret)
     expect_exit(sandbox.node(SECRET=new_secret()), CONFIGURATION, "different secret", *join)
     expect_exit(sandbox.node(), CONFIGURATION, "not a cluster port", "--join", f"127.0.0.1:{member.port}", *secret)
     expect_exit(sandbox.node(), CONFIGURATION, "other machines cannot reach", "--join", "192.0.2.1:7421", *secret)
@@ -130,6 +125,15 @@ def test_mistakes_are_explained(sandbox):
 
     unreachable = sandbox.node(CLUSTER__ADVERTISE=f"127.0.0.1:{sandbox.allocate_ports()}")
     wait_for_readyz(unreachable.spawn([*join, *secret]), "the cluster cannot connect to this node")
+
+
+def test_a_missing_or_ambiguous_secret_is_rejected(sandbox):
+    member = sandbox.node().start()
+    seeded = sandbox.node(CLUSTER__BOOTSTRAP_EXPECT=2)
+    seeded.settings["CLUSTER__SEEDS"] = f"{address(member)},{address(seeded)}"
+    expect_exit(seeded, CONFIGURATION, "requires its secret")
+    assert not (seeded.data_dir / "secret").exists()
+    expect_exit(sandbox.node(SECRET=new_secret()), CONFIGURATION, "differs from TERTULIA_SECRET", "--secret-file", member.data_dir / "secret")
 
 
 def test_blocked_udp_is_named(sandbox):
