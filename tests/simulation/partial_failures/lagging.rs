@@ -257,19 +257,23 @@ async fn poison_behind_cut_link(script: Rc<Script>) -> TestResult {
 
 /// The dispatcher misses a new subscription. A keyed publish makes it read the subscription set.
 async fn subscribe_behind_cut_link(script: Rc<Script>) -> TestResult {
-    let topic = "/topics/feed";
-    let first = format!("{topic}/subscriptions/first");
-    script.put(0, topic, json!({})).await?;
-    script.put(0, &first, json!({})).await?;
-    let [a, b, c] = script.replicas(&first).await?.try_into().unwrap();
     for round in 0..ROUNDS {
-        let path = format!("{topic}/subscriptions/s{round}");
+        // On a busy topic, the creation would take long enough for the record to arrive.
+        let topic = &format!("/topics/t{round}");
+        let first = format!("{topic}/subscriptions/first");
+        script.put(0, topic, json!({})).await?;
+        script.put(0, &first, json!({})).await?;
+        let [a, b, c] = script.replicas(&first).await?.try_into().unwrap();
+        let path = format!("{topic}/subscriptions/second");
         cut_link(&script, a, b).await;
+        // Until B notices the cut, the creation waits for A.
+        sleep(3 * WARM_UP).await;
         script.put(b, &path, json!({ "filter": { "routing_key": "k" } })).await?;
         let message = json!({ "body": "m", "routing_key": "k", "dedup_id": round.to_string() });
         script.post(a, &format!("{topic}/messages"), json!({ "messages": [message] })).await?;
         script.heal().await;
-        sleep(5 * WARM_UP).await;
+        // The next round may cut another link, so the connections of this one must have recovered.
+        sleep(15 * WARM_UP).await;
         if script.receive(c, &path).await?.is_empty() {
             return Err(format!("the publish skipped {path}"));
         }
