@@ -297,8 +297,10 @@ rules! {
         /// A replica confirms an activation only once it rejects publishes with an older set.
         ActivationsEndTheOverlap = "F117",
     }
-    /// Rules for the memory budget. A simulated cluster runs with and without the rule.
-    MEMORY: 1 = {
+    /// Rules for limits. A simulated cluster runs with and without the rule.
+    LIMITS: 2 = {
+        /// Only the coordinator of a send or move applies `max_bytes` to it.
+        CoordinatorsApplyMaxBytes = "F119",
         /// While another replica is low on memory, a coordinator asks a majority before it stores
         /// a send.
         SendsProbeLowMemory = "F111",

@@ -258,7 +258,7 @@ async fn check_healthy(script: &Script) -> TestResult {
 }
 
 /// Sets the one-way latency between all nodes.
-async fn set_latency(script: &Script, latency: Duration) {
+pub async fn set_latency(script: &Script, latency: Duration) {
     let pairs = (0..script.nodes).flat_map(|a| (0..a).map(move |b| (a, b)));
     for (a, b) in pairs.map(|(a, b)| (format!("n{a}"), format!("n{b}"))) {
         script.apply(move |_, sim| sim.set_link_latency(a.as_str(), b.as_str(), latency)).await;

@@ -1,9 +1,10 @@
-//! Directed scenarios for links and dead letters at a limit, and for the retention of the messages
-//! that the broker holds back.
+//! Directed scenarios for sends, links and dead letters at a limit, and for the retention of the
+//! messages that the broker holds back.
 
 use crate::directed::{self, Script, TestResult, UNTIL_HEALED_MS, eventually, slow_tests};
 use crate::faults::Fault;
-use crate::partial_failures::check_rule;
+use crate::partial_failures::{check_rule, set_latency};
+use futures_util::future::join_all;
 use hyper::Method;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -26,6 +27,8 @@ slow_tests! {
     h127_held_messages_outlast_retention:
         check_rule(1, held_messages, Rule::HeldMessagesAreRetained, "expected 9 dead");
     h127_held_messages_outlast_retention_on_3_nodes: directed::run(3, MONITOR_INTERVAL, held_messages);
+    h164_full_queue_leaves_no_outcome_unknown:
+        check_rule(3, race_for_space, Rule::CoordinatorsApplyMaxBytes, "503");
     link_delivers_at_quota_with_bounded_excess: directed::run(1, MONITOR_INTERVAL, exhausted_quota);
     link_applies_the_settings_of_its_queue: directed::run(3, MONITOR_INTERVAL, queue_settings);
     draining_queue_takes_no_dead_letters: directed::run(1, MONITOR_INTERVAL, draining_target);
@@ -122,6 +125,37 @@ async fn full_disk(script: Rc<Script>) -> TestResult {
     expect_count(&script, FAILED, 5, "dead").await?;
     script.post(0, &format!("{FAILED}/redrives"), json!({})).await?;
     consume(&script, JOBS, 5).await
+}
+
+/// Every node sends to a queue with space for only one message, while another is moved there.
+async fn race_for_space(script: Rc<Script>) -> TestResult {
+    let message = json!({ "body": "x".repeat(1_000) });
+    script.put(0, JOBS, json!({ "max_bytes": 1_500 })).await?;
+    script.put(0, FAILED, json!({})).await?;
+    set_latency(&script, Duration::from_millis(20)).await;
+    for mover in 0..script.nodes {
+        send(&script, FAILED, 1, message.clone()).await?;
+        let send_through = async |node| {
+            let request = json!({ "messages": [message] });
+            script.post(node, &format!("{JOBS}/messages"), request).await
+        };
+        let path = format!("{FAILED}/moves");
+        let moving = script.post(mover, &path, json!({ "to": "jobs" }));
+        let (sends, moved) = tokio::join!(join_all((0..script.nodes).map(send_through)), moving);
+        let mut stored = 0;
+        for result in sends.into_iter().chain([moved]) {
+            match result {
+                Ok(_) => stored += 1,
+                Err(error) if error.contains("quota-exceeded") => {}
+                Err(error) => return Err(error),
+            }
+        }
+        assert!((1..=script.nodes).contains(&stored), "{stored} messages were admitted");
+        sleep(TIMEOUT).await;
+        assert_eq!(script.receive(0, JOBS).await?.len(), stored);
+        script.receive(0, FAILED).await?;
+    }
+    Ok(())
 }
 
 /// The queue holds many dead letters, and delays what the link adds.

@@ -43,7 +43,7 @@ use tertulia_base::boxed;
 use tertulia_base::clock::Clock as _;
 use tertulia_base::env::run_cpu_bound;
 use tertulia_base::ids::{Generation, SubscriptionId, UserId};
-use tertulia_base::limits::{FAN_OUT_ROWS_MAX, INLINE_WORK_BYTES_MAX};
+use tertulia_base::limits::FAN_OUT_ROWS_MAX;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_base::shares::HolderLocks;
 use tertulia_protocol::admission::AtLimit;
@@ -193,24 +193,11 @@ impl Sends {
         };
         // A tick that is out of time would fail all sends that it is coalesced with.
         let has_tick = send.messages.iter().any(|it| matches!(it.dedup, Some(Dedup::Tick(_))));
-        if all_replicas || has_tick || self.is_near_size_limit(stream) || !is_small(&send) {
+        if all_replicas || has_tick || !is_small(&send) {
             // Boxed so that this large future does not increase the size of every send's future.
             return Box::pin(self.commit_alone(params, &send.messages)).await;
         }
         self.coalescer.submit(send).await.unwrap_or_else(|| vec![StoreOutcome::Unknown; count])
-    }
-
-    /// Returns whether a stream is so close to its `max_bytes` that sends must not be coalesced.
-    /// Another replica may count more bytes than this one, and would reject an entire batch because
-    /// of one message.
-    fn is_near_size_limit(&self, stream: &StreamRef) -> bool {
-        let bytes_max = self.replica.bounds(stream.generation).map_or(0, |(_, it)| it.bytes_max);
-        let bytes = || {
-            self.replica
-                .loaded_cell(stream.generation)
-                .map_or(0, |cell| cell.decide(|it| it.bytes()))
-        };
-        bytes_max > 0 && bytes() + INLINE_WORK_BYTES_MAX as u64 > bytes_max / 2
     }
 
     /// Stores the messages of one send without coalescing.

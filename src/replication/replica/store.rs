@@ -182,7 +182,14 @@ impl Replica {
         if let Some(version @ 1..) = op.envelopes.iter().map(|it| it.header.set_version).max() {
             cell.wait_for_set(version).await;
         }
-        let (_, bounds) = self.bounds(cell.generation).ok_or(ReplicaError::Sealed)?;
+        let (_, mut bounds) = self.bounds(cell.generation).ok_or(ReplicaError::Sealed)?;
+        // Except for a link's copies, the coordinator has already stored the messages, and repair
+        // would bring them here anyway [CoordinatorsApplyMaxBytes].
+        if op.envelopes.iter().all(|it| it.header.hop == 0)
+            && rule_on(Rule::CoordinatorsApplyMaxBytes)
+        {
+            bounds.bytes_max = 0;
+        }
         self.check_same_content(&cell, op).await?;
         let cache_payloads = self.budget().can_cache_payloads();
         let (votes, ticket, next) = self.with_state(&cell, |stream, now_ms| {
