@@ -376,6 +376,20 @@ impl Stream {
         last.filter(|last| last.counter == item.counter && last.requester == item.requester)
     }
 
+    /// Returns the delay of a release, or 0 for a late settlement that cancels the backoff of its
+    /// expired lease. Returns `None` if the message is not held back in either way.
+    fn remaining_hold_ms(&self, item: &SettleItem, ctx: &SettleContext<'_>) -> Option<u64> {
+        match item.action {
+            SettleAction::Release { delay_ms: Some(delay_ms @ 1..), .. } => Some(delay_ms),
+            SettleAction::Reschedule { .. } => None,
+            _ => {
+                let last = self.matching_attempt(ctx.id, item)?;
+                let has_backoff = self.readers.get(&ctx.id)?.rules.backoff_min_ms > 0;
+                (has_backoff && last.is_lease_expired(ctx.now_ms)).then_some(0)
+            }
+        }
+    }
+
     /// Updates a message's lease state and writes it to its own row, because the grant's row is
     /// shared with unchanged messages.
     pub(super) fn update_attempt(
@@ -424,25 +438,24 @@ impl Stream {
                 attempt.is_detached = last.is_some_and(|it| it.is_detached && it.matches(item));
             }
             SettleAction::Interrupt => attempt.is_suspect = true,
-            // The schedule outlives this lease state, so retention keeps counting from the end of
-            // the delay [HeldMessagesAreRetained]. Its fence stays, because this is not a
-            // reschedule.
-            SettleAction::Release { delay_ms: Some(delay_ms @ 1..), .. }
-                if dead_letter.is_none()
-                    && !ctx.is_repair
-                    && rule_on(Rule::HeldMessagesAreRetained) =>
-            {
-                let meta = self.delivery_meta.get(&dot);
-                // The time must advance even if the clock was set back.
-                let earliest_ms = attempt.last_change().map_or(0, |it| it.wall_ms + 1);
-                attempt.schedule = Some(Schedule {
-                    fence: attempt.schedule.map_or(0, |it| it.fence),
-                    from_ms: ctx.wall_ms.max(earliest_ms),
-                    delay_ms,
-                    first_due_ms: first_due_ms(position, meta, last.as_ref()),
-                });
-            }
             _ => {}
+        }
+        // The schedule outlives this lease state, so retention keeps counting from the end of the
+        // delay [HeldMessagesAreRetained]. Its fence stays, because this is not a reschedule.
+        if let Some(delay_ms) = self.remaining_hold_ms(item, ctx)
+            && dead_letter.is_none()
+            && !ctx.is_repair
+            && rule_on(Rule::HeldMessagesAreRetained)
+        {
+            let meta = self.delivery_meta.get(&dot);
+            // The time must advance even if the clock was set back.
+            let earliest_ms = attempt.last_change().map_or(0, |it| it.wall_ms + 1);
+            attempt.schedule = Some(Schedule {
+                fence: attempt.schedule.map_or(0, |it| it.fence),
+                from_ms: ctx.wall_ms.max(earliest_ms),
+                delay_ms,
+                first_due_ms: first_due_ms(position, meta, last.as_ref()),
+            });
         }
         if let Some(reader) = self.readers.get_mut(&id) {
             reader.max_counter = reader.max_counter.max(counter);

@@ -149,6 +149,14 @@ impl Ledger {
         }
     }
 
+    /// Records that a release may have ended the backoff of an expired lease.
+    pub fn end_backoff(&mut self, label: &str, place: &str, at_ms: u64) {
+        let entries = self.entries.get_mut(label).into_iter().flatten();
+        for entry in entries.filter(|it| it.location.place == place) {
+            entry.lifetime.retained_from_ms = entry.lifetime.retained_from_ms.min(at_ms);
+        }
+    }
+
     pub fn allow(&mut self, allowance: Allowance, until_ms: u64) {
         let end_ms = self.allowances.entry(allowance).or_default();
         *end_ms = until_ms.max(*end_ms);

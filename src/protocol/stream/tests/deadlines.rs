@@ -194,3 +194,22 @@ fn f94_delay_that_an_older_version_accepted_extends_retention() {
     replica.restart(INCARNATION, 30);
     assert_eq!(replica.retained_until_ms(60), 130);
 }
+
+#[test]
+fn f94_late_settlement_does_not_undo_the_retention_of_a_backoff() {
+    use crate::op::{ReleaseOutcome, SettleAction};
+    let requeue = SettleAction::Release { outcome: ReleaseOutcome::Requeue, delay_ms: None };
+    let extend = SettleAction::Extend { duration_ms: 100 };
+    let rules = DeliveryRules { backoff_min_ms: HOUR_MS, backoff_max_ms: HOUR_MS, ..rules() };
+    let retained_until_ms = |actions: &[SettleAction], now_ms| {
+        let mut replica = TestReplica::with_rules(StreamKind::Queue, rules);
+        replica.state_at(0, 0);
+        replica.store(envelope_with(message_header(DOT, SENT_MS)), 0);
+        let lease = replica.receive(1, 100, 0)[0];
+        actions.iter().for_each(|action| _ = replica.settle(lease, *action, now_ms));
+        replica.retained_until_ms(60)
+    };
+    assert_eq!(retained_until_ms(&[requeue], 20), 60);
+    assert_eq!(retained_until_ms(&[requeue], 5_000), 5_060);
+    assert_eq!(retained_until_ms(&[extend, requeue], 5_000), 5_060);
+}
