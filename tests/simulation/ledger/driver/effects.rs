@@ -288,6 +288,8 @@ impl Driver {
             Effect::Delete => {
                 let discards = call.parameter("messages").is_none_or(|it| it == "discard");
                 self.record_deletion(&call.place, discards, until_ms);
+                // A drain dead-letters exhausted messages without waiting for a receive.
+                self.note_receive(&call.place, u64::MAX);
             }
             Effect::DeleteUser => self.record_user_deletion(exchange).await,
             Effect::Configure => self.record_configuration(exchange).await?,
@@ -393,6 +395,7 @@ impl Driver {
 
     fn record_release(&mut self, exchange: &Exchange, delivery: &Delivery, release: &Value) {
         self.note_receive(&delivery.place, exchange.started_ms);
+        self.ledger.end_backoff(&delivery.label, &delivery.place, exchange.started_ms);
         if let Some(seconds @ 1..) = release["delay_seconds"].as_u64()
             && exchange.is_confirmed()
         {
