@@ -40,6 +40,8 @@ use tertulia_protocol::layout::view::{View, ViewId};
 /// The maximum number of states in a model, which keeps exhaustive search feasible. A model that
 /// exceeds it must be simplified.
 const STATES_MAX: usize = 2_000_000;
+/// The number of transitions at which a search fails, before an infinite model exhausts the memory.
+const TRANSITIONS_MAX: usize = 15 * STATES_MAX;
 
 /// Searches a model exhaustively, and asserts that its invariants hold and its `sometimes`
 /// properties are reachable.
@@ -49,9 +51,11 @@ where
     M::State: Clone + Debug + Hash + PartialEq + Send + Sync,
     M::Action: Clone + Debug + PartialEq,
 {
-    let checker = model.checker().spawn_bfs().join();
+    let checker = model.checker().target_state_count(TRANSITIONS_MAX).spawn_bfs().join();
+    let transitions = checker.state_count();
+    assert!(transitions < TRANSITIONS_MAX, "the search stopped after {transitions} transitions");
     let states = checker.unique_state_count();
-    println!("model: {name}: {states} states, no violations");
+    println!("model: {name}: {states} states, {transitions} transitions, no violations");
     assert!(states < STATES_MAX, "the model has {states} states, but the limit is {STATES_MAX}");
     checker.assert_properties();
 }
@@ -65,7 +69,8 @@ where
     M::Action: Clone + Debug + PartialEq,
 {
     let stop_condition = HasDiscoveries::AnyOf([property].into());
-    let checker = model.checker().finish_when(stop_condition).spawn_bfs().join();
+    let search = model.checker().target_state_count(TRANSITIONS_MAX).finish_when(stop_condition);
+    let checker = search.spawn_bfs().join();
     let path = checker.discovery(property);
     let steps: Vec<M::Action> =
         path.expect("the property should be violated without the rule").into_actions();

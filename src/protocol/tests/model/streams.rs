@@ -3,6 +3,7 @@
 //! each stream state. When the stream itself is needed, it is rebuilt by replaying the operations
 //! that led to that state.
 
+use super::lease_ops::LeaseAction;
 use std::collections::HashMap;
 use std::fmt::Debug;
 use std::hash::Hash;
@@ -94,8 +95,8 @@ impl<Op: Operation> StateCache<Op> {
     }
 }
 
-/// Returns the `Debug` output of a stream without its reader's tally. The tally only feeds the
-/// stats, and its cursors would make equivalent states look different to the search.
+/// Returns the `Debug` output of a stream without its reader's tally and its count of visits. No
+/// decision depends on them, and they would make equivalent states look different to the search.
 fn fingerprint(stream: &Stream) -> String {
     let text = format!("{stream:?}");
     let (before, tally) = text.split_once("tally: Tally {").unwrap();
@@ -104,7 +105,8 @@ fn fingerprint(stream: &Stream) -> String {
         depth += i32::from(c == '{') - i32::from(c == '}');
         depth == 0
     };
-    [before, tally.split_once(is_end).unwrap().1].concat()
+    let (between, visits) = tally.split_once(is_end).unwrap().1.split_once("visits: ").unwrap();
+    [before, between, visits.trim_start_matches(char::is_numeric)].concat()
 }
 
 fn run_on<Op: Operation>(stream: &mut Stream, now: u8, op: Op) -> Op::Output {
@@ -226,4 +228,19 @@ pub(crate) fn settle(
         reasons: Reasons::new(),
     };
     stream.settle(&op, now_ms, 0).unwrap().0
+}
+
+/// A new counter in `Stream` would make the state space of every model infinite.
+#[test]
+fn repeated_operation_leads_to_no_new_state() {
+    let streams = StreamStates::new(None);
+    let mut replica = EMPTY;
+    for op in [LeaseAction::Store(0b1), LeaseAction::Pick(0, 1)] {
+        let mut run_twice = || {
+            streams.run(&mut replica, 0, op);
+            streams.run(&mut replica, 0, op);
+            replica
+        };
+        assert_eq!(run_twice(), run_twice(), "after {op:?}; exclude the change from `fingerprint`");
+    }
 }
