@@ -603,8 +603,8 @@ operations! {
         that the topic keeps. The messages are not changed.";
     import_messages POST "/v1/backup/imports" backup Admin;
         body [204 "The messages are durable."] [FORBIDDEN, QUEUE_NOT_FOUND, TOPIC_NOT_FOUND, DRAINING, QUOTA_EXCEEDED]
-        "Stores exported messages with their original senders, times and states. Of all limits, \
-        only `max_bytes` applies. The request is safe to repeat at any time.";
+        "Stores exported messages with their original senders, times and states. Quotas and \
+        size limits do not apply. The request is safe to repeat at any time.";
     complete_backup POST "/v1/backup/completions" backup Admin;
         [204 "The time was recorded."] [FORBIDDEN]
         "Sets the metric `tertulia_backup_last_success_timestamp_seconds` on the responding node.";
