@@ -44,7 +44,6 @@ use cache::LoadedStreams;
 use corruption::CorruptionTracker;
 use load::LoadPermits;
 use missed_releases::MissedReleases;
-use overlap::end_overlap;
 use parking_lot::Mutex;
 use repair_queue::RepairQueue;
 use rows::{ROW_BYTES, row_ops};
@@ -554,14 +553,12 @@ impl Replica {
                 SubscriptionOp::Purge(..) => unreachable!("a purge has returned above"),
                 SubscriptionOp::Put(set) => {
                     let oldest_version = stream.oldest_set_version();
-                    let is_new = set.version > stream.subscriptions().version;
                     let changes = stream.put_subscriptions(version, set, &rules, now_ms)?;
-                    if is_new && cell.set_changes.needs_overlap() {
+                    if cell.set_changes.needs_overlap() {
                         stream.accept_sets_from(oldest_version);
-                        overlap = Some(set.version);
-                    } else {
-                        end_overlap(stream, set.version);
                     }
+                    // A repeated activation also waits, instead of ending the overlap early.
+                    overlap = (stream.oldest_set_version() < set.version).then_some(set.version);
                     self.complete_removals(stream, changes, now_ms)
                 }
                 SubscriptionOp::Backfill(id, positions) => {

@@ -81,6 +81,6 @@ impl Drop for OverlapGuard<'_> {
 }
 
 /// Rejects publishes with a set before `version`. The overlap of a later set continues.
-pub(super) fn end_overlap(stream: &mut Stream, version: u64) {
+fn end_overlap(stream: &mut Stream, version: u64) {
     stream.accept_sets_from(stream.oldest_set_version().max(version));
 }

@@ -55,7 +55,9 @@ async fn subscribe_under_load(script: Rc<Script>) -> TestResult {
         sleep(WARM_UP).await;
         for round in 0..ROUNDS {
             let path = format!("{TOPIC}/subscriptions/s{round}");
-            script.put(round % script.nodes, &path, json!({})).await?;
+            // Several workers may declare the same subscription.
+            let subscribe = || script.put(round % script.nodes, &path, json!({}));
+            tokio::try_join!(subscribe(), subscribe())?;
             script.call((round + 1) % script.nodes, Method::DELETE, &path, None, None).await?;
         }
         is_done.set(true);
