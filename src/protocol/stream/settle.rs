@@ -443,7 +443,7 @@ impl Stream {
         // The schedule outlives this lease state, so retention keeps counting from the end of the
         // delay [HeldMessagesAreRetained]. Its fence stays, because this is not a reschedule.
         if let Some(delay_ms) = self.remaining_hold_ms(item, ctx)
-            && dead_letter.is_none()
+            && attempt.dead_letter.is_none()
             && !ctx.is_repair
             && rule_on(Rule::HeldMessagesAreRetained)
         {
