@@ -213,3 +213,20 @@ fn f94_late_settlement_does_not_undo_the_retention_of_a_backoff() {
     assert_eq!(retained_until_ms(&[requeue], 5_000), 5_060);
     assert_eq!(retained_until_ms(&[extend, requeue], 5_000), 5_060);
 }
+
+#[test]
+fn late_extension_does_not_restart_the_retention_of_a_dead_letter() {
+    use crate::op::{Purpose, ReleaseOutcome, SettleAction, SettleVote};
+    let rules = DeliveryRules { backoff_min_ms: HOUR_MS, backoff_max_ms: HOUR_MS, ..rules() };
+    let mut replica = TestReplica::with_rules(StreamKind::Queue, rules);
+    replica.state_at(0, 0);
+    replica.store(envelope_with(message_header(DOT, SENT_MS)), 0);
+    let lease = replica.receive(1, 100, 0)[0];
+    let poison = SettleAction::Release { outcome: ReleaseOutcome::Poison, delay_ms: None };
+    replica.settle(lease, poison, 10);
+    let retained_until_ms = replica.retained_until_ms(HOUR_MS);
+    let lease = replica.lease(Q, vec![lease.position], Purpose::DeliverDead, 100, 20)[0];
+    let vote = replica.settle(lease, SettleAction::Extend { duration_ms: 100 }, 5_000);
+    assert_eq!(vote, SettleVote::Accepted);
+    assert_eq!(replica.retained_until_ms(HOUR_MS), retained_until_ms);
+}
