@@ -12,7 +12,7 @@ const NAME_BYTES_MAX: usize = 257;
 pub fn check(input: &[u8]) {
     if let Ok(text) = str::from_utf8(input) {
         assert!(
-            Paginator::new(&[b"queues"]).decode_cursor(&CLUSTER_KEYS, Some(text)).is_err(),
+            Paginator::new(&[b"queues"]).decode_cursor(&FOREIGN_KEYS, Some(text)).is_err(),
             "accepted a forged cursor"
         );
     }

@@ -23,11 +23,12 @@ fn cipher(keys: &Keys, node: u64) -> DatagramCipher {
 }
 
 pub fn check(input: &[u8]) {
-    let mut receiver = cipher(&CLUSTER_KEYS, 1);
+    let mut foreign_receiver = cipher(&FOREIGN_KEYS, 1);
     assert!(
-        with_alloc_limit(4_096, || receiver.decrypt(input)).is_none(),
+        with_alloc_limit(4_096, || foreign_receiver.decrypt(input)).is_none(),
         "accepted a forged datagram"
     );
+    let mut receiver = cipher(&CLUSTER_KEYS, 1);
     let (mutations, plaintext) = input.split_at(input.len().min(6));
     assert!(
         receiver.decrypt(&cipher(&FOREIGN_KEYS, 2).encrypt(plaintext)).is_none(),

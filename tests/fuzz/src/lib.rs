@@ -47,8 +47,10 @@ pub fn check(target: &str, input: &[u8]) {
     check_input(input);
 }
 
-/// The keys of the cluster under test. `FOREIGN_KEYS` belong to another cluster.
+/// The keys of the cluster under test.
 static CLUSTER_KEYS: LazyLock<Keys> = LazyLock::new(|| derive_keys('A'));
+/// The keys of another cluster. Forgeries are checked against these, so no target may compare their
+/// ciphertexts: libFuzzer copies the operands of comparisons into its inputs.
 static FOREIGN_KEYS: LazyLock<Keys> = LazyLock::new(|| derive_keys('Q'));
 
 fn derive_keys(secret: char) -> Keys {

@@ -22,7 +22,7 @@ fn cipher(keys: &Keys, node: u64) -> ReceiptCipher {
 pub fn check(input: &[u8]) {
     let forged = [String::from_utf8_lossy(input).into_owned(), URL_SAFE_NO_PAD.encode(input)];
     for text in &forged {
-        let decrypted = with_alloc_limit(64 * 1_024, || Receipt::decrypt(&ISSUER, text));
+        let decrypted = with_alloc_limit(64 * 1_024, || Receipt::decrypt(&FOREIGN, text));
         assert_eq!(decrypted, None, "accepted a forged receipt");
     }
     let Ok((receipt, mutations)) = postcard::take_from_bytes::<Receipt>(input) else { return };
