@@ -105,11 +105,8 @@ impl Settlements {
         }
         let acks = SmallVec::<[_; 1]>::from_slice(&items);
         let outcomes = self.settle_once(stream, reader, items, is_late, reasons).await;
-        // The replica may have stopped during the round.
-        if !outcomes.contains(&SettleOutcome::Unknown)
-            || !self.coordinator.is_missing_a_replica(stream)
-            || !self.coordinator.is_replica(stream)
-        {
+        // A round fails as soon as a call is refused, which is before the failure detector notices.
+        if !outcomes.contains(&SettleOutcome::Unknown) || !self.coordinator.is_replica(stream) {
             return outcomes;
         }
         Box::pin(self.retry_after_catch_up(stream, reader, &acks, is_late, outcomes)).await

@@ -152,21 +152,15 @@ async fn f39_stream_without_room_for_ids_accepts_forwarded_sends() {
     assert_eq!(cluster.count(replicas[1]).await, 2);
 }
 
-/// Node 2 has missed a keyed message, and learns only during its acknowledgment that node 0 is gone.
+/// Node 2 has missed a keyed message, and its failure detector has not noticed that node 0 is gone.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ack_succeeds_if_a_replica_stops_during_its_round() {
+async fn ack_succeeds_right_after_a_replica_stops() {
     let cluster = ReplicaCluster::start().await;
     cluster.disconnect(2);
     cluster.coordinate_at(0, keyed("k", "m")).await;
     let lease = cluster.receive_at(0, 1, LEASE_MS).await.unwrap()[0].lease;
     cluster.reconnect(2).await;
     cluster.disconnect(0);
-    cluster.hold_between(2, 1);
-    let notice_stop = async {
-        cluster.wait_for_response_between(2, 1).await;
-        cluster.health(2).set(HealthIssue::Unreachable(NodeId(0)), true);
-        cluster.release_between(2, 1);
-    };
-    let ack = cluster.settle_at(2, lease.to_settle_item(SettleAction::Ack), false);
-    assert_eq!(tokio::join!(ack, notice_stop).0, SettleOutcome::Done);
+    let outcome = cluster.settle_at(2, lease.to_settle_item(SettleAction::Ack), false).await;
+    assert_eq!(outcome, SettleOutcome::Done);
 }
