@@ -43,6 +43,11 @@ async fn publish(script: &Script, node: usize, key: Option<&str>) -> TestResult 
 async fn subscribe_under_load(script: Rc<Script>) -> TestResult {
     create(&script).await?;
     set_latency(&script, Duration::from_millis(5)).await;
+    // The publishes of a distant node are still in transit when an activation is repeated.
+    for peer in ["n1", "n2"] {
+        let latency = Duration::from_millis(60);
+        script.apply(move |_, sim| sim.set_link_latency("n0", peer, latency)).await;
+    }
     let is_done = Cell::new(false);
     let keep_publishing = async |client: usize| {
         for number in (0..).take_while(|_| !is_done.get()) {
@@ -56,8 +61,7 @@ async fn subscribe_under_load(script: Rc<Script>) -> TestResult {
         for round in 0..ROUNDS {
             let path = format!("{TOPIC}/subscriptions/s{round}");
             // Several workers may declare the same subscription.
-            let subscribe = || script.put(round % script.nodes, &path, json!({}));
-            tokio::try_join!(subscribe(), subscribe())?;
+            try_join_all((0..script.nodes).map(|node| script.put(node, &path, json!({})))).await?;
             script.call((round + 1) % script.nodes, Method::DELETE, &path, None, None).await?;
         }
         is_done.set(true);
