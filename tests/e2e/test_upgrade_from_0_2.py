@@ -25,6 +25,8 @@ pytestmark = [pytest.mark.timeout(1_500), pytest.mark.skipif(OLD_LEVEL != "0.2",
 NEW_SETTINGS = {"TERTULIA_STORE__INDEX_CACHE_BYTES": str(MIB), "TERTULIA_AUTH__DEFAULT_QUOTAS__QUEUES": str(DEFAULT_QUEUES_QUOTA)}
 # With this many batches in each backlog, the indexes exceed the cache.
 PAGED_BATCHES = 15
+FULL_QUEUE_BYTES = 50_000
+BODY_BYTES = 1_000
 
 PLAIN, FIFO, FAILING, FAILED, LINKED, PUSHED = (f"queues/load-{it}" for it in ("plain", "fifo", "failing", "failed", "linked", "pushed"))
 TOPIC = "topics/load"
@@ -292,6 +294,54 @@ def test_cluster_is_upgraded_rolled_back_and_upgraded_again(sandbox, old, new):
     use_features()
     for node in nodes:
         assert node.metric_sum("tertulia_index_page_reads_total") > 0
+        check_integrity(node)
+
+
+@pytest.mark.parametrize("upgraded", [1, 2])
+def test_queue_fills_up_while_versions_are_mixed(sandbox, old, new, upgraded):
+    """Every replica on version 0.2 applies `max_bytes`, but on 0.3 only the coordinator does."""
+    cluster = sandbox.cluster(3)
+    nodes = cluster.nodes
+    for node in nodes:
+        node.binary = old
+    cluster.start()
+    nodes[0].register("alice", retry_interval=0.1)
+    for node in nodes[:upgraded]:
+        wait_until_connected(nodes)
+        node.stop()
+        node.binary = new
+        node.start()
+    wait_until_connected(nodes)
+    admin = User(nodes[0], "alice")
+    queue = admin.create("queues/bounded", max_bytes=FULL_QUEUE_BYTES)
+    stored, rejected, received = set(), set(), set()
+
+    def fill(sender):
+        client = nodes[sender % len(nodes)].client("alice", keep_alive=True)
+        for number in range(FULL_QUEUE_BYTES // BODY_BYTES):
+            body = f"{sender}-{number}".ljust(BODY_BYTES)
+            response = client.request("POST", f"/v1/{queue}/messages", {"messages": [{"body": body}]})
+            if response.status == 201:
+                stored.add(body)
+            elif response.code == "quota-exceeded":
+                rejected.add(body)
+            else:
+                # Replicas on version 0.2 can disagree about the last free space.
+                assert response.json["outcome"] == "unknown", response
+
+    def is_drained():
+        messages = admin.call("POST", f"{queue}/leases", {"max_messages": BATCH})["messages"]
+        received.update(it["body"] for it in messages)
+        if messages:
+            admin.call("POST", f"{queue}/settlements", {"ack": [it["receipt"] for it in messages]})
+        return not messages and stored <= received
+
+    run_concurrently(2 * len(nodes), fill)
+    assert stored and rejected
+    wait_until("the queue is drained", is_drained, TIMEOUT_SECONDS)
+    assert not rejected & received
+    for node in nodes:
+        node.client("alice", retry_interval=0.1).expect(201, "POST", f"/v1/{queue}/messages", {"messages": [{"body": "fits"}]})
         check_integrity(node)
 
 
