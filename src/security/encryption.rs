@@ -458,7 +458,7 @@ mod tests {
         }
     }
 
-    /// Once format 1 is released, every later version must decrypt this row.
+    /// Every later version must decrypt this row.
     #[test]
     fn stored_message_of_format_1_decrypts() {
         let byte = |index: usize| u8::from_str_radix(&GOLDEN_ROW[index..index + 2], 16).unwrap();
