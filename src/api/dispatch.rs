@@ -1,7 +1,7 @@
 //! Dispatches a request to the handler of its entry in the operations table. The path has already
 //! been matched, so poem-openapi only defines the handlers and its router is bypassed.
 
-use super::{console, docs};
+use super::{console, docs, index};
 use futures_util::future::FutureExt as _;
 use poem::endpoint::{BoxEndpoint, DynEndpoint, make};
 use poem::error::MethodNotAllowedError;
@@ -40,8 +40,9 @@ impl HandlerTable {
                 let handler = path_handlers.and_then(|(handlers, method)| handlers.remove(&method));
                 (op.id, handler.unwrap_or_else(|| panic!("operation `{}` has no handler", op.id)))
             };
-            let fallback = legacy::routes(docs::routes(console::routes(Route::new())))
-                .at(WEBSOCKET_PATH, get(make(push::websocket::connect)));
+            let pages = index::routes(docs::routes(console::routes(Route::new())));
+            let fallback =
+                legacy::routes(pages).at(WEBSOCKET_PATH, get(make(push::websocket::connect)));
             HandlerTable {
                 by_operation: OPERATIONS.iter().map(handler).collect(),
                 fallback: fallback.boxed(),

@@ -88,7 +88,7 @@ fn login_request(body: &str) -> Request {
 #[tokio::test]
 async fn unknown_routes_and_methods_are_problems() {
     let endpoint = endpoint(api_deps(Readiness::Ready));
-    for path in ["/v1", "/v1/nothing", "/v1/queues/", "/v1/queues/a/b", "/docs/x"] {
+    for path in ["/v2", "/v1/nothing", "/v1/queues/", "/v1/queues/a/b", "/docs/x"] {
         let reply = call(&endpoint, get_request(path)).await;
         assert_eq!((reply.status, reply.problem().0.as_str()), (404, "not-found"), "{path}");
         assert_eq!(reply.header("cache-control"), "no-store");

@@ -19,6 +19,7 @@ mod cors;
 mod dispatch;
 mod docs;
 mod file;
+mod index;
 mod middleware;
 mod pacing;
 mod request_metrics;

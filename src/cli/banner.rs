@@ -1,5 +1,6 @@
 //! The text that a node prints once it has started.
 
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
 use tertulia_api::Readiness;
 use tertulia_base::build_info::{IS_UNOPTIMIZED, unoptimized_notice};
@@ -30,9 +31,11 @@ pub(super) fn parse_api_url(line: &str) -> Option<String> {
 /// Returns the startup banner, with the URLs and the first commands, which can be pasted as is.
 pub(super) fn banner(settings: &Settings, node: &Node) -> String {
     let local = node.local_addr();
+    // `localhost` does not resolve to other loopback addresses, such as 127.0.0.2.
+    let is_localhost = local.ip() == Ipv4Addr::LOCALHOST || local.ip() == Ipv6Addr::LOCALHOST;
     let host = match &settings.http.advertise {
         Some(advertise) => advertise.to_string(),
-        None if local.ip().is_loopback() => format!("localhost:{}", local.port()),
+        None if is_localhost => format!("localhost:{}", local.port()),
         None => local.to_string(),
     };
     let url = format!("https://{host}");

@@ -259,6 +259,8 @@ pub const EXTRA_PATHS: &[&str] = &[
     "/openapi.yaml",
     "/docs",
     "/docs/",
+    "/v1",
+    "/v1/",
     "/v1/connect",
     "/mom/openapi.json",
     "/mom/openapi.yaml",

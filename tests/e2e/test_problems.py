@@ -410,7 +410,7 @@ def check_scopes(client, alice):
 
 
 def check_routes(client, auth):
-    for path in ("/v1", "/v1/", "/v1/queues/", "/v1/queues/orders/", "/V1/users", "/v2/users",
+    for path in ("/v2", "/v1/queues/", "/v1/queues/orders/", "/V1/users", "/v2/users",
                  "/v1/queues/orders/nothing", "/docs/nothing", "/openapi.xml", "/v1//users",
                  "/v1/queues//messages", "/%FF", "/v1/topics%2Fnews"):
         for method in ("GET", "POST"):
@@ -418,7 +418,7 @@ def check_routes(client, auth):
     paths = {}
     for operation in client.operations:
         paths.setdefault(operation.path, []).append(operation)
-    paths.update({p: [] for p in ("/openapi.json", "/openapi.yaml", "/docs/")})
+    paths.update({p: [] for p in ("/openapi.json", "/openapi.yaml", "/docs/", "/v1", "/v1/")})
     for path, path_operations in paths.items():
         allowed = {operation.method for operation in path_operations} or {"GET"}
         allowed |= {"HEAD"} if "GET" in allowed else set()
