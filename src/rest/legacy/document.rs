@@ -15,7 +15,8 @@ const INTRODUCTION: &str = "The client API of the original middleware. New clien
 use `/v1` (see `/docs/`), which has more features.\n\nPass parameters in the query string. `POST` \
 routes also accept them in a form or JSON body, which keeps passwords out of URLs. Every response \
 has a `message` field with a sentence in Spanish. With `Accept: text/plain`, the response is only \
-that text. Any node can serve any request.\n\nTo authenticate, send the `token` from `registerUser` \
+that text. Any node can serve any request.\n\nThe original middleware recognized a \
+client by its IP address, but these routes need a cookie or a token. Send the `token` from `registerUser` \
 or `loginUser` as a bearer token or in the `__Host-tertulia_session` cookie that they set. HTTP \
 Basic authentication also works. Status 401 means that there is no active session, and takes \
 precedence over all other errors.";

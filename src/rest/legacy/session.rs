@@ -1,5 +1,6 @@
 //! Authentication for the legacy routes. They accept the standard credentials and also the cookie
-//! that is set at login. No other routes read the cookie.
+//! that is set at login. No other routes read the cookie. Unlike in the original middleware, a
+//! client's address never identifies its session.
 
 use super::responses::MomError;
 use poem::Request;
