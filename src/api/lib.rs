@@ -22,6 +22,7 @@ mod file;
 mod index;
 mod middleware;
 mod pacing;
+mod remedies;
 mod request_metrics;
 mod startup;
 

@@ -8,6 +8,7 @@
 use super::admission;
 use super::cors;
 use super::pacing::{self, Pacer};
+use super::remedies;
 use super::request_metrics::RequestMetrics;
 use futures_util::FutureExt;
 use poem::http::header::{
@@ -207,6 +208,7 @@ impl ApiEndpoint {
             Ok(Err(error)) => {
                 let template = route.map_or("", |route| route.template);
                 let problem = problem::from_error(&error).with_path_names(template, uri.path());
+                let problem = remedies::improve(problem, route, uri.path());
                 if problem.body.status >= 500 && problem.body.code == codes::INTERNAL.id {
                     tracing::error!(request_id = ctx.request_id, %error, "request failed with an internal error");
                 }
@@ -353,12 +355,7 @@ fn check_query(op: &Operation, ctx: &RequestContext) -> Option<Problem> {
     }
     let known = spec::query_parameters(op.id);
     let (name, _) = ctx.query.iter().find(|(name, _)| !known.contains(name))?;
-    let field = format!("query.{:.64}", name);
-    Some(Problem::invalid(
-        field,
-        "unknown query parameter; check the spelling or remove it",
-        "unknown",
-    ))
+    Some(remedies::unknown_parameter(op, name))
 }
 
 /// Returns the problem for an operation that timed out [OperationsHaveDeadlines]. A write may still

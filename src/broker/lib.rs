@@ -45,6 +45,7 @@ pub mod schedules;
 #[cfg(test)]
 mod settings_tests;
 pub mod stats;
+pub mod suggestions;
 mod takeover;
 #[cfg(any(test, feature = "checks"))]
 pub mod testing;

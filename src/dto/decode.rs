@@ -2,7 +2,8 @@
 
 pub use crate::lenient::Nulls;
 use crate::lenient::{normalize, repair_values};
-use crate::problem::{Problem, truncate};
+use crate::mismatch::Shape;
+use crate::problem::Problem;
 use crate::validate::{Validate, Violations};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer};
@@ -36,7 +37,7 @@ pub fn decode_with<T: Validate>(bytes: &[u8], nulls: Nulls) -> Result<T, Problem
     let bytes = if is_absent && T::IS_BODY_OPTIONAL { b"{}" } else { bytes };
     let value = match serde_json::from_slice::<Body<T>>(bytes) {
         Ok(Body(value)) => value,
-        Err(_) => parse_leniently(check_json(bytes)?, nulls)?,
+        Err(_) => parse_leniently(check_json::<T>(bytes)?, nulls)?,
     };
     let mut violations = Violations::default();
     value.validate(&mut violations);
@@ -44,10 +45,11 @@ pub fn decode_with<T: Validate>(bytes: &[u8], nulls: Nulls) -> Result<T, Problem
 }
 
 /// Checks that a body is well-formed JSON and returns it as a string.
-fn check_json(bytes: &[u8]) -> Result<&str, Problem> {
-    let malformed = |detail: String| Problem::new(codes::MALFORMED_REQUEST, detail);
+fn check_json<T: Validate>(bytes: &[u8]) -> Result<&str, Problem> {
+    let usage = T::USAGE.unwrap_or("send a JSON object");
+    let malformed = |why: String| Problem::new(codes::MALFORMED_REQUEST, format!("{why}; {usage}"));
     if bytes.is_empty() {
-        return Err(malformed("the request body is empty; send a JSON object".to_owned()));
+        return Err(malformed("the request body is empty".to_owned()));
     }
     let text = std::str::from_utf8(bytes)
         .map_err(|_| malformed("the request body is not valid UTF-8".to_owned()))?;
@@ -83,41 +85,10 @@ fn parse_with_path<T: Validate>(json: &str) -> Result<T, Problem> {
         Ok(Body(value)) => Ok(value),
         // The input is well-formed JSON, so any error is a schema mismatch.
         Err(error) => {
-            let path = error.path().to_string();
-            Err(field_error(&path, &error.into_inner().to_string()))
+            let parse = |json: &str| serde_json::from_slice::<Body<T>>(json.as_bytes()).map(drop);
+            Err(Shape { parse, usage: T::USAGE }.explain(&error))
         }
     }
-}
-
-/// Converts a serde error message to a validation problem for the affected field.
-fn field_error(path: &str, message: &str) -> Problem {
-    let message = message.rsplit_once(" at line ").map_or(message, |(text, _)| text);
-    let message = &truncate(message, 300);
-    let path = if path == "." { "" } else { path };
-    let name_after = |prefix: &str| message.strip_prefix(prefix)?.split('`').next();
-    let qualify = |name: &str| match path {
-        "" => name.to_owned(),
-        parent if parent == name || parent.ends_with(&format!(".{name}")) => parent.to_owned(),
-        parent => format!("{parent}.{name}"),
-    };
-    if let Some(name) = name_after("missing field `") {
-        return Problem::invalid(qualify(name), "this field is required", "required");
-    }
-    if let Some(name) = name_after("unknown field `") {
-        return Problem::invalid(
-            qualify(name),
-            "unknown field; check the spelling or remove it",
-            "unknown",
-        );
-    }
-    if let Some(name) = name_after("duplicate field `") {
-        return Problem::invalid(
-            qualify(name),
-            "duplicate field; specify it only once",
-            "repeated",
-        );
-    }
-    Problem::invalid(path, message, "type")
 }
 
 #[cfg(test)]

@@ -22,6 +22,7 @@ pub mod layout;
 mod lenient;
 pub mod lockouts;
 pub mod messages;
+pub mod mismatch;
 pub mod move_tasks;
 pub mod ok_to_stop;
 pub mod operations;

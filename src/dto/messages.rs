@@ -19,6 +19,8 @@ use tertulia_types::scalars::{Base64, Time};
 impl Validate for SendRequest {
     const BOUNDS: &'static [Bound] =
         &[bound("messages", Constraint::Items(1, limits::SEND_BATCH_MAX))];
+    const USAGE: Option<&'static str> =
+        Some(r#"send {"messages":[{"body":"..."}]}, or post one body as it is to `raw-messages`"#);
 
     fn validate(&self, violations: &mut Violations) {
         violations.check_count::<Self>("messages", self.messages.len());

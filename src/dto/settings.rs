@@ -1,6 +1,7 @@
 //! The JSON form and the OpenAPI schemas of settings, driven by the table in
 //! [`tertulia_protocol::settings`].
 
+use super::mismatch::unknown_field;
 use super::validate::{Constraint, Violations};
 use serde::de::{DeserializeSeed, Error, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
@@ -45,15 +46,22 @@ pub(crate) fn validate<C: Change>(settings: &Settings, violations: &mut Violatio
 }
 
 /// Reads the value of the field `name` from `map` into `settings`. Fails if the field is repeated
-/// or is not in `table`, or if its value has the wrong type.
+/// or is not in `table`, or if its value has the wrong type. The object may also have `other_fields`,
+/// which the caller reads.
 pub(crate) fn read_field<'de, A: MapAccess<'de>>(
     table: &'static [Setting],
+    other_fields: &[&str],
     name: &str,
     map: &mut A,
     settings: &mut Settings,
 ) -> Result<(), A::Error> {
-    let setting = table.iter().find(|setting| setting.name == name && !setting.hidden);
-    let setting = setting.ok_or_else(|| Error::unknown_field(name, &[]))?;
+    let visible = || table.iter().filter(|setting| !setting.hidden);
+    let Some(setting) = visible().find(|setting| setting.name == name) else {
+        let mut known = other_fields.to_vec();
+        known.extend(visible().map(|setting| setting.name));
+        return Err(unknown_field(name, &known));
+    };
+
     if settings.get(name).is_some() {
         return Err(Error::duplicate_field(setting.name));
     }
@@ -96,7 +104,7 @@ impl<'de> Visitor<'de> for SettingsVisitor {
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Settings, A::Error> {
         let mut settings = Settings::default();
         while let Some(name) = map.next_key::<String>()? {
-            read_field(self.0, &name, &mut map, &mut settings)?;
+            read_field(self.0, &[], &name, &mut map, &mut settings)?;
         }
         Ok(settings)
     }

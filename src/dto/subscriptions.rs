@@ -44,7 +44,8 @@ impl<'de> Visitor<'de> for ConfigVisitor {
                 "deliver_to" => config.deliver_to.replace(map.next_value()?).map(|_| "deliver_to"),
                 _ => {
                     let table = DeliveryChange::SETTINGS;
-                    settings::read_field(table, &name, &mut map, &mut config.settings)?;
+                    let others = ["filter", "start", "start_at", "deliver_to"];
+                    settings::read_field(table, &others, &name, &mut map, &mut config.settings)?;
                     None
                 }
             };

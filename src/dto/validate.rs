@@ -83,6 +83,8 @@ pub trait Validate: DeserializeOwned + Send {
     const REPAIRS_VALUES: bool = false;
     /// The constraints on the type's fields.
     const BOUNDS: &'static [Bound] = &[];
+    /// The remedy for a body whose outline is wrong, if the right one is not obvious.
+    const USAGE: Option<&'static str> = None;
 
     /// Deserializes a whole request body. The types that hold settings override this, because only
     /// the server knows which settings exist.

@@ -13,6 +13,7 @@ use tertulia_base::names::{
     NAME_PATTERN, NameError, NamePattern, QueueName, ScheduleName, SubscriptionName, TopicName,
     UserName,
 };
+use tertulia_dto::mismatch::unknown_value;
 use tertulia_dto::problem::Problem;
 use tertulia_dto::validate::NODE_PATTERN;
 use tertulia_types::browse::{MessageInclude, MessageState};
@@ -399,13 +400,22 @@ text_values! {
     NewOwner, |text| UserName::parse(text).is_ok(), "must be a valid username", string_schema(NAME_PATTERN, 1, 128);
 }
 
+/// Returns the message for a `text` that is not a value of the enum `T`.
+fn unknown_enum_value<T: Type>(text: &str) -> String {
+    let mut registry = Registry::new();
+    T::register(&mut registry);
+
+    let values = registry.schemas.values().flat_map(|schema| &schema.enum_items);
+    let known: Vec<&str> = values.filter_map(serde_json::Value::as_str).collect();
+    unknown_value(text, &known)
+}
+
 /// Implements `QueryValue` for enums.
 macro_rules! enum_values {
     ($($name:ty),*) => {$(
         impl QueryValue for $name {
             fn read(text: &str) -> Result<Self, String> {
-                let to_message = |_| "unsupported value; see /docs/ for the allowed values".to_owned();
-                Self::parse_from_parameter(text).map_err(to_message)
+                Self::parse_from_parameter(text).map_err(|_| unknown_enum_value::<Self>(text))
             }
 
             fn schema() -> MetaSchemaRef {

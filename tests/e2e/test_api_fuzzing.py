@@ -101,7 +101,7 @@ EXPECTED_REJECTIONS = {
     ],
     # Requests and responses share the settings schemas, which allow unknown fields so that responses can gain new ones.
     "unknown or null fields in the settings of a queue, topic, subscription or schedule": [
-        r"unknown field; check the spelling",
+        r"unknown field; ",
         r"must not be null; omit the field",
     ],
 }

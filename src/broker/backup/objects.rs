@@ -9,6 +9,7 @@ use crate::objects::lookup::subscriptions::subscription_keys;
 use crate::objects::tags;
 use crate::owner_error::describe_user;
 use crate::schedules::{ScheduleChange, ScheduledMessage};
+use crate::suggestions;
 use crate::webhooks::Endpoint;
 use crate::{BrokerResult, DeliveryChange, QueueChange, SubscriptionChange, TopicChange};
 use std::collections::{BTreeMap, BTreeSet};
@@ -51,6 +52,13 @@ pub(super) fn parse_permissions(
     Ok(permissions)
 }
 
+fn unknown_setting<C: Change>(name: &str) -> String {
+    let visible = C::SETTINGS.iter().filter(|setting| !setting.hidden);
+    let known: Vec<&str> = visible.map(|setting| setting.name).collect();
+
+    format!("the setting `{}` is unknown; {}", safe_name(name), suggestions::remedy(name, &known))
+}
+
 fn parse_settings<C: Change>(settings: &Settings) -> BrokerResult<C> {
     let mut change = C::default();
     for (name, value) in settings {
@@ -60,8 +68,7 @@ fn parse_settings<C: Change>(settings: &Settings) -> BrokerResult<C> {
             Setting::Text(value) => settings::Value::Text(value),
         };
         let Some(setting) = C::SETTINGS.iter().find(|it| it.name == name) else {
-            let name = safe_name(name);
-            return Err(invalid(format!("the setting `{name}` is unknown; check the spelling")));
+            return Err(invalid(unknown_setting::<C>(name)));
         };
         if !change.set(setting.tag, value) {
             return Err(invalid(format!(

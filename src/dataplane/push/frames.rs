@@ -6,7 +6,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use std::fmt;
 use tertulia_base::limits;
 use tertulia_base::names::{QueueName, SubscriptionName, TopicName};
-use tertulia_broker::SourceName;
+use tertulia_broker::{SourceName, suggestions};
 use tertulia_dto::decode::decode;
 use tertulia_dto::problem::Problem;
 use tertulia_dto::validate::{Bound, Constraint, Validate, Violations, bound};
@@ -99,6 +99,10 @@ impl Op {
     }
 }
 
+/// The values of `op` that [`parse`] accepts.
+const OP_NAMES: &[&str] =
+    &["hello", "send", "publish", "subscribe", "credit", "unsubscribe", "ack", "extend", "release"];
+
 /// Parses a frame. Returns its `ref`, if it has a valid one, and the operation.
 pub(super) fn parse(text: &str) -> (Option<Reference>, Result<Op, Problem>) {
     let envelope = match decode::<Envelope>(text.as_bytes()) {
@@ -115,7 +119,10 @@ pub(super) fn parse(text: &str) -> (Option<Reference>, Result<Op, Problem>) {
         Some("ack") => decode_op(text, Op::Ack),
         Some("extend") => decode_op(text, Op::Extend),
         Some("release") => decode_op(text, Op::Release),
-        Some(_) => Err(Problem::invalid("op", "unknown operation; see /docs/websocket", "unknown")),
+        Some(unknown) => {
+            let message = format!("unknown operation; {}", suggestions::remedy(unknown, OP_NAMES));
+            Err(Problem::invalid("op", message, "unknown"))
+        }
         None => Err(Problem::invalid("op", "this field is required", "required")),
     };
     (Some(envelope.reference), op)

@@ -3,8 +3,11 @@
 
 pub(super) mod assemble;
 mod examples;
+mod inputs;
 mod links;
 mod raw_messages;
+
+pub use inputs::{body_fields, header_parameters};
 
 use super::resources::Resources;
 use poem_openapi::OpenApi;
