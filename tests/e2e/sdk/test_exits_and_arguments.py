@@ -129,7 +129,7 @@ def test_python_accepts_its_usual_types(run):
 @pytest.mark.parametrize(("call", "remedy"), [
     ("consume(['a', 'b'], print)", "dict of handlers"),
     ("consume(['a', 'b', 'c'], print)", "dict of handlers"),
-    ("ensure_topic('t' + queue); client.ensure_subscription('t' + queue, 's', filter={'routingkey': 'a'})", "mean 'routing_key'"),
+    ("ensure_topic('t' + queue); client.ensure_subscription('t' + queue, 's', filter={'routingkey': 'a'})", "mean `routing_key`"),
     ("ensure_queue(queue, ordering='group')", "use another name"),
     ("cancel(queue, client.send_message(queue, 'tea').uuid)", "not its uuid"),
 ], ids=["two queues", "three queues", "filter", "immutable", "uuid"])

@@ -9,7 +9,7 @@ from ._batcher import Batcher, Item
 from ._config import Config
 from ._consumer import Consumer
 from ._errors import Conflict, InvalidRequest, TertuliaError, closed_error, logger
-from ._requests import IMMUTABLE_SETTINGS, suggest_settings
+from ._requests import IMMUTABLE_SETTINGS
 from ._sender import SendResult
 from ._tasks import spawn, wait_all
 from ._transport import Request, Transport
@@ -38,9 +38,6 @@ class Core:
     async def declare(self, request: Request) -> None:
         try:
             await self.call(request)
-        except InvalidRequest as error:
-            suggest_settings(error)
-            raise
         except Conflict as error:
             if error.code != "config-conflict" or not error.fields:
                 raise

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 import re
 from collections.abc import Mapping
 from datetime import datetime, timedelta, tzinfo
@@ -14,15 +13,6 @@ from ._transport import Request, Source, check_name, source_path, topic_path
 from ._values import Duration, body_fields, check_options, encode, timestamp, whole_seconds
 
 IMMUTABLE_SETTINGS = {"deliver_to", "filter", "ordering", "replicas", "start", "start_at"}
-# Only for suggestions. The broker decides what is valid, because a newer one has more settings.
-_SETTINGS = """
-    backoff_max_seconds backoff_min_seconds content_dedup dead_letter_expired dead_letter_on_receive
-    dead_letter_queue dedup_scope dedup_window_seconds delay_seconds deliver_to display_name
-    envelope filter filter_policy filter_policy_scope idle_seconds keep_seconds lease_seconds
-    max_bytes max_failures max_in_flight max_in_flight_per_group max_message_bytes
-    max_renewal_seconds ordering paused policy rate_limit_messages rate_limit_seconds
-    redrive_allow_policy replicas retention_seconds start start_at wait_seconds
-"""
 
 
 class ScheduleOptions(MessageOptions, total=False):
@@ -55,15 +45,6 @@ def declare(path: str, config: Mapping[str, object]) -> Request:
 
 def declare_owned(path: str, owner: str | None, config: Mapping[str, object]) -> Request:
     return declare(path if owner is None else f"{path}?owner={check_name(owner)}", config)
-
-
-def suggest_settings(error: InvalidRequest) -> None:
-    known = {"": _SETTINGS.split(), "filter": ["attributes", "routing_key"]}
-    for field, text in error.fields.items():
-        parent, _, name = field.rpartition(".")
-        similar = difflib.get_close_matches(name, known.get(parent, []), n=1, cutoff=0.5)
-        if text.startswith("unknown field") and similar not in ([], [name]):
-            error.detail += f"; instead of {name!r}, did you mean {similar[0]!r}?"
 
 
 def declare_schedule(
