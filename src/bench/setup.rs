@@ -135,7 +135,7 @@ impl Fixture {
     }
 
     async fn register(&mut self, username: &str, password: &str) -> Result<(), BenchError> {
-        let action = "register a temporary user (use --username or --token-file to skip this)";
+        let action = "register a temporary user (use --user or --token-file to skip this)";
         let body = Registration {
             username: username.to_owned(),
             password: Secret::new(password),

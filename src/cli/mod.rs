@@ -3,20 +3,26 @@
 //! This module must not know the broker's internals. `main` calls [`run`], which delegates to
 //! `node`, `remote`, `config`, `telemetry` and `api::spec`.
 
+mod aliases;
 mod allocator;
 mod banner;
 mod dev;
 mod doctor;
 mod health;
+mod help;
 mod join_file;
 mod recover;
 mod restart;
 mod sandbox;
 mod serve;
 mod shutdown;
+mod spellings;
+#[cfg(test)]
+mod syntax_tests;
 mod systemd;
+mod tips;
 
-use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 use serve::ServeFlags;
 use std::ffi::OsString;
@@ -51,12 +57,13 @@ const EXIT_CODES: &str = "Exit codes: 0 success, 1 failure, 2 usage error, 3 inv
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Run a node (the default command)
+    #[command(aliases = ["start", "run", "server"])]
     Serve(ServeFlags),
     /// Print the OpenAPI document
     Openapi {
-        /// Print YAML instead of JSON
-        #[arg(long)]
-        yaml: bool,
+        /// Output format
+        #[arg(long, short, value_enum, value_name = "FORMAT", default_value = "json")]
+        output: DocumentFormat,
     },
     /// Print the CA certificate for clients of this node
     Ca {
@@ -83,23 +90,56 @@ enum Command {
     /// Generate a shell completion script
     #[command(after_help = "Example, for bash:\n  tertulia completions bash \
                             >~/.local/share/bash-completion/completions/tertulia")]
+    #[command(alias = "completion")]
     Completions {
         /// Shell to generate the script for
         shell: Shell,
     },
 }
 
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum DocumentFormat {
+    Json,
+    Yaml,
+}
+
+/// Returns the tree of all commands, with their aliases and the grouped help.
+fn command_tree() -> clap::Command {
+    help::group_commands(aliases::add_verbs(Cli::command()))
+}
+
+/// Parses a command line in any of its accepted spellings.
+fn parse(args: Vec<OsString>) -> Result<ArgMatches, clap::Error> {
+    let mut root = command_tree();
+    let args = aliases::expand(&root, args);
+
+    // A line that is valid as typed is never rewritten, so other spellings cannot change its meaning.
+    if let Ok(matches) = root.try_get_matches_from_mut(&args) {
+        return Ok(matches);
+    }
+
+    root.build();
+    let args = spellings::respell_flags(&root, spellings::isolate_help(&root, args));
+    let result = root.try_get_matches_from_mut(&args).or_else(|error| {
+        let joined = spellings::join_names(&root, &args).ok_or(error)?;
+        root.try_get_matches_from_mut(joined)
+    });
+
+    result.map_err(|error| tips::replace(error, &root, &args))
+}
+
 /// Runs the command given on the command line and returns its exit code.
 pub fn run() -> u8 {
-    let args = expand_alias(move_command_first(std::env::args_os().collect()));
-    let matches = Cli::command().get_matches_from(args);
+    let matches = parse(std::env::args_os().collect()).unwrap_or_else(|error| error.exit());
+
     let result = match recover::parse_flags(&matches) {
         Some(flags) => recover::recover(&flags),
         None => match Cli::from_arg_matches(&matches) {
             Ok(cli) => dispatch(cli),
-            Err(error) => error.format(&mut Cli::command()).exit(),
+            Err(error) => error.format(&mut command_tree()).exit(),
         },
     };
+
     let (code, exit_message) = match result {
         Ok(()) => (0, String::new()),
         // The reader closed the pipe, as `head` does, so there is nothing to report.
@@ -127,9 +167,10 @@ fn dispatch(cli: Cli) -> Result<(), CliError> {
     match cli.command {
         None => serve::serve(&cli.serve),
         Some(Command::Serve(flags)) => serve::serve(&flags),
-        Some(Command::Openapi { yaml }) => {
-            print(if yaml { tertulia_api::spec::yaml() } else { tertulia_api::spec::json() })
-        }
+        Some(Command::Openapi { output }) => print(match output {
+            DocumentFormat::Json => tertulia_api::spec::json(),
+            DocumentFormat::Yaml => tertulia_api::spec::yaml(),
+        }),
         Some(Command::Ca { out, flags }) => serve::ca(&flags, out.as_deref()),
         Some(Command::Compact(flags)) => serve::compact(&flags),
         Some(Command::Doctor(flags)) => doctor::doctor(&flags),
@@ -140,34 +181,6 @@ fn dispatch(cli: Cli) -> Result<(), CliError> {
         Some(Command::Bench(flags)) => bench::bench(&flags),
         Some(Command::Completions { shell }) => completions(shell),
     }
-}
-
-/// Moves the subcommand in front of any leading connection flags. Users often type those first, but
-/// they are defined on the subcommand.
-fn move_command_first(mut args: Vec<OsString>) -> Vec<OsString> {
-    let is_flag =
-        |arg: &str| suggest::CONNECTION_FLAGS.contains(&arg) || matches!(arg, "--output" | "-o");
-    let mut index = 1;
-    while let Some(arg) = args.get(index).and_then(|arg| arg.to_str()) {
-        match arg.split_once('=') {
-            Some((flag, _)) if is_flag(flag) => index += 1,
-            None if is_flag(arg) => index += 2,
-            _ => {
-                args[1..=index].rotate_right(1);
-                break;
-            }
-        }
-    }
-    args
-}
-
-/// Accepts `register` for `user create`. An alias in clap cannot name a nested command.
-fn expand_alias(mut args: Vec<OsString>) -> Vec<OsString> {
-    if args.get(1).is_some_and(|command| command == "register") {
-        args[1] = "user".into();
-        args.insert(2, "create".into());
-    }
-    args
 }
 
 fn is_broken_pipe(error: &anyhow::Error) -> bool {

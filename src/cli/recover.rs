@@ -49,7 +49,7 @@ pub(super) struct RecoverFlags {
     #[arg(long, value_name = "DIR")]
     merge_from: Vec<PathBuf>,
     /// Skip the confirmation prompt
-    #[arg(long)]
+    #[arg(long, short)]
     yes: bool,
 }
 

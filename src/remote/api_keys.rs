@@ -3,10 +3,11 @@
 use super::access::AccessFlags;
 use super::broker::RemoteBroker;
 use super::grants::PERMISSIONS;
-use super::parsers::{if_given, name, one_of, seconds};
+use super::parsers::{if_given, name, one_of};
 use super::request::CliRequest;
 use super::sessions::{HolderFlag, RevokeFlags};
 use super::table::{Column, format_record};
+use super::units::seconds;
 use crate::exit::CliError;
 use crate::suggest::{quote, quote_path};
 use clap::Subcommand;
@@ -58,15 +59,16 @@ pub(super) enum ApiKeyCommand {
         /// Bind the key to the queues and topics of this user; those of anyone else are denied
         #[arg(long, value_name = "USER", value_parser = name)]
         owner: Option<String>,
-        /// Time until the key expires [default: never]
-        #[arg(long, value_name = "DURATION", value_parser = seconds)]
-        expires_in: Option<i32>,
+        /// Lifetime of the key [default: unlimited]
+        #[arg(long, alias = "expires-in", value_name = "DURATION", value_parser = seconds)]
+        ttl: Option<i32>,
     },
     /// List API keys
     List(HolderFlag),
     /// Delete one API key or all of them; if an administrator deletes all, the user's background
     /// work is suspended
     #[command(after_help = "Examples:\n  tertulia api-key delete --user bob --all")]
+    #[command(alias = "revoke")]
     Delete(RevokeFlags),
 }
 
@@ -74,10 +76,10 @@ impl ApiKeyCommand {
     pub(super) async fn run(self, flags: &AccessFlags) -> Result<(), CliError> {
         let broker = RemoteBroker::new(flags.resolve()?, flags.output)?;
         let request = match self {
-            Self::Create { name, scopes, queues, topics, owner, expires_in } => {
+            Self::Create { name, scopes, queues, topics, owner, ttl } => {
                 let body = ApiKeyRequest {
                     name,
-                    expires_at: expires_in.map(time_after),
+                    expires_at: ttl.map(time_after),
                     scopes: if_given(scopes),
                     queues: if_given(queues.into_iter().map(Pattern)),
                     topics: if_given(topics.into_iter().map(Pattern)),

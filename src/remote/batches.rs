@@ -20,7 +20,8 @@ const BATCH_MAX: u64 = 100;
 #[derive(Debug, Args)]
 pub(super) struct BatchFlags {
     /// Maximum number of messages, oldest first [default: all]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, alias = "max-messages", value_name = "N")]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     max: Option<u64>,
     /// Maximum messages per second [default: unlimited]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]

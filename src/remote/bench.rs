@@ -1,10 +1,11 @@
 //! `tertulia bench`: runs a benchmark and prints its report.
 
-use super::access::local_ca;
+use super::access::{Output, local_ca};
 use super::env::{BENCH_PASSWORD_VARIABLE, BENCH_TOKEN_VARIABLE};
 use super::exit::{CliError, FAILURE, USAGE};
 use super::process::{print, print_stderr};
 use super::secrets::secret_from_file_or_env;
+use super::units::{bytes, seconds};
 use anyhow::{Context as _, anyhow, bail};
 use clap::Args;
 use clap::builder::RangedU64ValueParser;
@@ -24,9 +25,30 @@ use tokio::sync::mpsc;
 
 const DEFAULT_PRODUCERS: usize = 8;
 
+const CONNECTION: &str = "Connection options";
+const REPORT: &str = "Report options";
+
 /// Returns a parser for integers in `min..=max`.
 fn in_range(min: usize, max: usize) -> RangedU64ValueParser<usize> {
     RangedU64ValueParser::new().range(min as u64..=max as u64)
+}
+
+/// Parses a duration of `MIN` to `MAX` seconds.
+fn duration<const MIN: u64, const MAX: u64>(text: &str) -> Result<u64, String> {
+    let value = u64::from(seconds(text)?.unsigned_abs());
+
+    if !(MIN..=MAX).contains(&value) {
+        return Err(format!("expected a duration from {MIN}s to {MAX}s"));
+    }
+    Ok(value)
+}
+
+fn body_size(text: &str) -> Result<usize, String> {
+    let max = limits::MESSAGE_BYTES_MAX as usize;
+    let size = usize::try_from(bytes(text)?).ok();
+
+    size.filter(|size| (SIZE_BYTES_MIN..=max).contains(size))
+        .ok_or_else(|| format!("expected a size from {SIZE_BYTES_MIN}B to {max}B"))
 }
 
 /// Benchmarks a running broker and verifies that every acknowledged message is delivered.
@@ -38,25 +60,26 @@ fn in_range(min: usize, max: usize) -> RangedU64ValueParser<usize> {
 #[command(after_help = "Exit codes: 0 success, 1 failure or nothing sent, \
                         2 messages were lost or the command line is invalid.")]
 pub struct BenchFlags {
-    /// Broker URL; repeat to spread the connections over several nodes
+    /// Node URL; repeat to spread the connections over several nodes
+    #[arg(help_heading = CONNECTION)]
     #[arg(long = "endpoint", value_name = "URL", default_value = "https://127.0.0.1:7420")]
     endpoints: Vec<Endpoint>,
     /// CA certificate to trust [default for loopback hosts: tertulia-data/ca.pem]
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = CONNECTION)]
     ca: Option<PathBuf>,
     /// User to log in as, with the password in TERTULIA_BENCH_PASSWORD or --password-file. Without
     /// a user or a token, a temporary user is registered
-    #[arg(long, value_name = "NAME")]
+    #[arg(long = "user", alias = "username", value_name = "USER", help_heading = CONNECTION)]
     username: Option<String>,
     /// Read the password from a file
-    #[arg(long, value_name = "FILE", requires = "username")]
+    #[arg(long, value_name = "FILE", requires = "username", help_heading = CONNECTION)]
     password_file: Option<PathBuf>,
     /// Read a session token or an API key secret from a file [env: TERTULIA_BENCH_TOKEN]
-    #[arg(long, value_name = "FILE", conflicts_with = "username")]
+    #[arg(long, value_name = "FILE", conflicts_with = "username", help_heading = CONNECTION)]
     token_file: Option<PathBuf>,
     /// Queue to use; if it does not exist, it is created and deleted afterwards [default: a random
     /// name]
-    #[arg(long, value_name = "NAME", value_parser = QueueName::parse)]
+    #[arg(long, value_name = "QUEUE", value_parser = QueueName::parse)]
     queue: Option<QueueName>,
     /// Number of producers [default: 8, or --in-flight if that is lower]
     #[arg(long, value_name = "N", value_parser = in_range(1, PRODUCERS_MAX))]
@@ -70,7 +93,7 @@ pub struct BenchFlags {
           value_parser = in_range(1, limits::CONNECTIONS_MAX))]
     consumers: usize,
     /// Only send messages; do not receive or verify them
-    #[arg(long, conflicts_with_all = ["consumers", "receive_batch", "drain_seconds"])]
+    #[arg(long, conflicts_with_all = ["consumers", "receive_batch", "drain"])]
     no_consume: bool,
     /// Messages per send request
     #[arg(long, value_name = "N", default_value_t = 1,
@@ -80,31 +103,31 @@ pub struct BenchFlags {
     #[arg(long, value_name = "N", default_value_t = 100,
           value_parser = in_range(1, limits::RECEIVE_BATCH_MAX as usize))]
     receive_batch: usize,
-    /// Message body size in bytes
-    #[arg(long, value_name = "BYTES", default_value_t = 128,
-          value_parser = in_range(SIZE_BYTES_MIN, limits::MESSAGE_BYTES_MAX as usize))]
+    /// Message body size
+    #[arg(long, value_name = "SIZE", default_value = "128B", value_parser = body_size)]
     size: usize,
     /// Target rate in messages per second, regardless of response times; 0 sends as fast as the
     /// broker responds
-    #[arg(long, value_name = "MESSAGES", default_value_t = 0,
+    #[arg(long, value_name = "N", default_value_t = 0,
           value_parser = clap::value_parser!(u64).range(..=10_000_000))]
     rate: u64,
-    /// How long to send, in seconds
-    #[arg(long, value_name = "N", default_value_t = 10,
-          value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
-    seconds: u64,
-    /// How long to wait afterwards for undelivered messages, in seconds
-    #[arg(long, value_name = "N", default_value_t = 60,
-          value_parser = clap::value_parser!(u64).range(..=86_400))]
-    drain_seconds: u64,
-    /// Print the report as JSON
-    #[arg(long)]
-    json: bool,
+    /// How long to send
+    #[arg(long, alias = "seconds", value_name = "DURATION", default_value = "10s")]
+    #[arg(value_parser = duration::<1, 1_000_000>)]
+    duration: u64,
+    /// How long to wait afterwards for undelivered messages
+    #[arg(long, value_name = "DURATION", default_value = "1m")]
+    #[arg(value_parser = duration::<0, 86_400>)]
+    drain: u64,
+    /// Format of the report
+    #[arg(long, short, value_enum, value_name = "FORMAT", default_value = "table")]
+    #[arg(help_heading = REPORT)]
+    output: Output,
     /// Write every client operation to a file, as JSON lines
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = REPORT)]
     history: Option<PathBuf>,
     /// Print progress every second even if standard error is not a terminal
-    #[arg(long)]
+    #[arg(long, help_heading = REPORT)]
     progress: bool,
     /// Number of threads for the load generator
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = in_range(1, 64))]
@@ -116,7 +139,7 @@ fn credentials(flags: &BenchFlags) -> anyhow::Result<BenchLogin> {
         let Some(password) =
             secret_from_file_or_env(flags.password_file.as_deref(), BENCH_PASSWORD_VARIABLE)?
         else {
-            bail!("--username requires {BENCH_PASSWORD_VARIABLE} or --password-file");
+            bail!("--user requires {BENCH_PASSWORD_VARIABLE} or --password-file");
         };
         return Ok(BenchLogin::Password { username, password });
     }
@@ -165,8 +188,8 @@ fn build_plan(flags: &BenchFlags) -> anyhow::Result<Plan> {
         receive_batch: flags.receive_batch,
         size_bytes: flags.size,
         rate: flags.rate,
-        seconds: flags.seconds,
-        drain: Duration::from_secs(flags.drain_seconds),
+        seconds: flags.duration,
+        drain: Duration::from_secs(flags.drain),
     })
 }
 
@@ -201,7 +224,7 @@ pub fn bench(flags: &BenchFlags) -> Result<(), CliError> {
     for warning in &report.warnings {
         print_stderr(&format!("tertulia bench: {warning}"));
     }
-    print(&if flags.json { report.to_json() } else { report.to_text() })?;
+    print(&if flags.output == Output::Json { report.to_json() } else { report.to_text() })?;
     output.history.context("the history file is incomplete").map_err(fail)?;
     if !report.guarantees_held() {
         return Err(CliError::new(

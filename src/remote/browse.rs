@@ -1,10 +1,14 @@
 //! `tertulia browse`, `purge` and `reschedule`: commands for inspecting and managing messages.
 
+use super::broker::RemoteBroker;
 use super::page::Page;
-use super::parsers::{Choices, id, name, one_of, seconds};
+use super::parsers::{Choices, id, name, one_of, time};
 use super::receive::describe;
 use super::request::{CliRequest, ConfirmFlags};
+use super::sources;
 use super::table::{Column, escape, format_table, to_json};
+use super::units::seconds;
+use crate::exit::CliError;
 use clap::Args;
 use serde::Serialize;
 use serde_json::Value;
@@ -12,6 +16,7 @@ use tertulia_client::{Method, Response, Source};
 use tertulia_types::browse::{
     BrowsedMessage, MessageState, PurgeResult, RescheduleRequest, RescheduleResult,
 };
+use tertulia_types::scalars::Time;
 
 const MESSAGE_COLUMNS: &[Column] = &[
     ("ID", "/id"),
@@ -52,12 +57,21 @@ pub(super) struct BrowseFlags {
     #[arg(long, value_parser = one_of(STATES), conflicts_with = "message")]
     state: Option<MessageState>,
     /// Maximum number of messages to list, in delivery order
-    #[arg(long, value_name = "N", default_value_t = 20, conflicts_with = "message")]
+    #[arg(long, alias = "limit", value_name = "N", default_value_t = 20)]
+    #[arg(conflicts_with = "message")]
     max: u32,
 }
 
+/// Runs `tertulia browse`.
+pub(super) async fn browse(broker: &RemoteBroker, flags: BrowseFlags) -> Result<(), CliError> {
+    let mut ids = Vec::from_iter(flags.message);
+    let source = sources::resolve(broker, flags.source, &mut ids).await;
+
+    BrowseFlags { source, message: ids.pop(), ..flags }.into_request().execute(broker).await
+}
+
 impl BrowseFlags {
-    pub(super) fn into_request(self) -> CliRequest {
+    fn into_request(self) -> CliRequest {
         if let Some(id) = self.message {
             let path = self.source.path(&format!("messages/{id}"));
             return CliRequest::new(Method::GET, path, |response| {
@@ -151,7 +165,11 @@ pub(super) struct RescheduleFlags {
     id: String,
     /// New delay, counted from now
     #[arg(long, value_name = "DURATION", value_parser = seconds)]
-    delay: i32,
+    #[arg(required_unless_present = "deliver_at")]
+    delay: Option<i32>,
+    /// New delivery time, such as 2026-01-02T03:04:05Z
+    #[arg(long, value_name = "TIME", value_parser = time, conflicts_with = "delay")]
+    deliver_at: Option<Time>,
 }
 
 impl RescheduleFlags {
@@ -161,7 +179,9 @@ impl RescheduleFlags {
             let RescheduleResult { ready_at, .. } = response.json()?;
             Ok(format!("message rescheduled for {ready_at}\n"))
         };
-        CliRequest::new(Method::PATCH, path, format_text)
-            .with_body(&RescheduleRequest { delay_seconds: Some(self.delay), deliver_at: None })
+        CliRequest::new(Method::PATCH, path, format_text).with_body(&RescheduleRequest {
+            delay_seconds: self.delay,
+            deliver_at: self.deliver_at,
+        })
     }
 }

@@ -38,6 +38,7 @@ const SECRET_COLUMNS: &[Column] = &[
 #[derive(Debug, Subcommand)]
 pub(super) enum ClusterCommand {
     /// Show the nodes and any health issues; exits with 1 if the cluster is unhealthy
+    #[command(aliases = ["show", "info", "describe", "list", "ls"])]
     Status,
     /// Check whether a node can be stopped now; exits with 1 if anything would be unavailable
     OkToStop(OkToStopFlags),

@@ -3,6 +3,7 @@
 use super::broker::RemoteBroker;
 use super::browse::failure_label;
 use super::page::Page;
+use super::sources::resource_path;
 use super::table::{Column, escape, format_table, to_json};
 use crate::exit::CliError;
 use clap::Args;
@@ -59,8 +60,7 @@ pub(super) async fn list(broker: &RemoteBroker, flags: DeadLettersFlags) -> Resu
             to_json(&Group { error_group, count: ids.len(), oldest_id: &ids[0] })
         })
         .collect();
-    let path = flags.source.path("");
-    let view: SourceView = broker.get(path.trim_end_matches('/')).await?;
+    let view: SourceView = broker.get(&resource_path(&flags.source)).await?;
     let note = match escape(&view.config.dead_letter_queue.unwrap_or_default()).as_str() {
         "" => String::new(),
         queue => format!("dead letters of {} are moved to the queue {queue}\n", flags.source),

@@ -53,7 +53,7 @@ pub(super) struct FindFlags {
     #[arg(long, value_parser = one_of(FIELDS))]
     field: Option<SearchField>,
     /// Stop after this many matches
-    #[arg(long, value_name = "N", default_value = "1000")]
+    #[arg(long, alias = "limit", value_name = "N", default_value = "1000")]
     max: NonZeroUsize,
 }
 

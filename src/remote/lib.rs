@@ -57,14 +57,17 @@ mod send;
 mod sessions;
 mod settings;
 mod settle;
+mod sources;
 pub mod suggest;
 mod table;
 mod topics;
+mod units;
 mod users;
 mod webhooks;
 mod workers;
 
 pub use names::completion_script;
+pub use sources::could_name_subscription;
 
 use access::AccessFlags;
 use broker::RemoteBroker;
@@ -107,7 +110,8 @@ pub enum RemoteCommand {
     User(RemoteSubcommand<users::UserCommand>),
     /// Manage queues
     #[command(
-        after_help = "Examples:\n  tertulia queue create orders --lease 2m --max-failures 5\n  \
+        after_help = "For the messages in a queue, see the commands `send`, `receive`, `browse` and `purge`.\n\n\
+                            Examples:\n  tertulia queue create orders --lease 2m --max-failures 5\n  \
                             tertulia queue grant orders bob send,receive\n  \
                             tertulia queue delete orders --messages drain"
     )]
@@ -115,20 +119,24 @@ pub enum RemoteCommand {
     /// Send a message to a queue
     Send(RemoteArgs<send::SendFlags>),
     /// Receive messages from a queue or a subscription
+    #[command(alias = "recv")]
     Receive(RemoteArgs<receive::ReceiveFlags>),
     /// Run a command for each message in a queue or a subscription
     Consume(RemoteArgs<consume::ConsumeFlags>),
     /// List workers and their running jobs
     Workers(RemoteArgs<workers::WorkersFlags>),
     /// Acknowledge processed messages
+    #[command(alias = "acknowledge")]
     Ack(RemoteArgs<settle::AckFlags>),
     /// Release leased messages for redelivery
     Release(RemoteArgs<settle::ReleaseFlags>),
     /// Extend the leases of messages
     Extend(RemoteArgs<settle::ExtendFlags>),
     /// List messages without leasing them
+    #[command(alias = "peek")]
     Browse(RemoteArgs<browse::BrowseFlags>),
     /// Search a queue or a subscription, and its dead-letter queue
+    #[command(alias = "search")]
     Find(RemoteArgs<find::FindFlags>),
     /// Retry failed messages now instead of after their backoff
     Retry(RemoteArgs<retry::RetryFlags>),
@@ -154,17 +162,18 @@ pub enum RemoteCommand {
     Topic(RemoteSubcommand<topics::TopicCommand>),
     /// Manage subscriptions
     #[command(
-        after_help = "Examples:\n  tertulia subscription create news chess --filter '*.chess'\n  \
+        after_help = "Examples:\n  tertulia subscription create news/chess --filter '*.chess'\n  \
                             tertulia receive news/chess --wait 20s\n  \
-                            tertulia subscription create news archive --deliver-to news-archive"
+                            tertulia subscription create news/archive --deliver-to news-archive"
     )]
     Subscription(RemoteSubcommand<topics::SubscriptionCommand>),
     /// Publish a message to a topic
+    #[command(alias = "pub")]
     Publish(RemoteArgs<send::PublishFlags>),
     /// Manage schedules, which send a message at recurring times
     #[command(after_help = "Examples:\n  \
-                            tertulia schedule create reports nightly build --cron '0 3 * * *'\n  \
-                            tertulia schedule pause reports nightly\n  \
+                            tertulia schedule create reports/nightly build --cron '0 3 * * *'\n  \
+                            tertulia schedule pause reports/nightly\n  \
                             tertulia schedule list news --topic")]
     Schedule(RemoteSubcommand<schedules::ScheduleCommand>),
     /// Manage webhooks, which push the messages of a queue or subscription to an HTTPS endpoint
@@ -263,7 +272,9 @@ async fn dispatch(command: RemoteCommand) -> Result<(), CliError> {
         RemoteCommand::Reservation(args) => (args.command.into_request(), args.access),
         RemoteCommand::Session(args) => (args.command.into_request(), args.access),
         RemoteCommand::MoveTask(args) => (args.command.into_request(), args.access),
-        RemoteCommand::Browse(args) => (args.flags.into_request(), args.access),
+        RemoteCommand::Browse(args) => {
+            return browse::browse(&broker(&args.access)?, args.flags).await;
+        }
         RemoteCommand::Find(args) => return find::find(&broker(&args.access)?, args.flags).await,
         RemoteCommand::Retry(args) => {
             return retry::retry(&broker(&args.access)?, args.flags).await;

@@ -124,7 +124,7 @@ async fn lock_out(broker: &RemoteBroker, user: &str) -> Result<(), CliError> {
     review.background_work = Some(background_work);
     let mut steps = Vec::new();
     steps.extend((!user.starts_with("oidc.")).then(|| format!("user password --user {user}")));
-    steps.push(format!("user update {user} --disabled false"));
+    steps.push(format!("user update {user} --disabled=false"));
     steps.extend(is_suspended.then(|| format!("user resume {user} RESOURCE")));
     let mut text = format!(
         "user {user} is locked out: the account is disabled and its credentials are revoked\n\n{}\n\

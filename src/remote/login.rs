@@ -3,8 +3,9 @@
 
 use super::access::{AccessFlags, Output, RemoteAccess};
 use super::broker::{RemoteBroker, format_error};
-use super::parsers::{name, seconds};
+use super::parsers::name;
 use super::profile;
+use super::units::seconds;
 use crate::env::PASSWORD_VARIABLE;
 use crate::exit::{CliError, USAGE};
 use crate::process::print;
@@ -46,7 +47,7 @@ pub(super) struct LoginFlags {
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
     /// Lifetime of the session [default: 12h]
-    #[arg(long, value_name = "DURATION", value_parser = seconds)]
+    #[arg(long, alias = "expires-in", value_name = "DURATION", value_parser = seconds)]
     ttl: Option<i32>,
 }
 

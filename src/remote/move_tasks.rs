@@ -21,6 +21,7 @@ const COLUMNS: &[Column] = &[
 #[derive(Debug, Subcommand)]
 pub(super) enum MoveTaskCommand {
     /// Start moving the messages that are now in a queue
+    #[command(aliases = ["create", "add"])]
     Start {
         /// Source queue
         #[arg(value_parser = name)]
@@ -29,7 +30,7 @@ pub(super) enum MoveTaskCommand {
         #[arg(long, value_name = "QUEUE", value_parser = name)]
         to: Option<String>,
         /// Maximum messages per second [default: unlimited]
-        #[arg(long, value_name = "N", value_parser = clap::value_parser!(i32).range(1..))]
+        #[arg(long, alias = "max-messages-per-second", value_name = "N", value_parser = clap::value_parser!(i32).range(1..))]
         rate: Option<i32>,
     },
     /// List the ten most recent tasks of a queue
@@ -39,6 +40,7 @@ pub(super) enum MoveTaskCommand {
         queue: String,
     },
     /// Cancel a running task
+    #[command(alias = "stop")]
     Cancel {
         /// Source queue
         #[arg(value_parser = name)]

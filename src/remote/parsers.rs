@@ -1,25 +1,27 @@
-//! Parsers for argument values: durations, attributes, names and ids.
+//! Parsers for argument values: times, attributes, names and ids.
 
-use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
+use clap::Arg;
+use clap::builder::{BoolishValueParser, PossibleValue, PossibleValuesParser, TypedValueParser};
 use std::fmt::Display;
 use tertulia_base::names::{NameError, NamePattern, PatternError, QueueName, UserName};
+use tertulia_client::Source;
 use tertulia_protocol::message::trace::is_traceparent;
+use tertulia_types::scalars::Time;
 
-/// Parses a duration such as `90`, `90s`, `5m`, `2h` or `14d` into seconds.
-pub(super) fn seconds(text: &str) -> Result<i32, &'static str> {
-    const FORMAT_HINT: &str = "expected a duration such as 90s, 5m, 2h or 14d";
-    let (number, unit) = match text.char_indices().last() {
-        Some((index, 's')) => (&text[..index], 1),
-        Some((index, 'm')) => (&text[..index], 60),
-        Some((index, 'h')) => (&text[..index], 3_600),
-        Some((index, 'd')) => (&text[..index], 86_400),
-        _ => (text, 1),
-    };
-    if !number.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Err(FORMAT_HINT);
-    }
-    let number: i32 = number.parse().map_err(|_| FORMAT_HINT)?;
-    number.checked_mul(unit).ok_or("the duration is too long")
+/// Parses a time in the API's format.
+pub(super) fn time(text: &str) -> Result<Time, &'static str> {
+    serde_json::from_value(text.into())
+        .map_err(|_| "expected a time such as 2026-01-02T03:04:05Z or 2026-01-02T04:04:05+01:00")
+}
+
+/// Makes `flag` accept `--flag`, `--flag=false`, and the `yes` and `no` that `show` prints.
+pub(super) fn boolean_flag(flag: Arg) -> Arg {
+    flag.value_name("BOOL")
+        .num_args(0..=1)
+        .require_equals(true)
+        .default_missing_value("true")
+        .hide_possible_values(true)
+        .value_parser(BoolishValueParser::new())
 }
 
 /// Parses an attribute such as `table=4` into its key and value.
@@ -31,15 +33,22 @@ pub(super) fn pair(text: &str) -> Result<(String, String), &'static str> {
 /// The values of one of the API's enums, each with its help text.
 pub(super) type Choices<T> = &'static [(T, &'static str)];
 
-/// Returns a parser that accepts the API's names for `choices`, with hyphens for underscores.
+/// Returns the spelling of an enum value on the command line, which has hyphens for underscores.
+/// The API's spelling is accepted too.
+pub(super) fn possible_value(api_name: &str) -> PossibleValue {
+    PossibleValue::new(api_name.replace('_', "-")).alias(api_name.to_owned())
+}
+
+/// Returns a parser that accepts the names of `choices`.
 pub(super) fn one_of<T: Copy + Display + Send + Sync>(
     choices: Choices<T>,
 ) -> impl TypedValueParser<Value = T> {
-    let name = |value: &T| value.to_string().replace('_', "-");
-    let names = choices.iter().map(|(value, help)| PossibleValue::new(name(value)).help(*help));
+    let names = choices.iter().map(|(value, help)| possible_value(&value.to_string()).help(*help));
+
     PossibleValuesParser::new(names).map(move |text| {
+        let api_name = text.replace('-', "_");
         let mut values = choices.iter().map(|(value, _)| *value);
-        values.find(|value| name(value) == text).expect("only the listed names are accepted")
+        values.find(|value| value.to_string() == api_name).expect("only these names are accepted")
     })
 }
 
@@ -62,6 +71,12 @@ pub(super) fn traceparent(text: &str) -> Result<String, &'static str> {
 /// Validates the name of a queue, topic, subscription or user. A valid name is URL-safe.
 pub(super) fn name(text: &str) -> Result<String, NameError> {
     Ok(QueueName::parse(text)?.to_string())
+}
+
+/// Parses the `TOPIC/NAME` of a subscription.
+pub(super) fn subscription(text: &str) -> anyhow::Result<Source> {
+    anyhow::ensure!(text.contains('/'), "expected TOPIC/NAME, such as news/sports");
+    Ok(Source::parse(text)?)
 }
 
 /// Validates a name, or a prefix followed by `*`. A valid pattern is URL-safe.
@@ -94,19 +109,6 @@ pub(super) fn query(parameters: &[(&str, Option<&str>)]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn durations_are_parsed_with_their_unit() {
-        for (text, expected) in
-            [("90", 90), ("0", 0), ("60s", 60), ("5m", 300), ("2h", 7_200), ("14d", 1_209_600)]
-        {
-            assert_eq!(seconds(text), Ok(expected), "{text}");
-        }
-        for text in ["", "s", "-1", "+1", "1.5h", "5 m", "1w", "5ñ", "99999999999"] {
-            assert!(seconds(text).is_err(), "{text}");
-        }
-        assert_eq!(seconds("100000d"), Err("the duration is too long"));
-    }
 
     #[test]
     fn query_omits_unset_parameters() {

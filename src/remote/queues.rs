@@ -5,7 +5,7 @@ use super::grants::GrantCommand;
 use super::parsers::{Choices, name, one_of, query};
 use super::request::{CliRequest, ConfirmFlags};
 use super::retry_period;
-use super::settings::{ListFlags, SettingFlags, TagFlags};
+use super::settings::{ListFlags, SettingFlags, TagFlags, format_resource};
 use super::table::Column;
 use crate::exit::CliError;
 use clap::Subcommand;
@@ -34,18 +34,19 @@ const FIELDS: &[&str] = &[
     "source_subscriptions",
     "has_webhook",
     retry_period::FIELD,
-    "stats/ready",
-    "stats/blocked",
-    "stats/leased",
-    "stats/delayed",
-    "stats/retrying",
-    "stats/dead",
-    "stats/in_dead_letter_queue",
-    "stats/bytes",
-    "stats/oldest_age_seconds",
-    "stats/failures_per_second",
-    "stats/consumers_waiting",
-    "config/*",
+];
+const STATS: &[&str] = &[
+    "ready",
+    "blocked",
+    "leased",
+    "delayed",
+    "retrying",
+    "dead",
+    "in_dead_letter_queue",
+    "bytes",
+    "oldest_age_seconds",
+    "failures_per_second",
+    "consumers_waiting",
 ];
 
 /// What to do with the messages of a deleted queue.
@@ -107,7 +108,9 @@ impl QueueCommand {
                 &QueueConfig { settings: settings.into_settings() },
             ),
             Self::List(flags) => flags.to_request("queues", COLUMNS),
-            Self::Show { name } => retry_period::show_source(queue_path(&name), FIELDS),
+            Self::Show { name } => {
+                CliRequest::get(queue_path(&name), |queue| format_resource(FIELDS, STATS, queue))
+            }
             Self::Update { name, settings } => {
                 let message = format!("queue {name} updated");
                 CliRequest::with_message(Method::PATCH, queue_path(&name), message)

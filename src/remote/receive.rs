@@ -4,9 +4,9 @@ use super::access::Output;
 use super::broker::{RemoteBroker, format_error};
 use super::last_received::LastReceived;
 use super::output::{print_and_drain, spawn_printer, stdout_closed};
-use super::parsers::seconds;
 use super::settle::summarize_failures;
 use super::table::{escape_controls, format_record};
+use super::units::seconds;
 use crate::exit::{CliError, FAILURE, NO_MESSAGES};
 use crate::process::{StopSignals, print, print_stderr};
 use anyhow::anyhow;
@@ -68,7 +68,7 @@ pub(super) struct ReceiveFlags {
     #[arg(value_parser = Source::parse)]
     source: Source,
     /// Maximum number of messages [default: 1, or 10 per request with --follow]
-    #[arg(long, value_name = "N")]
+    #[arg(long, alias = "max-messages", value_name = "N")]
     max: Option<i32>,
     /// Maximum number of consecutive messages of one group, if the queue is ordered [default: 1]
     #[arg(long, value_name = "N")]

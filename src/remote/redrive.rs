@@ -4,6 +4,7 @@ use super::batches::{BatchFlags, BatchOperation, Counts};
 use super::broker::RemoteBroker;
 use super::dead_letters::load_groups;
 use super::parsers::{id, if_given};
+use super::sources;
 use crate::exit::{CliError, FAILURE};
 use clap::Args;
 use tertulia_client::Source;
@@ -35,7 +36,12 @@ pub(super) struct RedriveFlags {
 }
 
 /// Runs `tertulia redrive`.
-pub(super) async fn redrive(broker: &RemoteBroker, flags: RedriveFlags) -> Result<(), CliError> {
+pub(super) async fn redrive(
+    broker: &RemoteBroker,
+    mut flags: RedriveFlags,
+) -> Result<(), CliError> {
+    flags.source = sources::resolve(broker, flags.source, &mut flags.ids).await;
+
     let ids = match &flags.error {
         Some(group) => {
             let ids = load_groups(broker, &flags.source).await?.remove(group);

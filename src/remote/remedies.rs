@@ -75,7 +75,7 @@ pub(super) async fn remedy(
             format!("create one with `tertulia webhook set {source} URL`")
         }
         ("subscription-not-found", ["topics", topic, "subscriptions", name, ..]) => {
-            format!("check the name, or run `tertulia subscription create {topic} {name}`")
+            format!("check the name, or run `tertulia subscription create {topic}/{name}`")
         }
         ("already-exists", _) if problem.detail.contains("as `owner`") => {
             "if you trust that user, pass `--owner USER`, and otherwise choose another name"
@@ -105,9 +105,9 @@ fn conflict(problem: &Problem<'_>, segments: &[&str]) -> Option<String> {
     let (kind, name) = match segments {
         ["queues", name] => ("queue", (*name).to_owned()),
         ["topics", name] => ("topic", (*name).to_owned()),
-        ["topics", topic, "subscriptions", name] => ("subscription", format!("{topic} {name}")),
+        ["topics", topic, "subscriptions", name] => ("subscription", format!("{topic}/{name}")),
         [collection, target, "schedules", name] => {
-            ("schedule", format!("{} {name}", schedule_target(collection, target)))
+            ("schedule", format!("{}/{name}", schedule_target(collection, target)))
         }
         _ => return None,
     };

@@ -2,7 +2,7 @@
 
 use super::broker::RemoteBroker;
 use super::page::Page;
-use super::table::{Column, escape, format_record, format_table};
+use super::table::{Column, escape, format_table};
 use crate::exit::CliError;
 use crate::process::print_stderr;
 use crate::suggest;
@@ -106,9 +106,9 @@ impl CliRequest {
         Self::new(Method::PUT, path, formatter).with_body(body)
     }
 
-    /// Creates a GET request that prints the given fields of one resource.
-    pub(super) fn get(path: String, fields: &'static [&'static str]) -> Self {
-        Self::new(Method::GET, path, |response| Ok(format_record(fields, &response.json()?)))
+    /// Creates a GET request that prints one resource.
+    pub(super) fn get(path: String, format: fn(Value) -> String) -> Self {
+        Self::new(Method::GET, path, move |response| Ok(format(response.json()?)))
     }
 
     /// Creates a GET request that prints all pages of a list as a table. `path` may include a query

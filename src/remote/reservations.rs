@@ -1,6 +1,6 @@
 //! `tertulia reservation` and `tertulia cluster owner-rules`.
 
-use super::parsers::{name, pattern};
+use super::parsers::{boolean_flag, name, pattern};
 use super::request::CliRequest;
 use super::table::{Column, escape};
 use clap::{Args, Subcommand};
@@ -77,9 +77,10 @@ pub(super) fn format_conflicts(reservation: &ReservationView) -> String {
 #[command(after_help = "\
 Declaring another user's queue or topic requires naming that user, and a new subscription that
 delivers to another user's queue requires `manage` on it.")]
+#[command(mut_arg("enforce", boolean_flag))]
 pub(super) struct OwnerRulesFlags {
     /// Whether to reject requests that break the rules, instead of only logging them
-    #[arg(long, value_name = "BOOL")]
+    #[arg(long)]
     enforce: Option<bool>,
 }
 

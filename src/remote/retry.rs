@@ -3,6 +3,7 @@
 use super::batches::{BatchFlags, BatchOperation, Counts};
 use super::broker::RemoteBroker;
 use super::parsers::{id, if_given};
+use super::sources;
 use crate::exit::CliError;
 use clap::Args;
 use tertulia_client::Source;
@@ -29,7 +30,9 @@ pub(super) struct RetryFlags {
 }
 
 /// Runs `tertulia retry`.
-pub(super) async fn retry(broker: &RemoteBroker, flags: RetryFlags) -> Result<(), CliError> {
+pub(super) async fn retry(broker: &RemoteBroker, mut flags: RetryFlags) -> Result<(), CliError> {
+    flags.source = sources::resolve(broker, flags.source, &mut flags.ids).await;
+
     let ids = if_given(flags.ids);
     let Counts { done, skipped, remaining } =
         BatchOperation::Retry.run(broker, &flags.source, ids, &flags.batch_flags).await?;

@@ -1,35 +1,18 @@
 //! Says how long a queue or subscription retries a failing message. The console does the same in
 //! `settings.js`.
 
-use crate::request::CliRequest;
-use crate::table::format_record;
 use serde_json::Value;
-use tertulia_client::Method;
 
 /// The name of the row that shows the description.
 pub(super) const FIELD: &str = "on_failure";
 
 const UNITS: [(u64, &str); 3] = [(86_400, "days"), (3_600, "hours"), (60, "minutes")];
 
-/// Returns the request that prints a queue or subscription, whose `fields` include [`FIELD`].
-pub(super) fn show_source(path: String, fields: &'static [&'static str]) -> CliRequest {
-    CliRequest::new(Method::GET, path, |response| {
-        let source: Value = response.json()?;
-        let period = describe(&source["config"]);
-        Ok(format_with_period(fields, source, period.as_deref()))
-    })
-}
-
-/// Like [`format_record`], with `period` as the value of [`FIELD`].
-pub(super) fn format_with_period(
-    fields: &[&str],
-    mut record: Value,
-    period: Option<&str>,
-) -> String {
+/// Sets [`FIELD`] in a record that is about to be printed.
+pub(super) fn insert(record: &mut Value, period: Option<String>) {
     if let Some(members) = record.as_object_mut() {
         members.insert(FIELD.to_owned(), period.into());
     }
-    format_record(fields, &record)
 }
 
 /// Describes the sum of all backoffs. Returns `None` for a subscription that delivers to a queue,

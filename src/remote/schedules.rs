@@ -1,12 +1,14 @@
 //! `tertulia schedule`: manages the recurring schedules of queues and topics.
 
-use super::parsers::{name, seconds};
+use super::parsers::name;
 use super::request::CliRequest;
 use super::send::{MetadataFlags, read_body};
-use super::table::{Column, escape};
+use super::table::{Column, escape, format_sections, section_of};
+use super::units::seconds;
 use crate::exit::{CliError, USAGE};
-use anyhow::anyhow;
+use anyhow::{Context as _, anyhow};
 use clap::{Args, Subcommand};
+use serde_json::Value;
 use std::path::PathBuf;
 use tertulia_client::{Method, Response};
 use tertulia_types::messages::{OutgoingMessage, SendResult};
@@ -31,7 +33,6 @@ const FIELDS: &[&str] = &[
     "last_outcome_detail",
     "next_at",
     "created_at",
-    "config/*",
 ];
 
 #[derive(Debug, Subcommand)]
@@ -42,11 +43,11 @@ pub(super) enum ScheduleCommand {
     Create {
         #[command(flatten)]
         schedule: Schedule,
-        #[command(flatten)]
-        config: Box<ConfigFlags>,
         /// Send nothing until the schedule is resumed
         #[arg(long)]
         paused: bool,
+        #[command(flatten)]
+        config: Box<ConfigFlags>,
     },
     /// List the schedules of a queue or a topic
     List(Target),
@@ -82,11 +83,20 @@ pub(super) struct Target {
 
 #[derive(Debug, Args)]
 pub(super) struct Schedule {
-    #[command(flatten)]
-    target: Target,
-    /// Schedule name
-    #[arg(value_parser = name)]
-    name: String,
+    /// The queue, or the topic with --topic, and the name of its schedule
+    #[arg(value_name = "TARGET/NAME", value_parser = schedule_name)]
+    schedule: (String, String),
+    /// Treat TARGET as a topic
+    #[arg(long)]
+    topic: bool,
+}
+
+/// Parses the `TARGET/NAME` of a schedule into its two names.
+fn schedule_name(text: &str) -> anyhow::Result<(String, String)> {
+    let (target, schedule) =
+        text.split_once('/').context("expected TARGET/NAME, such as reports/nightly")?;
+
+    Ok((name(target)?, name(schedule)?))
 }
 
 #[derive(Debug, Args)]
@@ -118,7 +128,7 @@ impl ScheduleCommand {
                 CliRequest::create(schedule.path(), schedule.label(), &body)
             }
             Self::List(target) => CliRequest::short_list(target.path(), COLUMNS),
-            Self::Show(schedule) => CliRequest::get(schedule.path(), FIELDS),
+            Self::Show(schedule) => CliRequest::get(schedule.path(), format_schedule),
             Self::Update { schedule, config } => schedule.patch("updated", &config.into_body()?),
             Self::Pause(schedule) => schedule.patch("paused", &set_paused(true)),
             Self::Resume(schedule) => {
@@ -133,6 +143,14 @@ impl ScheduleCommand {
     }
 }
 
+fn format_schedule(schedule: Value) -> String {
+    let (heading, mut settings) = section_of("Settings", "config", &schedule);
+    settings.retain(|field| field != "config/message");
+
+    let sections = [(heading, settings), section_of("Message", "config/message", &schedule)];
+    format_sections(FIELDS, &sections, &schedule)
+}
+
 impl Target {
     /// Returns the URL path of the list of schedules.
     fn path(&self) -> String {
@@ -143,7 +161,10 @@ impl Target {
 
 impl Schedule {
     fn path(&self) -> String {
-        format!("{}/{}", self.target.path(), self.name)
+        let (target, name) = &self.schedule;
+        let target = Target { target: target.clone(), topic: self.topic };
+
+        format!("{}/{name}", target.path())
     }
 
     fn patch(&self, outcome: &str, body: &ScheduleConfig) -> CliRequest {
@@ -161,7 +182,8 @@ impl Schedule {
     }
 
     fn label(&self) -> String {
-        format!("schedule {}/{}", self.target.target, self.name)
+        let (target, name) = &self.schedule;
+        format!("schedule {target}/{name}")
     }
 }
 

@@ -3,7 +3,8 @@
 
 use super::broker::RemoteBroker;
 use super::lines::LineFormat;
-use super::parsers::{if_given, name, pair, seconds, traceparent};
+use super::parsers::{if_given, name, pair, time, traceparent};
+use super::units::seconds;
 use crate::exit::{CliError, USAGE};
 use crate::process::print_stderr;
 use anyhow::{Context as _, anyhow, bail};
@@ -15,6 +16,7 @@ use tertulia_base::limits;
 use tertulia_client::{InvalidResponse, Request, Response, random_key};
 use tertulia_types::messages::{OutgoingMessage, SendRequest, SendResponse};
 use tertulia_types::publish::PublishResponse;
+use tertulia_types::scalars::Time;
 use tertulia_types::schedules::ScheduleMessage;
 
 /// The number of lines in a body at which the command suggests `--lines`.
@@ -35,11 +37,18 @@ pub(super) struct MessageFlags {
     /// Like --lines, but each line is a JSON message: {"body": "…", "group_id": "…"}
     #[arg(long)]
     json_lines: bool,
+    /// Deduplication ID; messages with the same ID are stored only once within the deduplication
+    /// window
+    #[arg(long, value_name = "ID", allow_hyphen_values = true)]
+    dedup_id: Option<String>,
+    /// Idempotency key of the whole command, which makes it safe to repeat
+    #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
+    idempotency_key: Option<String>,
     #[command(flatten)]
     metadata: MetadataFlags,
-    /// Idempotency key; a message that is resent with the same key is stored only once
-    #[arg(long, allow_hyphen_values = true)]
-    idempotency_key: Option<String>,
+    /// Time from which the message can be received, such as 2026-01-02T03:04:05Z
+    #[arg(long, value_name = "TIME", value_parser = time, conflicts_with = "delay")]
+    deliver_at: Option<Time>,
     /// W3C trace context that consumers receive with the message
     #[arg(long, value_name = "CONTEXT", value_parser = traceparent)]
     traceparent: Option<String>,
@@ -47,6 +56,7 @@ pub(super) struct MessageFlags {
 
 /// The message fields other than the body that a send and a schedule have in common.
 #[derive(Debug, Default, PartialEq, Args)]
+#[command(next_help_heading = "Message options")]
 pub(super) struct MetadataFlags {
     /// Message attribute; can be repeated
     #[arg(long = "attribute", value_name = "KEY=VALUE", value_parser = pair)]
@@ -67,7 +77,7 @@ pub(super) struct MetadataFlags {
     #[arg(long, value_name = "DURATION", value_parser = seconds)]
     ttl: Option<i32>,
     /// Message group, for queues with group or fair ordering
-    #[arg(long)]
+    #[arg(long, value_name = "ID")]
     group_id: Option<String>,
     /// Priority from 0 to 31; the highest is delivered first [default: 0]
     #[arg(long, value_name = "N")]
@@ -80,7 +90,7 @@ Examples:
   tertulia send orders 'two coffees'
   echo 'two coffees' | tertulia send orders -
   tertulia send orders --lines --file orders.txt
-  tertulia send orders --file order.json --attribute table=4 --idempotency-key order-17")]
+  tertulia send orders --file order.json --attribute table=4 --dedup-id order-17")]
 pub(super) struct SendFlags {
     #[arg(value_parser = name)]
     queue: String,
@@ -104,8 +114,8 @@ pub(super) struct PublishFlags {
 pub(super) async fn send(broker: &RemoteBroker, flags: SendFlags) -> Result<(), CliError> {
     let SendFlags { queue, message } = flags;
     let path = format!("/v1/queues/{queue}/messages");
-    // With a generated key, a duplicate can only come from a retry after a lost response.
-    let has_key = message.idempotency_key.is_some();
+    let has_key = message.has_key();
+
     send_message(broker, &path, message, &|response| {
         let result = response.json::<SendResponse>()?.results.pop().ok_or(InvalidResponse)?;
         let id = result.id.unwrap_or_default();
@@ -121,10 +131,15 @@ pub(super) async fn send(broker: &RemoteBroker, flags: SendFlags) -> Result<(), 
 pub(super) async fn publish(broker: &RemoteBroker, flags: PublishFlags) -> Result<(), CliError> {
     let PublishFlags { topic, message } = flags;
     let path = format!("/v1/topics/{topic}/messages");
+    let has_key = message.has_key();
+
     send_message(broker, &path, message, &|response| {
         let result = response.json::<PublishResponse>()?.results.pop().ok_or(InvalidResponse)?;
         let id = result.id.unwrap_or_default();
         Ok(match result.matched_subscriptions {
+            _ if has_key && result.status == "duplicate" => {
+                format!("message {id} already published to {topic}\n")
+            }
             0 => "message published; no subscriptions matched\n".to_owned(),
             1 => format!("message {id} published to 1 subscription\n"),
             count => format!("message {id} published to {count} subscriptions\n"),
@@ -139,19 +154,20 @@ async fn send_message(
     flags: MessageFlags,
     format_text: &dyn Fn(&Response) -> Result<String, InvalidResponse>,
 ) -> Result<(), CliError> {
-    let fields =
-        OutgoingMessage { traceparent: flags.traceparent, ..flags.metadata.into_message().into() };
+    flags.check_line_input().map_err(|error| CliError::new(USAGE, error))?;
+
+    let fields = OutgoingMessage {
+        dedup_id: flags.dedup_id,
+        deliver_at: flags.deliver_at,
+        traceparent: flags.traceparent,
+        ..flags.metadata.into_message().into()
+    };
     let MessageFlags { body, file, idempotency_key: explicit_key, lines, json_lines, .. } = flags;
     if lines || json_lines {
-        if body.is_some_and(|body| body != "-") {
-            return Err(CliError::new(
-                USAGE,
-                anyhow!("--lines and --json-lines read from standard input or --file"),
-            ));
-        }
         let format = LineFormat { is_json: json_lines, fields, key: explicit_key };
         return super::lines::send(broker, path, file.as_deref(), format).await;
     }
+
     let message = fields.with_body(read_body(body, file)?);
     let line_count = message.body.as_ref().map_or(0, |text| text.lines().count());
     if line_count >= LINES_HINT_THRESHOLD && std::io::stderr().is_terminal() {
@@ -159,6 +175,7 @@ async fn send_message(
             "sending {line_count} lines as one message; use --lines to send each separately"
         ));
     }
+
     let key = explicit_key.clone().unwrap_or_else(random_key);
     let request = Request::post(path).json(&SendRequest { messages: vec![message] });
     let result = match explicit_key {
@@ -166,6 +183,7 @@ async fn send_message(
         Some(_) => broker.client.call(&request.idempotency_key(&key)).await,
         None => broker.client.call_deduplicated(&request, &key).await,
     };
+
     match result {
         Ok(response) => broker.print_response(&response, format_text),
         Err(error) => {
@@ -177,6 +195,32 @@ async fn send_message(
             }
             Err(failure)
         }
+    }
+}
+
+impl MessageFlags {
+    /// Returns whether the user chose a key. With a generated one, a duplicate can only come from a
+    /// retry after a lost response, which is not worth reporting.
+    fn has_key(&self) -> bool {
+        self.idempotency_key.is_some() || self.dedup_id.is_some()
+    }
+
+    /// Rejects the arguments that apply only to a single message.
+    fn check_line_input(&self) -> anyhow::Result<()> {
+        if !self.lines && !self.json_lines {
+            return Ok(());
+        }
+
+        if self.body.as_ref().is_some_and(|body| body != "-") {
+            bail!("--lines and --json-lines read from standard input or --file");
+        }
+        if self.dedup_id.is_some() {
+            bail!(
+                "one deduplication ID would make every line a duplicate of the first; pass \
+                 --idempotency-key instead, which gives each line its own"
+            );
+        }
+        Ok(())
     }
 }
 

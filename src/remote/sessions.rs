@@ -21,6 +21,7 @@ pub(super) enum SessionCommand {
     List(HolderFlag),
     /// Revoke one session or all of them
     #[command(after_help = "Examples:\n  tertulia session revoke --user bob --all")]
+    #[command(aliases = ["delete", "rm", "remove"])]
     Revoke(RevokeFlags),
 }
 

@@ -1,10 +1,13 @@
-//! Flags shared by queues, topics and subscriptions: list filters, tags and settings.
+//! What the commands for queues, topics and subscriptions share: list filters, tags, and the flags
+//! and the display of settings.
 
-use super::parsers::{name, pair, query, seconds};
+use super::parsers::{boolean_flag, name, pair, possible_value, query};
 use super::request::CliRequest;
-use super::table::Column;
+use super::retry_period;
+use super::table::{Column, Section, format_sections, label, section_of};
+use super::units::{bytes, format_duration, format_size, seconds};
 use clap::builder::{
-    BoolValueParser, PossibleValuesParser, StringValueParser, TypedValueParser as _,
+    BoolishValueParser, PossibleValuesParser, StringValueParser, TypedValueParser as _,
 };
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use serde_json::{Map, Value};
@@ -13,6 +16,97 @@ use tertulia_client::Method;
 use tertulia_protocol::settings::{self, Change, Kind, Setting, Unit};
 use tertulia_types::queues::TagChange;
 use tertulia_types::settings::Settings;
+
+/// The headings of `--help` and `show`, each with the fields of `config` that are listed below it.
+const GROUPS: &[(&str, &[&str])] = &[
+    (
+        SUBSCRIPTION_HEADING,
+        &[
+            "filter",
+            "filter_policy",
+            "filter_policy_scope",
+            "start",
+            "start_at",
+            "deliver_to",
+            "envelope",
+        ],
+    ),
+    (
+        "Delivery",
+        &[
+            "lease_seconds",
+            "max_renewal_seconds",
+            "ordering",
+            "delay_seconds",
+            "wait_seconds",
+            "paused",
+        ],
+    ),
+    (
+        "Failures",
+        &[
+            "max_failures",
+            "backoff_min_seconds",
+            "backoff_max_seconds",
+            "dead_letter_queue",
+            "dead_letter_expired",
+            "dead_letter_on_receive",
+        ],
+    ),
+    ("Storage", &["retention_seconds", "keep_seconds", "idle_seconds", "replicas"]),
+    (
+        "Limits",
+        &[
+            "max_message_bytes",
+            "max_bytes",
+            "max_in_flight",
+            "max_in_flight_per_group",
+            "rate_limit_messages",
+            "rate_limit_seconds",
+        ],
+    ),
+    ("Deduplication", &["dedup_window_seconds", "dedup_scope", "content_dedup"]),
+    ("Amazon SQS and SNS", &["policy", "redrive_allow_policy", "display_name"]),
+];
+
+/// The heading of the settings that select a subscription's messages and their destination.
+pub(super) const SUBSCRIPTION_HEADING: &str = "Routing";
+
+/// Formats a queue, topic or subscription: its `summary` fields, its `stats`, and its settings.
+pub(super) fn format_resource(summary: &[&str], stats: &[&str], mut resource: Value) -> String {
+    let period = retry_period::describe(&resource["config"]);
+    retry_period::insert(&mut resource, period);
+
+    // Print the ordering as its flag spells it.
+    if let Some(Value::String(ordering)) = resource.pointer_mut("/config/ordering") {
+        *ordering = ordering.replace('_', "-");
+    }
+
+    let section = |heading, parent: &str, names: &[&str]| -> Section {
+        (heading, names.iter().map(|name| format!("{parent}/{name}")).collect())
+    };
+    let mut sections = vec![section("Messages", "stats", stats)];
+    sections.extend(GROUPS.iter().map(|&(heading, names)| section(heading, "config", names)));
+
+    // A newer broker may have settings that this version does not know.
+    let (heading, mut others) = section_of("Other settings", "config", &resource);
+    others.retain(|field| !sections.iter().any(|(_, fields)| fields.contains(field)));
+    sections.push((heading, others));
+
+    format_sections(summary, &sections, &resource)
+}
+
+/// Returns the heading of a setting, and its position among all settings.
+fn find_group(setting: &Setting) -> Option<(usize, &'static str)> {
+    let mut position = 0;
+    for (heading, names) in GROUPS {
+        if let Some(index) = names.iter().position(|name| *name == setting.name) {
+            return Some((position + index, heading));
+        }
+        position += names.len();
+    }
+    None
+}
 
 /// Filters for listing queues or topics.
 #[derive(Debug, Args)]
@@ -80,7 +174,10 @@ impl<C: Change, const CREATE: bool> SettingFlags<C, CREATE> {
 
 impl<C: Change, const CREATE: bool> Args for SettingFlags<C, CREATE> {
     fn augment_args(command: Command) -> Command {
-        command.args(Self::settings().map(setting_arg))
+        let mut settings: Vec<_> = Self::settings().collect();
+        settings.sort_by_key(|setting| find_group(setting));
+
+        command.args(settings.into_iter().map(setting_arg))
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -107,40 +204,41 @@ impl<C: Change, const CREATE: bool> FromArgMatches for SettingFlags<C, CREATE> {
 fn setting_arg(setting: &Setting) -> Arg {
     let default = match (setting.kind, setting.default_value()) {
         (Kind::Integer { unit: Unit::Seconds, .. }, Some(settings::Value::Integer(n))) => {
-            format_duration(n)
+            format_duration(n.unsigned_abs())
+        }
+        (Kind::Integer { unit: Unit::Bytes, .. }, Some(settings::Value::Integer(n))) => {
+            format_size(n.unsigned_abs())
         }
         (_, Some(value)) => value.to_string().replace('_', "-"),
         (_, None) => "none".to_owned(),
     };
-    let long = match setting.name {
-        // `--rate-limit 100` would look like a rate, but set only the period.
-        "rate_limit_seconds" => "rate-limit-period".to_owned(),
-        name => name.trim_end_matches("_seconds").replace('_', "-"),
-    };
+
+    let long = label(setting.name).replace('_', "-");
     let flag = Arg::new(setting.name)
         .long(&long)
+        .help_heading(find_group(setting).map(|(_, heading)| heading))
         .help(format!("{} [default: {default}]", setting.description().trim_end_matches('.')));
+
     match setting.kind {
         Kind::Integer { unit: Unit::Seconds, .. } => {
             flag.value_name("DURATION").value_parser(|text: &str| seconds(text).map(Value::from))
         }
-        Kind::Integer { unit, .. } => {
-            let flag = flag.value_name(if unit == Unit::Bytes { "BYTES" } else { "N" });
+        Kind::Integer { unit: Unit::Bytes, .. } => {
+            flag.value_name("SIZE").value_parser(|text: &str| bytes(text).map(Value::from))
+        }
+        Kind::Integer { unit: Unit::Count, .. } => {
+            let flag = flag.value_name("N");
             match setting.bits {
                 32 => flag.value_parser(clap::value_parser!(i32).map(Value::from)),
                 _ => flag.value_parser(clap::value_parser!(i64).map(Value::from)),
             }
         }
-        Kind::Boolean => flag
+        Kind::Boolean => boolean_flag(flag)
             .help(format!(
                 "{} Disable with --{long}=false [default: {default}]",
                 setting.description()
             ))
-            .value_name("BOOL")
-            .num_args(0..=1)
-            .require_equals(true)
-            .default_missing_value("true")
-            .value_parser(BoolValueParser::new().map(Value::from)),
+            .value_parser(BoolishValueParser::new().map(Value::from)),
         Kind::QueueName => {
             flag.value_name("QUEUE").value_parser(StringValueParser::new().map(Value::from))
         }
@@ -148,19 +246,11 @@ fn setting_arg(setting: &Setting) -> Arg {
             .value_name(if is_json { "JSON" } else { "TEXT" })
             .value_parser(StringValueParser::new().map(Value::from)),
         Kind::Choice { values, .. } => {
-            let values = PossibleValuesParser::new(values.iter().map(|it| it.replace('_', "-")));
+            let values = PossibleValuesParser::new(values.iter().map(|it| possible_value(it)));
             flag.value_name(setting.name.to_uppercase())
                 .value_parser(values.map(|value| Value::from(value.replace('-', "_"))))
         }
     }
-}
-
-/// Formats seconds in the largest unit that divides them, such as `30m`.
-fn format_duration(seconds: i64) -> String {
-    let units = [(86_400, 'd'), (3_600, 'h'), (60, 'm')];
-    let unit = units.into_iter().find(|(length, _)| seconds > 0 && seconds % length == 0);
-    let (length, suffix) = unit.unwrap_or((1, 's'));
-    format!("{}{suffix}", seconds / length)
 }
 
 #[cfg(test)]
@@ -168,7 +258,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use serde_json::json;
-    use tertulia_protocol::settings::QueueChange;
+    use tertulia_protocol::settings::{DeliveryChange, QueueChange, TopicChange};
 
     fn parse<const CREATE: bool>(line: &str) -> Result<Value, clap::Error> {
         let command = SettingFlags::<QueueChange, CREATE>::augment_args(Command::new("queue"));
@@ -178,7 +268,7 @@ mod tests {
 
     #[test]
     fn flags_become_fields_of_the_request() {
-        let line = "--backoff-max 2h --max-bytes 5000000000 --paused --dead-letter-expired=false \
+        let line = "--backoff-max 2h --max-bytes 5GB --paused --dead-letter-expired=false \
                     --dead-letter-queue= --ordering best-effort";
         let expected = json!({
             "backoff_max_seconds": 7_200, "max_bytes": 5_000_000_000_i64, "paused": true,
@@ -194,10 +284,20 @@ mod tests {
     }
 
     #[test]
-    fn default_durations_use_their_largest_unit() {
-        assert_eq!(
-            [0, 30, 90, 1_800, 1_209_600].map(format_duration),
-            ["0s", "30s", "90s", "30m", "14d"]
-        );
+    fn every_setting_has_a_heading() {
+        let settings = [QueueChange::SETTINGS, TopicChange::SETTINGS, DeliveryChange::SETTINGS];
+
+        for setting in settings.into_iter().flatten().filter(|setting| !setting.hidden) {
+            assert!(find_group(setting).is_some(), "add {} to GROUPS", setting.name);
+        }
+    }
+
+    #[test]
+    fn settings_of_a_newer_broker_are_shown() {
+        let queue = json!({ "name": "a", "config": { "lease_seconds": 90, "nap_seconds": 7_200 } });
+        let text = format_resource(&["name"], &[], queue);
+
+        let words: Vec<_> = text.split_whitespace().collect();
+        assert_eq!(words.join(" "), "name a Delivery: lease 1m30s Other settings: nap 2h");
     }
 }

@@ -5,7 +5,9 @@
 
 use super::broker::RemoteBroker;
 use super::last_received::LastReceived;
-use super::parsers::{id, seconds};
+use super::parsers::id;
+use super::sources;
+use super::units::seconds;
 use crate::exit::{CliError, USAGE};
 use anyhow::{Context as _, anyhow};
 use clap::Args;
@@ -80,7 +82,7 @@ pub(super) async fn ack(
     flags: AckFlags,
     last_received: &LastReceived,
 ) -> Result<(), CliError> {
-    let (source, receipts) = flags.receipts.read(last_received)?;
+    let (source, receipts) = flags.receipts.read(broker, last_received).await?;
     settle(broker, &source, &SettlementRequest::ack(receipts), "acknowledged").await
 }
 
@@ -106,7 +108,7 @@ pub(super) async fn release(
         broker.call(&Request::post(path).json(&options)).await?;
         return broker.output.print(&ForcedRelease { id }, "1 message released\n");
     }
-    let (source, receipts) = flags.receipts.read(last_received)?;
+    let (source, receipts) = flags.receipts.read(broker, last_received).await?;
     settle(broker, &source, &SettlementRequest::release(receipts, &options), "released").await
 }
 
@@ -122,12 +124,18 @@ pub(super) async fn extend(
     flags: ExtendFlags,
     last_received: &LastReceived,
 ) -> Result<(), CliError> {
-    let (source, receipts) = flags.receipts.read(last_received)?;
+    let (source, receipts) = flags.receipts.read(broker, last_received).await?;
     settle(broker, &source, &SettlementRequest::extend(receipts, flags.lease), "extended").await
 }
 
 impl Receipts {
-    fn read(self, last_received: &LastReceived) -> Result<(Source, Vec<String>), CliError> {
+    async fn read(
+        mut self,
+        broker: &RemoteBroker,
+        last_received: &LastReceived,
+    ) -> Result<(Source, Vec<String>), CliError> {
+        self.source = sources::resolve(broker, self.source, &mut self.receipts).await;
+
         if self.receipts.is_empty() {
             let source = self.source;
             let missing = || {

@@ -48,6 +48,17 @@ pub(super) fn quote(word: &str) -> String {
     format!("'{}'", word.replace('\'', r"'\''"))
 }
 
+/// Returns whether `word` is so close to the name of a command or flag that it must be a typo.
+pub fn is_typo(word: &str, name: &str) -> bool {
+    // Short names are only a few edits apart from unrelated words.
+    let distance_max = match name.len() {
+        ..4 => 0,
+        4..10 => 1,
+        _ => 2,
+    };
+    strsim::osa_distance(&word.to_lowercase(), name) <= distance_max
+}
+
 fn current_args() -> Vec<String> {
     std::env::args_os().map(|arg| arg.to_string_lossy().into_owned()).collect()
 }

@@ -1,5 +1,6 @@
 //! Formats responses as aligned plain text, with terminal control characters escaped.
 
+use super::units::{format_duration, format_rounded_duration, format_rounded_size, format_size};
 use serde::Serialize;
 use serde_json::Value;
 use std::io::Write as _;
@@ -7,6 +8,9 @@ use tabwriter::TabWriter;
 
 /// A column header and the JSON pointer to its value in an item.
 pub(super) type Column = (&'static str, &'static str);
+
+/// A heading and the paths of the fields below it.
+pub(super) type Section = (&'static str, Vec<String>);
 
 /// Converts a value to JSON for printing, which sorts the keys of its objects.
 pub(super) fn to_json(value: &impl Serialize) -> Value {
@@ -24,25 +28,63 @@ pub(super) fn format_table(columns: &[Column], items: &[Value]) -> String {
     align(std::iter::once(header).chain(items.iter().map(cells)).collect())
 }
 
-/// Formats the non-empty fields of an object, one per line. `stats/ready` selects a nested field,
-/// and `config/*` all fields of a nested object.
+/// Formats the non-empty fields of an object, one per line. `stats/ready` selects a nested field.
 pub(super) fn format_record(fields: &[&str], object: &Value) -> String {
-    let mut rows = Vec::new();
-    for field in fields {
-        let (object, name) = field
-            .rsplit_once('/')
-            .map_or((object, *field), |(parent, name)| (&object[parent], name));
-        match object.as_object() {
-            Some(members) if name == "*" => {
-                rows.extend(
-                    members.iter().map(|(name, value)| vec![name.clone(), format_value(value)]),
-                );
-            }
-            _ => rows.push(vec![name.to_owned(), format_value(&object[name])]),
+    align(fields.iter().filter_map(|field| field_row(field, object)).collect())
+}
+
+/// Like [`format_record`], followed by the sections that have any values.
+pub(super) fn format_sections(summary: &[&str], sections: &[Section], object: &Value) -> String {
+    let mut rows: Vec<_> = summary.iter().filter_map(|field| field_row(field, object)).collect();
+
+    for (heading, fields) in sections {
+        let members: Vec<_> = fields.iter().filter_map(|field| field_row(field, object)).collect();
+        if members.is_empty() {
+            continue;
         }
+
+        // Every row has two cells, so that the values of all sections line up.
+        rows.push(vec![String::new(), String::new()]);
+        rows.push(vec![format!("{heading}:"), String::new()]);
+        rows.extend(members.iter().map(|row| vec![format!("  {}", row[0]), row[1].clone()]));
     }
-    rows.retain(|row| !row[1].is_empty());
+
     align(rows)
+}
+
+/// Returns a section with the fields of the object at the path `parent`, whichever those are.
+pub(super) fn section_of(heading: &'static str, parent: &str, object: &Value) -> Section {
+    let members = object.pointer(&format!("/{parent}")).and_then(Value::as_object);
+    let names = members.into_iter().flat_map(|members| members.keys());
+
+    (heading, names.map(|name| format!("{parent}/{name}")).collect())
+}
+
+/// Returns the name of an API field without its unit, because durations carry their own.
+pub(super) fn label(name: &str) -> &str {
+    match name {
+        // `rate_limit` would look like a rate, but is only the period.
+        "rate_limit_seconds" => "rate_limit_period",
+        _ => name.trim_end_matches("_seconds"),
+    }
+}
+
+/// Returns the label and the value of a field, unless it is empty.
+fn field_row(field: &str, object: &Value) -> Option<Vec<String>> {
+    let value = object.pointer(&format!("/{field}"))?;
+    let name = field.rsplit('/').next()?;
+
+    // Settings are exact, so that they can be passed back to a command. Measurements are rounded.
+    let is_measured = field.starts_with("stats/") || field.starts_with("usage/");
+    let text = match (value.as_u64(), name.rsplit('_').next()?) {
+        (Some(seconds), "seconds") if is_measured => format_rounded_duration(seconds),
+        (Some(seconds), "seconds") => format_duration(seconds),
+        (Some(bytes), "bytes") if is_measured => format_rounded_size(bytes),
+        (Some(bytes), "bytes") => format_size(bytes),
+        _ => format_value(value),
+    };
+
+    (!text.is_empty()).then(|| vec![escape(label(name)), text])
 }
 
 /// Aligns the columns. Cells contain no tabs or newlines, because [`format_value`] escapes control
@@ -122,16 +164,28 @@ mod tests {
             "paused",
             "missing",
             "stats/ready",
-            "config/*",
+            "config/lease_seconds",
             "source_subscriptions",
         ];
         let expected = "name                  orders\n\
                         my_permissions        send, receive\n\
                         paused                no\n\
                         ready                 2\n\
-                        lease_seconds         60\n\
+                        lease                 1m\n\
                         source_subscriptions  subscription=all topic=news\n";
         assert_eq!(format_record(&fields, &queue), expected);
+    }
+
+    #[test]
+    fn sections_are_aligned_and_omitted_if_empty() {
+        let user = json!({
+            "name": "bob", "quotas": { "bytes": 1_500_000 }, "usage": { "bytes": 1_500_000 },
+        });
+        let sections = [("Quotas", "quotas"), ("Missing", "missing"), ("Usage", "usage")]
+            .map(|(heading, parent)| section_of(heading, parent, &user));
+
+        let expected = "name     bob\n\nQuotas:\n  bytes  1500KB\n\nUsage:\n  bytes  1.4MiB\n";
+        assert_eq!(format_sections(&["name"], &sections, &user), expected);
     }
 
     #[test]

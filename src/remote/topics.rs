@@ -2,15 +2,16 @@
 
 use super::broker::RemoteBroker;
 use super::grants::GrantCommand;
-use super::parsers::{Choices, if_given, name, one_of, pair, query};
+use super::parsers::{Choices, if_given, name, one_of, pair, query, subscription};
 use super::request::{CliRequest, ConfirmFlags};
 use super::retry_period;
-use super::settings::{ListFlags, SettingFlags, TagFlags};
+use super::settings::{ListFlags, SUBSCRIPTION_HEADING, SettingFlags, TagFlags, format_resource};
+use super::sources::resource_path;
 use super::table::Column;
 use crate::exit::CliError;
 use clap::{Args, Subcommand};
 use serde::Serialize;
-use tertulia_client::Method;
+use tertulia_client::{Method, Source};
 use tertulia_protocol::settings::{DeliveryChange, TopicChange};
 use tertulia_types::enums::Open;
 use tertulia_types::subscriptions::{SubscriptionConfig, SubscriptionFilter, SubscriptionStart};
@@ -22,19 +23,9 @@ const TOPIC_COLUMNS: &[Column] = &[
     ("SUBSCRIPTIONS", "/subscription_count"),
     ("MESSAGES", "/stats/messages"),
 ];
-const TOPIC_FIELDS: &[&str] = &[
-    "name",
-    "owner",
-    "created_at",
-    "my_permissions",
-    "tags",
-    "subscription_count",
-    "stats/messages",
-    "stats/bytes",
-    "stats/kept_messages",
-    "stats/kept_bytes",
-    "config/*",
-];
+const TOPIC_FIELDS: &[&str] =
+    &["name", "owner", "created_at", "my_permissions", "tags", "subscription_count"];
+const TOPIC_STATS: &[&str] = &["messages", "bytes", "kept_messages", "kept_bytes"];
 const SUBSCRIPTION_COLUMNS: &[Column] = &[
     ("NAME", "/name"),
     ("OWNER", "/owner"),
@@ -54,17 +45,18 @@ const SUBSCRIPTION_FIELDS: &[&str] = &[
     "created_at",
     "has_webhook",
     retry_period::FIELD,
-    "stats/ready",
-    "stats/blocked",
-    "stats/leased",
-    "stats/delayed",
-    "stats/retrying",
-    "stats/dead",
-    "stats/in_dead_letter_queue",
-    "stats/bytes",
-    "stats/oldest_age_seconds",
-    "stats/failures_per_second",
-    "config/*",
+];
+const SUBSCRIPTION_STATS: &[&str] = &[
+    "ready",
+    "blocked",
+    "leased",
+    "delayed",
+    "retrying",
+    "dead",
+    "in_dead_letter_queue",
+    "bytes",
+    "oldest_age_seconds",
+    "failures_per_second",
 ];
 
 #[derive(Debug, Subcommand)]
@@ -116,7 +108,9 @@ impl TopicCommand {
                 &TopicConfig { settings: settings.into_settings() },
             ),
             Self::List(flags) => flags.to_request("topics", TOPIC_COLUMNS),
-            Self::Show { name } => CliRequest::get(topic_path(&name), TOPIC_FIELDS),
+            Self::Show { name } => CliRequest::get(topic_path(&name), |topic| {
+                format_resource(TOPIC_FIELDS, TOPIC_STATS, topic)
+            }),
             Self::Update { name, settings } => {
                 let message = format!("topic {name} updated");
                 CliRequest::with_message(Method::PATCH, topic_path(&name), message)
@@ -146,9 +140,10 @@ const STARTS: Choices<SubscriptionStart> = &[
 
 /// The options of a new subscription, including the immutable ones.
 #[derive(Debug, Args)]
+#[command(next_help_heading = SUBSCRIPTION_HEADING)]
 pub(super) struct NewSubscription {
     /// Filter by routing key; '*' matches one segment, '#' any number of segments
-    #[arg(long, value_name = "PATTERN")]
+    #[arg(long, alias = "routing-key", value_name = "PATTERN")]
     filter: Option<String>,
     /// Filter by attribute; can be repeated, and all must match
     #[arg(long = "attribute", value_name = "KEY=VALUE", value_parser = pair)]
@@ -170,10 +165,8 @@ pub(super) struct NewSubscription {
 pub(super) enum SubscriptionCommand {
     /// Create a subscription; succeeds if an identical one exists
     Create {
-        #[arg(value_parser = name)]
-        topic: String,
-        #[arg(value_parser = name)]
-        name: String,
+        #[arg(value_name = "TOPIC/NAME", value_parser = subscription)]
+        subscription: Source,
         #[command(flatten)]
         new: Box<NewSubscription>,
     },
@@ -184,26 +177,20 @@ pub(super) enum SubscriptionCommand {
     },
     /// Show a subscription's stats and settings
     Show {
-        #[arg(value_parser = name)]
-        topic: String,
-        #[arg(value_parser = name)]
-        name: String,
+        #[arg(value_name = "TOPIC/NAME", value_parser = subscription)]
+        subscription: Source,
     },
     /// Update a subscription's settings; omitted settings are unchanged
     Update {
-        #[arg(value_parser = name)]
-        topic: String,
-        #[arg(value_parser = name)]
-        name: String,
+        #[arg(value_name = "TOPIC/NAME", value_parser = subscription)]
+        subscription: Source,
         #[command(flatten)]
         settings: SettingFlags<DeliveryChange, false>,
     },
     /// Delete a subscription and its unsettled messages
     Delete {
-        #[arg(value_parser = name)]
-        topic: String,
-        #[arg(value_parser = name)]
-        name: String,
+        #[arg(value_name = "TOPIC/NAME", value_parser = subscription)]
+        subscription: Source,
         #[command(flatten)]
         confirm_flags: ConfirmFlags,
     },
@@ -211,30 +198,27 @@ pub(super) enum SubscriptionCommand {
 
 impl SubscriptionCommand {
     pub(super) fn into_request(self) -> CliRequest {
-        let path = |topic: &str, name: &str| format!("/v1/topics/{topic}/subscriptions/{name}");
-        let label = |topic: &str, name: &str| format!("subscription {topic}/{name}");
         match self {
-            Self::Create { topic, name, new } => {
-                CliRequest::create(path(&topic, &name), label(&topic, &name), &new.body())
+            Self::Create { subscription, new } => {
+                let label = format!("subscription {subscription}");
+                CliRequest::create(resource_path(&subscription), label, &new.body())
             }
             Self::List { topic } => {
                 CliRequest::list(&format!("/v1/topics/{topic}/subscriptions"), SUBSCRIPTION_COLUMNS)
             }
-            Self::Show { topic, name } => {
-                retry_period::show_source(path(&topic, &name), SUBSCRIPTION_FIELDS)
-            }
-            Self::Update { topic, name, settings } => {
-                let message = format!("{} updated", label(&topic, &name));
-                CliRequest::with_message(Method::PATCH, path(&topic, &name), message)
+            Self::Show { subscription } => CliRequest::get(resource_path(&subscription), |view| {
+                format_resource(SUBSCRIPTION_FIELDS, SUBSCRIPTION_STATS, view)
+            }),
+            Self::Update { subscription, settings } => {
+                let message = format!("subscription {subscription} updated");
+                CliRequest::with_message(Method::PATCH, resource_path(&subscription), message)
                     .with_body(&settings.into_settings())
             }
-            Self::Delete { topic, name, confirm_flags } => {
-                let message = format!("{} deleted", label(&topic, &name));
-                CliRequest::with_message(Method::DELETE, path(&topic, &name), message)
-                    .with_confirmation(
-                        confirm_flags,
-                        format!("Delete {} and all its messages?", label(&topic, &name)),
-                    )
+            Self::Delete { subscription, confirm_flags } => {
+                let message = format!("subscription {subscription} deleted");
+                let prompt = format!("Delete subscription {subscription} and all its messages?");
+                CliRequest::with_message(Method::DELETE, resource_path(&subscription), message)
+                    .with_confirmation(confirm_flags, prompt)
             }
         }
     }

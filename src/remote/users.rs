@@ -2,14 +2,16 @@
 
 use super::broker::RemoteBroker;
 use super::lockouts::{LockoutCommand, describe_suspension};
-use super::parsers::{Choices, name, one_of, query};
+use super::parsers::{Choices, boolean_flag, name, one_of, query};
 use super::request::CliRequest;
-use super::table::Column;
+use super::table::{Column, format_sections, section_of};
+use super::units::bytes;
 use crate::env::PASSWORD_VARIABLE;
 use crate::exit::CliError;
 use crate::secrets::{prompt_new_password, prompt_password, read_secret, secret_from_file_or_env};
 use crate::suggest;
 use clap::{Args, Subcommand};
+use serde_json::Value;
 use std::path::PathBuf;
 use tertulia_client::{Method, Response};
 use tertulia_types::scalars::Secret;
@@ -22,7 +24,7 @@ const COLUMNS: &[Column] = &[
     ("CREATED", "/created_at"),
 ];
 const FIELDS: &[&str] =
-    &["username", "roles", "disabled", "can_create", "quotas", "usage", "created_at", "updated_at"];
+    &["username", "roles", "disabled", "can_create", "created_at", "updated_at"];
 
 /// What to do with the queues, topics and subscriptions of a deleted user.
 const OWNED_RESOURCES: Choices<OwnedResources> = &[
@@ -62,19 +64,22 @@ pub(super) enum UserCommand {
     },
     /// Change your password, which revokes your other sessions and your API keys
     #[command(after_help = "Prompts for any password that is not provided.")]
+    #[command(alias = "passwd")]
     Password(PasswordFlags),
     /// Update a user's role, status or quotas (administrators only)
+    #[command(mut_arg("admin", boolean_flag), mut_arg("disabled", boolean_flag))]
+    #[command(mut_arg("can_create", boolean_flag))]
     Update {
         #[arg(value_parser = name)]
         name: String,
         /// Whether the user is an administrator
-        #[arg(long, value_name = "BOOL")]
+        #[arg(long)]
         admin: Option<bool>,
         /// Whether the user is disabled, which blocks logins, sessions and API keys
-        #[arg(long, value_name = "BOOL")]
+        #[arg(long)]
         disabled: Option<bool>,
         /// Whether the user may create queues and topics
-        #[arg(long, value_name = "BOOL")]
+        #[arg(long)]
         can_create: Option<bool>,
         #[command(flatten)]
         quotas: Quotas,
@@ -118,8 +123,8 @@ pub(super) struct Quotas {
     /// Maximum number of messages across the user's queues and topics
     #[arg(long = "max-messages", value_name = "N", value_parser = 0..=i64::MAX)]
     messages: Option<i64>,
-    /// Maximum total size of those messages, in bytes
-    #[arg(long = "max-bytes", value_name = "N", value_parser = 0..=i64::MAX)]
+    /// Maximum total size of those messages
+    #[arg(long = "max-bytes", value_name = "SIZE", value_parser = bytes)]
     bytes: Option<i64>,
     /// Maximum number of queues, topics, subscriptions and schedules that the user can have
     #[arg(long = "max-queues", value_name = "N", value_parser = 0..=i64::MAX)]
@@ -183,6 +188,11 @@ impl PasswordFlags {
     }
 }
 
+fn format_user(user: Value) -> String {
+    let sections = [section_of("Quotas", "quotas", &user), section_of("Usage", "usage", &user)];
+    format_sections(FIELDS, &sections, &user)
+}
+
 impl UserCommand {
     pub(super) async fn run(self, broker: &mut RemoteBroker) -> Result<(), CliError> {
         let user_path = |name: &str| format!("/v1/users/{name}");
@@ -223,7 +233,7 @@ impl UserCommand {
                 let path = format!("/v1/users{}", query(&[("prefix", prefix.as_deref())]));
                 CliRequest::list(&path, COLUMNS)
             }
-            Self::Show { name } => CliRequest::get(user_path(&name), FIELDS),
+            Self::Show { name } => CliRequest::get(user_path(&name), format_user),
             Self::Update { name, admin, disabled, can_create, quotas } => {
                 let change = UserPatch {
                     roles: admin.map(|admin| if admin { vec![Role::Admin] } else { Vec::new() }),

@@ -2,10 +2,11 @@
 
 use super::access::Output;
 use super::broker::RemoteBroker;
-use super::parsers::seconds;
 use super::request::CliRequest;
 use super::retry_period;
+use super::sources::resource_path;
 use super::table::format_record;
+use super::units::seconds;
 use crate::env::{WEBHOOK_AUTHORIZATION_VARIABLE, WEBHOOK_SECRET_VARIABLE};
 use crate::exit::CliError;
 use crate::process::print_stderr;
@@ -35,6 +36,7 @@ const FIELDS: &[&str] = &[
 #[derive(Debug, Subcommand)]
 pub(super) enum WebhookCommand {
     /// Create or replace a webhook; a generated signing secret is shown only once
+    #[command(aliases = ["create", "add"])]
     Set(SetFlags),
     /// Show a webhook's status and settings
     Show(Target),
@@ -44,7 +46,7 @@ pub(super) enum WebhookCommand {
 
 #[derive(Debug, Args)]
 pub(super) struct Target {
-    /// Queue name, or TOPIC/SUBSCRIPTION
+    /// Queue name, or subscription as TOPIC/NAME
     #[arg(value_parser = Source::parse)]
     source: Source,
 }
@@ -91,10 +93,10 @@ impl WebhookCommand {
             }
             Self::Show(Target { source }) => {
                 let webhook: serde_json::Value = broker.get(&source.path("push")).await?;
-                let period = fetch_retry_period(broker, &source).await;
-                let text =
-                    retry_period::format_with_period(FIELDS, webhook.clone(), period.as_deref());
-                broker.output.print(&webhook, &text)
+
+                let mut record = webhook.clone();
+                retry_period::insert(&mut record, fetch_retry_period(broker, &source).await);
+                broker.output.print(&webhook, &format_record(FIELDS, &record))
             }
             Self::Delete(Target { source }) => {
                 let message = format!("webhook of {source} deleted");
@@ -111,7 +113,7 @@ async fn fetch_retry_period(broker: &RemoteBroker, source: &Source) -> Option<St
     if broker.output == Output::Json {
         return None;
     }
-    let view: serde_json::Value = broker.get(source.path("").trim_end_matches('/')).await.ok()?;
+    let view: serde_json::Value = broker.get(&resource_path(source)).await.ok()?;
     retry_period::describe(&view["config"])
 }
 

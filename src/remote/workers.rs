@@ -2,6 +2,7 @@
 
 use super::broker::RemoteBroker;
 use super::table::{Column, format_table};
+use super::units::format_rounded_duration;
 use crate::exit::CliError;
 use crate::process::print_stderr;
 use clap::Args;
@@ -110,9 +111,5 @@ fn job_rows(worker: &WorkerView) -> Vec<Value> {
 }
 
 fn format_age(seconds: i64) -> String {
-    match seconds {
-        ..60 => format!("{seconds}s"),
-        60..3_600 => format!("{}m{}s", seconds / 60, seconds % 60),
-        _ => format!("{}h{}m", seconds / 3_600, seconds % 3_600 / 60),
-    }
+    format_rounded_duration(seconds.try_into().unwrap_or(0))
 }

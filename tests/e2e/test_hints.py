@@ -96,6 +96,8 @@ DECLARED.update(
     + flags_in("remote/users.rs", "--new-owner")
     # This names the cause of a failure, and suggests nothing.
     + flags_in("remote/consume/mod.rs", "--max-processing"))
+# `synonyms_point_to_commands_and_flags_that_exist` in src/cli/syntax_tests.rs checks these.
+DECLARED.update(flags_in("cli/tips.rs", "--follow --deliver-to --messages --paused"))
 # `test_nodes_join_once_and_do_not_return_silently` in test_join.py follows this hint, because it has a drained node.
 DECLARED.add(Hint("cli/restart.rs", "--join"))
 # `test_rolling_upgrade_and_rollback_under_load` in test_upgrade.py follows this hint.
@@ -195,7 +197,7 @@ CASES = [
     Case(CREATE, "t publish missing-topic x"),
     Case(CREATE, "t send orders2 x"),
     Case(CREATE, "t subscription create news copy --deliver-to missing-target"),
-    Case(remedy("tertulia subscription create {topic} {name}"), "t browse news/missing"),
+    Case(remedy("tertulia subscription create {topic}/{name}"), "t browse news/missing"),
     Case(remedy("tertulia publish {name} BODY"), "t send news x", check="t receive news/all --ack"),
     Case(remedy("tertulia send {name} BODY"), "t publish orders x", check="t receive orders --ack"),
     Case(remedy("tertulia subscription list {name}"), "t receive news", check="grep -w all suggestion.out"),
@@ -392,8 +394,8 @@ def test_flag_for_an_error_group(shared):
     shell.ok(f"t redrive failing {flag} 'table # left'; t receive failing --ack")
 
 
-BENCH_PLAN = flags_in("remote/bench.rs", "--in-flight --producers --batch --size --ca --username --password-file")
-BENCH_SETUP = flags_in("bench/setup.rs", "--ca --username --token-file")
+BENCH_PLAN = flags_in("remote/bench.rs", "--in-flight --producers --batch --size --ca --user --password-file")
+BENCH_SETUP = flags_in("bench/setup.rs", "--ca --user --token-file")
 
 
 @follows(*BENCH_PLAN, *BENCH_SETUP)
@@ -403,10 +405,10 @@ def test_flags_of_bench(sandbox, shell, shared):
     shell.ok(f"tertulia user create alice {connection(node)} --setup-token-file {node.data_dir}/setup-token")
     (shell.cwd / "password").write_text(PASSWORD)
     (shell.cwd / "token").write_text(node.log_in("alice"))
-    options = {"--endpoint": node.url, "--seconds": 1, "--rate": 5, "--in-flight": 1, "--producers": 2, "--batch": 100, "--size": 1 << 20}
+    options = {"--endpoint": node.url, "--duration": "1s", "--rate": 5, "--in-flight": 1, "--producers": 2, "--batch": 100, "--size": 1 << 20}
 
     def bench(**extra):
-        return shell.run("tertulia bench --json " + " ".join(f"{flag} {value}" for flag, value in (options | extra).items())).stdout
+        return shell.run("tertulia bench -o json " + " ".join(f"{flag} {value}" for flag, value in (options | extra).items())).stdout
 
     def correct(hints, changes, **extra):
         error = bench(**extra)
@@ -416,8 +418,8 @@ def test_flags_of_bench(sandbox, shell, shared):
     options |= correct(BENCH_PLAN, {"--batch": 1, "--size": 128})
     options |= correct(BENCH_PLAN, {"--ca": shared[0].ca_file})
     options |= correct(BENCH_SETUP, {"--ca": node.ca_file})
-    user, token = correct(BENCH_SETUP, {"--username": "alice"}), correct(BENCH_SETUP, {"--token-file": "token"})
-    for login in correct(BENCH_PLAN, {"--username": "alice", "--password-file": "password"}, **user), token:
+    user, token = correct(BENCH_SETUP, {"--user": "alice"}), correct(BENCH_SETUP, {"--token-file": "token"})
+    for login in correct(BENCH_PLAN, {"--user": "alice", "--password-file": "password"}, **user), token:
         # The exit code depends on whether a message was sent within the second.
         assert '"lost"' in bench(**login)
 

@@ -346,7 +346,7 @@ def test_command_line(nodes, kind, flags):
     assert re.search(rf"(?m)^job +{re.escape(IDLE['cron'])} +Europe/Madrid +active +\S+Z +alice +none$", run("list"))
     assert re.fullmatch(r"schedule cli/job sent message \S+\n", run("run", "job"))
     run("pause", "job")
-    assert re.search(r"(?ms)^status +paused$.*^message .*body=hello", run("show", "job"))
+    assert re.search(r"(?ms)^status +paused$.*^Message:$.*^  body +hello$", run("show", "job"))
     assert "body" in run("update", "job", "--priority", "6", code=2)
     assert "--cron" in run("create", "other", "hello", code=2)
     assert "BODY" in run("create", "other", "--cron", "@daily", code=2)

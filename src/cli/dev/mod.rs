@@ -19,7 +19,7 @@ use tokio::signal::unix::{SignalKind, signal};
 #[derive(Clone, Debug, Args)]
 pub(super) struct DevFlags {
     /// Number of nodes: 3, 5 or 7
-    #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = parse_node_count)]
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = parse_node_count)]
     nodes: u16,
     /// Parent directory for the nodes' data directories
     #[arg(long, value_name = "DIR", default_value = "./tertulia-dev")]

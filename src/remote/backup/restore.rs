@@ -143,11 +143,11 @@ fn pause_callers(catalog: &mut Catalog) -> Vec<String> {
                 format!("queue update {} --paused=false", it.name)
             }
             Definition::Subscription(it) if it.webhook.is_some() => {
-                format!("subscription update {} {} --paused=false", it.topic, it.name)
+                format!("subscription update {}/{} --paused=false", it.topic, it.name)
             }
             Definition::Schedule(it) if !it.suspended => match (&it.topic, it.queue.as_deref()) {
-                (Some(topic), _) => format!("schedule resume {topic} {} --topic", it.name),
-                (None, queue) => format!("schedule resume {} {}", queue.unwrap_or(""), it.name),
+                (Some(topic), _) => format!("schedule resume {topic}/{} --topic", it.name),
+                (None, queue) => format!("schedule resume {}/{}", queue.unwrap_or(""), it.name),
             },
             _ => continue,
         };

@@ -8,7 +8,7 @@ mod log;
 
 use super::broker::{RemoteBroker, format_error};
 use super::output::is_closed;
-use super::parsers::seconds;
+use super::units::seconds;
 use crate::exit::{CliError, FAILURE};
 use crate::process::StopSignals;
 use anyhow::anyhow;

@@ -127,7 +127,7 @@ def fail_and_redrive() -> None:
     start("first-orders")
     wait_until("the first orders are dead letters", partial(holds, "declined", first_orders))
     cli("topic create paid", check=True)
-    cli("subscription create paid shipping --lease 10s", check=True)
+    cli("subscription create paid/shipping --lease 10s", check=True)
     cli("redrive declined", check=True)
     print(f"{first_orders} dead letters: created the missing topic and redrove them", flush=True)
 
