@@ -81,6 +81,19 @@ pub trait Disk: Send + Sync + std::fmt::Debug {
     fn ballast(&self) -> Arc<dyn BallastFile>;
     /// Returns a new, empty scratch file.
     fn scratch(&self) -> Arc<dyn ScratchFile>;
+    /// Returns the size and usage of the file system, or `None` if they cannot be queried.
+    fn space(&self) -> Option<DiskSpace> {
+        None
+    }
+}
+
+/// The size and usage of a file system, as `df` reports them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DiskSpace {
+    pub total_bytes: u64,
+    pub used_bytes: u64,
+    /// Excludes the blocks that are reserved for the superuser.
+    pub free_bytes: u64,
 }
 
 /// A random-access file that is never synced, and disappears with the process.

@@ -46,6 +46,8 @@ pub trait Os: Sync {
     fn is_clock_synchronized(&self) -> Option<bool>;
     /// Returns the memory limit of the process's container or service, in bytes.
     fn memory_limit(&self) -> Option<usize>;
+    /// Returns the resident memory of the process, in bytes.
+    fn resident_memory(&self) -> Option<u64>;
     /// Returns the CPU time of the whole machine.
     fn cpu_ticks(&self) -> Option<CpuTicks>;
     /// Raises the open file limit as far as possible and returns it, or `None` if it is unlimited.

@@ -27,6 +27,7 @@ use tertulia_base::names::Zone;
 use tertulia_base::tasks::{PANIC_REPORT_TIME, TaskRunner, TaskState};
 use tertulia_metadata::{Catalog, Registers};
 pub use tertulia_net::health::HealthIssue;
+pub use tertulia_net::membership::Usage;
 use tertulia_net::membership::{Health, Member, Members, SecretReport};
 use tertulia_protocol::layout::versions::Layout;
 use tertulia_replication::operations::admin::node_reports::NodeReporter;
@@ -43,6 +44,8 @@ pub struct ClusterState {
     pub cluster_id: String,
     /// The node that reported this state.
     pub node: NodeId,
+    /// When it did so, as Unix time in ms on the cluster clock.
+    pub reported_at_ms: u64,
     pub layout_version: u64,
     pub format_level: FormatLevel,
     pub pending_upgrade: Option<PendingUpgrade>,
@@ -85,6 +88,8 @@ pub struct NodeState {
     pub replaces: Option<NodeId>,
     /// The node's last report on its secrets.
     pub secrets: SecretReport,
+    /// The node's disk space, memory and start time, or `None` if no current report is known.
+    pub usage: Option<Usage>,
 }
 
 /// A node's role in the layout.
@@ -262,6 +267,7 @@ impl ClusterControl {
         ClusterState {
             cluster_id: format!("{:016x}", deps.initial_layout.id().hash),
             node: deps.node,
+            reported_at_ms: self.clock.wall_ms(),
             layout_version: active.layout.version,
             format_level,
             pending_upgrade: PendingUpgrade::find(format_level, &members),
@@ -304,6 +310,14 @@ impl ClusterControl {
         let if_local = |text: &str| if is_local { text.to_owned() } else { String::new() };
         let replica_count = replica_counts.get(&node).copied().unwrap_or(0);
         let lag = self.replica_status.lag_of(node);
+
+        // Gossip remembers the last report of a node that has failed, so leave that out.
+        let usage = match liveness {
+            _ if is_local => Some((deps.usage)()),
+            NodeLiveness::Alive => gossiped.and_then(|member| member.usage),
+            NodeLiveness::Suspect | NodeLiveness::Dead => None,
+        };
+
         NodeState {
             node,
             address: gossiped.map_or_else(|| if_local(&deps.address), |member| member.http.clone()),
@@ -329,6 +343,7 @@ impl ClusterControl {
                 .and_then(|member| member.replaces)
                 .filter(|old| layout.is_member(*old)),
             issues: self.issues_of(node),
+            usage,
             secrets: match is_local {
                 true => deps.secrets.borrow().clone(),
                 false => gossiped.map(|member| member.secrets.clone()).unwrap_or_default(),

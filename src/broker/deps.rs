@@ -9,7 +9,7 @@ use tertulia_base::memory::Memory;
 use tertulia_base::names::Zone;
 use tertulia_base::tasks::TaskRunner;
 use tertulia_metadata::Registers;
-use tertulia_net::membership::{Members, SecretReport};
+use tertulia_net::membership::{Members, SecretReport, Usage};
 use tertulia_protocol::layout::members::InitialLayout;
 use tertulia_protocol::record::Quotas;
 use tertulia_replication::Replication;
@@ -83,4 +83,6 @@ pub struct ClusterDeps {
     pub members: watch::Receiver<Members>,
     /// What this node tells the others about its secrets.
     pub secrets: watch::Sender<SecretReport>,
+    /// Returns this node's disk space, memory and start time.
+    pub usage: Arc<dyn Fn() -> Usage + Send + Sync>,
 }

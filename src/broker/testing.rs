@@ -177,6 +177,7 @@ fn build_broker(
             initial_layout: InitialLayout::single_node(LOCAL_NODE),
             members: watch::channel(Members::new()).1,
             secrets: watch::channel(Default::default()).0,
+            usage: Arc::new(Default::default),
         },
         tasks,
         settings,

@@ -4,9 +4,9 @@ use crate::convert::{FromBroker, to_i32, to_i64};
 use tertulia_base::tasks::TaskState;
 use tertulia_broker::cluster::rotation::{Rotation, RotationPhase};
 use tertulia_broker::cluster::upgrade::Upgrade;
-use tertulia_broker::cluster::{self, HealthIssue};
+use tertulia_broker::cluster::{self, HealthIssue, NodeLiveness, Usage};
 use tertulia_types::operations::{
-    ClusterView, MemberView, PendingUpgrade, SecretRotation, TaskView, UpgradeResult,
+    ClusterView, MemberView, NodeUsage, PendingUpgrade, SecretRotation, TaskView, UpgradeResult,
 };
 use tertulia_types::scalars::Time;
 
@@ -48,70 +48,90 @@ impl FromBroker<cluster::ClusterState> for ClusterView {
             }),
             healthy: state.problems.is_empty(),
             problems: state.problems,
-            members: state.members.into_iter().map(FromBroker::from_broker).collect(),
+            members: state
+                .members
+                .into_iter()
+                .map(|it| member_view(it, state.reported_at_ms))
+                .collect(),
             secret_rotation: state.rotation.map(FromBroker::from_broker),
         }
     }
 }
 
-impl FromBroker<cluster::NodeState> for MemberView {
-    fn from_broker(state: cluster::NodeState) -> Self {
-        let liveness = match state.liveness {
-            cluster::NodeLiveness::Alive => "alive",
-            cluster::NodeLiveness::Suspect => "suspect",
-            cluster::NodeLiveness::Dead => "dead",
-        };
-        let role = match state.role {
-            cluster::NodeRole::Member => "member",
-            cluster::NodeRole::Draining => "draining",
-            cluster::NodeRole::Joining => "joining",
-            cluster::NodeRole::Learner => "learner",
-            cluster::NodeRole::NonMember => "non_member",
-        };
-        let health = state.health;
-        let disk = match (health.is_disk_full, health.is_disk_low) {
-            (true, _) => "full",
-            (false, true) => "low",
-            (false, false) => "ok",
-        };
-        let has = |issue| state.issues.contains(&issue);
-        let disk_io = match (has(HealthIssue::StalledDisk), has(HealthIssue::SlowDisk)) {
-            (true, _) => "stalled",
-            (false, true) => "slow",
-            (false, false) => "ok",
-        };
-        let unreachable = |issue: &HealthIssue| match issue {
-            HealthIssue::Unreachable(node) => Some(node.to_string()),
-            _ => None,
-        };
-        Self {
-            node: state.node.to_string(),
-            address: state.address,
-            zone: state.zone.map(|zone| zone.to_string()).unwrap_or_default(),
-            state: liveness.to_owned(),
-            former_member: state.is_former_member,
-            role: role.to_owned(),
-            version: state.version,
-            replica_count: to_i32(state.replica_count),
-            under_replicated: to_i32(state.under_replicated),
-            under_replicated_seconds: to_i64(state.lag.oldest.as_secs()),
-            disk: disk.to_owned(),
-            disk_io: disk_io.to_owned(),
-            unreachable_nodes: state.issues.iter().filter_map(unreachable).collect(),
-            replicas_pending: to_i32(health.replicas_pending),
-            clock_offset_seconds: health.clock_offset_seconds,
-            scrub_remaining: to_i32(health.scrub_remaining),
-            scrubbed_at: (health.last_scrub_ms > 0).then_some(Time(health.last_scrub_ms)),
-            secret_ids: state.secrets.ids.iter().map(ToString::to_string).collect(),
-            old_secret_records: to_i64(state.secrets.old_records),
-            loss_reports: to_i32(health.loss_reports),
-            lost_messages: to_i64(health.lost_messages),
-            corrupt: state.replaces.is_some()
-                || health.has_corrupt_metadata
-                || health.loss_reports > 0
-                || health.corrupt_streams > 0
-                || health.corrupt_messages > 0,
-        }
+/// Builds the view of a node at a time on the cluster clock.
+fn member_view(state: cluster::NodeState, now_ms: u64) -> MemberView {
+    let liveness = match state.liveness {
+        NodeLiveness::Alive => "alive",
+        NodeLiveness::Suspect => "suspect",
+        NodeLiveness::Dead => "dead",
+    };
+    let role = match state.role {
+        cluster::NodeRole::Member => "member",
+        cluster::NodeRole::Draining => "draining",
+        cluster::NodeRole::Joining => "joining",
+        cluster::NodeRole::Learner => "learner",
+        cluster::NodeRole::NonMember => "non_member",
+    };
+
+    let health = state.health;
+    let is_dead = state.liveness == NodeLiveness::Dead;
+    let disk = match (health.is_disk_full, health.is_disk_low) {
+        _ if is_dead => "unknown",
+        (true, _) => "full",
+        (false, true) => "low",
+        (false, false) => "ok",
+    };
+    let has = |issue| state.issues.contains(&issue);
+    let disk_io = match (has(HealthIssue::StalledDisk), has(HealthIssue::SlowDisk)) {
+        _ if is_dead => "unknown",
+        (true, _) => "stalled",
+        (false, true) => "slow",
+        (false, false) => "ok",
+    };
+    let unreachable = |issue: &HealthIssue| match issue {
+        HealthIssue::Unreachable(node) => Some(node.to_string()),
+        _ => None,
+    };
+
+    MemberView {
+        node: state.node.to_string(),
+        address: state.address,
+        zone: state.zone.map(|zone| zone.to_string()).unwrap_or_default(),
+        state: liveness.to_owned(),
+        former_member: state.is_former_member,
+        role: role.to_owned(),
+        version: state.version,
+        replica_count: to_i32(state.replica_count),
+        under_replicated: to_i32(state.under_replicated),
+        under_replicated_seconds: to_i64(state.lag.oldest.as_secs()),
+        disk: disk.to_owned(),
+        disk_io: disk_io.to_owned(),
+        usage: state.usage.map(|usage| usage_view(usage, now_ms)),
+        unreachable_nodes: state.issues.iter().filter_map(unreachable).collect(),
+        replicas_pending: to_i32(health.replicas_pending),
+        clock_offset_seconds: health.clock_offset_seconds,
+        scrub_remaining: to_i32(health.scrub_remaining),
+        scrubbed_at: (health.last_scrub_ms > 0).then_some(Time(health.last_scrub_ms)),
+        secret_ids: state.secrets.ids.iter().map(ToString::to_string).collect(),
+        old_secret_records: to_i64(state.secrets.old_records),
+        loss_reports: to_i32(health.loss_reports),
+        lost_messages: to_i64(health.lost_messages),
+        corrupt: state.replaces.is_some()
+            || health.has_corrupt_metadata
+            || health.loss_reports > 0
+            || health.corrupt_streams > 0
+            || health.corrupt_messages > 0,
+    }
+}
+
+fn usage_view(usage: Usage, now_ms: u64) -> NodeUsage {
+    NodeUsage {
+        uptime_seconds: to_i64(usage.uptime_seconds(now_ms)),
+        disk_total_bytes: usage.disk.map(|disk| to_i64(disk.total_bytes)),
+        disk_used_bytes: usage.disk.map(|disk| to_i64(disk.used_bytes)),
+        disk_free_bytes: usage.disk.map(|disk| to_i64(disk.free_bytes)),
+        memory_bytes: usage.memory_bytes.map(to_i64),
+        memory_limit_bytes: usage.memory_limit_bytes.map(to_i64),
     }
 }
 

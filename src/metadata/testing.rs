@@ -134,6 +134,7 @@ impl TestCluster {
             replaces: None,
             health: Health::default(),
             secrets: Default::default(),
+            usage: None,
             format_level_max: None,
             is_alive: true,
         };

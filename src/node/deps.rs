@@ -41,6 +41,10 @@ pub struct NodeDeps {
     pub password_cost_log2: u8,
     /// How the process's memory budget is divided.
     pub memory: MemoryPlan,
+    /// The limit from which `memory` is derived, if there is one.
+    pub memory_limit_bytes: Option<u64>,
+    /// Returns the resident memory of the process, in bytes.
+    pub resident_memory: fn() -> Option<u64>,
     /// Returns the recent CPU utilization, from 0 to 1.
     pub cpu_utilization: Arc<dyn Fn() -> f64 + Send + Sync>,
     /// Renders the metrics.
@@ -72,6 +76,8 @@ impl NodeDeps {
         metrics: Arc<dyn Fn() -> String + Send + Sync>,
     ) -> Self {
         let cpu_usage = CpuUsage::default();
+        let memory_limit = os::current().memory_limit();
+
         Self {
             net: Arc::new(SystemNet),
             disk,
@@ -81,7 +87,9 @@ impl NodeDeps {
             secret,
             admin_password: None,
             password_cost_log2: password_cost_log2(),
-            memory: MemoryPlan::for_limit(os::current().memory_limit()),
+            memory: MemoryPlan::for_limit(memory_limit),
+            memory_limit_bytes: memory_limit.map(|bytes| bytes as u64),
+            resident_memory: || os::current().resident_memory(),
             cpu_utilization: Arc::new(move || cpu_usage.utilization()),
             metrics,
             uses_tls: true,

@@ -37,6 +37,7 @@ mod starts;
 mod startup;
 mod store_init;
 pub mod telemetry;
+mod usage;
 mod webhooks;
 mod wiring;
 

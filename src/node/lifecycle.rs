@@ -10,6 +10,7 @@ use super::seeds::Addresses;
 use super::start_error::StartError;
 use super::startup::StartupState;
 use super::store_init::open_store;
+use super::usage::UsageMeter;
 use super::{downtime, starts, wiring};
 use crate::config::Settings;
 use futures_util::future::BoxFuture;
@@ -71,6 +72,7 @@ pub struct Node {
     /// The last known peer addresses.
     pub(super) addresses: watch::Receiver<Addresses>,
     pub(super) gossip: Membership,
+    pub(super) usage: Arc<UsageMeter>,
     /// Cancelled when another process starts with this node's identity.
     pub(super) superseded: CancellationToken,
     pub(super) ready: watch::Sender<Readiness>,

@@ -199,9 +199,11 @@ impl PeerNetwork {
             replaces: startup.replaces,
             health: Health::default(),
             secrets: Default::default(),
+            usage: None,
             is_alive: true,
         };
         let budget = startup.budget.clone();
+        let usage = startup.usage.clone();
         Box::new(move |socket, advertised| MembershipDeps {
             node,
             local: Member { rpc: Some(advertised), ..member },
@@ -219,6 +221,7 @@ impl PeerNetwork {
                     ..corruption.health(&store)
                 },
                 secrets: secrets.borrow().clone(),
+                usage: usage.current(),
             }),
         })
     }

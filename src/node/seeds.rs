@@ -312,6 +312,7 @@ mod tests {
             replaces: None,
             health: Health::default(),
             secrets: Default::default(),
+            usage: None,
             format_level_max: None,
             is_alive: false,
         };

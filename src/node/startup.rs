@@ -5,6 +5,7 @@ use super::downtime;
 use super::identity::{self, CLOCK_RESUMED_KEY, NodeIdentity, Stamp};
 use super::start_error::StartError;
 use super::store_init::{check_secret_and_name, handle_corruption, initial_level, initial_state};
+use super::usage::UsageMeter;
 use crate::config::Settings;
 use std::sync::Arc;
 use tertulia_base::clock::ServiceClock;
@@ -51,6 +52,7 @@ pub(super) struct StartupState {
     /// Tracks the streams that are corrupt on this node's disk.
     pub corruption: Arc<CorruptionTracker>,
     pub budget: Arc<MemoryBudget>,
+    pub usage: Arc<UsageMeter>,
 }
 
 impl StartupState {
@@ -129,6 +131,7 @@ impl StartupState {
             incarnation,
             store,
             budget: MemoryBudget::new(deps.memory, catalog.clone()),
+            usage: UsageMeter::new(deps),
             catalog,
             service_clock,
             clock,

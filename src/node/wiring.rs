@@ -11,6 +11,7 @@ use super::peers::PeerNetwork;
 use super::start_error::StartError;
 use super::starts::StartReporter;
 use super::startup::StartupState;
+use super::usage::UsageMeter;
 use super::webhooks;
 use crate::config::Settings;
 use std::sync::Arc;
@@ -91,11 +92,11 @@ pub(super) fn assemble(
     let replica = build_replica(deps, settings, &startup, &peers, timers.clone(), tasks.clone());
     let superseded = CancellationToken::new();
     let reporter = StartReporter::new(&startup, superseded.clone());
-    let StartupState { identity, incarnation, store, clock, .. } = startup;
+    let StartupState { identity, incarnation, store, clock, usage, .. } = startup;
     let peer_listen_addr = peers.endpoint.listener().map(Listener::local_addr);
     let gossip = peers.endpoint.membership().clone();
     let addresses = peers.addresses.clone();
-    let cluster = cluster_deps(settings, &peers, &listener, startup.secrets);
+    let cluster = cluster_deps(settings, &peers, &listener, startup.secrets, usage.clone());
     let join_handler = peers.join_handler.clone();
     let joiner = peers.joiner.take();
     let webhook_client = start_webhook_client(deps, &listener, clock.clone(), settings, &peers)?;
@@ -141,6 +142,7 @@ pub(super) fn assemble(
         addresses,
         replaces: deps.replaces,
         gossip,
+        usage,
         superseded,
         ready: listener.ready,
         grace: settings.shutdown.grace,
@@ -261,6 +263,7 @@ fn cluster_deps(
     peers: &PeerNetwork,
     listener: &HttpListener,
     secrets: watch::Sender<SecretReport>,
+    usage: Arc<UsageMeter>,
 ) -> ClusterDeps {
     ClusterDeps {
         node: peers.local.node,
@@ -269,6 +272,7 @@ fn cluster_deps(
         initial_layout: peers.initial_layout.clone(),
         members: peers.endpoint.membership().members(),
         secrets,
+        usage: Arc::new(move || usage.current()),
     }
 }
 
@@ -375,6 +379,17 @@ impl Task for CredentialGc {
     }
 }
 
+/// Returns the function that renders the metrics, with the node's current usage.
+fn metrics_renderer(node: &Node, deps: &NodeDeps) -> Arc<dyn Fn() -> String + Send + Sync> {
+    let usage = node.usage.clone();
+    let render = deps.metrics.clone();
+
+    Arc::new(move || {
+        usage.export_metrics();
+        render()
+    })
+}
+
 /// Builds the HTTP API.
 pub(super) fn build_api(node: &Node, deps: &NodeDeps, settings: &Settings) -> App {
     let max_body_bytes = settings.http.max_body_bytes.min(deps.memory.body_bytes_max());
@@ -388,7 +403,7 @@ pub(super) fn build_api(node: &Node, deps: &NodeDeps, settings: &Settings) -> Ap
         broker: node.broker.clone(),
         node: node.id,
         ready: node.ready.subscribe(),
-        metrics: deps.metrics.clone(),
+        metrics: metrics_renderer(node, deps),
         metrics_access: settings.http.metrics_access,
         rng: deps.rng.clone(),
         clock: deps.clock.clone(),

@@ -8,11 +8,12 @@ use super::table::{Column, escape, format_table, to_json};
 use crate::exit::CliError;
 use anyhow::anyhow;
 use clap::{Args, Subcommand};
+use serde_json::Value;
 use tertulia_base::limits::WEIGHT_MAX;
 use tertulia_client::{Method, Request, Response};
 use tertulia_types::layout::{LayoutChange, LayoutChangeKind, LayoutChangeRequest};
 use tertulia_types::ok_to_stop::StopCheck;
-use tertulia_types::operations::{ClusterView, UpgradeResult};
+use tertulia_types::operations::{ClusterView, MemberView, UpgradeResult};
 
 const MEMBER_COLUMNS: &[Column] = &[
     ("NODE", "/node"),
@@ -23,6 +24,10 @@ const MEMBER_COLUMNS: &[Column] = &[
     ("VERSION", "/version"),
     ("REPLICAS", "/replica_count"),
     ("LAGGING", "/under_replicated"),
+    ("UPTIME", "/uptime"),
+    ("MEMORY", "/memory"),
+    ("DISK USED", "/disk_used"),
+    ("DISK FREE", "/disk_free"),
     ("DISK IO", "/disk_io"),
     ("CANNOT REACH", "/unreachable_nodes"),
     ("SCRUBBING", "/scrub_remaining"),
@@ -330,7 +335,7 @@ pub(super) async fn status(broker: &RemoteBroker) -> Result<(), CliError> {
 
 /// Formats the members, the format level, and any rotation of the cluster secret.
 fn format_status(cluster: &ClusterView) -> String {
-    let members: Vec<_> = cluster.members.iter().map(to_json).collect();
+    let members: Vec<_> = cluster.members.iter().map(member_row).collect();
     let mut text = format_table(MEMBER_COLUMNS, &members);
     text += &format!("\nFormat level: {}\n", escape(&describe_format_level(cluster)));
     if let Some(rotation) = &cluster.secret_rotation {
@@ -339,6 +344,42 @@ fn format_status(cluster: &ClusterView) -> String {
         text += &format!("Next step: {}\n", escape(&rotation.next_step));
     }
     text
+}
+
+/// Returns the values for a node's row in the status.
+fn member_row(member: &MemberView) -> Value {
+    let mut row = to_json(member);
+
+    // A dead node scrubs nothing, whatever it last reported.
+    if member.state == "dead" {
+        row["scrub_remaining"] = Value::Null;
+    }
+
+    if let Some(usage) = &member.usage {
+        row["uptime"] = format_uptime(usage.uptime_seconds).into();
+        row["memory"] = usage.memory_bytes.map(format_bytes).into();
+        row["disk_used"] = usage.disk_used_bytes.map(format_bytes).into();
+        row["disk_free"] = usage.disk_free_bytes.map(format_bytes).into();
+    }
+    row
+}
+
+/// Formats a duration in its two largest units, such as `3d4h`.
+fn format_uptime(seconds: i64) -> String {
+    match seconds {
+        ..60 => format!("{seconds}s"),
+        60..3_600 => format!("{}m{}s", seconds / 60, seconds % 60),
+        3_600..86_400 => format!("{}h{}m", seconds / 3_600, seconds % 3_600 / 60),
+        _ => format!("{}d{}h", seconds / 86_400, seconds % 86_400 / 3_600),
+    }
+}
+
+/// Formats a measured size, such as `180MiB` or `12.5GiB`.
+fn format_bytes(bytes: i64) -> String {
+    match bytes >> 20 {
+        mebibytes @ ..1_024 => format!("{mebibytes}MiB"),
+        mebibytes => format!("{:.1}GiB", mebibytes as f64 / 1_024.0),
+    }
 }
 
 /// Describes the cluster's format level, and what it takes to raise it.

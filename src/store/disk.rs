@@ -12,7 +12,7 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use tertulia_base::env::{BallastFile, BlockFile, Disk, ScratchFile};
+use tertulia_base::env::{BallastFile, BlockFile, Disk, DiskSpace, ScratchFile};
 use tertulia_base::os;
 use tertulia_base::rules::{Rule, rule_on};
 use thiserror::Error;
@@ -144,6 +144,17 @@ impl Disk for FileDisk {
 
     fn scratch(&self) -> Arc<dyn ScratchFile> {
         Arc::new(SystemScratch { path: self.scratch_path.clone(), file: Mutex::default() })
+    }
+
+    fn space(&self) -> Option<DiskSpace> {
+        let disk = rustix::fs::fstatvfs(&self.journal.file).ok()?;
+        let to_bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
+
+        Some(DiskSpace {
+            total_bytes: to_bytes(disk.f_blocks),
+            used_bytes: to_bytes(disk.f_blocks.saturating_sub(disk.f_bfree)),
+            free_bytes: to_bytes(disk.f_bavail),
+        })
     }
 }
 

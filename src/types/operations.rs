@@ -126,12 +126,18 @@ pub struct MemberView {
     /// The longest time that any of those queues and topics has been lagging, in seconds.
     pub under_replicated_seconds: i64,
     /// The disk space status. `ok`: there is enough free space. `low`: the disk is almost full.
-    /// `full`: the node stores no new messages. New values may be added.
+    /// `full`: the node stores no new messages. `unknown`: the node is `dead`. New values may be
+    /// added.
     pub disk: String,
     /// The disk I/O status. `ok`: no problem is known. `slow`: reads or writes take more than a
     /// second, so other nodes take over this node's work. `stalled`: a read or write takes more than
-    /// five seconds, and the node is not ready. New values may be added.
+    /// five seconds, and the node is not ready. `unknown`: the node is `dead`. New values may be
+    /// added.
     pub disk_io: String,
+    /// The node's disk space, memory and uptime. Omitted unless the node is `alive` and its version
+    /// reports them. Always omitted in the event stream.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub usage: Option<NodeUsage>,
     /// The ids of the members that this node reports it cannot reach over TCP.
     pub unreachable_nodes: Vec<String>,
     /// The number of queues and topics that this node still has to copy for the latest layout
@@ -163,6 +169,31 @@ pub struct MemberView {
     /// The number of records on this node, such as those of queues and topics, that need a secret
     /// other than its first.
     pub old_secret_records: i64,
+}
+
+/// The disk space, memory and uptime of a node. The sizes are measured about every five seconds,
+/// and may be rounded down to whole MiB.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(poem_openapi::Object))]
+pub struct NodeUsage {
+    /// The time since the node started, in seconds.
+    pub uptime_seconds: i64,
+    /// The size of the file system that holds the node's data. Omitted if it cannot be queried, as
+    /// are the other two disk sizes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub disk_total_bytes: Option<i64>,
+    /// The space in use on that file system, including the files of other programs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub disk_used_bytes: Option<i64>,
+    /// The free space on that file system, excluding what is reserved for the superuser.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub disk_free_bytes: Option<i64>,
+    /// The resident memory of the node's process. Omitted unless the node runs on Linux.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub memory_bytes: Option<i64>,
+    /// The memory limit of the node's container or service at startup. Omitted if there is none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub memory_limit_bytes: Option<i64>,
 }
 
 /// The status of a recurring background task.

@@ -73,6 +73,8 @@ pub async fn start(disk: &FaultDisk, clock: &Arc<ManualClock>) -> Node {
         secret,
         admin_password: None,
         password_cost_log2: 4,
+        memory_limit_bytes: None,
+        resident_memory: || None,
         cpu_utilization: Arc::new(|| 0.0),
         metrics: Arc::new(String::new),
         memory: tertulia_base::memory::MemoryPlan::for_limit(None),

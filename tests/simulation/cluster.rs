@@ -224,6 +224,8 @@ impl Cluster {
             cpu_utilization: Arc::new(|| 1.0),
             metrics: Arc::new(String::new),
             memory,
+            memory_limit_bytes: None,
+            resident_memory: || None,
             // `aws-lc` takes its entropy from the kernel, and a handshake costs more than the rest
             // of a request. Everything above TLS is production code.
             uses_tls: false,

@@ -45,6 +45,11 @@ impl Os for Linux {
         cgroup::memory_limit()
     }
 
+    fn resident_memory(&self) -> Option<u64> {
+        let kibibytes: u64 = process_status("VmRSS:")?.strip_suffix(" kB")?.parse().ok()?;
+        Some(kibibytes << 10)
+    }
+
     fn cpu_ticks(&self) -> Option<CpuTicks> {
         read_to_string("/proc/stat").ok().map(|stat| parse_ticks(&stat))
     }
@@ -105,9 +110,14 @@ impl Os for Linux {
 
 /// Returns the mask of the signals that this process ignores. Signal 1 is the lowest bit.
 fn ignored_signals() -> Option<u128> {
+    u128::from_str_radix(&process_status("SigIgn:")?, 16).ok()
+}
+
+/// Returns the value that follows `label` in the status of this process.
+fn process_status(label: &str) -> Option<String> {
     let status = read_to_string("/proc/self/status").ok()?;
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?;
-    u128::from_str_radix(mask.trim(), 16).ok()
+    let value = status.lines().find_map(|line| line.strip_prefix(label))?;
+    Some(value.trim().to_owned())
 }
 
 /// Returns the busy and total ticks in `/proc/stat`. The fourth and fifth columns are idle time and

@@ -40,6 +40,10 @@ impl Os for Portable {
         None
     }
 
+    fn resident_memory(&self) -> Option<u64> {
+        None
+    }
+
     fn cpu_ticks(&self) -> Option<CpuTicks> {
         None
     }

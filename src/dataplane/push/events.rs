@@ -52,7 +52,14 @@ impl StatsFeed {
         let totals =
             self.watcher.next().await.map_err(StopReason::Rejected)?.ok_or(StopReason::Stopping)?;
         let mut text = event("stats", &StatsSample::from_broker(totals));
-        let cluster = event("cluster", &ClusterView::from_broker(self.watcher.cluster().await));
+
+        // The event is sent only when it changes, so leave out the figures that always do.
+        let mut view = ClusterView::from_broker(self.watcher.cluster().await);
+        for member in &mut view.members {
+            member.usage = None;
+        }
+
+        let cluster = event("cluster", &view);
         if cluster != self.last_cluster_event {
             text.push_str(&cluster);
             self.last_cluster_event = cluster;

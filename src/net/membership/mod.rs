@@ -14,10 +14,12 @@ mod fragments;
 mod ping;
 mod secrets;
 mod transport;
+mod usage;
 
 pub use ping::{PingReply, ping};
 pub use secrets::SecretReport;
 pub use transport::EncryptedTransport;
+pub use usage::Usage;
 
 use chitchat::{
     Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, NodeState,
@@ -49,6 +51,7 @@ const RECORDS_KEY: &str = "records";
 const REPLACES_KEY: &str = "replaces";
 const HEALTH_KEY: &str = "health";
 const SECRETS_KEY: &str = "secrets";
+const USAGE_KEY: &str = "usage";
 
 /// A node's self-reported health.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -89,10 +92,11 @@ pub struct LocalStatus {
     pub records: u64,
     pub health: Health,
     pub secrets: SecretReport,
+    pub usage: Usage,
 }
 
 /// Returns the changing part of a node's gossip state: the digest of all its metadata records, its
-/// health and its secrets.
+/// health, its secrets and its usage.
 pub type StatusProvider = Box<dyn Fn() -> LocalStatus + Send + Sync>;
 
 /// The gossiped state of a node's latest known incarnation.
@@ -119,6 +123,8 @@ pub struct Member {
     pub replaces: Option<NodeId>,
     pub health: Health,
     pub secrets: SecretReport,
+    /// The node's last reported usage, or `None` if the entry is missing or malformed.
+    pub usage: Option<Usage>,
     /// Whether the failure detector considers the node alive.
     pub is_alive: bool,
 }
@@ -177,8 +183,9 @@ impl Membership {
         let Some(addr) = deps.local.rpc else {
             return Err(GossipError("this node has no RPC address".to_owned()));
         };
-        let LocalStatus { records, health, secrets } = (deps.status)();
-        let local = Member { records: Some(records), health, secrets, ..deps.local };
+        let LocalStatus { records, health, secrets, usage } = (deps.status)();
+        let local =
+            Member { records: Some(records), health, secrets, usage: Some(usage), ..deps.local };
         let entries = gossip_entries(&local);
         let bytes: usize = entries.iter().map(|(key, value)| key.len() + value.len()).sum();
         if bytes > limits::GOSSIP_NODE_BYTES_MAX {
@@ -270,12 +277,13 @@ impl GossipMonitor {
         let mut ticker = tokio::time::interval(limits::GOSSIP_INTERVAL);
         loop {
             ticker.tick().await;
-            let LocalStatus { records, health, secrets } = (self.status)();
+            let LocalStatus { records, health, secrets, usage } = (self.status)();
             let entries = [
                 (RECORDS_KEY, to_hex(records)),
                 (HEALTH_KEY, format_health(health)),
                 (PANICKED_KEY, u8::from(health.has_recent_panic).to_string()),
                 (SECRETS_KEY, secrets.encode()),
+                (USAGE_KEY, usage.encode()),
             ];
             let update = self.handle.with_chitchat(|chitchat| {
                 for (key, value) in &entries {
@@ -335,6 +343,7 @@ fn parse_member(id: &ChitchatId, state: &NodeState, is_alive: bool) -> Option<(N
             ..state.get(HEALTH_KEY).and_then(parse_health).unwrap_or_default()
         },
         secrets: state.get(SECRETS_KEY).and_then(SecretReport::decode).unwrap_or_default(),
+        usage: state.get(USAGE_KEY).and_then(Usage::decode),
         is_alive,
     };
     Some((node, member))
@@ -410,6 +419,7 @@ fn gossip_entries(local: &Member) -> Vec<(String, String)> {
         (REPLACES_KEY, local.replaces.map(|node| node.to_string())),
         (HEALTH_KEY, Some(format_health(local.health))),
         (SECRETS_KEY, Some(local.secrets.encode())),
+        (USAGE_KEY, local.usage.as_ref().map(Usage::encode)),
     ];
     entries.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect()
 }

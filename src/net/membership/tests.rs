@@ -72,6 +72,7 @@ async fn start(
         replaces: None,
         health: Health::default(),
         secrets: SecretReport::default(),
+        usage: None,
         format_level_max: Some(FormatLevel::LATEST),
         is_alive: true,
     };
@@ -102,6 +103,7 @@ async fn start(
                 records: records.load(Ordering::SeqCst),
                 health,
                 secrets: SecretReport::default(),
+                usage: Usage::default(),
             }
         }),
     };
@@ -188,6 +190,7 @@ fn gossip_state_is_small() {
         replaces: None,
         health: Health::default(),
         secrets: SecretReport::new(vec![tertulia_security::SecretId(u32::MAX)], &[]),
+        usage: Usage::decode("1800000000/500000/120000/355000/180/2048"),
         format_level_max: Some(FormatLevel::LATEST),
         is_alive: true,
     };
@@ -195,13 +198,16 @@ fn gossip_state_is_small() {
     let keys: Vec<&str> = entries.iter().map(|(key, _)| key.as_str()).collect();
     assert_eq!(
         keys,
-        ["rpc", "http", "zone", "version", "format", "layout", "records", "health", "secrets"],
+        [
+            "rpc", "http", "zone", "version", "format", "layout", "records", "health", "secrets",
+            "usage"
+        ],
         "at most 16 keys are allowed"
     );
     assert_size(
         "gossip state of a node",
         entries.iter().map(|(key, value)| key.len() + value.len()).sum(),
-        177,
+        222,
     );
 }
 
