@@ -5,9 +5,11 @@ import { propertyList, table, timestamp, whenLoaded } from "./components.js";
 import { checkField, Dialog, field, openDialog, showForm } from "./forms.js";
 import { h, html, useState } from "./lib.js";
 import { isAdmin, state, useLoad } from "./state.js";
-import { enumLabel, formatNumber, t } from "./text.js";
+import { enumLabel, formatBytes, formatDuration, formatNumber, t } from "./text.js";
 /** @import { ClusterView, LayoutChange, LayoutChangeKind, LayoutView, MemberView } from "tertulia-api" */
-/** @import { PendingUpgrade, SecretRotation } from "tertulia-api" */
+/** @import { NodeUsage, PendingUpgrade, SecretRotation, TaskView } from "tertulia-api" */
+/** @import { Column } from "./components.js" */
+/** @import { View } from "./lib.js" */
 
 /**
  * A node's display name: its address if known, otherwise its id.
@@ -212,29 +214,84 @@ const upgradeCard = ({ format_level: level, waiting_for: nodes }) => card(
     ${nodes.length === 0 && isAdmin() && html`<div>${button(t("upgrade.raise"), () => confirmUpgrade(level))}</div>`}
   </div>`);
 
+const noValue = () => html`<span class="muted">–</span>`;
+
 /** @param {MemberView} member */
-const scrubCell = ({ scrubbed_at: at, scrub_remaining: n }) => html`
-  ${at ? timestamp(at) : html`<span class="muted">–</span>`}
-  ${n > 0 && html`<p class="hint">${t("scrubbing", { n })}</p>`}`;
+const scrubCell = ({ state: status, scrubbed_at: at, scrub_remaining: n }) => html`
+  ${at ? timestamp(at) : noValue()}
+  ${n > 0 && status !== "dead" && html`<p class="hint">${t("scrubbing", { n })}</p>`}`;
+
+/**
+ * @param {NodeUsage} usage
+ * @param {MemberView} member
+ */
+function diskCell({ disk_used_bytes: used, disk_free_bytes: free }, member) {
+  if (used === undefined || free === undefined) return noValue();
+
+  // Like `df`, leave out the space that is reserved for the superuser.
+  return html`${t("usage.used", { size: formatBytes(used) })}
+    <progress class=${member.disk === "ok" ? "" : "bad"} aria-label=${t("usage.disk")} max=${used + free || 1}
+      value=${used} />
+    <p class="hint">${t("usage.free", { size: formatBytes(free) })}</p>`;
+}
+
+/** @param {NodeUsage} usage */
+function memoryCell({ memory_bytes: used, memory_limit_bytes: limit }) {
+  if (used === undefined) return noValue();
+  if (!limit) return formatBytes(used);
+
+  return html`${formatBytes(used)}
+    <progress aria-label=${t("usage.memory")} max=${limit} value=${used} />
+    <p class="hint">${t("usage.limit", { size: formatBytes(limit) })}</p>`;
+}
+
+/**
+ * @param {ClusterView} cluster
+ * @param {MemberView} member
+ */
+const nodeCell = (cluster, member) => html`<strong>${nodeName(member)}</strong>
+  <p class="hint"><code>${member.node}</code>${member.node === cluster.node && ` · ${t("thisNode")}`}</p>`;
+
+/**
+ * A node has too many values for one line, so each cell has a label and the table's header is hidden.
+ * @param {string} head
+ * @param {string} style
+ * @param {(member: MemberView) => View} content
+ * @returns {Column<MemberView>}
+ */
+const nodeColumn = (head, style, content) => ({
+  head,
+  style: `labeled ${style}`,
+  cell: (member) => html`<p class="hint">${head}</p>${content(member) ?? noValue()}`,
+});
 
 /**
  * @param {ClusterView} cluster
  * @param {LayoutView | undefined} layout
+ * @param {boolean} isCurrent False if the page cannot be refreshed, in which case the usage is hidden.
  */
-function membersCard(cluster, layout) {
+function membersCard(cluster, layout, isCurrent) {
   const placement = (/** @type {MemberView} */ member) => layout?.members.find(({ node }) => node === member.node);
+  /**
+   * @param {string} head
+   * @param {(usage: NodeUsage, member: MemberView) => View} content
+   */
+  const usageColumn = (head, content) =>
+    nodeColumn(head, "usage", (member) => (isCurrent && member.usage ? content(member.usage, member) : undefined));
+
   return card({ title: t("nodes"), lead: layout && t("nodes.lead") }, html`<div class="members">
     ${table(t("nodes"), membersByName(cluster), (member) => member.node, [
-      { head: t("node"), cell: (member) => html`<strong>${nodeName(member)}</strong>
-        <p class="hint"><code>${member.node}</code>${member.node === cluster.node && ` · ${t("thisNode")}`}</p>` },
+      { head: t("node"), cell: (member) => nodeCell(cluster, member) },
       { head: t("state"), cell: (member) => nodeBadges(member, placement(member)?.excluded) },
-      { head: t("zone"), style: "wide", cell: (member) => member.zone || html`<span class="muted">–</span>` },
-      { head: t("version"), style: "widest", cell: (member) => member.version },
-      { head: t("replicas"), style: "wide number", cell: (member) => countCell(member.replica_count) },
-      { head: t("lagging"), style: "wide number", cell: (member) => countCell(member.under_replicated, "alarm") },
-      { head: t("scrubbed"), style: "widest", cell: scrubCell },
-      layout !== undefined &&
-        { head: t("weight"), style: "widest number", cell: (member) => placement(member)?.weight },
+      usageColumn(t("usage.disk"), diskCell),
+      usageColumn(t("usage.memory"), memoryCell),
+      usageColumn(t("usage.uptime"), (usage) => formatDuration(usage.uptime_seconds)),
+      nodeColumn(t("zone"), "wide", (member) => member.zone || undefined),
+      nodeColumn(t("version"), "wide", (member) => member.version || undefined),
+      nodeColumn(t("replicas"), "wide", (member) => countCell(member.replica_count)),
+      nodeColumn(t("lagging"), "wide", (member) => countCell(member.under_replicated, "alarm")),
+      nodeColumn(t("scrubbed"), "wide", scrubCell),
+      layout !== undefined && nodeColumn(t("weight"), "wide", (member) => placement(member)?.weight),
       layout !== undefined && actionColumn((member) => [
         ...(member.state === "dead" ? [] : [stopCheckButton(member)]),
         ...layoutActions(member, cluster, layout),
@@ -242,17 +299,37 @@ function membersCard(cluster, layout) {
     ])}</div>`);
 }
 
+/**
+ * A task that has recovered from a panic still needs attention, because a panic is a bug.
+ * @param {TaskView} task
+ */
+const isHealthyTask = (task) => task.state !== "failing" && task.panics === 0;
+
+/**
+ * @param {string} label
+ * @param {TaskView[]} tasks
+ */
+const taskTable = (label, tasks) => table(label, tasks, (task) => task.name, [
+  { head: t("name"), cell: (task) => html`<span lang="en">${task.name}</span>
+    ${!isHealthyTask(task) && html`<p class="hint" lang="en">${task.last_error}</p>`}` },
+  { head: t("state"), cell: ({ state }) => badge(enumLabel("task", state), state === "failing" ? "warn" : "plain") },
+  { head: t("tasks.backlog"), style: "number", cell: (task) => countCell(task.backlog) },
+  { head: t("tasks.lastRun"), style: "wide number", cell: ({ last_run_at: at }) => (at ? timestamp(at) : "–") },
+]);
+
+/** @param {{items: TaskView[]}} page */
+function taskLists({ items }) {
+  const healthy = items.filter(isHealthyTask);
+  const unhealthy = items.filter((task) => !isHealthyTask(task));
+  const summary = t("tasks.healthy", { n: healthy.length });
+
+  return html`${unhealthy.length > 0 && taskTable(t("tasks"), unhealthy)}
+    <details class="folded"><summary>${summary}</summary>${taskTable(summary, healthy)}</details>`;
+}
+
 function TasksCard() {
   const loaded = useLoad(() => call("get", "/v1/cluster/tasks", {}), [], 5);
-  return card({ title: t("tasks"), lead: t("tasks.lead") }, whenLoaded(loaded, ({ items }) =>
-    table(t("tasks"), items, (task) => task.name, [
-      { head: t("name"), cell: ({ name, state, panics, last_error: error }) => html`<span lang="en">${name}</span>
-        ${(state === "failing" || panics > 0) && html`<p class="hint" lang="en">${error}</p>`}` },
-      { head: t("state"), cell: ({ state }) =>
-        badge(enumLabel("task", state), state === "failing" ? "warn" : "plain") },
-      { head: t("tasks.backlog"), style: "number", cell: (task) => countCell(task.backlog) },
-      { head: t("tasks.lastRun"), style: "wide number", cell: ({ last_run_at: at }) => (at ? timestamp(at) : "–") },
-    ])));
+  return card({ title: t("tasks"), lead: t("tasks.lead") }, whenLoaded(loaded, taskLists));
 }
 
 export function ClusterPage() {
@@ -263,6 +340,8 @@ export function ClusterPage() {
     ]);
     return { cluster, layout };
   }, []);
+  const isCurrent = !loaded.error && state.connection !== "lost";
+
   return html`${pageHeader({ title: t("nav.cluster"), lead: t("cluster.lead") })}
     ${whenLoaded(loaded, ({ cluster, layout }) => html`
       ${cluster.problems.length > 0 && note("warn", html`<strong>${t("cluster.problems")}</strong>
@@ -272,7 +351,7 @@ export function ClusterPage() {
       ${layout?.change && changeProgressCard(layout.change)}
       ${cluster.secret_rotation && rotationCard(cluster, cluster.secret_rotation)}
       ${cluster.pending_upgrade && upgradeCard(cluster.pending_upgrade)}
-      ${membersCard(cluster, layout)}
+      ${membersCard(cluster, layout, isCurrent)}
       ${card({ title: t("details") }, propertyList([
         [t("id"), html`<code>${cluster.cluster_id}</code>`],
         [t("version"), cluster.version],

@@ -262,7 +262,11 @@ def test_sign_in_with_an_api_key(tab, bob):
 
 def test_secret_rotation_and_provider_outage(tab, provider, node, alice):
     tab.use_session(alice, "cluster", "Cluster")
+    healthy_tasks = tab.main.get_by_text("healthy tasks")
+    healthy_tasks.click()
     expect(tab.row("oidc_keys")).to_contain_text("Idle")
+    healthy_tasks.click()
+    expect(tab.row("oidc_keys")).to_have_count(0)
     expect(tab.main).not_to_contain_text("Secret rotation")
     provider.stop()
     node.stop()

@@ -13,6 +13,8 @@ from harness import PASSWORD, ROOT, run_concurrently
 from .helpers import CONSOLE_DIR, WIDE_VIEWPORT, ApiClient, until
 
 THREADS = 16
+USAGE_PATTERNS = [re.compile(it) for it in (r"iB used.*iB free", r"\d\sMiB", r"\d\s(s|min)")]
+NO_USAGE = ["Disk–", "Memory–", "Uptime–"]
 # API error codes that have no message in the console, with the reason why the console never receives them.
 UNREACHABLE_CODES = {
     "not-found": "paths are checked against the OpenAPI document",
@@ -63,6 +65,44 @@ def check_concurrent_changes(tab, api, frozen):
         tab.close_dialog("Cancel")
     finally:
         frozen.process.send_signal(signal.SIGCONT)
+
+
+def usage_cells(tab, node):
+    """The disk, memory and uptime of a node on the cluster page."""
+    return tab.row(f":{node.port}").locator("td.usage")
+
+
+def test_every_node_shows_its_usage(admin_tab, cluster):
+    admin_tab.go("cluster", "Cluster")
+    for node in cluster.nodes:
+        expect(usage_cells(admin_tab, node)).to_contain_text(USAGE_PATTERNS)
+
+    # Healthy tasks are folded away.
+    admin_tab.expect_text("healthy tasks")
+    expect(admin_tab.row("tombstone_gc")).to_have_count(0)
+    admin_tab.main.get_by_text("healthy tasks").click()
+    expect(admin_tab.row("tombstone_gc")).to_be_visible()
+    admin_tab.audit("cluster-tasks")
+
+
+def test_nodes_fit_the_page_at_any_width(open_tab, api):
+    """Long host names, memory limits and several warnings are mocked. The Spanish texts are the longer ones."""
+    status = api("GET", "cluster")
+    for number, member in enumerate(status["members"]):
+        member["address"] = f"tertulia-{number}.tertulia-headless.messaging.svc.cluster.local:7420"
+        member |= {"disk": "low", "unreachable_nodes": ["0123456789abcdef"]}
+        member["usage"] |= {"memory_limit_bytes": 512 << 20, "uptime_seconds": 400 * 86_400 + 82_800}
+
+    tab = open_tab(locale="es-ES")
+    tab.page.route("**/v1/cluster", lambda route: route.fulfill(json=status))
+    tab.use_session(api, "cluster", "Clúster")
+    tab.expect_text("Límite: 512\u00a0MiB", "400\u00a0d\u00a023\u00a0h")
+    tab.audit("cluster-limits")
+
+    for width in (761, 901, 1100, 1181):
+        tab.page.set_viewport_size({"width": width, "height": 860})
+        overflows = tab.page.locator(".card").evaluate_all("cards => cards.map((it) => it.scrollWidth - it.clientWidth)")
+        assert max(overflows) <= 1, f"{width} pixels: {overflows}"
 
 
 def test_add_a_node(admin_tab, api, cluster):
@@ -128,6 +168,7 @@ def test_node_failure_and_recovery(admin_tab, open_tab, api, cluster):
     admin_tab.open_dialog("Send message", {"Body": "with two of three"})
     admin_tab.submit("Send", "Message sent.")
     admin_tab.go("cluster", "Cluster")
+    expect(usage_cells(admin_tab, node)).to_have_text(NO_USAGE)
     admin_tab.open_dialog(f"OK to stop?: 127.0.0.1:{cluster.nodes[1].port}")
     admin_tab.expect_text("No. The following would be unavailable:", "does not respond")
     admin_tab.audit("cluster-not-ok-to-stop")
@@ -147,6 +188,8 @@ def test_stop_check_of_a_forgotten_node(admin_tab, cluster):
     admin_tab.audit("cluster-ok-to-stop")
     for node in (extra, *members):
         node.kill()
+    # The page cannot be refreshed, so it must not keep showing the last figures.
+    expect(usage_cells(admin_tab, members[0])).to_have_text(NO_USAGE)
     for node in members:
         node.spawn()
     admin_tab.expect_error("This node is no longer in the cluster.")
