@@ -22,12 +22,12 @@ macro_rules! files {
 const MODULES: &[(&str, &str)] = files! {
     "lib.js" "texts-admin.js" "texts-common.js" "texts-messages.js" "texts-settings.js"
     "texts-webhook.js" "texts-outcomes.js" "texts-issues.js" "texts-search.js" "texts-owners.js"
-    "texts-workers.js" "texts-lockouts.js" "state.js" "api.js" "text.js"
+    "texts-workers.js" "texts-lockouts.js" "texts-connect.js" "state.js" "api.js" "text.js"
     "source.js" "components.js" "charts.js" "forms.js" "cluster.js" "send.js" "settings.js"
     "sign-in.js" "transfer.js" "stats.js" "credentials.js" "failure.js" "jobs.js" "message.js"
     "workers.js" "diagnosis.js" "issues.js" "overview.js" "reservations.js" "lockouts.js"
     "users.js" "dead-letters.js" "messages.js" "move-tasks.js" "schedules.js"
-    "webhook.js" "search.js" "message-page.js" "queue.js" "topic.js" "main.js"
+    "webhook.js" "search.js" "message-page.js" "connect.js" "queue.js" "topic.js" "main.js"
 };
 /// Stylesheets, bundled as `all.css`.
 const STYLES: &[(&str, &str)] = files! { "base.css" "components.css" };

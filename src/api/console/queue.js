@@ -3,6 +3,7 @@ import { call, errorCode } from "./api.js";
 import { Charts, statTiles } from "./charts.js";
 import { badge, button, card, chip, errorAlert, note, pageHeader, propertyList, tabs } from "./components.js";
 import { timestamp, whenLoaded } from "./components.js";
+import { ConnectCard } from "./connect.js";
 import { DeadLetters } from "./dead-letters.js";
 import { describeDiagnosis, diagnose } from "./diagnosis.js";
 import { checkField, fieldset, runAction, showForm } from "./forms.js";
@@ -147,6 +148,7 @@ function queueSummaryTab(source) {
   const movedLink = movedDeadLettersLink(view.config.dead_letter_queue, view.stats?.in_dead_letter_queue);
   return html`${deliveryWarnings(source)}${statTiles(view.stats, movedLink)}
     ${source.can("browse") && h(SourceWorkers, { source })}
+    ${h(ConnectCard, { source, isWanted: !view.stats?.consumers_waiting })}
     ${h(Charts, resource)}
     ${card({ title: t("details") }, propertyList([
       [t("owner"), view.owner],
@@ -193,7 +195,8 @@ function sourceTabs(source, tab) {
   const { dead = 0, in_dead_letter_queue: moved = 0 } = view.stats ?? {};
   return tabs(sourceHref(name), tab, [
     { id: "summary", text: t("summary"), view: () => queueSummaryTab(source) },
-    can("browse") && { id: "messages", text: t("messages"), view: () => h(Messages, { source }) },
+    can("browse") &&
+      { id: "messages", text: t("messages"), view: () => [h(Messages, { source }), h(ConnectCard, { source })] },
     can("browse") && !targetQueue(view) &&
       { id: "consumers", text: t("consumers"), view: () => h(Consumers, { source }) },
     (can("browse") || can("manage")) && {

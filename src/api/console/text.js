@@ -2,6 +2,7 @@
 import { state } from "./state.js";
 import { ADMIN_TEXTS } from "./texts-admin.js";
 import { COMMON_TEXTS } from "./texts-common.js";
+import { CONNECT_TEXTS } from "./texts-connect.js";
 import { ISSUE_TEXTS } from "./texts-issues.js";
 import { LOCKOUT_TEXTS } from "./texts-lockouts.js";
 import { MESSAGES_TEXTS } from "./texts-messages.js";
@@ -14,7 +15,7 @@ import { WORKER_TEXTS } from "./texts-workers.js";
 
 const TEXTS = {
   ...COMMON_TEXTS, ...MESSAGES_TEXTS, ...SETTINGS_TEXTS, ...WEBHOOK_TEXTS, ...OWNER_TEXTS, ...ADMIN_TEXTS,
-  ...OUTCOME_TEXTS, ...ISSUE_TEXTS, ...SEARCH_TEXTS, ...WORKER_TEXTS, ...LOCKOUT_TEXTS,
+  ...OUTCOME_TEXTS, ...ISSUE_TEXTS, ...SEARCH_TEXTS, ...WORKER_TEXTS, ...LOCKOUT_TEXTS, ...CONNECT_TEXTS,
 };
 /** @typedef {keyof typeof TEXTS} TextKey */
 

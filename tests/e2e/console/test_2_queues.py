@@ -24,6 +24,7 @@ def test_create_a_queue(admin_tab, api):
     admin_tab.fill({"Lease duration (seconds)": 45})
     admin_tab.submit("Create", "Created orders.")
     admin_tab.expect_title("orders")
+    admin_tab.expect_text("Connect a program", f"{admin_tab.origin}/v1/queues/orders")
     admin_tab.audit("queue-empty")
     for tab_name, text in (("Messages", "No messages"), ("Consumers", "No leased messages"),
                            ("Dead letters", "No dead letters"), ("Access", "Not shared")):
