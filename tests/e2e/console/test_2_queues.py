@@ -4,6 +4,7 @@ import base64
 import json
 import re
 import time
+from collections import Counter
 
 import pytest
 from playwright.sync_api import expect
@@ -61,6 +62,24 @@ def test_create_a_queue(admin_tab, api):
     expect(admin_tab.button("New queue")).to_be_focused()
     admin_tab.go("queues/nowhere", "nowhere")
     admin_tab.expect_error("Queue not found.")
+
+
+@pytest.mark.parametrize("locale", ["en-GB", "es-ES"])
+def test_no_tab_is_alone_on_its_line(open_tab, api, locale):
+    """The count of dead letters makes the row of tabs longer."""
+    queue = api("GET", "queues/orders")
+    queue["stats"]["dead"] = 999
+    tab = open_tab(locale=locale)
+    tab.page.route("**/v1/queues/orders", lambda route: route.fulfill(json=queue))
+    tab.use_session(api, "queues/orders", "orders")
+    links = tab.page.locator("nav.tabs a")
+    expect(links).to_have_count(9)
+
+    for width in (390, *range(760, 1461, 20), 761, 901, 1081):
+        tab.page.set_viewport_size({"width": width, "height": 860})
+        rows = Counter(links.evaluate_all("links => links.map((link) => link.offsetTop)"))
+        assert min(rows.values()) >= (9 if width >= 1100 else 3), f"{width} pixels: {rows}"
+        assert tab.page.locator("nav.tabs").evaluate("nav => nav.scrollWidth <= nav.clientWidth"), f"{width} pixels"
 
 
 @pytest.mark.gate
