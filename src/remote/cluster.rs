@@ -5,6 +5,7 @@ use super::parsers::id;
 use super::request::CliRequest;
 use super::reservations::OwnerRulesFlags;
 use super::table::{Column, escape, format_table, to_json};
+use super::units::{format_rounded_duration, format_rounded_size};
 use crate::exit::CliError;
 use anyhow::anyhow;
 use clap::{Args, Subcommand};
@@ -356,30 +357,13 @@ fn member_row(member: &MemberView) -> Value {
     }
 
     if let Some(usage) = &member.usage {
-        row["uptime"] = format_uptime(usage.uptime_seconds).into();
-        row["memory"] = usage.memory_bytes.map(format_bytes).into();
-        row["disk_used"] = usage.disk_used_bytes.map(format_bytes).into();
-        row["disk_free"] = usage.disk_free_bytes.map(format_bytes).into();
+        let size = |bytes: i64| format_rounded_size(bytes.unsigned_abs());
+        row["uptime"] = format_rounded_duration(usage.uptime_seconds.unsigned_abs()).into();
+        row["memory"] = usage.memory_bytes.map(size).into();
+        row["disk_used"] = usage.disk_used_bytes.map(size).into();
+        row["disk_free"] = usage.disk_free_bytes.map(size).into();
     }
     row
-}
-
-/// Formats a duration in its two largest units, such as `3d4h`.
-fn format_uptime(seconds: i64) -> String {
-    match seconds {
-        ..60 => format!("{seconds}s"),
-        60..3_600 => format!("{}m{}s", seconds / 60, seconds % 60),
-        3_600..86_400 => format!("{}h{}m", seconds / 3_600, seconds % 3_600 / 60),
-        _ => format!("{}d{}h", seconds / 86_400, seconds % 86_400 / 3_600),
-    }
-}
-
-/// Formats a measured size, such as `180MiB` or `12.5GiB`.
-fn format_bytes(bytes: i64) -> String {
-    match bytes >> 20 {
-        mebibytes @ ..1_024 => format!("{mebibytes}MiB"),
-        mebibytes => format!("{:.1}GiB", mebibytes as f64 / 1_024.0),
-    }
 }
 
 /// Describes the cluster's format level, and what it takes to raise it.

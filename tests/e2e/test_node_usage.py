@@ -53,7 +53,7 @@ def test_usage_is_reported_only_while_a_node_is_alive(sandbox, cluster):
         assert usage["disk_free_bytes"] == pytest.approx(disk.free, abs=DISK_TOLERANCE_BYTES)
 
     row = status_row(sandbox, first, third)
-    assert re.fullmatch(r"(\d+m)?\d+s", row["UPTIME"]), row
+    assert re.fullmatch(r"(\d+[ms])+", row["UPTIME"]), row
     assert all(re.fullmatch(r"[\d.]+[MG]iB", row[column]) for column in ("MEMORY", "DISK USED", "DISK FREE")), row
 
     third.kill()
