@@ -71,6 +71,11 @@ fn parse_leniently<T: Validate>(json: &str, nulls: Nulls) -> Result<T, Problem> 
     // In a PATCH, null could mean either "clear" or "leave unchanged", so reject it instead of
     // guessing.
     parse_with_path(&normalize(json, Nulls::Keep)).map_err(|problem| {
+        // A misspelled field was dropped in the first pass, because its value is null.
+        if problem.body.errors.iter().flatten().any(|error| error.code == "unknown") {
+            return problem;
+        }
+
         let field = problem.body.errors.into_iter().flatten().next().map(|error| error.field);
         let message = "must not be null; omit the field to keep its value, or clear it with \
                        \"\" (for a name) or 0 (for a limit)";
