@@ -312,9 +312,10 @@ pub struct RequireRoute(bool);
 
 impl QueryValue for RequireRoute {
     fn read(text: &str) -> Result<Self, String> {
+        // The generated PHP client writes a boolean as a digit.
         match text {
-            "true" => Ok(Self(true)),
-            "false" => Ok(Self(false)),
+            "true" | "1" => Ok(Self(true)),
+            "false" | "0" => Ok(Self(false)),
             _ => Err("must be `true` or `false`".to_owned()),
         }
     }

@@ -4,7 +4,7 @@
 //! fields by position. These deserializers reject that form.
 
 use serde::de::value::MapAccessDeserializer;
-use serde::de::{IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde::de::{Error as _, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor};
 use serde::{Deserialize, Deserializer};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -76,7 +76,7 @@ pub fn non_null_list<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: 
 }
 
 /// Deserializes a map of strings that may be omitted but must not be null. Like [`objects`], it
-/// stores at most `MAX + 1` entries.
+/// stores at most `MAX + 1` entries. `[]` is an empty map, because PHP cannot tell the two apart.
 ///
 /// # Errors
 /// Returns an error if the value is not a map of strings.
@@ -100,8 +100,16 @@ pub fn non_null_string_map<'de, D: Deserializer<'de>, const MAX: usize>(
             while map.next_entry::<IgnoredAny, IgnoredAny>()?.is_some() {}
             Ok(entries)
         }
+
+        fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Self::Value, A::Error> {
+            match seq.next_element::<IgnoredAny>()? {
+                None => Ok(BTreeMap::new()),
+                Some(_) => Err(A::Error::invalid_type(Unexpected::Seq, &self)),
+            }
+        }
     }
-    deserializer.deserialize_map(StringMapVisitor::<MAX>).map(Some)
+
+    deserializer.deserialize_any(StringMapVisitor::<MAX>).map(Some)
 }
 
 fn bounded_list<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>(

@@ -11,6 +11,7 @@ use std::fmt;
 use tertulia_base::names::NamePattern;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
+use time::macros::format_description;
 use zeroize::Zeroizing;
 
 /// The name of a queue or topic, or a prefix followed by `*`.
@@ -52,14 +53,29 @@ impl Serialize for Time {
 impl<'de> Deserialize<'de> for Time {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = Cow::<str>::deserialize(deserializer)?;
-        let datetime = OffsetDateTime::parse(&text, &Rfc3339).ok();
+        let datetime = parse_datetime(&text);
+
         // Timestamps before 1970 are clamped to the epoch.
         let ms = datetime.map(|datetime| datetime.unix_timestamp_nanos().max(0) / 1_000_000);
         let ms = ms.and_then(|ms| u64::try_from(ms).ok());
+
         let invalid_time =
             || D::Error::custom("must be an RFC 3339 timestamp, such as 2026-01-02T03:04:05.678Z");
         ms.map(Self).ok_or_else(invalid_time)
     }
+}
+
+/// Parses RFC 3339, or the form in which Ruby writes a `Time` to JSON: `2026-01-02 04:04:05 +0100`,
+/// or `2026-01-02 03:04:05 UTC`.
+fn parse_datetime(text: &str) -> Option<OffsetDateTime> {
+    if let Ok(datetime) = OffsetDateTime::parse(text, &Rfc3339) {
+        return Some(datetime);
+    }
+
+    let ruby = format_description!(
+        "[year]-[month]-[day] [hour]:[minute]:[second] [offset_hour sign:mandatory][offset_minute]"
+    );
+    OffsetDateTime::parse(&text.replace(" UTC", " +0000"), ruby).ok()
 }
 
 /// Binary data, serialized as standard, padded base64.
@@ -157,6 +173,18 @@ mod tests {
         assert_eq!(before_epoch, Time(0));
         for invalid in ["\"\"", "\"2026-01-02\"", "\"2026-13-02T03:04:05Z\"", "null", "5"] {
             assert!(serde_json::from_str::<Time>(invalid).is_err(), "{invalid}");
+        }
+    }
+
+    #[test]
+    fn times_may_have_the_format_of_ruby() {
+        let parse = |text: &str| serde_json::from_value::<Time>(text.into()).ok();
+
+        for zoned in ["03:04:05 UTC", "03:04:05 +0000", "04:04:05 +0100", "02:34:05 -0030"] {
+            assert_eq!(parse(&format!("2026-01-02 {zoned}")), Some(Time(1_767_323_045_000)));
+        }
+        for ambiguous in ["03:04:05", "03:04:05 CET", "03:04:05 0100"] {
+            assert_eq!(parse(&format!("2026-01-02 {ambiguous}")), None);
         }
     }
 
