@@ -15,9 +15,6 @@ use tertulia_types::objects::Strict;
 pub const PRINTABLE_PATTERN: &str = "^[ -~]*$";
 /// Matches non-empty segments separated by dots.
 pub const ROUTING_KEY_PATTERN: &str = "^[^.]+(\\.[^.]+)*$";
-/// Matches canonical standard base64: padded, with all trailing bits zero.
-pub const BASE64_PATTERN: &str =
-    "^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/][AQgw]==|[A-Za-z0-9+/]{2}[AEIMQUYcgkosw048]=)?$";
 /// Matches a node id.
 pub const NODE_PATTERN: &str = "^[0-9a-f]{16}$";
 /// The maximum number of violations to report for one request, which keeps the error response
@@ -306,7 +303,8 @@ impl Constraint {
                 ("pattern", format!("^({})?$", NAME_PATTERN.trim_matches(['^', '$'])).into()),
             ],
             Self::NodeId => vec![("pattern", NODE_PATTERN.into())],
-            Self::Base64 => vec![("pattern", BASE64_PATTERN.into())],
+            // There is no `pattern` because PHP's regex engine gives up on it after 30 kB.
+            Self::Base64 => Vec::new(),
             Self::Items(min, max) => vec![("minItems", min.into()), ("maxItems", max.into())],
             Self::Distinct(min, max) => vec![
                 ("minItems", min.into()),

@@ -18,7 +18,11 @@ use tertulia_types::messages::OutgoingMessage;
 use tertulia_types::scalars::{Base64, Time};
 
 /// The content type of a body that is binary even if it happens to be valid UTF-8.
-pub const OCTET_STREAM: &str = "application/octet-stream";
+const OCTET_STREAM: &str = "application/octet-stream";
+
+const BODY_DESCRIPTION: &str = "The message body. The broker accepts any data with any content \
+    type, but a generated client can send only a JSON object here. For text or binary data, it \
+    sends a batch with `body` or `body_base64`.";
 
 /// The query parameters that set a field of the message.
 pub const MESSAGE_PARAMETERS: &[&str] = &[
@@ -43,12 +47,18 @@ impl<'a> ApiExtractor<'a> for RawMessage {
     type ParamType = ();
     type ParamRawType = ();
 
+    /// Declares a JSON object, the only body that every code generator sends correctly. Given a file,
+    /// Java and Ruby send its name, and given text, Rust adds quotes.
     fn request_meta() -> Option<MetaRequest> {
-        let schema =
-            MetaSchemaRef::Inline(Box::new(MetaSchema::new_with_format("string", "binary")));
-        let content = vec![MetaMediaType { content_type: OCTET_STREAM, schema }];
-        let description = Some("The message body, with any content type.");
-        Some(MetaRequest { description, content, required: true })
+        let any_value = MetaSchemaRef::Inline(Box::new(MetaSchema::ANY));
+        let object = MetaSchema {
+            additional_properties: Some(Box::new(any_value)),
+            ..MetaSchema::new("object")
+        };
+        let schema = MetaSchemaRef::Inline(Box::new(object));
+
+        let content = vec![MetaMediaType { content_type: "application/json", schema }];
+        Some(MetaRequest { description: Some(BODY_DESCRIPTION), content, required: true })
     }
 
     async fn from_request(

@@ -1,5 +1,6 @@
 """Reads an OpenAPI document, and validates values against its schemas."""
 
+import copy
 import re
 
 
@@ -11,6 +12,9 @@ class Operation:
         self.secured = bool(definition.get("security"))
         self.parameters = [resolve(document, p) for p in definition.get("parameters", [])]
         content = definition.get("requestBody", {}).get("content", {}).get("application/json")
+        # A raw send declares a JSON object for generated clients, but accepts any body.
+        if path.endswith("/raw-messages"):
+            content = None
         self.schema = resolve(document, content["schema"]) if content else None
         examples = [it["value"] for it in (content or {}).get("examples", {}).values()]
         self.example = examples[0] if examples else (content or {}).get("example")
@@ -38,6 +42,36 @@ def resolve(document, value):
             target = target[part]
         value = target
     return value
+
+
+def without_wrappers(document):
+    """Returns a copy in which the optional fields of requests are declared directly, as a person would write them.
+
+    The published document wraps them for the sake of code generators, in ways that accept the same JSON. It also spells
+    out that responses may have unknown fields, which is the default.
+    """
+    document = copy.deepcopy(document)
+    schemas = document["components"]["schemas"]
+
+    for schema in list(schemas.values()):
+        if schema.get("additionalProperties") is True:
+            del schema["additionalProperties"]
+        for name, field in schema.get("properties", {}).items():
+            schema["properties"][name] = unwrap(schemas, field)
+    return document
+
+
+def unwrap(schemas, field):
+    if "allOf" not in field:
+        return field
+    (part,) = field["allOf"]
+    if "$ref" not in part:
+        return part
+
+    name = part["$ref"].rpartition("/")[2]
+    if schemas[name]["type"] in ("array", "object") and "properties" not in schemas[name]:
+        return schemas.pop(name)
+    return {keyword: value for keyword, value in field.items() if keyword != "type"}
 
 
 def schema_errors(document, schema, value, path="$"):

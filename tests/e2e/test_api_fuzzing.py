@@ -47,7 +47,11 @@ EXPECTED_REJECTIONS = {
         r"messages\[\d+\]\.(order|sender|content|kept|deliveries|moved_id|\w+_at_ms)\b",
         r"definitions\.(users|reservations|pattern_grants|api_keys|queues|topics|subscriptions|schedules)\b",
     ],
-    "reservations share the schema of patterns, which includes exact names": [r"a reservation is a prefix followed by"],
+    "patterns and formats that would break a generated client": [
+        r"path\.(pattern|username|grantee): ",
+        r"body_base64: must be standard base64",
+        r"query\.deliver_at: must be an RFC 3339 timestamp",
+    ],
     "constraints on the keys of a map": [
         r"is not a valid (attribute )?key; use 1 to 256",
         r"query\.attribute(_type)?: repeats a key",

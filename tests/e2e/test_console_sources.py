@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from contract import without_wrappers
 from harness import ROOT
 
 CONSOLE_DIR = ROOT / "src/api/console"
@@ -27,7 +28,7 @@ def test_every_text_is_translated_and_used():
     api = (ROOT / "openapi/tertulia.json").read_text()
     values = set(re.findall(r'"([\w-]+)"', source)) | set(re.findall(r'[`"]([\w-]+)(?=[`"])', api))
     # The values of an enum setting are labeled `SETTING.VALUE`.
-    schemas = json.loads(api)["components"]["schemas"]
+    schemas = without_wrappers(json.loads(api))["components"]["schemas"]
     settings = schemas["QueueConfig"]["properties"] | schemas["SubscriptionConfig"]["properties"]
     choices = {f"{name}.{value}" for name, setting in settings.items()
                for part in setting.get("allOf", []) for value in schemas[part["$ref"].rpartition("/")[2]].get("enum", [])}

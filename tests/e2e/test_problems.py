@@ -18,7 +18,7 @@ import time
 
 import pytest
 
-from contract import operations, resolve, schema_errors
+from contract import operations, resolve, schema_errors, without_wrappers
 from harness import Response, basic_auth, wait_until
 from harness.endpoint import Endpoint
 
@@ -63,7 +63,7 @@ class CheckingClient:
     def connect_and_load_document(self, node):
         """Connects to a node and loads its document."""
         self.connect(node)
-        self.document = self.http.expect(200, "GET", "/openapi.json")
+        self.document = without_wrappers(self.http.expect(200, "GET", "/openapi.json"))
         self.operations = operations(self.document)
 
     def operation(self, name):
@@ -323,7 +323,7 @@ def check_parameters(client, auth):
                                path_of(operation, {name: "%FF"}), value, auth)
             elif parameter["in"] == "query":
                 schema = resolve(client.document, schema.get("allOf", [schema])[0])
-                out_of_bounds = [v for v in out_of_bounds_values(schema) if schema["type"] != "boolean" or v != "true"]
+                out_of_bounds = ["yes", 2] if schema["type"] == "boolean" else out_of_bounds_values(schema)
                 # As in a JSON body, these fields of a message may contain any character. See `test_raw_messages.py`.
                 is_free_text = operation.path.endswith("/raw-messages") and name in ("routing_key", "group_id", "dedup_id")
                 for invalid in [str(v) for v in out_of_bounds] + ([] if is_free_text else ["%00"]) + ["%FF"]:

@@ -5,6 +5,8 @@
 use super::examples;
 use super::links;
 use super::raw_messages;
+use super::requests;
+use super::responses;
 use crate::resources::RESOURCES;
 use poem_openapi::OpenApiService;
 use poem_openapi::registry::Registry;
@@ -12,12 +14,11 @@ use poem_openapi::types::Type;
 use serde::Serialize;
 use serde_json::json;
 use serde_yaml_ng::{Mapping, Value};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use tertulia_dto as dto;
 use tertulia_dto::problem;
 use tertulia_protocol::settings::Kind;
 use tertulia_request::operations::{AccessRule, OPERATIONS, Operation, TAGS};
-use tertulia_request::raw_message::OCTET_STREAM;
 use tertulia_types::codes::{self, Code};
 use tertulia_types::problem::Problem;
 
@@ -27,14 +28,18 @@ const TITLE: &str = "Tertulia";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 const INTRODUCTION: &str = "A leaderless replicated message broker. You can send any request \
-    to any node.\n\nTo try the API from this page, call `register_user`. Then select **Authorize** \
-    and use either *basic* (username and password) or *bearer* (a token from `create_session`, or \
-    an API key secret), but not both. Next, call `put_queue`, `send_messages` and \
-    `receive_messages`, and pass the receipt to `ack_message`.\n\nAll errors are RFC 9457 \
-    `application/problem+json` documents. Use the `code` field to handle them. New values may be \
-    added to `code`, `status` and `state`, so clients must tolerate unknown values. Responses omit \
-    optional fields that have no value. In requests, null is the same as omitting the field, \
-    except in a PATCH.\n\nThe WebSocket API at `/v1/connect` has \
+    to any node.\n\nAuthenticate with a Bearer token: a session from `create_session`, an API key \
+    secret or an OIDC token. HTTP Basic works too, but is not declared here, because some generated \
+    clients would send it instead of their token.\n\n\
+    All errors are RFC 9457 `application/problem+json` documents. Use the `code` field to handle \
+    them. Later releases may add fields to responses, and values to fields such as `code`, `status` \
+    and `state`, so clients must tolerate unknown ones. Responses omit optional fields that have no \
+    value. In requests, null is the same as omitting the field, except in a PATCH, which rejects \
+    it.\n\nGenerate a client with openapi-generator for Python, TypeScript, Go, Rust, Java \
+    (`library=native`), Ruby or PHP, or with NSwag for C#. Their default options work. In NSwag, \
+    `/OperationGenerationMode:SingleClientFromOperationId` gives one class instead of one per verb. \
+    To pass `attribute` to a raw send, Ruby needs `config.params_encoding = :multi`, and orval with \
+    axios needs `paramsSerializer: {indexes: null}`.\n\nThe WebSocket API at `/v1/connect` has \
     [its own reference](/docs/websocket).";
 
 /// Builds the complete OpenAPI document.
@@ -42,6 +47,7 @@ pub fn document() -> Value {
     let text = OpenApiService::new(RESOURCES, TITLE, VERSION).spec();
     let mut generated: Value =
         serde_json::from_str(&text).expect("poem-openapi generates valid JSON");
+
     let mut document = Mapping::new();
     document.insert("openapi".into(), "3.0.3".into());
     document.insert("info".into(), info(TITLE, INTRODUCTION));
@@ -49,56 +55,13 @@ pub fn document() -> Value {
     document.insert("tags".into(), tags());
     document.insert("paths".into(), paths(&mut generated["paths"]));
     document.insert("components".into(), components(generated["components"]["schemas"].take()));
+
     let mut document = Value::Mapping(document);
     raw_messages::add_parameters(&mut document);
     clean_up(&mut document);
-    deny_unknown_request_fields(&mut document);
+    responses::adapt(&mut document);
+    requests::adapt(&mut document);
     document
-}
-
-/// Sets `additionalProperties: false` on schemas used only in requests, so that generated clients
-/// catch misspelled fields at compile time. Response schemas stay open because they may gain
-/// fields.
-fn deny_unknown_request_fields(document: &mut Value) {
-    let mut request_schemas = BTreeSet::new();
-    let mut response_schemas = BTreeSet::new();
-    for (_, path) in document["paths"].as_mapping().into_iter().flatten() {
-        for (_, operation) in path.as_mapping().into_iter().flatten() {
-            collect_references(document, &operation["requestBody"], &mut request_schemas);
-            collect_references(document, &operation["responses"], &mut response_schemas);
-        }
-    }
-    for name in request_schemas.difference(&response_schemas) {
-        let schema = &mut document["components"]["schemas"][name.as_str()];
-        if schema["type"] == "object" {
-            schema["additionalProperties"] = false.into();
-        }
-    }
-}
-
-/// Adds the names of all schemas that `value` references, directly or indirectly, to `names`.
-fn collect_references(document: &Value, value: &Value, names: &mut BTreeSet<String>) {
-    match value {
-        Value::Sequence(items) => {
-            items.iter().for_each(|item| collect_references(document, item, names))
-        }
-        Value::Mapping(fields) => {
-            for (key, value) in fields {
-                let target = value.as_str().filter(|_| key == "$ref");
-                match target.and_then(|target| target.strip_prefix("#/components/schemas/")) {
-                    Some(name) if names.insert(name.to_owned()) => {
-                        collect_references(
-                            document,
-                            &document["components"]["schemas"][name],
-                            names,
-                        );
-                    }
-                    _ => collect_references(document, value, names),
-                }
-            }
-        }
-        _ => {}
-    }
 }
 
 /// Moves a value out, leaving the default in its place.
@@ -171,14 +134,14 @@ fn operation(op: &Operation, mut generated: Value) -> Value {
     operation.insert("security".into(), security(op.access));
     if let Some(Value::Sequence(parameters)) = generated.get_mut("parameters").map(Take::take) {
         let parameters = parameters.into_iter().map(|parameter| with_example(op, parameter));
+        let parameters = parameters.map(|parameter| without_harmful_keywords(op, parameter));
         operation.insert("parameters".into(), Value::Sequence(parameters.collect()));
     }
     if let Some(mut body) = generated.get_mut("requestBody").map(Take::take) {
         let example = examples::request(op.id);
         let example =
             example.unwrap_or_else(|| panic!("operation `{}` has no request example", op.id));
-        let media_type = if op.takes_raw_message() { OCTET_STREAM } else { "application/json" };
-        let media = &mut body["content"][media_type];
+        let media = &mut body["content"]["application/json"];
         match examples::request_variants(op.id) {
             [] => media["example"] = parse_json(example),
             extra => {
@@ -203,16 +166,13 @@ fn operation(op: &Operation, mut generated: Value) -> Value {
     Value::Mapping(operation)
 }
 
+/// Lists only `bearer`. Given `basic` too, the Ruby client overwrites its token with an empty password.
 fn security(access: AccessRule) -> Value {
-    let schemes = || [json!({ "basic": [] }), json!({ "bearer": [] })];
-    match access {
-        AccessRule::Public => to_value(&json!([])),
-        AccessRule::OpenRegistration => {
-            let [basic, bearer] = schemes();
-            to_value(&json!([{}, basic, bearer]))
-        }
-        _ => to_value(&schemes()),
-    }
+    to_value(&match access {
+        AccessRule::Public => json!([]),
+        AccessRule::OpenRegistration => json!([{}, { "bearer": [] }]),
+        _ => json!([{ "bearer": [] }]),
+    })
 }
 
 /// Adds an example to a path parameter. Other parameters get none, because Swagger UI would send
@@ -224,6 +184,19 @@ fn with_example(op: &Operation, mut parameter: Value) -> Value {
         let example = example.unwrap_or_else(|| panic!("path parameter `{name}` has no example"));
         parameter["example"] = example.into();
     }
+    parameter
+}
+
+/// Removes the keywords of a parameter that are redundant, or that break a generated client.
+fn without_harmful_keywords(op: &Operation, mut parameter: Value) -> Value {
+    // The Ruby client assigns each regex to a variable called `pattern`, which overwrites an argument of
+    // that name.
+    if op.path.contains("{pattern}")
+        && let Some(schema) = parameter["schema"].as_mapping_mut()
+    {
+        schema.shift_remove("pattern");
+    }
+
     if let Some(fields) = parameter.as_mapping_mut() {
         fields.shift_remove("explode");
     }
@@ -413,10 +386,6 @@ fn add_constraints(schemas: &mut Value) {
 
 fn security_schemes() -> Value {
     to_value(&json!({
-        "basic": {
-            "type": "http", "scheme": "basic",
-            "description": "Username and password on every request. No session is needed.",
-        },
         "bearer": {
             "type": "http", "scheme": "bearer",
             "description": "A session token (`tts_…`), an API key secret (`ttk_…`) or an OIDC token.",

@@ -100,6 +100,8 @@ fn check_with<T: Validate + Type>(example: impl Fn(&str) -> Value) {
         decode::<T>(example.to_string().as_bytes()).map(drop).unwrap();
         let name = T::name();
         let property = &document["components"]["schemas"][name.as_ref()]["properties"][bound.field];
+        let alias = property.pointer("/allOf/0/$ref").and_then(Value::as_str);
+        let property = alias.map_or(property, |path| document.pointer(&path[1..]).unwrap());
         for (keyword, value) in bound.constraint.keywords() {
             assert_eq!(property[keyword], value, "{name}.{} {keyword}", bound.field);
         }

@@ -67,7 +67,7 @@ pub fn request(operation: &str) -> Option<&'static str> {
         "publish_messages" => {
             r#"{"messages": [{"body": "goal", "routing_key": "sports.football"}]}"#
         }
-        "send_raw_message" | "publish_raw_message" => r#""hello""#,
+        "send_raw_message" | "publish_raw_message" => r#"{"drink": "tea"}"#,
         "receive_messages" | "receive_subscription_messages" => {
             r#"{"max_messages": 1, "wait_seconds": 5, "lease_seconds": 600}"#
         }

@@ -1,7 +1,7 @@
 //! Looks up in the OpenAPI document which headers and body fields an operation accepts, so that an
 //! error can say where a misplaced name belongs.
 
-use super::DOCUMENT;
+use super::{DOCUMENT, references};
 use serde_yaml_ng::Value;
 use tertulia_request::operations::Operation;
 
@@ -33,13 +33,13 @@ fn definition(operation: &Operation) -> &'static Value {
 
 /// Returns the properties of an object's schema, or of the items of an array.
 fn properties(schema: &'static Value) -> impl Iterator<Item = (&'static str, &'static Value)> {
-    let schema = schema.get("items").unwrap_or(schema);
-    let schema = schema["allOf"].get(0).unwrap_or(schema);
-    let schema = match schema["$ref"].as_str().and_then(|path| path.rsplit('/').next()) {
-        Some(name) => &DOCUMENT["components"]["schemas"][name],
-        None => schema,
-    };
+    let schema = resolve(schema);
+    let schema = schema.get("items").map_or(schema, resolve);
 
     let properties = schema["properties"].as_mapping().into_iter().flatten();
     properties.filter_map(|(name, schema)| Some((name.as_str()?, schema)))
+}
+
+fn resolve(schema: &'static Value) -> &'static Value {
+    references::target(schema).map_or(schema, |name| &DOCUMENT["components"]["schemas"][name])
 }

@@ -6,6 +6,9 @@ mod examples;
 mod inputs;
 mod links;
 mod raw_messages;
+mod references;
+mod requests;
+mod responses;
 
 pub use inputs::{body_fields, header_parameters};
 
@@ -93,6 +96,8 @@ fn collect_query_parameters() -> BTreeMap<&'static str, BTreeSet<String>> {
 
 #[cfg(test)]
 mod bounds_tests;
+#[cfg(test)]
+mod generator_tests;
 #[cfg(test)]
 #[path = "spec_tests.rs"]
 mod tests;

@@ -2,6 +2,7 @@
 //! a batch and from the fields of `OutgoingMessage`, so they have the same descriptions and bounds.
 
 use super::assemble::{map, to_value};
+use super::references::reference;
 use serde_json::json;
 use serde_yaml_ng::Value;
 use tertulia_request::operations::OPERATIONS;
@@ -10,16 +11,14 @@ use tertulia_request::raw_message::MESSAGE_PARAMETERS;
 const ATTRIBUTE: &str = "An attribute, as `KEY=VALUE`. Repeat the parameter for each attribute.";
 const ATTRIBUTE_TYPE: &str = "The type of an attribute, as `KEY=TYPE`. The type is `String`, \
     `Number` or `Binary`, as in the `attribute_types` of a batch. Default: `String`.";
+const TIMESTAMP: &str = "An RFC 3339 timestamp, such as `2030-01-02T03:04:05Z`.";
 const PAIR_PATTERN: &str = "^[^=]+=";
 
 /// Gives each operation the parameters of its batch operation, followed by those of the message.
 pub(super) fn add_parameters(document: &mut Value) {
     let schemas = &mut document["components"]["schemas"];
-    schemas["Timestamp"] = map([
-        ("type", "string".into()),
-        ("format", "date-time".into()),
-        ("description", "An RFC 3339 timestamp.".into()),
-    ]);
+    schemas["Timestamp"] = map([("type", "string".into()), ("description", TIMESTAMP.into())]);
+
     let fields = schemas["OutgoingMessage"]["properties"].clone();
     for op in OPERATIONS.iter().filter(|op| op.takes_raw_message()) {
         let batch_path = op.path.replace("/raw-messages", "/messages");
@@ -37,17 +36,20 @@ fn parameter(name: &str, fields: &Value) -> Value {
         _ => fields[name].clone(),
     };
     let description = schema.as_mapping_mut().and_then(|it| it.shift_remove("description"));
+    let description = description.as_ref().and_then(Value::as_str);
+    let mut description = description.expect("every field has a description").to_owned();
+
+    // Generated clients do not agree on how to write a time into a query, so they take a string.
     if schema["format"] == "date-time" {
-        // Given the format directly, openapi-generator's Rust client takes a time, and does not write
-        // it as RFC 3339. With this equivalent schema, it takes a string.
-        let timestamp = json!({ "$ref": "#/components/schemas/Timestamp" });
-        schema = to_value(&json!({ "type": "string", "allOf": [timestamp] }));
+        schema = reference("Timestamp");
+        description = format!("{description} {TIMESTAMP}");
     }
+
     map([
         ("name", name.into()),
         ("schema", schema),
         ("in", "query".into()),
-        ("description", description.expect("every field of a message has a description")),
+        ("description", description.into()),
         ("required", false.into()),
     ])
 }

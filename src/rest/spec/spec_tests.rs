@@ -57,8 +57,7 @@ fn document_uses_only_widely_supported_features() {
     assert_eq!(document["servers"], serde_json::json!([{ "url": "/" }]));
     let is_referenced = |schema: &str| json().contains(&format!("#/components/schemas/{schema}\""));
     visit(&document["paths"], "", &mut |path, fields| {
-        let is_inline = fields.get("type").is_some_and(|kind| kind == "object");
-        assert!(!is_inline || path.contains("/example"), "inline object at {path}");
+        assert!(!fields.contains_key("properties"), "inline object at {path}");
     });
     for (name, schema) in document["components"]["schemas"].as_object().unwrap() {
         assert!(is_referenced(name), "{name} is never referenced");
@@ -68,23 +67,19 @@ fn document_uses_only_widely_supported_features() {
         }
     }
     visit(&document, "", &mut |path, fields| {
-        for keyword in ["oneOf", "anyOf", "nullable", "default", "discriminator"] {
+        for keyword in ["oneOf", "anyOf", "default", "discriminator"] {
             assert!(
                 !fields.contains_key(keyword) || path.ends_with("examples"),
                 "{keyword} at {path}"
             );
         }
         let format = fields.get("format").and_then(Value::as_str).unwrap_or("int32");
-        let is_raw_body = format == "binary"
-            && path.ends_with(
-                "/raw-messages/post/requestBody/content/application/octet-stream/schema",
-            );
         assert!(
-            is_raw_body || ["int32", "int64", "double", "date-time", "password"].contains(&format),
+            ["int32", "int64", "double", "date-time", "password"].contains(&format),
             "{format} at {path}"
         );
         if let Some(parts) = fields.get("allOf").and_then(Value::as_array) {
-            assert!(parts.len() == 1 && parts[0]["$ref"].is_string(), "{path}");
+            assert_eq!(parts.len(), 1, "{path}");
         }
         if let Some(reference) = fields.get("$ref").and_then(Value::as_str) {
             let pointer = reference.strip_prefix('#').unwrap();
@@ -128,7 +123,8 @@ fn assert_matches_schema(document: &Value, schema: &Value, value: &Value, path: 
         let target = document.pointer(reference.strip_prefix('#').unwrap()).unwrap();
         return assert_matches_schema(document, target, value, path);
     }
-    match schema["type"].as_str().unwrap() {
+    let Some(kind) = schema["type"].as_str() else { return };
+    match kind {
         "object" => {
             let fields = value.as_object().unwrap();
             for required in schema["required"].as_array().into_iter().flatten() {

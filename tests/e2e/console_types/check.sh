@@ -14,7 +14,9 @@ echo 'export * from "preact";' >$work/vendor/preact.d.ts
 echo 'export * from "preact/hooks";' >$work/vendor/hooks.d.ts
 echo 'export default function htm(this: unknown, markup: TemplateStringsArray, ...values: unknown[]): any;' \
   >$work/vendor/htm.d.ts
-$tools/node_modules/.bin/openapi-typescript openapi/tertulia.json --output $work/openapi.d.ts \
+
+PYTHONPATH=tests/e2e python3 -B tests/e2e/console_types/document.py <openapi/tertulia.json >$work/openapi.json
+$tools/node_modules/.bin/openapi-typescript $work/openapi.json --output $work/openapi.d.ts \
   --root-types --root-types-no-schema-prefix --default-non-nullable=false >/dev/null
 $tools/node_modules/.bin/tsc --project $work | sed "s|^$work/|src/api/console/|"
 echo "console types: $(ls src/api/console/*.js | wc -l) modules match the API," \

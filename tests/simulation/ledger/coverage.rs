@@ -143,12 +143,14 @@ impl Api {
         if let Some(Value::Array(values)) = value {
             return values.iter().for_each(|it| self.walk(point, schema, Some(it), points));
         }
+
+        let name = schema["$ref"].as_str().and_then(|it| it.rsplit('/').next());
+        let schema = name.map_or(schema, |name| &self.schemas[name]);
         let parts = ["allOf", "anyOf", "oneOf"].into_iter().flat_map(|it| items(&schema[it]));
         for part in parts.chain(schema.get("items")) {
             self.walk(point, part, value, points);
         }
-        let name = schema["$ref"].as_str().and_then(|it| it.rsplit('/').next());
-        let schema = name.map_or(schema, |name| &self.schemas[name]);
+
         let choices =
             items(&schema["enum"]).iter().filter(|it| value.is_none_or(|value| value == *it));
         points.extend(choices.map(|it| format!("{point}={}", text(it))));
