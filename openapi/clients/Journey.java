@@ -26,13 +26,12 @@ import dev.tertulia.client.model.SubscriptionFilter;
 import java.net.URI;
 import java.net.http.HttpClient;
 import java.net.http.HttpRequest;
-import java.net.http.HttpRequest.BodyPublishers;
 import java.net.http.HttpResponse.BodyHandlers;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.security.KeyStore;
 import java.security.cert.CertificateFactory;
-import java.time.OffsetDateTime;
+import java.util.Map;
 import javax.net.ssl.SSLContext;
 import javax.net.ssl.TrustManagerFactory;
 
@@ -126,18 +125,14 @@ public class Journey {
     check(message.getBody().equals("goal"), message);
     new SubscriptionsApi(one).ackSubscriptionMessage("news", "sports", message.getReceipt());
 
-    // Send a file. The generated method would send its path, so an interceptor sets the body.
-    var file = Files.write(dir.resolve("logo.png"), new byte[] {(byte) 0x89, 'P', 'N', 'G'});
-    var body = BodyPublishers.ofFile(file);
-    var uploader = clientFor(args[1], token);
-    uploader.setRequestInterceptor(uploader.getRequestInterceptor().andThen(it -> it.POST(body)));
-    var due = OffsetDateTime.parse("2020-01-01T00:00:00+02:00");
-    new MessagesApi(uploader)
+    // Send a JSON object as the whole body.
+    var due = "2020-01-01T00:00:00+02:00";
+    new MessagesApi(one)
         .sendRawMessage(
-            "orders", file.toFile(), null, null, null, null, null, null, null, null, null, due,
-            null, null, null);
+            "orders", Map.of("drink", "tea"), null, null, null, null, null, null, null, null, null,
+            due, null, null, null);
     message = new MessagesApi(three).receiveMessages("orders", null, options).getMessages().get(0);
-    check(message.getBodyBase64().equals("iVBORw=="), message);
+    check(message.getBody().equals("{\"drink\":\"tea\"}"), message);
     new MessagesApi(three).ackMessage("orders", message.getReceipt());
 
     // Receive a pushed message from an event stream.

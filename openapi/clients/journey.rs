@@ -113,11 +113,11 @@ async fn main() -> Result<(), Box<dyn Error>> {
     send_messages(&one, "orders", send, None, None).await?;
     assert_eq!(first_message(&three, "orders").await?.body.as_deref(), Some("two coffees"));
 
-    // Send a file as a raw body.
-    let file = dir.join("ca.pem");
+    // Send a JSON object as the whole body.
+    let tea = [("drink".to_owned(), "tea".into())].into();
     let due = Some("2020-01-01T00:00:00+02:00");
     send_raw_message(
-        &one, "orders", file, None, None, None, None, None, None, None, None, None, due, None,
+        &one, "orders", tea, None, None, None, None, None, None, None, None, None, due, None,
         None, None,
     )
     .await?;

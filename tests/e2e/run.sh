@@ -28,7 +28,9 @@ install_programs() {
   local entry missing=() sudo=()
   local programs=(cc:build-essential chromium curl haproxy ip:iproute2 jq npm openssl pkill:procps)
   if [ "$markers" != gate ]; then
-    programs+=(buildah javac:default-jdk-headless php:php-cli promtool:prometheus)
+    programs+=(buildah javac:default-jdk-headless php:php-cli promtool:prometheus ruby)
+    [ -d /usr/share/php/GuzzleHttp ] || missing+=(php-guzzlehttp-guzzle php-mbstring)
+    ruby -e 'require "typhoeus"' 2>/dev/null || missing+=(ruby-typhoeus)
     [ -d /usr/share/php/Symfony/Component/Messenger/Bridge/AmazonSqs ] || missing+=(php-symfony-amazon-sqs-messenger)
   fi
   for entry in "${programs[@]}"; do
