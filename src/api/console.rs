@@ -20,6 +20,7 @@ macro_rules! files {
 /// The name and source of each module, listed after the modules it imports. They are bundled as
 /// `all.js`, because fetching them one by one would take the browser longer than running them.
 const MODULES: &[(&str, &str)] = files! {
+    "storage.js" "session.js"
     "lib.js" "texts-admin.js" "texts-common.js" "texts-messages.js" "texts-settings.js"
     "texts-webhook.js" "texts-outcomes.js" "texts-issues.js" "texts-search.js" "texts-owners.js"
     "texts-workers.js" "texts-lockouts.js" "texts-connect.js" "state.js" "api.js" "text.js"
@@ -39,7 +40,7 @@ const VERBATIM_FILES: &[(&str, &str)] = files! {
 
 /// Concatenates files and removes their imports of each other. As a result, all modules share one
 /// top-level scope.
-fn bundle(files: &[(&str, &str)]) -> String {
+pub(super) fn bundle(files: &[(&str, &str)]) -> String {
     let lines = files.iter().flat_map(|(_, text)| text.split_inclusive('\n'));
     lines.filter(|line| !line.starts_with("import ") || line.contains("./vendor/")).collect()
 }

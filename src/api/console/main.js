@@ -7,10 +7,12 @@ import { h, html, render, useLayoutEffect, useRef, useState } from "./lib.js";
 import { MessagePage } from "./message-page.js";
 import { OverviewPage } from "./overview.js";
 import { QueuePage } from "./queue.js";
+import { shareSession, signOutAllTabs } from "./session.js";
 import { SignInPage } from "./sign-in.js";
-import { addListener, browserStorage, currentRoute, hasSession, notify, setSession, state } from "./state.js";
+import { addListener, currentRoute, notify, setSession, state } from "./state.js";
 import { updateState, useLoad } from "./state.js";
 import { DeadLettersPage, ResourceListPage } from "./stats.js";
+import { browserStorage } from "./storage.js";
 import { t } from "./text.js";
 import { TopicPage } from "./topic.js";
 import { AccessPage, UserPage } from "./users.js";
@@ -71,13 +73,6 @@ function pageFooter() {
   </footer>`;
 }
 
-/** Clears the local token even if the request to revoke the session fails. Only a session is revoked. */
-async function signOut() {
-  const error = hasSession() && await call("delete", "/v1/sessions/current", {}).catch((error) => error);
-  setSession(undefined);
-  if (error) notify(t("signOut.failed"));
-}
-
 /** @param {string} currentSection */
 function sidebar(currentSection) {
   const tone = /** @type {const} */ ({ connecting: "plain", live: "good", lost: "bad" })[state.connection];
@@ -90,7 +85,8 @@ function sidebar(currentSection) {
       <a href="#/${name}"
         aria-current=${name === currentSection && "page"}>${icon(name)}${t(`nav.${name}`)}</a>`)}</nav>
     <div class="account">
-      ${state.me && html`<a href="#/access/account">${state.me.username}</a>`}${button(t("signOut"), signOut, "small")}
+      ${state.me && html`<a href="#/access/account">${state.me.username}</a>`}
+      ${button(t("signOut"), signOutAllTabs, "small")}
     </div>
   </header>`;
 }
@@ -186,4 +182,5 @@ function App() {
 }
 
 addEventListener("hashchange", () => updateState({ dialogs: [] }));
+await shareSession({ onChange: setSession, onRevokeFailure: () => notify(t("signOut.failed")) });
 render(h(App, {}), /** @type {HTMLElement} */ (document.getElementById("console")));

@@ -1,40 +1,14 @@
 // Global state, and the hook that keeps a page's data up to date.
 import { useLayoutEffect, useState } from "./lib.js";
+import { currentToken, isSessionToken, storeToken } from "./session.js";
+import { browserStorage } from "./storage.js";
 /** @import { View } from "./lib.js" */
 /** @import { ClusterView, StatsSample, UserView } from "tertulia-api" */
-
-/** Web storage that ignores errors. If the browser blocks storage, values are lost on reload. */
-export const browserStorage = {
-  /**
-   * @param {"sessionStorage" | "localStorage"} store
-   * @param {string} key
-   */
-  get(store, key) {
-    try {
-      return window[store].getItem(`tertulia.${key}`) ?? undefined;
-    } catch {
-      return undefined;
-    }
-  },
-  /**
-   * @param {"sessionStorage" | "localStorage"} store
-   * @param {string} key
-   * @param {string | undefined} value
-   */
-  set(store, key, value) {
-    try {
-      if (value === undefined) window[store].removeItem(`tertulia.${key}`);
-      else window[store].setItem(`tertulia.${key}`, value);
-    } catch {
-      // The value is still available in `state`.
-    }
-  },
-};
 
 const language = browserStorage.get("localStorage", "language") ?? navigator.language;
 
 export const state = {
-  token: browserStorage.get("sessionStorage", "token"),
+  token: currentToken(),
   /** The kind of the last credential if it expired or was revoked, as opposed to the user signing out. */
   expired: /** @type {"session" | "token" | undefined} */ (undefined),
   me: /** @type {UserView | undefined} */ (undefined),
@@ -72,14 +46,14 @@ export function updateState(patch) {
 }
 
 /** Whether the tab holds a session token, as opposed to an OIDC token or an API key that the user pasted. */
-export const hasSession = () => Boolean(state.token?.startsWith("tts_"));
+export const hasSession = () => isSessionToken(state.token);
 
 /**
  * @param {string | undefined} token
  * @param {typeof state.expired} [expired]
  */
 export function setSession(token, expired) {
-  browserStorage.set("sessionStorage", "token", token);
+  storeToken(token);
   const cleared = { me: undefined, cluster: undefined, totals: undefined, notice: undefined };
   updateState({ ...cleared, token, expired, dialogs: [], connection: "connecting" });
 }
