@@ -4,6 +4,7 @@
 
 mod display;
 
+use super::console;
 use super::file::StaticFile;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -16,34 +17,20 @@ use std::sync::LazyLock;
 use tertulia_base::build_info::IS_UNOPTIMIZED;
 use tertulia_rest::{legacy, spec};
 
-/// Overrides for Swagger UI's stylesheet. They keep each operation id on the same line as its path,
-/// and stop inline code from overlapping.
-const SWAGGER_STYLE: &str = "\
-    .swagger-ui .opblock .opblock-summary-operation-id\
-    {white-space:nowrap;word-break:normal;flex:none;max-width:none}\
-    @media(max-width:760px){.swagger-ui .opblock .opblock-summary-operation-id{display:none}}\
-    .swagger-ui .renderedMarkdown code{padding:1px 4px}.swagger-ui .renderedMarkdown a code{text-decoration:underline}";
-
-/// A script that opens the introduction's links to operations in the same tab. A new tab would not
-/// have the credentials that the user has entered.
-const LINK_SCRIPT: &str = "\
-    document.addEventListener('click', event => {\n  \
-      const link = event.target.closest('.information-container a[href*=\"#/\"]');\n  \
-      if (!link) return;\n  \
-      event.preventDefault();\n  \
-      const [, tag, id] = link.hash.split('/');\n  \
-      page.layoutActions.show(['operations-tag', tag], true);\n  \
-      page.layoutActions.show(['operations', tag, id], true);\n  \
-      setTimeout(() => document.getElementById(`operations-${tag}-${id}`)?.scrollIntoView());\n\
-    });\n";
+/// The modules of the Swagger UI page, each listed after those that it imports. The first two are
+/// shared with the console.
+const MODULES: &[(&str, &str)] = &[
+    ("storage.js", include_str!("console/storage.js")),
+    ("session.js", include_str!("console/session.js")),
+    ("operations.js", include_str!("docs/operations.js")),
+    ("credentials.js", include_str!("docs/credentials.js")),
+    ("steps.js", include_str!("docs/steps.js")),
+    ("layout.js", include_str!("docs/layout.js")),
+    ("main.js", include_str!("docs/main.js")),
+];
 
 /// The stylesheet for plain text pages.
-const PLAIN_STYLE: &str = "\
-    :root{color-scheme:light dark}\
-    body{font:17px/1.5 system-ui,sans-serif;max-width:48em;margin:2em auto;padding:0 1em}\
-    li{margin:.5em 0}code,pre{font-size:.9em}pre{overflow-x:auto;padding:1em;background:#8882}\
-    table{border-collapse:collapse}td,th{padding:.3em 1em .3em 0;text-align:left;vertical-align:top;\
-    border-bottom:1px solid #8884}td{overflow-wrap:anywhere}";
+const PLAIN_STYLE: &str = include_str!("docs/plain.css");
 
 /// Builds a policy that allows only inline content and requests to this node. Scripts are allowed
 /// by hash.
@@ -129,33 +116,34 @@ fn between<'a>(text: &'a str, start: &str, end: &str) -> Option<&'a str> {
 }
 
 /// Builds the Swagger UI page from the script and stylesheet bundled with `poem-openapi`. Returns
-/// the HTML and the source of its two scripts. Credentials are not persisted, because the browser
-/// would store them in plaintext.
+/// the HTML and the source of its two scripts.
 ///
 /// # Panics
 /// Panics if the structure of the bundle has changed. A test would catch this.
 fn swagger_page(title: &str, spec_json: &str) -> (String, [String; 2]) {
     let bundle = OpenApiService::new((), "", "").swagger_ui_html();
-    let style = between(&bundle, "<style charset=\"UTF-8\">", "</style>");
-    let script = between(&bundle, "<script charset=\"UTF-8\">", "</script>\n</head>");
-    let (style, script) =
-        style.zip(script).expect("the Swagger UI bundle contains a stylesheet and a script");
-    // Escape closing tags, which would terminate the script element.
-    let spec = display::adapt_for_ui(spec_json).replace("</", "<\\/");
-    let init_script = format!(
-        "\nconst page = SwaggerUIBundle({{\n  dom_id: '#ui',\n  spec: {spec},\n  validatorUrl: null,\n  deepLinking: true,\n  \
-        displayOperationId: true,\n  tryItOutEnabled: true,\n  displayRequestDuration: true\n}});\n{LINK_SCRIPT}"
-    );
+    let swagger_style = between(&bundle, "<style charset=\"UTF-8\">", "</style>")
+        .expect("the Swagger UI bundle contains a stylesheet");
+    let swagger_script = between(&bundle, "<script charset=\"UTF-8\">", "</script>\n</head>")
+        .expect("the Swagger UI bundle contains a script");
+
     // Browsers normalize these characters before hashing a script.
-    let script = script.replace("\r\n", "\n").replace('\0', "\u{fffd}");
+    let scripts = [swagger_script, &console::bundle(MODULES)]
+        .map(|script| script.replace("\r\n", "\n").replace('\0', "\u{fffd}"));
+
+    // A tag in one of the document's strings could terminate the script element.
+    let document = display::adapt_for_ui(spec_json).replace('<', "\\u003c");
+
     let html = format!(
-        "<!DOCTYPE html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n\
-        <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
-        <title>{title}</title>\n<link rel=\"icon\" href=\"data:,\">\n\
-        <style>{style}{SWAGGER_STYLE}</style>\n</head>\n<body>\n<div id=\"ui\"></div>\n<script>{script}</script>\n\
-        <script>{init_script}</script>\n</body>\n</html>\n"
+        include_str!("docs/swagger.html"),
+        title = title,
+        swagger_style = swagger_style,
+        style = include_str!("docs/swagger.css"),
+        document = document,
+        swagger_script = scripts[0],
+        script = scripts[1],
     );
-    (html, [script, init_script])
+    (html, scripts)
 }
 
 #[cfg(test)]
@@ -167,8 +155,8 @@ mod tests {
         let (html, _) = swagger_page("Tertulia", "{\"x\": \"</script>\"}");
         assert!(html.starts_with("<!DOCTYPE html>"));
         assert!(!html.contains("persistAuthorization: true") && html.len() > 1_000_000);
-        assert!(html.contains("\"<\\/script>\""));
-        assert_eq!(html.matches("</script>").count(), 2);
+        assert!(html.contains("\"\\u003c/script>\""));
+        assert_eq!(html.matches("</script>").count(), 3);
         for external in ["src=\"http", "href=\"http", "@import", "url(http"] {
             let head = &html[..html.find("<script>").unwrap_or(0)];
             assert!(!head.contains(external), "{external}");

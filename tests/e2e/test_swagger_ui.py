@@ -1,209 +1,252 @@
-"""Clicks through Swagger UI as a new user would.
-
-Every request uses the values that the page prefills, except for the receipt, which the test pastes in. The page must
-work offline, so any request to another host fails the test.
-"""
+"""Clicks through Swagger UI as a new user would. The page must work offline, so a request to another host fails a test."""
 
 import json
 import re
-import time
-from urllib.parse import urlsplit
 
 import pytest
 from playwright.sync_api import expect
 
-from harness import basic_auth
+from harness import PASSWORD, basic_auth
+from swagger_page import SCREEN, BrowserProfile, SwaggerPage
 
-STEP_TIMEOUT_MS = 90_000
+# The operations of the first section, and the status that each returns on a new broker.
+STEPS = {
+    "register_user": 201,
+    "create_session": 201,
+    "put_queue": 201,
+    "send_messages": 201,
+    "receive_messages": 200,
+    "ack_message": 204,
+    "put_topic": 201,
+    "put_subscription": 201,
+    "publish_messages": 201,
+    "receive_subscription_messages": 200,
+}
 
-
-class SwaggerPage:
-    """The Swagger UI page and the actions that a user can perform on it."""
-
-    def __init__(self, browser, url):
-        self.url, self.host = url, urlsplit(url).netloc
-        self.errors = []
-        size = {"width": 1280, "height": 900}
-        self.context = context = browser.new_context(ignore_https_errors=True, viewport=size)
-        context.route(lambda _: True, self.block_other_hosts)
-        self.page = page = context.new_page()
-        page.set_default_timeout(STEP_TIMEOUT_MS)
-        expect.set_options(timeout=STEP_TIMEOUT_MS)
-        page.on("pageerror", lambda error: self.errors.append(f"uncaught exception: {error}"))
-        page.on("websocket", lambda socket: self.errors.append(f"the page opened a WebSocket to {socket.url}"))
-        # A Content Security Policy violation sends no request. It appears only as an error in the browser console.
-        page.on("console", lambda line: line.type == "error" and self.errors.append(line.text))
-        # A new user arrives through the link on the console's start page.
-        page.goto(f"https://{self.host}/")
-        page.get_by_role("link", name="Try the API").click()
-        page.wait_for_url(url, wait_until="commit")
-        self.wait_until_loaded()
-
-    def block_other_hosts(self, route):
-        url = urlsplit(route.request.url)
-        if (url.scheme, url.netloc) == ("https", self.host):
-            route.continue_()
-        else:
-            self.errors.append(f"the page sent a request to another host: {route.request.url}")
-            route.abort()
-
-    def wait_until_loaded(self):
-        expect(self.page.locator(".opblock").first).to_be_visible()
-        self.assert_no_errors()
-
-    def assert_no_errors(self):
-        assert not self.errors, "; ".join(self.errors)
-
-    def block(self, operation):
-        return self.page.locator(f".opblock[id$='-{operation}']")
-
-    def open(self, operation):
-        """Expands an operation and checks that its inputs are editable without another click."""
-        block = self.block(operation)
-        block.locator(".opblock-summary-control").click()
-        assert not block.get_by_role("button", name="Try it out").is_visible(), f"{operation} is not editable when expanded"
-        expect(block.locator("button.execute")).to_be_visible()
-        return block
-
-    def close(self, operation):
-        block = self.block(operation)
-        block.locator(".opblock-summary-control").click()
-        expect(block.locator(".opblock-body")).to_have_count(0)
-
-    def example(self, operation):
-        """Returns the request body that the page prefilled."""
-        return json.loads(self.block(operation).locator("textarea.body-param__text").input_value())
-
-    def run(self, operation, status, authorization=None, keep_open=False, **fields):
-        """Executes an operation with the prefilled values, overridden by `fields`, and returns the response body."""
-        block = self.open(operation)
-        for name, value in fields.items():
-            block.locator(f"tr[data-param-name='{name}'] input").fill(value)
-        with self.page.expect_request(lambda r: "/v1/" in r.url, timeout=STEP_TIMEOUT_MS) as sent:
-            block.locator("button.execute").click()
-        method, path = sent.value.method, urlsplit(sent.value.url).path
-        response = block.locator("table.live-responses-table tbody > tr.response")
-        expect(response.locator(".response-col_status")).not_to_be_empty()
-        actual_status = " ".join(response.locator(".response-col_status").inner_text().split())
-        text = response.locator(".response-col_description .highlight-code code").first
-        body = text.inner_text() if text.count() else ""
-        if len(path) > 60:
-            path = path[:40] + "…"
-        print(f"  {operation:<18} {method:<6} {path:<44} {actual_status}")
-        assert actual_status == str(status), f"{operation}: expected {status}, the page shows {actual_status}: {body}"
-        header = sent.value.all_headers().get("authorization")
-        assert header == authorization, f"{operation}: expected {authorization}, sent {header}"
-        self.assert_no_errors()
-        if not keep_open:
-            self.close(operation)
-        return json.loads(body) if body else None
-
-    def open_auth_dialog(self):
-        self.page.locator(".auth-wrapper > button.authorize").click()
-        expect(self.page.locator(".modal-ux")).to_be_visible()
-
-    def close_auth_dialog(self):
-        self.page.locator(".modal-ux .close-modal").click()
-        expect(self.page.locator(".modal-ux")).to_have_count(0)
-
-    def scheme(self, name):
-        heading = self.page.locator(f"h4 code:text-is('{name}')")
-        return self.page.locator(".modal-ux .auth-container").filter(has=heading)
-
-    def authorize(self, name, **fields):
-        scheme = self.scheme(name)
-        for field, value in fields.items():
-            scheme.locator(f"#auth-{name}-{field}").fill(value)
-        scheme.locator("button.authorize[type=submit]").click()
-        self.expect_authorized(name, True)
-        print(f"  Authorize          {name}")
-
-    def log_out(self, name):
-        self.scheme(name).get_by_role("button", name="Remove authorization").click()
-        self.expect_authorized(name, False)
-        print(f"  Logout             {name}")
-
-    def expect_authorized(self, name, is_authorized):
-        logout_button = self.scheme(name).get_by_role("button", name="Remove authorization")
-        expect(logout_button).to_have_count(1 if is_authorized else 0)
-
-
-def check_documentation(swagger, screenshots):
-    """An expanded operation shows its body fields and named examples, and its error list starts collapsed."""
-    swagger.page.locator(".information-container").get_by_role("link", name="ack_message").click()
-    expect(swagger.block("ack_message").locator("button.execute")).to_be_visible()
-    expect(swagger.block("ack_message")).to_be_in_viewport()
-    assert len(swagger.page.context.pages) == 1, "a link in the introduction opened a new tab"
-    swagger.close("ack_message")
-    expect(swagger.open("stream_messages").get_by_text("Execute shows no output for this operation")).to_be_visible()
-    swagger.close("stream_messages")
-    block = swagger.open("send_messages")
-    expect(block.get_by_role("cell", name="messages[].delay_seconds", exact=True)).to_be_visible()
-    examples = block.locator(".opblock-section-request-body select.examples-select-element")
-    for name, field in (("delay", "delay_seconds"), ("key", "dedup_id"), ("group", "group_id"), ("plain", "body")):
-        examples.select_option(name)
-        expect(block.locator("textarea.body-param__text")).to_have_value(re.compile(f'"{field}"'))
-    error = block.locator("details li").first
-    expect(error).to_be_hidden()
-    if screenshots:
-        block.screenshot(path=screenshots / "swagger-ui-send.png")
-    block.locator("details summary").click()
-    expect(error).to_be_visible()
-    swagger.close("send_messages")
+# The distance from the top of an operation to the bottom of Execute, if Execute did not stick to the screen.
+DISTANCE_TO_EXECUTE = """(block) => {
+  const row = block.querySelector("button.execute").parentElement;
+  row.style.position = "static";
+  const distance = row.getBoundingClientRect().bottom - block.getBoundingClientRect().top;
+  row.style.position = "";
+  return Math.round(distance);
+}"""
 
 
 @pytest.fixture
-def swagger(browser, node):
-    swagger = SwaggerPage(browser, node.announced_url("/docs/"))
-    yield swagger
-    swagger.context.close()
+def profile(browser, node):
+    profile = BrowserProfile(browser, node)
+    yield profile
+    profile.close()
 
 
-@pytest.mark.timeout(600)
+@pytest.fixture
+def screenshot(pytestconfig):
+    def save(swagger, name):
+        if directory := pytestconfig.option.screenshots:
+            swagger.page.screenshot(path=directory / f"{name}.png", animations="disabled")
+    return save
+
+
+def operation_ids(node, document):
+    paths = node.client().expect(200, "GET", document)["paths"]
+    return [operation["operationId"] for methods in paths.values() for operation in methods.values()]
+
+
+def click_without_scrolling(button):
+    expect(button).to_be_in_viewport(ratio=1)
+    button.click()
+
+
 @pytest.mark.gate
-def test_first_message_through_swagger_ui(swagger, pytestconfig):
-    screenshots = pytestconfig.option.screenshots
-    title = swagger.page.locator(".info .title").inner_text()
-    assert title.startswith("Tertulia"), f"the title is {title}"
+def test_the_first_section_needs_only_the_mouse(profile, node, screenshot):
+    assert node.announced_url("/docs/") == f"{profile.origin}/docs/"
+    page = profile.open("/")
+    page.get_by_role("link", name="Try the API").click()
+    swagger = SwaggerPage(page)
 
-    started = time.monotonic()
-    swagger.run("register_user", 201, keep_open=True)
-    registration = swagger.example("register_user")
-    name, password = registration["username"], registration["password"]
-    assert name == "alice", f"the example registers {name}"
+    # The other sections are collapsed.
+    expect(swagger.listed_operations()).to_have_text(list(STEPS))
+    swagger.expect_account("Not signed in")
+    screenshot(swagger, "swagger-ui")
+    click_without_scrolling(swagger.block("register_user").locator(".opblock-summary-control"))
 
-    swagger.open_auth_dialog()
-    swagger.expect_authorized("basic", False)
-    swagger.expect_authorized("bearer", False)
-    swagger.authorize("basic", username=name, password=password)
-    swagger.close_auth_dialog()
-    basic = basic_auth(name, password)
+    shown = {}
+    for number, (operation, status) in enumerate(STEPS.items(), 1):
+        block = swagger.block(operation)
+        expect(block.locator("button.execute")).to_be_in_viewport(ratio=1)
+        shown[operation] = swagger.execute(operation, status)
+        expect(block.locator(".live-responses-table pre").first).to_be_in_viewport()
+        screenshot(swagger, f"swagger-ui-step-{number}")
 
-    swagger.run("put_queue", 201, basic, keep_open=True)
-    swagger.run("send_messages", 201, basic, keep_open=True)
-    received = swagger.run("receive_messages", 200, basic, keep_open=True)["messages"]
-    assert len(received) == 1, f"received {len(received)} messages"
-    print(f"  received the first message after {time.monotonic() - started:.1f} s")
-    swagger.run("ack_message", 204, basic, receipt=received[0]["receipt"])
-    swagger.close("send_messages")
-    check_documentation(swagger, screenshots)
+        if number < len(STEPS):
+            click_without_scrolling(block.get_by_role("button", name="Next step"))
 
-    token = swagger.run("create_session", 201)["token"]
-    swagger.open_auth_dialog()
-    swagger.log_out("basic")
-    swagger.authorize("bearer", value=token)
-    swagger.close_auth_dialog()
-    bearer = f"Bearer {token}"
-    me = swagger.run("get_current_user", 200, bearer)
-    assert me["username"] == name, f"logged in as {me['username']}"
+    assert [message["body"] for message in shown["receive_messages"]["messages"]] == ["hello"]
+    assert [message["body"] for message in shown["receive_subscription_messages"]["messages"]] == ["goal"]
+    alice = node.bearer(shown["create_session"]["token"])
+    assert alice.expect(200, "GET", "/v1/queues/orders/messages")["items"] == [], "the message was not acknowledged"
 
-    if screenshots:
-        swagger.page.screenshot(path=screenshots / "swagger-ui.png", full_page=True)
-    swagger.page.reload()
-    swagger.wait_until_loaded()
-    print("  reload")
-    swagger.open_auth_dialog()
-    swagger.expect_authorized("basic", False)
-    swagger.expect_authorized("bearer", False)
-    swagger.close_auth_dialog()
-    assert swagger.page.evaluate("localStorage.length") == 0, "the page wrote to localStorage"
+    swagger.expect_account("Signed in as alice")
+    page.get_by_role("link", name="Console", exact=True).click()
+    expect(page.get_by_role("heading", level=1)).to_have_text("Overview")
+
+
+def test_later_steps_get_what_the_user_has_entered(profile):
+    swagger = profile.open_swagger()
+    swagger.run("register_user", 201, {"username": "carmen", "password": "not the example"})
+    swagger.run("create_session", 201)
+    swagger.expect_account("Signed in as carmen")
+
+    swagger.open("put_queue").locator("[data-param-name=queue] input").fill("invoices")
+    swagger.execute("put_queue", 201)
+    swagger.run("send_messages", 201, {"messages": [{"body": "first"}, {"body": "second"}]})
+
+    # The second receipt has to replace the first.
+    for _ in range(2):
+        swagger.open("receive_messages")
+        receipt = swagger.send("receive_messages").json()["messages"][0]["receipt"]
+        expect(swagger.open("ack_message").locator("[data-param-name=receipt] input")).to_have_value(receipt)
+        response = swagger.send("ack_message")
+        assert (response.status, response.url) == (204, f"{profile.origin}/v1/queues/invoices/leases/{receipt}")
+
+
+@pytest.mark.gate
+def test_filter_folded_parts_and_raw_messages(profile, client, screenshot):
+    client.expect(201, "PUT", "/v1/queues/orders", {})
+    swagger = profile.open_swagger()
+    swagger.authorize("basic", username="alice", password=PASSWORD)
+
+    for text, found in (("ACK_message", ["ack_message"]), ("Send a RAW", ["send_raw_message"]), ("no such thing", []),
+                        ("/raw-messages", ["send_raw_message", "publish_raw_message"])):
+        swagger.filter.fill(text)
+        expect(swagger.listed_operations()).to_have_text(found)
+
+    block = swagger.open("send_messages")
+    for summary, content in (("Fields", "details table"), ("Errors", "details li")):
+        expect(block.locator(content).first).to_be_hidden()
+        block.locator("summary", has_text=summary).click()
+        expect(block.locator(content).first).to_be_visible()
+
+    # The example of a raw message also works with a password.
+    block = swagger.open("send_raw_message")
+    assert block.evaluate(DISTANCE_TO_EXECUTE) <= SCREEN["height"]
+    response = swagger.send("send_raw_message")
+    assert (response.status, response.request.all_headers()["authorization"]) == (201, basic_auth("alice", PASSWORD))
+    expect(swagger.shown_status("send_raw_message")).to_have_text("201")
+    screenshot(swagger, "swagger-ui-raw")
+
+    block.get_by_label("Request content type").select_option("application/octet-stream")
+    block.locator("button.execute").click()
+    expect(block.get_by_role("alert")).to_contain_text("choose a file")
+
+    swagger.authorize("bearer", value=client.authorization)
+    block.get_by_label("Request content type").select_option("text/plain")
+    block.locator("textarea").fill("plain text")
+    block.get_by_role("button", name=re.compile(r"Show \d+ optional parameters")).click()
+    block.locator("[data-param-name=subject] input").fill("invoice")
+    expect(block.locator("button.execute")).to_be_in_viewport(ratio=1)
+    screenshot(swagger, "swagger-ui-raw-unfolded")
+    swagger.execute("send_raw_message", 201)
+
+    first, second = client.expect(200, "GET", "/v1/queues/orders/messages?include=body")["items"]
+    assert (json.loads(first["body"]), first["content_type"]) == ({"order": 17}, "application/json")
+    assert (second["body"], second["subject"]) == ("plain text", "invoice")
+
+
+def test_links(profile, node):
+    for prefix in ("", "/mom"):
+        swagger = profile.open_swagger(f"{prefix}/docs/")
+        link = swagger.page.get_by_role("link", name="OpenAPI document")
+        assert link.evaluate("link => link.href") == f"{profile.origin}{prefix}/openapi.json"
+
+    tags = node.client().expect(200, "GET", "/openapi.json")["tags"]
+    assert "Start here" not in [tag["name"] for tag in tags]
+
+    for address in ("Start%20here/put_queue", "api_keys/create_api_key", "stats/list_stats"):
+        swagger = profile.open_swagger(f"/docs/#/{address}")
+        expect(swagger.block(address.split("/")[1]).locator("button.execute")).to_be_in_viewport()
+
+
+def test_legacy_routes(profile, node, screenshot):
+    swagger = profile.open_swagger("/mom/docs/")
+    screenshot(swagger, "swagger-ui-legacy")
+
+    swagger.run("registerUser", 201)
+    swagger.expect_account("Signed in as")
+
+    # The queue is already subscribed to a topic, so it cannot be bound to an exchange as well.
+    refused = {"vinculateQueue": 409, "sendMessage": 400}
+    for operation in operation_ids(node, "/mom/openapi.json"):
+        if operation not in ("registerUser", "logoutUser"):
+            assert swagger.open(operation).evaluate(DISTANCE_TO_EXECUTE) <= SCREEN["height"]
+            response = swagger.send(operation)
+            assert response.status == refused.get(operation, 200), f"{operation}: {response.text()}"
+
+    swagger.run("logoutUser", 200)
+    swagger.expect_account("Not signed in")
+
+
+def prepare_examples(client):
+    """Creates what the examples refer to, so that a missing object does not hide an invalid value."""
+    schedule = {"cron": "0 3 * * *", "time_zone": "Europe/Madrid", "message": {"body": "report"}}
+    for path, body in (("queues/orders", {}), ("queues/parked", {}), ("topics/news", {}),
+                       ("topics/news/subscriptions/sports", {"filter": {"routing_key": "sports.#"}}),
+                       ("queues/orders/schedules/nightly", schedule), ("topics/news/schedules/nightly", schedule)):
+        client.expect(range(200, 202), "PUT", f"/v1/{path}", body)
+
+    for target in ("queues/orders", "topics/news"):
+        client.expect(201, "POST", f"/v1/{target}/messages", {"messages": [{"body": "x", "routing_key": "sports.x"}]})
+
+
+def is_valid(operation, response):
+    """Whether the broker has accepted a request, or has refused it only because of the state that it is in."""
+    if response.ok or response.status in (403, 404, 409):
+        return True
+
+    # No example can know the ids of a cluster's nodes.
+    return operation == "change_layout" and response.json()["detail"] == "node: the node is not a member of the cluster"
+
+
+def send_examples(swagger, operation):
+    """Sends each example of an expanded operation, and yields the responses."""
+    body = swagger.block(operation).locator(".opblock-section-request-body")
+    choices = [select for select in body.locator("select").all() if select.locator("option").count() > 1]
+    if not choices:
+        yield swagger.send(operation)
+
+    for select in choices:
+        for value in select.locator("option").evaluate_all("options => options.map((option) => option.value)"):
+            if value != "application/octet-stream":
+                select.select_option(value)
+                yield swagger.send(operation)
+
+
+@pytest.mark.timeout(1800)
+def test_every_example_is_valid_and_close_to_execute(profile, node):
+    node.client().expect(201, "POST", "/v1/users", {"username": "alice", "password": PASSWORD})
+
+    # An open stream would take the messages whose receipts other examples need.
+    operations = sorted(operation_ids(node, "/openapi.json"), key=lambda operation: operation.startswith("stream_"))
+    swagger = profile.open_swagger()
+    distances = {}
+    invalid = []
+
+    for operation in operations:
+        # Some examples end the session.
+        token = swagger.page.evaluate("sessionStorage.getItem('tertulia.token')")
+        if not token or node.bearer(token).request("GET", "/v1/users/me").status == 401:
+            token = node.log_in("alice")
+            swagger.page.evaluate("token => sessionStorage.setItem('tertulia.token', token)", token)
+            swagger.page.reload()
+
+        prepare_examples(node.bearer(token))
+        distances[operation] = swagger.open(operation).evaluate(DISTANCE_TO_EXECUTE)
+        for response in send_examples(swagger, operation):
+            if not is_valid(operation, response):
+                invalid.append(f"{operation}: {response.text()}")
+
+    farthest = max(distances, key=distances.get)
+    print(f"  {len(distances)} operations; Execute is at most {distances[farthest]} pixels down, in {farthest}")
+    assert not invalid, "\n".join(invalid)
+    assert distances[farthest] <= SCREEN["height"], farthest
