@@ -128,7 +128,7 @@ pub async fn identify(request: &Request, ctx: &RequestContext) -> Result<Option<
     }
 }
 
-/// Authenticates the `Authorization` header. Returns `None` if the header is absent.
+/// Authenticates the `Authorization` header. Returns `None` if the header is absent or has no token.
 #[boxed]
 pub async fn authenticate_header(
     request: &Request,
@@ -137,9 +137,12 @@ pub async fn authenticate_header(
     let mut headers = request.headers().get_all(AUTHORIZATION).iter();
     let Some(header) = headers.next() else { return Ok(None) };
     let credentials = match (header.to_str(), headers.next()) {
+        // The generated Ruby client sends the scheme even if it has no token yet, as when it registers.
+        (Ok(text), None) if text.trim_end().eq_ignore_ascii_case("bearer") => return Ok(None),
         (Ok(text), None) => parse(text),
         _ => None,
     };
+
     let result = match credentials {
         Some(Credentials::Bearer(token)) => authenticate_token(token, ctx).await,
         Some(Credentials::Basic { name, password }) => {
@@ -156,6 +159,7 @@ pub async fn authenticate_header(
         BrokerError::BadCredentials => Problem::new(codes::UNAUTHENTICATED, error.to_string()),
         other => Problem::from(other),
     })?;
+
     ctx.set_caller(&caller);
     Ok(Some(caller))
 }

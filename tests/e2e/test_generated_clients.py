@@ -8,7 +8,7 @@ import shutil
 
 import pytest
 
-from harness import ROOT
+from harness import PASSWORD, ROOT
 
 SCRIPT = ROOT / "openapi/clients/run.sh"
 TIMEOUT_SECONDS = 1200
@@ -62,6 +62,17 @@ def test_spellings_of_generated_clients_mean_the_same(client):
     news = {"messages": [{"body": "x"}]}
     client.expect(201, "POST", "/v1/topics/news/messages?require_route=0", news)
     assert client.expect(422, "POST", "/v1/topics/news/messages?require_route=1", news)["code"] == "unroutable"
+
+
+@pytest.mark.gate
+def test_empty_token_is_no_credential(node):
+    """Ruby sends `Bearer` by itself until it has a token."""
+    client = node.client()
+    registration = {"username": "alice", "password": PASSWORD}
+
+    client.expect(401, "POST", "/v1/users", registration, {"authorization": "Bearer x"})
+    client.expect(201, "POST", "/v1/users", registration, {"authorization": "Bearer"})
+    client.expect(401, "GET", "/v1/users/me", None, {"authorization": "Bearer "})
 
 
 @pytest.mark.gate
