@@ -231,7 +231,7 @@ const BODY_CODES: &[Code] = &[
 
 /// The tags and their descriptions, in document order.
 pub const TAGS: &[(&str, &str)] = &[
-    ("users", "User accounts. Start here: register a user, then authorize."),
+    ("users", "User accounts, with their quotas, grants and reserved names."),
     ("sessions", "Log in to get a bearer token, and log out to revoke it."),
     ("api_keys", "Long-lived credentials for applications, sent as bearer tokens."),
     (
