@@ -10,6 +10,7 @@ using System.IO;
 using System.Linq;
 using System.Net.Http;
 using System.Security.Cryptography.X509Certificates;
+using Newtonsoft.Json;
 using Tertulia;
 
 var dir = args[0];
@@ -50,6 +51,16 @@ message = (await three.Receive_subscription_messagesAsync("news", "sports", null
 Check(message.Body == "goal", message);
 await one.Ack_subscription_messageAsync("news", "sports", message.Receipt);
 
+// A value that a response omits is null.
+var key = await one.Create_api_keyAsync(new ApiKeyRequest { Name = "shop" });
+Check(key.Expires_at == null, key.Expires_at);
+
+// An export is free-form JSON. Its text stays intact because of the setting at the end of this file.
+var time = "2030-01-01T00:00:00.120+02:00";
+await one.Update_queue_tagsAsync("orders", null, new TagChange { Set = new() { ["since"] = time } });
+var export = JsonConvert.SerializeObject(await one.Export_definitionsAsync(null));
+Check(export.Contains(time), export);
+
 // Log out. This revokes the token on every node.
 await one.Delete_current_sessionAsync();
 try
@@ -80,5 +91,15 @@ Client ClientFor(string url, string token)
 
 void Check(bool condition, object actual)
 {
-    if (!condition) throw new InvalidOperationException($"unexpected: {Newtonsoft.Json.JsonConvert.SerializeObject(actual)}");
+    if (!condition) throw new InvalidOperationException($"unexpected: {JsonConvert.SerializeObject(actual)}");
+}
+
+namespace Tertulia
+{
+    public partial class Client
+    {
+        // By default, Json.NET rewrites any string in a free-form object that looks like a time.
+        static partial void UpdateJsonSerializerSettings(JsonSerializerSettings settings) =>
+            settings.DateParseHandling = DateParseHandling.None;
+    }
 }

@@ -45,7 +45,7 @@ def resolve(document, value):
 
 
 def without_wrappers(document):
-    """Returns a copy in which the optional fields of requests are declared directly, as a person would write them.
+    """Returns a copy in which the optional fields are declared directly, as a person would write them.
 
     The published document wraps them for the sake of code generators, in ways that accept the same JSON. It also spells
     out that responses may have unknown fields, which is the default.

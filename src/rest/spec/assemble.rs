@@ -4,6 +4,7 @@
 
 use super::examples;
 use super::links;
+use super::nullable;
 use super::raw_messages;
 use super::requests;
 use super::responses;
@@ -38,6 +39,7 @@ const INTRODUCTION: &str = "A leaderless replicated message broker. You can send
     it.\n\nGenerate a client with openapi-generator for Python, TypeScript, Go, Rust, Java \
     (`library=native`), Ruby or PHP, or with NSwag for C#. Their default options work. In NSwag, \
     `/OperationGenerationMode:SingleClientFromOperationId` gives one class instead of one per verb. \
+    To import what it has exported, C# needs `DateParseHandling.None`. \
     To pass `attribute` to a raw send, Ruby needs `config.params_encoding = :multi`, and orval with \
     axios needs `paramsSerializer: {indexes: null}`.\n\nThe WebSocket API at `/v1/connect` has \
     [its own reference](/docs/websocket).";
@@ -61,6 +63,7 @@ pub fn document() -> Value {
     clean_up(&mut document);
     responses::adapt(&mut document);
     requests::adapt(&mut document);
+    nullable::wrap_optional_values(&mut document);
     document
 }
 

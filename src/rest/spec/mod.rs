@@ -5,6 +5,7 @@ pub(super) mod assemble;
 mod examples;
 mod inputs;
 mod links;
+mod nullable;
 mod raw_messages;
 mod references;
 mod requests;

@@ -5,8 +5,9 @@
 //! `nullable` would stop that, but Python's `from_dict` would then send the unset fields as null,
 //! which a PATCH rejects, and Rust and Go would wrap each field in a second option type.
 //!
-//! Each optional field is therefore rewritten to a form that accepts the same JSON as before, and
-//! that all of these generators omit. `openapi/clients/run.sh` checks this with the real ones.
+//! Here and in [`super::nullable`], each optional field is therefore rewritten to a form that accepts
+//! the same JSON as before, and that all of these generators omit.
+//! `openapi/clients/run.sh` checks this with the real ones.
 
 use super::assemble::{map, to_value};
 use super::references::{self, reference};
@@ -58,17 +59,14 @@ fn make_optional_fields_omissible(schemas: &mut Value, name: &str) {
 
     for (key, field) in fields.filter(|(key, _)| !required.contains(key)) {
         let is_enum = references::target(field).is_some_and(|it| schemas[it].get("enum").is_some());
-        let is_time = field["format"] == "date-time";
 
         schemas[name]["properties"][key] = match field["type"].as_str() {
             Some("array" | "object") => {
                 let alias = format!("{name}{}", pascal_case(key.as_str().unwrap_or_default()));
                 extract_collection(schemas, &alias, field)
             }
-            Some("integer" | "number" | "boolean") => wrap_value(field),
-            Some("string") if is_time => wrap_value(field),
             _ if is_enum => declare_as_string(field),
-            // Every generator can leave out a string or an object.
+            // Every generator can leave out a string or an object, and `nullable` handles the rest.
             _ => continue,
         };
     }
@@ -82,16 +80,6 @@ fn extract_collection(schemas: &mut Value, alias: &str, field: &Value) -> Value 
 
     let parts = Value::Sequence(vec![reference(alias)]);
     map([("description", field["description"].clone()), ("allOf", parts)])
-}
-
-/// Wraps a number, boolean or time in a nullable copy of itself. NSwag reads only the outer schema,
-/// and declares an `int?`. openapi-generator reads only the inner one. A validator applies both, so
-/// null stays invalid.
-fn wrap_value(field: &Value) -> Value {
-    let mut outer = field.clone();
-    outer["nullable"] = true.into();
-    outer["allOf"] = Value::Sequence(vec![field.clone()]);
-    outer
 }
 
 /// Repeats the type of an enum in its field. NSwag then declares a string, which can be unset,
