@@ -1,5 +1,6 @@
 //! The remedies that depend on the whole operation or on the route table: for an unknown query
-//! parameter, for a name in the wrong part of a request, and for a mistyped path.
+//! parameter, for a name in the wrong part of a request, for a mistyped path, and for a
+//! wrong method.
 
 use tertulia_broker::suggestions::{choices, closest, did_you_mean, same_name};
 use tertulia_dto::mismatch::UNKNOWN_FIELD;
@@ -24,6 +25,9 @@ pub(super) fn unknown_parameter(operation: &Operation, name: &str) -> Problem {
 /// Adds a remedy to the problem of a handler, which knows only its own part of the request.
 pub(super) fn improve(problem: Problem, route: Option<MatchedPath>, path: &str) -> Problem {
     let improved = match route {
+        Some(route) if problem.body.code == codes::METHOD_NOT_ALLOWED.id => {
+            wrong_method(route.template)
+        }
         Some(route) => route.operation.and_then(|operation| misplaced_field(&problem, operation)),
         None if problem.body.code == codes::NOT_FOUND.id => mistyped_path(path),
         None => None,
@@ -74,6 +78,29 @@ fn move_to_body(operation: &Operation, name: &str) -> Option<String> {
         (_, Some(parent)) => format!("put `{meant}` in the JSON body, inside `{parent}`"),
         (_, None) => format!("put `{meant}` in the JSON body"),
     })
+}
+
+/// Returns a problem that lists the operations on a route, and those just below it that create an
+/// item or send a message.
+fn wrong_method(template: &str) -> Option<Problem> {
+    let operations = OPERATIONS.iter().filter(|operation| is_alternative(operation, template));
+    let alternatives: Vec<String> = operations
+        .map(|operation| format!("`{} {}` ({})", operation.method, operation.path, operation.id))
+        .collect();
+    if alternatives.is_empty() {
+        return None;
+    }
+
+    let detail = format!("the route does not support this method; use {}", alternatives.join(", "));
+    Some(Problem::new(codes::METHOD_NOT_ALLOWED, detail))
+}
+
+fn is_alternative(operation: &Operation, template: &str) -> bool {
+    match (operation.method, operation.path.strip_prefix(template)) {
+        (_, Some("")) | ("POST", Some("/messages")) => true,
+        ("PUT", Some(rest)) => rest.starts_with("/{") && rest.matches('/').count() == 1,
+        _ => false,
+    }
 }
 
 /// Returns a problem that names the route that `path` resembles, if there is one.

@@ -56,7 +56,7 @@ const SYNONYMS: &[(&[&str], &[&str])] = &[
     (&["replication", "replicationfactor"], &["replicas"]),
     (&["noack"], &["auto_ack"]),
     (&["receipthandle"], &["receipt"]),
-    (&["receipt", "receipts", "acknowledge"], &["ack"]),
+    (&["acknowledge"], &["ack"]),
     (&["nack", "reject"], &["release"]),
     (&["error", "message"], &["reason"]),
     (&["user", "name"], &["username"]),
@@ -68,7 +68,7 @@ const SYNONYMS: &[(&[&str], &[&str])] = &[
     (&["tz"], &["time_zone"]),
     (&["read", "consume", "receive"], &["receive", "subscribe", "leases"]),
     (&["write", "send", "publish"], &["send", "messages"]),
-    (&["ack", "acks"], &["settlements"]),
+    (&["ack", "acks"], &["auto_ack", "settlements"]),
     (&["login"], &["sessions", "username"]),
     (&["register"], &["users"]),
 ];

@@ -48,15 +48,32 @@ pub fn decode_with<T: Validate>(bytes: &[u8], nulls: Nulls) -> Result<T, Problem
 fn check_json<T: Validate>(bytes: &[u8]) -> Result<&str, Problem> {
     let usage = T::USAGE.unwrap_or("send a JSON object");
     let malformed = |why: String| Problem::new(codes::MALFORMED_REQUEST, format!("{why}; {usage}"));
+
     if bytes.is_empty() {
         return Err(malformed("the request body is empty".to_owned()));
     }
     let text = std::str::from_utf8(bytes)
         .map_err(|_| malformed("the request body is not valid UTF-8".to_owned()))?;
+
     match serde_json::from_str::<IgnoredAny>(text) {
         Ok(_) => Ok(text),
-        Err(error) => Err(malformed(format!("the request body is not valid JSON: {error}"))),
+        Err(error) => Err(malformed(syntax_error(&error))),
     }
+}
+
+/// Says where a body stops being JSON. The parser's own text would use its internal terms.
+fn syntax_error(error: &serde_json::Error) -> String {
+    if error.is_eof() {
+        return "the request body is not valid JSON: it ends before a closing quote or bracket"
+            .to_owned();
+    }
+
+    let line = error.line();
+    let column = error.column();
+    format!(
+        "the request body is not valid JSON: check the quotes and commas near line {line}, \
+         column {column}"
+    )
 }
 
 /// Normalizes and parses JSON that failed strict deserialization.

@@ -14,6 +14,8 @@ use tertulia_types::batch_item::first_chars;
 pub const UNKNOWN_FIELD: &str = "unknown field";
 /// How much of a name that the client chose is examined.
 const NAME_CHARS_MAX: usize = 300;
+/// The number of fields up to which an error about the type of an object lists them.
+const OUTLINE_FIELDS_MAX: usize = 10;
 /// The names that clients give to an object around fields that need none.
 const WRAPPERS: &[&str] =
     &["config", "settings", "options", "opts", "arguments", "args", "params", "parameters"];
@@ -130,15 +132,20 @@ impl Shape {
             return remedy(name, known);
         }
 
-        // The right name at the wrong level is likelier than a wrong name.
         let is_same = |fields: &[&str]| same_name(name, fields).map(str::to_owned);
         let is_close = |fields: &[&str]| closest(name, fields).first().map(|it| (*it).to_owned());
         let inner: Vec<_> = known.iter().filter_map(|it| self.inner_object(it, steps)).collect();
         let unwrap = |wrapper| format!("remove `{wrapper}`, and put its fields in its place");
 
-        move_inward(&inner, is_same)
-            .or_else(|| self.move_outward(name, steps))
-            .or_else(|| did_you_mean(name, known))
+        // A name may be both misplaced and close to another, as `ack` is in a receive. Offer both remedies.
+        let other_level = move_inward(&inner, is_same).or_else(|| self.move_outward(name, steps));
+        let other_name = did_you_mean(name, known);
+        if let (Some(other_level), Some(other_name)) = (&other_level, &other_name) {
+            return format!("{other_name} If not, {other_level}");
+        }
+
+        other_level
+            .or(other_name)
             .or_else(|| move_inward(&inner, is_close))
             .or_else(|| same_name(name, WRAPPERS).map(unwrap))
             .unwrap_or_else(|| choices(known))
@@ -189,7 +196,9 @@ impl Shape {
         };
 
         match *mismatch {
-            Mismatch::WrongType { found, expected } => wrong_type(found, expected, steps) + &format,
+            Mismatch::WrongType { found, expected } => {
+                wrong_type(found, expected, steps) + &format + &self.outline(steps)
+            }
             Mismatch::WrongValue { expected } => match json_type(expected) {
                 INTEGER => OUT_OF_RANGE.to_owned(),
                 wanted => format!("must be {wanted}"),
@@ -202,6 +211,18 @@ impl Shape {
             Mismatch::Other(text) => truncate(text, NAME_CHARS_MAX),
             _ => "is invalid".to_owned(),
         }
+    }
+
+    /// Lists the fields of the object that belongs at `steps`, if it is a field and has only a few.
+    fn outline(&self, steps: &[Step<'_>]) -> String {
+        let error = self.probe(steps, UNKNOWN_NAME).unwrap_or_default();
+        let fields = known_fields(&error);
+
+        let is_field = matches!(steps.last(), Some(Step::Field(_)));
+        if !is_field || !(1..=OUTLINE_FIELDS_MAX).contains(&fields.len()) {
+            return String::new();
+        }
+        format!("; its fields are `{}`", fields.join("`, `"))
     }
 
     /// Returns the error for a document that has only the JSON text `value`, at `steps`.

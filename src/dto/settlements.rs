@@ -87,6 +87,9 @@ const BATCH_SIZE: Constraint = Constraint::Items(0, limits::SETTLEMENT_BATCH_MAX
 impl Validate for SettlementRequest {
     const IS_BODY_OPTIONAL: bool = true;
     const REPAIRS_VALUES: bool = true;
+    const USAGE: Option<&'static str> = Some(
+        r#"send {"ack":["..."]}, {"release":[{"receipt":"..."}]} or {"extend":[{"receipt":"...","lease_seconds":60}]}"#,
+    );
     const BOUNDS: &'static [Bound] = &[
         bound("ack", Constraint::TextList(limits::SETTLEMENT_BATCH_MAX, limits::RECEIPT_CHARS_MAX)),
         bound("extend", BATCH_SIZE),

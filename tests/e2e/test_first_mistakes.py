@@ -60,7 +60,10 @@ UNKNOWN_FIELDS = [
     (RECEIVE, {"MaxNumberOfMessages": 3}, "MaxNumberOfMessages", "did you mean `max_messages`?"),
     (RECEIVE, {"WaitTimeSeconds": 3}, "WaitTimeSeconds", "did you mean `wait_seconds`?"),
     (RECEIVE, {"no_ack": True}, "no_ack", "did you mean `auto_ack`?"),
-    (RECEIVE, {"ack": ["r"]}, "ack", "put `ack` inside `settlements`"),
+    (RECEIVE, {"ack": True}, "ack", "did you mean `auto_ack`? If not, put `ack` inside `settlements`"),
+    (f"POST {QUEUE}/settlements", {"receipt": "r", "outcome": "failed"}, "receipt",
+     'the valid ones are `ack`, `extend` and `release`; send {"ack":["..."]}, {"release":[{"receipt":"..."}]} or '
+     '{"extend":[{"receipt":"...","lease_seconds":60}]}'),
     (RECEIVE, {"a`, expected `b` at line 1": 1}, "a`, expected `b` at line 1",
      "the valid ones are `max_messages`, `max_per_group`, `wait_seconds`, `lease_seconds`, `auto_ack`, `from` and `settlements`"),
     (SEND, {"body": "hi"}, "body", f"put `body` inside each item of `messages`; {USAGE}"),
@@ -209,6 +212,25 @@ def test_websocket_frames_get_the_same_answers(node):
         ]:
             streams.send_frame(socket, **frame)
             assert read_text_frame(reader)["body"]["detail"] == detail
+
+
+def test_wrong_method_names_the_right_requests(client):
+    for request, alternative in [("POST /v1/queues", "`PUT /v1/queues/{queue}` (put_queue)"),
+                                 (f"POST {QUEUE}", "`POST /v1/queues/{queue}/messages` (send_messages)"),
+                                 (f"GET {QUEUE}/leases", "`POST /v1/queues/{queue}/leases` (receive_messages)")]:
+        assert alternative in client.expect(405, *request.split())["detail"]
+
+
+def test_wrong_type_for_an_object_lists_its_fields(client):
+    error = rejection(client, SUBSCRIBE, {"filter": "sports.#"})
+    assert error["message"] == "must be an object, not a string; its fields are `routing_key`, `attributes`"
+
+
+def test_syntax_errors_say_where_to_look(client):
+    for body, remedy in [('{"messages":[{"body":text}]}', "check the quotes and commas near line 1, column 23"),
+                         ('{"messages":[', "it ends before a closing quote or bracket")]:
+        problem = client.expect(400, *SEND.split(), body)
+        assert problem["detail"] == f"the request body is not valid JSON: {remedy}; {USAGE}"
 
 
 def mistakes(document, schema):
