@@ -34,32 +34,43 @@ fn add_verb_aliases(command: Command) -> Command {
     }
 }
 
+/// Where a line has its command.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Placement {
+    Usual,
+    /// Under the resource that it acts on, as in `queue purge`.
+    UnderResource,
+}
+
 /// Moves the name of the command to the front of `args`, and expands it if it is a shortcut, a
 /// plural such as `queues`, or a message command under its resource, such as `queue purge`.
-pub(super) fn expand(root: &Command, mut args: Vec<OsString>) -> Vec<OsString> {
-    move_word_forward(&mut args, 1);
-    let start = if word_at(&args, 1) == "help" { 2 } else { 1 };
-    let first = word_at(&args, start);
+pub(super) fn expand(root: &Command, args: &mut Vec<OsString>) -> Placement {
+    move_word_forward(args, 1);
+    let start = if word_at(args, 1) == "help" { 2 } else { 1 };
+    let first = word_at(args, start);
 
     if let Some((_, words)) = SHORTCUTS.iter().find(|(name, _)| *name == first) {
         args.splice(start..=start, words.iter().map(OsString::from));
-        return args;
+        return Placement::Usual;
     }
 
-    let Some(resource) = find_resource(root, &first) else { return args };
-    move_word_forward(&mut args, start + 1);
-    let second = word_at(&args, start + 1);
+    let Some(resource) = find_resource(root, &first) else { return Placement::Usual };
+    move_word_forward(args, start + 1);
+    let second = word_at(args, start + 1);
     args[start] = resource.get_name().into();
 
     if second == "help" || resource.find_subcommand(&second).is_some() {
-        return args;
+        return Placement::Usual;
     }
     if root.find_subcommand(&second).is_some_and(|command| acts_on(command, resource)) {
         args.remove(start);
-    } else if first != resource.get_name() && resource.find_subcommand("list").is_some() {
+        return Placement::UnderResource;
+    }
+
+    if first != resource.get_name() && resource.find_subcommand("list").is_some() {
         args.insert(start + 1, "list".into());
     }
-    args
+    Placement::Usual
 }
 
 /// Returns the command with subcommands that `word` names, in the singular or the plural.

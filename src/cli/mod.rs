@@ -109,9 +109,9 @@ fn command_tree() -> clap::Command {
 }
 
 /// Parses a command line in any of its accepted spellings.
-fn parse(args: Vec<OsString>) -> Result<ArgMatches, clap::Error> {
+fn parse(mut args: Vec<OsString>) -> Result<ArgMatches, clap::Error> {
     let mut root = command_tree();
-    let args = aliases::expand(&root, args);
+    let placement = aliases::expand(&root, &mut args);
 
     // A line that is valid as typed is never rewritten, so other spellings cannot change its meaning.
     if let Ok(matches) = root.try_get_matches_from_mut(&args) {
@@ -121,8 +121,10 @@ fn parse(args: Vec<OsString>) -> Result<ArgMatches, clap::Error> {
     root.build();
     let args = spellings::respell_flags(&root, spellings::isolate_help(&root, args));
     let result = root.try_get_matches_from_mut(&args).or_else(|error| {
-        let joined = spellings::join_names(&root, &args).ok_or(error)?;
-        root.try_get_matches_from_mut(joined)
+        // `queue purge a b` is about two queues, and must not purge the subscription `a/b`.
+        let joined = spellings::join_names(&root, &args);
+        let joined = joined.filter(|_| placement == aliases::Placement::Usual);
+        root.try_get_matches_from_mut(joined.ok_or(error)?)
     });
 
     result.map_err(|error| tips::replace(error, &root, &args))

@@ -247,6 +247,8 @@ fn mistakes_get_the_right_suggestion_or_none() {
         ("send orders hi --priorty 1", "`--priority`"),
         ("receive orders --visibility-timeout 5", "`--lease`"),
         ("queue create orders --ttl 1h", "`--retention`"),
+        ("send orders --body hi", "the argument `[BODY]`, without `--body`"),
+        ("queue create --name orders", "the argument `<NAME>`, without `--name`"),
         ("stop", ""),
         ("topic purge news", ""),
         ("schedule create a/b hi --cron @daily --dedup-id a", ""),

@@ -90,7 +90,8 @@ pub(super) fn replace(mut error: clap::Error, root: &Command, args: &[OsString])
         (ErrorKind::UnknownArgument, Some(ContextValue::String(word))) => {
             let Some(typed) = word.strip_prefix("--") else { return error };
             let names = suggest_flags(root, command, typed);
-            names.iter().map(|name| format!("`--{name}`")).collect::<Vec<_>>()
+            let flags = names.iter().map(|name| format!("`--{name}`"));
+            suggest_operand(command, typed).into_iter().chain(flags).collect::<Vec<_>>()
         }
         _ => return error,
     };
@@ -190,6 +191,12 @@ fn suggest_flags<'a>(root: &Command, command: &'a Command, typed: &str) -> Vec<&
         return Vec::new();
     }
     similar_names(&typed, visible())
+}
+
+/// Returns the argument that `typed` names, as `--body` names `<BODY>`.
+fn suggest_operand(command: &Command, typed: &str) -> Option<String> {
+    let operand = command.get_positionals().find(|arg| arg.get_id() == typed)?;
+    Some(format!("the argument `{operand}`, without `--{typed}`"))
 }
 
 /// Returns whether `command` or any command below it has this flag.

@@ -123,6 +123,11 @@ impl<'a> Request<'a> {
         Self { attempt_timeout, ..self }
     }
 
+    /// Returns the HTTP method.
+    pub fn method(&self) -> &Method {
+        &self.method
+    }
+
     /// Returns the path, including the query string.
     pub fn path(&self) -> &str {
         &self.path

@@ -149,7 +149,8 @@ impl PurgeFlags {
                 ));
             }
             let about = if approximate { "about " } else { "" };
-            Ok(format!("{about}{purged_count} messages deleted\n"))
+            let noun = if purged_count == 1 { "message" } else { "messages" };
+            Ok(format!("{about}{purged_count} {noun} deleted\n"))
         })
         .with_confirmation(self.confirm_flags, format!("Delete all messages in {}?", self.source))
     }

@@ -5,6 +5,7 @@
 use super::access::RemoteAccess;
 use super::names::list_names;
 use super::parsers;
+use crate::env::PASSWORD_VARIABLE;
 use tertulia_client::{Client, Problem, Request};
 use tertulia_types::subscriptions::SubscriptionView;
 
@@ -47,7 +48,10 @@ pub(super) async fn remedy(
     let segments: Vec<&str> = path.split('/').skip(2).collect();
     let name = access.username.as_deref().unwrap_or("NAME");
     Some(match (&*problem.code, segments.as_slice()) {
-        ("bad-credentials", ["sessions"]) => format!("check the password\n  {}", no_account(name)),
+        ("bad-credentials", ["sessions"]) => format!(
+            "check the password, which comes from {PASSWORD_VARIABLE} if that is set\n  {}",
+            no_account(name)
+        ),
         ("registration-closed", _) if problem.detail.starts_with("registration") => format!(
             "if you are an administrator, run `tertulia login {name}` first\n  to create the first \
              administrator, pass `--setup-token-file DATA_DIR/setup-token`, where DATA_DIR is a \

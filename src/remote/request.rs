@@ -15,6 +15,8 @@ use tertulia_client::{InvalidResponse, Method, Request, Response};
 /// The number of items requested per page. All pages are fetched.
 const PAGE_SIZE: usize = 100;
 
+const NO_CHANGE: &str = "nothing was changed; add --help to see the options\n";
+
 type Formatter = Box<dyn Fn(&Response) -> Result<String, InvalidResponse>>;
 
 /// How a response is shown as text.
@@ -125,7 +127,13 @@ impl CliRequest {
     }
 
     /// Sets the body of a change. The command warns if the changed resource is suspended.
-    pub(super) fn with_body(self, body: &impl Serialize) -> Self {
+    pub(super) fn with_body(mut self, body: &impl Serialize) -> Self {
+        // An update without options succeeds, but must not claim to have changed something.
+        let is_empty = serde_json::to_vec(body).is_ok_and(|json| json == b"{}");
+        if is_empty && self.request.method() == Method::PATCH {
+            self.view = View::Text(Box::new(|_| Ok(NO_CHANGE.to_owned())));
+        }
+
         Self { request: self.request.json(body), on_suspended: OnSuspended::Warn, ..self }
     }
 

@@ -13,7 +13,9 @@ use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use serde_json::{Map, Value};
 use std::marker::PhantomData;
 use tertulia_client::Method;
-use tertulia_protocol::settings::{self, Change, Kind, Setting, Unit};
+use tertulia_protocol::settings::{
+    self, Change, DeliveryChange, Kind, QueueChange, Setting, TopicChange, Unit,
+};
 use tertulia_types::queues::TagChange;
 use tertulia_types::settings::Settings;
 
@@ -82,6 +84,8 @@ pub(super) fn format_resource(summary: &[&str], stats: &[&str], mut resource: Va
         *ordering = ordering.replace('_', "-");
     }
 
+    explain_zeros(&mut resource["config"]);
+
     let section = |heading, parent: &str, names: &[&str]| -> Section {
         (heading, names.iter().map(|name| format!("{parent}/{name}")).collect())
     };
@@ -94,6 +98,20 @@ pub(super) fn format_resource(summary: &[&str], stats: &[&str], mut resource: Va
     sections.push((heading, others));
 
     format_sections(summary, &sections, &resource)
+}
+
+/// Adds the meaning to each 0 that turns a setting off, so that it is not read as a limit of zero.
+fn explain_zeros(config: &mut Value) {
+    let tables = [QueueChange::SETTINGS, TopicChange::SETTINGS, DeliveryChange::SETTINGS];
+
+    for setting in tables.into_iter().flatten() {
+        let description = setting.description();
+        let Some((_, meaning)) = description.split_once(" 0 means ") else { continue };
+
+        if let Some(value) = config.get_mut(setting.name).filter(|value| **value == 0) {
+            *value = format!("0 ({})", meaning.split('.').next().unwrap_or(meaning)).into();
+        }
+    }
 }
 
 /// Returns the heading of a setting, and its position among all settings.
@@ -258,7 +276,6 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use serde_json::json;
-    use tertulia_protocol::settings::{DeliveryChange, QueueChange, TopicChange};
 
     fn parse<const CREATE: bool>(line: &str) -> Result<Value, clap::Error> {
         let command = SettingFlags::<QueueChange, CREATE>::augment_args(Command::new("queue"));

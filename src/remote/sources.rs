@@ -3,7 +3,7 @@
 use super::broker::RemoteBroker;
 use super::parsers;
 use tertulia_base::ids::Generation;
-use tertulia_client::{Request, Source};
+use tertulia_client::{Request, RequestError, Source};
 use tertulia_protocol::stream::MessageId;
 
 /// Returns the URL path of the queue or subscription itself.
@@ -30,12 +30,23 @@ pub(super) async fn resolve(
     let subscription = name.and_then(|name| Source::parse(&format!("{source}/{name}")).ok());
     let Some(subscription) = subscription else { return source };
 
-    // If only the topic exists, the command goes on to report the missing subscription.
-    let result = broker.client.call(&Request::get(resource_path(&subscription))).await;
-    if result.is_err_and(|error| error.code() != "subscription-not-found") {
+    // If only the topic exists, the command goes on to report the missing subscription, unless a
+    // queue has the topic's name.
+    let is_subscription = match look_up(broker, &subscription).await {
+        Ok(()) => true,
+        Err(error) if error.code() == "subscription-not-found" => {
+            look_up(broker, &source).await.is_err_and(|error| error.code() == "queue-not-found")
+        }
+        Err(_) => false,
+    };
+    if !is_subscription {
         return source;
     }
 
     words.remove(0);
     subscription
+}
+
+async fn look_up(broker: &RemoteBroker, source: &Source) -> Result<(), RequestError> {
+    broker.client.call(&Request::get(resource_path(source))).await.map(drop)
 }

@@ -118,6 +118,19 @@ def test_every_command_accepts_both_spellings_of_a_subscription(cli, topic, sepa
     assert f"subscription create {topic}/sports" in cli(f"browse {name}", code=1)
 
 
+def test_queue_is_not_mistaken_for_a_topic_of_the_same_name(cli):
+    cli("queue create twin")
+    cli("topic create twin")
+    cli("subscription create twin/all")
+    cli("publish twin hello")
+
+    assert "unexpected argument 'all'" in cli("queue purge twin all --yes", code=2)
+    assert cli("receive twin/all --ack --body") == "hello"
+
+    for line in "browse twin garbage", "ack twin garbage":
+        assert "twin/garbage" not in cli(line, code=1)
+
+
 def test_guessed_commands_work(cli):
     assert "alice" in cli("whoami")
     assert "alive" in cli("status")
@@ -129,6 +142,8 @@ def test_guessed_commands_work(cli):
     assert json.loads(cli("queue info guessed --json"))["name"] == "guessed"
     assert cli.json("queue purge guessed")["purged_count"] == 1
 
+    assert cli("queue edit guessed").startswith("nothing was changed")
+
     assert "guessed" in cli("queues")
     cli("queue rm guessed")
     assert "guessed" not in cli("queue ls")
@@ -138,7 +153,7 @@ def test_guessed_commands_work(cli):
 @pytest.mark.parametrize(("kind", "name", "flags", "expected"), [
     ("queue", "shown", "--lease 90 --max-bytes 5000000000 --paused",
      {"lease": "1m30s", "retention": "14d", "max_bytes": "5GB", "max_message_bytes": "1MiB", "paused": "yes"}),
-    ("topic", "shown-topic", "--keep 90061 --max-message-bytes 1025", {"keep": "1d1h1m1s", "max_message_bytes": "1025B"}),
+    ("topic", "shown-topic", "--keep 90061 --max-message-bytes 1025", {"keep": "1d1h1m1s", "max_message_bytes": "1025B", "max_bytes": "0 (no limit)"}),
     ("subscription", "parent/shown", "--backoff-max 7200", {"backoff_max": "2h", "rate_limit_period": "1s"}),
 ])
 def test_shown_settings_can_be_passed_back(cli, kind, name, flags, expected):
@@ -151,7 +166,7 @@ def test_shown_settings_can_be_passed_back(cli, kind, name, flags, expected):
     settings = {label: value for rows in sections.values() for label, value in rows.items()}
     assert settings.items() >= expected.items()
 
-    pasted = " ".join(f"--{label} {value}" for label, value in settings.items())
+    pasted = " ".join(f"--{label} {value.partition(' (')[0]}" for label, value in settings.items())
     cli(f"{kind} create {name}-copy {pasted}")
     assert cli.json(f"{kind} show {name}-copy")["config"] == cli.json(f"{kind} show {name}")["config"]
 
