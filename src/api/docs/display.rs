@@ -8,7 +8,7 @@ use tertulia_request::operations::{self, Operation};
 /// The name of the first section. `swagger.css` refers to it.
 const FIRST_SECTION: &str = "Start here";
 const FIRST_SECTION_DESCRIPTION: &str = "From a new broker to an acknowledged message, and then a \
-    topic with a subscription. If you are signed in, start at step 3.";
+    topic with a subscription. If you have an account, start at step 2.";
 
 /// The operations of the first section. Their examples succeed in this order on a new broker.
 const STEPS: &[&str] = &[

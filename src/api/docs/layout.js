@@ -14,7 +14,8 @@ function filterOperations(sections, words) {
   function matches(entry, section) {
     const operation = entry.get("operation");
     const fields = [operation.get("operationId"), entry.get("method"), entry.get("path"), operation.get("summary")];
-    const text = [...fields, section].join(" ").toLowerCase();
+    // Ignore spaces, so that "login" finds "Log in".
+    const text = [...fields, section].join("\n").replaceAll(" ", "").toLowerCase();
 
     // A step is also in the first section, but should be found only once.
     return section === operation.get("tags").first() && words.every((word) => text.includes(word));
