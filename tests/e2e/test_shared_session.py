@@ -179,7 +179,7 @@ def test_a_password_or_a_restricted_key_stays_in_its_page(profile, node, scheme)
         swagger.authorize("bearer", value=key["secret"])
         swagger.run("get_current_user", 403)
 
-    # The messages of a tab arrive in order, so an answer to the console's request would precede the sign-out.
+    # The messages of a tab arrive in order, so a reply to the console's request would precede the sign-out.
     console = profile.open("/")
     expect_title(console, "Sign in")
     assert swagger.page.evaluate("sessionStorage.length") == 0
