@@ -746,6 +746,7 @@ def test_replacing_members(sandbox, shell):
     # That node loses its disk before it becomes a member.
     shutil.rmtree(extra.data_dir)
     shell.ok(REMOVE_ABANDONED.find(readiness(extra.spawn(), "while it was joining")["detail"]))
+    wait_until("gossip has noticed the killed member", lambda: re.search(rf"(?m)^{new} .* dead ", shell.run(STATUS).stdout), timeout=90)
     shell.ok(exclude)
     shell.ok(REPLACE_LOST.find(readiness(extra, "may be its replacement")["detail"]))
     extra.wait_until_ready()
