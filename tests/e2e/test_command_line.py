@@ -79,9 +79,10 @@ def test_deliver_at_sets_the_delivery_time(cli):
 
     cli(f"send later x --deliver-at {year}-01-02T04:04:05+01:00")
     [message] = cli.json("browse later")["items"]
-    assert message["ready_at"] == f"{year}-01-02T03:04:05.000Z"
+    # The broker stores a delay, which starts a moment after it has been computed.
+    assert f"{year}-01-02T03:04:05.000Z" <= message["ready_at"] < f"{year}-01-02T03:05"
 
-    assert f"{year}-06-01T00:00:00" in cli(f"reschedule later {message['id']} --deliver-at {year}-06-01T00:00:00Z")
+    assert f"{year}-06-01T00:00:" in cli(f"reschedule later {message['id']} --deliver-at {year}-06-01T00:00:05Z")
     assert "expected a time such as" in cli("send later x --deliver-at tomorrow", code=2)
 
 
