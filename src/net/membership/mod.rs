@@ -183,6 +183,7 @@ impl Membership {
         let Some(addr) = deps.local.rpc else {
             return Err(GossipError("this node has no RPC address".to_owned()));
         };
+
         let LocalStatus { records, health, secrets, usage } = (deps.status)();
         let local =
             Member { records: Some(records), health, secrets, usage: Some(usage), ..deps.local };
@@ -194,12 +195,14 @@ impl Membership {
                 "the node's gossip state is {bytes} bytes, but the limit is {max}"
             )));
         }
+
         let id = ChitchatId::new(deps.node.to_string(), local.incarnation.0, addr);
         let listen = deps.socket.local_addr();
         let transport = EncryptedTransport::new(deps.socket, deps.cipher, deps.clock);
         let config = chitchat_config(id, deps.cluster_name, deps.seeds, listen);
         let handle =
             chitchat::spawn_chitchat(config, entries, &transport).await.map_err(to_error)?;
+
         let members_tx = self.members_tx.clone();
         let failed = self.failed.clone();
         let monitor = GossipMonitor { handle, members_tx, status: deps.status, failed };
