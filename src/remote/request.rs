@@ -15,7 +15,7 @@ use tertulia_client::{InvalidResponse, Method, Request, Response};
 /// The number of items requested per page. All pages are fetched.
 const PAGE_SIZE: usize = 100;
 
-const NO_CHANGE: &str = "nothing was changed; add --help to see the options\n";
+const NO_CHANGE: &str = "nothing was changed, because no option was given\n";
 
 type Formatter = Box<dyn Fn(&Response) -> Result<String, InvalidResponse>>;
 
