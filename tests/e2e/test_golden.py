@@ -1,10 +1,12 @@
-"""Opens the data directories and the backup of every release in tests/golden.
+"""Opens the data directories, backups and definitions in tests/golden.
 
 Leases, sessions and retention all have upper limits, so no stored data lasts forever. The nodes therefore run as if their
 machine had rebooted a minute after the files were written. Needs a C compiler, and a binary that is dynamically linked to glibc.
 """
 
+import contextlib
 import json
+import lzma
 import shutil
 import subprocess
 import time
@@ -18,7 +20,7 @@ import pytest
 from harness import ROOT, Client, basic_auth, wait_for_value, wait_until
 from harness.client import tls_context
 from harness.faults import reboot
-from harness.golden import GOLDEN, VERSIONS, api, definitions, differences, listing, run, without
+from harness.golden import GOLDEN, REFUSED_VERSIONS, VERSIONS, api, definitions, differences, is_released, listing, run, without
 from sqs.helpers import boto_client
 
 X509_V_FLAG_NO_CHECK_TIME = 0x200000
@@ -87,6 +89,42 @@ def check_no_corruption(nodes):
     assert nodes[0].sandbox.panics() == []
 
 
+def check_restored_responses(node, token, responses):
+    listings = {path: without(NOT_RESTORED, page) for path, page in responses.items() if "/messages?" in path}
+    for message in (it for page in listings.values() for it in page["items"] if it["state"] == "leased"):
+        message["state"] = "ready"
+    check_responses(api(node, token), listings)
+
+
+def start_empty_node(sandbox, expected):
+    """Starts a node with another secret and the administrator `root`, at the time of the golden files."""
+    node = sandbox.node(**without({"SECRET"}, expected["settings"]), DATA_DIR=sandbox.directory / "empty")
+    start(sandbox, [node], expected)
+    node.register("root")
+    return node
+
+
+def check_definitions(node, expected):
+    """Compares the definitions of a node from `start_empty_node`."""
+    actual = definitions(node, node.tokens["root"])
+    actual["users"] = [it for it in actual["users"] if it["name"] != "root"]
+    assert list(differences(expected["definitions"], actual)) == []
+
+
+@contextlib.contextmanager
+def explained(version):
+    """Adds to a failure what to do about it."""
+    try:
+        yield
+    except Exception as error:
+        if is_released(version):
+            error.add_note(f"Version {version} is released, so its golden files must stay readable. Never regenerate them.")
+        else:
+            error.add_note(f"Version {version} is not released yet. If you have changed a format on purpose, regenerate its "
+                           "golden files with `cargo build && tests/golden/create.py target/debug/tertulia`.")
+        raise
+
+
 @pytest.mark.gate
 def test_current_version_has_golden_files():
     version = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
@@ -94,9 +132,14 @@ def test_current_version_has_golden_files():
 
 
 @pytest.mark.parametrize("deployment", ["single", "cluster"])
-@pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.parametrize("version", [it for it in VERSIONS if it not in REFUSED_VERSIONS])
 @pytest.mark.gate
 def test_data_directories_are_readable(sandbox, version, deployment):
+    with explained(version):
+        check_data_directories(sandbox, version, deployment)
+
+
+def check_data_directories(sandbox, version, deployment):
     expected = unpack(sandbox, version, deployment)
     size, settings, token = expected["size"], expected["settings"], expected["admin_session"]
     nodes = sandbox.cluster(size, **settings).nodes if size > 1 else [sandbox.node(**settings)]
@@ -130,22 +173,31 @@ def test_data_directories_are_readable(sandbox, version, deployment):
 @pytest.mark.gate
 def test_backup_is_restorable(sandbox, version):
     expected = unpack(sandbox, version, "cluster")
-    node = sandbox.node(**without({"SECRET"}, expected["settings"]), DATA_DIR=sandbox.directory / "empty")
-    start(sandbox, [node], expected)
-    node.register("root")
+    node = start_empty_node(sandbox, expected)
     token = node.tokens["root"]
-    report = json.loads(run(node, token, "backup", "restore", GOLDEN / version / "cluster.backup", "--output", "json"))
-    for command in report["resume_commands"]:
-        run(node, token, *command.split()[1:])
 
-    restored = definitions(node, token)
-    restored["users"] = [it for it in restored["users"] if it["name"] != "root"]
-    assert list(differences(expected["definitions"], restored)) == []
-    listings = {path: without(NOT_RESTORED, page) for path, page in expected["responses"].items() if "/messages?" in path}
-    for message in (it for page in listings.values() for it in page["items"] if it["state"] == "leased"):
-        message["state"] = "ready"
-    check_responses(api(node, token), listings)
-    check_credentials(node, expected)
-    for name in expected["tenants"]:
-        check_new_writes(api(node, token), name)
-    check_no_corruption([node])
+    with explained(version):
+        report = json.loads(run(node, token, "backup", "restore", GOLDEN / version / "cluster.backup", "--output", "json"))
+        for command in report["resume_commands"]:
+            run(node, token, *command.split()[1:])
+
+        check_definitions(node, expected)
+        check_restored_responses(node, token, expected["responses"])
+        check_credentials(node, expected)
+        for name in expected["tenants"]:
+            check_new_writes(api(node, token), name)
+        check_no_corruption([node])
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.gate
+def test_definitions_are_importable(sandbox, version):
+    expected = unpack(sandbox, version, "cluster")
+    node = start_empty_node(sandbox, expected)
+    file = sandbox.directory / "definitions.json"
+    file.write_bytes(lzma.decompress((GOLDEN / version / "definitions.json.xz").read_bytes()))
+
+    with explained(version):
+        run(node, node.tokens["root"], "definitions", "import", file)
+        check_definitions(node, expected)
+        check_credentials(node, expected)

@@ -1,14 +1,21 @@
 """What tests/golden/create.py shares with the tests that read its files."""
 
 import json
+import re
 import subprocess
 
 from . import ROOT
 
 GOLDEN = ROOT / "tests/golden"
 VERSIONS = sorted(path.name for path in GOLDEN.glob("[0-9]*"))
+# Only the backups, definitions and OpenAPI documents of these versions are supported. Their data directories are refused.
+REFUSED_VERSIONS = ["0.2.0", "0.3.0"]
 DOCUMENTS = ["tertulia.json", "mom.json"]
 PASSPHRASE = "the golden passphrase"
+
+
+def is_released(version):
+    return re.search(rf"^## {re.escape(version)} - \d", (ROOT / "CHANGELOG.md").read_text(), re.M) is not None
 
 
 def api(node, token):
