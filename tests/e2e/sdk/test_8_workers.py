@@ -74,7 +74,7 @@ def test_38_heartbeats_use_a_custom_fetch(drivers):
 
 
 @for_all_clients
-def test_38_broker_without_heartbeats_causes_no_error(driver):
+def test_38_rejected_heartbeat_causes_no_error(driver):
     queue = driver.queue()
     queue.fill(1)
     driver.proxy.inject("heartbeats", respond(404, {"code": "not-found"}, {}))

@@ -281,7 +281,7 @@ class Renewer:
     ) -> None:
         """Makes one attempt. Moves on to the next node if `on_response` returns false.
 
-        A heartbeat has no callback, and accepts the 404 of version 0.2.
+        A heartbeat has no callback, and moves on only if the node itself has failed.
         """
         index = self._current
         headers = {"Authorization": f"Bearer {self._token}", "Content-Type": "application/json"}

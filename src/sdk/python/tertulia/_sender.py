@@ -55,12 +55,12 @@ class SendResult:
     """A stored message. If it was published, each copy in a queue has another `uuid`."""
 
     id: str
-    uuid: str | None
+    uuid: str
     duplicate: bool
 
     @classmethod
     def _parse(cls, entry: dict[str, Any]) -> SendResult:
-        return cls(entry.get("id", ""), entry.get("uuid"), entry["status"] == "duplicate")
+        return cls(entry.get("id", ""), entry.get("uuid", ""), entry["status"] == "duplicate")
 
 
 def message_fields(options: Mapping[str, Any]) -> dict[str, Any]:

@@ -324,7 +324,7 @@ export class Client {
       const batcher = existing ?? new Batcher(transport, path, "messages", BATCH_SIZE_MAX);
       const { result } = batcher.submit(sendOperation(message, traceparent), now() + timeoutMs);
       if (!existing) void this.#keepWhileBusy(path, batcher);
-      const { id = "", uuid, status } = await result;
+      const { id = "", uuid = "", status } = await result;
       return { id, uuid, duplicate: status === "duplicate" };
     });
   }

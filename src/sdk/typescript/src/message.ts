@@ -8,7 +8,7 @@ import { toWholeSeconds } from "./time.js";
 /** A message as the broker sends it. */
 export interface Delivery {
   id: string;
-  uuid?: string;
+  uuid: string;
   sequence_number: string;
   receipt: string;
   body?: string;
@@ -134,7 +134,7 @@ export function decodeMessage(delivery: Delivery, signal: AbortSignal, topic?: s
   const origin = delivery.dead_letter;
   return new Message(decodeBody(delivery), {
     id: delivery.id,
-    uuid: delivery.uuid ?? delivery.id,
+    uuid: delivery.uuid,
     group: delivery.group_id,
     contentType: delivery.content_type,
     attributes: delivery.attributes,

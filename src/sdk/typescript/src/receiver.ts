@@ -102,7 +102,7 @@ export class Receiver {
     await watch.close();
   }
 
-  /** Ignores failures, because no job depends on a heartbeat and version 0.2 lacks the route. */
+  /** Ignores failures, because no job depends on a heartbeat. */
   async #sendHeartbeat(receipts: string[]): Promise<void> {
     if (receipts.length === 0 && this.#openPolls.size > 0) return;
     const request: Request<unknown> = {

@@ -48,8 +48,8 @@ export interface PublishOptions extends SendOptions {
 export interface SendResult {
   /** Its address in this queue, which `cancel` and `reschedule` take. */
   id: string;
-  /** Its identity, which survives moves and restores. A 0.2 broker reports none for a publish. */
-  uuid: string | undefined;
+  /** Its identity, which survives moves and restores. */
+  uuid: string;
   /** Whether an earlier send with the same `dedupId` had already stored it. */
   duplicate: boolean;
 }

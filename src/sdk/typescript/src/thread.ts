@@ -213,7 +213,7 @@ async function sendHeartbeat(source: Source, id: number): Promise<void> {
   const index = source.endpointIndex;
   const result = await post(source, "heartbeats", { receipts }, HEARTBEAT_TIMEOUT_MS);
   if ("status" in result && result.status === 401) report({ type: "unauthorized", source: id });
-  // The 404 of version 0.2 is no reason to leave a node.
+  // Another node would reject the same request, so only a failure of this one is a reason to leave.
   const isServed = "status" in result && result.status < 500;
   if (!isServed && source.endpointIndex === index) {
     source.endpointIndex = (index + 1) % source.endpoints.length;
