@@ -19,7 +19,7 @@ LONGEST_FIRST = [
     "console", "test_api_fuzzing", "test_generated_clients", "sdk", "test_swagger_ui", "test_security", "test_guides", "sqs",
     "test_health", "test_helm", "test_hints", "test_schedules", "test_partial_failures", "test_rotation", "test_consume",
     "test_streams", "test_webhooks", "test_backup", "test_expectations", "test_stats", "test_scheduling", "test_scripts",
-    "test_upgrade_from_0_2", "test_upgrade", "test_artifacts", "test_golden", "test_problems",
+    "test_previous_release", "test_upgrade", "test_artifacts", "test_golden", "test_problems",
 ]
 LOG_TAIL_LINES = 25
 CHROMIUM_FLAGS = [
@@ -32,7 +32,7 @@ OPEN_SANDBOXES = pytest.StashKey[list]()
 def pytest_addoption(parser):
     add = parser.getgroup("tertulia").addoption
     add("--binary", type=Path, default=ROOT / "target/release/tertulia", help="the broker to test")
-    add("--previous-binary", type=Path, help="a plain build to upgrade from; --binary must then be a test build")
+    add("--previous-binary", type=Path, help="the old binary for test_upgrade.py or test_previous_release.py")
     add("--artifacts", type=Path, metavar="DIR", help="test this output of docker/release.sh instead of packaging the binary")
     add("--screenshots", type=Path, metavar="DIR", help="save screenshots of the console and of Swagger UI")
     add("--console-from-disk", action="store_true", help="serve the console from the sources instead of the binary")

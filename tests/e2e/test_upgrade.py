@@ -2,7 +2,7 @@
 
 The new one is a test build, which supports a test-only format level with another encoding for messages. The old one
 (`--previous-binary`) has no code for that level. If the old one is a release, name its level and the next in
-`E2E_UPGRADE_LEVELS`, as in `E2E_UPGRADE_LEVELS="0.2 0.3"`.
+`E2E_UPGRADE_LEVELS`, as in `E2E_UPGRADE_LEVELS="0.4 0.5"`.
 """
 
 import concurrent.futures
@@ -18,11 +18,12 @@ import pytest
 from console.helpers import ApiClient, ConsoleTab
 from harness import MIB, NETWORK_ERRORS, wait_for_value, wait_until
 from harness.backlog import BATCH, KINDS, Backlog
+from upgrade_features import FEATURES, User
 
 pytestmark = pytest.mark.timeout(900)
 
 TEST_LEVEL = "99.0"
-OLD_LEVEL, NEW_LEVEL = os.environ.get("E2E_UPGRADE_LEVELS", f"0.3 {TEST_LEVEL}").split()
+OLD_LEVEL, NEW_LEVEL = os.environ.get("E2E_UPGRADE_LEVELS", f"0.4 {TEST_LEVEL}").split()
 TOO_OLD = f"has format level {NEW_LEVEL}, but this binary supports at most {OLD_LEVEL}; install Tertulia {NEW_LEVEL} or later"
 TIMEOUT_SECONDS = 120
 # Consumers drain the first queue all the time. The second keeps the messages of every phase until the end.
@@ -75,8 +76,10 @@ def expect_too_old(node, subject, *args):
 
 
 def snapshot(directory):
-    return {path: (path.stat().st_mtime_ns, path.name == "ballast" or hashlib.sha256(path.read_bytes()).digest())
-            for path in directory.rglob("*") if path.is_file()}
+    """Returns every entry below `directory`, with the modification time and the hash of each file."""
+    def describe(path):
+        return path.stat().st_mtime_ns, path.name == "ballast" or hashlib.sha256(path.read_bytes()).hexdigest()
+    return {path: path.is_file() and describe(path) for path in directory.rglob("*")}
 
 
 class Load:
@@ -134,6 +137,11 @@ def test_rolling_upgrade_and_rollback_under_load(sandbox, old, new):
         admin.expect(range(200, 202), "PUT", queue, {})
     wait_until_connected(nodes)
     load = Load(nodes)
+    features = [feature(User(first, "alice")) for feature in FEATURES]
+
+    def use_features():
+        for feature in features:
+            next(feature, None)
 
     def restart(binary, *selected):
         for node in selected:
@@ -145,7 +153,9 @@ def test_rolling_upgrade_and_rollback_under_load(sandbox, old, new):
 
     restart(new, *nodes)
     wait_for_status(first, f"Format level: {OLD_LEVEL}; run `tertulia cluster upgrade` to raise it to {NEW_LEVEL}")
+    use_features()
     restart(old, *nodes)
+    use_features()
     restart(new, first, second)
     wait_for_status(first, f"waiting for {get(third, '/v1/cluster')['node']} to run Tertulia {NEW_LEVEL}")
     for node in (first, third):
@@ -154,6 +164,7 @@ def test_rolling_upgrade_and_rollback_under_load(sandbox, old, new):
     assert f"from {OLD_LEVEL} to {NEW_LEVEL}" in tertulia(first, "cluster", "upgrade")
     assert f"already {NEW_LEVEL}" in tertulia(third, "cluster", "upgrade")
     restart(new, first)
+    use_features()
     assert load.failures == []
 
     second.kill()
@@ -262,7 +273,7 @@ class TrackedBacklog(Backlog):
 
 
 def test_paged_backlogs_can_be_changed_during_a_rollback(sandbox, old, new):
-    """The old binary creates the node, which keeps that format level. It may therefore be any release from 0.2.0 on."""
+    """The old binary creates the node, which keeps that format level. It may therefore be any release from 0.4.0 on."""
     node = install(sandbox.node(), old).start()
     node.register("alice")
     backlogs = [TrackedBacklog(name, node).create() for name in KINDS]

@@ -7,7 +7,6 @@ import json
 
 import pytest
 
-import test_golden
 from harness import wait_until
 
 from .helpers import REGION, boto_client, create_key, queue_name, unique_name, xml
@@ -156,26 +155,3 @@ def test_envelope_survives_dead_lettering_redrive_move_and_restore(sandbox):
     messages = post("backup/exports", kind="queue", name="other")["messages"]
     post("backup/imports", range(200, 205), kind="queue", name="restored", restore_id="r", first_index=0, messages=messages)
     assert envelope_in("restored") == envelope
-
-
-def test_subject_and_topic_deduplication_require_level_0_3(sandbox):
-    expected = test_golden.unpack(sandbox, "0.2.0", "single")
-    node = sandbox.node(**expected["settings"])
-    test_golden.start(sandbox, [node], expected)
-    admin = node.bearer(expected["admin_session"])
-    admin.expect(201, "PUT", "/v1/queues/inbox", {})
-    topic = create_topic(admin, {})
-    mark = {"subscription": "s", "uuid": "0" * 32, "order": [1, 0], "published_at_ms": 1}
-    exported = {"order": [1, 0], "sender": "a", "sent_at_ms": 1, "content": {"body": "x", "notification": mark}}
-    requests = [
-        ("POST", "/v1/queues/inbox/messages", {"messages": [{"body": "x", "subject": "s"}]}),
-        ("POST", f"/v1/topics/{topic}/raw-messages?subject=s", {}),
-        ("PATCH", f"/v1/topics/{topic}", {"content_dedup": True}),
-        ("PUT", "/v1/topics/shared", {"dedup_scope": "queue"}),
-        ("POST", "/v1/backup/imports", {"kind": "queue", "name": "inbox", "restore_id": "r", "first_index": 0, "messages": [exported]}),
-    ]
-    for request in requests:
-        assert "cluster upgrade" in admin.expect(422, *request)["detail"]
-    admin.expect(200, "POST", "/v1/cluster/upgrade")
-    for request in requests:
-        admin.expect(range(200, 205), *request)

@@ -1,0 +1,92 @@
+"""Every command that opens a store must refuse the golden data directories of 0.3 and earlier, and leave them untouched."""
+
+import shutil
+import subprocess
+
+import pytest
+
+from harness.golden import REFUSED_VERSIONS
+from test_golden import unpack
+from test_upgrade import snapshot
+
+pytestmark = [pytest.mark.gate, pytest.mark.parametrize("version", REFUSED_VERSIONS)]
+
+OLD_VERSION = "Tertulia 0.3 or earlier"
+WAY_FORWARD = ["tertulia backup create", "tertulia backup restore"]
+TIMEOUT_SECONDS = 60
+COMMANDS = [["serve"], ["doctor"], ["compact"], ["cluster", "recover"], ["cluster", "recover", "--yes"]]
+
+
+def expect_refusal(node, directory, *args):
+    """Runs a command with the settings of `node`, and checks that it refuses `directory` without changing it."""
+    before = snapshot(directory)
+    result = subprocess.run([node.binary, *args], env=node.environment(), cwd=node.sandbox.directory, stdin=subprocess.DEVNULL,
+                            stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=TIMEOUT_SECONDS)
+
+    assert result.returncode == 4, result
+    for text in OLD_VERSION, *WAY_FORWARD:
+        assert text in result.stdout, result
+    assert snapshot(directory) == before, result
+
+
+def address(node):
+    return f"127.0.0.1:{node.peer_port}"
+
+
+def start_current_node(sandbox, settings):
+    """Starts a single-node cluster of this version, which has the same secret as the golden one."""
+    return sandbox.node(**settings, DATA_DIR=sandbox.directory / "current").start()
+
+
+@pytest.mark.parametrize("command", COMMANDS, ids=" ".join)
+@pytest.mark.parametrize("deployment", ["single", "cluster"])
+def test_command_is_refused(sandbox, version, deployment, command):
+    expected = unpack(sandbox, version, deployment)
+    size, settings = expected["size"], expected["settings"]
+    node = sandbox.cluster(size, **settings).nodes[0] if size > 1 else sandbox.node(**settings)
+    expect_refusal(node, node.data_dir, *command)
+
+
+def test_store_is_not_replaced(sandbox, version):
+    """A member that cannot read its store would set it aside, and ask its peers to replace it."""
+    settings = unpack(sandbox, version, "cluster")["settings"]
+    node = sandbox.node(**settings)
+    peer = start_current_node(sandbox, settings)
+
+    expect_refusal(node, node.data_dir, "serve")
+    expect_refusal(node, node.data_dir, "serve", "--join", address(peer))
+
+    node.settings |= {"CLUSTER__SEEDS": f"{address(node)},{address(peer)}", "CLUSTER__BOOTSTRAP_EXPECT": 2}
+    expect_refusal(node, node.data_dir, "serve")
+
+    (node.data_dir / "member").unlink()
+    expect_refusal(node, node.data_dir, "serve")
+
+
+def test_dev_cluster_is_refused(sandbox, version):
+    settings = unpack(sandbox, version, "cluster")["settings"]
+    directory = sandbox.directory / "tertulia-dev"
+    directory.mkdir()
+    for data_dir in list(sandbox.directory.glob("node-*")):
+        (data_dir / "tertulia.toml").touch()
+        (data_dir / "secret").touch(0o600)
+        (data_dir / "secret").write_text(settings["SECRET"])
+        shutil.move(data_dir, directory)
+
+    node = sandbox.node(port=sandbox.allocate_ports(3))
+    node.settings.clear()
+    expect_refusal(node, directory, "dev", "--dir", directory, "--port", str(node.port))
+
+
+def test_stores_are_not_merged(sandbox, version):
+    settings = unpack(sandbox, version, "cluster")["settings"]
+    first, second = sandbox.node(**settings), sandbox.node(**settings)
+    current = start_current_node(sandbox, settings)
+    current.register("alice")
+    current.stop()
+
+    for target, source, refused in (current, first, first), (first, current, first), (first, second, first), (first, second, second):
+        expect_refusal(target, refused.data_dir, "cluster", "recover", "--yes", "--merge-from", source.data_dir / "store")
+
+    # A recovery would have revoked this session.
+    current.start().admin.expect(200, "GET", "/v1/users/me")
