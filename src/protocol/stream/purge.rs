@@ -30,6 +30,21 @@ pub struct Sweep {
 }
 
 impl Stream {
+    /// Returns the union of all pages of a listing, which is what a purge of the reader settles.
+    #[cfg(test)]
+    pub(super) fn list_all_for_purge(&mut self, id: SubscriptionId, now_ms: u64) -> DotSet {
+        let mut dots = DotSet::new();
+        let mut cursors = super::PurgeCursors::new();
+        loop {
+            let page = self.list_for_purge(id, &cursors, PURGE_STEP_MESSAGES, now_ms).unwrap();
+            dots.merge(&page.dots);
+            if page.next.is_none() {
+                return dots;
+            }
+            cursors.insert(page.node, page.next);
+        }
+    }
+
     /// Runs all steps of a purge at once. Returns the number of messages settled.
     #[cfg(test)]
     pub(super) fn purge(

@@ -70,7 +70,7 @@ fn r32_paged_purge_spares_later_messages() {
 #[test]
 fn r32_repeated_purge_request_makes_progress() {
     let mut replica = with_backlog(add_key);
-    let dots = replica.stream.seen_dots();
+    let dots = replica.stream.list_all_for_purge(Q, 0);
     let mut left = BACKLOG;
     while left > 0 {
         let mut remaining = dots.clone();

@@ -421,7 +421,7 @@ impl Cluster {
         let mut seen = DotSet::new();
         let queried: Vec<usize> = select_nodes(None, read_mask).collect();
         for n in &queried {
-            seen.merge(&self.replicas[*n].stream.seen_dots());
+            seen.merge(&self.replicas[*n].stream.list_all_for_purge(Q, self.now_ms));
         }
         if queried.len() < MAJORITY {
             return;
