@@ -268,8 +268,6 @@ pub enum Request {
     Seal(OpHeader, Seal),
     /// Returns the number of messages.
     Stats(OpHeader),
-    /// Returns the dots that the replica has seen.
-    Context(OpHeader),
     /// Changes a reader or the set of readers.
     Subscription(OpHeader, SubscriptionOp),
     /// Permanently rejects these (requester, fencing token) ballots, unless they hold a lease on
@@ -293,8 +291,7 @@ pub enum Request {
     /// idle expiry [LeasesBlockIdleExpiry].
     CountLeases(OpHeader, SubscriptionId),
     /// Returns what a purge of the reader settles, with up to this many keyed messages. Each
-    /// replica continues at its cursor, or starts a listing if there are no cursors. Needs format
-    /// level 0.3.
+    /// replica continues at its cursor, or starts a listing if there are no cursors.
     ListForPurge(OpHeader, SubscriptionId, PurgeCursors, usize),
 }
 
@@ -307,7 +304,6 @@ impl Request {
             | Self::Settle(SettleOp { header, .. })
             | Self::Seal(header, _)
             | Self::Stats(header)
-            | Self::Context(header)
             | Self::Subscription(header, _)
             | Self::RejectBallots(header, ..)
             | Self::Withdraw(header, ..)
@@ -372,8 +368,6 @@ pub enum Response {
     /// The number of stored messages, including leased ones. For a purge, it is the number of
     /// messages removed.
     Count(u64),
-    /// The dots that the replica has seen.
-    Context(DotSet),
     /// The subscription set or the backfilled messages are durable on this replica.
     Applied,
     /// For each ballot, whether it is rejected from now on.
@@ -388,7 +382,7 @@ pub enum Response {
     /// A page of the messages that a purge settles.
     PurgePage(Box<PurgePage>),
     /// The replica has durably settled some of the messages, and the purge must be repeated for the
-    /// rest. Needs format level 0.3.
+    /// rest.
     PartlyPurged,
 }
 

@@ -148,8 +148,7 @@ impl Repairer {
         let bytes = (4 + set.filters.len()) * ROW_BYTES;
         replica
             .apply_repair(cell, WriteClass::Reserve, bytes, |state, now_ms| {
-                let changes = state.merge_subscriptions(&set, &rules, now_ms);
-                ((), replica.complete_removals(state, changes, now_ms))
+                ((), state.merge_subscriptions(&set, &rules, now_ms))
             })
             .await?;
         cell.notify_set_installed();

@@ -476,7 +476,6 @@ impl Replica {
             Request::Settle(op) => self.handle_settle(op, flush).await,
             Request::Seal(header, seal) => self.handle_seal(header, seal).await,
             Request::Stats(header) => self.handle_count(header).await,
-            Request::Context(header) => self.handle_context(header).await,
             Request::ListForPurge(header, reader, cursors, max) => {
                 self.list_for_purge(header, *reader, cursors, *max).await
             }
@@ -539,7 +538,7 @@ impl Replica {
     ) -> Result<(Ticket, Response), ReplicaError> {
         let cell = self.cell_for(header).await?;
         let rows = match op {
-            SubscriptionOp::Purge(id, dots) => return self.purge(&cell, header, *id, dots).await,
+            SubscriptionOp::Purge(id, dots) => return self.purge(&cell, header, *id, dots),
             SubscriptionOp::Put(set) => 4 + set.filters.len(),
             SubscriptionOp::Backfill(_, positions) => positions.len(),
         };
@@ -559,7 +558,7 @@ impl Replica {
                     }
                     // A repeated activation also waits, instead of ending the overlap early.
                     overlap = (stream.oldest_set_version() < set.version).then_some(set.version);
-                    self.complete_removals(stream, changes, now_ms)
+                    changes
                 }
                 SubscriptionOp::Backfill(id, positions) => {
                     self.admit_backfill(&cell, stream)?;

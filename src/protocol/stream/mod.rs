@@ -335,16 +335,6 @@ impl Stream {
         }
     }
 
-    /// Returns the dots that a purge settles: the whole context, plus the keyed messages that are
-    /// still stored.
-    pub fn seen_dots(&self) -> DotSet {
-        let mut seen_dots = self.context.clone();
-        for id in self.sizes.keyed_ids() {
-            seen_dots.insert(Dot::Keyed(id));
-        }
-        seen_dots
-    }
-
     /// Returns the position of a message, or `None` for an unknown keyed message.
     pub fn position_of(&self, id: MessageId) -> Option<Position> {
         match id {

@@ -195,16 +195,6 @@ impl Stream {
         changes
     }
 
-    /// Purges every reader that [is draining](Self::is_draining) at once, whatever its size.
-    pub fn drain_all(&mut self, now_ms: u64, changes: &mut Vec<Change>) {
-        for id in self.unswept_readers() {
-            if self.is_draining(id) {
-                let dots: DotSet = self.readers[&id].pending.after(None).collect();
-                self.purge_pending(id, &dots, now_ms, changes);
-            }
-        }
-    }
-
     /// Takes a reader's unfinished sweep, or starts one.
     pub fn take_sweep(&mut self, id: SubscriptionId) -> Sweep {
         let unfinished = self.readers.get_mut(&id).and_then(|reader| reader.sweep.take());

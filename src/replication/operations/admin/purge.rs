@@ -7,7 +7,6 @@ use crate::repair::Repairer;
 use futures_util::future::BoxFuture;
 use std::sync::Arc;
 use tertulia_base::boxed;
-use tertulia_base::format::FormatLevel;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{NodeId, SubscriptionId};
 use tertulia_base::rules::{Rule, rule_on};
@@ -312,8 +311,7 @@ impl Purger {
         }
     }
 
-    /// Lists what a majority has seen, with up to `max` keyed messages per replica. Below format
-    /// level 0.3, their number is limited and they all come in one page.
+    /// Lists what a majority has seen, with up to `max` keyed messages per replica.
     async fn list(
         &self,
         stream: &StreamRef,
@@ -323,22 +321,14 @@ impl Purger {
     ) -> Option<Listing> {
         let mut listing = Listing::default();
         let accept = |response| {
-            match response {
-                Response::Context(dots) => listing.dots.merge(&dots),
-                Response::PurgePage(page) => {
-                    listing.dots.merge(&page.dots);
-                    listing.pending_count = listing.pending_count.max(page.pending_count);
-                    listing.cursors.insert(page.node, page.next);
-                }
-                _ => return false,
-            }
+            let Response::PurgePage(page) = response else { return false };
+            listing.dots.merge(&page.dots);
+            listing.pending_count = listing.pending_count.max(page.pending_count);
+            listing.cursors.insert(page.node, page.next);
             true
         };
-        let request =
-            match self.coordinator.replica().store().format().current() >= FormatLevel::V0_3 {
-                true => Request::ListForPurge(stream.header(), reader, cursors, max),
-                false => Request::Context(stream.header()),
-            };
+
+        let request = Request::ListForPurge(stream.header(), reader, cursors, max);
         let (tally, _) = self.coordinator.poll(stream, request, accept).await;
         tally.has_quorum().then_some(listing)
     }

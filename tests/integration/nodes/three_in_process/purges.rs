@@ -2,7 +2,6 @@
 //! continue.
 
 use super::*;
-use tertulia_base::format::FormatLevel;
 
 /// Sends more keyed messages than one step of a purge covers, and returns their number.
 async fn send_two_pages(cluster: &ReplicaCluster, node: usize) -> u64 {
@@ -101,19 +100,18 @@ async fn f84_replica_that_missed_keyed_message_does_not_confirm_its_deletion() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r32_purge_of_several_pages_is_complete_at_each_format_level() {
-    for level in [FormatLevel::FIRST, FormatLevel::LATEST] {
-        let cluster = ReplicaCluster::at_level(level).await;
-        cluster.disconnect(2);
-        let count = send_two_pages(&cluster, 0).await;
-        assert_eq!(cluster.purge_at(0).await, Ok(Some(count)));
-        assert_eq!([cluster.count(0).await, cluster.count(1).await], [0, 0]);
-    }
+async fn r32_purge_of_several_pages_is_complete() {
+    let cluster = ReplicaCluster::start().await;
+    cluster.disconnect(2);
+    let count = send_two_pages(&cluster, 0).await;
+
+    assert_eq!(cluster.purge_at(0).await, Ok(Some(count)));
+    assert_eq!([cluster.count(0).await, cluster.count(1).await], [0, 0]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r32_purge_starts_over_if_a_replica_loses_its_listing() {
-    let cluster = ReplicaCluster::at_level(FormatLevel::V0_3).await;
+    let cluster = ReplicaCluster::start().await;
     let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("expected three replicas") };
     cluster.disconnect(c);
     let count = send_two_pages(&cluster, a).await;
@@ -128,25 +126,24 @@ async fn r32_purge_starts_over_if_a_replica_loses_its_listing() {
     assert_eq!([cluster.count(a).await, cluster.count(b).await], [0, 0]);
 }
 
-/// Version 0.2 would not take the remaining steps. Node 2 learns of the removal through repair.
+/// Node 2 learns of the removal through repair.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(debug_assertions, ignore = "slow")]
-async fn g32_removed_subscription_is_purged_in_steps_only_from_level_0_3() {
+async fn r32_removed_subscription_is_purged_in_steps() {
     let reader = tertulia_base::ids::SubscriptionId([1; 16]);
-    for level in [FormatLevel::FIRST, FormatLevel::V0_3] {
-        let cluster = ReplicaCluster::with_topic_at_level(level).await;
-        cluster.activate_subscriptions_at(0, 1, &[reader]).await;
-        send_two_pages(&cluster, 0).await;
-        cluster.disconnect(2);
-        cluster.activate_subscriptions_at(0, 2, &[]).await;
-        cluster.reconnect(2).await;
-        cluster.catch_up(2, 0).await;
-        for node in 0..3 {
-            cluster.unload(node);
-            let parts = cluster.components(node);
-            let cell = parts.replica.cell(parts.stream.generation).await.unwrap();
-            let has_steps_left = cell.decide(|state| state.is_draining(reader));
-            assert_eq!(has_steps_left, level == FormatLevel::V0_3, "node {node} at {level:?}");
-        }
+    let cluster = ReplicaCluster::with_topic().await;
+    cluster.activate_subscriptions_at(0, 1, &[reader]).await;
+    send_two_pages(&cluster, 0).await;
+
+    cluster.disconnect(2);
+    cluster.activate_subscriptions_at(0, 2, &[]).await;
+    cluster.reconnect(2).await;
+    cluster.catch_up(2, 0).await;
+
+    for node in 0..3 {
+        cluster.unload(node);
+        let parts = cluster.components(node);
+        let cell = parts.replica.cell(parts.stream.generation).await.unwrap();
+        assert!(cell.decide(|state| state.is_draining(reader)), "node {node} has no steps left");
     }
 }
