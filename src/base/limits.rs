@@ -605,14 +605,12 @@ pub const SEND_IDS_PER_STREAM_MAX: usize = 20_000;
 
 /// Maximum size of a frame between nodes.
 pub const FRAME_BYTES_MAX: usize = 32 << 20;
-/// Maximum number of concurrent receives that a node forwards to one peer, and of its watch requests
-/// to a peer with version 0.2. Further ones wait, which leaves room for sends and votes.
+/// Maximum number of concurrent receives that a node forwards to one peer. Further ones wait, which
+/// leaves room for sends and votes.
 pub const CONSUMER_CALLS_MAX: usize = DATA_CALLS_MAX * 3 / 8;
 /// How long one call waits for the events of all watches that a node has on a peer. On timeout, the
 /// node repeats the call.
 pub const WATCH_POLL_TIMEOUT: Duration = Duration::from_secs(15);
-/// Like [`WATCH_POLL_TIMEOUT`], for the watch request of version 0.2, which covers a single reader.
-pub const WATCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often replicas compare streams that have changed.
 pub const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
 /// A replica is reported as lagging if it lacks something that another replica had this long ago.

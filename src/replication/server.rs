@@ -11,14 +11,12 @@ use super::quorum::peers::{REPLICA_CALL, SPARE_CALL};
 use super::quorum::spares::SPARE_SYNC_DELAY;
 use super::repair::{RepairRequest, RepairResponse};
 use super::replica::Replica;
-use super::replica::stream_cell::Side;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::encode::encode_exact;
-use tertulia_base::ids::{Generation, RequesterId, SubscriptionId};
-use tertulia_base::limits::WATCH_TIMEOUT;
+use tertulia_base::ids::{Generation, RequesterId};
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_net::rpc::Handler;
 use tertulia_protocol::op::{ReplicaError, Request, VoterResponse};
@@ -111,18 +109,6 @@ impl ForwardServer {
         Ok(ForwardResult::Stored(stored))
     }
 
-    /// Waits on behalf of one consumer on a node with version 0.2.
-    async fn serve_watch(
-        &self,
-        stream: &StreamRef,
-        reader: SubscriptionId,
-        side: Side,
-    ) -> Result<ForwardResult, ReplicaError> {
-        let listener = self.operations.listeners.listen(stream, reader, side).await?;
-        let _ = tokio::time::timeout(WATCH_TIMEOUT, listener.signal().notified()).await;
-        Ok(ForwardResult::Watched)
-    }
-
     /// Runs a forwarded receive. Fails with `Behind` if another replica may do better.
     async fn serve_receive(
         &self,
@@ -183,9 +169,6 @@ impl ForwardServer {
             ForwardRequest::Receive(target, options, requester, acks) => {
                 let stream = resolve(target).await?;
                 self.serve_receive(&stream, &options, requester, CarriedAcks::new(acks)).await?
-            }
-            ForwardRequest::Watch(target, reader, side) => {
-                self.serve_watch(&resolve(target).await?, reader, side).await?
             }
             ForwardRequest::UpdateWatches(id, changes) => {
                 ForwardResult::WatchesUpdated(listeners.server.update(id, changes))

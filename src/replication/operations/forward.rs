@@ -83,18 +83,12 @@ impl<T> Forwarded<T> {
     }
 }
 
-/// The calls whose number grows with that of the consumers.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum ConsumerCall {
-    Receive,
-    Watch,
-}
-
 /// Runs operations on other nodes.
 pub(crate) struct Forwarder {
     coordinator: Arc<Coordinator>,
     replica: Arc<Replica>,
-    permits: Mutex<BTreeMap<(NodeId, ConsumerCall), Arc<Semaphore>>>,
+    /// Limits the concurrent receives on each peer.
+    permits: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
 }
 
 impl Forwarder {
@@ -178,10 +172,7 @@ impl Forwarder {
         if self.coordinator.should_avoid(node, stream) {
             return Err(Failure::NotSent);
         }
-        let timeout = || match policy.has_deadline {
-            true => policy.timeout.min(stream.deadline.remaining()),
-            false => policy.timeout,
-        };
+        let timeout = || policy.timeout.min(stream.deadline.remaining());
         let exchange = async {
             let _permit = self.acquire_permit(node, request, timeout()).await?;
             self.exchange(node, request, timeout()).await
@@ -198,7 +189,7 @@ impl Forwarder {
         Ok(response)
     }
 
-    /// Waits for a consumer's turn to call a node, so that consumers cannot take all calls of the
+    /// Waits for a receive's turn to call a node, so that consumers cannot take all calls of the
     /// connection. Other requests need no permit.
     async fn acquire_permit(
         &self,
@@ -206,13 +197,12 @@ impl Forwarder {
         request: &ForwardRequest,
         timeout: Duration,
     ) -> Result<Option<OwnedSemaphorePermit>, Failure> {
-        let kind = match request {
-            ForwardRequest::Receive(..) => ConsumerCall::Receive,
-            ForwardRequest::Watch(..) => ConsumerCall::Watch,
-            _ => return Ok(None),
-        };
+        if !matches!(request, ForwardRequest::Receive(..)) {
+            return Ok(None);
+        }
+
         let new_permits = || Arc::new(Semaphore::new(CONSUMER_CALLS_MAX));
-        let permits = self.permits.lock().entry((node, kind)).or_insert_with(new_permits).clone();
+        let permits = self.permits.lock().entry(node).or_insert_with(new_permits).clone();
         match tokio::time::timeout(timeout, permits.acquire_owned()).await {
             Ok(Ok(permit)) => Ok(Some(permit)),
             _ => Err(Failure::NotSent),

@@ -11,7 +11,6 @@ pub(super) mod workers;
 
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::losses::LossReport;
-use crate::replica::stream_cell::Side;
 use admin::{
     Backfill, BlockedLink, BrowseOptions, BrowsePage, ExportOptions, ExportPage, MessageSnapshot,
     NodeReport, ReaderStats, RedriveResult, Stats, Totals,
@@ -50,9 +49,6 @@ pub enum ForwardRequest {
     /// Record these acknowledgments, and lease the available messages to this request. The caller
     /// withdraws the leases if it gets no response [ReleaseUndeliveredLeases].
     Receive(StreamVersion, ReceiveOptions, RequesterId, Vec<SettleItem>),
-    /// Respond when a message may have become ready, or after [`WATCH_TIMEOUT`]. Only used with
-    /// version 0.2.
-    Watch(StreamVersion, SubscriptionId, Side),
     /// Return a page of messages. The last field is the retention period in ms.
     Browse(StreamVersion, SubscriptionId, BrowseOptions, u64),
     /// Return one message. The last field is the retention period in ms.
@@ -79,28 +75,27 @@ pub enum ForwardRequest {
     FormatReport,
     /// Return the blocked links of a stream that the node dispatches.
     BlockedLinks(Generation),
-    /// Return the node's loss reports. Sent only to a node that gossips that it has some, which
-    /// version 0.2 never does.
+    /// Return the node's loss reports.
     LossReports,
-    /// Delete the node's loss reports. The same restriction applies.
+    /// Delete the node's loss reports.
     ClearLossReports,
     /// Delay an orderly stop until the hold with this id is released.
     HoldShutdown(RequesterId),
     /// End that hold.
     ReleaseShutdown(RequesterId),
-    /// Change the caller's watches. Version 0.2 rejects this request and the next two.
+    /// Change the caller's watches.
     UpdateWatches(WatchSessionId, Vec<WatchChange>),
     /// Respond when any of those watches has an event.
     PollWatches(WatchSessionId),
     /// Report which of these receives would return nothing.
     Probe(Vec<(OpHeader, Probe)>),
-    /// Return the last outcomes of these schedules or webhooks. Version 0.2 rejects this request.
+    /// Return the last outcomes of these schedules or webhooks.
     LastOutcomes(Vec<Generation>),
-    /// Return a page of a search. Version 0.2 rejects this request and the next one.
+    /// Return a page of a search.
     Search(StreamVersion, SubscriptionId, Box<SearchOptions>),
     /// Return the replica's reason for the last failure of each message.
     Reasons(StreamVersion, SubscriptionId, Vec<Dot>),
-    /// Return the node's named workers. Version 0.2 rejects this request and the next.
+    /// Return the node's named workers.
     Workers,
     /// Report how much time remains of these leases.
     CheckLeases(Vec<LeaseQuery>),
@@ -115,8 +110,6 @@ pub enum ForwardResult {
     Stored(Vec<StoreOutcome>),
     /// The leased messages, and one outcome per acknowledgment.
     Received(Result<Vec<Delivery>, ReceiveError>, Vec<SettleOutcome>),
-    /// A message may be ready.
-    Watched,
     Browsed(BrowsePage),
     Found(Option<Box<MessageSnapshot>>),
     Redriven(RedriveResult),

@@ -70,7 +70,6 @@ impl LastOutcomes {
     }
 
     /// Returns the outcomes that a stream's dispatcher has, or `None` if it does not respond.
-    /// Version 0.2 rejects the request without harm, so it needs no format level.
     ///
     /// A dispatcher that was frozen or cut off does not know that another replica stood in for it,
     /// so their later outcomes take precedence.

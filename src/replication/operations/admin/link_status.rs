@@ -33,8 +33,7 @@ impl LinkStatus {
         let _ = self.link_probe.set(probe);
     }
 
-    /// Returns the blocked links of a stream, or none if its dispatcher does not respond. Version
-    /// 0.2 rejects the request without harm, so it needs no format level.
+    /// Returns the blocked links of a stream, or none if its dispatcher does not respond.
     #[boxed]
     pub async fn blocked_links(&self, stream: &StreamRef) -> Vec<BlockedLink> {
         let Route::Remote(nodes) = self.coordinator.route_to_dispatcher(stream) else {

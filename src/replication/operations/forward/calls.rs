@@ -13,7 +13,6 @@ use crate::operations::wire::workers::{LeaseQuery, WorkerKey, WorkerReport};
 use crate::operations::wire::{ForwardRequest, ForwardResult};
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::losses::LossReport;
-use crate::replica::stream_cell::Side;
 use std::collections::BTreeMap;
 use tertulia_base::format::FormatReport;
 use tertulia_base::ids::{Generation, RequesterId, SubscriptionId, UserId};
@@ -69,19 +68,9 @@ pub(crate) fn receive(
     call!(request, ForwardResult::Received(deliveries, acks) => ReceiveResponse { deliveries, acks })
 }
 
-pub(crate) fn watch(stream: &StreamRef, reader: SubscriptionId, side: Side) -> Call<()> {
-    let request = ForwardRequest::Watch(stream.version(), reader, side);
-    call!(request, ForwardResult::Watched => ())
-}
-
-/// The response says whether the session is open, or is `None` if the node runs version 0.2.
-pub(crate) fn update_watches(id: WatchSessionId, changes: Vec<WatchChange>) -> Call<Option<bool>> {
-    let parse = |result| match result {
-        ForwardResult::WatchesUpdated(is_open) => Some(Some(is_open)),
-        ForwardResult::Rejected(_) => Some(None),
-        _ => None,
-    };
-    Call { request: ForwardRequest::UpdateWatches(id, changes), parse }
+/// The response says whether the session is open.
+pub(crate) fn update_watches(id: WatchSessionId, changes: Vec<WatchChange>) -> Call<bool> {
+    call!(ForwardRequest::UpdateWatches(id, changes), WatchesUpdated)
 }
 
 pub(crate) fn poll_watches(id: WatchSessionId) -> Call<Vec<WatchEvent>> {
@@ -200,9 +189,7 @@ pub(crate) fn cancel_consumer(number: u64, user: UserId, names: Option<NameLimit
 }
 
 pub(crate) fn hold_shutdown(id: RequesterId) -> Call<bool> {
-    // Version 0.2 rejects the unknown request, which must not keep a move from running.
-    let parse = |result| Some(!matches!(result, ForwardResult::ShutdownHeld(false)));
-    Call { request: ForwardRequest::HoldShutdown(id), parse }
+    call!(ForwardRequest::HoldShutdown(id), ShutdownHeld)
 }
 
 pub(crate) fn release_shutdown(id: RequesterId) -> Call<()> {

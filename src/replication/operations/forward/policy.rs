@@ -9,7 +9,7 @@ use std::time::Duration;
 use tertulia_base::ids::Generation;
 use tertulia_base::limits::{
     COUNT_TIMEOUT, OPERATION_TIMEOUT, PEER_STATS_TIMEOUT, PEER_UNRESPONSIVE_AFTER,
-    WATCH_POLL_TIMEOUT, WATCH_TIMEOUT,
+    WATCH_POLL_TIMEOUT,
 };
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::op::ReplicaError;
@@ -55,10 +55,8 @@ enum Takeover {
 /// The rules for forwarding one operation.
 #[derive(Clone, Copy)]
 pub(super) struct Policy {
-    /// The longest wait for one node.
+    /// The longest wait for one node. An operation on a stream also ends at its deadline.
     pub(super) timeout: Duration,
-    /// Whether the wait also ends at the operation's deadline.
-    pub(super) has_deadline: bool,
     /// Whether the operation is safe to run again after an attempt that may have taken effect.
     is_repeatable: bool,
     takeover: Takeover,
@@ -66,14 +64,12 @@ pub(super) struct Policy {
 
 impl Policy {
     pub(super) fn of(request: &ForwardRequest, replica: &Replica) -> Self {
-        let repeatable =
-            |timeout, takeover| Self { timeout, has_deadline: true, is_repeatable: true, takeover };
+        let repeatable = |timeout, takeover| Self { timeout, is_repeatable: true, takeover };
         let query = |timeout| repeatable(timeout, Takeover::Never);
         match request {
             // The other nodes may have corrupt replicas or full disks, so this replica takes over.
             ForwardRequest::Store(stream, _, messages, _) => Self {
                 timeout: OPERATION_TIMEOUT,
-                has_deadline: true,
                 is_repeatable: are_deduplicated(messages, stream.generation, replica),
                 takeover: Takeover::IfUnavailableInTime,
             },
@@ -92,10 +88,6 @@ impl Policy {
             }
             // A search may wait for its turn.
             ForwardRequest::Search(..) => query(OPERATION_TIMEOUT / 2),
-            // A watch is renewed for as long as its consumer waits.
-            ForwardRequest::Watch(..) => {
-                Self { has_deadline: false, ..query(WATCH_TIMEOUT + WATCH_RESPONSE_TIMEOUT) }
-            }
             // The remaining requests are about one particular node, so they go to no other.
             ForwardRequest::Stats(..)
             | ForwardRequest::BlockedLinks(_)

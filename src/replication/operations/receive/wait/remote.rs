@@ -2,7 +2,7 @@
 //! follows the stream's dispatcher through failures and layout changes.
 
 use super::sessions::Sessions;
-use crate::operations::forward::{Forwarder, calls};
+use crate::operations::forward::Forwarder;
 use crate::operations::wire::wait::WatchTarget;
 use crate::quorum::coordinator::{Coordinator, StreamRef};
 use crate::quorum::routing::Route;
@@ -31,7 +31,6 @@ const FALLBACK_DURATION: Duration = Duration::from_secs(30);
 /// This node's watches. Bounded by the consumers that are waiting or have just timed out.
 pub(super) struct RemoteWatches {
     coordinator: Arc<Coordinator>,
-    forwarder: Arc<Forwarder>,
     sessions: Sessions,
     /// A watch gains consumers and ends only under this lock.
     watches: Mutex<BTreeMap<WatchTarget, Arc<Watch>>>,
@@ -41,7 +40,6 @@ impl RemoteWatches {
     pub(super) fn new(coordinator: &Arc<Coordinator>, forwarder: &Arc<Forwarder>) -> Arc<Self> {
         Arc::new(Self {
             coordinator: coordinator.clone(),
-            forwarder: forwarder.clone(),
             sessions: Sessions::new(coordinator, forwarder),
             watches: Mutex::default(),
         })
@@ -164,7 +162,7 @@ impl Watch {
         let coordinator = &self.registry.coordinator;
         for (index, node) in nodes.iter().enumerate() {
             tokio::select! {
-                () = self.watch_on(*node, stream) => {}
+                () = self.watch_on(*node) => {}
                 () = coordinator.wait_for_failure(*node, stream, Duration::ZERO) => {}
                 () = sleep(FALLBACK_DURATION), if index > 0 => return,
             }
@@ -174,18 +172,10 @@ impl Watch {
         sleep(RETRY_DELAY + coordinator.rng().duration_below(RETRY_DELAY)).await;
     }
 
-    async fn watch_on(&self, node: NodeId, stream: &StreamRef) {
+    async fn watch_on(&self, node: NodeId) {
         let mut registration = self.registry.sessions.register(node, self.target, &self.notifier);
         while let Some(readiness) = registration.wakeups.recv().await {
             self.wake(readiness);
-        }
-        // Version 0.2 needs a call per watch, which does not report earlier messages.
-        while registration.is_unsupported() {
-            self.wake(Readiness::Unknown);
-            let call = calls::watch(stream, self.target.reader, self.target.side);
-            if self.registry.forwarder.call_replica(node, stream, call).await.is_err() {
-                return;
-            }
         }
     }
 }

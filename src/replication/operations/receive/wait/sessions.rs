@@ -81,8 +81,6 @@ struct State {
     changes: Vec<WatchChange>,
     last_id: WatchId,
     has_ended: bool,
-    /// Whether the peer runs version 0.2, which has no sessions.
-    is_unsupported: bool,
 }
 
 struct Entry {
@@ -140,13 +138,6 @@ pub(super) struct Registration {
     session: Arc<Session>,
 }
 
-impl Registration {
-    /// Returns whether the watch has ended because the peer runs version 0.2.
-    pub(super) fn is_unsupported(&self) -> bool {
-        self.session.state.lock().is_unsupported
-    }
-}
-
 impl Drop for Registration {
     fn drop(&mut self) {
         let mut state = self.session.state.lock();
@@ -181,8 +172,7 @@ impl SessionTask {
         }
         let call = calls::update_watches(self.id, changes);
         let is_open = self.forwarder.call_node(self.peer, call).await?;
-        self.session.state.lock().is_unsupported = is_open.is_none();
-        is_open?.then_some(())
+        is_open.then_some(())
     }
 
     async fn send_changes(&self) -> Option<()> {
