@@ -171,18 +171,14 @@ pub const REASON_CHARS_MAX: usize = 1_024;
 pub const REDRIVE_BATCH_MAX: usize = 1_000;
 /// Default number of dead letters in one redrive.
 pub const REDRIVE_BATCH_DEFAULT: i32 = 100;
-/// Maximum number of deduplication keys per queue or topic below format level 0.3, because version
-/// 0.2 keeps them all in memory. Further keyed sends get 429 `quota-exceeded`. Metric
-/// `tertulia_dedup_keys`, summed over all queues and topics.
-pub const DEDUP_KEYS_MAX: usize = 1_000_000;
+/// Number of deduplication keys that an owner may have on a node in addition to its message quota,
+/// if it has no byte quota. Further keyed sends get 429 `quota-exceeded`. Metric
+/// `tertulia_dedup_keys`, summed over all owners.
+pub const DEDUP_KEYS_WITHOUT_BYTE_QUOTA: usize = 1_000_000;
 /// Number of deduplication keys that an owner may have on a node, however small its quotas are.
 pub const DEDUP_KEYS_PER_OWNER_MIN: usize = 50_000;
 /// The part of a byte quota that allows one more deduplication key: about the size of its row.
 pub const DEDUP_KEY_BYTES: u64 = 128;
-/// Maximum number of messages with a delay, TTL, group or priority on a node below format level
-/// 0.3, divided fairly among queue owners. Further sends get 503 `overloaded`. Metric
-/// `tertulia_delivery_metadata_entries`.
-pub const DELIVERY_META_ENTRIES_MAX: usize = 1_000_000;
 /// Memory for the state of queues, topics and subscriptions, divided fairly among their owners.
 /// Further messages and subscriptions get 503 `overloaded`. Metric `tertulia_memory_budget_bytes`.
 pub const MEMORY_BUDGET_BYTES_MAX: usize = 1 << 30;
@@ -600,7 +596,7 @@ pub const DISK_STALLED_AFTER: Duration = Duration::from_secs(5);
 /// sends without a key are not retried if their replica fails.
 pub const SEND_IDS_PER_SECOND_MAX: usize = 500;
 /// A queue or topic that remembers this many deduplication keys accepts no more of those ids, so
-/// that they do not use up [`DEDUP_KEYS_MAX`].
+/// that they do not use up the keys that its owner's quotas allow.
 pub const SEND_IDS_PER_STREAM_MAX: usize = 20_000;
 
 /// Maximum size of a frame between nodes.

@@ -9,9 +9,7 @@ use super::{
 };
 use std::sync::Arc;
 use tertulia_base::format::FormatLevel;
-use tertulia_base::limits::{
-    DELETED_CREDENTIALS_EXEMPT_MAX, DELIVERY_META_ENTRIES_MAX, STREAM_OVERHEAD_BYTES,
-};
+use tertulia_base::limits::{DELETED_CREDENTIALS_EXEMPT_MAX, STREAM_OVERHEAD_BYTES};
 use tertulia_base::memory::MemoryPlan;
 use tertulia_base::shares::Ledger;
 use tertulia_metadata::TombstoneGcCursor;
@@ -172,24 +170,6 @@ async fn idle_streams_are_evicted_when_the_budget_runs_short() {
     (0..2).for_each(|_| replica(&broker).reclaim_memory());
     assert_eq!(budget.state_bytes(), usage.state_bytes);
     assert_eq!(drain(&broker, &ana, Source::Queue("ana")).await.len(), 1);
-}
-
-#[tokio::test]
-async fn delivery_metadata_is_capped_only_below_level_0_3() {
-    let (broker, ana, bob) = setup().await;
-    let usage = MemoryUse { delivery_meta: DELIVERY_META_ENTRIES_MAX / 2, ..MemoryUse::default() };
-    let _charge = replica(&broker).budget().charge(ana.user, usage);
-    let urgent = || {
-        let mut message = message(0);
-        message.content.priority = 1;
-        message
-    };
-    assert!(lacks_memory(&send(&broker, &ana, urgent()).await) && has_warning(&broker));
-    send(&broker, &ana, message(0)).await.unwrap();
-    send(&broker, &bob, urgent()).await.unwrap();
-    replica(&broker).store().format().raise(FormatLevel::V0_3).unwrap();
-    send(&broker, &ana, urgent()).await.unwrap();
-    assert!(!has_warning(&broker));
 }
 
 #[tokio::test]

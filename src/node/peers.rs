@@ -217,7 +217,7 @@ impl PeerNetwork {
                 health: Health {
                     clock_offset_seconds: clock.offset_seconds(),
                     has_recent_panic: tasks.has_recent_panic(),
-                    is_memory_low: budget.is_low(store.format().current()),
+                    is_memory_low: budget.is_low(),
                     ..corruption.health(&store)
                 },
                 secrets: secrets.borrow().clone(),

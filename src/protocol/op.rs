@@ -425,8 +425,7 @@ pub enum ReplicaError {
     /// [KeyGcRequiresAllReplicas].
     #[error("the queue or topic has too many deduplication keys")]
     TooManyKeys,
-    /// The stream's owner has used up its share of the memory budget or, below format level 0.3, of
-    /// the messages with a delay, TTL, group or priority.
+    /// The stream's owner has used up its share of the memory budget.
     #[error("the owner of the queue or topic has used up its share of the node's memory")]
     MemoryLimit,
     #[error("the subscription does not exist on this replica")]

@@ -290,11 +290,7 @@ impl Replica {
 
     /// Returns a stream's kind and limits, or `None` if it has no metadata record.
     pub(super) fn bounds(&self, generation: Generation) -> Option<(StreamKind, StoreLimits)> {
-        let (kind, mut limits) = settings::kind_and_bounds(&self.deps.catalog, generation)?;
-        if self.store().format().current() >= FormatLevel::V0_3 {
-            limits.keys_max = usize::MAX;
-        }
-        Some((kind, limits))
+        settings::kind_and_bounds(&self.deps.catalog, generation)
     }
 
     /// Makes one decision for a reader under its current settings, after processing anything that

@@ -4,7 +4,6 @@ use crate::error::CHANGED_CONCURRENTLY;
 use crate::records::Records;
 use crate::{Address, BrokerError, BrokerResult, Outcome};
 use std::sync::Arc;
-use tertulia_base::limits;
 use tertulia_base::names::{SubscriptionName, TopicName};
 use tertulia_metadata::Catalog;
 use tertulia_protocol::op;
@@ -86,10 +85,8 @@ impl ErrorTranslator {
                     resource: "deduplication keys per owner, which rises with the byte quota,",
                     limit,
                 },
-                None => BrokerError::QuotaExceeded {
-                    resource: "deduplication keys in this queue or topic",
-                    limit: limits::DEDUP_KEYS_MAX,
-                },
+                // The owner or its quotas have changed since the replica applied them.
+                None => CHANGED_CONCURRENTLY,
             },
             op::ReplicaError::MemoryLimit => BrokerError::Overloaded {
                 reason: "the owner of this queue or topic has used up its share of a node's memory; \

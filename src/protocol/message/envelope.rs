@@ -321,11 +321,6 @@ pub struct Original {
     pub dead_letter_link: Option<LinkId>,
 }
 
-/// Like [`Header::needs_delivery_meta`], for a message that has no header yet.
-pub fn needs_delivery_meta(delay_ms: u64, ttl_ms: u64, has_group: bool, priority: u8) -> bool {
-    delay_ms > 0 || ttl_ms > 0 || has_group || priority > 0
-}
-
 impl Header {
     /// Returns the time at which the message entered this stream, in ms on the cluster clock.
     pub fn entered_ms(&self) -> u64 {
@@ -334,7 +329,7 @@ impl Header {
 
     /// Returns whether the message has a delay, TTL, group or priority.
     pub fn needs_delivery_meta(&self) -> bool {
-        needs_delivery_meta(self.delay_ms, self.ttl_ms, self.group.is_some(), self.priority)
+        self.delay_ms > 0 || self.ttl_ms > 0 || self.group.is_some() || self.priority > 0
     }
 
     /// Returns whether the publisher of a topic's message chose its delay. No link leads to a topic,

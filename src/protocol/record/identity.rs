@@ -4,7 +4,9 @@ use super::{ApiKeyExtension, Grant, Grantee, Kind, Permission, UserExtension};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tertulia_base::ids::{ApiKeyId, SessionId, UserId};
-use tertulia_base::limits::{DEDUP_KEY_BYTES, DEDUP_KEYS_MAX, DEDUP_KEYS_PER_OWNER_MIN};
+use tertulia_base::limits::{
+    DEDUP_KEY_BYTES, DEDUP_KEYS_PER_OWNER_MIN, DEDUP_KEYS_WITHOUT_BYTE_QUOTA,
+};
 use tertulia_base::names::NamePattern;
 
 /// A user.
@@ -63,7 +65,7 @@ impl Quotas {
     pub fn dedup_keys_max(&self) -> Option<usize> {
         let (base, additional) = match (self.messages, self.bytes) {
             (0, 0) => return None,
-            (messages, 0) => (DEDUP_KEYS_MAX, messages),
+            (messages, 0) => (DEDUP_KEYS_WITHOUT_BYTE_QUOTA, messages),
             (_, bytes) => (DEDUP_KEYS_PER_OWNER_MIN, bytes / DEDUP_KEY_BYTES),
         };
         usize::try_from(additional).ok()?.checked_add(base)

@@ -26,8 +26,6 @@ pub struct StoreLimits {
     pub dedup_window_ms: u64,
     /// The maximum total size of all messages, or 0 for no limit.
     pub bytes_max: u64,
-    /// The maximum number of keyed messages remembered at a time.
-    pub keys_max: usize,
 }
 
 impl Stream {
@@ -110,7 +108,6 @@ impl Stream {
         limits: StoreLimits,
         now_ms: u64,
     ) -> Result<(), ReplicaError> {
-        let mut keyed_count = 0;
         let mut bytes = 0;
         for envelope in &op.envelopes {
             let header = &envelope.header;
@@ -128,16 +125,12 @@ impl Stream {
             self.check_window(header, now_ms)?;
             if !self.is_known(header.dot) && self.key_conflict_vote(header).is_none() {
                 bytes += envelope.ciphertext.len() as u64;
-                keyed_count += usize::from(header.dot.key().is_some());
             }
         }
         let exceeds_limit =
             limits.bytes_max > 0 && bytes > 0 && self.sizes.total() + bytes > limits.bytes_max;
         if exceeds_limit && !self.may_exceed(limits.bytes_max, op) {
             return Err(ReplicaError::Full);
-        }
-        if keyed_count > 0 && self.dedup_keys.len() + keyed_count > limits.keys_max {
-            return Err(ReplicaError::TooManyKeys);
         }
         Ok(())
     }

@@ -211,7 +211,7 @@ impl Coordinator {
         let clock_offset_seconds = self.deps.clock.offset_seconds();
         let disk_health = replica.corruption().health(replica.store());
         let has_recent_panic = replica.tasks().has_recent_panic();
-        let is_memory_low = replica.budget().is_low(replica.store().format().current());
+        let is_memory_low = replica.budget().is_low();
         Health {
             is_memory_low,
             corrupt_messages,

@@ -6,7 +6,6 @@ use super::stream_cell::StreamCell;
 use super::{Replica, settings};
 use std::cmp::Reverse;
 use std::sync::Arc;
-use tertulia_base::format::FormatLevel;
 use tertulia_base::ids::{Generation, UserId};
 use tertulia_protocol::admission::{AtLimit, Ingress};
 use tertulia_protocol::message::envelope::Envelope;
@@ -65,7 +64,7 @@ impl Replica {
     ) -> Result<bool, ReplicaError> {
         let budget = self.budget();
         let owner = self.update_owner(cell);
-        let has_fixed_caps = self.store().format().current() < FormatLevel::V0_3;
+
         let is_new_send = ingress == Ingress::Send && role == Role::Coordinator;
         let is_new = |it: &Arc<Envelope>| !stream.is_known(it.header.dot);
         let mut keyed = op.envelopes.iter().filter(|it| it.header.dedup.is_some()).peekable();
@@ -73,19 +72,19 @@ impl Replica {
         {
             return Err(ReplicaError::TooManyKeys);
         }
+
         let is_paused = is_new_send && cell.are_sends_paused(self.service_clock());
-        let fits = |allowance, has_meta: bool| {
-            !is_paused
-                && budget.allows_growth(owner, stream.cached_bytes(), allowance)
-                && (!has_fixed_caps || !has_meta || budget.allows_delivery_meta(owner, allowance))
-        };
-        if fits(Allowance::Share, true) {
+        let fits =
+            |allowance| !is_paused && budget.allows_growth(owner, stream.cached_bytes(), allowance);
+        if fits(Allowance::Share) {
             return Ok(true);
         }
+
         // An empty batch is a coordinator's probe for a send that it has not stored yet.
         if op.envelopes.is_empty() && op.closed.is_empty() {
             return Err(self.reject_for_memory(cell));
         }
+
         let allowance = match ingress {
             // Rejecting a send that its coordinator has stored makes its outcome unknown.
             Ingress::Send if role == Role::Voter => Allowance::ShareAndReserve,
@@ -93,8 +92,7 @@ impl Replica {
             Ingress::Restore => Allowance::Total,
             _ => Allowance::Share,
         };
-        let has_meta = op.envelopes.iter().any(|it| it.header.needs_delivery_meta());
-        let is_admitted = fits(allowance, has_meta)
+        let is_admitted = fits(allowance)
             || !op.envelopes.iter().any(is_new)
             || (ingress.policy().memory == AtLimit::Overdraw && stream.may_overdraw(op));
         if is_admitted { Ok(false) } else { Err(self.reject_for_memory(cell)) }

@@ -15,9 +15,8 @@
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
-use tertulia_base::format::FormatLevel;
 use tertulia_base::ids::UserId;
-use tertulia_base::limits::{DEDUP_KEYS_PER_OWNER_MIN, DELIVERY_META_ENTRIES_MAX};
+use tertulia_base::limits::DEDUP_KEYS_PER_OWNER_MIN;
 use tertulia_base::memory::MemoryPlan;
 use tertulia_base::shares::{Ledger, is_fair};
 use tertulia_metadata::Catalog;
@@ -43,6 +42,7 @@ pub struct MemoryBudget {
     owners: Mutex<Owners>,
     window_bytes: AtomicUsize,
     payload_bytes: AtomicUsize,
+    delivery_meta: AtomicUsize,
     corrupt_messages: AtomicUsize,
 }
 
@@ -50,7 +50,6 @@ pub struct MemoryBudget {
 #[derive(Default)]
 struct Owners {
     state_bytes: Ledger<UserId>,
-    delivery_meta: Ledger<UserId>,
     dedup_keys: Ledger<UserId>,
 }
 
@@ -64,6 +63,7 @@ impl MemoryBudget {
             owners: Mutex::default(),
             window_bytes: AtomicUsize::new(0),
             payload_bytes: AtomicUsize::new(0),
+            delivery_meta: AtomicUsize::new(0),
             corrupt_messages: AtomicUsize::new(0),
         })
     }
@@ -158,18 +158,6 @@ impl MemoryBudget {
             || (allowance == Allowance::Total && total + reserve <= capacity)
     }
 
-    /// Returns whether version 0.2, which keeps all delivery metadata in memory, could store
-    /// more of an owner's.
-    pub(super) fn allows_delivery_meta(&self, owner: UserId, allowance: Allowance) -> bool {
-        let capacity = match allowance {
-            Allowance::Share => DELIVERY_META_ENTRIES_MAX,
-            Allowance::ShareAndReserve => DELIVERY_META_ENTRIES_MAX / 8 * 9,
-            Allowance::Total => usize::MAX,
-        };
-        let entries = &self.owners.lock().delivery_meta;
-        entries.total() < DELIVERY_META_ENTRIES_MAX && entries.allows_within(capacity, owner, 1)
-    }
-
     /// Returns whether an owner's quotas allow more deduplication keys on this node.
     pub(super) fn allows_keys(&self, owner: UserId) -> bool {
         let count = self.owners.lock().dedup_keys.allocated(owner);
@@ -178,16 +166,14 @@ impl MemoryBudget {
     }
 
     /// Returns whether some user has used up its share, or nearly so.
-    pub fn is_low(&self, level: FormatLevel) -> bool {
+    pub fn is_low(&self) -> bool {
         let capacity = self.record_capacity();
         if self.catalog.with_record_bytes(|it| it.is_low(capacity)) {
             return true;
         }
         // The pages of a single owner must cause a warning at two fifths of the capacity.
         let capacity = self.state_capacity().saturating_sub(self.unevictable_bytes() / 2 * 5);
-        let owners = self.owners.lock();
-        owners.state_bytes.is_low(capacity)
-            || (level < FormatLevel::V0_3 && owners.delivery_meta.is_low(DELIVERY_META_ENTRIES_MAX))
+        self.owners.lock().state_bytes.is_low(capacity)
     }
 
     /// Updates the metrics of the budget.
@@ -214,13 +200,13 @@ impl MemoryBudget {
         if let Some(total) = adjust(&self.corrupt_messages, before.corrupt, after.corrupt) {
             metrics::gauge!("tertulia_corrupt_messages").set(total as f64);
         }
+        if let Some(total) = adjust(&self.delivery_meta, before.delivery_meta, after.delivery_meta)
+        {
+            metrics::gauge!("tertulia_delivery_metadata_entries").set(total as f64);
+        }
+
         if before.state_bytes != after.state_bytes {
             self.owners.lock().state_bytes.resize(owner, before.state_bytes, after.state_bytes);
-        }
-        if before.delivery_meta != after.delivery_meta {
-            let entries = &mut self.owners.lock().delivery_meta;
-            entries.resize(owner, before.delivery_meta, after.delivery_meta);
-            metrics::gauge!("tertulia_delivery_metadata_entries").set(entries.total() as f64);
         }
         if before.dedup_keys != after.dedup_keys {
             let keys = &mut self.owners.lock().dedup_keys;

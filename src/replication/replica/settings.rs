@@ -1,7 +1,6 @@
 //! Translates the settings in a stream's metadata record into protocol rules and limits.
 
 use tertulia_base::ids::{Generation, SubscriptionId, UserId};
-use tertulia_base::limits;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_metadata::Catalog;
 use tertulia_protocol::lease::{DeliveryRules, RateLimit};
@@ -59,7 +58,6 @@ fn bounds(dedup_window_seconds: i32, max_bytes: i64) -> StoreLimits {
     StoreLimits {
         dedup_window_ms: to_ms(dedup_window_seconds),
         bytes_max: u64::try_from(max_bytes).unwrap_or(0),
-        keys_max: limits::DEDUP_KEYS_MAX,
     }
 }
 

@@ -31,7 +31,7 @@ const HEADER: OpHeader = OpHeader {
     record_version: 1,
     view: ViewId { version: 1, hash: 0 },
 };
-const LIMITS: StoreLimits = StoreLimits { dedup_window_ms: 1_000, bytes_max: 0, keys_max: 100 };
+const LIMITS: StoreLimits = StoreLimits { dedup_window_ms: 1_000, bytes_max: 0 };
 const NOW_MS: u64 = 1;
 
 pub(super) fn describe() -> Vec<String> {

@@ -29,8 +29,7 @@ pub(super) const FAILED: SettleAction =
     SettleAction::Release { outcome: ReleaseOutcome::Failed, delay_ms: None };
 pub(super) const REQUEUE: SettleAction =
     SettleAction::Release { outcome: ReleaseOutcome::Requeue, delay_ms: None };
-pub(super) const LIMITS: StoreLimits =
-    StoreLimits { dedup_window_ms: 1_000, bytes_max: 0, keys_max: 100 };
+pub(super) const LIMITS: StoreLimits = StoreLimits { dedup_window_ms: 1_000, bytes_max: 0 };
 
 pub(super) fn rules() -> DeliveryRules {
     DeliveryRules {

@@ -163,8 +163,7 @@ fn hashing_a_keyed_message_visits_only_its_own_readers() {
         let header = keyed_envelope(key, key, 1).header.clone();
         let envelope =
             envelope_with(Header { set_version: 1, matched: matched.to_vec(), ..header });
-        let limits = StoreLimits { keys_max: usize::MAX, ..LIMITS };
-        stream.store(&store_op(vec![envelope]), limits, 1, false).unwrap();
+        stream.store(&store_op(vec![envelope]), LIMITS, 1, false).unwrap();
     }
     let before = stream.reader_visits();
     update_hashes(stream, Comparison::Chunks, 1);

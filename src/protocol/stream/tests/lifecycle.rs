@@ -475,32 +475,6 @@ fn message_id_round_trips_through_text() {
 }
 
 #[test]
-fn f1_full_key_table_rejects_sends_until_windows_expire() {
-    let mut replica = TestReplica::new();
-    let limits = StoreLimits { keys_max: 2, ..LIMITS };
-    let send = |replica: &mut TestReplica, key: &str, now_ms| {
-        let op = store_op(vec![keyed_envelope(key.as_bytes()[0], 0, now_ms)]);
-        let (_, changes) = replica.stream.store(&op, limits, now_ms, true)?;
-        replica.commit(changes);
-        Ok(())
-    };
-    send(&mut replica, "a", 0).unwrap();
-    send(&mut replica, "b", 1).unwrap();
-    assert_eq!(send(&mut replica, "c", 2), Err(ReplicaError::TooManyKeys));
-    for item in replica.receive(2, 1_000, 3) {
-        replica.settle(item, SettleAction::Ack, 3);
-    }
-    assert_eq!(
-        send(&mut replica, "c", 999),
-        Err(ReplicaError::TooManyKeys),
-        "neither deduplication window has expired"
-    );
-    retire_keys(&mut replica, 1_000);
-    send(&mut replica, "c", 1_000).unwrap();
-    assert_eq!(replica.dedup_keys.len(), 2);
-}
-
-#[test]
 fn relaxing_max_failures_cancels_pending_dead_lettering() {
     let mut replica =
         TestReplica::with_rules(StreamKind::Queue, DeliveryRules { max_failures: 1, ..rules() });

@@ -27,10 +27,9 @@ pub(super) fn send(replica: &mut TestReplica, now_ms: u64, edit: impl FnOnce(&mu
         ..message_header(replica.stream.next_dot(0), replica.sent_count)
     };
     edit(&mut header, replica.sent_count);
-    let limits = StoreLimits { keys_max: usize::MAX, ..LIMITS };
     let (_, changes) = replica
         .stream
-        .store(&store_op(vec![envelope_with(header)]), limits, now_ms, false)
+        .store(&store_op(vec![envelope_with(header)]), LIMITS, now_ms, false)
         .unwrap();
     replica.commit(changes);
 }

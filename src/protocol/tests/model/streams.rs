@@ -155,7 +155,7 @@ pub(crate) fn try_store(
     message: Arc<Envelope>,
     now_ms: u64,
 ) -> Option<StoreVote> {
-    let limits = StoreLimits { dedup_window_ms: TICK_MS, bytes_max: 0, keys_max: 9 };
+    let limits = StoreLimits { dedup_window_ms: TICK_MS, bytes_max: 0 };
     let op = StoreOp { header: HEADER, envelopes: vec![message], closed: DotSet::new() };
     stream.store(&op, limits, now_ms, false).ok().map(|(votes, _)| votes[0])
 }
@@ -163,7 +163,7 @@ pub(crate) fn try_store(
 /// Marks the dots in `closed` as seen, although their messages never arrived
 /// [ContextsAreCompacted].
 pub(crate) fn close_gaps(stream: &mut Stream, closed: DotSet, now_ms: u64) {
-    let limits = StoreLimits { dedup_window_ms: TICK_MS, bytes_max: 0, keys_max: 9 };
+    let limits = StoreLimits { dedup_window_ms: TICK_MS, bytes_max: 0 };
     let op = StoreOp { header: HEADER, envelopes: Vec::new(), closed };
     stream.store(&op, limits, now_ms, false).unwrap();
 }

@@ -7,11 +7,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::boxed;
-use tertulia_base::format::FormatLevel;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::admission::Ingress;
 use tertulia_protocol::crdt::context::DotSet;
-use tertulia_protocol::message::envelope::needs_delivery_meta;
 use tertulia_protocol::op::{ReplicaError, Request, Response, StoreOp};
 use tertulia_protocol::quorum::is_quorum;
 use tokio::time::Instant;
@@ -28,20 +26,14 @@ impl Sends {
         stream: &StreamRef,
         messages: &[NewMessage],
     ) -> bool {
-        // Below level 0.3, the probe also applies a limit from which plain messages are exempt.
-        let has_fixed_caps = self.replica.store().format().current() < FormatLevel::V0_3;
-        let is_limited = |it: &NewMessage| {
-            let has_group = it.content.group.is_some();
-            let has_meta =
-                needs_delivery_meta(it.delay_ms, it.ttl_ms, has_group, it.content.priority);
-            it.ingress() == Ingress::Send && (!has_fixed_caps || has_meta)
-        };
+        let is_limited = |message: &NewMessage| message.ingress() == Ingress::Send;
         let Some(cell) = self.replica.loaded_cell(stream.generation) else { return false };
         let is_recent =
             cell.memory_probed_at.lock().is_some_and(|at| at.elapsed() < PROBE_INTERVAL);
         if is_recent || !messages.iter().any(is_limited) || !rule_on(Rule::SendsProbeLowMemory) {
             return false;
         }
+
         let op = StoreOp { header: stream.header(), envelopes: Vec::new(), closed: DotSet::new() };
         let request = Arc::new(Request::Store(op));
         let local = self.coordinator.local_vote(request.clone());
@@ -57,6 +49,7 @@ impl Sends {
                 is_quorum(&stream.view, &accepted)
             })
             .await;
+
         if is_quorum(&stream.view, &accepted) {
             *cell.memory_probed_at.lock() = Some(Instant::now());
             return false;
