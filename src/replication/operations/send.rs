@@ -42,9 +42,8 @@ use std::time::Duration;
 use tertulia_base::boxed;
 use tertulia_base::clock::Clock as _;
 use tertulia_base::env::run_cpu_bound;
-use tertulia_base::format::FormatLevel;
 use tertulia_base::ids::{Generation, SubscriptionId, UserId};
-use tertulia_base::limits::{FAN_OUT_ROWS_MAX, INLINE_WORK_BYTES_MAX};
+use tertulia_base::limits::FAN_OUT_ROWS_MAX;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_base::shares::HolderLocks;
 use tertulia_protocol::admission::AtLimit;
@@ -194,26 +193,11 @@ impl Sends {
         };
         // A tick that is out of time would fail all sends that it is coalesced with.
         let has_tick = send.messages.iter().any(|it| matches!(it.dedup, Some(Dedup::Tick(_))));
-        if all_replicas || has_tick || self.may_overfill_peers(stream) || !is_small(&send) {
+        if all_replicas || has_tick || !is_small(&send) {
             // Boxed so that this large future does not increase the size of every send's future.
             return Box::pin(self.commit_alone(params, &send.messages)).await;
         }
         self.coalescer.submit(send).await.unwrap_or_else(|| vec![StoreOutcome::Unknown; count])
-    }
-
-    /// Returns whether a replica of version 0.2 might reject an entire batch because of one
-    /// message. It applies `max_bytes` too, and may count more bytes than this one.
-    fn may_overfill_peers(&self, stream: &StreamRef) -> bool {
-        if self.replica.store().format().current() >= FormatLevel::V0_3 {
-            return false;
-        }
-        let bytes_max = self.replica.bounds(stream.generation).map_or(0, |(_, it)| it.bytes_max);
-        let bytes = || {
-            self.replica
-                .loaded_cell(stream.generation)
-                .map_or(0, |cell| cell.decide(|it| it.bytes()))
-        };
-        bytes_max > 0 && bytes() + INLINE_WORK_BYTES_MAX as u64 > bytes_max / 2
     }
 
     /// Stores the messages of one send without coalescing.
