@@ -55,7 +55,6 @@ use stream_cell::{ActiveCells, MaintenanceQueue, Side, StreamCell};
 use tertulia_base::boxed;
 use tertulia_base::clock::ServiceClock;
 use tertulia_base::env::Spawn;
-use tertulia_base::format::FormatLevel;
 use tertulia_base::hlc::HlcClock;
 use tertulia_base::ids::{Generation, Incarnation, NodeId, SubscriptionId};
 use tertulia_base::limits::CHANGE_LOG_ENTRIES_MAX;
@@ -281,9 +280,6 @@ impl Replica {
         cell.decide(|stream| {
             stream.set_clock(offset, now_ms);
             stream.limit_unhashed_changes(now_ms);
-            if self.store().format().current() >= FormatLevel::V0_3 {
-                stream.enable_context_log();
-            }
             f(stream, now_ms)
         })
     }

@@ -15,7 +15,6 @@ const ROW_INTERVALS: usize = 128;
 
 #[derive(Debug, Default)]
 pub(super) struct ContextLog {
-    is_enabled: bool,
     /// The number of stored rows, which are numbered from 0.
     row_count: u32,
     /// The content of the last row, or `None` if the next addition starts a row.
@@ -33,7 +32,7 @@ impl ContextLog {
     /// Returns whether to append instead of rewriting the context. A rewrite is due once the log is
     /// twice the size of the context, so its amortized cost is constant.
     fn should_append(&self, context: &DotSet) -> bool {
-        self.is_enabled && (self.row_count as usize) < context.interval_count() / ROW_INTERVALS * 2
+        (self.row_count as usize) < context.interval_count() / ROW_INTERVALS * 2
     }
 
     fn append(&mut self, add: impl Fn(&mut DotSet), changes: &mut Vec<Change>) {
@@ -53,11 +52,6 @@ impl ContextLog {
 }
 
 impl Stream {
-    /// Allows [`Change::PutContextLog`], which needs format level 0.3.
-    pub fn enable_context_log(&mut self) {
-        self.context_log.is_enabled = true;
-    }
-
     /// Applies `add`, which must only add dots, to the context and to its stored form.
     pub(super) fn extend_context(&mut self, add: impl Fn(&mut DotSet), changes: &mut Vec<Change>) {
         add(&mut self.context);

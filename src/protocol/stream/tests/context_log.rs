@@ -11,7 +11,6 @@ fn copy(seq: u64) -> Dot {
 
 /// Commits a store request, and returns the number of intervals written.
 fn commit(replica: &mut TestReplica, op: &StoreOp) -> usize {
-    replica.stream.enable_context_log();
     let (_, changes) = replica.stream.store(op, LIMITS, 0, false).unwrap();
     let intervals = |change: &Change| match change {
         Change::PutMeta => replica.stream.context.interval_count(),
@@ -59,13 +58,4 @@ fn f92_log_does_not_bring_back_a_forgotten_copy() {
     replica.commit(changes);
     assert_survives_restart(&mut replica);
     assert!(!replica.stream.is_known(position.1));
-}
-
-#[test]
-fn log_is_not_written_until_it_is_enabled() {
-    let mut replica = TestReplica::new();
-    for seq in (2..400).step_by(2) {
-        replica.store(envelope(copy(seq), seq), 0);
-    }
-    assert!(replica.context_log.is_empty());
 }
