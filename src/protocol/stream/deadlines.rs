@@ -1,10 +1,9 @@
 //! Due times and expiry times of messages [DeadlinesUseDurableClocks].
 
-use super::depth::first_due_ms;
 use super::reader::{DeliveryMeta, Reader};
 use super::{MIN_DOT, Position, Stream};
 use crate::crdt::dot::Dot;
-use crate::lease::{Attempt, LeaseState, Schedule};
+use crate::lease::Attempt;
 use crate::message::envelope::StoredMessage;
 use crate::paging::PagedMap;
 use crate::time::{ClockOffset, Moment};
@@ -191,32 +190,6 @@ impl Reader {
                 self.index(position, None, Some(meta), now_ms);
             }
         }
-    }
-
-    /// Adds the schedule that version 0.2 did not store for a release with a delay
-    /// [HeldMessagesAreRetained].
-    pub(super) fn with_release_schedule(
-        &self,
-        mut attempt: Attempt,
-        meta: Option<&DeliveryMeta>,
-        now_ms: u64,
-    ) -> Attempt {
-        if let LeaseState::Released { ready_ms } = attempt.state
-            && ready_ms > now_ms
-            && attempt.schedule.is_none()
-            && self.rules.backoff_ms(attempt.failure_count, &attempt) == 0
-        {
-            attempt.schedule = Some(Schedule {
-                fence: 0,
-                from_ms: self.offset.wall_ms(now_ms),
-                delay_ms: ready_ms - now_ms,
-                first_due_ms: first_due_ms(attempt.position, meta, Some(&attempt)),
-            });
-            if !attempt.was_dead_lettered() {
-                attempt.changed_ms = now_ms.cast_signed();
-            }
-        }
-        attempt
     }
 
     /// Returns the time at which a message's TTL expires, in ms on the service clock, or `None` if

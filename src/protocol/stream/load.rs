@@ -396,7 +396,7 @@ impl Reader {
         self.unordered_indexes().into_iter().for_each(Paged::start_bulk_insert);
         for_each_meta(delivery_meta, self, &mut |reader, position, meta| {
             reader.start_ttl_timer(position.1, meta);
-            reader.index_loaded(position, Some(meta), now_ms);
+            reader.index(position, None, Some(meta), now_ms);
         });
         let mut cursor = None;
         loop {
@@ -405,7 +405,7 @@ impl Reader {
             let Some((_, last)) = chunk.last() else { break };
             cursor = Some(*last);
             for position in chunk.iter().filter(|it| !delivery_meta.contains_key(&it.1)) {
-                self.index_loaded(*position, None, now_ms);
+                self.index(*position, None, None, now_ms);
             }
             delivery_meta.trim();
             self.trim();
@@ -428,20 +428,6 @@ impl Reader {
         maps.extend(self.tally.unordered_indexes());
         maps.extend(self.window.maps());
         maps
-    }
-
-    fn index_loaded(&mut self, position: Position, meta: Option<&DeliveryMeta>, now_ms: u64) {
-        let mut entry = self.copy_entry(position.1);
-        if let Some(entry) = entry.as_mut().filter(|it| it.has_row) {
-            let attempt = self.with_release_schedule(entry.attempt, meta, now_ms);
-            if attempt.schedule != entry.attempt.schedule
-                && let Some(stored) = self.attempts.get_mut(&position.1)
-            {
-                stored.attempt = attempt;
-                entry.attempt = attempt;
-            }
-        }
-        self.index_with(position, None, meta, entry.as_ref(), now_ms);
     }
 }
 

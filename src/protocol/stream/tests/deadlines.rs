@@ -184,18 +184,6 @@ fn remotely_leased_message_is_deferred_then_picked() {
 }
 
 #[test]
-fn f94_delay_that_an_older_version_accepted_extends_retention() {
-    let mut replica = replica_with(message_header(DOT, SENT_MS));
-    let lease = replica.receive(1, 100, 0)[0];
-    let outcome = crate::op::ReleaseOutcome::Requeue;
-    let release = crate::op::SettleAction::Release { outcome, delay_ms: Some(50) };
-    without(Rule::HeldMessagesAreRetained, || replica.settle(lease, release, 20));
-    assert_eq!(replica.retained_until_ms(60), 60);
-    replica.restart(INCARNATION, 30);
-    assert_eq!(replica.retained_until_ms(60), 130);
-}
-
-#[test]
 fn f94_late_settlement_does_not_undo_the_retention_of_a_backoff() {
     use crate::op::{ReleaseOutcome, SettleAction};
     let requeue = SettleAction::Release { outcome: ReleaseOutcome::Requeue, delay_ms: None };
