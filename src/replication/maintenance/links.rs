@@ -21,7 +21,6 @@ use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::clock::Clock as _;
 use tertulia_base::env::run_cpu_bound;
-use tertulia_base::format::FormatLevel;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{Generation, LinkId, SubscriptionId};
 use tertulia_base::limits::{LINK_HOPS_MAX, RECEIVE_BYTES_MAX};
@@ -221,10 +220,7 @@ impl LinkMover {
                 without_reason.push(source);
             }
         }
-        // Version 0.2 cannot report its reasons.
-        if self.replica.store().format().current() < FormatLevel::V0_3 {
-            return Ok(());
-        }
+
         let positions: Vec<Position> = without_reason.iter().map(|it| it.position).collect();
         let (histories, _) = self.history.read(&link.source, link.reader, &positions).await?;
         for (source, history) in without_reason.into_iter().zip(histories) {

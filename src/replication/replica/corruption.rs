@@ -75,7 +75,7 @@ pub(crate) fn clear_marker_op(stream: Generation) -> RowOp {
     delete(Table::Node, marker_key(stream))
 }
 
-/// Returns the loss in a stream's marker. The markers of version 0.2 are empty.
+/// Returns the loss in a stream's marker. If the marker is unreadable, the loss is unknown.
 pub(crate) fn marked_loss(store: &Store, stream: Generation) -> Loss {
     match store.get(Table::Node, &marker_key(stream)) {
         Ok(None) => Loss::default(),
