@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tertulia_base::clock::Clock;
 use tertulia_base::cluster_clock::ClockReport;
-use tertulia_base::format::FormatLevel;
 use tertulia_base::ids::NodeId;
 use tertulia_base::limits::{
     BROADCAST_TIMEOUT, CHANGES_BATCH_MAX, CHANGES_POLL_INTERVAL, COMPARE_RECORDS_INTERVAL,
@@ -274,13 +273,8 @@ impl AcceptorClient {
 
     /// Builds a poll. It asks for the other members' clocks only if this node has a use for them.
     fn changes_request(&self, ChangelogCursor { log_id, after }: ChangelogCursor) -> Request {
-        if self.deps.store.format().current() < FormatLevel::V0_3
-            || self.deps.clock.needs_relayed_votes(&self.deps.layouts.current().peers)
-        {
-            Request::Changes { log_id, after }
-        } else {
-            Request::ChangesWithOwnClock { log_id, after }
-        }
+        let relays_clocks = self.deps.clock.needs_relayed_votes(&self.deps.layouts.current().peers);
+        Request::Changes { log_id, after, relays_clocks }
     }
 
     /// Records the clock readings from a peer's response to a request sent at `sent_ms` (boottime).

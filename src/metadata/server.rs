@@ -47,11 +47,8 @@ impl AcceptorClient {
                 Ok(()) => Response::Learned,
                 Err(_) => Response::Rejected,
             },
-            Request::Changes { log_id, after } => {
-                self.changes(log_id, after, self.deps.clock.peer_reports())
-            }
-            Request::ChangesWithOwnClock { log_id, after } => {
-                self.changes(log_id, after, Vec::new())
+            Request::Changes { log_id, after, relays_clocks } => {
+                self.changes(log_id, after, relays_clocks)
             }
             Request::Digests => Response::Digests(self.deps.catalog.digests()),
             Request::Versions(bucket) => Response::Versions(self.deps.catalog.versions(bucket)),
@@ -71,11 +68,14 @@ impl AcceptorClient {
         }
     }
 
-    /// Reads the changelog, and adds this node's clock to the relayed `clocks`.
-    fn changes(&self, log_id: u64, after: u64, mut clocks: Vec<ClockReport>) -> Response {
+    /// Reads the changelog, and adds this node's clock and optionally those of the other members.
+    fn changes(&self, log_id: u64, after: u64, relays_clocks: bool) -> Response {
         let batch = self.changelog.read_after(log_id, after, CHANGES_BATCH_MAX);
+
+        let mut clocks = if relays_clocks { self.deps.clock.peer_reports() } else { Vec::new() };
         let wall_ms = self.deps.clock.vote_ms();
         clocks.push(ClockReport { member: self.deps.node, wall_ms, age_ms: 0 });
+
         Response::Changes {
             log_id: self.changelog.id,
             next_position: batch.next_position,

@@ -29,8 +29,9 @@ pub(super) enum Request {
     /// Announces decided records.
     Decided(Vec<RecordEntry>),
     /// Fetches the changes after a position in a changelog. Each incarnation of a node has its own
-    /// log.
-    Changes { log_id: u64, after: u64 },
+    /// log. Without `relays_clocks`, the response has only the receiver's own clock, so its size
+    /// does not depend on the number of members.
+    Changes { log_id: u64, after: u64, relays_clocks: bool },
     /// Fetches the digests of all buckets.
     Digests,
     /// Fetches the versions of the records in one bucket.
@@ -47,9 +48,6 @@ pub(super) enum Request {
     Acceptors { view: ViewId, to: NodeId, after: Option<RecordKey> },
     /// Delivers a notice to the receiver's listener.
     Notice(Vec<u8>),
-    /// Like `Changes`, but the response has only the receiver's own clock, so its size does not
-    /// depend on the number of members. Requires format level 0.3.
-    ChangesWithOwnClock { log_id: u64, after: u64 },
 }
 
 /// Whether a name is free on a node. Across several nodes, the greatest status wins.
@@ -81,7 +79,7 @@ pub(super) enum Response {
     Learned,
     /// The changes up to `next_position`. If `changed` is `None`, the changelog does not go back
     /// far enough and the caller must compare digests. `clocks` contains the votes on the cluster
-    /// time of the node and of the other members.
+    /// time of the node and, if requested, of the other members.
     Changes {
         log_id: u64,
         next_position: u64,
@@ -149,7 +147,8 @@ mod tests {
         let prepare = Request::Prepare(view, key.clone(), ballot);
         assert_eq!(bytes(&prepare), [0, 1, 2, 3, 1, b'q', 3, 4]);
         assert_eq!(bytes(&Request::Read(view, key.clone())), [2, 1, 2, 3, 1, b'q']);
-        assert_eq!(bytes(&Request::Changes { log_id: 5, after: 6 }), [4, 5, 6]);
+        let poll = Request::Changes { log_id: 5, after: 6, relays_clocks: true };
+        assert_eq!(bytes(&poll), [4, 5, 6, 1]);
         assert_eq!(bytes(&Request::Digests), [5]);
         assert_eq!(bytes(&Request::Versions(7)), [6, 7]);
         assert_eq!(bytes(&Request::Pull(vec![key])), [7, 1, 3, 1, b'q']);
