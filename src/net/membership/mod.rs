@@ -46,7 +46,6 @@ const ZONE_KEY: &str = "zone";
 const VERSION_KEY: &str = "version";
 const FORMAT_KEY: &str = "format";
 const LAYOUT_KEY: &str = "layout";
-const PANICKED_KEY: &str = "panicked";
 const RECORDS_KEY: &str = "records";
 const REPLACES_KEY: &str = "replaces";
 const HEALTH_KEY: &str = "health";
@@ -284,7 +283,6 @@ impl GossipMonitor {
             let entries = [
                 (RECORDS_KEY, to_hex(records)),
                 (HEALTH_KEY, format_health(health)),
-                (PANICKED_KEY, u8::from(health.has_recent_panic).to_string()),
                 (SECRETS_KEY, secrets.encode()),
                 (USAGE_KEY, usage.encode()),
             ];
@@ -341,10 +339,7 @@ fn parse_member(id: &ChitchatId, state: &NodeState, is_alive: bool) -> Option<(N
         layout: state.get(LAYOUT_KEY).and_then(parse_layout),
         records: state.get(RECORDS_KEY).and_then(|hex| u64::from_str_radix(hex, 16).ok()),
         replaces: state.get(REPLACES_KEY).and_then(NodeId::parse),
-        health: Health {
-            has_recent_panic: state.get(PANICKED_KEY) == Some("1"),
-            ..state.get(HEALTH_KEY).and_then(parse_health).unwrap_or_default()
-        },
+        health: state.get(HEALTH_KEY).and_then(parse_health).unwrap_or_default(),
         secrets: state.get(SECRETS_KEY).and_then(SecretReport::decode).unwrap_or_default(),
         usage: state.get(USAGE_KEY).and_then(Usage::decode),
         is_alive,
@@ -365,43 +360,34 @@ fn format_health(health: Health) -> String {
     let metadata = u8::from(health.has_corrupt_metadata);
     let low = u8::from(health.is_disk_low);
     let memory = u8::from(health.is_memory_low);
+    let panicked = u8::from(health.has_recent_panic);
     let losses = format!("{}/{}", health.loss_reports, health.lost_messages);
     let scrub = format!("{}/{}", health.scrub_remaining, health.last_scrub_ms);
+
     format!(
-        "{full}/{low}/{metadata}/{corrupt_streams}/{replicas_pending}/{scrub}/{clock_offset_seconds}/{losses}/{memory}"
+        "{full}/{low}/{metadata}/{corrupt_streams}/{replicas_pending}/{scrub}/{clock_offset_seconds}/{losses}/{memory}/{panicked}"
     )
 }
 
+/// Decodes the text of [`format_health`]. Ignores any fields that a later version has appended.
 fn parse_health(text: &str) -> Option<Health> {
     let mut fields = text.split('/');
-    let mut next = || fields.next()?.parse::<u64>().ok();
-    let is_disk_full = next()? == 1;
-    let is_disk_low = next()? == 1;
-    let has_corrupt_metadata = next()? == 1;
-    let corrupt_streams = next()?;
-    let replicas_pending = next()?;
-    let scrub_remaining = next()?;
-    let last_scrub_ms = next()?;
-    let clock_offset_seconds = fields.next()?.parse().ok()?;
-    // Version 0.2 does not send these.
-    let loss_reports = fields.next().unwrap_or("0").parse().ok()?;
-    let lost_messages = fields.next().unwrap_or("0").parse().ok()?;
-    let is_memory_low = fields.next() == Some("1");
-    let corrupt_messages = 0;
+
+    // The fields are read in the order in which they are written here.
     Some(Health {
-        is_disk_full,
-        is_disk_low,
-        is_memory_low,
-        has_corrupt_metadata,
-        corrupt_streams,
-        corrupt_messages,
-        loss_reports,
-        lost_messages,
-        replicas_pending,
-        scrub_remaining,
-        last_scrub_ms,
-        clock_offset_seconds,
-        has_recent_panic: false,
+        is_disk_full: fields.next()? == "1",
+        is_disk_low: fields.next()? == "1",
+        has_corrupt_metadata: fields.next()? == "1",
+        corrupt_streams: fields.next()?.parse().ok()?,
+        replicas_pending: fields.next()?.parse().ok()?,
+        scrub_remaining: fields.next()?.parse().ok()?,
+        last_scrub_ms: fields.next()?.parse().ok()?,
+        clock_offset_seconds: fields.next()?.parse().ok()?,
+        loss_reports: fields.next()?.parse().ok()?,
+        lost_messages: fields.next()?.parse().ok()?,
+        is_memory_low: fields.next()? == "1",
+        has_recent_panic: fields.next()? == "1",
+        corrupt_messages: 0,
     })
 }
 
