@@ -6,52 +6,23 @@
 use super::identity;
 use super::start_error::StartError;
 use super::startup::StartupState;
-use serde::{Deserialize, Serialize};
 use std::ops::Range;
 use tertulia_base::env::{Clock, Spawn};
-use tertulia_base::ids::Incarnation;
 use tertulia_metadata::Layouts;
 use tertulia_protocol::time::Moment;
 use tertulia_replication::replica::Replica;
 use tertulia_replication::replica::downtime::detach_leases;
 use tertulia_replication::replica::eligibility::is_only_replica;
-use tertulia_store::{OpenStore, RowOp, Table, WriteClass};
+use tertulia_store::{RowOp, Table, WriteClass};
 
-/// Row key of [`Stop`]. The next complete start deletes it.
+/// Row key of the [`Moment`] of an orderly stop. The next complete start deletes it.
 const STOPPED_KEY: &[u8] = b"stopped";
 /// The time allowed for the rest of startup, and for consumers to reconnect.
 const RECONNECT_MS: u64 = 1_000;
 
-/// An orderly stop.
-#[derive(Debug, PartialEq, Serialize, Deserialize)]
-struct Stop {
-    at: Moment,
-    /// The last incarnation that is known not to have served since. Version 0.2 ignores the row, so
-    /// it outlives a rollback.
-    incarnation: Incarnation,
-}
-
-impl Stop {
-    /// Returns the stop as `next` sees it, or `None` if `previous` may have served.
-    fn pass_on(self, previous: Incarnation, next: Incarnation) -> Option<Self> {
-        (self.incarnation == previous).then_some(Self { incarnation: next, ..self })
-    }
-}
-
-/// Returns the write that passes a recorded stop on to a new incarnation, or deletes an outdated one.
-pub(super) fn resume(store: &OpenStore, previous: Incarnation, next: Incarnation) -> Option<RowOp> {
-    let stop: Stop = identity::read_optional(store.get(Table::Node, STOPPED_KEY))?;
-    Some(stop.pass_on(previous, next).map_or_else(delete, |it| identity::put(STOPPED_KEY, &it)))
-}
-
-fn delete() -> RowOp {
-    RowOp::Delete { table: Table::Node, key: STOPPED_KEY.into() }
-}
-
 /// Records that the node stops serving now. Does not wait, because the disk may be stalled.
 pub(super) fn begin(replica: &Replica) {
-    let stop = Stop { at: replica.now(), incarnation: replica.incarnation() };
-    let row = identity::put(STOPPED_KEY, &stop);
+    let row = identity::put(STOPPED_KEY, &replica.now());
     match replica.admit(WriteClass::Reserve, row.bytes()) {
         Ok(admission) => drop(replica.store().submit_internal(admission, vec![row])),
         Err(error) => {
@@ -67,7 +38,8 @@ pub(super) async fn end(
     spawn: &dyn Spawn,
 ) -> Result<(), StartError> {
     let row = startup.store.get(Table::Node, STOPPED_KEY);
-    let Some(Stop { at: stopped, .. }) = identity::read_optional(row) else { return Ok(()) };
+    let Some(stopped) = identity::read_optional(row) else { return Ok(()) };
+
     let downtime_ms = since(stopped, startup.clock.wall_ms(), startup.service_clock.now_ms());
     let layout = layouts.current();
     let is_only =
@@ -75,7 +47,8 @@ pub(super) async fn end(
     if let Err(error) = detach_leases(&startup.store, spawn, downtime_ms, &is_only).await {
         tracing::warn!(%error, "failed to detach some leases; they may count as failed deliveries");
     }
-    startup.put(vec![delete()]).await
+
+    startup.put(vec![RowOp::Delete { table: Table::Node, key: STOPPED_KEY.into() }]).await
 }
 
 /// Returns the expiry times, on the service clock, of the leases that have ended since `stopped`.
@@ -88,14 +61,6 @@ fn since(stopped: Moment, wall_ms: u64, now_ms: u64) -> Range<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn f42_stop_outlives_a_failed_start_but_not_a_rollback() {
-        let [stopped, failed, old_version, upgraded] = [1, 2, 3, 4].map(Incarnation);
-        let stop = |incarnation| Stop { at: Moment::now(9_000, 100), incarnation };
-        assert_eq!(stop(stopped).pass_on(stopped, failed), Some(stop(failed)));
-        assert_eq!(stop(failed).pass_on(old_version, upgraded), None);
-    }
 
     #[test]
     fn f42_downtime_follows_the_clock_that_advanced_more() {

@@ -1,7 +1,6 @@
 //! The state that a node loads from its store at startup.
 
 use super::deps::NodeDeps;
-use super::downtime;
 use super::identity::{self, CLOCK_RESUMED_KEY, NodeIdentity, Stamp};
 use super::start_error::StartError;
 use super::store_init::{check_secret_and_name, handle_corruption, initial_level, initial_state};
@@ -93,7 +92,6 @@ impl StartupState {
         let starts =
             starts.after_restart(last.as_ref().map(|last| (last.incarnation, last.commit)), start);
         rows.push(identity::put_start_history(&starts));
-        rows.extend(last.and_then(|last| downtime::resume(&open, last.incarnation, incarnation)));
         let resumed_ms = identity::read_optional(open.get(Table::Node, CLOCK_RESUMED_KEY));
         let service_clock = ServiceClock::resume(system_clock, last.map(|stamp| stamp.service));
         let service_clock = Arc::new(service_clock.with_resumed_ms(resumed_ms.unwrap_or(0)));
