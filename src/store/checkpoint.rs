@@ -14,7 +14,7 @@ use super::mirror;
 use super::paged_file::BLOCK_BYTES;
 use super::record::message_bytes;
 use super::relocator::{Relocator, Target};
-use super::schema::{mirror_position_row, position_row, segment_row};
+use super::schema::{position_row, segment_row};
 use super::{RowKey, Table};
 use redb::WriteTransaction;
 use std::collections::{BTreeMap, BTreeSet};
@@ -115,7 +115,7 @@ impl Checkpointer {
             self.target = self.target.filter(|target| self.live.contains_key(&target.segment));
             self.advance(kind);
             let mut own_rows = segment_changes(&live_before, &self.live);
-            own_rows.extend([position_row(&self.position), mirror_position_row(&self.position)]);
+            own_rows.extend([position_row(&self.position)]);
             mirror::put_rows(transaction, Table::Node, &own_rows)
         })?;
         let freed = &used_segments - &self.used_segments();

@@ -5,7 +5,7 @@
 //! one, which this module turns into an error. A value is trusted only if its own checksum matches.
 
 use super::codec::{self, Extent, Row};
-use super::journal::{Journal, JournalPosition};
+use super::journal::Journal;
 use super::memtable::{Changes, Memtable, TableChanges};
 use super::mirror::{self, MIRRORED, RowCopy};
 use super::paged_file::{CorruptPage, PagedFile};
@@ -278,14 +278,10 @@ impl Rows {
     }
 
     /// See [`mirror::synchronize`].
-    pub(super) fn synchronize_mirrors(
-        &self,
-        own_rows: &TableChanges,
-        position: &JournalPosition,
-    ) -> Result<(), redb::Error> {
+    pub(super) fn synchronize_mirrors(&self) -> Result<(), redb::Error> {
         let database = self.database.read();
         let database = database.as_ref().ok_or(redb::Error::DatabaseClosed)?;
-        mirror::synchronize(database, own_rows, position)
+        mirror::synchronize(database)
     }
 
     /// Moves all data to the front of the tables file and truncates the rest. This is slow, and

@@ -7,16 +7,14 @@
 
 use super::codec::{self, HEADER_BYTES, Row, VerifiedValue};
 use super::database::{Rows, begin_durable, definition};
-use super::journal::JournalPosition;
 use super::memtable::{RowValue, TableChanges};
 use super::rebuild::{self, Definition};
-use super::schema::mirror_position_row;
 use super::{ReadError, Table};
 use redb::{Database, ReadableDatabase, WriteTransaction};
 
 /// The tables that have a mirror.
 pub(super) const MIRRORED: [Table; 3] = [Table::Node, Table::Records, Table::Acceptors];
-/// The tables whose mirrors may be missing or stale, because version 0.2 does not write them.
+/// The mirrored tables that [`synchronize`] repairs. The node's own rows are repaired before it runs.
 const RECORD_TABLES: [Table; 2] = [Table::Records, Table::Acceptors];
 
 /// One of the two copies.
@@ -88,7 +86,7 @@ struct Summary {
     corrupt_rows: u64,
 }
 
-/// Reads one copy of a table. Returns `None` if it is missing or has a corrupt page.
+/// Reads one copy of a table. Returns `None` if it has a corrupt page.
 fn summarize(
     database: &Database,
     copy: RowCopy,
@@ -103,23 +101,21 @@ fn summarize(
             summary.corrupt_rows += 1;
         }
         Ok(())
-    });
-    match gaps {
-        Err(redb::Error::TableDoesNotExist(_)) => Ok(None),
-        gaps => Ok(gaps?.is_empty().then_some(summary)),
-    }
+    })?;
+
+    Ok(gaps.is_empty().then_some(summary))
 }
 
 /// Replaces one copy of a table with the other, whose pages must be readable.
 fn overwrite(database: &Database, target: RowCopy, table: Table) -> Result<(), redb::Error> {
     let source = target.other();
     let transaction = begin_durable(database)?;
-    match rebuild::is_readable(database, target.definition(table)) {
-        Ok(true) => drop(transaction.delete_table(target.definition(table))?),
-        Ok(false) => rebuild::set_aside(&transaction, target.definition(table))?,
-        Err(redb::Error::TableDoesNotExist(_)) => {}
-        Err(error) => return Err(error),
+    if rebuild::is_readable(database, target.definition(table))? {
+        transaction.delete_table(target.definition(table))?;
+    } else {
+        rebuild::set_aside(&transaction, target.definition(table))?;
     }
+
     let mut rows = transaction.open_table(target.definition(table))?;
     let gaps = rebuild::walk(&database.begin_read()?, source.definition(table), |key, stored| {
         let mut copied = stored.to_vec();
@@ -132,42 +128,31 @@ fn overwrite(database: &Database, target: RowCopy, table: Table) -> Result<(), r
     if !gaps.is_empty() {
         return Err(redb::Error::Corrupted(format!("{table:?} became corrupt while being copied")));
     }
+
     drop(rows);
     Ok(transaction.commit()?)
 }
 
 /// Makes both copies of the records and of the votes equal when the store is opened. A table with a
 /// corrupt page and no usable mirror is left to the rebuild, after which this must run again.
-pub(super) fn synchronize(
-    database: &Database,
-    own_rows: &TableChanges,
-    position: &JournalPosition,
-) -> Result<(), redb::Error> {
-    let (position_key, position_value) = mirror_position_row(position);
-    let are_mirrors_current = own_rows.get(&position_key) == Some(&position_value);
+pub(super) fn synchronize(database: &Database) -> Result<(), redb::Error> {
     let is_intact = |copy: Option<Summary>| copy.is_some_and(|it| it.corrupt_rows == 0);
-    let mut are_copies_equal = true;
+
     for table in RECORD_TABLES {
         let primary = summarize(database, RowCopy::Table, table)?;
         let mirror = summarize(database, RowCopy::Mirror, table)?;
-        let target = if are_mirrors_current && is_intact(mirror) && !is_intact(primary) {
+        let target = if is_intact(mirror) && !is_intact(primary) {
             RowCopy::Table
         } else if primary.is_some() && primary != mirror {
             RowCopy::Mirror
         } else {
-            are_copies_equal &= primary.is_some();
             continue;
         };
+
         overwrite(database, target, table)?;
-        if are_mirrors_current {
-            report_restored(table);
-        }
+        report_restored(table);
     }
-    if are_copies_equal && !are_mirrors_current {
-        let transaction = begin_durable(database)?;
-        put_rows(&transaction, Table::Node, &[(position_key, position_value)].into())?;
-        transaction.commit()?;
-    }
+
     Ok(())
 }
 

@@ -80,11 +80,11 @@ fn open_tables(
     let rows = Rows::new(database, file.clone(), journal, index_rules);
     let mut checkpointer = Checkpointer::new(position, live);
     // This also detects corrupt pages in the tables that a node cannot start without.
-    rows.synchronize_mirrors(&own_rows, &position).map_err(open_error)?;
+    rows.synchronize_mirrors().map_err(open_error)?;
     let needs_rebuild = file.needs_rebuild();
     if needs_rebuild {
         rebuild::rebuild(&rows, &mut checkpointer, &own_rows).map_err(open_error)?;
-        rows.synchronize_mirrors(&own_rows, &position).map_err(open_error)?;
+        rows.synchronize_mirrors().map_err(open_error)?;
     }
     replay_journal(&rows, &mut checkpointer)?;
     if needs_rebuild {

@@ -16,8 +16,6 @@ use tertulia_base::rng::{Rng, SystemRng};
 
 /// The key of the [`JournalPosition`].
 const JOURNAL_KEY: &[u8] = b"journal";
-/// The key of the [`JournalPosition`] up to which all mirrors were written.
-const MIRROR_POSITION_KEY: &[u8] = b"mirrored";
 /// The key prefix of the rows that hold each closed segment's live bytes. The segment number
 /// follows it.
 const SEGMENT_KEY_PREFIX: &[u8] = b"segment/";
@@ -35,10 +33,6 @@ pub(super) fn own_row(key: &[u8], bytes: Vec<u8>) -> OwnRow {
 
 pub(super) fn position_row(position: &JournalPosition) -> OwnRow {
     own_row(JOURNAL_KEY, encode(position, 64))
-}
-
-pub(super) fn mirror_position_row(position: &JournalPosition) -> OwnRow {
-    own_row(MIRROR_POSITION_KEY, encode(position, 64))
 }
 
 /// Returns the row for a closed segment, or its deletion if `live_bytes` is `None`.
@@ -144,7 +138,6 @@ fn create_tables(database: &Database, position: &JournalPosition) -> Result<(), 
     for table in mirror::MIRRORED {
         transaction.open_table(mirror::RowCopy::Mirror.definition(table))?;
     }
-    let own_rows = [position_row(position), mirror_position_row(position)];
-    mirror::put_rows(&transaction, Table::Node, &own_rows.into())?;
+    mirror::put_rows(&transaction, Table::Node, &[position_row(position)].into())?;
     Ok(transaction.commit()?)
 }
