@@ -14,7 +14,7 @@ pub struct SubscriptionSet {
     /// Incremented on every change. Version 0 means that the topic has never had a subscription.
     pub version: u64,
     /// The filter of each subscription, and of [`SubscriptionId::HISTORY`] if the topic keeps its
-    /// messages. From format level 0.3 on, it may be a [`Filter::reference`].
+    /// messages. It may be a [`Filter::reference`].
     pub filters: BTreeMap<SubscriptionId, Filter>,
     /// Subscriptions that are still being backfilled with older messages. If a message is not
     /// pending for one of them on some replica, that does not prove that the subscription has
@@ -45,7 +45,7 @@ const REFERENCE_PREFIX: char = '.';
 
 impl Filter {
     /// Returns the entry of a subscription set that stands for the filter in the record of the
-    /// subscription `name` [MissingFiltersAreFetched]. Requires format level 0.3.
+    /// subscription `name` [MissingFiltersAreFetched].
     pub fn reference(name: &str) -> Self {
         Self { routing_key: Some(format!("{REFERENCE_PREFIX}{name}")), ..Self::default() }
     }

@@ -14,7 +14,6 @@ use crate::replica::stream_cell::StreamCell;
 use futures_util::future::try_join_all;
 use std::sync::Arc;
 use tertulia_base::boxed;
-use tertulia_base::format::FormatLevel;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
 use tertulia_base::limits::RECEIVE_BYTES_MAX;
@@ -106,12 +105,9 @@ impl Subscriptions {
         self.coordinator.follow_layout(stream, attempt).await
     }
 
-    /// Replaces the filters in a set with references to their records, if the format level allows
-    /// it. The set is written and sent as a whole, so it must stay small [MissingFiltersAreFetched].
+    /// Replaces the filters in a set with references to their records. The set is written and sent
+    /// as a whole, so it must stay small [MissingFiltersAreFetched].
     pub fn replace_filters_with_references(&self, set: &mut SubscriptionSet) {
-        if self.replica.store().format().current() < FormatLevel::V0_3 {
-            return;
-        }
         let catalog = self.replica.catalog();
         for (id, entry) in &mut set.filters {
             if *entry != Filter::default()

@@ -119,11 +119,10 @@ async fn work_on_one_subscription_does_not_visit_the_others() {
 }
 
 #[tokio::test]
-async fn filters_leave_the_set_at_its_first_change_after_the_upgrade() {
+async fn set_holds_references_instead_of_filters() {
     let it = Fixture::new(broker()).await;
     it.subscribe("a", "eu.*").await;
-    assert_eq!(it.patterns_in_set(), ["eu.*"]);
-    it.upgrade();
+    assert_eq!(it.patterns_in_set(), [".a"]);
     assert_eq!(it.publish("eu.paid").await, Some(1));
     it.subscribe("b", "*.paid").await;
     assert_eq!(it.patterns_in_set(), [".a", ".b"]);
