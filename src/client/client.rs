@@ -123,8 +123,7 @@ impl ClientBuilder {
 pub struct SentMessage {
     /// See [`Message::id`].
     pub id: String,
-    /// See [`Message::uuid`]. A topic's copy in a queue has its own. A 0.2 broker returns none for a
-    /// publish.
+    /// See [`Message::uuid`]. A topic's copy in a queue has its own.
     pub uuid: Option<String>,
     /// Whether an earlier request or attempt had already stored the message.
     pub is_duplicate: bool,

@@ -61,8 +61,7 @@ impl Heartbeat {
         (!is_idle).then_some(HeartbeatRequest { receipts: Some(receipts) })
     }
 
-    /// Sends heartbeats until it is dropped. Errors are ignored, because no job depends on them and
-    /// version 0.2 lacks the route.
+    /// Sends heartbeats until it is dropped. Errors are ignored, because no job depends on them.
     pub(crate) async fn run(&self, transport: &Transport, source: &Source) -> Infallible {
         loop {
             sleep(INTERVAL).await;

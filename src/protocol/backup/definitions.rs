@@ -77,7 +77,7 @@ exported! {
         ..
         admin: Option<bool>,
         disabled: Option<bool>,
-        /// Exported only if false, so that version 0.2 can read an export that does not use it.
+        /// Exported only if false.
         can_create: Option<bool>,
         quotas: Quotas,
         /// A credential. A user who is created without it cannot log in until it gets a password.
