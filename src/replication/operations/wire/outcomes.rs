@@ -62,8 +62,7 @@ impl LastOutcome {
 
     /// Returns the outcome to show while the dispatcher reports none.
     pub fn unreported() -> Self {
-        let detail = "the node that runs it is unavailable, is taking over after a failover, or \
-                      has not been upgraded";
+        let detail = "the node that runs it is unavailable, or is taking over after a failover";
         Self { kind: OutcomeKind::Unknown, at_ms: None, detail: Some(detail.to_owned()) }
     }
 }
