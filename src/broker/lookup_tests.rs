@@ -6,8 +6,8 @@ use super::records::Step;
 use super::testing::{CLIENT_IP, PASSWORD, broker_at, broker_in_cluster, user};
 use super::{
     Address, Body, Broker, BrokerError, Durability, MessagePolicy, Outcome, OutgoingMessage,
-    OwnershipPolicy, QueueChange, ReceiveRequest, Source, SubscriptionChange, TopicChange,
-    UserPatch, etag,
+    OwnershipPolicy, QueueChange, QueueDeclaration, ReceiveRequest, Source, SubscriptionChange,
+    TopicChange, UserPatch, etag,
 };
 use futures_util::FutureExt as _;
 use std::sync::Arc;
@@ -303,7 +303,8 @@ async fn r41_owner_is_confirmed_before_a_pattern_grantee_is_denied() {
     grant("u*").await;
     node.objects.update_queue(&eva, "update", QueueChange::default(), None).await.unwrap();
     grant("d*").await;
-    node.objects.put_queue(&eva, "declare", QueueChange::default()).await.unwrap();
+    let declaration = QueueDeclaration { owner: Some("root".to_owned()), ..Default::default() };
+    node.objects.declare_queue(&eva, "declare", declaration).await.unwrap();
 }
 
 /// The node has missed the creation of the queue, so its own attempt loses the compare-and-swap.

@@ -8,7 +8,6 @@ use super::{
     TopicChange, UserPatch,
 };
 use std::sync::Arc;
-use tertulia_base::format::FormatLevel;
 use tertulia_base::limits::{DELETED_CREDENTIALS_EXEMPT_MAX, STREAM_OVERHEAD_BYTES};
 use tertulia_base::memory::MemoryPlan;
 use tertulia_base::shares::Ledger;
@@ -274,7 +273,6 @@ async fn tombstones_count_against_the_share_of_their_last_owner() {
 #[tokio::test]
 async fn a_filter_policy_is_charged_with_its_parsed_form() {
     let (broker, ana, _) = setup().await;
-    replica(&broker).store().format().raise(FormatLevel::V0_3).unwrap();
     let subscribe = async |name: &str, values: usize| {
         let mut change =
             SubscriptionChange { deliver_to: Some("ana".into()), ..Default::default() };

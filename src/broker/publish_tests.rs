@@ -10,7 +10,7 @@ use super::{
     Source, SubscriptionChange, TopicChange,
 };
 use std::sync::Arc;
-use tertulia_protocol::record::Start;
+use tertulia_protocol::record::{Permission, Start};
 
 fn message(text: &str, routing_key: &str) -> OutgoingMessage {
     let routing_key = Some(routing_key.to_owned());
@@ -428,19 +428,10 @@ async fn r45_link_pauses_until_permission_is_restored() {
     let ana = create_topic(&broker).await;
     let eva = user(&broker, "eva").await;
     broker.objects.put_queue(&ana, "inbox", QueueChange::default()).await.unwrap();
+    broker.grants.put_topic_grant(&ana, "news", "eva", vec![Permission::Subscribe]).await.unwrap();
     broker
         .grants
-        .put_topic_grant(
-            &ana,
-            "news",
-            "eva",
-            vec![tertulia_protocol::record::Permission::Subscribe],
-        )
-        .await
-        .unwrap();
-    broker
-        .grants
-        .put_grant(&ana, "inbox", "eva", vec![tertulia_protocol::record::Permission::Send])
+        .put_grant(&ana, "inbox", "eva", vec![Permission::Send, Permission::Manage])
         .await
         .unwrap();
     let link = SubscriptionChange { deliver_to: Some("inbox".into()), ..Default::default() };
@@ -448,11 +439,7 @@ async fn r45_link_pauses_until_permission_is_restored() {
     broker.grants.delete_grant(&ana, "inbox", "eva").await.unwrap();
     assert_eq!(publish(&broker, &ana, "waits", "x").await, 1);
     assert!(receive(&broker, &ana, Source::Queue("inbox")).await.is_empty());
-    broker
-        .grants
-        .put_grant(&ana, "inbox", "eva", vec![tertulia_protocol::record::Permission::Send])
-        .await
-        .unwrap();
+    broker.grants.put_grant(&ana, "inbox", "eva", vec![Permission::Send]).await.unwrap();
     // Scan like the maintenance task: queues first, then topics.
     let topics = broker.maintainer.scan_for_expired_messages(None).await;
     broker.maintainer.scan_for_expired_messages(topics).await;

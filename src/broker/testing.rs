@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tertulia_base::clock::ServiceClock;
 use tertulia_base::cluster_clock::ClusterClock;
 use tertulia_base::env::{Clock, Rng, Spawn, SystemSpawn};
+use tertulia_base::format::FormatLevel;
 use tertulia_base::hlc::HlcClock;
 use tertulia_base::ids::{Incarnation, NodeId};
 use tertulia_base::memory::MemoryPlan;
@@ -152,6 +153,9 @@ fn build_broker(
     webhook_client: Option<Arc<dyn crate::webhooks::WebhookClient>>,
     plan: MemoryPlan,
 ) -> (Arc<Broker>, Arc<TestClock>) {
+    // A node does this when it bootstraps a new cluster.
+    store.format().raise(FormatLevel::LATEST).unwrap();
+
     let clock = Arc::new(TestClock { boottime_ms: 1_000_000.into(), ..TestClock::default() });
     let rng = Arc::new(SystemRng);
     let keys = Arc::new(Keys::derive(&ClusterSecret::parse(&"A".repeat(44)).unwrap(), "test"));

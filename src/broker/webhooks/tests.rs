@@ -210,16 +210,12 @@ fn endpoint_matches_golden_text() {
 }
 
 #[tokio::test]
-async fn authorization_and_ack_on_202_need_the_format_level() {
+async fn authorization_and_ack_on_202_are_stored() {
     let it = Fixture::new().await;
-    let webhooks = &it.broker.webhooks;
-    let header =
-        WebhookRequest { authorization: Some("Bearer a".to_owned().into()), ..request("good") };
-    let ack = WebhookRequest { ack_on_202: true, ..request("good") };
-    for (request, field) in [(&header, "authorization"), (&ack, "ack_on_202")] {
-        let result = webhooks.put_webhook(&it.ana, QUEUE, request).await;
-        assert_eq!(invalid_field(&result.err().unwrap()), field);
-    }
-    webhooks.format.raise(tertulia_base::format::FormatLevel::V0_3).unwrap();
-    assert!(webhooks.put_webhook(&it.ana, QUEUE, &header).await.unwrap().has_authorization);
+    let authorization = Some("Bearer a".to_owned().into());
+    let request = WebhookRequest { authorization, ack_on_202: true, ..request("good") };
+
+    let info = it.broker.webhooks.put_webhook(&it.ana, QUEUE, &request).await.unwrap();
+
+    assert!(info.has_authorization && info.ack_on_202);
 }

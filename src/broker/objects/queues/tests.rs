@@ -10,6 +10,10 @@ fn with_lease(seconds: i32) -> QueueChange {
     QueueChange { lease_seconds: Some(seconds), ..QueueChange::default() }
 }
 
+fn owned_by_ana(change: QueueChange) -> QueueDeclaration {
+    QueueDeclaration { change, owner: Some("ana".to_owned()), ..QueueDeclaration::default() }
+}
+
 fn with_max_size(bytes: i32) -> QueueChange {
     QueueChange { max_message_bytes: Some(bytes), ..QueueChange::default() }
 }
@@ -67,11 +71,12 @@ async fn put_applies_defaults_and_is_idempotent() {
     );
     for change in [QueueChange::default(), with_lease(30), with_replicas(3), with_max_size(1 << 20)]
     {
-        for caller in [&ana, &root] {
-            let (created, entry) =
-                broker.objects.put_queue(caller, "q", change.clone()).await.unwrap();
-            assert_eq!((created, entry), (false, original.clone()));
-        }
+        let unchanged = Ok((false, original.clone()));
+        assert_eq!(broker.objects.put_queue(&ana, "q", change.clone()).await, unchanged);
+
+        // Even an administrator must name the owner.
+        assert!(is_taken(&broker.objects.put_queue(&root, "q", change.clone()).await.unwrap_err()));
+        assert_eq!(broker.objects.declare_queue(&root, "q", owned_by_ana(change)).await, unchanged);
     }
     let change =
         QueueChange { lease_seconds: Some(31), replicas: Some(2), ..with_max_size(1 << 20) };
@@ -133,7 +138,7 @@ async fn concurrent_puts_create_one_queue() {
 async fn put_on_existing_queue_requires_manage_permission() {
     let Fixture { broker, ana, eva, .. } = setup().await;
     broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
-    let put = |change| broker.objects.put_queue(&eva, "q", change);
+    let put = |change| broker.objects.declare_queue(&eva, "q", owned_by_ana(change));
     assert!(is_taken(&put(QueueChange::default()).await.unwrap_err()));
     grant(&broker, &ana, "q", "eva", Permission::Receive).await;
     // The error does not reveal the queue's settings.
@@ -141,6 +146,9 @@ async fn put_on_existing_queue_requires_manage_permission() {
     grant(&broker, &ana, "q", "eva", Permission::Manage).await;
     assert!(!put(QueueChange::default()).await.unwrap().0);
     assert!(matches!(put(with_lease(7)).await, Err(BrokerError::ConfigConflict(_))));
+
+    // The permission is not enough without the owner's name.
+    assert!(is_taken(&broker.objects.put_queue(&eva, "q", with_lease(7)).await.unwrap_err()));
 }
 
 #[tokio::test]

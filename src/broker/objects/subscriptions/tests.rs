@@ -3,7 +3,8 @@ use super::*;
 use crate::object::Object as _;
 use crate::testing::*;
 use crate::{
-    Broker, DeliveryChange, MessagePolicy, OwnershipPolicy, QueueChange, TopicChange, etag,
+    Broker, DeliveryChange, MessagePolicy, OwnerError, OwnershipPolicy, QueueChange, TopicChange,
+    etag,
 };
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
@@ -198,7 +199,7 @@ async fn settings_and_names_are_validated() {
 }
 
 #[tokio::test]
-async fn link_requires_subscribe_on_topic_and_send_on_queue() {
+async fn link_requires_subscribe_on_topic_and_send_and_manage_on_queue() {
     let Fixture { broker, root, ana, eva } = setup().await;
     broker.objects.put_queue(&ana, "anas", QueueChange::default()).await.unwrap();
     let put = async |caller: &Caller, change| {
@@ -213,6 +214,11 @@ async fn link_requires_subscribe_on_topic_and_send_on_queue() {
     broker.deletions.delete_queue(&eva, "evas", MessagePolicy::IfEmpty, None).await.unwrap();
     assert_eq!(put(&eva, with_target("evas")).await, Err(BrokerError::QueueNotFound));
     broker.grants.put_grant(&ana, "anas", "eva", vec![Permission::Send]).await.unwrap();
+    let result = put(&eva, with_target("anas")).await;
+    assert!(matches!(result, Err(BrokerError::Owner(OwnerError::LinkRequiresManage { .. }))));
+
+    let permissions = vec![Permission::Send, Permission::Manage];
+    broker.grants.put_grant(&ana, "anas", "eva", permissions).await.unwrap();
     let (created, entry) = put(&eva, with_target("anas")).await.unwrap();
     assert!(created);
     let queue = broker.objects.get_queue(&ana, "anas").await.unwrap().record;
@@ -347,8 +353,12 @@ async fn only_mutable_settings_can_be_updated() {
 async fn link_is_suspended_when_creator_loses_permission() {
     let Fixture { broker, root, ana, eva } = setup().await;
     broker.objects.put_queue(&ana, "anas", QueueChange::default()).await.unwrap();
-    broker.grants.put_grant(&ana, "anas", "eva", vec![Permission::Send]).await.unwrap();
+    let permissions = vec![Permission::Send, Permission::Manage];
+    broker.grants.put_grant(&ana, "anas", "eva", permissions).await.unwrap();
     let record = put(&broker, &eva, "a", &with_target("anas")).await;
+
+    // Only its creation requires `manage`.
+    broker.grants.put_grant(&ana, "anas", "eva", vec![Permission::Send]).await.unwrap();
     let reason = || broker.lookup.suspension_reason_by_name("news", record.subscription().unwrap());
     assert_eq!(reason(), None);
     broker.grants.delete_grant(&ana, "anas", "eva").await.unwrap();

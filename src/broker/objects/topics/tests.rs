@@ -1,7 +1,7 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
 use crate::testing::*;
-use crate::{Broker, OwnershipPolicy, QueueChange, SubscriptionChange, etag};
+use crate::{Broker, OwnerError, OwnershipPolicy, QueueChange, SubscriptionChange, etag};
 use futures_util::future::join_all;
 use tertulia_protocol::record::RecordKey;
 
@@ -50,10 +50,17 @@ async fn put_applies_defaults_and_is_idempotent() {
     assert!(
         broker.deps.keys.unwrap(original.record.generation, &original.value.data_key).is_some()
     );
-    for caller in [&ana, &root] {
-        let entry = broker.objects.put_topic(caller, "news", with_max_size(1 << 20)).await.unwrap();
-        assert_eq!(entry, (false, original.clone()));
-    }
+
+    let change = with_max_size(1 << 20);
+    let unchanged = Ok((false, original.clone()));
+    assert_eq!(broker.objects.put_topic(&ana, "news", change.clone()).await, unchanged);
+
+    // Even an administrator must name the owner.
+    let unnamed = broker.objects.put_topic(&root, "news", change.clone()).await;
+    assert!(matches!(unnamed, Err(BrokerError::Owner(OwnerError::Taken { .. }))));
+    let named = TopicDeclaration { change, owner: Some("ana".to_owned()), ..Default::default() };
+    assert_eq!(broker.objects.declare_topic(&root, "news", named).await, unchanged);
+
     let change = TopicChange { max_bytes: Some(7), replicas: Some(2), ..with_max_size(5) };
     let Err(BrokerError::ConfigConflict(differences)) =
         broker.objects.put_topic(&ana, "news", change).await

@@ -338,9 +338,6 @@ async fn kept_messages_expire_behind_pages_of_delayed_ones() {
 #[tokio::test]
 async fn keeping_does_not_resume_until_a_long_history_is_discarded() {
     let it = Fixture::new(keep(600)).await;
-    // Below this level, a history is discarded in one step.
-    let format = it.broker.deps.replication.coordinator.replica().store().format();
-    format.raise(tertulia_base::format::FormatLevel::V0_3).unwrap();
     publish_hundreds(&it, 11, Due::After(100)).await;
     it.update(keep(0)).await.unwrap();
     assert!(matches!(it.update(keep(600)).await, Err(BrokerError::Overloaded { .. })));

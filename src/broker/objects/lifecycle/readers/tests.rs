@@ -7,7 +7,6 @@ use crate::{
     Body, Broker, Caller, Durability, OutgoingMessage, ReceiveRequest, SendStatus, Source,
     SubscriptionChange, TopicChange,
 };
-use tertulia_base::format::FormatLevel;
 use tertulia_base::rules::{Rule, without};
 use tertulia_metadata::testing::{MEMBERS, TestCluster};
 use tertulia_protocol::record::Filter;
@@ -35,10 +34,6 @@ impl Fixture {
 
     fn replica(&self) -> &Replica {
         self.broker.deps.replication.coordinator.replica()
-    }
-
-    fn upgrade(&self) {
-        self.replica().store().format().raise(FormatLevel::V0_3).unwrap();
     }
 
     async fn subscribe(&self, name: &str, pattern: &str) -> Arc<Record> {
@@ -89,7 +84,6 @@ impl Fixture {
 async fn count_visits(others: u128) -> u64 {
     let (broker, clock) = broker_and_clock();
     let it = Fixture::new(broker).await;
-    it.upgrade();
     it.subscribe("a", "own").await;
     it.add_readers(1..others + 1, filter("other")).await;
     for routing_key in ["other", "own", "own"] {
@@ -136,7 +130,6 @@ async fn set_holds_references_instead_of_filters() {
 #[tokio::test]
 async fn deleted_subscription_in_the_set_matches_nothing() {
     let it = Fixture::new(broker()).await;
-    it.upgrade();
     it.subscribe("reused", "key").await;
     it.add_readers(1..2, Filter::reference("reused")).await;
     it.add_readers(2..3, Filter::reference("free")).await;
@@ -149,7 +142,6 @@ async fn publish_without_record(has_quorum: bool) -> Option<i32> {
     let nodes = TestCluster::default();
     let other = nodes.start(MEMBERS[1]);
     let it = Fixture::new(broker_in_cluster(&nodes)).await;
-    it.upgrade();
     let value = it.subscribe("a", "key").await.value.clone();
     nodes.block_sync(MEMBERS[0]);
     let key = RecordKey::subscription(TOPIC, "b");
