@@ -113,7 +113,6 @@ impl Objects {
         let related: Vec<RecordKey> = related.into_iter().flatten().collect();
         let name = key_name(key);
         caller.require_name(T::KIND, name)?;
-        let mut violation = None;
         let rule = |latest: Option<&Arc<Record>>| {
             if latest.is_none_or(|latest| latest.state == RecordState::Free) {
                 self.access.check_creation::<T>(caller, name, owner)?;
@@ -126,7 +125,7 @@ impl Objects {
             // An object that is being deleted keeps its name until its record is freed.
             let (latest, object) = require_live::<T>(latest)
                 .map_err(|_| BrokerError::AlreadyExists { kind: T::KIND_NAME })?;
-            violation = self.access.check_declaration(caller, name, object, owner)?;
+            self.access.check_declaration(caller, name, object, owner)?;
             match compare(object)? {
                 differences if differences.is_empty() => Ok(Step::Keep(Arc::clone(latest))),
                 differences => Err(caller.config_conflict(differences)),
@@ -138,11 +137,6 @@ impl Objects {
         };
         let result = self.records.declare(caller, key, &related, rule).await;
         drop(guard);
-        // The client libraries carry on if only the settings differ, so that counts as allowed too.
-        let is_adopted = matches!(result, Ok((false, _)) | Err(BrokerError::ConfigConflict(_)));
-        if let Some(violation) = violation.filter(|_| is_adopted) {
-            caller.log_violation(name, &violation);
-        }
         let (is_created, record) = result.inspect_err(count_rejection)?;
         if is_created && self.catalog.user_by_id(caller.user).is_none() {
             // The owner was deleted concurrently, and that deletion missed the new object.

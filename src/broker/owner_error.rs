@@ -50,8 +50,8 @@ impl OwnerError {
         matches!(self, Self::Taken { .. } | Self::AlreadyReserved { .. })
     }
 
-    /// Counts a request that broke a rule. `outcome` is `rejected` or `logged`.
-    pub(crate) fn count(&self, outcome: &'static str) {
+    /// Counts a request that broke a rule.
+    pub(crate) fn count(&self) {
         let rule = match self {
             Self::Reserved { .. } => "reservation",
             Self::CreationDenied { .. } => "can_create",
@@ -61,7 +61,7 @@ impl OwnerError {
             Self::LinkRequiresManage { .. } => "link",
             Self::AlreadyReserved { .. } | Self::OutsideKey { .. } => return,
         };
-        metrics::counter!("tertulia_owner_violations_total", "rule" => rule, "outcome" => outcome)
+        metrics::counter!("tertulia_owner_violations_total", "rule" => rule, "outcome" => "rejected")
             .increment(1);
     }
 }

@@ -177,11 +177,10 @@ impl Schedules {
         let parent = self.resolve_parent(caller, parent, true).await?;
         let key = parent.schedule_key(name)?;
         let parent_name = key_name(&parent.key);
-        let mut violation = None;
         let rule = |latest: Option<&Arc<Record>>| {
             let existing = live_schedule(latest);
             if !existing.as_ref().is_ok_and(|(_, it)| it.sender == caller.user) {
-                violation = self.access.check_attachment(caller, parent.key.kind, parent_name)?;
+                self.access.check_attachment(caller, parent.key.kind, parent_name)?;
             }
             let Ok((latest, schedule)) = existing else {
                 let draft = self.new_schedule_draft(caller, &parent, change)?;
@@ -201,9 +200,6 @@ impl Schedules {
         let result = self.records.declare(caller, &key, related.as_slice(), rule).await;
         drop(guard);
         let (is_created, record) = result.inspect_err(count_rejection)?;
-        if let Some(violation) = violation {
-            caller.log_violation(parent_name, &violation);
-        }
         let info = self.describe_schedule(caller, &parent, name, record)?;
         Ok((is_created, self.with_last_outcome(info).await))
     }

@@ -175,14 +175,13 @@ impl Webhooks {
         let authorize = || self.authorize_new_webhook(caller, source, &creator);
         let parent = self.records.look_up(&keys, authorize).await?;
         let client = self.client.as_deref().ok_or(BrokerError::WebhooksDisabled)?;
-        let (kind, name) = source.object();
-        let violation = if parent.record.webhook().is_some_and(|it| it.creator.user == caller.user)
-        {
-            None
-        } else {
+
+        if parent.record.webhook().is_none_or(|it| it.creator.user != caller.user) {
+            let (kind, name) = source.object();
             self.access.refresh_name_policy().await?;
-            self.access.check_attachment(caller, kind, name).inspect_err(count_rejection)?
-        };
+            self.access.check_attachment(caller, kind, name).inspect_err(count_rejection)?;
+        }
+
         let secret = request.parse_secret()?;
         let previous = parent.endpoint()?;
         let new_secret = secret.clone().unwrap_or_else(|| WebhookSecret::generate(&*self.rng));
@@ -235,9 +234,7 @@ impl Webhooks {
         let record = self.records.update_audited(caller, &parent.key, &keys, rule).await?;
         drop(guard);
         self.records.wait_until_propagated(&parent.key).await?;
-        if let Some(violation) = violation {
-            caller.log_violation(name, &violation);
-        }
+
         let parent = Parent { record, ..parent };
         // A secret that existed before this request is never shown.
         let is_new =

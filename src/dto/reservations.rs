@@ -1,11 +1,9 @@
-//! Validation and conversions for reserved prefixes and the owner rules.
+//! Validation and conversions for reserved prefixes.
 
 use crate::convert::{FromBroker, to_i64};
 use crate::validate::{Bound, Constraint, Validate, Violations, bound};
 use tertulia_broker::objects::reservations::{Conflict, Reservation};
-use tertulia_types::reservations::{
-    OwnerRulesRequest, ReservationConflict, ReservationRequest, ReservationView,
-};
+use tertulia_types::reservations::{ReservationConflict, ReservationRequest, ReservationView};
 
 impl Validate for ReservationRequest {
     const BOUNDS: &'static [Bound] = &[bound("owner", Constraint::UserName)];
@@ -13,10 +11,6 @@ impl Validate for ReservationRequest {
     fn validate(&self, violations: &mut Violations) {
         violations.check_text::<Self>("owner", Some(&self.owner));
     }
-}
-
-impl Validate for OwnerRulesRequest {
-    fn validate(&self, _: &mut Violations) {}
 }
 
 impl FromBroker<Conflict> for ReservationConflict {

@@ -3,7 +3,6 @@
 use super::broker::{RemoteBroker, format_error};
 use super::parsers::id;
 use super::request::CliRequest;
-use super::reservations::OwnerRulesFlags;
 use super::table::{Column, escape, format_table, to_json};
 use super::units::{format_rounded_duration, format_rounded_size};
 use crate::exit::CliError;
@@ -50,8 +49,6 @@ pub(super) enum ClusterCommand {
     OkToStop(OkToStopFlags),
     /// Raise the format level once all members run a new version; this cannot be undone
     Upgrade,
-    /// Show or set whether the rules for other users' queues and topics are enforced
-    OwnerRules(OwnerRulesFlags),
     /// Clear the reports of data loss that the status shows; this restores nothing
     ClearLosses,
     #[command(flatten)]

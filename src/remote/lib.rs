@@ -251,7 +251,6 @@ async fn dispatch(command: RemoteCommand) -> Result<(), CliError> {
         RemoteCommand::Cluster(args) => match args.command {
             ClusterCommand::Change(command) => (command.into_request(), args.access),
             ClusterCommand::Upgrade => (cluster::upgrade_request(), args.access),
-            ClusterCommand::OwnerRules(flags) => (flags.into_request(), args.access),
             ClusterCommand::ClearLosses => (cluster::clear_losses_request(), args.access),
             ClusterCommand::Status => return cluster::status(&broker(&args.access)?).await,
             ClusterCommand::OkToStop(flags) => {

@@ -1,16 +1,13 @@
-//! `tertulia reservation` and `tertulia cluster owner-rules`.
+//! `tertulia reservation`.
 
-use super::parsers::{boolean_flag, name, pattern};
+use super::parsers::{name, pattern};
 use super::request::CliRequest;
 use super::table::{Column, escape};
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use tertulia_client::{Method, Response};
-use tertulia_types::reservations::{
-    OwnerRulesRequest, OwnerRulesView, ReservationRequest, ReservationView,
-};
+use tertulia_types::reservations::{ReservationRequest, ReservationView};
 
 pub(super) const RESERVATIONS_PATH: &str = "/v1/reservations";
-pub(super) const OWNER_RULES_PATH: &str = "/v1/cluster/owner-rules";
 
 const COLUMNS: &[Column] =
     &[("PATTERN", "/pattern"), ("OWNER", "/owner"), ("CONFLICTS", "/conflict_count")];
@@ -71,32 +68,4 @@ pub(super) fn format_conflicts(reservation: &ReservationView) -> String {
     let unlisted_count = conflict_count - conflicts.len() as i64;
     lines.extend((unlisted_count > 0).then(|| format!("  and {unlisted_count} more")));
     lines.iter().map(|line| escape(line) + "\n").collect()
-}
-
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Declaring another user's queue or topic requires naming that user, and a new subscription that
-delivers to another user's queue requires `manage` on it.")]
-#[command(mut_arg("enforce", boolean_flag))]
-pub(super) struct OwnerRulesFlags {
-    /// Whether to reject requests that break the rules, instead of only logging them
-    #[arg(long)]
-    enforce: Option<bool>,
-}
-
-impl OwnerRulesFlags {
-    pub(super) fn into_request(self) -> CliRequest {
-        let request = |method| {
-            CliRequest::new(method, OWNER_RULES_PATH.to_owned(), |response| {
-                let OwnerRulesView { enforced } = response.json()?;
-                let state =
-                    if enforced { "enforced" } else { "not enforced; violations are logged" };
-                Ok(format!("the owner rules are {state}\n"))
-            })
-        };
-        match self.enforce {
-            Some(enforced) => request(Method::PUT).with_body(&OwnerRulesRequest { enforced }),
-            None => request(Method::GET),
-        }
-    }
 }

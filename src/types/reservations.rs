@@ -1,4 +1,4 @@
-//! Request and response types for reserved prefixes and the owner rules.
+//! Request and response types for reserved prefixes.
 
 use crate::page::page;
 use serde::{Deserialize, Serialize};
@@ -46,20 +46,3 @@ page!(
     /// A page of reservations, sorted by prefix.
     ReservationPage of ReservationView
 );
-
-/// A change to how the cluster applies the owner rules.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(poem_openapi::Object))]
-#[serde(deny_unknown_fields)]
-pub struct OwnerRulesRequest {
-    /// Whether to reject a request that breaks a rule. If false, it is only logged.
-    pub enforced: bool,
-}
-
-/// How the cluster applies the owner rules.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(poem_openapi::Object))]
-pub struct OwnerRulesView {
-    /// Whether a request that breaks a rule is rejected. If false, it is only logged.
-    pub enforced: bool,
-}

@@ -53,6 +53,8 @@ DESCRIPTIONS_CHANGED_IN_0_4 = [
     r"/requestBody/.*: `additionalProperties` of `(Queue|Topic|Subscription|Webhook)Config` was set to 'false'",
     r"/responses/.*: (Upper bound|Lower bound|`(minLength|maxLength|pattern|allOf|enum)`) of .* was removed",
 ]
+# The owner rules are always enforced, so their switch is gone.
+REMOVED_IN_0_4 = [r"`/v1/cluster/owner-rules` was removed"]
 
 
 def current(name="tertulia.json", mutations=()):
@@ -91,7 +93,7 @@ def test_document_is_compatible_with_the_release(breaking_changes, version, name
     released = json.loads(lzma.decompress((GOLDEN / version / f"{name}.xz").read_bytes()))
     changes = breaking_changes(without_wrappers(released), current(name))
 
-    exempt = DESCRIPTIONS_CHANGED_IN_0_4 if name == "tertulia.json" and version in ("0.2.0", "0.3.0") else []
+    exempt = DESCRIPTIONS_CHANGED_IN_0_4 + REMOVED_IN_0_4 if name == "tertulia.json" and version in ("0.2.0", "0.3.0") else []
     assert [change for change in changes if not any(re.search(pattern, change) for pattern in exempt)] == []
 
 

@@ -1,12 +1,12 @@
 """Reserved prefixes, accounts that create nothing, the owner rules, and API keys that are bound to an owner."""
 
 import json
+import re
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-import test_golden
-from harness import wait_until
+from harness import golden
 from harness.endpoint import Endpoint
 from harness.tokens import TokenIssuer
 from sqs.helpers import boto_client, create_key, raises
@@ -14,7 +14,7 @@ from test_backup import run
 
 MESSAGE = {"messages": [{"body": "card number"}]}
 PERMISSIONS = {"queues": ["send", "receive", "browse", "manage"], "topics": ["publish", "subscribe", "manage"]}
-RULES = "/v1/cluster/owner-rules"
+RULES_WARNING = "warning: the backup's cluster did not enforce the owner rules"
 
 
 @pytest.fixture
@@ -54,8 +54,8 @@ def import_file(node, code, **lists):
     return run(node, "definitions", "import", "file.json", code=code)
 
 
-def violations(node, rule, outcome):
-    return node.metric_sum(f'tertulia_owner_violations_total{{rule="{rule}",outcome="{outcome}"')
+def violations(node, rule):
+    return node.metric_sum(f'tertulia_owner_violations_total{{rule="{rule}",outcome="rejected"')
 
 
 @pytest.mark.gate
@@ -76,7 +76,7 @@ def test_queue_name_takeover(node, client, shop, mallory):
         run(node, kind[:-1], "create", "shop-payments", "--owner", "mallory")
         assert "user `mallory`" in import_file(node, 1, **{kind: [{"name": "shop-payments"}]})
         import_file(node, 0, **{kind: [{"name": "shop-payments", "owner": "mallory", "settings": {"max_bytes": 9000}}]})
-    assert violations(node, "declaration", "rejected") == 8
+    assert violations(node, "declaration") == 8
 
 
 @pytest.mark.gate
@@ -120,7 +120,7 @@ def test_every_way_to_create_is_checked(sandbox, rule):
         assert [it["name"] for it in admin.expect(200, "GET", f"/v1/{kind}")["items"]] == ["old"]
     admin.expect(409, "DELETE", "/v1/users/oidc.carol?owned=transfer&new_owner=bob")
     put(bob, 200, "queues/old")
-    assert violations(node, rule, "rejected") == 9
+    assert violations(node, rule) == 9
 
 
 def test_cluster_whose_first_user_has_a_token_enforces_the_rules(sandbox):
@@ -149,13 +149,11 @@ def test_new_work_does_not_use_an_object_that_conflicts_with_a_reservation(sandb
             "queues/shop.pay/push": webhook, "topics/shop.pay/subscriptions/old/push": webhook}
     for path, body in work.items():
         assert "`shop.pay` belongs to user `mallory`" in put(shop, 403, path, **body)["detail"]
-    admin.expect(200, "PUT", RULES, {"enforced": False})
+    assert violations(node, "declaration") == len(work)
+
+    reserve(admin, "shop.pay*", "mallory")
     for path, body in work.items():
         put(shop, range(200, 202), path, **body)
-    assert violations(node, "declaration", "rejected") == violations(node, "declaration", "logged") == len(work)
-    admin.expect(200, "PUT", RULES, {"enforced": True})
-    reserve(admin, "shop.pay*", "mallory")
-    put(shop, 201, "topics/shop.events/subscriptions/trusted", deliver_to="shop.pay")
 
 
 def test_imported_work_does_not_use_an_object_that_conflicts_with_a_reservation(node, client, shop, mallory):
@@ -181,12 +179,12 @@ def test_imported_work_does_not_use_an_object_that_conflicts_with_a_reservation(
         assert "`shop.pay` belongs to user `mallory`" in import_(422, lists)["detail"]
         import_(204, lists, dry_run=True, restore=True)
         import_(204, lists | {"reservations": [{"pattern": "shop.pay*", "owner": "mallory"}]}, dry_run=True)
-    # In the second round, the work is no longer new.
-    for enforced in False, True:
-        client.expect(200, "PUT", RULES, {"enforced": enforced})
-        for lists in work:
-            import_(204, lists)
-        assert violations(node, "declaration", "logged") == len(work)
+
+    # Only an administrator can restore. Afterwards, the work is no longer new.
+    for lists in work:
+        shop.expect(403, "POST", "/v1/definitions/imports", {"definitions": lists, "restore": True})
+        import_(204, lists, restore=True)
+        import_(204, lists)
 
 
 def test_reservation_covers_legacy_exchanges(node, client, shop, mallory):
@@ -288,11 +286,11 @@ def test_export_with_conflicts_is_imported_only_as_a_restore(sandbox, node, clie
 
 
 def test_restore_is_exempt_and_carries_the_state(sandbox, node, client, shop, mallory):
-    run(node, "cluster", "owner-rules", "--enforce", "false")
     put(mallory, 201, "queues/shop.old")
-    put(mallory, 200, "queues/shop.old/grants/shop", permissions=["send"])
+    put(mallory, 200, "queues/shop.old/grants/shop", permissions=["send", "manage"])
     put(shop, 201, "topics/shop.news")
     put(shop, 201, "topics/shop.news/subscriptions/link", deliver_to="shop.old")
+    put(mallory, 200, "queues/shop.old/grants/shop", permissions=["send"])
     node.register("gone")
     secrets = {owner: create_key(node, "shop", owner=owner)["secret"] for owner in ("mallory", "gone")}
     reserve(client, "*", "gone")
@@ -304,10 +302,9 @@ def test_restore_is_exempt_and_carries_the_state(sandbox, node, client, shop, ma
     admin = target.register("alice")
     target.register("gone")
     reserve(admin, "*", "gone")
-    assert "only logged" in run(target, "backup", "restore", "backup")
+    assert RULES_WARNING not in run(target, "backup", "restore", "backup")
     admin.expect(204, "DELETE", "/v1/users/gone")
     assert run(target, "definitions", "export") == run(node, "definitions", "export")
-    assert admin.expect(200, "GET", RULES) == {"enforced": False}
     for owner, status in ("mallory", 201), ("gone", 403):
         target.bearer(secrets[owner]).expect(status, "POST", "/v1/queues/shop.old/messages", MESSAGE)
 
@@ -334,30 +331,46 @@ def test_concurrent_requests_on_three_nodes(cluster):
     assert {it["name"] for it in reserve(admins[1], "race.*", "bob")["conflicts"]} <= reported
 
 
-def test_upgraded_cluster_only_logs_until_the_rules_are_enabled(sandbox):
-    expected = test_golden.unpack(sandbox, "0.2.0", "single")
-    node = sandbox.node(**expected["settings"])
-    test_golden.start(sandbox, [node], expected)
-    admin = node.bearer(expected["admin_session"])
-    shop = node.register("shop")
-    create_shared(shop, "queues/shared")
-    put(shop, 201, "topics/detour")
-    put(admin, 201, "queues/inbox")
-    put(admin, 200, "queues/inbox/grants/shop", permissions=["send"])
-    for method, path, body in [("PUT", RULES, {"enforced": True}), ("PUT", "/v1/reservations/a*", {"owner": "shop"}),
-                               ("PATCH", "/v1/users/shop", {"can_create": False}), ("POST", "/v1/api-keys", {"name": "k", "owner": "shop"})]:
-        assert "cluster upgrade" in admin.expect(422, method, path, body)["detail"]
-    for count in 1, 2:
-        put(admin, 200, "queues/shared")
-        put(admin, 409, "queues/shared?owner=me")
-        put(shop, 201, f"topics/detour/subscriptions/link{count}", deliver_to="inbox")
-        assert violations(node, "declaration", "logged") == violations(node, "link", "logged") == count
-        admin.expect(200, "POST", "/v1/cluster/upgrade")
-        node.register(f"late{count}")
-        reserve(admin, "shop.*", "shop")
-        put(admin, 403, "queues/shop.a")
-    wait_until("the violation is logged", lambda: "the owner rules would reject" in node.log() and "owner_rules=violated" in node.log())
-    admin.expect(200, "PUT", RULES, {"enforced": True})
-    put(admin, 409, "queues/shared")
-    put(shop, 403, "topics/detour/subscriptions/link3", deliver_to="inbox")
-    assert put(shop, 200, "topics/detour/subscriptions/link1", deliver_to="inbox")["status"] == "active"
+def receive_one(client, source):
+    [message] = client.expect(200, "POST", f"/v1/{source}/leases", {"wait_seconds": 20})["messages"]
+    return message
+
+
+@pytest.mark.parametrize("file", [pytest.param("backup", marks=pytest.mark.gate), "json"])
+def test_cluster_without_the_rules_is_restored_completely(node, client, file):
+    """owner_rules_off.py shows what the files contain."""
+    path = golden.GOLDEN / f"0.3.0/owner_rules_off.{file}"
+    if file == "backup":
+        output = run(node, "backup", "restore", path, passphrase=golden.PASSPHRASE)
+        assert RULES_WARNING in output
+        for command in re.findall(r"^  tertulia (.*)", output, re.MULTILINE):
+            run(node, *command.split())
+    else:
+        assert "`restore` option" in run(node, "definitions", "import", path, code=1)
+        assert "warning: these match shop.*" in run(node, "definitions", "import", path, "--restore")
+
+    restored = json.loads(run(node, "definitions", "export", "--with-credentials"))
+    restored["users"] = [it for it in restored["users"] if it["name"] != "alice"]
+    assert list(golden.differences(json.loads(path.with_suffix(".json").read_text()), restored)) == []
+
+    # The links, the dead-letter queue, the schedule and the subscription keep working.
+    shop, mallory = (node.bearer(node.log_in(name)) for name in ("shop", "mallory"))
+    shop.expect(201, "POST", "/v1/topics/shop.events/messages", MESSAGE)
+    assert receive_one(mallory, "queues/shop.pay")["body"] == "card number"
+    poison = {"receipt": receive_one(mallory, "queues/inbox")["receipt"], "outcome": "poison"}
+    mallory.expect(200, "POST", "/v1/queues/inbox/settlements", {"release": [poison]})
+    assert "dead_letter" in receive_one(mallory, "queues/shop.pay")
+    shop.expect(201, "POST", "/v1/queues/shop.pay/schedules/yearly/runs")
+    assert receive_one(mallory, "queues/shop.pay")["body"] == "tick"
+    mallory.expect(201, "POST", "/v1/topics/shop.pay/messages", MESSAGE)
+    assert receive_one(shop, "topics/shop.pay/subscriptions/audit")["body"] == "card number"
+
+    # Their owner can declare them again, but nothing new may break a rule.
+    for name, status in ("inbox", 200), ("new", 403):
+        put(shop, status, f"topics/shop.events/subscriptions/{name}", deliver_to="inbox")
+    for name, status in ("audit", 200), ("new", 403):
+        put(shop, status, f"topics/shop.pay/subscriptions/{name}")
+    for name, status in ("yearly", 200), ("new", 403):
+        put(shop, status, f"queues/shop.pay/schedules/{name}", cron="@yearly", message={"body": "tick"})
+    put(shop, 409, "queues/shop.pay")
+    put(shop, 200, "queues/shop.pay?owner=mallory")

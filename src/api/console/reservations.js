@@ -1,6 +1,6 @@
-// Reserved prefixes and the owner rules.
+// Reserved prefixes.
 import { call, fetchPages } from "./api.js";
-import { actionColumn, badge, button, card, chip, emptyState, propertyList, table, whenLoaded } from "./components.js";
+import { actionColumn, badge, button, card, chip, emptyState, table, whenLoaded } from "./components.js";
 import { field, NAME_PATTERN, nameField, showForm } from "./forms.js";
 import { html } from "./lib.js";
 import { useLoad } from "./state.js";
@@ -37,18 +37,6 @@ const openDeleteReservation = (pattern) => showForm({
     .then(() => t("delete.done", { name: pattern })),
 });
 
-/** @param {boolean} enforced The value to set. */
-function ownerRulesButton(enforced) {
-  const action = enforced ? "enforce" : "log";
-  return button(t(`ownerRules.${action}`), () => showForm({
-    title: t("ownerRules"),
-    text: t(`ownerRulesText.${action}`),
-    confirm: t(`ownerRules.${action}`),
-    danger: !enforced,
-    run: () => call("put", "/v1/cluster/owner-rules", { body: { enforced } }).then(() => t("saved")),
-  }));
-}
-
 /** @param {ReservationView} reservation */
 function conflictsCell({ conflicts, conflict_count }) {
   if (conflict_count === 0) return html`<span class="muted">${t("reservation.noConflicts")}</span>`;
@@ -60,7 +48,6 @@ function conflictsCell({ conflicts, conflict_count }) {
 
 export function Reservations() {
   const loaded = useLoad(() => fetchPages((cursor) => call("get", "/v1/reservations", { query: { cursor } })), [], 10);
-  const rules = useLoad(() => call("get", "/v1/cluster/owner-rules", {}), [], 10);
   const actions = button(t("reservation.new"), openReserve, "primary");
   const list = whenLoaded(loaded, ({ items }) => (items.length === 0
     ? emptyState(t("reservation.none"), t("reservation.noneText"))
@@ -70,10 +57,5 @@ export function Reservations() {
       { head: t("reservation.conflicts"), cell: conflictsCell },
       actionColumn(({ pattern }) => button(t("delete"), () => openDeleteReservation(pattern), "small danger", pattern)),
     ])));
-  return html`${card({ title: t("reservations"), lead: t("reservations.lead"), actions }, list)}
-    ${whenLoaded(rules, ({ enforced }) => card(
-      { title: t("ownerRules"), lead: t("ownerRules.lead"), actions: ownerRulesButton(!enforced) },
-      propertyList([[t("ownerRules.violations"),
-        enforced ? badge(t("ownerRules.rejected"), "good") : badge(t("ownerRules.logged"), "warn")]]),
-    ))}`;
+  return card({ title: t("reservations"), lead: t("reservations.lead"), actions }, list);
 }

@@ -28,25 +28,6 @@ export const OWNER_TEXTS = {
   "reservation.noConflicts": ["None", "Ninguno"],
   "reservation.more": ["and {n} more", "y {n} más"],
   "reservation.deletedUser": ["Deleted user", "Usuario eliminado"],
-  ownerRules: ["Owner rules", "Reglas de propiedad"],
-  "ownerRules.lead": [
-    "Declaring another user's queue or topic requires naming that user. Delivering to their queue requires Manage.",
-    "Para declarar una cola o un tópico ajeno hay que indicar su propietario. " +
-      "Entregar a una cola ajena exige Gestionar.",
-  ],
-  "ownerRules.violations": ["Requests that break a rule", "Peticiones que incumplen una regla"],
-  "ownerRules.rejected": ["Rejected", "Se rechazan"],
-  "ownerRules.logged": ["Only logged", "Solo se registran"],
-  "ownerRules.enforce": ["Enforce the rules", "Aplicar las reglas"],
-  "ownerRules.log": ["Only log violations", "Solo registrar infracciones"],
-  "ownerRulesText.enforce": [
-    "Requests that the nodes now log as violations will fail. Existing subscriptions keep working.",
-    "Fallarán las peticiones que los nodos registran ahora como infracciones. Las suscripciones existentes no cambian.",
-  ],
-  "ownerRulesText.log": [
-    "An application could then use a queue that another user created under its name, without an error.",
-    "Una aplicación podría usar, sin recibir un error, una cola que otro usuario haya creado con ese nombre.",
-  ],
   "user.canCreate": ["Can create queues and topics", "Puede crear colas y tópicos"],
   "user.cannotCreate": ["Cannot create", "No puede crear"],
   "key.ownerHint": [

@@ -8,11 +8,10 @@ use super::user_record::user_key;
 use crate::error::require_level_0_3;
 use crate::object::EXCHANGE_PREFIX;
 use crate::records::Step;
-use crate::{BrokerError, BrokerResult, Outcome};
+use crate::{BrokerError, BrokerResult};
 use std::sync::Arc;
 use tertulia_base::format::FormatLevel;
 use tertulia_base::ids::Generation;
-use tertulia_base::limits::PROPOSAL_TIMEOUT;
 use tertulia_base::names::UserName;
 use tertulia_metadata::Draft;
 use tertulia_protocol::record::{Kind, NamePolicy, Record, RecordKey, RecordState, UserRef, Value};
@@ -113,25 +112,6 @@ impl Access {
         let key = RecordKey::name_policy();
         self.records.update(&key, rule).await?;
         self.records.wait_until_propagated(&key).await
-    }
-
-    /// Enables the owner rules if the cluster is new. Call this before creating a user: a cluster
-    /// that reaches level 0.3 without any has no client that the rules could break.
-    pub(crate) async fn initialize_name_policy(&self) -> BrokerResult<()> {
-        let is_new = || self.catalog.count_users() == 0;
-        let Some(key) = self.name_policy_key().filter(|_| is_new()) else { return Ok(()) };
-        // A node that has just joined may not know about the users yet.
-        if !self.registers.wait_until_fresh(PROPOSAL_TIMEOUT).await {
-            return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored });
-        }
-        if !is_new() || self.catalog.is_partial() {
-            return Ok(());
-        }
-        let enforced = NamePolicy { enforces_owner_rules: true, ..NamePolicy::default() };
-        let rule = |latest: Option<&Arc<Record>>| {
-            Ok(latest.cloned().map_or_else(|| write_policy(enforced.clone()), Step::Keep))
-        };
-        self.records.update(&key, rule).await.map(drop)
     }
 
     /// Looks up the user in the `owner` field of a request, which requires format level 0.3.

@@ -1,8 +1,8 @@
 //! Checks that keep a name from being trusted without its owner.
 //!
-//! Reservations, `can_create` and an owner that a request or an API key names are always enforced,
-//! because someone has asked for them. The two *owner rules*, for declarations and for links, reject
-//! requests that version 0.2 accepted, so an upgraded cluster only logs their violations at first.
+//! Reservations, `can_create` and an owner that a request or an API key names apply because someone
+//! has asked for them. The two *owner rules*, for declarations and for links, apply to everyone.
+//! Only a request that creates or declares something is checked, so existing work keeps running.
 
 use super::Access;
 use super::name_policy::find_reservation;
@@ -47,19 +47,12 @@ impl Caller {
     pub(crate) fn covers_owner(&self, owner: UserId) -> bool {
         self.bound_owner().is_none_or(|bound| bound == owner)
     }
-
-    /// Reports a violation of an owner rule by a request that has succeeded.
-    pub(crate) fn log_violation(&self, object: &str, violation: &OwnerError) {
-        violation.count("logged");
-        self.audit_trail().add_parameter("owner_rules", "violated");
-        tracing::warn!(user = %self.name, object, %violation, "allowed a request that the owner rules would reject");
-    }
 }
 
 /// Counts a failed declaration, if it failed because of the owner of a name.
 pub(crate) fn count_rejection(error: &BrokerError) {
     if let BrokerError::Owner(error) = error {
-        error.count("rejected");
+        error.count();
     }
 }
 
@@ -129,14 +122,14 @@ impl Access {
     }
 
     /// Checks that the caller may declare an existing object. `expected` is the owner that the
-    /// request names. Returns the violation to log, if the owner rules are not enforced.
+    /// request names.
     pub(crate) fn check_declaration<T: Object>(
         &self,
         caller: &Caller,
         name: &str,
         object: &T,
         expected: Option<&str>,
-    ) -> BrokerResult<Option<OwnerError>> {
+    ) -> BrokerResult<()> {
         let owner = self.user_name(object.owner());
         let taken = |remedy| OwnerError::Taken { kind: T::KIND_NAME, owner: owner.clone(), remedy };
         let is_owner = |user: &str| owner.as_deref() == Some(user);
@@ -146,17 +139,17 @@ impl Access {
         if self.require(caller, name, object, Permission::Manage).is_err() {
             return Err(taken(NOT_SHARED).into());
         }
-        if expected.is_some() { Ok(None) } else { self.check_trust(caller, name, object) }
+        if expected.is_some() { Ok(()) } else { self.check_trust(caller, name, object) }
     }
 
     /// Applies the owner rule for a declaration that names no owner, by a caller who has access to
-    /// the object. Returns the violation to log, if the owner rules are not enforced.
+    /// the object.
     pub(crate) fn check_trust<T: Object>(
         &self,
         caller: &Caller,
         name: &str,
         object: &T,
-    ) -> BrokerResult<Option<OwnerError>> {
+    ) -> BrokerResult<()> {
         let owner = self.user_name(object.owner());
         let is_owner = |user: &str| owner.as_deref() == Some(user);
         let mut mapped = caller.token().into_iter().flat_map(|claims| &claims.grants);
@@ -165,21 +158,20 @@ impl Access {
             || mapped.any(|it| is_owner(it.owner.as_str()) && it.grant.pattern.matches(name))
             || self.reserved_for(T::KIND, name) == Some(object.owner());
         if is_trusted {
-            return Ok(None);
+            return Ok(());
         }
-        self.enforce(OwnerError::Taken { kind: T::KIND_NAME, owner, remedy: UNNAMED_OWNER })
+        Err(OwnerError::Taken { kind: T::KIND_NAME, owner, remedy: UNNAMED_OWNER }.into())
     }
 
     /// Checks that a new subscription, schedule or webhook does not use another user's queue or topic
-    /// that conflicts with a reservation. Returns the violation to log, if the owner rules are not
-    /// enforced.
+    /// that conflicts with a reservation.
     pub(crate) fn check_attachment(
         &self,
         caller: &Caller,
         kind: Kind,
         name: &str,
-    ) -> BrokerResult<Option<OwnerError>> {
-        let Some(holder) = self.reserved_for(kind, name) else { return Ok(None) };
+    ) -> BrokerResult<()> {
+        let Some(holder) = self.reserved_for(kind, name) else { return Ok(()) };
         self.check_conflict(kind, name, |owner| {
             owner == holder || owner == caller.user || caller.bound_owner() == Some(owner)
         })
@@ -191,42 +183,34 @@ impl Access {
         kind: Kind,
         name: &str,
         is_trusted: impl FnOnce(UserId) -> bool,
-    ) -> BrokerResult<Option<OwnerError>> {
+    ) -> BrokerResult<()> {
         let record = self.catalog.live(&RecordKey::new(kind, name));
         let (kind, owner) = match record.as_ref().map(|it| &it.value) {
             Some(Value::Queue(queue)) => (Queue::KIND_NAME, queue.owner),
             Some(Value::Topic(topic)) => (Topic::KIND_NAME, topic.owner),
-            _ => return Ok(None),
+            _ => return Ok(()),
         };
         if is_trusted(owner) {
-            return Ok(None);
+            return Ok(());
         }
         let owner = self.user_name(owner);
-        self.enforce(OwnerError::ReservedForAnother { kind, name: name.to_owned(), owner })
+        Err(OwnerError::ReservedForAnother { kind, name: name.to_owned(), owner }.into())
     }
 
     /// Checks that the caller may create a link into a queue. A link keeps the names of other
-    /// senders and can exceed the queue's limits, so `send` is not enough. Returns the
-    /// violation to log, if the owner rules are not enforced.
+    /// senders and can exceed the queue's limits, so `send` is not enough.
     pub(crate) fn check_link(
         &self,
         caller: &Caller,
         name: &str,
         queue: &Queue,
-    ) -> BrokerResult<Option<OwnerError>> {
+    ) -> BrokerResult<()> {
         if queue.owner == caller.user
             || self.require(caller, name, queue, Permission::Manage).is_ok()
         {
             return self.check_attachment(caller, Kind::Queue, name);
         }
         let owner = self.user_name(queue.owner);
-        self.enforce(OwnerError::LinkRequiresManage { queue: name.to_owned(), owner })
-    }
-
-    fn enforce(&self, violation: OwnerError) -> BrokerResult<Option<OwnerError>> {
-        match self.with_name_policy(|policy| policy.enforces_owner_rules) {
-            true => Err(violation.into()),
-            false => Ok(Some(violation)),
-        }
+        Err(OwnerError::LinkRequiresManage { queue: name.to_owned(), owner }.into())
     }
 }

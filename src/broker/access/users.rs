@@ -394,7 +394,6 @@ impl Users {
             .look_up(from_ref(&key), || require_free(self.catalog.get(&key).as_ref()))
             .await?;
         let password = self.authenticator.hash_password(password, address).await?;
-        self.access.initialize_name_policy().await?;
         let rng = &*self.rng;
         let id = UserId::random(rng);
         let now_ms = self.clock.wall_ms();

@@ -192,8 +192,7 @@ impl Export<'_> {
     }
 
     fn add_reservations(&mut self, policy: &NamePolicy) {
-        // A backup has this in its manifest, so that an import of definitions cannot switch it off.
-        let NamePolicy { reservations, enforces_owner_rules: _ } = policy;
+        let NamePolicy { reservations } = policy;
         for (prefix, owner) in reservations {
             let owner = self.user_name(owner.id).unwrap_or_default();
             let pattern = format!("{prefix}*");

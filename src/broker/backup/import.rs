@@ -59,7 +59,8 @@ pub struct ImportOptions {
     /// Whether to only validate them.
     pub is_dry_run: bool,
     /// Whether they come from a backup, which may hold queues and topics that predate a reservation
-    /// or their owner's `can_create`. Neither is checked then.
+    /// or their owner's `can_create`, and work that breaks an owner rule. None of these is checked
+    /// then.
     pub is_restore: bool,
 }
 
@@ -70,8 +71,6 @@ pub(super) struct Import<'a> {
     pub(super) now_ms: u64,
     pub(super) request: &'a Definitions,
     pub(super) is_restore: bool,
-    /// Whether this is the pass that only validates the request.
-    pub(super) is_validation: bool,
     /// During validation, the users, queues and topics in the request. They count as existing.
     declared: BTreeSet<RecordKey>,
 }
@@ -140,21 +139,20 @@ impl Backups {
         self.access.refresh_name_policy().await?;
         let ImportOptions { is_dry_run, is_restore } = options;
         let now_ms = self.clock.wall_ms();
-        let new_import = |declared: Option<BTreeSet<RecordKey>>| Import {
+        let new_import = |declared: BTreeSet<RecordKey>| Import {
             backups: self,
             caller,
             now_ms,
             request: definitions,
             is_restore,
-            is_validation: declared.is_some(),
-            declared: declared.unwrap_or_default(),
+            declared,
         };
         let users = definitions.users.iter().map(|it| (Kind::User, &it.name));
         let queues = definitions.queues.iter().map(|it| (Kind::Queue, &it.name));
         let topics = definitions.topics.iter().map(|it| (Kind::Topic, &it.name));
         let declared = users.chain(queues).chain(topics);
         let keys = declared.map(|(kind, name)| RecordKey::new(kind, name.as_str()));
-        let validation = new_import(Some(keys.collect()));
+        let validation = new_import(keys.collect());
         if validation.validate(definitions).is_err() {
             // This node may have missed a recent change [NotFoundRequiresQuorum].
             self.sync_catalog().await?;
@@ -164,7 +162,7 @@ impl Backups {
             caller.audit("validate_definitions", "cluster", "definitions", "");
             return Ok(());
         }
-        let import = new_import(None);
+        let import = new_import(BTreeSet::new());
         let mut unpropagated = BTreeSet::new();
         for kind in in_order(definitions) {
             let mut writes = Vec::new();

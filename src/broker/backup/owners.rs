@@ -75,16 +75,12 @@ impl Import<'_> {
         owner: Option<&str>,
     ) -> BrokerResult<()> {
         let result = self.backups.access.check_declaration(self.caller, name, object, owner);
-        let violation = result.map_err(|mut error| {
+        result.map_err(|mut error| {
             if let BrokerError::Owner(OwnerError::Taken { remedy, .. }) = &mut error {
                 *remedy = "set `owner` if you trust that user, or delete it first";
             }
             to_invalid(error)
-        })?;
-        if let Some(violation) = violation.filter(|_| self.is_validation) {
-            self.caller.log_violation(name, &violation);
-        }
-        Ok(())
+        })
     }
 
     /// The users and reservations in the request count, although they may not be written yet.
@@ -119,11 +115,7 @@ impl Import<'_> {
         let Some((_, holder)) = reservation else { return Ok(()) };
         let access = &self.backups.access;
         let is_trusted = |owner: UserId| owner == user || access.user_name(owner) == Some(holder);
-        let violation = access.check_conflict(kind, name, is_trusted).map_err(to_invalid)?;
-        if let Some(violation) = violation.filter(|_| !self.is_validation) {
-            self.caller.log_violation(name, &violation);
-        }
-        Ok(())
+        access.check_conflict(kind, name, is_trusted).map_err(to_invalid)
     }
 
     /// Returns the reserved prefix that will apply to a name after the import, and its owner's name.

@@ -1,4 +1,4 @@
-//! Lets administrators reserve prefixes for users, and switch the owner rules on and off.
+//! Lets administrators reserve prefixes for users.
 
 use crate::access::Access;
 use crate::access::name_policy::find_reservation;
@@ -130,36 +130,6 @@ impl Reservations {
             rest.take(limit + 1).map(|(prefix, it)| self.describe(policy, prefix, it.id)).collect()
         });
         Ok(paginator.page(&self.keys, items, limit, |it| it.prefix.clone().into_bytes()))
-    }
-
-    /// Returns whether violations of the owner rules are rejected, rather than logged.
-    ///
-    /// # Errors
-    /// `Forbidden`, `NotEnoughReplicas`.
-    #[boxed]
-    pub async fn enforces_owner_rules(&self, caller: &Caller) -> BrokerResult<bool> {
-        self.access.confirm_admin(caller).await?;
-        self.access.refresh_name_policy().await?;
-        Ok(self.access.with_name_policy(|policy| policy.enforces_owner_rules))
-    }
-
-    /// Sets whether violations of the owner rules are rejected. Once this returns, every node does.
-    ///
-    /// # Errors
-    /// `Forbidden`, `Invalid` (before format level 0.3), `Overloaded`, `NotEnoughReplicas`.
-    #[boxed]
-    pub async fn set_owner_rules(&self, caller: &Caller, is_enforced: bool) -> BrokerResult<()> {
-        let detail = format!("enforced={is_enforced}");
-        caller.audit_attempt(&detail);
-        self.access.confirm_admin(caller).await?;
-        self.access.require_upgrade("enforced")?;
-        let change = |policy: &mut NamePolicy| {
-            policy.enforces_owner_rules = is_enforced;
-            Ok(())
-        };
-        self.access.change_name_policy(change).await?;
-        caller.audit("set_owner_rules", "cluster", "owner_rules", &detail);
-        Ok(())
     }
 
     /// Returns the user for whom `prefix` is reserved, if its acceptors confirm that it was deleted

@@ -19,9 +19,7 @@ use crate::cursors::{Paginator, page_limit};
 use crate::error::CHANGED_CONCURRENTLY;
 use crate::object::{key_name, optional_queue_key, record_name, require_live};
 use crate::records::{Records, Step};
-use crate::{
-    BrokerDeps, BrokerError, BrokerResult, Caller, Entry, OwnerError, Page, check_if_match,
-};
+use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, Entry, Page, check_if_match};
 use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::env::{Clock, Rng};
@@ -125,7 +123,6 @@ impl Subscriptions {
         if observed.is_some() {
             self.records.confirm(&topic_key).await?;
         }
-        let mut violation = None;
         let rule = |latest: Option<&Arc<Record>>| {
             let topic_record = self.catalog.live(&topic_key);
             let (topic_record, value) = require_live::<Topic>(topic_record.as_ref())?;
@@ -148,8 +145,8 @@ impl Subscriptions {
                     let step = self.access.write_if_supported(draft)?;
                     let target = change.delivery.dead_letter_queue.as_deref();
                     self.objects.require_dead_letter_access(caller, key_name(&key), target)?;
-                    let on_topic = self.access.check_attachment(caller, Kind::Topic, topic)?;
-                    violation = self.check_link(caller, change)?.or(on_topic);
+                    self.access.check_attachment(caller, Kind::Topic, topic)?;
+                    self.check_link(caller, change)?;
                     let name = record_name(&key);
                     let detail = change.audit_detail();
                     caller.audit("create_subscription", "subscription", &name, &detail);
@@ -161,9 +158,6 @@ impl Subscriptions {
         let result = self.records.declare(caller, &key, &related, rule).await;
         drop(guard);
         let (is_created, record) = result.inspect_err(count_rejection)?;
-        if let Some(violation) = violation {
-            caller.log_violation(key_name(&key), &violation);
-        }
         if is_created {
             self.lifecycle.require_dependencies(&key, &record).await?;
         } else {
@@ -426,13 +420,9 @@ impl Subscriptions {
         Ok(Target { name: name.to_owned(), generation: record.generation })
     }
 
-    /// Applies the owner rule for links to a new subscription. Returns the violation to log.
-    fn check_link(
-        &self,
-        caller: &Caller,
-        change: &SubscriptionChange,
-    ) -> BrokerResult<Option<OwnerError>> {
-        let Some(name) = &change.deliver_to else { return Ok(None) };
+    /// Applies the owner rule for links to a new subscription.
+    fn check_link(&self, caller: &Caller, change: &SubscriptionChange) -> BrokerResult<()> {
+        let Some(name) = &change.deliver_to else { return Ok(()) };
         let record = self.catalog.queue(&parse_queue_name(name)?);
         self.access.check_link(caller, name, require_live(record.as_ref())?.1)
     }

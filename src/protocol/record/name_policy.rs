@@ -14,12 +14,9 @@ pub struct UserRef {
     pub name: String,
 }
 
-/// The reserved prefixes, and whether the owner rules are enforced. The default applies to a
-/// cluster that has no such record, because it was created by version 0.2.
+/// The reserved prefixes. The record does not exist until the first change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NamePolicy {
-    /// Whether a declaration or link that breaks an owner rule is rejected, rather than logged.
-    pub enforces_owner_rules: bool,
     /// The only user who may create queues and topics under each prefix. An entry outlives its user,
     /// because clients may still be sending to those names.
     pub reservations: BTreeMap<String, UserRef>,

@@ -159,10 +159,9 @@ impl Catalog {
         }
     }
 
-    /// Returns the request that restores all these definitions. Version 0.2, which has no owner
-    /// rules, rejects the `restore` field.
-    pub(super) fn to_restore_request(&self, has_owner_rules: bool) -> Request<'static> {
-        post(IMPORT_PATH, &self.to_body(has_owner_rules))
+    /// Returns the request that restores all these definitions.
+    pub(super) fn to_restore_request(&self) -> Request<'static> {
+        post(IMPORT_PATH, &self.to_body(true))
     }
 
     /// Has the broker validate the definitions and the caller's role, without changing anything.

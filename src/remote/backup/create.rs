@@ -15,7 +15,7 @@ use super::definition::{Definition, Kind};
 use super::file::{Chunk, NewBackup, Summary};
 use super::restore::markers;
 use super::selection::{Selection, subscription_key};
-use super::{CONCURRENCY, call, owner_rules, patiently, post};
+use super::{CONCURRENCY, call, patiently, post};
 use crate::broker::RemoteBroker;
 use crate::exit::CliError;
 use crate::process::StopSignals;
@@ -169,8 +169,7 @@ async fn attempt(
     is_last: bool,
 ) -> Result<Option<(Summary, BTreeSet<String>)>, CliError> {
     let (mut catalog, mut started_ms) = fetch_catalog(broker).await?;
-    let backup =
-        NewBackup::create(path, passphrase, started_ms, owner_rules::fetch(broker).await?)?;
+    let backup = NewBackup::create(path, passphrase, started_ms)?;
     let selection = Selection::new(&catalog, &backup.manifest.id);
     let output = RefCell::new(Output {
         backup,

@@ -44,8 +44,15 @@ pub(super) struct Manifest {
     started_at_ms: u64,
     /// The version of Tertulia that wrote the file.
     written_by: String,
-    /// Version 0.2 does not write this.
-    pub(super) enforces_owner_rules: Option<bool>,
+    /// Always true in a new backup. An existing one may lack it, which means false.
+    enforces_owner_rules: Option<bool>,
+}
+
+impl Manifest {
+    /// Returns whether the backup's cluster rejected the requests that break an owner rule.
+    pub(super) fn enforces_owner_rules(&self) -> bool {
+        self.enforces_owner_rules == Some(true)
+    }
 }
 
 /// What a backup contains.
@@ -155,7 +162,6 @@ impl NewBackup {
         path: &Path,
         passphrase: &str,
         started_at_ms: u64,
-        enforces_owner_rules: bool,
     ) -> anyhow::Result<Self> {
         let context = || format!("cannot write {}", path.display());
         let path = resolve_destination(path).with_context(context)?;
@@ -171,7 +177,7 @@ impl NewBackup {
             id,
             started_at_ms,
             written_by,
-            enforces_owner_rules: Some(enforces_owner_rules),
+            enforces_owner_rules: Some(true),
         };
         let progress = progress_bar(None);
         let mut backup =

@@ -63,10 +63,9 @@ impl<'a> Loader<'a> {
     }
 
     pub(super) async fn load_definitions(&self, catalog: &Catalog) -> Result<(), CliError> {
-        let has_owner_rules = super::owner_rules::are_supported(self.broker).await?;
         for mut batch in catalog.batches() {
             batch.0.retain(|key, definition| self.check_defined(key, definition));
-            if self.send(&batch.to_restore_request(has_owner_rules), "").await?.is_none() {
+            if self.send(&batch.to_restore_request(), "").await?.is_none() {
                 continue;
             }
             for (key, definition) in batch.0 {
@@ -74,8 +73,7 @@ impl<'a> Loader<'a> {
                     continue;
                 }
                 let owner = definition.owner().unwrap_or_default().to_owned();
-                let request =
-                    Catalog([(key.clone(), definition)].into()).to_restore_request(has_owner_rules);
+                let request = Catalog([(key.clone(), definition)].into()).to_restore_request();
                 if let Some(error) = self.send(&request, &owner).await? {
                     self.undefined.borrow_mut().insert(key.clone());
                     self.record_failure(key, error);

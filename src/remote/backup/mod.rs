@@ -6,7 +6,6 @@ mod definition;
 mod definitions;
 mod file;
 mod loader;
-mod owner_rules;
 mod restore;
 mod selection;
 

@@ -3,11 +3,11 @@
 //! Every step is idempotent, so an interrupted restore starts over. An empty queue marks the cluster
 //! as being restored from this backup, which allows that although the cluster is no longer empty.
 
+use super::call;
 use super::catalog::Catalog;
 use super::definition::{Definition, Kind};
 use super::file::{Backup, Report, verify};
 use super::loader::Loader;
-use super::{call, owner_rules};
 use crate::broker::RemoteBroker;
 use crate::exit::CliError;
 use crate::process::print_stderr;
@@ -18,6 +18,11 @@ use tertulia_client::{Method, Request};
 use tertulia_protocol::backup::definitions::Queue;
 
 const MARKER_PREFIX: &str = "tertulia-restore-";
+const OWNER_RULES_WARNING: &str = "\
+warning: the backup's cluster did not enforce the owner rules, but this one does
+  existing subscriptions, schedules and webhooks are restored even if they break a rule
+  an application that declares another user's queue or topic must now name that user as `owner`
+  a new subscription that delivers to another user's queue now requires `manage` on it";
 
 /// Returns the queues that mark incomplete restores. Any user can create a queue with such a name,
 /// so only those of administrators count.
@@ -32,8 +37,7 @@ pub(super) fn markers(catalog: &Catalog) -> impl Iterator<Item = &str> {
 async fn create_marker(broker: &RemoteBroker, marker: &str) -> Result<(), CliError> {
     let queue = Definition::Queue(Queue { name: marker.to_owned(), ..Queue::default() });
     let catalog = Catalog([((Kind::Queue, marker.to_owned()), queue)].into());
-    let has_owner_rules = owner_rules::are_supported(broker).await?;
-    call(broker, &catalog.to_restore_request(has_owner_rules)).await.map(drop)
+    call(broker, &catalog.to_restore_request()).await.map(drop)
 }
 
 async fn delete_marker(broker: &RemoteBroker, marker: &str) -> Result<(), CliError> {
@@ -59,6 +63,7 @@ pub(super) async fn restore(
     // Fail for a missing role before the file is read, which can take minutes.
     Catalog::default().validate(broker, false).await?;
     let summary = verify(path, passphrase)?;
+
     let (existing, _) = Catalog::fetch(broker, true).await?;
     let marker = format!("{MARKER_PREFIX}{}", summary.manifest.id);
     let mut streams = existing.of(Kind::Queue).chain(existing.of(Kind::Topic));
@@ -69,18 +74,21 @@ pub(super) async fn restore(
         )
         .into());
     }
+
     let backup = Backup::open(path, passphrase, "restoring")?;
     if backup.manifest.id != summary.manifest.id {
         return Err(anyhow!("{} was replaced; nothing was changed", path.display()).into());
     }
+
     let mut catalog = summary.catalog.clone();
     for warning in keep_existing_users(&mut catalog, &existing) {
         print_stderr(&format!("warning: {warning}"));
     }
     let paused = pause_callers(&mut catalog);
-    if let Some(enforced) = summary.manifest.enforces_owner_rules {
-        owner_rules::restore(broker, enforced).await?;
+    if !summary.manifest.enforces_owner_rules() {
+        print_stderr(OWNER_RULES_WARNING);
     }
+
     create_marker(broker, &marker).await?;
     let loader = Loader::new(broker);
     let result = async {
@@ -94,6 +102,7 @@ pub(super) async fn restore(
         let context = "the restore is incomplete; run the same command again to complete it";
         return Err(CliError::new(code, error.context(context)));
     }
+
     let failures = loader.failures();
     let mut text = match failures.len() {
         0 => format!("restored {summary}\n"),

@@ -640,14 +640,6 @@ operations! {
         cannot be undone: versions older than the new level no longer start. Every member, \
         including an excluded one, must confirm its support within 2 seconds. Repeating the \
         request has no effect.";
-    get_owner_rules GET "/v1/cluster/owner-rules" operations Admin;
-        [200 "Whether the owner rules are enforced."] [FORBIDDEN] "";
-    set_owner_rules PUT "/v1/cluster/owner-rules" operations Admin;
-        body [200 "Every node applies the new value."] [FORBIDDEN]
-        "There are two rules. Declaring another user's queue or topic requires that the request, \
-        its credential or a reservation names that user. A new subscription that delivers to \
-        another user's queue requires `manage` on it. A new cluster enforces them, and one that \
-        was upgraded from version 0.2 only logs violations.";
     clear_losses DELETE "/v1/cluster/losses" operations Admin;
         [204 "The reports were cleared."] [FORBIDDEN]
         "If disk corruption destroys data that has no other replica, `GET /v1/cluster` lists the \

@@ -1,4 +1,4 @@
-//! Reserving prefixes, and switching the owner rules.
+//! Reserving prefixes.
 
 use poem_openapi::OpenApi;
 use tertulia_broker::BrokerError;
@@ -7,12 +7,10 @@ use tertulia_dto::problem::Problem;
 use tertulia_request::auth::Auth;
 use tertulia_request::body::{EmptyResponse, JsonBody, JsonResponse};
 use tertulia_request::params::{Cursor, Limit, Path, Query};
-use tertulia_types::reservations::{
-    OwnerRulesRequest, OwnerRulesView, ReservationPage, ReservationRequest, ReservationView,
-};
+use tertulia_types::reservations::{ReservationPage, ReservationRequest, ReservationView};
 use tertulia_types::scalars::Pattern;
 
-/// Handlers for `/reservations` and `/cluster/owner-rules`.
+/// Handlers for `/reservations`.
 pub struct ReservationRoutes;
 
 #[OpenApi(prefix_path = "/v1")]
@@ -57,25 +55,6 @@ impl ReservationRoutes {
     ) -> Result<EmptyResponse, Problem> {
         auth.app.broker.reservations.delete(&auth.caller, &pattern.0.0).await?;
         Ok(EmptyResponse::no_content())
-    }
-
-    /// Get whether the owner rules are enforced
-    #[oai(path = "/cluster/owner-rules", method = "get", operation_id = "get_owner_rules")]
-    async fn get_rules(&self, auth: Auth) -> Result<JsonResponse<OwnerRulesView>, Problem> {
-        let enforced = auth.app.broker.reservations.enforces_owner_rules(&auth.caller).await?;
-        Ok(JsonResponse::ok(OwnerRulesView { enforced }))
-    }
-
-    /// Enforce the owner rules, or only log violations
-    #[oai(path = "/cluster/owner-rules", method = "put", operation_id = "set_owner_rules")]
-    async fn set_rules(
-        &self,
-        auth: Auth,
-        body: JsonBody<OwnerRulesRequest>,
-    ) -> Result<JsonResponse<OwnerRulesView>, Problem> {
-        let enforced = body.0.enforced;
-        auth.app.broker.reservations.set_owner_rules(&auth.caller, enforced).await?;
-        Ok(JsonResponse::ok(OwnerRulesView { enforced }))
     }
 }
 

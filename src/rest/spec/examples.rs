@@ -40,7 +40,6 @@ pub fn request(operation: &str) -> Option<&'static str> {
         "put_queue_grant" => r#"{"permissions": ["send", "receive"]}"#,
         "put_pattern_grant" => r#"{"permissions": ["send", "publish"]}"#,
         "put_reservation" => r#"{"owner": "alice"}"#,
-        "set_owner_rules" => r#"{"enforced": true}"#,
         "put_topic" => "{}",
         "update_topic" => r#"{"retention_seconds": 86400}"#,
         "put_topic_grant" => r#"{"permissions": ["publish", "subscribe"]}"#,
@@ -307,7 +306,6 @@ pub fn response(schema: &str) -> Option<String> {
         "GrantPage" => page(GRANT),
         "ReservationView" => RESERVATION.to_owned(),
         "ReservationPage" => page(RESERVATION),
-        "OwnerRulesView" => r#"{"enforced": true}"#.to_owned(),
         other => return message_or_status_response(other),
     })
 }

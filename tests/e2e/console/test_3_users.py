@@ -59,12 +59,8 @@ def test_reserved_names(admin_tab, api):
     admin_tab.submit_expecting_error("Reserve", "User not found.")
     admin_tab.fill({"Owner": "bob"})
     admin_tab.submit("Reserve", "Reserved team.*, with 1 conflict.")
-    admin_tab.expect_text("team.old", "Rejected")
+    admin_tab.expect_text("team.old")
     admin_tab.audit("reservations")
-    for action, enforced in ("Only log violations", False), ("Enforce the rules", True):
-        admin_tab.open_dialog(action)
-        admin_tab.submit(action, "Saved.")
-        assert api("GET", "cluster/owner-rules") == {"enforced": enforced}
     admin_tab.open_dialog("Delete: team.*")
     admin_tab.submit("Delete", "Deleted team.*.")
     admin_tab.expect_text("No reserved names")

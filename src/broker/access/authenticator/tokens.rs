@@ -106,7 +106,6 @@ impl Authenticator {
         if let Some(found) = self.find_subject(hash) {
             return Ok((found, false));
         }
-        self.access.initialize_name_policy().await?;
         let rng = &*self.rng;
         let now_ms = self.clock.wall_ms();
         let mut id = UserId::random(rng);

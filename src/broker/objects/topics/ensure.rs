@@ -33,6 +33,7 @@ impl Objects {
         if !is_limited || declaration.owner.is_some() {
             return self.declare_topic(caller, name, declaration).await.map(drop);
         }
+
         let key = Topic::key(name)?;
         self.records.confirm(&key).await?;
         let mut keys = vec![key.clone()];
@@ -41,13 +42,11 @@ impl Objects {
             let record = self.catalog.live(&key);
             let (_, topic) = require_live::<Topic>(record.as_ref())?;
             self.access.require_any_permission(caller, name, topic)?;
-            Ok((self.access.check_trust(caller, name, topic)?, declaration.differences(topic)))
+            self.access.check_trust(caller, name, topic)?;
+            Ok(declaration.differences(topic))
         };
-        let result = self.records.look_up(&keys, check).await;
-        let (violation, differences) = result.inspect_err(count_rejection)?;
-        if let Some(violation) = violation {
-            caller.log_violation(name, &violation);
-        }
+        let differences = self.records.look_up(&keys, check).await.inspect_err(count_rejection)?;
+
         if differences.is_empty() { Ok(()) } else { Err(caller.config_conflict(differences)) }
     }
 }

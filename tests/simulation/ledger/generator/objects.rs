@@ -216,10 +216,9 @@ impl Generator {
         let reservation = format!("reservations/{}*", &name_of(&place)[..1]);
         let user = self.pick(&[self.owner, self.guest]);
         let is_on = self.chance(50);
-        match self.rng.below(5) {
+        match self.rng.below(4) {
             0 => self.call("DELETE", &reservation, "", Value::Null),
-            1 => self.call("PUT", "cluster/owner-rules", "", json!({ "enforced": is_on })),
-            2 => self.call("PATCH", &format!("users/{user}"), "", json!({ "can_create": is_on })),
+            1 => self.call("PATCH", &format!("users/{user}"), "", json!({ "can_create": is_on })),
             _ => self.call("PUT", &reservation, "", json!({ "owner": user })),
         }
         self.call("PUT", &place, &format!("?owner={user}"), json!({}));
