@@ -28,7 +28,6 @@ use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, Outcome};
 use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::env::{Clock, Rng};
-use tertulia_base::format::FormatTracker;
 use tertulia_base::ids::Generation;
 use tertulia_base::limits::PROPOSAL_TIMEOUT;
 use tertulia_base::memory::Memory;
@@ -52,7 +51,6 @@ pub struct Backups {
     keys: Arc<Keys>,
     clock: Arc<dyn Clock>,
     rng: Arc<dyn Rng>,
-    format: FormatTracker,
     memory: Memory,
     default_quotas: Quotas,
 }
@@ -81,7 +79,6 @@ impl Backups {
             keys: deps.keys.clone(),
             clock: deps.clock.clone(),
             rng: deps.rng.clone(),
-            format: deps.replication.coordinator.replica().store().format().clone(),
             memory: deps.memory.clone(),
             default_quotas: deps.settings.default_quotas,
         }

@@ -268,16 +268,6 @@ impl From<MemoryFull> for BrokerError {
     }
 }
 
-/// Rejects `field` if the cluster's format level is below 0.3.
-pub(crate) fn require_level_0_3(level: FormatLevel, field: &str) -> BrokerResult<()> {
-    if level >= FormatLevel::V0_3 {
-        return Ok(());
-    }
-    let message =
-        "requires format level 0.3; upgrade every node, then run `tertulia cluster upgrade`";
-    Err(BrokerError::invalid(field, "invalid", message))
-}
-
 /// Converts a failed record change to the error that the client receives.
 pub(crate) fn map_change_error(error: &ChangeError) -> BrokerError {
     match error {

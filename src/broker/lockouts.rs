@@ -10,7 +10,7 @@ pub use work::WorkItem;
 use crate::access::Access;
 use crate::access::user_record::{NO_PASSWORD, live_user, user_draft, user_key};
 use crate::access::users::Users;
-use crate::access::work::Suspension;
+use crate::access::work::{SUSPENSION_DETAIL, suspend_work};
 use crate::objects::lookup::Lookup;
 use crate::records::Records;
 use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, Outcome, Page};
@@ -26,7 +26,6 @@ use tertulia_security::Keys;
 
 /// The result of a lockout, with the first page of each list.
 pub struct Lockout {
-    pub suspension: Suspension,
     pub work: Page<WorkItem>,
     pub grants: Page<RelatedGrant>,
 }
@@ -89,19 +88,17 @@ impl Lockouts {
         let key = user_key(&account.name);
         let (_, record) = self.users.demote_or_remove_user(&key, account.id, draft).await?;
         let (_, user) = live_user(Some(&record))?;
-        let suspension = Suspension::after_revocation(user);
-        caller.audit("lock_out", "user", account.name.as_str(), &suspension.audit_detail());
+        caller.audit("lock_out", "user", account.name.as_str(), SUSPENSION_DETAIL);
         self.users.free_revoked_credentials(user).await;
         self.sync_catalog(Outcome::Unknown).await?;
         Ok(Lockout {
-            suspension,
             work: self.work_page(caller, &account, None, PAGE_SIZE_DEFAULT)?,
             grants: self.grants_page(&account, None, PAGE_SIZE_DEFAULT)?,
         })
     }
 
     fn locked_out(&self, mut user: User) -> User {
-        // Nothing else revokes an OIDC token, or stops background work at format level 0.2.
+        // Nothing else revokes an OIDC token.
         user.disabled = true;
         if !user.is_oidc() {
             NO_PASSWORD.clone_into(&mut user.password);
@@ -111,7 +108,7 @@ impl Lockouts {
         user.exempt_session = None;
         user.keys_epoch += 1;
         user.updated_ms = self.clock.wall_ms();
-        self.access.suspend_work(&mut user);
+        suspend_work(&mut user);
         user
     }
 

@@ -109,17 +109,17 @@ impl Objects {
     ) -> BrokerResult<(bool, Entry<T>)> {
         let Declaration { key, owner, related, settings } = declaration;
         let owner = owner.map(|it| if it == "me" { caller.name.as_str() } else { it });
-        let related = [related, Some(user_key(&caller.name)), self.access.name_policy_key()];
+        let related = [related, Some(user_key(&caller.name)), Some(RecordKey::name_policy())];
         let related: Vec<RecordKey> = related.into_iter().flatten().collect();
         let name = key_name(key);
         caller.require_name(T::KIND, name)?;
         let rule = |latest: Option<&Arc<Record>>| {
             if latest.is_none_or(|latest| latest.state == RecordState::Free) {
                 self.access.check_creation::<T>(caller, name, owner)?;
-                let step = self.access.write_if_supported(draft(latest)?)?;
+                let draft = draft(latest)?;
                 let event = if T::KIND == Kind::Topic { "create_topic" } else { "create_queue" };
                 caller.audit(event, T::KIND_NAME, &record_name(key), settings);
-                return Ok(step);
+                return Ok(Step::Write(draft));
             }
             idle::require_not_expiring(latest)?;
             // An object that is being deleted keeps its name until its record is freed.

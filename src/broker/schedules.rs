@@ -195,9 +195,9 @@ impl Schedules {
                 differences => Err(BrokerError::ConfigConflict(differences)),
             }
         };
-        let related = self.access.name_policy_key();
+        let related = [RecordKey::name_policy()];
         let guard = self.access.lock_creations(caller).await;
-        let result = self.records.declare(caller, &key, related.as_slice(), rule).await;
+        let result = self.records.declare(caller, &key, &related, rule).await;
         drop(guard);
         let (is_created, record) = result.inspect_err(count_rejection)?;
         let info = self.describe_schedule(caller, &parent, name, record)?;
@@ -267,7 +267,7 @@ impl Schedules {
             let message = format!("the schedule is suspended, because {AWAITS_REVIEW}");
             return Err(BrokerError::invalid("path.schedule", "conflict", message));
         }
-        // At format level 0.2, a lockout disables the user but cannot suspend its work.
+        // Disabling a user stops its work without suspending it.
         let sender = self.catalog.user_by_id(work.user);
         if sender.is_some_and(|(_, it)| it.user().is_some_and(|user| user.disabled)) {
             let message = "the schedule's sender is disabled; ask an administrator to review it";
@@ -326,11 +326,6 @@ impl Schedules {
             let approval = self.access.approve(caller, Some(current.work()))?;
             if change.redefines() && current.sender != caller.user {
                 self.check_new_sender(caller, &parent)?;
-                if change.message.is_none() && self.access.is_stopped_by_lockout(current.work()) {
-                    let text =
-                        "the schedule's sender is locked out; review `message` and set it too";
-                    return Err(BrokerError::invalid("message", "conflict", text));
-                }
                 next.sender = caller.user;
                 next.extension.approval = approval;
                 next.sender_name = caller.name.to_string();

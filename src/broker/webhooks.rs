@@ -25,7 +25,6 @@ use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, RequestOrigin};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use tertulia_base::env::{Clock, Rng};
-use tertulia_base::format::FormatTracker;
 use tertulia_base::ids::{Generation, UserId};
 use tertulia_base::shares::FairPool;
 use tertulia_base::tasks::TaskRunner;
@@ -113,7 +112,6 @@ pub struct Webhooks {
     started_ms: u64,
     clock: Arc<dyn Clock>,
     rng: Arc<dyn Rng>,
-    format: FormatTracker,
     tasks: Arc<TaskRunner>,
     stopping: CancellationToken,
     /// `None` unless the operator has enabled webhooks.
@@ -144,7 +142,6 @@ impl Webhooks {
             started_ms: deps.clock.wall_ms(),
             clock: deps.clock.clone(),
             rng: deps.rng.clone(),
-            format: deps.replication.coordinator.replica().store().format().clone(),
             tasks: deps.tasks.clone(),
             stopping: deps.stopping.clone(),
             client: deps.webhook_client.clone(),
@@ -199,7 +196,6 @@ impl Webhooks {
             }
         };
         let proposed = to_endpoint(previous.as_ref());
-        proposed.check_format(self.format.current())?;
         let is_verified =
             |current: Option<&Endpoint>| current.is_some_and(|it| it.url == request.url);
         let is_challenged = !is_verified(previous.as_ref());

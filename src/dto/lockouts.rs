@@ -4,7 +4,9 @@ use crate::convert::{FromBroker, to_page};
 use crate::grants::sorted_permissions;
 use crate::validate::{Validate, Violations};
 use tertulia_broker::lockouts::{Lockout, RelatedGrant, WorkItem};
-use tertulia_types::lockouts::{LockoutResult, RelatedGrantView, ResumeRequest, WorkView};
+use tertulia_types::lockouts::{
+    LockoutResult, RelatedGrantView, ResumeRequest, WORK_SUSPENDED, WorkView,
+};
 use tertulia_types::scalars::Time;
 
 /// The resource is only compared with those that exist.
@@ -15,7 +17,7 @@ impl Validate for ResumeRequest {
 impl FromBroker<Lockout> for LockoutResult {
     fn from_broker(lockout: Lockout) -> Self {
         Self {
-            background_work: lockout.suspension.as_str().to_owned(),
+            background_work: WORK_SUSPENDED.to_owned(),
             work: to_page(lockout.work, WorkView::from_broker),
             grants: to_page(lockout.grants, RelatedGrantView::from_broker),
         }

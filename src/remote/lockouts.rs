@@ -5,7 +5,6 @@ use super::parsers::name;
 use super::request::{CliRequest, fetch_items};
 use super::table::{Column, escape, format_table};
 use crate::exit::CliError;
-use crate::process::print_stderr;
 use crate::suggest;
 use clap::Subcommand;
 use serde::Serialize;
@@ -29,7 +28,6 @@ const GRANT_COLUMNS: &[Column] = &[
     ("GRANTED BY", "/granted_by"),
     ("GRANTED", "/granted_at"),
 ];
-const SUSPENDED: &str = "suspended";
 
 #[derive(Debug, Subcommand)]
 pub(super) enum LockoutCommand {
@@ -110,22 +108,17 @@ impl Review {
 async fn lock_out(broker: &RemoteBroker, user: &str) -> Result<(), CliError> {
     let request = Request::new(Method::POST, format!("/v1/users/{user}/lockout")).idempotent(true);
     let LockoutResult { background_work, .. } = broker.call(&request).await?.json()?;
-    let is_suspended = background_work == SUSPENDED;
-    if !is_suspended {
-        print_stderr(
-            "warning: background work was not suspended, because that requires format level 0.3\n  \
-             it stays stopped only while the user is disabled; before enabling the user, delete \
-             what you do not trust, or raise the level and repeat the lockout",
-        );
-    }
+
     let mut review = Review::fetch(broker, user).await.map_err(|CliError { code, error }| {
         CliError::new(code, error.context("the user is locked out, but the review failed"))
     })?;
     review.background_work = Some(background_work);
+
     let mut steps = Vec::new();
     steps.extend((!user.starts_with("oidc.")).then(|| format!("user password --user {user}")));
     steps.push(format!("user update {user} --disabled=false"));
-    steps.extend(is_suspended.then(|| format!("user resume {user} RESOURCE")));
+    steps.push(format!("user resume {user} RESOURCE"));
+
     let mut text = format!(
         "user {user} is locked out: the account is disabled and its credentials are revoked\n\n{}\n\
          Delete what you do not trust. Then, to restore access, run:\n",
@@ -137,13 +130,12 @@ async fn lock_out(broker: &RemoteBroker, user: &str) -> Result<(), CliError> {
 
 /// Describes what the revocation of all API keys did to the user's background work.
 pub(super) fn describe_suspension(user: &str, background_work: Option<&str>) -> String {
-    let outcome = match background_work {
-        None => return String::new(),
-        Some(SUSPENDED) => "are suspended",
-        Some(_) => "were NOT suspended, because that requires format level 0.3",
-    };
+    if background_work.is_none() {
+        return String::new();
+    }
+
     let review = suggest::command(&format!("user review {user}"));
     format!(
-        "the user's webhooks, schedules, links and move tasks {outcome}\n  to list them, run: {review}\n"
+        "the user's webhooks, schedules, links and move tasks are suspended\n  to list them, run: {review}\n"
     )
 }

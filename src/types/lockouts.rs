@@ -8,13 +8,14 @@ use serde::{Deserialize, Serialize};
 
 /// The header in which a response without a body reports [`LockoutResult::background_work`].
 pub const BACKGROUND_WORK_HEADER: &str = "x-background-work";
+/// The value of [`LockoutResult::background_work`].
+pub const WORK_SUSPENDED: &str = "suspended";
 
 /// The result of a lockout.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(poem_openapi::Object))]
 pub struct LockoutResult {
-    /// `suspended`, or `not_suspended` if the cluster's format level is below 0.3. In that case,
-    /// move tasks fail, and other work stops only for as long as the user is disabled.
+    /// What the lockout did to the user's background work: `suspended`.
     pub background_work: String,
     /// The first page of `list_user_work`.
     pub work: WorkPage,

@@ -116,7 +116,7 @@ pub struct UserView {
     pub credential: Option<String>,
     /// Whether the user is disabled. All credentials of a disabled user are rejected.
     pub disabled: bool,
-    /// Whether the user may create queues and topics. Version 0.2 omits this field.
+    /// Whether the user may create queues and topics.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub can_create: Option<bool>,
     /// The user's quotas. Omitted if none are set.
@@ -128,8 +128,8 @@ pub struct UserView {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub usage: Option<UserUsage>,
     /// What a password reset did to the user's webhooks, schedules, links and move tasks:
-    /// `suspended`, or `not_suspended` if the cluster's format level is below 0.3. Only
-    /// `update_user` returns this field, if it has revoked the API keys of another user.
+    /// `suspended`. Only `update_user` returns this field, if it has revoked the API keys of
+    /// another user.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub background_work: Option<String>,
     /// The time at which the user was registered.

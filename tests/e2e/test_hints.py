@@ -101,12 +101,11 @@ DECLARED.update(flags_in("cli/tips.rs", "--follow --deliver-to --messages --paus
 # `test_nodes_join_once_and_do_not_return_silently` in test_join.py follows this hint, because it has a drained node.
 DECLARED.add(Hint("cli/restart.rs", "--join"))
 # `test_rolling_upgrade_and_rollback_under_load` in test_upgrade.py follows this hint.
-DECLARED.update(Hint(file, "tertulia cluster upgrade") for file in ("remote/cluster.rs", "broker/error.rs"))
+DECLARED.add(Hint("remote/cluster.rs", "tertulia cluster upgrade"))
 # `test_command_line` in test_webhooks.py and the tests in test_sandbox_command.py use these flags.
 DECLARED.update(flags_in("remote/webhooks.rs", "--no-authorization"), flags_in("cli/sandbox.rs", "--definitions --exit-with-stdin"))
-# `test_command_line` and `test_work_of_version_0_2_is_suspended_only_at_level_0_3` in test_lockouts.py follow these hints.
-DECLARED.update(flags_in("remote/lockouts.rs", "--user --disabled suggest::command"),
-                {Hint("broker/backup/import.rs", "tertulia cluster upgrade")})
+# `test_command_line` in test_lockouts.py follows these hints.
+DECLARED.update(flags_in("remote/lockouts.rs", "--user --disabled suggest::command"))
 # `test_only_a_complete_search_says_not_found` in test_search.py follows this hint.
 DECLARED.add(Hint("remote/find.rs", "--max"))
 # `test_queue_name_takeover` in test_owners.py follows this hint.

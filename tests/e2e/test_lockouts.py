@@ -8,7 +8,6 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-import test_golden
 from harness import PASSWORD, Client, Response, basic_auth, golden, wait_for_value, wait_until
 from harness.endpoint import Endpoint
 from harness.tokens import TokenIssuer
@@ -371,45 +370,14 @@ def test_restore_keeps_the_state_of_each_item(sandbox):
     suspended.wait_for_delivery("waiting")
 
 
-def test_work_of_version_0_2_is_suspended_only_at_level_0_3(sandbox):
-    expected = test_golden.unpack(sandbox, "0.2.0", "single")
-    node = sandbox.node(**expected["settings"])
-    test_golden.start(sandbox, [node], expected)
-    admin, name = golden.api(node, expected["admin_session"]), next(iter(expected["tenants"]))
-    work = {it["kind"]: it["resource"] for it in admin("GET", f"users/{name}/work")["items"]}
-    assert "NOT suspended" in golden.run(node, expected["admin_session"], "api-key", "delete", "--all", "--user", name)
-    definitions = {"schedules": [SCHEDULE | {"name": "imported", "queue": name, "suspended": True}]}
-    node.bearer(expected["admin_session"]).expect(422, "POST", "/v1/definitions/imports", {"definitions": definitions})
-    for outcome in "not_suspended", "suspended":
-        assert admin("POST", f"users/{name}/lockout")["background_work"] == outcome
-        assert admin("GET", work["link"])["status"] == "suspended"
-        node.bearer(expected["admin_session"]).expect(422, "POST", f"/v1/{work['schedule']}/runs")
-        if outcome == "not_suspended":
-            client = node.bearer(expected["admin_session"])
-            transfer = f"/v1/users/{name}?owned=transfer&new_owner={admin('GET', 'users/me')['username']}"
-            assert "locked-out" in client.expect(409, "DELETE", transfer)["detail"]
-            assert "locked out" in client.expect(422, "PATCH", f"/v1/{work['schedule']}", {"cron": "@daily"})["detail"]
-        assert admin("PATCH", f"users/{name}", {"password": PASSWORD, "disabled": False})["background_work"] == outcome
-        for kind in "link", "schedule":
-            assert (admin("GET", work[kind])["status"] == "suspended") == (outcome == "suspended")
-        admin("POST", "cluster/upgrade")
-    admin("POST", "definitions/imports", {"definitions": definitions})
+def test_schedule_of_a_disabled_user_cannot_be_run(broker, account):
+    runs = f"/v1/{account.schedule}/runs"
 
+    account.admin("PATCH", account.user, {"disabled": True})
+    assert "sender is disabled" in broker.admin.expect(422, "POST", runs)["detail"]
 
-def test_deleting_a_locked_out_user_leaves_no_unreviewed_schedule_at_level_0_2(sandbox):
-    expected = test_golden.unpack(sandbox, "0.2.0", "single")
-    node = sandbox.node(**expected["settings"])
-    test_golden.start(sandbox, [node], expected)
-    admin = golden.api(node, expected["admin_session"])
-    admin("POST", "users", {"username": "thief", "password": PASSWORD})
-    admin("PUT", "queues/victim", {})
-    admin("PUT", "queues/victim/grants/thief", {"permissions": ["send", "manage"]})
-    schedule = SCHEDULE | {"name": "planted", "queue": "victim", "sender": "thief"}
-    admin("POST", "definitions/imports", {"definitions": {"schedules": [schedule]}})
-    admin("POST", "users/thief/lockout")
-    assert "queue `victim`" in node.bearer(expected["admin_session"]).expect(409, "DELETE", "/v1/users/thief")["detail"]
-    admin("DELETE", "queues/victim/schedules/planted")
-    admin("DELETE", "users/thief")
+    account.admin("PATCH", account.user, {"disabled": False})
+    broker.admin.expect(201, "POST", runs)
 
 
 def test_oidc_token_cannot_grant_to_its_own_user_and_can_be_locked_out(sandbox):

@@ -187,7 +187,7 @@ export async function diagnose(source) {
   const cause = findCause(source.view, stats, consumers);
   const mayInvolveWorkers = cause ? !["paused", "undelivered", "failing", "blocked"].includes(cause) : stats.leased > 0;
   if (mayInvolveWorkers && source.can("browse")) {
-    // The stats still give a diagnosis if the request fails, as it does on a node with version 0.2.
+    // The stats still give a diagnosis if the request fails.
     const { items, complete } = await loadWorkers(source).catch(() => ({ items: [], complete: false }));
     const refined = refineCause(source.name, cause, items);
     return refined.cause && { ...refined, cause: refined.cause, stats, isPartial: !complete };

@@ -14,21 +14,13 @@ export const LOCKOUT_TEXTS = {
     "Locked out the user and suspended their background work.",
     "Se bloqueó al usuario y se suspendieron sus tareas en segundo plano.",
   ],
-  "lockout.not_suspended": [
-    "Locked out the user. Below format level 0.3, their background work stops only while the account is disabled.",
-    "Se bloqueó al usuario. Sin el nivel de formato 0.3, sus tareas solo se detienen mientras siga desactivado.",
-  ],
   "revocation.warning": [
-    "At format level 0.3, revoking all keys also suspends the user's webhooks, schedules, links and move tasks.",
-    "Con el nivel de formato 0.3, revocar todas las claves suspende sus webhooks, programaciones, enlaces y traslados.",
+    "Revoking all keys also suspends the user's webhooks, schedules, links and move tasks.",
+    "Revocar todas las claves también suspende sus webhooks, programaciones, enlaces y traslados.",
   ],
   "revocation.suspended": [
     "The user's background work is suspended: see the Review tab.",
     "Sus tareas en segundo plano están suspendidas: consulta la pestaña Revisión.",
-  ],
-  "revocation.not_suspended": [
-    "The user's background work was not suspended, because that requires format level 0.3.",
-    "Sus tareas en segundo plano no se suspendieron, porque eso requiere el nivel de formato 0.3.",
   ],
   "review.tab": ["Review", "Revisión"],
   "review.work": ["Background work", "Tareas en segundo plano"],

@@ -30,8 +30,6 @@ const PAGE_SIZE: i32 = 100;
 
 /// Runs a request's action and returns its response.
 pub(crate) async fn dispatch(call: &Call<'_>, input: Input) -> Result<Response, AwsError> {
-    // An older node would deliver messages unfiltered and without their envelope.
-    call.broker.access.require_upgrade("SNS")?;
     let action = input.action;
     macro_rules! run {
         ($function:path) => {{

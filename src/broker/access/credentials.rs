@@ -10,7 +10,7 @@ use super::Access;
 use super::authenticator::Authenticator;
 use super::user_record::{live_user, user_draft, user_key};
 use super::users::Users;
-use super::work::Suspension;
+use super::work::{SUSPENSION_DETAIL, suspend_work};
 use crate::cursors::Paginator;
 use crate::records::{Records, Step};
 use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, Page};
@@ -196,36 +196,33 @@ impl Credentials {
             user.sessions_epoch += 1;
             user.exempt_session = None;
         };
-        let (name, _) = self.raise_epoch(caller, username, raise).await?;
+        let name = self.raise_epoch(caller, username, raise).await?;
         caller.audit("revoke_all_sessions", "user", name.as_str(), "");
         Ok(())
     }
 
     /// Deletes all of a user's API keys, including the one that made this request. Once this
     /// returns, no node accepts them. If the caller is an administrator, this also suspends the
-    /// user's background work and returns the outcome.
+    /// user's background work. Returns whether it did.
     ///
     /// # Errors
     /// `Forbidden`, `UserNotFound`, `Overloaded`, `NotEnoughReplicas`.
     #[boxed]
-    pub async fn delete_all_api_keys(
-        &self,
-        caller: &Caller,
-        username: &str,
-    ) -> BrokerResult<Option<Suspension>> {
+    pub async fn delete_all_api_keys(&self, caller: &Caller, username: &str) -> BrokerResult<bool> {
         let (_, holder) = self.resolve_holder(caller, username).await?;
         let is_admin = holder.id != caller.user || self.access.is_admin(caller);
+
         let raise = |user: &mut User| {
             user.keys_epoch += 1;
             if is_admin {
-                self.access.suspend_work(user);
+                suspend_work(user);
             }
         };
-        let (name, record) = self.raise_epoch(caller, username, raise).await?;
-        let suspension = record.user().filter(|_| is_admin).map(Suspension::after_revocation);
-        let detail = suspension.map(Suspension::audit_detail).unwrap_or_default();
-        caller.audit("delete_all_api_keys", "user", name.as_str(), &detail);
-        Ok(suspension)
+        let name = self.raise_epoch(caller, username, raise).await?;
+
+        let detail = if is_admin { SUSPENSION_DETAIL } else { "" };
+        caller.audit("delete_all_api_keys", "user", name.as_str(), detail);
+        Ok(is_admin)
     }
 
     /// Revokes credentials by raising an epoch in their user's record. Unlike freeing each record,
@@ -235,7 +232,7 @@ impl Credentials {
         caller: &Caller,
         username: &str,
         raise: impl Fn(&mut User) + Send + Sync,
-    ) -> BrokerResult<(UserName, Arc<Record>)> {
+    ) -> BrokerResult<UserName> {
         let (name, holder) = self.resolve_holder(caller, username).await?;
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, user) = live_user(latest)?;
@@ -251,7 +248,7 @@ impl Credentials {
         if let Some(user) = record.user() {
             self.users.free_revoked_credentials(user).await;
         }
-        Ok((name, record))
+        Ok(name)
     }
 
     /// Returns the user whose credentials the caller wants to manage.

@@ -29,7 +29,6 @@ use oidc::TokenVerifier;
 use rate_limits::RateLimiter;
 use std::sync::Arc;
 use tertulia_base::env::Clock;
-use tertulia_base::format::FormatTracker;
 use tertulia_base::ids::UserId;
 use tertulia_base::names::UserName;
 use tertulia_metadata::{Catalog, KeyLocks, Layouts, Registers};
@@ -44,7 +43,6 @@ pub struct Access {
     token_verifier: Option<Arc<dyn TokenVerifier>>,
     layouts: Arc<Layouts>,
     clock: Arc<dyn Clock>,
-    format: FormatTracker,
     /// Cached because the system clock reads it from a file.
     kernel_boot_id: u64,
     /// Counts the requests of users that have a request quota.
@@ -63,7 +61,6 @@ impl Access {
             token_verifier: deps.token_verifier.clone(),
             layouts: deps.replication.coordinator.layouts().clone(),
             clock: deps.clock.clone(),
-            format: deps.replication.coordinator.replica().store().format().clone(),
             kernel_boot_id: deps.clock.kernel_boot_id(),
             request_rate: RateLimiter::new(1_000, u32::MAX),
             creation_locks: KeyLocks::default(),

@@ -5,12 +5,10 @@
 
 use super::Access;
 use super::user_record::user_key;
-use crate::error::require_level_0_3;
 use crate::object::EXCHANGE_PREFIX;
 use crate::records::Step;
 use crate::{BrokerError, BrokerResult};
 use std::sync::Arc;
-use tertulia_base::format::FormatLevel;
 use tertulia_base::ids::Generation;
 use tertulia_base::names::UserName;
 use tertulia_metadata::Draft;
@@ -60,31 +58,9 @@ fn write_policy(policy: NamePolicy) -> Step {
 }
 
 impl Access {
-    /// Returns the key of the policy's record, or `None` while some node may not know its kind.
-    pub(crate) fn name_policy_key(&self) -> Option<RecordKey> {
-        (self.format.current() >= FormatLevel::V0_3).then(RecordKey::name_policy)
-    }
-
-    /// Rejects `field` unless the cluster has reached format level 0.3.
-    ///
-    /// # Errors
-    /// `Invalid`.
-    pub fn require_upgrade(&self, field: &str) -> BrokerResult<()> {
-        require_level_0_3(self.format.current(), field)
-    }
-
-    /// Returns the step that writes `draft`, unless it uses a setting for which the cluster's format
-    /// level is too low.
-    pub(crate) fn write_if_supported(&self, draft: Draft) -> BrokerResult<Step> {
-        if let Some(field) = draft.value.setting_of_level_0_3() {
-            self.require_upgrade(field)?;
-        }
-        Ok(Step::Write(draft))
-    }
-
     /// Fetches the policy if this node may have missed a change.
     pub(crate) async fn refresh_name_policy(&self) -> BrokerResult<()> {
-        self.records.refresh(self.name_policy_key().as_slice()).await
+        self.records.refresh(&[RecordKey::name_policy()]).await
     }
 
     /// Calls `read` with this node's copy of the policy.
@@ -101,7 +77,6 @@ impl Access {
         &self,
         change: impl Fn(&mut NamePolicy) -> BrokerResult<()> + Send + Sync,
     ) -> BrokerResult<()> {
-        self.require_upgrade("")?;
         let rule = |latest: Option<&Arc<Record>>| {
             let current = to_policy(latest.map(|it| &it.value));
             let mut next = current.clone();
@@ -114,9 +89,8 @@ impl Access {
         self.records.wait_until_propagated(&key).await
     }
 
-    /// Looks up the user in the `owner` field of a request, which requires format level 0.3.
+    /// Looks up the user in the `owner` field of a request.
     pub(crate) async fn find_owner(&self, name: &str) -> BrokerResult<UserRef> {
-        self.require_upgrade("owner")?;
         let name = UserName::parse(name)
             .map_err(|error| BrokerError::invalid("owner", "name", error.to_string()))?;
         let record = self.records.find(&user_key(&name), BrokerError::UserNotFound).await?;

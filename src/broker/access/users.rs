@@ -9,7 +9,7 @@ use super::oidc::is_oidc_username;
 use super::quotas::QuotaChange;
 use super::rate_limits::RateLimiter;
 use super::user_record::{live_user, user_draft, user_key};
-use super::work::Suspension;
+use super::work::{SUSPENSION_DETAIL, suspend_work};
 use crate::cursors::{Paginator, page_limit};
 use crate::records::{Records, Step};
 use crate::{
@@ -316,9 +316,8 @@ impl Users {
             }
             audit_update(caller, &name, user, &patch);
             if patch.revokes_api_keys() && caller.user != id {
-                self.access.suspend_work(&mut next);
-                let detail = Suspension::after_revocation(&next).audit_detail();
-                caller.audit("delete_all_api_keys", "user", name.as_str(), &detail);
+                suspend_work(&mut next);
+                caller.audit("delete_all_api_keys", "user", name.as_str(), SUSPENSION_DETAIL);
             }
             if revokes_sessions {
                 next.sessions_epoch += 1;
@@ -455,9 +454,6 @@ impl Users {
         next.disabled = patch.disabled.unwrap_or(user.disabled);
         if let Some(can_create) = patch.can_create {
             next.extension.is_creation_denied = !can_create;
-        }
-        if patch.can_create == Some(false) {
-            self.access.require_upgrade("can_create")?;
         }
         if let Some(hash) = hash {
             hash.clone_into(&mut next.password);

@@ -4,10 +4,9 @@
 //! redeclare their resources routinely, so only an administrator's explicit request resumes one.
 
 use super::Access;
-use super::user_record::{NO_PASSWORD, user_key};
+use super::user_record::user_key;
 use crate::{BrokerError, BrokerResult, Caller};
 use std::sync::Arc;
-use tertulia_base::format::FormatLevel;
 use tertulia_base::ids::UserId;
 use tertulia_protocol::record::{Approval, Record, RecordKey, User, Value, Work, WorkKind};
 
@@ -15,40 +14,16 @@ use tertulia_protocol::record::{Approval, Record, RecordKey, User, Value, Work, 
 pub(crate) const AWAITS_REVIEW: &str = "an administrator revoked the credentials of the user who \
                                         set it up; ask an administrator to review and resume it";
 
-/// What an administrator's revocation did to the user's background work.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Suspension {
-    Applied,
-    /// Format level 0.2 cannot store a suspension.
-    Unsupported,
-}
+/// The detail in the audit record of a revocation that suspends the user's work.
+pub(crate) const SUSPENSION_DETAIL: &str = "work=suspended";
 
-impl Suspension {
-    /// Returns the outcome, given the user as the revocation stored it.
-    pub fn after_revocation(user: &User) -> Self {
-        if user.extension.work_epoch > 0 { Self::Applied } else { Self::Unsupported }
-    }
-
-    /// Returns the name that the API and the audit log use.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Applied => "suspended",
-            Self::Unsupported => "not_suspended",
-        }
-    }
-
-    pub(crate) fn audit_detail(self) -> String {
-        format!("work={}", self.as_str())
-    }
+/// Suspends all of a user's work. The same write must raise `keys_epoch`, which makes it wait for
+/// every node [RevocationsReachAllNodes].
+pub(crate) fn suspend_work(user: &mut User) {
+    user.extension.work_epoch += 1;
 }
 
 impl Access {
-    /// Suspends all of a user's work, if the format level allows it. The same write must raise
-    /// `keys_epoch`, which makes it wait for every node [RevocationsReachAllNodes].
-    pub(crate) fn suspend_work(&self, user: &mut User) {
-        user.extension.work_epoch += u64::from(self.format.current() >= FormatLevel::V0_3);
-    }
-
     /// Returns whether an item awaits review, according to this node's records.
     pub(crate) fn is_suspended(&self, work: Work) -> bool {
         let found = self.catalog.user_by_id(work.user);
@@ -56,17 +31,6 @@ impl Access {
             Some(user) => !work.approval.is_valid_for(user),
             None => work.approval == Approval::Withheld,
         }
-    }
-
-    /// Returns whether an item is stopped only because its user was locked out at format level 0.2.
-    /// It would start without a review if it passed to another user.
-    pub(crate) fn is_stopped_by_lockout(&self, work: Work) -> bool {
-        let found = self.catalog.user_by_id(work.user);
-        found.as_ref().and_then(|(_, record)| record.user()).is_some_and(|user| {
-            let has_no_password = user.is_oidc() || user.password == NO_PASSWORD;
-            let is_locked_out = user.disabled && user.keys_epoch > 0 && has_no_password;
-            is_locked_out && user.extension.work_epoch == 0
-        })
     }
 
     /// Returns whether a record has an item of this kind that awaits review.

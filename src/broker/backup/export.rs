@@ -13,7 +13,6 @@ use base16ct::lower::encode_string as hex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tertulia_base::boxed;
-use tertulia_base::format::FormatLevel;
 use tertulia_base::ids::{Generation, UserId};
 use tertulia_metadata::memory_charge;
 use tertulia_protocol::backup::definitions::{
@@ -31,16 +30,15 @@ const PAGE_RECORDS_MAX: usize = 200;
 /// A page ends once its records take this much memory.
 const PAGE_BYTES_MAX: usize = 1 << 20;
 /// The order of an export. A record precedes those that it refers to, so one that is created
-/// between two pages leaves no dangling reference. The name policy is an exception: it comes last,
-/// because a cursor holds an index into this list, and may be from a node of version 0.2.
+/// between two pages leaves no dangling reference. A cursor holds an index into this list.
 const KINDS: [Kind; 7] = [
     Kind::Schedule,
     Kind::Subscription,
     Kind::Topic,
     Kind::Queue,
     Kind::ApiKey,
-    Kind::User,
     Kind::NamePolicy,
+    Kind::User,
 ];
 
 /// Builds one page.
@@ -256,7 +254,7 @@ impl Export<'_> {
         self.page.queues.push(exported::Queue {
             name,
             owner: self.user_name(*owner),
-            settings: to_settings::<QueueChange>(config, self.backups.format.current()),
+            settings: to_settings::<QueueChange>(config),
             grants: self.grants(grants),
             tags: tags.clone(),
             webhook: self.webhook(record, webhook.as_deref(), extension.webhook_approval)?,
@@ -279,7 +277,7 @@ impl Export<'_> {
         self.page.topics.push(exported::Topic {
             name,
             owner: self.user_name(*owner),
-            settings: to_settings::<TopicChange>(config, self.backups.format.current()),
+            settings: to_settings::<TopicChange>(config),
             grants: self.grants(grants),
             tags: extension.tags.clone(),
         });
@@ -318,7 +316,7 @@ impl Export<'_> {
             topic: topic_name.to_owned(),
             name: name.to_owned(),
             owner: Some(owner),
-            settings: to_settings::<DeliveryChange>(config, self.backups.format.current()),
+            settings: to_settings::<DeliveryChange>(config),
             filter: Some(exported::Filter { routing_key, attributes }),
             start: start.map(str::to_owned),
             start_at_ms,
@@ -414,22 +412,15 @@ fn granted(grant: &Grant) -> Permissions {
     permission_names(permissions)
 }
 
-/// Returns all settings, so that an import does not depend on the defaults of its version. Those
-/// that a node at `level` may not know are omitted, because such a node may get the import.
-fn to_settings<C: Change>(config: &C::Config, level: FormatLevel) -> Settings {
+/// Returns all settings, so that an import does not depend on the defaults of its version.
+fn to_settings<C: Change>(config: &C::Config) -> Settings {
     let entry = |setting: &settings::Setting| {
         let value = match config.get(setting.tag)? {
             settings::Value::Integer(value) => Setting::Integer(value),
-            // Version 0.2 does not know this setting, although it is allowed at level 0.2.
-            settings::Value::Boolean(false)
-                if level < FormatLevel::V0_3 && setting.name == "dead_letter_on_receive" =>
-            {
-                return None;
-            }
             settings::Value::Boolean(value) => Setting::Boolean(value),
             settings::Value::Text(value) => Setting::Text(value),
         };
         Some((setting.name.to_owned(), value))
     };
-    C::SETTINGS.iter().filter(|it| it.format_level() <= level).filter_map(entry).collect()
+    C::SETTINGS.iter().filter_map(entry).collect()
 }

@@ -273,11 +273,7 @@ impl Import<'_> {
             Value::Schedule(it) => it.updated_ms = self.now_ms,
             _ => {}
         }
-        self.backups.access.write_if_supported(Draft {
-            generation,
-            state: RecordState::Live,
-            value,
-        })
+        Ok(Step::Write(Draft { generation, state: RecordState::Live, value }))
     }
 
     fn suspend(&self, value: &mut Value, kind: WorkKind) -> BrokerResult<()> {
@@ -286,11 +282,6 @@ impl Import<'_> {
         };
         if !self.backups.access.is_suspended(work) {
             value.set_approval(kind, Approval::Withheld);
-        }
-        if value.format_level() > self.backups.format.current() {
-            return Err(invalid(
-                "`suspended` requires format level 0.3; upgrade every node, then run `tertulia cluster upgrade`",
-            ));
         }
         Ok(())
     }

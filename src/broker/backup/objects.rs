@@ -190,7 +190,6 @@ impl Import<'_> {
         let authorization =
             Endpoint::next_authorization(previous.as_ref(), &url, authorization.map(Into::into));
         let endpoint = Endpoint { url, secret, authorization, ack_on_202 };
-        endpoint.check_format(self.backups.format.current())?;
         let rng = &*self.backups.rng;
         if let Some(it) = &current
             && (it.max_in_flight, it.timeout_seconds) == (max_in_flight, timeout_seconds)

@@ -16,8 +16,8 @@ impl Definition for exported::Reservation {
         ("reservation", self.pattern.clone())
     }
 
-    fn key(&self, import: &Import<'_>) -> BrokerResult<RecordKey> {
-        import.backups.access.require_upgrade("").map(|()| RecordKey::name_policy())
+    fn key(&self, _: &Import<'_>) -> BrokerResult<RecordKey> {
+        Ok(RecordKey::name_policy())
     }
 
     fn generation(&self) -> Option<Generation> {
@@ -45,7 +45,6 @@ impl Definition for exported::Reservation {
 impl Import<'_> {
     /// Resolves the `owner` of a reservation or an API key. The empty name is a deleted user.
     pub(super) fn owner_ref(&self, name: &str) -> BrokerResult<UserRef> {
-        self.backups.access.require_upgrade("owner")?;
         Ok(UserRef { id: self.former_user_id(name)?, name: name.to_owned() })
     }
 

@@ -151,9 +151,6 @@ impl Backups {
             let field = || format!("messages[{index}]");
             restored.push(message.map_err(|it| BrokerError::invalid(&field(), "invalid", it))?);
         }
-        if let Some(index) = restored.iter().position(|it| it.content.is_extended()) {
-            self.access.require_upgrade(&format!("messages[{index}]"))?;
-        }
         // They are replicated in a single frame.
         if restored.iter().map(|it| it.content.memory_size()).sum::<usize>() > BODY_BYTES_HARD_MAX {
             let message = format!("they exceed {BODY_BYTES_HARD_MAX} bytes; send fewer at a time");

@@ -79,15 +79,11 @@ impl Definition for exported::User {
                  administrator",
             ));
         }
-        let is_creation_denied = self.can_create == Some(false);
-        if is_creation_denied {
-            import.backups.access.require_upgrade("can_create")?;
-        }
         if let Some(current) = current {
             return Ok(current.clone());
         }
         let mut user = User::new(UserId::random(&*import.backups.rng), import.now_ms);
-        user.extension.is_creation_denied = is_creation_denied;
+        user.extension.is_creation_denied = self.can_create == Some(false);
         if is_oidc {
             let subject = self.oidc_subject.as_deref().unwrap_or_default();
             let subject =

@@ -262,9 +262,6 @@ impl Producer {
         key: Option<&str>,
     ) -> BrokerResult<(Vec<NewMessage>, Vec<Validation>)> {
         check_batch(messages.len())?;
-        if let Some(index) = messages.iter().position(|it| it.content.subject.is_some()) {
-            self.access.require_upgrade(&format!("messages[{index}].subject"))?;
-        }
         if target.config.dedup_window_seconds == 0 {
             reject_dedup_keys(&messages, key)?;
         }

@@ -11,7 +11,6 @@ use crate::object::{Object, record_name};
 use crate::records::{Records, Step, free_draft};
 use crate::resource_names::ResourceNames;
 use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, Outcome, check_if_match};
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::env::Clock;
@@ -129,7 +128,6 @@ impl Ownership {
             }
             self.check_transfer(caller, user.id, new_owner)?;
         }
-        self.check_unreviewed_schedules(caller, user.id)?;
         self.withhold_suspended_schedules(user.id).await?;
         let has_objects = policy != OwnershipPolicy::Fail && !self.owned_keys(user.id).is_empty();
         if has_objects {
@@ -167,31 +165,6 @@ impl Ownership {
         caller.audit("delete_user", "user", name.as_str(), "");
         self.users.free_credentials(user.id).await;
         Ok(())
-    }
-
-    /// Fails if a user that was locked out at format level 0.2 has schedules on other owners' queues
-    /// or topics. Only the user's record shows that they need a review.
-    fn check_unreviewed_schedules(&self, caller: &Caller, user: UserId) -> BrokerResult<()> {
-        let mut parents: Vec<RecordKey> = Vec::new();
-        for (_, record) in self.access.work_records(WorkKind::Schedule) {
-            if let Some(schedule) = record.schedule()
-                && schedule.sender == user
-                && self.access.is_stopped_by_lockout(schedule.work())
-            {
-                parents.push(schedule.parent.clone());
-            }
-        }
-        parents.dedup();
-        let owned: BTreeSet<RecordKey> = self.owned_keys(user).into_iter().collect();
-        parents.retain(|key| !owned.contains(key));
-        if parents.is_empty() {
-            return Ok(());
-        }
-        Err(BrokerError::InUse {
-            cause: "the locked-out user has schedules on other owners' queues or topics",
-            resources: ResourceNames::new(caller, &parents),
-            remedy: "review those schedules, then delete them or take them over",
-        })
     }
 
     /// Stores the suspension in a user's suspended schedules, which can outlive the user's record.

@@ -227,10 +227,9 @@ impl Objects {
             }
             let next = Queue { config, ..queue.clone() };
             let draft = next_version_draft(latest, next, self.clock.wall_ms());
-            let step = self.access.write_if_supported(draft)?;
             let detail = format_update(&change, &queue.config);
             caller.audit("update_queue", "queue", name.as_str(), &detail);
-            Ok(step)
+            Ok(Step::Write(draft))
         };
         let record = self.records.update_audited(caller, &key, related.as_slice(), rule).await?;
         let policies = [&change.policy, &change.redrive_allow_policy];

@@ -112,7 +112,7 @@ impl Subscriptions {
         change.validate_for(caller)?;
         let mut related = vec![topic_key.clone()];
         related.extend(optional_queue_key(change.deliver_to.as_deref()));
-        related.extend(self.access.name_policy_key());
+        related.push(RecordKey::name_policy());
         related.extend(optional_queue_key(change.delivery.dead_letter_queue.as_deref()));
         // A subscription from another generation of the topic might hold this name. That
         // subscription can be replaced only if its generation is older, so read it first and then
@@ -142,7 +142,6 @@ impl Subscriptions {
                 None => {
                     let draft =
                         self.new_subscription_draft(caller, topic_record, topic, value, change)?;
-                    let step = self.access.write_if_supported(draft)?;
                     let target = change.delivery.dead_letter_queue.as_deref();
                     self.objects.require_dead_letter_access(caller, key_name(&key), target)?;
                     self.access.check_attachment(caller, Kind::Topic, topic)?;
@@ -150,7 +149,7 @@ impl Subscriptions {
                     let name = record_name(&key);
                     let detail = change.audit_detail();
                     caller.audit("create_subscription", "subscription", &name, &detail);
-                    Ok(step)
+                    Ok(Step::Write(draft))
                 }
             }
         };
@@ -279,11 +278,10 @@ impl Subscriptions {
                 self.lookup.require_stored_grants(topic, &next)?;
             }
             let draft = subscription_draft(latest.generation, RecordState::Live, next);
-            let step = self.access.write_if_supported(draft)?;
             let detail = format_update(&change.delivery, &subscription.config);
             let name = record_name(&resolved.key);
             caller.audit("update_subscription", "subscription", &name, &detail);
-            Ok(step)
+            Ok(Step::Write(draft))
         };
         let related = optional_queue_key(change.delivery.dead_letter_queue.as_deref());
         let record =

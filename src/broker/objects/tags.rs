@@ -42,7 +42,7 @@ impl Objects {
         self.update_tags(caller, name, change, if_match).await
     }
 
-    /// Like [`Self::update_queue_tags`], for a topic. Requires format level 0.3.
+    /// Like [`Self::update_queue_tags`], for a topic.
     ///
     /// # Errors
     /// `Invalid`, `TopicNotFound`, `Forbidden`, `PreconditionFailed`, `Overloaded`,
@@ -86,9 +86,8 @@ impl Objects {
             validate(&tags)?;
             let next = object.clone().with_tags(tags);
             let draft = next_version_draft(latest, next, self.clock.wall_ms());
-            let step = self.access.write_if_supported(draft)?;
             caller.audit("update_tags", T::KIND_NAME, name, detail.trim());
-            Ok(step)
+            Ok(Step::Write(draft))
         };
         to_entry(&key, self.records.update_audited(caller, &key, &[], rule).await?)
     }

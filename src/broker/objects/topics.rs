@@ -169,9 +169,8 @@ impl Objects {
             let keep_epoch = topic.keep_epoch + u64::from(is_switched);
             let next = Topic { config, keep_epoch, ..topic.clone() };
             let draft = next_version_draft(latest, next, self.clock.wall_ms());
-            let step = self.access.write_if_supported(draft)?;
             caller.audit("update_topic", "topic", name, &format_update(&change, &topic.config));
-            Ok(step)
+            Ok(Step::Write(draft))
         };
         let record = self.records.update_audited(caller, &key, &[], rule).await?;
         // Also if nothing changed, because this may be the retry of an interrupted request.

@@ -1,11 +1,9 @@
 //! The interface to the HTTP client that calls webhook endpoints.
 
-use crate::error::require_level_0_3;
 use crate::{BrokerError, BrokerResult, ReceivedMessage};
 use futures_util::future::BoxFuture;
 use std::time::Duration;
 use tertulia_base::env::Rng;
-use tertulia_base::format::FormatLevel;
 use tertulia_base::ids::{Generation, UserId};
 use tertulia_protocol::record::Webhook;
 use tertulia_security::encryption::{decrypt_webhook, encrypt_webhook};
@@ -35,34 +33,20 @@ impl Endpoint {
         requested.or_else(kept).unwrap_or_default()
     }
 
-    /// Returns a field in use that format level 0.2 cannot store.
-    fn extended_field(&self) -> Option<&'static str> {
-        let authorization = (!self.authorization.is_empty()).then_some("authorization");
-        authorization.or(self.ack_on_202.then_some("ack_on_202"))
-    }
-
-    /// Checks that every node of a cluster at this format level can decode the endpoint.
-    pub(crate) fn check_format(&self, level: FormatLevel) -> BrokerResult<()> {
-        self.extended_field().map_or(Ok(()), |field| require_level_0_3(level, field))
-    }
-
-    /// Returns `SECRET URL`. If either is set, `ack_on_202` and `authorization` follow on a line each.
+    /// Returns three lines: `SECRET URL`, `ack_on_202` and `authorization`.
     pub(super) fn encode(&self) -> Zeroizing<String> {
         let secret = self.secret.to_text();
-        let mut parts = vec![secret.as_str(), " ", self.url.as_str()];
-        if self.extended_field().is_some() {
-            let ack_on_202 = if self.ack_on_202 { "true" } else { "false" };
-            parts.extend(["\n", ack_on_202, "\n", self.authorization.as_str()]);
-        }
+        let ack_on_202 = if self.ack_on_202 { "true" } else { "false" };
+        let parts = [secret.as_str(), " ", &self.url, "\n", ack_on_202, "\n", &self.authorization];
         Zeroizing::new(parts.concat())
     }
 
     pub(super) fn decode(text: &str) -> Option<Self> {
-        let mut lines = text.lines();
+        let mut lines = text.split('\n');
         let (secret, url) = lines.next()?.split_once(' ')?;
         let secret = WebhookSecret::parse(secret)?;
-        let ack_on_202 = lines.next() == Some("true");
-        let authorization = Zeroizing::new(lines.next().unwrap_or_default().to_owned());
+        let ack_on_202 = lines.next()?.parse().ok()?;
+        let authorization = Zeroizing::new(lines.next()?.to_owned());
         Some(Self { url: url.to_owned(), secret, authorization, ack_on_202 })
     }
 

@@ -195,9 +195,11 @@ async fn orderly_stop_waits_for_a_delivery_and_its_acknowledgment() {
 
 #[test]
 fn endpoint_matches_golden_text() {
-    for (suffix, ack_on_202, authorization) in
-        [("", false, ""), ("\ntrue\n", true, ""), ("\nfalse\nBearer a b", false, "Bearer a b")]
-    {
+    for (suffix, ack_on_202, authorization) in [
+        ("\nfalse\n", false, ""),
+        ("\ntrue\n", true, ""),
+        ("\nfalse\nBearer a b", false, "Bearer a b"),
+    ] {
         let text = format!("whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw https://a/{suffix}");
         let endpoint = Endpoint::decode(&text).unwrap();
         assert_eq!(endpoint.url, "https://a/");

@@ -9,7 +9,7 @@ use tertulia_request::params::{
     ApiKeySegment, Cursor, Limit, Path, Query, SessionSegment, UserSegment,
 };
 use tertulia_types::api_keys::{ApiKeyPage, ApiKeyView};
-use tertulia_types::lockouts::BACKGROUND_WORK_HEADER;
+use tertulia_types::lockouts::{BACKGROUND_WORK_HEADER, WORK_SUSPENDED};
 use tertulia_types::sessions::SessionPage;
 
 /// Handlers for `/users/{username}/sessions` and `/users/{username}/api-keys`.
@@ -102,11 +102,13 @@ impl UserCredentialRoutes {
         username: Path<UserSegment>,
     ) -> Result<EmptyResponse, Problem> {
         let credentials = &auth.app.broker.credentials;
-        let response = EmptyResponse::no_content();
-        Ok(match credentials.delete_all_api_keys(&auth.caller, &username.0.0).await? {
-            Some(suspension) => response.header(BACKGROUND_WORK_HEADER, suspension.as_str()),
-            None => response,
-        })
+        let is_suspended = credentials.delete_all_api_keys(&auth.caller, &username.0.0).await?;
+
+        let mut response = EmptyResponse::no_content();
+        if is_suspended {
+            response = response.header(BACKGROUND_WORK_HEADER, WORK_SUSPENDED);
+        }
+        Ok(response)
     }
 
     /// Delete a user's API key

@@ -3,7 +3,6 @@
 use poem_openapi::OpenApi;
 use tertulia_base::names::UserName;
 use tertulia_broker as broker;
-use tertulia_broker::access::work::Suspension;
 use tertulia_dto::convert::{FromBroker, IntoBroker, to_page};
 use tertulia_dto::problem::Problem;
 use tertulia_dto::users::with_credential;
@@ -13,6 +12,7 @@ use tertulia_request::body::{EmptyResponse, JsonBody, JsonResponse};
 use tertulia_request::params::{
     Cursor, IfMatch, Limit, NewOwner, Path, Prefix, Query, UserSegment,
 };
+use tertulia_types::lockouts::WORK_SUSPENDED;
 use tertulia_types::scalars::Secret;
 use tertulia_types::users::{
     OwnedResources, Registration, UserPage, UserPatch, UserUsage, UserView,
@@ -108,8 +108,7 @@ impl UserRoutes {
         let etag = if_match.etag();
         let user = broker.users.update_user(&auth.caller, name, patch, etag).await?;
         let is_reset = revokes_api_keys && user.value.id != auth.caller.user;
-        let background_work =
-            is_reset.then(|| Suspension::after_revocation(&user.value).as_str().to_owned());
+        let background_work = is_reset.then(|| WORK_SUSPENDED.to_owned());
         let view = UserView { background_work, ..UserView::from_broker(user) };
         Ok(JsonResponse::ok(view).etag(|view| &view.etag))
     }

@@ -341,10 +341,7 @@ fn components(mut schemas: Value) -> Value {
                 ("Retry-After", retry_after),
                 (
                     "X-Background-Work",
-                    string_header(
-                        "Present if an administrator made the request: `suspended`, or \
-                         `not_suspended` if the cluster's format level is below 0.3.",
-                    ),
+                    string_header("Present if an administrator made the request: `suspended`."),
                 ),
                 ("X-Consumer-Id", string_header("Identifies the stream in `cancel_consumer`.")),
             ]),

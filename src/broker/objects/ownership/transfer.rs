@@ -19,7 +19,6 @@ use tertulia_base::names::UserName;
 use tertulia_metadata::Draft;
 use tertulia_protocol::record::{
     Kind, NamePolicy, Permission, Queue, Record, RecordKey, RecordState, Topic, UserRef, Value,
-    WorkKind,
 };
 
 impl Ownership {
@@ -63,8 +62,8 @@ impl Ownership {
         self.access.check_queue_quota(new_owner, keys.len())
     }
 
-    /// Fails if the transfer would suspend a subscription, end a move task, start unreviewed work,
-    /// or give the new owner a queue or topic that it could not create.
+    /// Fails if the transfer would suspend a subscription, end a move task, or give the new owner a
+    /// queue or topic that it could not create.
     pub(super) fn check_transfer(
         &self,
         caller: &Caller,
@@ -72,7 +71,6 @@ impl Ownership {
         to: UserId,
     ) -> BrokerResult<()> {
         self.check_transferred_names(caller, from, to)?;
-        self.check_unreviewed_work(caller, from)?;
         let suspended = self.suspended_by_transfer(from, to);
         if !suspended.is_empty() {
             return Err(BrokerError::InUse {
@@ -94,28 +92,6 @@ impl Ownership {
             cause: "the transfer would interrupt running move tasks",
             resources: ResourceNames::new(caller, &moving),
             remedy: "wait for them to end, or cancel them",
-        })
-    }
-
-    fn check_unreviewed_work(&self, caller: &Caller, from: UserId) -> BrokerResult<()> {
-        let to_unreviewed = |key: RecordKey| {
-            let record = self.catalog.live(&key)?;
-            let (work, key) = match record.schedule() {
-                Some(schedule) => (schedule.work(), schedule.parent.clone()),
-                None => (record.value.work(WorkKind::Link)?, key),
-            };
-            self.access.is_stopped_by_lockout(work).then_some(key)
-        };
-        let mut keys: Vec<RecordKey> =
-            self.keys_to_transfer(from).into_iter().filter_map(to_unreviewed).collect();
-        keys.dedup();
-        if keys.is_empty() {
-            return Ok(());
-        }
-        Err(BrokerError::InUse {
-            cause: "the transfer would start the schedules or links of a locked-out user",
-            resources: ResourceNames::new(caller, &keys),
-            remedy: "review the user's work, then delete it or enable the user",
         })
     }
 

@@ -5,7 +5,7 @@ use crate::object::{Object as _, require_live};
 use crate::objects::Objects;
 use crate::{BrokerError, BrokerResult, Caller, TopicDeclaration};
 use tertulia_base::boxed;
-use tertulia_protocol::record::{Permission, Topic};
+use tertulia_protocol::record::{Permission, RecordKey, Topic};
 
 impl Objects {
     /// Like [`Self::declare_topic`], but any permission on an existing topic is enough if the
@@ -36,8 +36,7 @@ impl Objects {
 
         let key = Topic::key(name)?;
         self.records.confirm(&key).await?;
-        let mut keys = vec![key.clone()];
-        keys.extend(self.access.name_policy_key());
+        let keys = [key.clone(), RecordKey::name_policy()];
         let check = || {
             let record = self.catalog.live(&key);
             let (_, topic) = require_live::<Topic>(record.as_ref())?;
