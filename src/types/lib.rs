@@ -7,7 +7,7 @@
 //! Requests reject unknown fields. Responses must deserialize whichever release sent them:
 //! - Unknown fields are ignored.
 //! - A field that may get new values is a string or an [`enums::Open`].
-//! - A field that release 0.2.0 lacks is an `Option` or has `#[serde(default)]`.
+//! - A field that an earlier release lacks is an `Option` or has `#[serde(default)]`.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 

@@ -84,7 +84,7 @@ pub struct OutgoingMessage {
     #[serde(default, deserialize_with = "non_null", skip_serializing_if = "Option::is_none")]
     pub aws_trace_header: Option<String>,
     /// A line that summarizes the message, without control characters. It is the `Subject` of an SNS
-    /// notification, and requires format level 0.3.
+    /// notification.
     #[serde(default, deserialize_with = "non_null", skip_serializing_if = "Option::is_none")]
     pub subject: Option<String>,
 }

@@ -40,7 +40,7 @@ pub struct ClusterView {
     pub version: String,
     /// The version of the current layout, which defines the cluster membership.
     pub layout_version: i64,
-    /// The format in which the nodes store and exchange data, such as `0.2`. It is also the oldest
+    /// The format in which the nodes store and exchange data, such as `0.4`. It is also the oldest
     /// Tertulia version that can run in this cluster.
     pub format_level: String,
     /// A higher format level that at least one member supports. Omitted if there is none.

@@ -59,7 +59,7 @@ pub struct WorkerPage {
     /// Pass this value as `cursor` to get the next page. Omitted on the last page.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next_cursor: Option<String>,
-    /// False if a node is unreachable, runs version 0.2, or has more workers than it can track.
+    /// False if a node is unreachable or has more workers than it can track.
     /// Workers may then be absent from the list, or wrongly appear as `offline`.
     pub complete: bool,
 }

@@ -211,9 +211,9 @@ const RESERVATION: &str = r#"{"pattern": "orders.*", "owner": "alice", "conflict
     "conflicts": [{"kind": "queue", "name": "orders.test", "owner": "bob"}]}"#;
 
 const CLUSTER: &str = r#"{"cluster_id": "9c1f5a0b7e3d2846", "node": "5f0c1d2e3a4b5c6d",
-    "version": "0.3.0", "layout_version": 1, "format_level": "0.3", "healthy": true, "problems": [],
+    "version": "0.4.0", "layout_version": 1, "format_level": "0.4", "healthy": true, "problems": [],
     "members": [{"node": "5f0c1d2e3a4b5c6d", "address": "broker1.example.com:7420",
-    "zone": "zone-a", "state": "alive", "role": "member", "version": "0.3.0", "replica_count": 2,
+    "zone": "zone-a", "state": "alive", "role": "member", "version": "0.4.0", "replica_count": 2,
     "under_replicated": 0, "under_replicated_seconds": 0, "disk": "ok", "replicas_pending": 0,
     "disk_io": "ok", "unreachable_nodes": [],
     "clock_offset_seconds": 0, "corrupt": false, "scrub_remaining": 0,
@@ -241,7 +241,7 @@ const LAYOUT_CHANGE: &str = r#"{"version": 2, "kind": "replace", "node": "5f0c1d
     "phase": "copy", "slots_done": 0, "slots_total": 256, "waiting_for": [], "at_risk_count": 0,
     "at_risk": []}"#;
 
-const UPGRADE: &str = r#"{"format_level": "0.3", "previous_format_level": "0.2"}"#;
+const UPGRADE: &str = r#"{"format_level": "0.4", "previous_format_level": "0.4"}"#;
 const STOP_CHECK: &str = r#"{"node": "5f0c1d2e3a4b5c6d", "ok_to_stop": false,
     "unavailable_count": 1, "unavailable": ["queues/orders"], "problems": []}"#;
 
