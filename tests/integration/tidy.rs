@@ -17,6 +17,8 @@ mod manifests;
 mod packing;
 #[path = "tidy/platforms.rs"]
 mod platforms;
+#[path = "tidy/switches.rs"]
+mod switches;
 
 use proc_macro2::{Delimiter, Group, TokenStream, TokenTree};
 use std::collections::{BTreeMap, BTreeSet};
