@@ -11,7 +11,6 @@ use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::ids::UserId;
 use tertulia_base::names::QueueName;
-use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::record::{ApiKey, Grantee, Kind, Permission, RecordKey, Session, User};
 
 /// Returns a permission's name in the API.
@@ -163,9 +162,6 @@ impl Access {
     /// Returns whether the caller's credential is still valid. A long poll may outlast the
     /// credential [LongPollsAreReauthorized].
     pub fn is_credential_valid(&self, caller: &Caller) -> bool {
-        if !rule_on(Rule::LongPollsAreReauthorized) {
-            return true;
-        }
         let now_ms = self.clock.wall_ms();
         let is_valid = match &caller.credential {
             Credential::Session { key, .. } => {

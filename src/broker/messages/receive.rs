@@ -20,6 +20,7 @@ use tertulia_base::env::Clock;
 use tertulia_base::ids::{Generation, RequesterId, SubscriptionId, UserId};
 use tertulia_base::limits::{self, CONSUMERS_WAITING_MAX};
 use tertulia_base::memory::{Memory, Reservation};
+use tertulia_base::rules::{Rule, rule_on};
 use tertulia_base::shares::FairPool;
 use tertulia_protocol::failure::FailureKind;
 use tertulia_protocol::message::envelope::Content;
@@ -319,6 +320,11 @@ impl Receiver {
                     },
                     () = self.stopping.cancelled() => return Ok(Vec::new()),
                 }
+
+                // Unless the source is cached, the next iteration authorizes the caller again.
+                if !rule_on(Rule::LongPollsAreReauthorized) {
+                    cached = Some(SourceInfo { stream: info.stream.with_new_deadline(), ..info });
+                }
             };
         }
     }
@@ -417,10 +423,11 @@ impl Receiver {
     ) -> BrokerResult<Vec<ReceivedMessage>> {
         // Authorize again, because the replicas may have been slow to respond
         // [LongPollsAreReauthorized].
-        self.sources.require_not_suspended(
-            caller,
-            &self.sources.authorize_consumer(caller, source).await?,
-        )?;
+        if rule_on(Rule::LongPollsAreReauthorized) {
+            let current = self.sources.authorize_consumer(caller, source).await?;
+            self.sources.require_not_suspended(caller, &current)?;
+        }
+
         batch.retain_active();
         if batch.deliveries.is_empty() {
             return Err(BrokerError::Overloaded {

@@ -297,6 +297,19 @@ async fn g11_password_change_completes_in_time_with_offline_member() {
     }
 }
 
+/// A node that has had no recent contact while its peers are up is catching up rather than cut off.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r42_stale_node_with_live_peers_is_catching_up() {
+    let cluster = Cluster::start().await;
+
+    // A peer may contact the node between the clock step and the check, hence the retry.
+    let is_catching_up = async || {
+        cluster.clocks[2].advance_ms(6_000);
+        cluster.node(2).registers().is_catching_up()
+    };
+    eventually("the node is catching up", Duration::from_secs(5), is_catching_up).await;
+}
+
 /// A node that has no contact with any peer stops trusting its cached records
 /// [CachedRecordsExpire].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -306,13 +319,7 @@ async fn r42_partitioned_node_fails_closed() {
     let token = cluster.log_in(0, "ana").await;
     let caller = cluster.authenticate(2, &token).await.unwrap();
     cluster.broker(2).objects.put_queue(&caller, "q", QueueChange::default()).await.unwrap();
-    // The node has had no recent contact but its peers are up, so it is catching up rather than cut
-    // off. A peer may contact it between the clock step and the check, hence the retry.
-    let is_catching_up = async || {
-        cluster.clocks[2].advance_ms(6_000);
-        cluster.node(2).registers().is_catching_up()
-    };
-    eventually("the node is catching up", Duration::from_secs(5), is_catching_up).await;
+
     cluster.stop_node(0).await;
     cluster.stop_node(1).await;
     cluster.clocks[2].advance_ms(6_000);

@@ -3,7 +3,7 @@
 use common::gate::{Mutant, assert_caught, assert_complete};
 use tertulia_base::rules::Rule;
 
-const MUTANTS: [Mutant; 8] = [
+const MUTANTS: [Mutant; 9] = [
     (Rule::RevocationsReachAllNodes, "f3_revocation_waits_for_offline_member"),
     (Rule::VersionsNeverRestart, "rules::f8_recreated_queue_has_higher_version"),
     (Rule::UnknownIsNotDeleted, "rules::f28_queue_unknown_to_acceptors_is_not_deleted"),
@@ -12,6 +12,10 @@ const MUTANTS: [Mutant; 8] = [
     (Rule::CachedRecordsExpire, "r42_partitioned_node_fails_closed"),
     (Rule::UpdatesUseLatestVersion, "rules::r43_h52_concurrent_grant_changes_all_apply"),
     (Rule::LongPollsAreReauthorized, "rules::r45_h54_long_poll_fails_after_logout_on_another_node"),
+    (
+        Rule::LongPollsAreReauthorized,
+        "rules::r45_h54_long_poll_fails_after_revocation_on_another_node",
+    ),
 ];
 
 #[test]

@@ -114,8 +114,7 @@ async fn r39_h48_recreated_queue_does_not_inherit_old_messages() {
     cluster.register(0, "ana").await;
     let token = cluster.log_in(0, "ana").await;
     let caller = cluster.authenticate(0, &token).await.unwrap();
-    let old =
-        cluster.broker(0).objects.put_queue(&caller, "q", QueueChange::default()).await.unwrap().1;
+    cluster.broker(0).objects.put_queue(&caller, "q", QueueChange::default()).await.unwrap();
     // Send through the node that will go offline, so that it is certain to have the message.
     cluster.send(2, &token, "q").await.unwrap();
     cluster.stop_node(2).await;
@@ -124,10 +123,15 @@ async fn r39_h48_recreated_queue_does_not_inherit_old_messages() {
     assert_eq!(deleted, Ok(DeletionOutcome::Deleted));
     let new =
         cluster.broker(1).objects.put_queue(&caller, "q", QueueChange::default()).await.unwrap().1;
-    // All data is keyed by generation.
-    assert_ne!(new.record.generation, old.record.generation);
     cluster.start_and_connect(2).await;
     cluster.wait_for_peers(cluster.node(2)).await;
+
+    // The new queue's key could not decrypt an inherited message, so a receive would not show it.
+    cluster.node(2).registers().confirm(&queue_key("q")).await.unwrap();
+    let replica = cluster.node(2).replication().coordinator.replica();
+    let cell = replica.cell(new.record.generation).await.unwrap();
+    assert_eq!(cell.decide(|stream| stream.count()), 0, "the new queue has the old message");
+
     let caller = cluster.authenticate(2, &token).await.unwrap();
     let request = ReceiveRequest { max_messages: 10, wait_seconds: 2, ..Default::default() };
     let deliveries = cluster
@@ -185,6 +189,34 @@ async fn r43_h52_concurrent_grant_changes_all_apply() {
             grants.iter().map(|it| it.grant.grantee_name.as_str()).collect();
         assert_eq!(grantees, granted.iter().map(String::as_str).collect(), "node {node}");
     }
+}
+
+/// The permission is revoked during a long poll, and then a message arrives [H54].
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r45_h54_long_poll_fails_after_revocation_on_another_node() {
+    let cluster = Cluster::start().await;
+    cluster.register(0, "ana").await;
+    cluster.register(0, "bob").await;
+    let owner = cluster.authenticate(0, &cluster.log_in(0, "ana").await).await.unwrap();
+    let consumer = cluster.authenticate(2, &cluster.log_in(2, "bob").await).await.unwrap();
+
+    let Broker { objects, grants, .. } = cluster.broker(0);
+    objects.put_queue(&owner, "q", QueueChange::default()).await.unwrap();
+    grants.put_grant(&owner, "q", "bob", vec![Permission::Receive]).await.unwrap();
+
+    let waiting = Notify::new();
+    let request = ReceiveRequest { max_messages: 1, wait_seconds: 20, ..Default::default() };
+    let receiver = &cluster.broker(2).receiver;
+    let receive = receiver.receive(&consumer, Source::Queue("q"), request, || waiting.notify_one());
+    let revoke = async {
+        waiting.notified().await;
+        grants.put_grant(&owner, "q", "bob", vec![Permission::Send]).await.unwrap();
+        cluster.send_as(0, &owner, "q").await.unwrap();
+    };
+    let (received, ()) = tokio::join!(receive, revoke);
+
+    let count = received.map(|messages| messages.len());
+    assert!(matches!(count, Err(BrokerError::Forbidden { .. })), "{count:?}");
 }
 
 /// The session is revoked during a long poll, and then a message arrives [H54].
