@@ -123,7 +123,7 @@ rules! {
     }
     /// Rules that coordinators enforce. Tests disable one of them in a process that runs complete
     /// replicas.
-    COORDINATION: 44 = {
+    COORDINATION: 45 = {
         /// A coordinator stores a tick only during the tick's deduplication window.
         TicksAreStoredInTheirWindow = "F61",
         /// A vote counts only if it comes from the node that the request was sent to.
@@ -211,6 +211,8 @@ rules! {
         BackfillsPullFirst = "F70",
         /// A backfill waits until a corrupt message has been restored from another replica.
         BackfillsWaitForRepair = "F91",
+        /// Repair merges no settlements of a subscription until its backfill is complete.
+        RepairSkipsBackfills = "F120",
         /// A replica forgets a corrupt message that it discards, so that a retry can store it again.
         DiscardedMessagesAreForgotten = "F92",
         /// A request that is in flight when its stream is deleted writes nothing.

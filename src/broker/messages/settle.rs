@@ -18,6 +18,7 @@ use tertulia_base::boxed;
 use tertulia_base::env::Clock;
 use tertulia_base::ids::{Generation, SubscriptionId};
 use tertulia_base::limits::{self, PROPOSAL_TIMEOUT};
+use tertulia_base::rules::{Rule, rule_on};
 use tertulia_metadata::{Catalog, Registers};
 use tertulia_protocol::message::envelope::Reason;
 use tertulia_protocol::op::{self, Reasons, ReleaseOutcome, SettleAction, SettleItem};
@@ -141,6 +142,7 @@ impl PendingSettlements {
         };
         self.info.delivery.ordering == Ordering::Group
             && self.settlements.iter().zip(&self.results).any(is_in_doubt)
+            && rule_on(Rule::AcksPrecedeTheNextLease)
     }
 }
 

@@ -197,7 +197,7 @@ impl Stream {
     }
 
     pub(super) fn is_backfilling(&self, id: SubscriptionId) -> bool {
-        rule_on(Rule::KeyedPublishSeesAllReaders) && self.subscriptions.backfilling.contains(&id)
+        rule_on(Rule::RepairSkipsBackfills) && self.subscriptions.backfilling.contains(&id)
     }
 
     pub(super) fn settle_dots(

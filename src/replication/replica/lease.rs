@@ -26,7 +26,7 @@ impl Replica {
     ) -> Result<(Ticket, Response), ReplicaError> {
         let cell = self.cell(op.header.stream).await?;
         let mut op = op.clone();
-        if !op.purpose.needs_expiry_check() {
+        if !op.purpose.needs_expiry_check() || !rule_on(Rule::DeadlinesRequireMajority) {
             let (ticket, votes) = self.lease_with_flush(&cell, &mut op, usize::MAX, flush)?;
             return Ok((ticket, Response::Leased(votes)));
         }

@@ -19,6 +19,7 @@ mod membership;
 mod memory;
 mod moves;
 mod offline;
+mod probes;
 mod purges;
 mod read_errors;
 mod records;

@@ -35,6 +35,10 @@ slow_tests! {
         check_rule(3, ack_beside_orphans, Rule::UndeliverableLeasesDoNotBlockAcks, "G19");
     h115_coalesced_receives_keep_their_keys:
         check_rule(3, retry_coalesced_receives, Rule::KeyedReceivesAreNotMerged, "the retries got");
+    h107_group_waits_for_an_ack_in_a_round_of_its_own:
+        check_rule(3, ack_in_separate_round, Rule::AcksPrecedeTheNextLease, "was delivered");
+    f12_auto_ack_that_misses_a_majority_delivers_nothing:
+        check_rule(3, interrupt_auto_ack, Rule::AutoAckRequiresMajority, "was delivered");
 }
 
 /// Creates the queue and stores the messages on all replicas. Returns those, dispatcher first.
@@ -211,6 +215,48 @@ async fn ack_and_receive_over_slow_links(script: Rc<Script>) -> TestResult {
         held = response["messages"][0].clone();
     }
     Ok(())
+}
+
+/// An extension keeps the settlements from sharing the round of the receive. The acknowledgment is
+/// in doubt, because two replicas reject it and the third is frozen.
+async fn ack_in_separate_round(script: Rc<Script>) -> TestResult {
+    let settings = json!({ "ordering": "group", "lease_seconds": 600 });
+    let messages = json!(["a", "b"].map(|group| json!({ "body": "m", "group_id": group })));
+    let [a, b, _] = prepare(&script, settings, messages).await?;
+    let held = lease(&script, a, json!({ "max_messages": 2 })).await?;
+
+    let release = json!({ "release": [{ "receipt": held[0]["receipt"], "delay_seconds": 0 }] });
+    script.post(a, &format!("{QUEUE}/settlements"), release).await?;
+    script.inject(vec![Fault::Freeze { node: b, ms: UNTIL_HEALED_MS }]).await;
+
+    let extension = json!({ "receipt": held[1]["receipt"], "lease_seconds": 600 });
+    let settlements = json!({ "ack": [held[0]["receipt"]], "extend": [extension] });
+    expect_unavailable(lease(&script, a, json!({ "settlements": settlements })).await)
+}
+
+/// The other replicas grant the lease, and are killed before the acknowledgment reaches them.
+async fn interrupt_auto_ack(script: Rc<Script>) -> TestResult {
+    const LATENCY: Duration = Duration::from_millis(60);
+    let [a, b, c] = prepare(&script, json!({}), json!([{ "body": "m" }])).await?;
+    set_latency(&script, LATENCY).await;
+    sleep(3 * WARM_UP).await;
+
+    let kill_peers = async {
+        sleep(3 * LATENCY).await;
+        let kill = |node| Fault::Kill { node, down_ms: UNTIL_HEALED_MS };
+        script.inject(vec![kill(b), kill(c)]).await;
+    };
+    let (received, ()) = tokio::join!(lease(&script, a, json!({ "auto_ack": true })), kill_peers);
+    expect_unavailable(received)
+}
+
+/// Checks that a receive has failed because the outcome of an acknowledgment is unknown.
+fn expect_unavailable(received: TestResult<Vec<Value>>) -> TestResult {
+    match received {
+        Err(error) if error.contains("Response(503") && error.contains("unknown") => Ok(()),
+        Ok(messages) if !messages.is_empty() => Err(format!("{} was delivered", messages[0])),
+        other => Err(format!("expected an unknown outcome, got {other:?}")),
+    }
 }
 
 /// A grants two leases that reach no other replica, and crashes. B leases both messages under one

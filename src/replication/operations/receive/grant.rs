@@ -10,6 +10,7 @@ use crate::replica::stream_cell::{Side, StreamCell};
 use std::sync::Arc;
 use tertulia_base::clock::Clock as _;
 use tertulia_base::ids::RequesterId;
+use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::failure::Failure;
 use tertulia_protocol::lease::Attempt;
 use tertulia_protocol::op::{
@@ -133,9 +134,11 @@ impl Receives {
         // Do not deliver a lease that expired while waiting for the replicas
         // [ExpiredLeasesAreNotDelivered].
         let now_ms = self.coordinator.clock().boottime_ms();
+        let is_expired = |lease: &Lease| {
+            !lease.is_active_at(now_ms) && rule_on(Rule::ExpiredLeasesAreNotDelivered)
+        };
         let mut has_quorum = tallies.iter().map(Tally::has_quorum);
-        let is_lost =
-            |it: &mut Delivery| has_quorum.next() != Some(true) || !it.lease.is_active_at(now_ms);
+        let is_lost = |it: &mut Delivery| has_quorum.next() != Some(true) || is_expired(&it.lease);
         let mut lost: Vec<Delivery> = batch.deliveries.extract_if(.., is_lost).collect();
         if let Some(cell) = batched_in {
             lost.extend(batch.take_out_of_order(cell));

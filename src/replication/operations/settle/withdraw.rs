@@ -124,7 +124,7 @@ impl Settlements {
         reader: SubscriptionId,
         items: Vec<SettleItem>,
     ) {
-        if items.is_empty() {
+        if items.is_empty() || !rule_on(Rule::ReleaseUndeliveredLeases) {
             return;
         }
         let settlements = self.clone();

@@ -3,7 +3,7 @@
 use common::gate::{Mutant, assert_caught, assert_complete};
 use tertulia_base::rules::Rule;
 
-const MUTANTS: [Mutant; 46] = [
+const MUTANTS: [Mutant; 51] = [
     (Rule::TicksAreStoredInTheirWindow, "failover::h92_f61_tick_is_stored_only_in_its_window"),
     (Rule::OnlyReplicasVote, "r1_node_responding_in_place_of_member_has_no_vote"),
     (
@@ -19,8 +19,14 @@ const MUTANTS: [Mutant; 46] = [
         "membership::r15_r10_former_replica_drops_data_and_never_reuses_sequences",
     ),
     (Rule::ExpiredLeasesAreNotDelivered, "r20_lease_that_expires_in_transit_is_not_delivered"),
+    (
+        Rule::ExpiredLeasesAreNotDelivered,
+        "timing::r20_lease_that_expires_during_the_vote_is_not_delivered",
+    ),
     (Rule::ReleaseUndeliveredLeases, "r25_leases_are_withdrawn_if_response_is_lost"),
+    (Rule::ReleaseUndeliveredLeases, "g3_minority_lease_is_withdrawn"),
     (Rule::EmptyRequiresMajority, "r26_empty_result_requires_majority"),
+    (Rule::EmptyRequiresMajority, "probes::r26_probe_requires_majority"),
     (
         Rule::CursorsRequireCompleteLogs,
         "change_logs::h142_f98_cursor_is_void_after_an_overflow_or_a_reload",
@@ -62,6 +68,7 @@ const MUTANTS: [Mutant; 46] = [
     ),
     (Rule::KeyedAckRequiresMessage, "f23_replica_missing_keyed_message_cannot_confirm_ack"),
     (Rule::KeyedReceiveIsIdempotent, "f26_keyed_receive_returns_same_lease_after_failover"),
+    (Rule::KeyedReceiveIsIdempotent, "probes::f26_probe_finds_lease_of_earlier_attempt"),
     (
         Rule::KeyedReceivesAreSerialized,
         "keyed_receives::f43_overlapping_attempts_return_same_lease",
@@ -103,6 +110,7 @@ const MUTANTS: [Mutant; 46] = [
         "topics::h101_f70_replay_includes_message_that_its_coordinator_missed",
     ),
     (Rule::BackfillsWaitForRepair, "topics::h123_f91_replay_waits_for_corrupt_message"),
+    (Rule::RepairSkipsBackfills, "topics::f120_repair_does_not_undo_a_partial_backfill"),
     (Rule::DiscardedMessagesAreForgotten, "sequences::h125_f92_discarded_copy_is_forwarded_again"),
     (Rule::StaleRecordsAreNotUsed, "records::f20_node_does_not_use_record_older_than_request"),
     (Rule::DropUnknownStreams, "records::r40_h49_stream_without_record_stores_nothing"),

@@ -25,9 +25,6 @@ async fn r1_f15_non_replica_neither_votes_nor_serves_repair() {
     let non_replica = others[0];
     let outcome = cluster.send_at(replica, NewMessage::new(content("one")), true).await;
     assert!(matches!(outcome, StoreOutcome::Done { copies: 3, .. }), "{outcome:?}");
-    assert_eq!(cluster.stats_at(non_replica).await, NOT_MEMBER);
-    assert_eq!(cluster.store_only_at(non_replica, dot_allocated_by(replica)).await, NOT_MEMBER);
-    assert_eq!(cluster.count(non_replica).await, 0);
     // The non-replica's empty context would imply that a replica's pending messages are settled.
     let responses = cluster.repair_responses(replica, non_replica).await;
     let is_empty = |response: &RepairResponse| match response {
@@ -37,6 +34,10 @@ async fn r1_f15_non_replica_neither_votes_nor_serves_repair() {
     assert!(responses.iter().all(is_empty), "{responses:?}");
     let responses = cluster.repair_responses(replica, replicas[1]).await;
     assert!(!responses.iter().any(is_empty), "a replica should return data: {responses:?}");
+
+    assert_eq!(cluster.stats_at(non_replica).await, NOT_MEMBER);
+    assert_eq!(cluster.store_only_at(non_replica, dot_allocated_by(replica)).await, NOT_MEMBER);
+    assert_eq!(cluster.count(non_replica).await, 0);
     assert_eq!(cluster.stats_at(replicas[1]).await, Response::Count(1));
 }
 
@@ -64,8 +65,9 @@ async fn r15_r10_former_replica_drops_data_and_never_reuses_sequences() {
     let second = send_one(&cluster, node).await;
     assert!(first < second && cluster.is_known(node, second).await);
     // The stream stays in use throughout.
-    assert_eq!(cluster.drop_as_removed(node).await, 1);
+    let dropped = cluster.drop_as_removed(node).await;
     assert!(!cluster.is_known(node, first).await && !cluster.is_known(node, second).await);
+    assert_eq!(dropped, 1);
     assert_eq!((cluster.count(node).await, cluster.count(replicas[1]).await), (0, 2));
     assert!(
         send_one(&cluster, node).await > second,

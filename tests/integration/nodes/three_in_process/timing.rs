@@ -1,12 +1,15 @@
-//! Tests that a message keeps its deadlines when repair copies it to another replica.
+//! Tests the deadlines of messages and leases when repair or a vote is late.
 
 use super::{LEASE_MS, ReplicaCluster, content, keyed};
 use std::time::Duration;
 use tertulia_base::clock::Clock as _;
 use tertulia_base::ids::NodeId;
+use tertulia_base::rules::{Rule, without};
 use tertulia_replication::operations::send::{NewMessage, StoreOutcome};
 
 const HOUR: Duration = Duration::from_secs(3_600);
+const DAY_MS: u64 = 86_400_000;
+const RETENTION_MS: u64 = 14 * DAY_MS;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f11_late_repair_preserves_remaining_delay() {
@@ -33,28 +36,70 @@ async fn f11_late_repair_preserves_remaining_delay() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r20_lease_that_expires_during_the_vote_is_not_delivered() {
+    let cluster = ReplicaCluster::start().await;
+    let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("expected three replicas") };
+    cluster.send_at(b, NewMessage::new(content("one")), true).await;
+    cluster.disconnect(b);
+    cluster.hold_between(a, c);
+
+    let delay_vote = async {
+        cluster.wait_for_response_between(a, c).await;
+        cluster.advance_time(Duration::from_millis(LEASE_MS));
+        cluster.release_between(a, c);
+    };
+    let (received, ()) = tokio::join!(cluster.receive_at(a, 1, LEASE_MS), delay_vote);
+
+    let now_ms = cluster.clock(a).boottime_ms();
+    for delivery in received.unwrap_or_default() {
+        assert!(delivery.lease.is_active_at(now_ms), "an expired lease was delivered");
+    }
+}
+
+/// Makes the dispatcher overestimate the age of a message by 100 days. Also returns that node.
+async fn copy_while_clock_is_ahead(ttl_ms: u64) -> (ReplicaCluster, usize) {
+    let cluster = ReplicaCluster::start().await;
+    let [dispatcher, other, third] = cluster.replicas_and_others().0[..] else {
+        panic!("expected three replicas")
+    };
+    cluster.disconnect(dispatcher);
+    cluster.send_at(other, NewMessage { ttl_ms, ..NewMessage::new(content("x")) }, false).await;
+    cluster.reconnect(dispatcher).await;
+
+    let set_cluster_time = |ahead_ms| {
+        let clock = cluster.clock(dispatcher);
+        let wall_ms = cluster.clock(other).wall_ms();
+        let read_at = clock.boottime_ms()..=clock.boottime_ms();
+        for peer in [other, third] {
+            clock.observe(NodeId(peer as u64), wall_ms + ahead_ms, &read_at);
+        }
+    };
+    set_cluster_time(100 * DAY_MS);
+    cluster.catch_up(dispatcher, other as u64).await;
+    set_cluster_time(0);
+
+    (cluster, dispatcher)
+}
+
+#[test]
+fn f11_one_wrong_clock_expires_no_message() {
+    let count_expired = || {
+        // Use a single thread, because rules are disabled per thread.
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(async {
+            let (cluster, dispatcher) = copy_while_clock_is_ahead(DAY_MS).await;
+            cluster.expire_at(dispatcher).await
+        })
+    };
+
+    assert_eq!(count_expired(), 0);
+    assert_eq!(without(Rule::DeadlinesRequireMajority, count_expired), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn h64_f35_message_expired_only_on_dispatcher_is_delivered() {
-    const DAY_MS: u64 = 86_400_000;
-    const RETENTION_MS: u64 = 14 * DAY_MS;
     for (ttl_ms, is_consumed) in [(0, true), (DAY_MS, true), (0, false), (DAY_MS, false)] {
-        let cluster = ReplicaCluster::start().await;
-        let [dispatcher, other, third] = cluster.replicas_and_others().0[..] else {
-            panic!("expected three replicas")
-        };
-        cluster.disconnect(dispatcher);
-        cluster.send_at(other, NewMessage { ttl_ms, ..NewMessage::new(content("x")) }, false).await;
-        cluster.reconnect(dispatcher).await;
-        let set_cluster_time = |ahead_ms| {
-            let clock = cluster.clock(dispatcher);
-            let wall_ms = cluster.clock(other).wall_ms();
-            let read_at = clock.boottime_ms()..=clock.boottime_ms();
-            for peer in [other, third] {
-                clock.observe(NodeId(peer as u64), wall_ms + ahead_ms, &read_at);
-            }
-        };
-        set_cluster_time(100 * DAY_MS);
-        cluster.catch_up(dispatcher, other as u64).await;
-        set_cluster_time(0);
+        let (cluster, dispatcher) = copy_while_clock_is_ahead(ttl_ms).await;
         assert!(cluster.receive_retained_at(dispatcher, RETENTION_MS).await.is_empty());
         assert_eq!(cluster.expire_at(dispatcher).await, 0);
         if !is_consumed {

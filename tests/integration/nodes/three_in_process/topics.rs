@@ -4,7 +4,9 @@ use super::{LEASE_MS, ReplicaCluster, content, eventually, keyed};
 use std::time::Duration;
 use tertulia_base::ids::{Incarnation, NodeId, SubscriptionId};
 use tertulia_protocol::crdt::dot::Origin;
-use tertulia_protocol::op::SettleAction;
+use tertulia_protocol::op::{Request, SettleAction, SubscriptionOp};
+use tertulia_protocol::record::Filter;
+use tertulia_protocol::stream::SubscriptionSet;
 use tertulia_replication::operations::send::{NewMessage, StoreOutcome};
 use tertulia_replication::operations::settle::SettleOutcome;
 use tertulia_store::Table;
@@ -53,6 +55,35 @@ async fn h101_f70_replay_includes_message_that_its_coordinator_missed() {
     assert_eq!(cluster.receive_subscription_at(1, NEW).await.len(), 2);
     cluster.disconnect(2);
     assert!(!cluster.replay_at(0, OLD).await);
+}
+
+/// The backfill has reached only node 0. The other replicas have the message, but not for `NEW`.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f120_repair_does_not_undo_a_partial_backfill() {
+    for message in [NewMessage::new(content("plain")), keyed("k", "keyed")] {
+        let cluster = ReplicaCluster::with_topic().await;
+        cluster.activate_subscriptions_at(0, 1, &[OLD]).await;
+        cluster.send_at(0, message, true).await;
+        let position = cluster.receive_subscription_at(0, OLD).await[0].lease.position;
+
+        let set = SubscriptionSet {
+            version: 2,
+            filters: [OLD, NEW].map(|id| (id, Filter::default())).into(),
+            backfilling: [NEW].into(),
+            ..SubscriptionSet::default()
+        };
+        let (operations, stream) = cluster.operations_at(0);
+        operations.subscriptions.activate_subscriptions_on_all(&stream, &set).await.unwrap();
+
+        let replica = cluster.components(0).replica;
+        let backfill = SubscriptionOp::Backfill(NEW, vec![position]);
+        replica.handle(&Request::Subscription(stream.header(), backfill)).await.unwrap();
+        cluster.catch_up(0, 1).await;
+
+        let cell = replica.cell(stream.generation).await.unwrap();
+        let is_pending = cell.decide(|state| state.is_pending(NEW, position.1));
+        assert!(is_pending, "repair settled a message that NEW has never received");
+    }
 }
 
 /// The last message is in the second batch, at which a backfill resumes without pulling again.

@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::ids::{Generation, NodeId};
+use tertulia_base::rules::{Rule, rule_on};
 use tertulia_base::tasks::OnStop;
 use tertulia_protocol::layout::view::View;
 use tertulia_protocol::op::OpHeader;
@@ -35,6 +36,15 @@ struct Votes {
     empty: BTreeSet<NodeId>,
     has_objection: bool,
     success: watch::Sender<()>,
+}
+
+impl Votes {
+    /// Returns whether the responses prove that a receive would return nothing.
+    fn is_success(&self) -> bool {
+        let has_majority =
+            is_quorum(&self.view, &self.empty) || !rule_on(Rule::EmptyRequiresMajority);
+        has_majority && !self.has_objection
+    }
 }
 
 /// Sends and answers probes.
@@ -111,7 +121,7 @@ impl Prober {
                 }
             }
         }
-        for it in votes.iter().filter(|it| !it.has_objection && is_quorum(&it.view, &it.empty)) {
+        for it in votes.iter().filter(|it| it.is_success()) {
             it.success.send_replace(());
         }
     }
@@ -146,6 +156,7 @@ impl Prober {
             replica.readiness(&cell, reader, side).needs_receive()
                 || cell.decide(|stream| stream.corrupt_count() > 0)
         });
+        let request = request.filter(|_| rule_on(Rule::KeyedReceiveIsIdempotent));
         let has_leases = request.is_some_and(|id| {
             !replica.decide(&cell, reader, |it, now_ms| it.leased_to(reader, id, now_ms)).is_empty()
         });
