@@ -1524,6 +1524,8 @@ impl ReplicaCluster {
             RepairRequest::Summary(STREAM),
             RepairRequest::Settled(STREAM, Vec::new()),
             RepairRequest::Pull(STREAM, DotSet::new(), None),
+            RepairRequest::Describe(STREAM, Vec::new(), Vec::new()),
+            RepairRequest::Availability(STREAM, DotSet::new()),
         ];
         let peer = LinkPeer(self.0.members[from].links[node].clone());
         let mut responses = Vec::new();
