@@ -14,6 +14,7 @@ use crate::op::{Change, Seal};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tertulia_base::ids::{Incarnation, NodeId, SubscriptionId};
+use tertulia_base::rules::{Rule, rule_on};
 
 /// The number of consecutive sequence numbers in a chunk. It is part of the wire format.
 pub(super) const CHUNK_LEN: u64 = 256;
@@ -300,14 +301,25 @@ impl Stream {
         if let Some(seal) = &remote.seal {
             changes.extend(self.apply_seal(seal.clone()));
         }
+
         // Replicas with different subscription sets cannot compare settlements
         // [SubscriptionSetsAreVersioned].
-        if remote.subscriptions == self.subscriptions.fingerprint() {
-            self.skip_dots(&self.newly_retired(&remote.seen), &mut changes);
-            for (id, excerpt) in &remote.readers {
-                if !self.is_backfilling(*id) {
-                    self.settle_dots(*id, &excerpt.settled, now_ms, &mut changes);
-                }
+        if remote.subscriptions != self.subscriptions.fingerprint() {
+            return changes;
+        }
+
+        // A dot that the other replica has seen may be pending there, unless its origin is retired.
+        // It enters the context only when its message is pulled [ContextRequiresPayload].
+        let skipped = if rule_on(Rule::ContextRequiresPayload) {
+            self.newly_retired(&remote.seen)
+        } else {
+            remote.seen.clone()
+        };
+        self.skip_dots(&skipped, &mut changes);
+
+        for (id, excerpt) in &remote.readers {
+            if !self.is_backfilling(*id) {
+                self.settle_dots(*id, &excerpt.settled, now_ms, &mut changes);
             }
         }
         changes

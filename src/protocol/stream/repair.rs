@@ -183,9 +183,7 @@ impl Stream {
             self.settle_dots(id, &settled, now_ms, &mut changes);
         }
         let mut new_dots = remote.context.clone();
-        if rule_on(Rule::ContextRequiresPayload) {
-            new_dots.subtract(&remote.all_pending());
-        }
+        new_dots.subtract(&remote.all_pending());
         self.skip_dots(&new_dots, &mut changes);
         changes
     }

@@ -32,6 +32,8 @@ mod redelivery;
 mod repairs;
 mod replicas;
 mod scheduling;
+mod shared_state;
+mod sync;
 
 #[test]
 fn r10_dots_are_consecutive_per_incarnation() {

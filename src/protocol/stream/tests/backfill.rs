@@ -9,7 +9,7 @@ use crate::stream::*;
 use tertulia_base::ids::RequesterId;
 
 /// Subscription `SUB` is backfilled with a message that was stored for another reader. A replica
-/// that receives the message later must mark it as pending for `SUB`. Otherwise, its summary would
+/// that receives the message later must mark it as pending for `SUB`. Otherwise, its description would
 /// imply that `SUB` has settled the message.
 #[test]
 fn r36_backfilled_message_is_pending_on_late_replica() {
@@ -65,7 +65,7 @@ fn r36_backfilled_message_is_pending_on_late_replica() {
         set.version = 3;
         set.backfilling = BTreeSet::new();
         put_subscriptions(&set, [&mut a, &mut b]);
-        a.stream.merge_settlements(&b.stream.summary(2), 2);
+        a.sync_from(&mut b, 2);
         assert!(
             a.stream.is_pending(SUB, dot) && b.stream.is_pending(SUB, dot),
             "is_leased: {is_leased}"
@@ -110,15 +110,14 @@ fn r36_backfilling_reader_reports_nothing_as_settled() {
     put_subscriptions(&new_set(2, &[OLD_SUB, SUB], &[SUB]), [&mut a, &mut b]);
     let changes = a.stream.backfill(1, SUB, &positions, 0).unwrap();
     a.commit(changes);
-    let report = (
-        b.stream.summary(1),
-        b.stream.subscriptions().fingerprint(),
-        b.stream.keyed_summaries(7, None, 9),
-    );
-    let mut changes = a.stream.merge_settlements(&report.0, 1);
-    changes.extend(a.stream.merge_keyed_summaries(report.1, &report.2, 1));
-    a.commit(changes);
-    assert!(a.stream.is_pending(SUB, sequenced), "the stream summary should not settle it");
+
+    a.sync_from(&mut b, 1);
+    assert!(a.stream.is_pending(SUB, sequenced) && a.stream.is_pending(SUB, keyed));
+
+    // A sync skips a keyed summary without news, but it may have other news than this.
+    let remote = b.stream.describe(&[Chunk::Key(KeyedId([7; 16]))], &[]);
+    assert_eq!(remote.keyed.len(), 1);
+    assert!(a.stream.merge_keyed_summaries(remote.subscriptions, &remote.keyed, 1).is_empty());
     assert!(a.stream.is_pending(SUB, keyed), "the keyed summaries should not settle it");
 }
 

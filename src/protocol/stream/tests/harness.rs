@@ -79,6 +79,8 @@ pub(super) struct TestReplica {
     pub(super) node: NodeId,
     pub(super) stream: Stream,
     pub(super) checkpoint: Option<super::hashes::Checkpoint>,
+    /// The capacity of the change logs that start from now on.
+    pub(super) log_entries_max: usize,
     pub(super) kind: StreamKind,
     pub(super) rules: DeliveryRules,
     pub(super) meta: StreamMeta,
@@ -124,6 +126,7 @@ impl TestReplica {
             reasons: BTreeMap::new(),
             request_count: 0,
             checkpoint: None,
+            log_entries_max: usize::MAX,
             sent_count: 0,
         }
     }

@@ -1,60 +1,71 @@
 //! Checks the incremental hashes and the change log against full computations. The randomized tests
 //! call this between their steps.
 use super::harness::*;
+use super::shared_state::SharedState;
 use crate::crdt::context::DotSet;
+use crate::lease::DeadLetterState;
 use crate::message::envelope::Header;
 use crate::op::{ReleaseOutcome, SettleAction};
 use crate::stream::chunk_hashes::ChunkHashes;
 use crate::stream::*;
 use proptest::prelude::*;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 
 /// A replica's state at the last check.
 pub(super) struct Checkpoint {
     cursor: LogCursor,
-    summary: Summary,
+    state: SharedState,
     keyed: Vec<KeyedSummary>,
 }
 
-pub(super) fn update_hashes(stream: &mut Stream, comparison: Comparison, now_ms: u64) {
-    if stream.comparison() != Some(comparison) {
-        stream.start_hashing(comparison, 1, usize::MAX);
-    }
-    while !stream.update_hashes(now_ms) {}
-}
-
 impl TestReplica {
-    pub(super) fn check_hashes(&mut self, comparison: Comparison, now_ms: u64) {
-        let stream = &mut self.stream;
-        let before = self.checkpoint.take().filter(|_| stream.comparison() == Some(comparison));
-        update_hashes(stream, comparison, now_ms);
-        let digest = stream.digest();
-        let summary = stream.summary(now_ms);
-        if comparison == Comparison::Summaries {
-            assert_eq!(stream.bucket_digests(), summary.keyed);
-            assert_eq!(digest, summary.digest());
-            return;
+    /// Returns the stream after bringing its hashes and its change log up to date.
+    pub(super) fn hashed(&mut self, now_ms: u64) -> &mut Stream {
+        static LOG_COUNT: AtomicU64 = AtomicU64::new(1);
+
+        if self.stream.comparison().is_none() {
+            let log_id = LOG_COUNT.fetch_add(1, Relaxed);
+            self.stream.start_hashing(Comparison::Chunks, log_id, self.log_entries_max);
         }
-        let empty = Box::new(ChunkHashes::new(stream.pager()));
-        let incremental = std::mem::replace(&mut stream.hashes, empty);
-        update_hashes(stream, comparison, now_ms);
+        while !self.stream.update_hashes(now_ms) {}
+
+        &mut self.stream
+    }
+
+    pub(super) fn check_hashes(&mut self, now_ms: u64) {
+        let digest = self.hashed(now_ms).digest();
+
+        // Hash everything again.
+        let empty = Box::new(ChunkHashes::new(self.stream.pager()));
+        let incremental = std::mem::replace(&mut self.stream.hashes, empty);
         assert_eq!(
             Vec::from_iter(incremental.by_chunk.iter()),
-            Vec::from_iter(stream.hashes.by_chunk.iter())
+            Vec::from_iter(self.hashed(now_ms).hashes.by_chunk.iter())
         );
-        assert_eq!(digest, stream.digest());
-        stream.hashes = incremental;
-        if let Some(idle) = stream.idle_snapshot(now_ms) {
+        assert_eq!(digest, self.stream.digest());
+        self.stream.hashes = incremental;
+
+        if let Some(idle) = self.stream.idle_snapshot(now_ms) {
             assert_eq!(digest, idle.summary.idle_digest());
         }
+        self.check_log(digest, now_ms);
+    }
+
+    /// Checks the log entries since the last call, unless the log has lost some of them.
+    fn check_log(&mut self, digest: u64, now_ms: u64) {
+        let before = self.checkpoint.take();
         let cursor = before.as_ref().map(|it| it.cursor);
         let query =
             ChangesQuery { digest: !digest, cursor, unmerged: Vec::new(), entries_max: u32::MAX };
-        let changes = stream.changes(&query);
-        let ids = stream.dedup_keys.ids_from(std::ops::Bound::Unbounded);
-        let keyed = stream.describe(&Vec::from_iter(ids.map(Chunk::Key)), &[]).keyed;
-        let after = Checkpoint { cursor: changes.head, summary, keyed };
+        let changes = self.stream.changes(&query);
+
+        let ids = self.stream.dedup_keys.ids_from(std::ops::Bound::Unbounded);
+        let keyed = self.stream.describe(&Vec::from_iter(ids.map(Chunk::Key)), &[]).keyed;
+        let after = Checkpoint { cursor: changes.head, state: self.shared_state(now_ms), keyed };
+
         if let Some((before, page)) = before.zip(changes.page) {
-            assert_logged(stream, &before, &after, &page.description);
+            assert_logged(&self.stream, &before, &after, &page.description);
         }
         self.checkpoint = Some(after);
     }
@@ -65,21 +76,26 @@ fn assert_logged(stream: &Stream, before: &Checkpoint, after: &Checkpoint, log: 
     let is_reported_settled = |id, dot| {
         log.settled.contains(dot) || log.readers.get(id).is_some_and(|it| it.settled.contains(dot))
     };
-    let mut seen = after.summary.context.clone();
-    seen.subtract(&before.summary.context);
+
+    let mut seen = after.state.context.clone();
+    seen.subtract(&before.state.context);
     assert!(seen.iter().all(|dot| log.seen.contains(dot)), "{seen:?} is not in {log:?}");
-    for (id, pending) in &before.summary.pending {
-        for dot in pending.iter().chain(seen.iter().filter(|_| !stream.is_topic())) {
-            assert!(stream.is_pending(*id, dot) || is_reported_settled(id, dot), "{dot:?}");
-        }
+
+    for dot in seen.iter().filter(|_| !stream.is_topic()) {
+        assert!(stream.is_pending(Q, dot) || is_reported_settled(&Q, dot), "{dot:?}");
     }
-    for (id, states) in &after.summary.dead_letter_states {
-        for (state, dots) in states {
-            let old = before.summary.dead_letter_states.get(id).and_then(|it| it.get(state));
+    for (id, dot) in before.state.pending.keys().filter(|(_, dot)| dot.key().is_none()) {
+        assert!(stream.is_pending(*id, *dot) || is_reported_settled(id, *dot), "{dot:?}");
+    }
+
+    for (message @ (id, dot), state) in &after.state.pending {
+        if *state != DeadLetterState::default() && before.state.pending.get(message) != Some(state)
+        {
             let logged = log.readers.get(id).and_then(|it| it.states.get(state));
-            assert!(dots.iter().all(|dot| old.iter().chain(&logged).any(|it| it.contains(dot))));
+            assert!(logged.is_some_and(|dots| dots.contains(*dot)), "{dot:?} is {state:?}");
         }
     }
+
     for new in after.keyed.iter().filter(|it| !log.keyed.contains(it)) {
         let old = before.keyed.iter().find(|it| it.id == new.id).expect("a key was not logged");
         assert_eq!(old.entry, new.entry);
@@ -93,33 +109,36 @@ fn assert_logged(stream: &Stream, before: &Checkpoint, after: &Checkpoint, log: 
 #[test]
 fn hashes_follow_a_clock_that_is_set_back() {
     const DAY_MS: u64 = 86_400_000;
-    for comparison in [Comparison::Summaries, Comparison::Chunks] {
-        let mut replica = TestReplica::new();
-        replica.store(keyed_envelope(1, 1, DAY_MS), 1);
-        let item = replica.receive(1, 1_000, 1)[0];
-        replica.settle(item, SettleAction::Ack, 1);
-        for wall_ms in [DAY_MS, 2 * DAY_MS, DAY_MS, 1, DAY_MS, 2 * DAY_MS] {
-            replica.stream.set_clock(ClockOffset::between(1, wall_ms), 1);
-            replica.check_hashes(comparison, 1);
-            assert_eq!(replica.stream.chunk_count(), usize::from(wall_ms == DAY_MS));
-        }
+    let mut replica = TestReplica::new();
+    replica.store(keyed_envelope(1, 1, DAY_MS), 1);
+    let item = replica.receive(1, 1_000, 1)[0];
+    replica.settle(item, SettleAction::Ack, 1);
+
+    for wall_ms in [DAY_MS, 2 * DAY_MS, DAY_MS, 1, DAY_MS, 2 * DAY_MS] {
+        replica.stream.set_clock(ClockOffset::between(1, wall_ms), 1);
+        replica.check_hashes(1);
+        assert_eq!(replica.stream.chunk_count(), usize::from(wall_ms == DAY_MS));
     }
 }
 
 #[test]
 fn repeated_change_stays_in_the_part_of_the_log_that_a_peer_is_reading() {
     let mut replica = TestReplica::new();
-    let poll = |stream: &mut Stream, cursor: Option<LogCursor>, entries_max: u32| {
-        update_hashes(stream, Comparison::Chunks, 1);
-        stream.changes(&ChangesQuery { digest: 0, cursor, unmerged: Vec::new(), entries_max })
+    let poll = |replica: &mut TestReplica, cursor: Option<LogCursor>, entries_max: u32| {
+        replica.hashed(1).changes(&ChangesQuery {
+            digest: 0,
+            cursor,
+            unmerged: Vec::new(),
+            entries_max,
+        })
     };
-    let cursor = Some(poll(&mut replica.stream, None, 0).head);
+    let cursor = Some(poll(&mut replica, None, 0).head);
     let dot = replica.send(1);
-    let target = poll(&mut replica.stream, cursor, 0).head;
+    let target = poll(&mut replica, cursor, 0).head;
     replica.store(keyed_envelope(1, 1, 1), 1);
-    update_hashes(&mut replica.stream, Comparison::Chunks, 1);
+    replica.hashed(1);
     replica.send(1);
-    let page = poll(&mut replica.stream, cursor, 1).page.unwrap();
+    let page = poll(&mut replica, cursor, 1).page.unwrap();
     assert!(page.next.next >= target.next);
     assert!(page.description.seen.contains(dot));
 }
@@ -146,7 +165,7 @@ fn digest_matches_golden_value() {
     let mut replica = TestReplica::new();
     replica.send(1);
     replica.store(keyed_envelope(1, 1, 1), 1);
-    update_hashes(&mut replica.stream, Comparison::Chunks, 1);
+    replica.hashed(1);
     assert_eq!(replica.stream.digest(), 13_438_256_302_333_211_529);
 }
 
@@ -166,7 +185,7 @@ fn hashing_a_keyed_message_visits_only_its_own_readers() {
         stream.store(&store_op(vec![envelope]), LIMITS, 1, false).unwrap();
     }
     let before = stream.reader_visits();
-    update_hashes(stream, Comparison::Chunks, 1);
+    let stream = replica.hashed(1);
     let visits = stream.reader_visits() - before;
     assert_eq!(stream.chunk_count(), 210 + 2_100);
     assert!(visits < 2 * 2_100, "{visits} visits");
@@ -228,13 +247,12 @@ proptest! {
     fn hashes_of_a_topic_match_a_full_computation(
         steps in prop::collection::vec((0..10u8, any::<u8>(), any::<bool>()), 1..60),
     ) {
-        let comparison = [Comparison::Summaries, Comparison::Chunks][steps.len() % 2];
         let mut replica = TestReplica::with_rules(StreamKind::Topic, rules());
         for (index, (action, n, is_checked)) in (1..).zip(steps) {
             let now_ms = index * LIMITS.dedup_window_ms / 10;
             apply_topic_step(&mut replica, action, n, now_ms);
             if is_checked {
-                replica.check_hashes(comparison, now_ms);
+                replica.check_hashes(now_ms);
             }
         }
     }

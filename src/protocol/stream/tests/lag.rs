@@ -6,17 +6,13 @@ use crate::stream::*;
 
 impl TestReplica {
     fn baseline(&mut self) -> Baseline {
-        super::hashes::update_hashes(&mut self.stream, Comparison::Chunks, 0);
-        self.stream.baseline()
+        self.hashed(0).baseline()
     }
 }
 
 fn is_behind(local: &TestReplica, baseline: &Baseline, remote: &TestReplica) -> bool {
     let gaps = remote.stream.gaps(&baseline.limits, 100);
-    let is_ahead_of = |description| local.stream.is_ahead_of(&gaps, &description, baseline);
-    let is_behind = is_ahead_of(remote.stream.describe(&baseline.chunks, &[]));
-    assert_eq!(is_behind, is_ahead_of(remote.stream.summary(9).into_description()));
-    is_behind
+    local.stream.is_ahead_of(&gaps, &remote.stream.describe(&baseline.chunks, &[]), baseline)
 }
 
 #[test]

@@ -483,11 +483,10 @@ fn check_steps(steps: Vec<Step>) {
     let replica = TestReplica::with_rules(StreamKind::Queue, RULES);
     let mut test =
         ModelTest { replica, model: Vec::new(), items: Vec::new(), now: 0, incarnation: 1 };
-    let comparison = [Comparison::Summaries, Comparison::Chunks][steps.len() % 2];
     for (index, step) in steps.into_iter().enumerate() {
         test.apply(step);
         if index % 3 == 0 {
-            test.replica.check_hashes(comparison, test.now);
+            test.replica.check_hashes(test.now);
         }
         test.compare();
     }

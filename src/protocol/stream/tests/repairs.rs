@@ -35,10 +35,13 @@ fn r13_g18_corrupt_replica_settles_nothing_and_refetches_messages() {
     b.messages.clear();
     b.meta = b.meta.clone().after_corruption(&DotSet::new());
     b.restart(Incarnation(2), 2);
-    assert!(a.stream.merge_settlements(&b.stream.summary(3), 3).is_empty());
-    b.stream.merge_settlements(&a.stream.summary(3), 3);
-    assert!(b.stream.is_settled(Q, settled));
-    assert_eq!(b.stream.missing_messages(&a.stream.summary(3)), DotSet::from_iter([lost]));
+
+    let before = a.shared_state(3);
+    a.sync_from(&mut b, 3);
+    assert_eq!(a.shared_state(3), before);
+
+    b.sync_from(&mut a, 3);
+    assert!(b.stream.is_settled(Q, settled) && b.stream.is_pending(Q, lost));
 }
 
 /// Found by `src/protocol/tests/model`: an acknowledgment reached the second replica late. That
@@ -56,8 +59,7 @@ fn f4_message_settled_by_repair_accepts_only_active_holders_ack() {
     b.stream.raise_counter(Q, first.counter);
     let second = b.receive(1, 1_000, 500)[0];
     assert_eq!(a.settle(first, SettleAction::Ack, 900), SettleVote::Accepted);
-    let changes = b.stream.merge_settlements(&a.stream.summary(900), 900);
-    b.commit(changes);
+    b.sync_from(&mut a, 900);
     assert!(!b.stream.is_pending(Q, dot));
     assert_eq!(b.settle(first, SettleAction::Ack, 901), SettleVote::Abstained);
     assert_eq!(b.settle(second, SettleAction::Ack, 901), SettleVote::Accepted);
@@ -65,17 +67,23 @@ fn f4_message_settled_by_repair_accepts_only_active_holders_ack() {
 }
 
 #[test]
-fn r36_summary_for_other_subscription_set_settles_nothing() {
+fn r36_description_for_other_subscription_set_settles_nothing() {
     let (mut a, mut b) = replica_pair(StreamKind::Queue, rules());
     let dot = settle_on_first_only(&mut a, &mut b);
-    let mut summary = a.stream.summary(3);
-    summary.subscriptions.0 = 9;
-    assert!(b.stream.merge_settlements(&summary, 3).is_empty());
+    let settled = DotSet::from_iter([dot]);
+    let description =
+        Description { settled, ..a.stream.describe(&[Chunk::of_reader(Q, dot)], &[]) };
+
     // Subscription sets with the same version but different content also count as different.
-    let mut summary = a.stream.summary(3);
-    summary.subscriptions.1 ^= 1;
-    assert!(b.stream.merge_settlements(&summary, 3).is_empty());
-    assert!(b.stream.is_pending(Q, dot));
+    let (version, hash) = description.subscriptions;
+    for subscriptions in [(9, hash), (version, hash ^ 1)] {
+        let other = Description { subscriptions, ..description.clone() };
+        assert!(b.stream.merge_description(&other, 3).is_empty());
+        assert!(b.stream.is_pending(Q, dot));
+    }
+
+    b.stream.merge_description(&description, 3);
+    assert!(b.stream.is_settled(Q, dot));
 }
 
 /// If two different subscription sets ever share a version, a replica can know messages that were
@@ -106,13 +114,12 @@ fn r36_conflicting_sets_with_same_version_settle_nothing() {
             a.stream.is_pending(SUB, dot) && c.stream.is_known(dot) && !c.stream.is_present(dot)
         );
     }
-    let remote_summary = c.stream.summary(1);
-    assert_ne!(remote_summary.clone().digest(), a.stream.summary(1).digest());
-    assert!(a.stream.merge_settlements(&remote_summary, 1).is_empty());
+
+    assert_ne!(a.hashed(1).digest(), c.hashed(1).digest());
+    let before = a.shared_state(1);
+    a.sync_from(&mut c, 1);
+    assert_eq!(a.shared_state(1), before);
     assert!(a.stream.is_pending(SUB, sequenced), "c knows the message but never had it pending");
-    let summaries = c.stream.keyed_summaries(7, None, 9);
-    assert_eq!(summaries.len(), 1);
-    assert!(a.stream.merge_keyed_summaries(remote_summary.subscriptions, &summaries, 1).is_empty());
     assert!(a.stream.is_pending(SUB, keyed), "c knows the key but never had the message pending");
 }
 
@@ -367,7 +374,7 @@ fn f1_late_repair_does_not_resurrect_forgotten_message() {
     a.commit(changes);
     let changes = c.stream.merge_messages(std::slice::from_ref(&late), now_ms + 9_000);
     c.commit(changes);
-    let summaries = c.stream.keyed_summaries(7, None, 9);
+    let summaries = c.stream.describe(&[Chunk::Key(id)], &[]).keyed;
     assert!(a.stream.missing_keyed_ids(&summaries).is_empty(), "{summaries:?}");
     // A minute later, no stale repair can still be in flight, so the replica accepts the message.
     assert!(!c.stream.merge_messages(&[late], now_ms + 60_000).is_empty());
@@ -386,7 +393,7 @@ fn r24_idle_stream_is_copied_in_one_step() {
     b.commit(changes);
     b.restart(Incarnation(2), 1);
     assert!(b.stream.is_known(dot) && b.stream.next_counter(Q) > items[0].counter);
-    assert_eq!(b.stream.summary(1).digest(), a.stream.summary(1).digest());
+    assert_eq!(b.shared_state(1), a.shared_state(1));
     b.send(2);
     assert_eq!(
         b.stream.merge_idle_snapshot(&idle, 1),
@@ -422,14 +429,4 @@ fn f1_late_lease_request_does_not_resurrect_forgotten_message() {
     let (votes, _) = replica.stream.lease(&late, 6_000, 6_000).unwrap();
     assert_eq!(votes, [LeaseVote::NeedsPayload]);
     assert!(!replica.stream.is_known(position.1));
-}
-
-/// Nodes of different versions compare these digests.
-#[test]
-fn keyed_digest_matches_golden_value() {
-    let mut replica = TestReplica::new();
-    let op = store_op(vec![envelope(Dot::Keyed(KeyedId([6; 16])), 20)]);
-    let (_, changes) = replica.stream.store(&op, LIMITS, 20, true).unwrap();
-    replica.commit(changes);
-    assert_eq!(Vec::from_iter(replica.stream.keyed_digests(20)), [(6, 0x7b17_a0c3_dfb5_553a)]);
 }

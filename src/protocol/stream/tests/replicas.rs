@@ -1,18 +1,19 @@
 //! Property test for three replicas of a queue, using only their stream logic. Requests reach
 //! random subsets of the replicas, and the protocol's guarantees must hold.
 use super::harness::*;
+use super::sync::{SyncMode, SyncOptions};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::KeyedId;
 use crate::layout::view::{View, ViewId};
 use crate::message::envelope::{Envelope, StoredMessage};
 use crate::op::{
-    LeaseDot, LeaseOp, LeaseVote, Purpose, SettleAction, SettleItem, SettleVote, StoreVote,
+    LeaseDot, LeaseOp, LeaseVote, Purpose, SettleAction, SettleItem, SettleVote, StoreOp, StoreVote,
 };
 use crate::stream::*;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use std::collections::BTreeSet;
-use tertulia_base::ids::{NodeId, RequesterId};
+use tertulia_base::ids::{LinkId, NodeId, RequesterId};
 
 mod batches;
 mod convergence;
@@ -35,7 +36,7 @@ enum Step {
     SendKeyed { node: usize, key: u8, mask: u8 },
     Lease { node: usize, mask: u8, withdraw_mask: u8 },
     Settle { index: usize, action_code: u8, mask: u8 },
-    Repair { node: usize, peer: usize },
+    Repair { node: usize, peer: usize, options: SyncOptions },
     CheckLeases { node: usize, peer: usize },
     EndReplacedLeases { node: usize, mask: u8 },
     DeadLetter { node: usize, mask: u8 },
@@ -47,6 +48,15 @@ enum Step {
     ReportIncarnations { node: usize },
     RetireIncarnations { mask: u8 },
     Wait { ms: u64 },
+}
+
+fn sync_options() -> impl Strategy<Value = SyncOptions> {
+    let modes = vec![SyncMode::Foreground, SyncMode::Background, SyncMode::Check];
+    let entries_max = prop_oneof![3 => Just(u32::MAX), 1 => 1..4u32];
+    let calls_max = prop_oneof![3 => Just(usize::MAX), 1 => 1..6usize];
+
+    (prop::sample::select(modes), entries_max, calls_max)
+        .prop_map(|(mode, entries_max, calls_max)| SyncOptions { mode, entries_max, calls_max })
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -61,7 +71,8 @@ fn step() -> impl Strategy<Value = Step> {
             .prop_map(|(node, mask, withdraw_mask)| Step::Lease { node, mask, withdraw_mask }),
         6 => (0..8usize, 0..8u8, mask.clone())
             .prop_map(|(index, action_code, mask)| Step::Settle { index, action_code, mask }),
-        4 => (node.clone(), node.clone()).prop_map(|(node, peer)| Step::Repair { node, peer }),
+        8 => (node.clone(), node.clone(), sync_options())
+            .prop_map(|(node, peer, options)| Step::Repair { node, peer, options }),
         3 => (node.clone(), node.clone()).prop_map(|(node, peer)| Step::CheckLeases { node, peer }),
         3 => (node.clone(), mask.clone())
             .prop_map(|(node, mask)| Step::EndReplacedLeases { node, mask }),
@@ -337,53 +348,37 @@ impl Cluster {
     }
 
     fn repair(&mut self, node: usize, peer: usize) {
-        let summary = self.replicas[peer].stream.summary(self.now_ms);
-        let now_ms = self.now_ms;
-        let changes = self.replicas[node].stream.merge_settlements(&summary, now_ms);
-        self.replicas[node].commit(changes);
-        let mut missing = self.replicas[node].stream.missing_messages(&summary);
-        let mut order_keys = Vec::new();
-        for bucket in 0..=255 {
-            let summaries = self.replicas[peer].stream.keyed_summaries(bucket, None, 100);
-            self.resolve_conflicts(node, &summaries);
-            let now_ms = self.now_ms;
-            let changes = self.replicas[node].stream.merge_keyed_summaries(
-                summary.subscriptions,
-                &summaries,
-                now_ms,
-            );
-            self.replicas[node].commit(changes);
-            order_keys.extend(self.replicas[node].stream.earlier_order_keys(&summaries));
-            let ids = self.replicas[node].stream.missing_keyed_ids(&summaries);
-            missing.merge(&ids.into_iter().map(Dot::Keyed).collect());
-        }
-        let rows = self.replicas[peer].messages.clone();
-        for (_, row) in rows.iter().filter(|(position, _)| missing.contains(position.1)) {
-            let stored = StoredMessage::from_bytes(row).unwrap();
-            let pending = self.replicas[peer].stream.pending_readers(stored.envelope.header.dot);
-            if pending.is_empty() {
-                continue;
-            }
+        self.sync(node, peer, SyncOptions::FOREGROUND);
+    }
 
-            let is_pinned = self.replicas[peer].stream.is_pinned(stored.envelope.header.dot);
-            let repaired = RepairMessage {
-                envelope: stored.envelope,
-                pending,
-                retained_from_ms: 0,
-                is_pinned,
-            };
-            let changes = self.replicas[node].stream.merge_messages(&[repaired], now_ms);
-            self.replicas[node].commit(changes);
-        }
-        let changes = self.replicas[node].stream.merge_order_keys(&order_keys, now_ms);
-        self.replicas[node].commit(changes);
-        for (reader, dots) in self.replicas[node].stream.outdated_dead_letter_states(&summary) {
-            let attempts = self.replicas[peer].stream.export_attempts(reader, &dots, 100);
-            let changes =
-                self.replicas[node].stream.merge_dead_letter_states(reader, &attempts, now_ms);
-            self.replicas[node].commit(changes);
-        }
+    fn sync(&mut self, node: usize, peer: usize, options: SyncOptions) {
+        let third = 3 - node - peer;
+        let [local, remote, other] = self.replicas.get_disjoint_mut([node, peer, third]).unwrap();
+        let other = (self.offline != Some(third)).then_some(&*other);
+
+        local.sync_with(remote, other, options, self.now_ms);
         self.sweep(node);
+    }
+
+    /// Gives two replicas a context with so many gaps that additions to it are stored in a log.
+    fn fragment_contexts(&mut self) {
+        let original = |seq| Dot::Sequenced { node: NodeId(9), incarnation: INCARNATION, seq };
+        let copies = (1..=130).map(|n| original(2 * n).derive_copy(LinkId([1; 16]), 1));
+        let op = StoreOp { closed: copies.collect(), ..store_op(Vec::new()) };
+
+        for replica in &mut self.replicas[..2] {
+            let (_, changes) = replica.stream.store(&op, LIMITS, self.now_ms, true).unwrap();
+            replica.commit(changes);
+        }
+    }
+
+    /// Asserts that a restart would not change any context.
+    fn check_stored_contexts(&self) {
+        for replica in &self.replicas {
+            let mut stored = replica.meta.context.clone();
+            replica.context_log.values().for_each(|dots| stored.merge(dots));
+            assert_eq!(stored, replica.stream.context);
+        }
     }
 
     /// Releases the leases on replica `node` that `peer` has recorded as released.
@@ -471,7 +466,7 @@ impl Cluster {
                 }
             }
             Step::Settle { index, action_code, mask } => self.settle(index, action_code, mask),
-            Step::Repair { node, peer } if node != peer => self.repair(node, peer),
+            Step::Repair { node, peer, options } if node != peer => self.sync(node, peer, options),
             Step::Repair { .. } => {}
             Step::CheckLeases { node, peer } => self.check_leases(node, peer),
             Step::EndReplacedLeases { node, mask } => self.end_replaced_leases(node, mask),
@@ -539,12 +534,27 @@ proptest! {
     #![proptest_config(fixed_seed_config())]
 
     #[test]
-    fn replicas_uphold_invariants(steps in prop::collection::vec(step(), 1..80)) {
+    fn replicas_uphold_invariants(
+        steps in prop::collection::vec(step(), 1..80),
+        has_short_logs in prop::bool::weighted(0.25),
+        has_large_contexts in prop::bool::weighted(0.25),
+    ) {
         let mut cluster = Cluster::new();
-        let comparison = [Comparison::Summaries, Comparison::Chunks][steps.len() % 2];
+        if has_short_logs {
+            cluster.replicas.iter_mut().for_each(|replica| replica.log_entries_max = 3);
+        }
+
+        // Equal digests give every replica a cursor into the log of each peer.
+        cluster.repair_all();
+        if has_large_contexts {
+            cluster.fragment_contexts();
+        }
+
         for (index, step) in steps.into_iter().enumerate() {
+            cluster.replicas.iter_mut().for_each(|replica| replica.stream.enable_context_log());
             cluster.apply(step);
-            cluster.replicas[index % 3].check_hashes(comparison, cluster.now_ms);
+            cluster.replicas[index % 3].check_hashes(cluster.now_ms);
+            cluster.check_stored_contexts();
         }
         cluster.converge();
     }

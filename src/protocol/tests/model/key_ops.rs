@@ -10,7 +10,7 @@ use tertulia_protocol::message::envelope::{Envelope, Header};
 use tertulia_protocol::message::format::Format;
 use tertulia_protocol::op::{LeaseDot, LeaseVote, SettleAction, SettleVote, StoreVote};
 use tertulia_protocol::stream::{
-    DedupEntry, KeyOccupant, KeyOccupants, KeyedSummary, Position, RepairMessage, Stream,
+    Chunk, DedupEntry, KeyOccupant, KeyOccupants, KeyedSummary, Position, RepairMessage, Stream,
 };
 
 /// An index into [`SENDS`].
@@ -117,7 +117,9 @@ fn grant(stream: &mut Stream, wanted: Lease, now_ms: u64) -> Response {
 
 fn report(stream: &Stream) -> Inventory {
     let mut inventory = Inventory::default();
-    for summary in (0..=255).flat_map(|bucket| stream.keyed_summaries(bucket, None, 9)) {
+    let chunks = Vec::from_iter((0..).zip(SENDS).map(|(send, _)| Chunk::Key(keyed_id(send))));
+
+    for summary in stream.describe(&chunks, &[]).keyed {
         let bit = 1 << summary.entry.hlc.node.0;
         inventory.stored |= bit;
         inventory.pending |= if summary.pending.is_empty() { 0 } else { bit };
@@ -135,6 +137,10 @@ fn repair(stream: &mut Stream, remote: Inventory, third: Option<u8>, now_ms: u64
         let is_delivered = remote.delivered >> send & 1 == 1;
         let summaries =
             [KeyedSummary { id, entry, pending: pending.clone(), is_delivered, order_hlc: None }];
+        if !stream.lacks_keyed(&summaries[0], now_ms) {
+            continue;
+        }
+
         for conflict in stream.find_conflicts(&summaries) {
             let contains = |mask, id| sends_in(mask).any(|send| keyed_id(send) == id);
             let masks = [report(stream).stored, remote.stored].into_iter().chain(third);

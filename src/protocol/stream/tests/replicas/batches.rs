@@ -259,8 +259,9 @@ fn batch_step() -> impl Strategy<Value = BatchStep> {
             .prop_map(|(node, max, reach)| BatchStep::Receive(node, max, reach)),
         6 => (0..6usize, action, mask())
             .prop_map(|(age, action, mask)| BatchStep::Settle(age, action, mask)),
-        1 => (0..3usize, 0..3usize)
-            .prop_map(|(node, peer)| BatchStep::Other(Step::Repair { node, peer })),
+        1 => (0..3usize, 0..3usize, sync_options()).prop_map(|(node, peer, options)| {
+            BatchStep::Other(Step::Repair { node, peer, options })
+        }),
         1 => (0..3usize).prop_map(|node| BatchStep::Other(Step::Restart { node })),
         3 => (0..1_500u64).prop_map(|ms| BatchStep::Other(Step::Wait { ms })),
     ]

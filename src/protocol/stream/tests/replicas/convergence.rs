@@ -1,6 +1,5 @@
 //! Checks that once faults stop, the replicas converge and the queue drains.
 use super::*;
-use crate::op::StoreOp;
 
 impl Cluster {
     /// Repairs each replica from every other replica, twice.
@@ -10,21 +9,25 @@ impl Cluster {
         }
     }
 
+    pub(super) fn has_equal_digests(&mut self) -> bool {
+        let digests: BTreeSet<u64> =
+            self.replicas.iter_mut().map(|replica| replica.hashed(self.now_ms).digest()).collect();
+        digests.len() == 1
+    }
+
     /// Repairs all replicas, then asserts that they agree and that every remaining message can be
     /// delivered and settled.
     pub(super) fn converge(&mut self) {
         self.now_ms += 30 * LEASE_MS;
         self.repair_all();
-        let digests: BTreeSet<u64> = self
-            .replicas
-            .iter()
-            .map(|replica| replica.stream.summary(self.now_ms).digest())
-            .collect();
-        if digests.len() != 1 {
-            let summaries: Vec<Summary> =
-                self.replicas.iter().map(|replica| replica.stream.summary(self.now_ms)).collect();
-            panic!("replicas differ after a full repair: {summaries:#?}");
-        }
+
+        let states = Vec::from_iter(self.replicas.iter().map(|it| it.shared_state(self.now_ms)));
+        assert!(
+            states[0] == states[1] && states[1] == states[2],
+            "replicas differ after a full repair: {states:#?}"
+        );
+        assert!(self.has_equal_digests(), "equal replicas have different digests");
+
         for dot in self.stored.clone() {
             let is_pending = |replica: &TestReplica| replica.stream.is_pending(Q, dot);
             let pending_count = self.replicas.iter().filter(|replica| is_pending(replica)).count();

@@ -143,12 +143,11 @@ impl Cluster {
 
 fn h13_context_without_payload() {
     let mut cluster = Cluster::new();
+    cluster.repair_all();
     let (_, dot) = cluster.send(0, A | B);
-    let now_ms = cluster.now_ms;
-    // C merges A's summary and crashes before it fetches the payloads.
-    let summary = cluster.replicas[0].stream.summary(now_ms);
-    let changes = cluster.replicas[2].stream.merge_settlements(&summary, now_ms);
-    cluster.replicas[2].commit(changes);
+
+    // C finds the dot in A's log, and does not pull the message, which may be in flight.
+    cluster.sync(2, 0, SyncOptions::BACKGROUND);
     cluster.repair(0, 2);
     cluster.repair(1, 2);
     assert!(cluster.replicas[0].stream.is_pending(Q, dot), "G1: {dot} is lost");

@@ -52,11 +52,6 @@ impl Cluster {
             self.settle(index, 0, mask);
         }
     }
-
-    fn has_equal_digests(&self) -> bool {
-        let digest = |n: usize| self.replicas[n].stream.summary(self.now_ms).digest();
-        digest(0) == digest(1) && digest(1) == digest(2)
-    }
 }
 
 pub(super) fn h70_keyed_message_has_two_timestamps() {

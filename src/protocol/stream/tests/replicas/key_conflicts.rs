@@ -2,24 +2,9 @@
 //! RejectKeyConflicts, VotesCoverContent, KeyedIdsAreUniquePerSend].
 
 use super::*;
-use crate::layout::view::{View, ViewId};
 use std::sync::Arc;
 
 impl Cluster {
-    pub(super) fn resolve_conflicts(&mut self, node: usize, summaries: &[KeyedSummary]) {
-        let nodes = self.replicas.iter().map(|replica| replica.node).collect();
-        let view = View::new(ViewId { version: 1, hash: 0 }, vec![nodes]);
-        for conflict in self.replicas[node].stream.find_conflicts(summaries) {
-            let report =
-                |n: usize| (self.replicas[n].node, self.replicas[n].stream.key_occupant(&conflict));
-            let occupants = (0..3).filter(|n| Some(*n) != self.offline).map(report).collect();
-            let resolution = conflict.resolve(&view, &occupants);
-            let changes =
-                self.replicas[node].stream.resolve_conflict(conflict, resolution, self.now_ms);
-            self.replicas[node].commit(changes);
-        }
-    }
-
     /// Sends a message to the selected replicas. Returns whether a majority has it.
     pub(super) fn try_store(&mut self, message: &Arc<Envelope>, mask: u8) -> bool {
         let dot = message.header.dot;
