@@ -238,11 +238,16 @@ pub async fn merge_stores(
     let spawn = deps.spawn.clone();
     let opener = StoreOpener { keys, settings, clock, spawn };
     Store::open_with(deps.disk.clone(), &settings.store, &StreamIndexes)?.find_corrupt_pages();
+
     // Read the tombstones first, because the node garbage-collects them once it starts.
     let deleted = read_tombstones(deps.disk.clone(), &settings.store)?;
     let node = Node::start(deps, isolated_settings(settings)).await?;
+
+    // The merge salvages the corrupt streams itself, and must not write to one during a salvage.
+    let pause = node.replication().repairer.pause_resyncs().await;
     let mut report = MergeReport::default();
     let mut deletions = Vec::new();
+
     for (name, disk) in sources {
         let catalog = node.registers().catalog().clone();
         match opener.open(disk, catalog) {
@@ -270,6 +275,8 @@ pub async fn merge_stores(
             Err(error) => report.skipped.push(format!("{name}: {}", error.cause())),
         }
     }
+    drop(pause);
+
     // Apply deletions last, because a later store may add a record that an earlier one has deleted.
     merge_deletions(node.registers(), &deletions, &mut report).await;
     node.stop().await;

@@ -21,9 +21,7 @@ use tertulia_protocol::layout::versions::{Layout, LayoutMember};
 use tertulia_protocol::record::Kind;
 use tertulia_replication::replica::indexes::StreamIndexes;
 use tertulia_security::{Keys, PeerTls};
-use tertulia_store::{
-    OpenStore, RowOp, ScannedRow, Store, StoreOptions, Table, WriteClass, clear_data_loss,
-};
+use tertulia_store::{OpenStore, RowOp, ScannedRow, Store, StoreOptions, Table, WriteClass};
 use tokio::sync::watch;
 
 /// The amount by which recovery increases the layout version. The lost members may have committed
@@ -281,6 +279,10 @@ impl SurvivorData {
     /// Turns the member's data into a new single-node cluster in one commit. Returns the new node
     /// id and the names of the unreadable metadata records.
     ///
+    /// A store that has lost data stays marked, so that the next start salvages its streams. Otherwise
+    /// the lost messages would count as settled, and a merge would not import them
+    /// [CorruptReplicasGiveNoEvidence].
+    ///
     /// # Errors
     /// Returns [`StartError`] on failure, in which case nothing has changed.
     #[boxed]
@@ -295,10 +297,6 @@ impl SurvivorData {
             .map_err(|error| StartError::Records(error.to_string()))?;
         ops.push(NodeIdentity { node, ..identity }.put());
         ops.push(identity::put_bootstrap_state(&BootstrapState::single_node(node)));
-        // Lost ranges stay, so that the next start salvages the streams in them.
-        if store.lost_ranges()?.is_none() {
-            ops.push(clear_data_loss());
-        }
         // The stored starts and addresses refer to nodes that are no longer members.
         let starts = layout.former_members.iter().map(|node| identity::peer_start_key(*node));
         let stale_keys = starts.chain([ADDRESSES_KEY.to_vec(), STARTS_KEY.to_vec()]);

@@ -119,6 +119,8 @@ pub struct Repairer {
     /// Held while a stream's rows are salvaged or deleted. Interleaving the two could leave a
     /// context without its messages.
     rewrite_lock: Mutex<()>,
+    /// Held while the background task resyncs corrupt streams.
+    resync_lock: Mutex<()>,
     lag: lag::LagMonitor,
 }
 
@@ -132,6 +134,7 @@ impl Repairer {
             replica,
             majority_checks,
             rewrite_lock: Mutex::default(),
+            resync_lock: Mutex::default(),
             lag: lag::LagMonitor::default(),
         })
     }

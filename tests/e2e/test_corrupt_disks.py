@@ -264,6 +264,57 @@ def test_recover_merges_intact_messages_from_two_corrupt_replicas(sandbox, clust
     assert lagging.client("alice").expect(200, "GET", path)["stats"]["ready"] == 300
 
 
+def send_batch(node, path, name):
+    """Stores 100 messages on all replicas, half of them with a key, and returns their bodies."""
+    bodies = [f"{name}-{number}" for number in range(100)]
+    messages = [{"body": body} for body in bodies[:50]] + [{"body": body, "dedup_id": body} for body in bodies[50:]]
+    node.admin.expect(201, "POST", f"{path}/messages?durability=all", {"messages": messages})
+    return bodies
+
+
+def zero_changed_pages(path, before, after):
+    """Zeroes the pages of a file that differ between two of its earlier images."""
+    with path.open("r+b") as file:
+        for start in range(0, len(after), PAGE_SIZE):
+            page = slice(start, start + PAGE_SIZE)
+            if before[page].rstrip(b"\0") != after[page].rstrip(b"\0"):
+                file.seek(start)
+                file.write(bytes(PAGE_SIZE))
+
+
+@pytest.mark.parametrize("damaged_store", ["merged", "recovered"])
+def test_recover_takes_no_message_in_a_lost_journal_record_for_settled(sandbox, cluster, damaged_store):
+    intact, damaged, _ = cluster.nodes
+    queue, topic, subscription = "/v1/queues/orders", "/v1/topics/news", "/v1/topics/news/subscriptions/reader"
+    for path in (queue, topic, subscription):
+        call(intact, range(200, 202), "PUT", path, {})
+
+    def send_to_both(name):
+        send_batch(intact, topic, name)
+        return send_batch(intact, queue, name)
+
+    # The later records have contexts that include the messages of the lost ones.
+    journal = damaged.data_dir / "store/journal"
+    bodies = send_to_both("earlier")
+    before = journal.read_bytes()
+    bodies += send_to_both("lost")
+    after = journal.read_bytes()
+    bodies += send_to_both("later") + send_to_both("last")
+
+    for node in cluster.nodes:
+        node.kill()
+    zero_changed_pages(journal, before, after)
+
+    target, source = (intact, damaged) if damaged_store == "merged" else (damaged, intact)
+    command = [target.binary, "cluster", "recover", "--yes", "--merge-from", source.data_dir / "store"]
+    sandbox.check("recover", command, 120, env=target.environment())
+
+    target.tokens["alice"] = target.start().log_in("alice")
+    for path in (queue, subscription):
+        assert call(target, 200, "GET", path)["stats"]["ready"] == len(bodies)
+        check_delivery(target, path, bodies)
+
+
 def test_single_node_with_corrupt_vote_can_grow(sandbox):
     cluster = sandbox.cluster()
     # Only the first join depends on the votes of a single node.

@@ -16,6 +16,7 @@ use tertulia_base::ids::{Generation, NodeId};
 use tertulia_base::limits::{COMPARE_INTERVAL, OPERATION_TIMEOUT};
 use tertulia_base::tasks::{Step, Task, TaskRunner, Wake};
 use tertulia_protocol::stream::SubscriptionSet;
+use tokio::sync::MutexGuard;
 
 /// The time after which all earlier operations have finished, even if a clock runs slightly fast.
 const OPERATION_DRAIN_TIME: Duration = Duration::from_secs(OPERATION_TIMEOUT.as_secs() + 1);
@@ -31,6 +32,8 @@ impl Task for CorruptionRepair {
 
     async fn step(&mut self) -> Step {
         self.repairer.rebuild_tables(&mut self.last_rebuild).await;
+
+        let _exclusive = self.repairer.resync_lock.lock().await;
         let error = self.repairer.resync_corrupt_streams().await;
         Step::next(Self::FIRST).backlog(self.repairer.replica.corruption().len()).error(error)
     }
@@ -40,6 +43,12 @@ impl Repairer {
     /// Starts the task that repairs corrupt tables and streams.
     pub(crate) fn start_corruption_repair(self: Arc<Self>, tasks: &Arc<TaskRunner>) {
         tasks.start(TASK, move || CorruptionRepair { repairer: self.clone(), last_rebuild: None });
+    }
+
+    /// Keeps the background task from resyncing corrupt streams until the result is dropped.
+    #[boxed]
+    pub async fn pause_resyncs(&self) -> MutexGuard<'_, ()> {
+        self.resync_lock.lock().await
     }
 
     /// Advances the repair of each corrupt stream by one step, provided that enough replicas
