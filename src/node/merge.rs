@@ -31,14 +31,13 @@ use tertulia_base::os;
 use tertulia_base::tasks::TaskRunner;
 use tertulia_broker::RegistrationPolicy;
 use tertulia_metadata::{Catalog, Draft, Layouts, Registers, recovery};
-use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::layout::members::InitialLayout;
 use tertulia_protocol::op::{Request, VoterResponse};
 use tertulia_protocol::record::{Kind, Phase, Record, RecordKey, RecordState, Value};
 use tertulia_replication::Replication;
 use tertulia_replication::quorum::coordinator::StreamRef;
 use tertulia_replication::quorum::peers::{CallError, Peer, REPAIR_CALL};
-use tertulia_replication::repair::{RepairError, RepairResponse, Repairer};
+use tertulia_replication::repair::{RepairError, Repairer};
 use tertulia_replication::replica::budget::MemoryBudget;
 use tertulia_replication::replica::corruption::CorruptionTracker;
 use tertulia_replication::replica::indexes::StreamIndexes;
@@ -85,17 +84,14 @@ struct SourceStore {
     node: NodeId,
     store: Store,
     records: Arc<Catalog>,
-    source: RepairSource,
+    replica: Arc<Replica>,
+    /// Whether the store lost a write. If so, a message missing from it is not necessarily settled,
+    /// and each stream must be salvaged before it is read [CorruptReplicasGiveNoEvidence].
+    has_data_loss: bool,
 }
 
 /// A replica that serves only repair requests.
-#[derive(Clone)]
-struct RepairSource {
-    replica: Arc<Replica>,
-    /// Whether the store lost a write. If so, a message missing from it is not necessarily settled
-    /// [CorruptReplicasGiveNoEvidence].
-    has_data_loss: bool,
-}
+struct RepairSource(Arc<Replica>);
 
 impl Peer for RepairSource {
     fn call(
@@ -112,19 +108,10 @@ impl Peer for RepairSource {
         body: Bytes,
         _: Duration,
     ) -> BoxFuture<'static, Result<Bytes, CallError>> {
-        let Self { replica, has_data_loss } = self.clone();
+        let replica = self.0.clone();
         Box::pin(async move {
             let request = postcard::from_bytes(&body).ok().filter(|_| kind == REPAIR_CALL);
-            let mut response = replica.handle_repair(request.ok_or(CallError::NotSent)?).await;
-            match &mut response {
-                RepairResponse::Summary(summary, _) if has_data_loss => {
-                    summary.context = DotSet::new()
-                }
-                RepairResponse::Keyed(_, facts) if has_data_loss => {
-                    facts.retain(|fact| !fact.pending.is_empty());
-                }
-                _ => {}
-            }
+            let response = replica.handle_repair(request.ok_or(CallError::NotSent)?).await;
             postcard::to_stdvec(&response).map(Bytes::from).map_err(|_| CallError::Lost)
         })
     }
@@ -217,7 +204,7 @@ impl StoreOpener<'_> {
             indexes: IndexLimits::for_limit(os::current().memory_limit()),
             corruption: CorruptionTracker::open(&store)?,
         });
-        Ok(SourceStore { node, store, records, source: RepairSource { replica, has_data_loss } })
+        Ok(SourceStore { node, store, records, replica, has_data_loss })
     }
 }
 
@@ -433,7 +420,7 @@ async fn salvage_both_replicas(
     stream: &StreamRef,
     other: &SourceStore,
 ) -> Result<(), &'static str> {
-    let RepairSource { replica, has_data_loss } = &other.source;
+    let SourceStore { replica, has_data_loss, .. } = other;
     if *has_data_loss || replica.wait_for_cell(stream.generation).await.is_err() {
         repairer.salvage_source(stream, replica).await?;
     }
@@ -443,7 +430,7 @@ async fn salvage_both_replicas(
 /// Compares every queue and topic with the source store, and imports the missing messages.
 async fn merge_messages(replication: &Replication, other: &SourceStore, report: &mut MergeReport) {
     let Replication { coordinator, repairer, .. } = replication;
-    coordinator.peers().clone().insert(other.node, Arc::new(other.source.clone()));
+    coordinator.peers().clone().insert(other.node, Arc::new(RepairSource(other.replica.clone())));
     let replica = coordinator.replica();
     let count = async |stream: Generation| match replica.wait_for_cell(stream).await {
         Ok(cell) => cell.decide(|state| state.count()),

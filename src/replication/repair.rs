@@ -2,8 +2,7 @@
 //!
 //! Because repair is pull-based, the lagging replica sets the pace, and an interrupted pull resumes
 //! from what was already stored. Replicas first compare one digest per stream. Only if the digests
-//! differ do they exchange their changes (summaries below format level 0.3), and only missing
-//! messages are transferred.
+//! differ do they exchange their changes, and only missing messages are transferred.
 //!
 //! All calls use the `Repair` class, so they do not delay client requests.
 
@@ -51,8 +50,6 @@ use tertulia_store::WriteClass;
 use tokio::sync::{Mutex, Semaphore};
 pub use wire::{RepairRequest, RepairResponse};
 
-/// Maximum number of keyed message summaries per response.
-const KEYED_SUMMARIES_MAX: usize = 2_048;
 /// Maximum number of keyed messages that a call may request.
 const PULL_IDS_MAX: usize = 2_048;
 /// Maximum number of lease states per response.
@@ -186,8 +183,8 @@ impl Repairer {
         deferred.map_or(Ok(()), Err)
     }
 
-    /// Adopts a peer's order of grouped messages, in one commit for all buckets. A partial update
-    /// could reorder the messages of a batch [EarliestTimestampOrdersGroup].
+    /// Adopts a peer's order of grouped messages, in one commit. A partial update could reorder
+    /// the messages of a batch [EarliestTimestampOrdersGroup].
     pub(super) async fn merge_order_keys(
         &self,
         cell: &Arc<StreamCell>,

@@ -49,7 +49,7 @@ use repair_queue::RepairQueue;
 use rows::{ROW_BYTES, row_ops};
 use slot_digests::SlotDigests;
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, Weak};
 use stream_cell::{ActiveCells, MaintenanceQueue, Side, StreamCell};
 use tertulia_base::boxed;
@@ -129,8 +129,6 @@ pub struct Replica {
     /// The number of change logs started so far.
     log_count: AtomicU64,
     log_entries_max: AtomicUsize,
-    /// See [`Self::compare_by_chunks`].
-    is_compared_by_chunks: AtomicBool,
 }
 
 impl Replica {
@@ -158,7 +156,6 @@ impl Replica {
             slots: Mutex::default(),
             log_count: AtomicU64::new(0),
             log_entries_max: AtomicUsize::new(CHANGE_LOG_ENTRIES_MAX),
-            is_compared_by_chunks: AtomicBool::new(false),
         })
     }
 

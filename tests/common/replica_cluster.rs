@@ -19,7 +19,6 @@ use std::time::Duration;
 use tertulia_base::clock::{Clock, ServiceClock, SystemClock};
 use tertulia_base::cluster_clock::ClusterClock;
 use tertulia_base::env::{Net, Spawn, SystemSpawn};
-use tertulia_base::format::FormatLevel;
 use tertulia_base::hlc::{Hlc, HlcClock};
 use tertulia_base::ids::{
     Generation, Incarnation, LinkId, NodeId, RequesterId, SubscriptionId, UserId,
@@ -49,7 +48,9 @@ use tertulia_protocol::record::{
     DeletionState, Filter, Kind, Queue, Record, RecordKey, RecordState, Topic, Value,
 };
 use tertulia_protocol::settings::QueueConfig;
-use tertulia_protocol::stream::{DedupEntry, KeyedSummary, MessageId, Position, SubscriptionSet};
+use tertulia_protocol::stream::{
+    ChangesQuery, DedupEntry, KeyedSummary, MessageId, Position, SubscriptionSet,
+};
 use tertulia_replication::Replication;
 use tertulia_replication::maintenance::Maintenance;
 use tertulia_replication::maintenance::link_backlog::LinkBacklog;
@@ -442,34 +443,7 @@ impl ReplicaCluster {
         Self::build(3, async |registers, key| put_topic(registers, key).await).await
     }
 
-    /// Starts three nodes at a format level. All other clusters have the latest one, or the first if
-    /// `TERTULIA_TEST_FIRST_LEVEL` is set.
-    pub async fn at_level(level: FormatLevel) -> Self {
-        let put_record =
-            async |registers: &Registers, key: &[u8]| put_queue(registers, STREAM, key, 600).await;
-        Self::build_at_first_level(3, put_record).await.raise_level(level)
-    }
-
-    /// Like [`Self::at_level`], for a topic.
-    pub async fn with_topic_at_level(level: FormatLevel) -> Self {
-        let put_record = async |registers: &Registers, key: &[u8]| put_topic(registers, key).await;
-        Self::build_at_first_level(3, put_record).await.raise_level(level)
-    }
-
-    pub fn raise_level(self, level: FormatLevel) -> Self {
-        for member in &self.0.members {
-            member.replica.store().format().raise(level).unwrap();
-        }
-        self
-    }
-
     async fn build(count: u64, put_record: impl AsyncFn(&Registers, &[u8])) -> Self {
-        let is_old = std::env::var_os("TERTULIA_TEST_FIRST_LEVEL").is_some();
-        let level = if is_old { FormatLevel::FIRST } else { FormatLevel::LATEST };
-        Self::build_at_first_level(count, put_record).await.raise_level(level)
-    }
-
-    async fn build_at_first_level(count: u64, put_record: impl AsyncFn(&Registers, &[u8])) -> Self {
         let offset_clock = Arc::new(OffsetClock::default());
         let in_flight = InFlight::default();
         let clock: Arc<dyn Clock> = offset_clock.clone();
@@ -488,6 +462,7 @@ impl ReplicaCluster {
             let open = Store::open(Arc::new(disk.clone()), &SMALL_STORE).unwrap();
             let options = StoreOptions { reserve_bytes: 0, stamp: Arc::new(|_| stamp_row()) };
             let store = open.start(&*spawn, options, 0);
+            store.format().raise(tertulia_base::format::FormatLevel::LATEST).unwrap();
             let registers = single_node_registers(node, &store);
             let catalog = registers.catalog().clone();
             put_record(&registers, &wrapped_key).await;
@@ -1431,7 +1406,7 @@ impl ReplicaCluster {
         let mut counts = Vec::new();
         for member in &self.0.members {
             let context =
-                member.replica.cell(STREAM).await.unwrap().decide(|s| s.summary(0).context);
+                member.replica.cell(STREAM).await.unwrap().decide(|stream| stream.seen_dots());
             let count_gaps = |origin| context.gaps(origin, u64::MAX).count();
             counts.push(context.origins().filter(|it| it.route.is_some()).map(count_gaps).sum());
         }
@@ -1443,7 +1418,7 @@ impl ReplicaCluster {
         let mut counts = Vec::new();
         for member in &self.0.members {
             let cell = member.replica.cell(STREAM).await.unwrap();
-            counts.push(cell.decide(|stream| stream.summary(0).context.origins().count()));
+            counts.push(cell.decide(|stream| stream.seen_dots().origins().count()));
         }
         counts
     }
@@ -1519,13 +1494,15 @@ impl ReplicaCluster {
     /// Sends each kind of repair request about the stream from `from` to `node`, and returns the
     /// responses.
     pub async fn repair_responses(&self, from: usize, node: usize) -> Vec<RepairResponse> {
+        let query = ChangesQuery { digest: 1, cursor: None, unmerged: Vec::new(), entries_max: 0 };
         let requests = [
             RepairRequest::Compare(NodeId(from as u64), vec![(STREAM, 1)]),
-            RepairRequest::Summary(STREAM),
-            RepairRequest::Settled(STREAM, Vec::new()),
-            RepairRequest::Pull(STREAM, DotSet::new(), None),
+            RepairRequest::Changes(STREAM, query),
+            RepairRequest::ListRanges(STREAM, Vec::new()),
             RepairRequest::Describe(STREAM, Vec::new(), Vec::new()),
             RepairRequest::Availability(STREAM, DotSet::new()),
+            RepairRequest::Settled(STREAM, Vec::new()),
+            RepairRequest::Pull(STREAM, DotSet::new(), None),
         ];
         let peer = LinkPeer(self.0.members[from].links[node].clone());
         let mut responses = Vec::new();
@@ -1541,13 +1518,12 @@ impl ReplicaCluster {
     /// number `up_to`.
     pub async fn mark_settled(&self, node: usize, origin: usize, incarnation: u64, up_to: u64) {
         let cell = self.0.members[node].replica.cell(STREAM).await.unwrap();
-        cell.decide(|stream| {
-            let mut summary = stream.summary(0);
-            let node = NodeId(origin as u64);
-            let incarnation = Incarnation(incarnation);
-            summary.context.insert_range(Origin { route: None, node, incarnation }, 1, up_to);
-            stream.merge_settlements(&summary, 0);
-        });
+        let node = NodeId(origin as u64);
+        let incarnation = Incarnation(incarnation);
+        let mut dots = DotSet::new();
+        dots.insert_range(Origin { route: None, node, incarnation }, 1, up_to);
+
+        cell.decide(|stream| stream.merge_settled(stream.subscriptions().fingerprint(), &dots, 0));
     }
 
     /// Makes `node` remember the keys of `count` settled messages, in memory only.
@@ -1571,7 +1547,7 @@ impl ReplicaCluster {
         let summaries: Vec<_> = (0..count).map(summarize).collect();
         let cell = self.0.members[node].replica.cell(STREAM).await.unwrap();
         cell.decide(|stream| {
-            let fingerprint = stream.summary(0).subscriptions;
+            let fingerprint = stream.subscriptions().fingerprint();
             stream.merge_keyed_summaries(fingerprint, &summaries, 0);
         });
     }

@@ -12,7 +12,7 @@ use crate::layout::versions::{Layout, LayoutMember};
 use crate::message::envelope::DeadLetterReason;
 use crate::op::{Seal, SealScope};
 use crate::record::Filter;
-use crate::stream::{MessageId, SubscriptionSet, Summary};
+use crate::stream::{MessageId, SubscriptionSet};
 
 const SEQUENCED: Dot = Dot::Sequenced { node: NodeId(1), incarnation: Incarnation(2), seq: 3 };
 const KEYED: Dot = Dot::Keyed(KeyedId([6; 16]));
@@ -48,18 +48,12 @@ fn repair_digests_match_golden_values() {
     let backfilling = BTreeSet::from([READER]);
     let set = SubscriptionSet { version: 2, filters, backfilling, keep_epoch: 0 };
     assert_eq!(set.fingerprint(), (2, 0xe390_9c13_930b_067c));
+
     let dots = DotSet::from_iter([SEQUENCED, KEYED]);
-    let states = BTreeMap::from([((1, true, 4), dots.clone())]);
-    let summary = Summary {
-        context: dots.clone(),
-        pending: BTreeMap::from([(READER, dots.clone())]),
-        corrupt: dots,
-        dead_letter_states: BTreeMap::from([(READER, states)]),
-        keyed: BTreeMap::from([(200, 300)]),
-        subscriptions: (2, 9),
-        seal: Some(Seal { record_version: 7, scope: SealScope::All, name: "q".into() }),
-    };
-    assert_eq!(summary.digest(), 0x118e_98b6_aed4_dc21);
+    let states = BTreeMap::from([((1_u32, true, 4_u64), dots)]);
+    let seal = Seal { record_version: 7, scope: SealScope::All, name: "q".into() };
+    let expected = "0101010401000102010303010606060606060606060606060606060607010171";
+    assert_eq!(hex(&encode(&[&states, &seal], 0)), expected);
 }
 
 #[test]

@@ -5,8 +5,7 @@
 
 use super::change_log::{ChangeLog, LogEntry};
 use super::chunks::{CHUNK_LEN, Chunk, summable_hash};
-use super::repair::fnv_continue;
-use super::{MIN_DOT, Stream, Summary};
+use super::{MIN_DOT, Stream};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::{Dot, KeyedId, Origin};
 use crate::paging::{Paged, PagedMap, PagedSet, Pager};
@@ -23,17 +22,6 @@ const LOG_ENTRIES_MIN: usize = 256;
 const CLOCK_TOLERANCE_MS: u64 = 5_000;
 /// The number of recently changed chunks that are remembered for measuring lag.
 const RECENT_MAX: usize = 64;
-/// Up to this many chunks and readers, a [`Summary`] is as cheap as a digest.
-const SMALL_SUMMARY_MAX: usize = 16;
-
-/// The way in which replicas compare a stream.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Comparison {
-    /// By [`Summary`], below format level 0.3.
-    Summaries,
-    /// By chunk.
-    Chunks,
-}
 
 /// Whether peers must learn of a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,19 +34,13 @@ pub(super) enum Report {
 /// The hashes of a stream's chunks, and the work that is left to bring them up to date.
 #[derive(Debug)]
 pub(super) struct ChunkHashes {
-    /// `None` until the first comparison.
-    comparison: Option<Comparison>,
+    /// Set by the first comparison.
+    is_started: bool,
     is_topic: bool,
     /// An empty chunk has the hash 0 and no entry.
     pub(super) by_chunk: PagedMap<Chunk, u64>,
-    key_count: usize,
-    key_sum: u64,
-    /// The sum of the hashes of the chunks that are not keys.
-    other_sum: u64,
-    /// [`Summary::keyed`], for [`Comparison::Summaries`].
-    buckets: BTreeMap<u8, u64>,
-    /// The last [`Summary::digest_prefix`], and the `other_sum` for which it is valid.
-    prefix: Option<(u64, u64)>,
+    /// The sum of all hashes.
+    sum: u64,
     /// The chunks to hash again, and whether to log them.
     dirty: PagedMap<Chunk, bool>,
     /// The latest addition to `dirty`, which the messages of a batch tend to repeat.
@@ -88,14 +70,10 @@ pub(super) struct ChunkHashes {
 impl ChunkHashes {
     pub(super) fn new(pager: &Pager) -> Self {
         Self {
-            comparison: None,
+            is_started: false,
             is_topic: false,
             by_chunk: PagedMap::new(pager),
-            key_count: 0,
-            key_sum: 0,
-            other_sum: 0,
-            buckets: BTreeMap::new(),
-            prefix: None,
+            sum: 0,
             dirty: PagedMap::new(pager),
             last_marked: None,
             seen: DotSet::new(),
@@ -117,7 +95,7 @@ impl ChunkHashes {
     }
 
     pub(super) fn mark(&mut self, chunk: Chunk, report: Report) {
-        if self.comparison.is_none() || self.last_marked == Some((chunk, report)) {
+        if !self.is_started || self.last_marked == Some((chunk, report)) {
             return;
         }
         self.last_marked = Some((chunk, report));
@@ -174,14 +152,14 @@ impl ChunkHashes {
 
     /// Records an addition to the context.
     pub(super) fn mark_seen(&mut self, add: impl Fn(&mut DotSet)) {
-        if self.comparison.is_some() {
+        if self.is_started {
             add(&mut self.seen);
         }
     }
 
     /// Records that dots have entered the context without their messages.
     pub(super) fn mark_skipped(&mut self, dots: &DotSet) {
-        if self.comparison.is_some() {
+        if self.is_started {
             self.skipped.merge(dots);
         }
     }
@@ -206,30 +184,20 @@ impl ChunkHashes {
             0 => self.by_chunk.remove(&chunk),
             _ => self.by_chunk.insert(chunk, hash),
         };
-        let difference = hash.wrapping_sub(old.unwrap_or(0));
-        let Chunk::Key(id) = chunk else {
-            self.other_sum = self.other_sum.wrapping_add(difference);
-            return;
-        };
-        self.key_sum = self.key_sum.wrapping_add(difference);
-        self.key_count = self.key_count + usize::from(hash != 0) - usize::from(old.is_some());
-        if self.comparison == Some(Comparison::Summaries) {
-            let sum = self.buckets.remove(&id.0[0]).unwrap_or(0).wrapping_add(difference);
-            self.buckets.extend((sum != 0).then_some((id.0[0], sum)));
-        }
+        self.sum = self.sum.wrapping_add(hash).wrapping_sub(old.unwrap_or(0));
     }
 }
 
 impl Stream {
-    /// Returns the comparison for which hashes are kept, if any.
-    pub fn comparison(&self) -> Option<Comparison> {
-        self.hashes.comparison
+    /// Returns whether [`Self::start_hashing`] was called since the stream was loaded.
+    pub fn is_hashing(&self) -> bool {
+        self.hashes.is_started
     }
 
     /// Starts keeping hashes. `log_id` must differ from that of every earlier log of this replica.
-    pub fn start_hashing(&mut self, comparison: Comparison, log_id: u64, log_entries_max: usize) {
+    pub fn start_hashing(&mut self, log_id: u64, log_entries_max: usize) {
         *self.hashes = ChunkHashes {
-            comparison: Some(comparison),
+            is_started: true,
             is_topic: self.is_topic(),
             log: ChangeLog::new(log_id, self.pager()),
             log_entries_max,
@@ -276,11 +244,9 @@ impl Stream {
 
     fn log_change(&mut self, entry: LogEntry) {
         let hashes = &mut *self.hashes;
-        if hashes.comparison == Some(Comparison::Chunks) {
-            // Reading a longer log would cost more than a full comparison.
-            let useful = LOG_ENTRIES_MIN + 2 * (hashes.by_chunk.len() + self.readers.len());
-            hashes.log.push(entry, useful.min(hashes.log_entries_max));
-        }
+        // Reading a longer log would cost more than a full comparison.
+        let useful = LOG_ENTRIES_MIN + 2 * (hashes.by_chunk.len() + self.readers.len());
+        hashes.log.push(entry, useful.min(hashes.log_entries_max));
     }
 
     fn advance_hash_clock(&mut self, now_ms: u64) {
@@ -331,14 +297,9 @@ impl Stream {
     /// Continues the pass over all keys. Returns whether it has finished.
     fn scan_keys(&mut self) -> bool {
         let Some(from) = self.hashes.scan_from.take() else { return true };
-        // The older digest lists the readers of each key, and finding them may visit all readers.
-        let max = match self.comparison() {
-            Some(Comparison::Summaries) => STEP_CHUNKS.div_ceil(self.readers.len().max(1)),
-            _ => STEP_CHUNKS,
-        };
-        let ids: Vec<KeyedId> = self.dedup_keys.ids_from(from).take(max).collect();
+        let ids: Vec<KeyedId> = self.dedup_keys.ids_from(from).take(STEP_CHUNKS).collect();
         ids.iter().for_each(|id| self.rehash(Chunk::Key(*id)));
-        self.hashes.scan_from = ids.get(max - 1).copied().map(Bound::Excluded);
+        self.hashes.scan_from = ids.get(STEP_CHUNKS - 1).copied().map(Bound::Excluded);
         self.hashes.scan_from.is_none()
     }
 
@@ -359,12 +320,10 @@ impl Stream {
     }
 
     fn rehash(&mut self, chunk: Chunk) {
-        let key_lists_readers =
-            !self.is_topic() || self.comparison() == Some(Comparison::Summaries);
         let hash = match chunk {
             Chunk::Context(origin, start) => self.context_hash(origin, start),
-            Chunk::Key(id) => self.key_hash(id, key_lists_readers),
-            Chunk::Reader(id, start) => self.reader_hash(id, start, key_lists_readers),
+            Chunk::Key(id) => self.key_hash(id),
+            Chunk::Reader(id, start) => self.reader_hash(id, start),
             Chunk::End => 0,
         };
         self.hashes.set(chunk, hash);
@@ -373,14 +332,12 @@ impl Stream {
 
     /// Hashes a [`Chunk::Key`]. It is empty once the message is settled and its window has expired,
     /// because replicas forget such messages at different times.
-    fn key_hash(&mut self, id: KeyedId, lists_readers: bool) -> u64 {
+    fn key_hash(&mut self, id: KeyedId) -> u64 {
         let Some(entry) = self.dedup_keys.get(id) else { return 0 };
         if self.is_keyed_id_pending(id) {
-            return match lists_readers && self.is_topic() {
-                true => self.keyed_digest(id, entry, &self.pending_readers(Dot::Keyed(id))),
-                false => self.keyed_digest(id, entry, &[SubscriptionId::QUEUE]),
-            };
+            return self.keyed_digest(id, entry, true);
         }
+
         let window = entry.window;
         if window.is_expired(self.hashes.wall_ms) {
             if window.until_ms > self.hashes.wall_ms {
@@ -393,42 +350,13 @@ impl Stream {
         if entry.original.is_some() || self.is_present(Dot::Keyed(id)) {
             self.hashes.timers.insert((window.until_ms, id));
         }
-        self.keyed_digest(id, entry, &[])
+        self.keyed_digest(id, entry, false)
     }
 
     /// Returns a digest of the state on which replicas must agree. Requires [`Self::update_hashes`].
-    pub fn digest(&mut self) -> u64 {
+    pub fn digest(&self) -> u64 {
         let header = (self.subscriptions.fingerprint(), self.seal.clone());
-        let sum = self.hashes.other_sum;
-        if self.comparison() == Some(Comparison::Chunks) {
-            return summable_hash(&header).wrapping_add(sum).wrapping_add(self.hashes.key_sum);
-        }
-        // This part of the older digest is sequential, so it can only be cached.
-        let prefix = match self.hashes.prefix {
-            Some((prefix, valid_for)) if valid_for == sum => prefix,
-            _ => self.summary_with(BTreeMap::new()).digest_prefix(),
-        };
-        self.hashes.prefix = Some((prefix, sum));
-        fnv_continue(prefix, &[&self.hashes.buckets, &header])
-    }
-
-    /// Returns [`Summary::keyed`]. Requires [`Self::update_hashes`].
-    pub fn bucket_digests(&self) -> BTreeMap<u8, u64> {
-        match self.comparison() {
-            Some(Comparison::Summaries) => self.hashes.buckets.clone(),
-            _ => self.keyed_digests(self.hashes.now_ms),
-        }
-    }
-
-    /// Like [`Self::summary`], but does not visit the keys. Requires [`Self::update_hashes`].
-    pub fn hashed_summary(&self) -> Summary {
-        self.summary_with(self.bucket_digests())
-    }
-
-    /// Returns whether a summary is about as cheap as a digest. Requires [`Self::update_hashes`].
-    pub fn has_small_summary(&self) -> bool {
-        self.chunk_count() - self.hashes.key_count + self.readers.len() <= SMALL_SUMMARY_MAX
-            && self.readers.values().all(|it| it.attempts.len() <= STEP_CHUNKS)
+        summable_hash(&header).wrapping_add(self.hashes.sum)
     }
 
     /// Returns the number of chunks that are not empty, as of the last [`Self::update_hashes`].

@@ -1,11 +1,11 @@
 //! Divides the state on which replicas must agree into chunks of bounded size, which repair hashes,
 //! transfers and merges one by one.
 //!
-//! A [`Description`] is evidence in the same way as a [`Summary`], but only about the messages that
-//! it names. Merging one is commutative and idempotent.
+//! A [`Description`] is evidence only about the messages that it names. Merging one is commutative
+//! and idempotent.
 
 use super::repair::{DeadLetterStates, fnv};
-use super::{KeyedSummary, MIN_DOT, SetFingerprint, Stream, Summary};
+use super::{KeyedSummary, MIN_DOT, SetFingerprint, Stream};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::{DedupWindow, Dot, KeyedId, Origin};
 use crate::fixed::Encode;
@@ -98,14 +98,6 @@ fn block_end(start: u64) -> u64 {
     start.saturating_add(CHUNK_LEN - 1)
 }
 
-impl Summary {
-    /// Returns the digest at format level 0.3 of a stream that has no messages and no keys.
-    pub fn idle_digest(&self) -> u64 {
-        let hashes = self.context.ranges().map(|range| summable_hash(&range));
-        hashes.fold(summable_hash(&(self.subscriptions, self.seal.clone())), u64::wrapping_add)
-    }
-}
-
 impl Stream {
     pub(super) fn context_hash(&self, origin: Origin, start: u64) -> u64 {
         let intervals =
@@ -113,17 +105,12 @@ impl Stream {
         intervals.map(|it| summable_hash(&(origin, it.0, it.1))).fold(0, u64::wrapping_add)
     }
 
-    /// Hashes a [`Chunk::Reader`]. If `key_lists_readers` is set, the hash of a [`Chunk::Key`]
-    /// already shows for whom its message is pending.
-    pub(super) fn reader_hash(
-        &self,
-        id: SubscriptionId,
-        start: Dot,
-        key_lists_readers: bool,
-    ) -> u64 {
+    /// Hashes a [`Chunk::Reader`]. In a queue, the hash of a [`Chunk::Key`] already shows whether its
+    /// message is pending.
+    pub(super) fn reader_hash(&self, id: SubscriptionId, start: Dot) -> u64 {
         let is_default =
             || self.attempt(id, start).is_none_or(|it| it.dead_letter_state() == (0, false, 0));
-        if key_lists_readers && start.key().is_some() && is_default() {
+        if !self.is_topic() && start.key().is_some() && is_default() {
             return 0;
         }
         let mut excerpt = ReaderExcerpt::default();

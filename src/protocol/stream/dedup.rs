@@ -9,7 +9,6 @@ use crate::crdt::context::DotSet;
 use crate::crdt::dot::{DedupWindow, Dot, KeyedId};
 use crate::op::Change;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::SubscriptionId;
 use tertulia_base::rules::{Rule, rule_on};
@@ -61,28 +60,9 @@ impl Stream {
         self.sizes.contains(dot) && self.is_pending_for_any(dot)
     }
 
-    /// Returns one digest per non-empty bucket. Omits settled messages whose window has expired,
-    /// because replicas forget them at different times. Visits every key.
-    pub fn keyed_digests(&self, now_ms: u64) -> BTreeMap<u8, u64> {
-        let mut buckets: BTreeMap<u8, u64> = BTreeMap::new();
-        for (id, entry) in self.dedup_keys.iter() {
-            if !self.is_expired_and_settled(id, &entry, now_ms) {
-                let bucket = buckets.entry(id.0[0]).or_default();
-                let readers = self.pending_readers(Dot::Keyed(id));
-                *bucket = bucket.wrapping_add(self.keyed_digest(id, &entry, &readers));
-            }
-        }
-        buckets
-    }
-
-    /// Hashes one keyed message that is pending for `readers`. A non-cryptographic hash is enough,
-    /// because clients cannot choose the input.
-    pub(super) fn keyed_digest(
-        &self,
-        id: KeyedId,
-        entry: &DedupEntry,
-        readers: &[SubscriptionId],
-    ) -> u64 {
+    /// Hashes one keyed message. A non-cryptographic hash is enough, because clients cannot choose
+    /// the input.
+    pub(super) fn keyed_digest(&self, id: KeyedId, entry: &DedupEntry, is_pending: bool) -> u64 {
         let mut digest = 0xcbf2_9ce4_8422_2325;
         let mut mix = |bytes: &[u8]| {
             for word in bytes.chunks_exact(8) {
@@ -92,17 +72,23 @@ impl Stream {
                 digest ^= digest >> 32;
             }
         };
+
         mix(&id.0);
         mix(&entry.window.until_ms.to_le_bytes());
         if let Some(Hlc { wall_ms, logical, node }) = self.order_hlc(Dot::Keyed(id)) {
             [wall_ms, logical.into(), node.0].iter().for_each(|word| mix(&word.to_le_bytes()));
         }
+
         // A new replica must learn of a pin for as long as the message can be replaced
         // [LinksPinKeyedMessages].
-        if entry.is_pinned && self.is_keyed_id_pending(id) {
+        if entry.is_pinned && is_pending {
             mix(&1u64.to_le_bytes());
         }
-        readers.iter().for_each(|id| mix(&id.0));
+
+        // In a topic, the readers' chunks say for whom the message is pending.
+        if is_pending {
+            mix(&SubscriptionId::QUEUE.0);
+        }
         digest
     }
 
@@ -110,19 +96,6 @@ impl Stream {
     /// unknown.
     pub fn matched_count(&self, dot: Dot) -> Option<usize> {
         self.dedup_keys.get(dot.key()?).map(|entry| entry.matched_count)
-    }
-
-    /// Returns up to `max` keyed messages of a bucket after the given id, in ascending order. Must
-    /// not be called on a replica that has lost rows, because a message that was lost with a
-    /// corrupt row would be reported as settled [CorruptReplicasGiveNoEvidence].
-    pub fn keyed_summaries(
-        &self,
-        bucket: u8,
-        after: Option<KeyedId>,
-        max: usize,
-    ) -> Vec<KeyedSummary> {
-        let entries = self.dedup_keys.bucket(bucket, after);
-        entries.map(|(id, entry)| self.keyed_summary(id, entry)).take(max).collect()
     }
 
     pub(super) fn keyed_summary(&self, id: KeyedId, entry: DedupEntry) -> KeyedSummary {

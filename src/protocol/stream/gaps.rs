@@ -11,7 +11,7 @@
 //! - *No* target replica has seen a message in it. A majority is not enough, because a replica that
 //!   missed a forwarded message would count it as settled.
 
-use super::{Stream, Summary};
+use super::Stream;
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::Origin;
 use serde::{Deserialize, Serialize};
@@ -32,12 +32,12 @@ pub struct OriginProgress {
 pub type ReaderProgress = BTreeMap<(NodeId, Incarnation), OriginProgress>;
 
 /// What one replica of a link's source knows about the link's reader.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct SourceReport {
     /// The highest sequence number seen for each origin.
-    max_seen: BTreeMap<Origin, u64>,
+    pub max_seen: BTreeMap<Origin, u64>,
     /// A superset of the reader's pending messages.
-    unsettled: DotSet,
+    pub unsettled: DotSet,
 }
 
 impl SourceReport {
@@ -52,15 +52,6 @@ impl SourceReport {
             }
         }
         report
-    }
-
-    /// Creates an exact report. Returns `None` if the replica does not know the reader.
-    pub fn from_summary(mut summary: Summary, id: SubscriptionId) -> Option<Self> {
-        let unsettled = summary.pending.remove(&id)?;
-        let context = &summary.context;
-        let sequenced = context.origins().filter(|origin| origin.route.is_none());
-        let max_seen = sequenced.map(|it| (it, context.max_seq(it.node, it.incarnation))).collect();
-        Some(Self { max_seen, unsettled })
     }
 }
 
@@ -159,25 +150,26 @@ impl Stream {
         Some(sequenced.map(progress).collect())
     }
 
-    /// Returns just enough of a summary for [`SourceReport::from_summary`]. After the first `max`
-    /// intervals of pending messages, all messages count as pending.
-    pub fn pending_summary(&self, id: SubscriptionId, mut max: usize) -> Summary {
-        let mut summary = Summary::default();
-        let Some(reader) = self.readers.get(&id) else { return summary };
-        let pending = summary.pending.entry(id).or_default();
-        for (origin, max_seen) in self.context.maxima() {
-            summary.context.insert(origin.dot(max_seen));
+    /// Returns a report that is exact for the first `max` intervals of pending messages, after which
+    /// all messages count as pending. Returns `None` if the reader is unknown.
+    pub fn source_report(&self, id: SubscriptionId, mut max: usize) -> Option<SourceReport> {
+        let reader = self.readers.get(&id)?;
+        let mut report = SourceReport::default();
+
+        for (origin, max_seen) in self.context.maxima().filter(|it| it.0.route.is_none()) {
+            report.max_seen.insert(origin, max_seen);
+
             let intervals = reader.pending.intervals_from(origin.dot(0));
             for (_, first, last) in intervals.take_while(|it| it.0 == origin) {
                 if max == 0 {
-                    pending.insert_range(origin, first, max_seen);
+                    report.unsettled.insert_range(origin, first, max_seen);
                     break;
                 }
-                pending.insert_range(origin, first, last);
+                report.unsettled.insert_range(origin, first, last);
                 max -= 1;
             }
         }
-        summary
+        Some(report)
     }
 
     /// Returns the first `max` intervals of sequence numbers that this replica has not seen.

@@ -2,14 +2,16 @@
 //! majority already has them. However, a replacement replica must reject every request that its
 //! predecessor would have rejected [HandoffPreservesLeases].
 
+use super::chunks::summable_hash;
 use super::deadlines::inherit_change_time;
 use super::orphan_leases::restore_attempt;
 use super::reader::Reader;
 use super::scheduler::State;
-use super::{Deferral, Stream, SubscriptionSet, Summary};
+use super::{Deferral, SetFingerprint, Stream, SubscriptionSet};
+use crate::crdt::context::DotSet;
 use crate::crdt::dot::Dot;
 use crate::lease::{Attempt, LeaseState, merge_attempts};
-use crate::op::Change;
+use crate::op::{Change, Seal};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tertulia_base::ids::{RequesterId, SubscriptionId};
@@ -19,7 +21,10 @@ use tertulia_base::rules::{Rule, rule_on};
 /// postcard, so the fields must not change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdleSnapshot {
-    pub summary: Summary,
+    /// All sequenced and derived dots seen so far, which are all settled.
+    pub context: DotSet,
+    pub subscriptions: SetFingerprint,
+    pub seal: Option<Seal>,
     /// For each reader that has used a fencing token: the highest token granted or rejected, and
     /// the highest token under which a message was moved [MovesInvalidateOldLeases].
     pub max_counters: BTreeMap<SubscriptionId, (u64, u64)>,
@@ -28,9 +33,16 @@ pub struct IdleSnapshot {
 impl IdleSnapshot {
     /// Returns whether the stream has never been used.
     pub fn is_unused(&self) -> bool {
-        let Summary { context, seal, subscriptions: fingerprint, .. } = &self.summary;
-        let is_empty = context.is_empty() && self.max_counters.is_empty();
-        is_empty && seal.is_none() && *fingerprint == SubscriptionSet::default().fingerprint()
+        self.context.is_empty()
+            && self.max_counters.is_empty()
+            && self.seal.is_none()
+            && self.subscriptions == SubscriptionSet::default().fingerprint()
+    }
+
+    /// Returns what [`Stream::digest`] returns for this state.
+    pub fn digest(&self) -> u64 {
+        let header = summable_hash(&(self.subscriptions, self.seal.clone()));
+        self.context.ranges().map(|range| summable_hash(&range)).fold(header, u64::wrapping_add)
     }
 }
 
@@ -60,29 +72,33 @@ impl Stream {
     }
 
     /// Returns the complete state of the stream, or `None` if the stream is not idle.
-    pub fn idle_snapshot(&self, now_ms: u64) -> Option<IdleSnapshot> {
+    pub fn idle_snapshot(&self) -> Option<IdleSnapshot> {
         let highest = |(id, reader): (&SubscriptionId, &Reader)| {
             (*id, (reader.max_counter.max(reader.floor), reader.moves.max_fence()))
         };
         let max_counters =
             self.readers.iter().map(highest).filter(|(_, (highest, _))| *highest > 0);
         self.is_idle().then(|| IdleSnapshot {
-            summary: self.summary(now_ms),
+            context: self.context.clone(),
+            subscriptions: self.subscriptions.fingerprint(),
+            seal: self.seal.clone(),
             max_counters: max_counters.collect(),
         })
     }
 
     /// Merges the snapshot of an idle stream from another replica. Returns `None` if this replica
     /// is not idle or has a different subscription set.
-    pub fn merge_idle_snapshot(
-        &mut self,
-        snapshot: &IdleSnapshot,
-        now_ms: u64,
-    ) -> Option<Vec<Change>> {
-        if !self.is_idle() || snapshot.summary.subscriptions != self.subscriptions.fingerprint() {
+    pub fn merge_idle_snapshot(&mut self, snapshot: &IdleSnapshot) -> Option<Vec<Change>> {
+        if !self.is_idle() || snapshot.subscriptions != self.subscriptions.fingerprint() {
             return None;
         }
-        let mut changes = self.merge_settlements(&snapshot.summary, now_ms);
+
+        let mut changes = Vec::new();
+        if let Some(seal) = &snapshot.seal {
+            changes.extend(self.apply_seal(seal.clone()));
+        }
+        self.skip_dots(&snapshot.context, &mut changes);
+
         for (id, (max_counter, max_move_counter)) in &snapshot.max_counters {
             if let Some(reader) = self.readers.get_mut(id) {
                 reader.raise_floor(*max_counter, &mut changes);

@@ -135,10 +135,6 @@ impl DedupTable {
         self.by_id.len()
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (KeyedId, DedupEntry)> + '_ {
-        self.by_id.iter()
-    }
-
     /// Returns the messages with the same key whose windows overlap `window`.
     pub(super) fn overlapping(
         &self,
@@ -148,19 +144,6 @@ impl DedupTable {
         let same_key = self.by_key.range(first..).take_while(move |(key, ..)| *key == window.key);
         let entries = same_key.filter_map(|(.., id)| Some((id, self.get(id)?)));
         entries.filter(move |(_, entry)| entry.window.overlaps(&window))
-    }
-
-    /// Returns the entries whose ids start with the byte `prefix`, after the given id.
-    pub(super) fn bucket(
-        &self,
-        prefix: u8,
-        after: Option<KeyedId>,
-    ) -> impl Iterator<Item = (KeyedId, DedupEntry)> + '_ {
-        let mut low = [0; 16];
-        low[0] = prefix;
-        let from = after.map_or(Bound::Included(KeyedId(low)), Bound::Excluded);
-        let range = self.by_id.range((from, Bound::Unbounded));
-        range.take_while(move |(id, _)| id.0[0] == prefix)
     }
 
     pub(super) fn ids_from(&self, from: Bound<KeyedId>) -> impl Iterator<Item = KeyedId> + '_ {

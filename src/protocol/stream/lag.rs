@@ -3,7 +3,7 @@
 //! Digests cannot tell, because those of a busy stream never match. The results are for display
 //! only, and no protocol decision depends on them.
 
-use super::{Chunk, Description, ReaderExcerpt, Stream, Summary};
+use super::{Chunk, Description, Stream};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::{KeyedId, Origin};
 use std::collections::BTreeSet;
@@ -21,21 +21,6 @@ pub struct Baseline {
     pub chunks: Vec<Chunk>,
     description: Description,
     keyed: Vec<KeyedId>,
-}
-
-impl Summary {
-    /// Returns the readers' pending messages and dead-letter states, for [`Stream::is_ahead_of`].
-    pub fn into_description(mut self) -> Description {
-        let mut description =
-            Description { subscriptions: self.subscriptions, ..Description::default() };
-        for (id, pending) in self.pending {
-            let states = self.dead_letter_states.remove(&id).unwrap_or_default();
-            description
-                .readers
-                .insert(id, ReaderExcerpt { settled: DotSet::new(), pending, states });
-        }
-        description
-    }
 }
 
 impl Stream {

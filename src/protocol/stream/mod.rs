@@ -65,7 +65,6 @@ mod window;
 pub use change_log::{
     CORRUPT_LISTED_MAX, ChangePage, Changes, ChangesQuery, LogCursor, SyncProgress,
 };
-pub use chunk_hashes::Comparison;
 pub use chunk_ranges::{ChunkRange, RangeListing, RangeSums};
 pub use chunks::{Availability, CHUNKS_PER_CALL_MAX, Chunk, Description, ReaderExcerpt};
 pub use dedup::KeyedSummary;
@@ -94,7 +93,7 @@ pub use purge::{PURGE_STEP_MESSAGES, Sweep};
 pub use purge_listing::{PurgeCursor, PurgeCursors, PurgePage};
 pub use reader::{DeliveryMeta, MessageState};
 pub use readers::ReaderFlag;
-pub use repair::{RepairMessage, Summary};
+pub use repair::RepairMessage;
 pub use retention_scan::RetentionStep;
 pub use sizes::Sizes;
 pub use store::StoreLimits;

@@ -164,15 +164,6 @@ impl PendingSet {
     pub(super) fn min_seq(&self, origin: Origin) -> Option<u64> {
         self.interval_from(origin, 0).map(|(first, _)| first)
     }
-
-    /// Copies all numbered dots into memory.
-    pub(super) fn numbered(&self) -> DotSet {
-        let mut dots = DotSet::new();
-        for (origin, first, last) in self.intervals_from(MIN_DOT) {
-            dots.insert_range(origin, first, last);
-        }
-        dots
-    }
 }
 
 #[cfg(test)]

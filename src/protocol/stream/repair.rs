@@ -1,9 +1,9 @@
-//! Anti-entropy repair: the state that two replicas of a stream exchange, and how they merge it.
+//! Anti-entropy repair: how a replica merges the messages, settlements and dead-letter states of
+//! another replica.
 //!
-//! A summary contains everything that replicas must agree on: the dots seen, the dots pending for
-//! each reader, and the dead messages. Grants and backoff times are not included. Merging is
-//! commutative and idempotent: the set of seen dots only grows, and a settled dot never becomes
-//! pending again.
+//! Replicas must agree on the dots seen, the dots pending for each reader, and the dead messages,
+//! but not on grants and backoff times. Merging is commutative and idempotent: the set of seen dots
+//! only grows, and a settled dot never becomes pending again.
 //!
 //! A dot that is seen but not pending is the only evidence of a settlement that replicas exchange
 //! [ContextRequiresPayload]. A dot that is pending on the other replica enters the context only
@@ -14,7 +14,7 @@ use super::deadlines::inherit_change_time;
 use super::reader::{AttemptEntry, Reader};
 use super::scheduler::State;
 use super::settle::SettleContext;
-use super::{Position, SetFingerprint, Stream, StreamKind};
+use super::{Position, Stream, StreamKind};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::Dot;
 use crate::fixed::{Encode, encode, fixed_enum, fixed_struct};
@@ -31,29 +31,6 @@ use tertulia_base::rules::{Rule, rule_on};
 /// The dots of dead, redriven and rescheduled messages, grouped by state.
 pub type DeadLetterStates = BTreeMap<DeadLetterState, DotSet>;
 
-/// A replica's state of a stream, with keyed messages reduced to digests.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Summary {
-    /// All sequenced and derived dots seen so far.
-    pub context: DotSet,
-    /// The pending messages of each reader, including corrupt ones.
-    pub pending: BTreeMap<SubscriptionId, DotSet>,
-    /// Pending messages whose payload is unreadable. The replica requests them and never serves
-    /// them [CorruptIsNotAbsent].
-    pub corrupt: DotSet,
-    /// The dead, redriven and rescheduled messages of each reader.
-    pub dead_letter_states: BTreeMap<SubscriptionId, DeadLetterStates>,
-    /// One digest per non-empty bucket of keyed messages. The bucket is the first byte of the
-    /// [`KeyedId`].
-    pub keyed: BTreeMap<u8, u64>,
-    /// The version and hash of the subscription set.
-    pub subscriptions: SetFingerprint,
-    pub seal: Option<Seal>,
-}
-
-fixed_struct!(Encode for Summary {
-    context, pending, dead_letter_states, keyed, subscriptions, seal
-} except { corrupt });
 fixed_struct!(Encode for Seal { record_version, scope, name });
 fixed_enum!(Encode for SealScope { 0 => Sends, 1 => All });
 
@@ -70,56 +47,13 @@ pub struct RepairMessage {
     pub is_pinned: bool,
 }
 
-impl Summary {
-    /// Returns whether a dot is pending for any reader.
-    pub fn is_pending(&self, dot: Dot) -> bool {
-        self.pending.values().any(|pending| pending.contains(dot))
-    }
-
-    /// Returns all dots that are pending for any reader.
-    pub fn all_pending(&self) -> DotSet {
-        let mut dots = DotSet::new();
-        self.pending.values().for_each(|pending| dots.merge(pending));
-        dots
-    }
-
-    /// Returns a digest of everything except the corrupt messages. Two replicas that are in sync
-    /// have equal digests.
-    pub fn digest(mut self) -> u64 {
-        self.remove_empty_readers();
-        fnv(&self)
-    }
-
-    /// Returns the state of [`Self::digest`] before it hashes `keyed`.
-    pub(super) fn digest_prefix(mut self) -> u64 {
-        self.remove_empty_readers();
-        fnv(&(self.context, self.pending, self.dead_letter_states))
-    }
-
-    fn remove_empty_readers(&mut self) {
-        // A reader without pending messages is equivalent to an unknown reader.
-        self.pending.retain(|_, pending| !pending.is_empty());
-        self.dead_letter_states.retain(|_, states| !states.is_empty());
-    }
-}
-
 /// Computes FNV-1a of a value's encoding, which is sufficient to detect accidental differences.
 pub(super) fn fnv(value: &dyn Encode) -> u64 {
-    fnv_continue(0xcbf2_9ce4_8422_2325, &[value])
-}
-
-/// Extends a hash from [`fnv`] with more values.
-pub(super) fn fnv_continue(hash: u64, values: &[&dyn Encode]) -> u64 {
     let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
-    encode(values, 256).iter().fold(hash, step)
+    encode(&[value], 256).iter().fold(0xcbf2_9ce4_8422_2325, step)
 }
 
 impl Stream {
-    /// Returns a summary of this replica's state, by visiting all of it.
-    pub fn summary(&self, now_ms: u64) -> Summary {
-        self.summary_with(self.keyed_digests(now_ms))
-    }
-
     /// Returns a reader's dead letters, or `None` if more than `max` of them are not leased.
     pub fn dead_dots(&self, id: SubscriptionId, max: usize) -> Option<DotSet> {
         let Some(reader) = self.readers.get(&id) else { return Some(DotSet::new()) };
@@ -130,62 +64,6 @@ impl Stream {
             .map(|it| it.1)
             .filter(|dot| reader.dead_letter_state(*dot).1);
         (reader.dead.len() <= max).then(|| waiting.chain(leased).collect())
-    }
-
-    pub(super) fn summary_with(&self, keyed: BTreeMap<u8, u64>) -> Summary {
-        let reader_pending =
-            |(id, reader): (&SubscriptionId, &Reader)| (*id, reader.pending.numbered());
-        let reader_states =
-            |(id, reader): (&SubscriptionId, &Reader)| (*id, reader.dead_letter_states());
-        Summary {
-            context: self.context.clone(),
-            pending: self.readers.iter().map(reader_pending).collect(),
-            corrupt: self.corrupt.iter().map(|(_, dot)| *dot).collect(),
-            dead_letter_states: self.readers.iter().map(reader_states).collect(),
-            keyed,
-            subscriptions: self.subscriptions.fingerprint(),
-            seal: self.seal.clone(),
-        }
-    }
-
-    /// Returns the messages to fetch from another replica: those that this replica is missing, and
-    /// the corrupt ones that the other replica can supply.
-    pub fn missing_messages(&self, remote: &Summary) -> DotSet {
-        let mut missing = remote.all_pending();
-        missing.subtract(&self.context);
-        for (_, dot) in &self.corrupt {
-            // The summary does not list keyed messages. The other replica sends those that it has.
-            if matches!(dot, Dot::Keyed(_)) || remote.is_pending(*dot) {
-                missing.insert(*dot);
-            }
-        }
-        missing.subtract(&remote.corrupt);
-        missing
-    }
-
-    /// Merges another replica's settlements and seal, regardless of local leases. A message that is
-    /// settled on one replica is settled everywhere [AckRequiresCurrentLease].
-    pub fn merge_settlements(&mut self, remote: &Summary, now_ms: u64) -> Vec<Change> {
-        let mut changes = Vec::new();
-        if let Some(seal) = &remote.seal {
-            changes.extend(self.apply_seal(seal.clone()));
-        }
-        // Replicas with different subscription sets cannot compare settlements
-        // [SubscriptionSetsAreVersioned].
-        if remote.subscriptions != self.subscriptions.fingerprint() {
-            return changes;
-        }
-        for id in self.backfilled_readers() {
-            let mut settled = self.readers[&id].pending.intersection(&remote.context);
-            if let Some(pending) = remote.pending.get(&id) {
-                settled.subtract(pending);
-            }
-            self.settle_dots(id, &settled, now_ms, &mut changes);
-        }
-        let mut new_dots = remote.context.clone();
-        new_dots.subtract(&remote.all_pending());
-        self.skip_dots(&new_dots, &mut changes);
-        changes
     }
 
     /// Returns the readers that are not being backfilled. Only for these does a replica with the
@@ -336,18 +214,8 @@ impl Stream {
         !self.corrupt.is_empty() && self.corrupt.contains(&position)
     }
 
-    /// Returns the messages for which another replica has a later dead-lettering, redrive or
+    /// Returns a reader's messages for which another replica has a later dead-lettering, redrive or
     /// schedule.
-    pub fn outdated_dead_letter_states(
-        &self,
-        remote: &Summary,
-    ) -> BTreeMap<SubscriptionId, DotSet> {
-        let readers = remote.dead_letter_states.iter();
-        let outdated = readers.map(|(id, states)| (*id, self.outdated_states(*id, states)));
-        outdated.filter(|(_, dots)| !dots.is_empty()).collect()
-    }
-
-    /// Like [`Self::outdated_dead_letter_states`], for one reader.
     pub fn outdated_states(&self, id: SubscriptionId, remote: &DeadLetterStates) -> DotSet {
         let mut outdated = DotSet::new();
         let Some(reader) = self.readers.get(&id) else { return outdated };
@@ -481,16 +349,5 @@ fn copy_dead_letter_state(remote: Attempt, local_counter: u64, now_ms: u64) -> A
 impl Reader {
     fn dead_letter_state(&self, dot: Dot) -> DeadLetterState {
         self.attempts.get(&dot).map(|entry| entry.attempt.dead_letter_state()).unwrap_or_default()
-    }
-
-    pub(super) fn dead_letter_states(&self) -> DeadLetterStates {
-        let mut states = DeadLetterStates::new();
-        for (dot, entry) in self.attempts.iter() {
-            let state = entry.attempt.dead_letter_state();
-            if state != DeadLetterState::default() {
-                states.entry(state).or_default().insert(dot);
-            }
-        }
-        states
     }
 }

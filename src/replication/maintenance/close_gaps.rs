@@ -17,11 +17,11 @@ use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::op::{Request, Response, StoreOp};
 use tertulia_protocol::stream::{
-    Comparison, CopyPath, IncarnationRanges, SourceReport, SourceState, incarnations_to_forget,
+    CopyPath, IncarnationRanges, SourceReport, SourceState, incarnations_to_forget,
     retirable_copy_incarnations, retirable_incarnations,
 };
 
-/// The number of open gaps that justifies fetching the source's summaries, which may be large.
+/// The number of open gaps that justifies fetching the source's exact reports, which may be large.
 const OPEN_GAPS_MAX: usize = 32;
 
 /// Keeps the sets of seen message ids small.
@@ -152,19 +152,9 @@ impl ContextCompactor {
         if open > OPEN_GAPS_MAX {
             // The progress ends at the first pending message, which may be delayed, leased or dead
             // for days.
-            let summaries = match self.coordinator.replica().comparison() {
-                Comparison::Summaries => {
-                    self.repairer.query_all(&link.source, requests::Summary { stream }).await
-                }
-                Comparison::Chunks => {
-                    let request = requests::PendingSummary { stream, reader };
-                    self.repairer.query_all(&link.source, request).await
-                }
-            };
-            let mut reports = BTreeMap::new();
-            for (node, summary) in summaries.require_all()? {
-                reports.insert(node, SourceReport::from_summary(summary.value, reader)?);
-            }
+            let request = requests::SourceReport { stream, reader };
+            let responses = self.repairer.query_all(&link.source, request).await;
+            let reports = responses.require_all()?.into_iter().collect();
             open = self.close_settled_gaps(link, reports, &seen).await?;
         }
         cell.compaction.record_open_gaps(link.id, open);

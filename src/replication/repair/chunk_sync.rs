@@ -1,7 +1,10 @@
-//! Catch-up at format level 0.3. A replica reads its peer's change log from a cursor. If the log does
-//! not reach back that far, it first compares the hashes of all chunks.
+//! One sync of one stream. A replica reads its peer's change log from a cursor. If the log does not
+//! reach back that far, it first compares the hashes of all chunks.
 //!
 //! A sync may be canceled at any point, so it saves its progress after each step.
+//!
+//! The property test and the mutation tests of `protocol` repeat these steps without I/O, in
+//! `protocol/stream/tests/sync.rs`. Change both together.
 
 use super::pull::{Claim, SyncMode, SyncReport, defer_rejection};
 use super::requests::{self, WithLayout};
@@ -75,24 +78,55 @@ impl Poll {
 impl Repairer {
     /// Merges everything that a peer had when this call started.
     #[boxed]
-    pub(super) async fn sync_chunks(
+    pub(super) async fn sync_from(
         &self,
         stream: &StreamRef,
-        cell: &Arc<StreamCell>,
         peer: NodeId,
         mode: SyncMode,
     ) -> Result<SyncReport, RepairError> {
+        let cell = &self.replica.cell(stream.generation).await?;
         let progress = self.replica.with_hashes(cell, |state| state.sync_progress(peer)).await;
         let state = Mutex::new(SyncState { progress, ..SyncState::default() });
         let sync = ChunkSync { repairer: self, stream, cell, peer, mode, state };
+
         let last = sync.catch_up().await?;
         sync.finish(last).await
+    }
+
+    /// Returns the next chunks that differ from a peer's, and the chunk at which to continue.
+    pub(super) async fn compare_step(
+        &self,
+        cell: &StreamCell,
+        peer: NodeId,
+        from: Chunk,
+    ) -> Result<(Vec<Chunk>, Chunk), RepairError> {
+        let stream = cell.generation;
+        let mut local = self.replica.with_hashes(cell, |it| it.chunk_ranges(from)).await;
+        let mut next = local.last().map_or(Chunk::End, |range| range.to);
+
+        if local.len() > 1 {
+            let ranges = local.iter().map(ChunkRange::total).collect();
+            let request = requests::DifferingRanges { stream, ranges };
+            let mut differs = self.call_peer(peer, request).await?.into_iter();
+            local.retain(|_| differs.next().unwrap_or(true));
+        }
+
+        let mut chunks = Vec::new();
+        if !local.is_empty() {
+            let ranges = local.iter().map(ChunkRange::buckets).collect();
+            let listings = self.call_peer(peer, requests::ListRanges { stream, ranges }).await?;
+            for (range, listing) in local.iter().zip(&listings) {
+                chunks.extend(range.differing(listing));
+                next = listing.truncated_at.unwrap_or(next);
+            }
+        }
+        Ok((chunks, next))
     }
 }
 
 impl ChunkSync<'_> {
     async fn poll(&self, entries_max: u32) -> Result<Poll, RepairError> {
-        let digest = self.repairer.replica.with_hashes(self.cell, Stream::digest).await;
+        let digest = self.repairer.replica.with_hashes(self.cell, |state| state.digest()).await;
         let query = {
             let progress = &self.state.lock().progress;
             let unmerged = progress.unmerged.iter().copied().collect();
@@ -189,7 +223,7 @@ impl ChunkSync<'_> {
         let unfinished = self.state.lock().progress.compare_from;
         let mut from = unfinished.unwrap_or(Chunk::FIRST);
         while from < Chunk::End {
-            let (chunks, next) = self.compare_step(from).await?;
+            let (chunks, next) = self.repairer.compare_step(self.cell, self.peer, from).await?;
             if from == Chunk::FIRST && chunks.is_empty() {
                 // The seal and the subscription set come with every description.
                 self.fetch_batch(&[]).await?;
@@ -206,31 +240,6 @@ impl ChunkSync<'_> {
         schedule.record_check(self.peer, poll.digests());
         metrics::counter!("tertulia_full_comparisons_total").increment(1);
         Ok(())
-    }
-
-    /// Returns the next chunks that differ, and the chunk at which to continue.
-    async fn compare_step(&self, from: Chunk) -> Result<(Vec<Chunk>, Chunk), RepairError> {
-        let Self { repairer, peer, .. } = *self;
-        let stream = self.stream.generation;
-        let mut local = repairer.replica.with_hashes(self.cell, |it| it.chunk_ranges(from)).await;
-        let mut next = local.last().map_or(Chunk::End, |range| range.to);
-        if local.len() > 1 {
-            let ranges = local.iter().map(ChunkRange::total).collect();
-            let request = requests::DifferingRanges { stream, ranges };
-            let mut differs = repairer.call_peer(peer, request).await?.into_iter();
-            local.retain(|_| differs.next().unwrap_or(true));
-        }
-        let mut chunks = Vec::new();
-        if !local.is_empty() {
-            let ranges = local.iter().map(ChunkRange::buckets).collect();
-            let listings =
-                repairer.call_peer(peer, requests::ListRanges { stream, ranges }).await?;
-            for (range, listing) in local.iter().zip(&listings) {
-                chunks.extend(range.differing(listing));
-                next = listing.truncated_at.unwrap_or(next);
-            }
-        }
-        Ok((chunks, next))
     }
 
     /// Fetches and merges the peer's state of `chunks`.

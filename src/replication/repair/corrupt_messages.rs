@@ -11,7 +11,6 @@ use tertulia_base::limits::OPERATION_TIMEOUT;
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_protocol::op::ReplicaError;
-use tertulia_protocol::stream::Comparison;
 use tertulia_store::WriteClass;
 
 /// Maximum number of messages checked per call.
@@ -127,11 +126,6 @@ impl Repairer {
     ) -> Option<DotSet> {
         let stream = cell.generation;
         let is_local_set = |set| set == cell.decide(|state| state.subscriptions().fingerprint());
-        if self.replica.comparison() == Comparison::Summaries {
-            let summary = self.call_peer(node, requests::Summary { stream }).await.ok()?.value;
-            return is_local_set(summary.subscriptions)
-                .then(|| summary.all_pending().intersection(&dots));
-        }
         let mut pending = DotSet::new();
         loop {
             let request = requests::Availability { stream, dots: dots.clone() };

@@ -33,8 +33,8 @@ impl Replica {
         let queries = streams.into_iter().map(|stream| async move {
             self.check_healthy(stream).ok()?;
             let cell = self.cell(stream).await.ok()?;
-            let idle = self.with_state(&cell, |state, now_ms| state.idle_snapshot(now_ms))?;
-            self.record_idle_digest(stream, &idle);
+            let idle = self.with_state(&cell, |state, _| state.idle_snapshot())?;
+            self.record_digest(stream, idle.digest());
             Some(idle)
         });
         // Streams that are not in memory are loaded from disk.
@@ -143,13 +143,13 @@ impl Repairer {
         if idle.is_unused() && matches!(replica.cell_if_loaded(stream).await, Ok(None)) {
             // Neither side needs to compare a stream that was never used.
             if !replica.has_digest(stream) {
-                replica.record_idle_digest(stream, idle);
+                replica.record_digest(stream, idle.digest());
             }
             return true;
         }
         let Ok(cell) = replica.cell(stream).await else { return false };
         let bytes = (2 + idle.max_counters.len()) * ROW_BYTES;
-        let merge = |state: &mut Stream, now_ms| match state.merge_idle_snapshot(idle, now_ms) {
+        let merge = |state: &mut Stream, _| match state.merge_idle_snapshot(idle) {
             Some(changes) => (true, changes),
             None => (false, Vec::new()),
         };

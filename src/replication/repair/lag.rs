@@ -19,7 +19,7 @@ use tertulia_base::ids::{Generation, NodeId};
 use tertulia_base::limits::REPLICA_LAG_THRESHOLD;
 use tertulia_base::tasks::{Step, Task, TaskRunner, Wake};
 use tertulia_protocol::crdt::dot::KeyedId;
-use tertulia_protocol::stream::{Baseline, Comparison};
+use tertulia_protocol::stream::Baseline;
 use tokio::time::Instant;
 
 /// How long a stream must be due before it gets a baseline, and how old the baseline must be before
@@ -209,14 +209,9 @@ impl Repairer {
         baseline: &Baseline,
     ) -> Result<bool, RepairError> {
         let stream = cell.generation;
-        let describe = async {
-            if self.replica.comparison() == Comparison::Summaries {
-                let summary = self.call_peer(peer, requests::Summary { stream }).await?;
-                return Ok(summary.value.into_description());
-            }
-            let chunks = baseline.chunks.clone();
-            self.call_peer(peer, requests::Describe { stream, chunks, windows: Vec::new() }).await
-        };
+        let chunks = baseline.chunks.clone();
+        let describe =
+            self.call_peer(peer, requests::Describe { stream, chunks, windows: Vec::new() });
         let gaps = self.call_peer(peer, requests::Gaps { stream, limits: baseline.limits.clone() });
         let (gaps, description) = try_join(gaps, describe).await?;
         if cell.inspect(|state| state.is_ahead_of(&gaps, &description, baseline)) {

@@ -17,7 +17,7 @@ use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{DedupWindow, Dot, KeyedId};
 use tertulia_protocol::lease::Attempt;
 use tertulia_protocol::op::ReplicaError;
-use tertulia_protocol::stream::{Comparison, Conflict, KeyOccupant, LeaseSnapshot, Position};
+use tertulia_protocol::stream::{Conflict, KeyOccupant, LeaseSnapshot, Position};
 use tokio::time::{Instant, timeout_at};
 
 /// Sorts after the dot of every message.
@@ -220,8 +220,8 @@ impl Repairer {
         reader: SubscriptionId,
     ) -> bool {
         let has_none = |peer| async move {
-            let WithLayout { value: dead, layout_version } =
-                self.dead_letters_on(peer, cell, reader).await?;
+            let request = requests::DeadLetters { stream: cell.generation, reader };
+            let WithLayout { value: dead, layout_version } = self.call_peer(peer, request).await?;
             let Some(dead) = dead else { return Ok(WithLayout { value: false, layout_version }) };
             let missed: DotSet = self.replica.with_state(cell, |state, now_ms| {
                 let is_in_use = |it: &Attempt| it.dead_letter.is_some() && it.is_leased(now_ms);
@@ -241,25 +241,6 @@ impl Repairer {
         // This replica is part of the majority, so its state must be durable too.
         responses.is_some_and(|it| majority_agrees(&it))
             && matches!(timeout_at(deadline, self.replica.store().barrier()).await, Ok(Ok(_)))
-    }
-
-    /// Returns a reader's dead letters on a peer, or `None` if there are too many.
-    async fn dead_letters_on(
-        &self,
-        peer: NodeId,
-        cell: &StreamCell,
-        reader: SubscriptionId,
-    ) -> Result<WithLayout<Option<DotSet>>, RepairError> {
-        let stream = cell.generation;
-        if self.replica.comparison() == Comparison::Chunks {
-            return self.call_peer(peer, requests::DeadLetters { stream, reader }).await;
-        }
-        let WithLayout { value: mut summary, layout_version } =
-            self.call_peer(peer, requests::Summary { stream }).await?;
-        let mut states = summary.dead_letter_states.remove(&reader).unwrap_or_default();
-        states.retain(|(_, is_dead, _), _| *is_dead);
-        let dead = states.values().flat_map(DotSet::iter).collect();
-        Ok(WithLayout { value: Some(dead), layout_version })
     }
 
     /// A majority read for a caller that goes on to use this replica's state. `agrees` returns

@@ -9,8 +9,8 @@ use tertulia_protocol::crdt::dot::{DedupWindow, Dot, KeyedId, Origin};
 use tertulia_protocol::lease::Attempt;
 use tertulia_protocol::stream::{
     self, ChangesQuery, Chunk, Conflict, CopyPath, Description, IdleSnapshot, IncarnationRanges,
-    KeyOccupant, KeyedSummary, LeaseSnapshot, Position, RangeListing, RangeSums, ReaderProgress,
-    RepairMessage, SetFingerprint, SubscriptionSet,
+    KeyOccupant, LeaseSnapshot, Position, RangeListing, RangeSums, ReaderProgress, RepairMessage,
+    SubscriptionSet,
 };
 
 /// A repair request with a known response type.
@@ -31,8 +31,6 @@ pub(crate) struct WithLayout<T> {
 
 /// Messages, and the cursor for the next page, which is `None` on the last page.
 pub(crate) type MessagePage = (Vec<RepairMessage>, Option<Position>);
-/// The fingerprint of a subscription set, and summaries that refer to that set.
-pub(crate) type KeyedPage = (SetFingerprint, Vec<KeyedSummary>);
 
 /// Defines a struct for each variant of [`RepairRequest`]. The match arm after it converts the
 /// expected variant of [`RepairResponse`].
@@ -68,12 +66,6 @@ macro_rules! requests {
 requests! {
     Compare { sender: NodeId, digests: Vec<(Generation, u64)> } -> Vec<Generation> {
         Differing(streams) => streams
-    }
-    Summary { stream: Generation } -> WithLayout<stream::Summary> {
-        Summary(summary, layout_version) => WithLayout { value: *summary, layout_version }
-    }
-    Keyed { stream: Generation, bucket: u8, after: Option<KeyedId> } -> KeyedPage {
-        Keyed(fingerprint, summaries) => (fingerprint, summaries)
     }
     Pull { stream: Generation, dots: DotSet, after: Option<Position> } -> MessagePage {
         Messages(messages, next) => (messages, next)
@@ -141,8 +133,8 @@ requests! {
     Availability { stream: Generation, dots: DotSet } -> stream::Availability {
         Availability(availability) => availability
     }
-    PendingSummary { stream: Generation, reader: SubscriptionId } -> WithLayout<stream::Summary> {
-        Summary(summary, layout_version) => WithLayout { value: *summary, layout_version }
+    SourceReport { stream: Generation, reader: SubscriptionId } -> stream::SourceReport {
+        SourceReport(report) => report
     }
     DeadLetters { stream: Generation, reader: SubscriptionId } -> WithLayout<Option<DotSet>> {
         DeadLetters(value, layout_version) => WithLayout { value, layout_version }

@@ -8,7 +8,7 @@ use tertulia_base::env::blocking;
 use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::op::ReplicaError;
-use tertulia_protocol::stream::Position;
+use tertulia_protocol::stream::{CHUNKS_PER_CALL_MAX, Chunk, Position};
 
 /// The number of messages verified at a time.
 const BATCH_MESSAGES: usize = 256;
@@ -146,21 +146,31 @@ impl Repairer {
         stream: Generation,
         peer: NodeId,
     ) -> Result<usize, RepairError> {
-        let replica = &self.replica;
-        let cell = replica.wait_for_cell(stream).await?;
-        let summary = self.call_peer(peer, requests::Summary { stream }).await?.value;
-        let mut count = cell.decide(|state| {
-            let corrupt = summary.corrupt.iter().filter(|dot| !state.is_known(*dot)).count();
-            state.missing_messages(&summary).iter().count() + corrupt
-        });
-        for bucket in summary.keyed.into_keys() {
-            let mut after = None;
-            loop {
-                let request = requests::Keyed { stream, bucket, after };
-                let (_, summaries) = self.call_peer(peer, request).await?;
-                let Some(last) = summaries.last() else { break };
-                after = Some(last.id);
-                count += cell.decide(|state| state.missing_keyed_ids(&summaries).len());
+        let cell = self.replica.wait_for_cell(stream).await?;
+        let mut unseen = DotSet::new();
+        let mut count = 0;
+
+        // The chunks of the context and of the keys say which messages exist.
+        let mut from = Chunk::FIRST;
+        while from < Chunk::FIRST_READER {
+            let (differing, next) = self.compare_step(&cell, peer, from).await?;
+            for chunks in differing.chunks(CHUNKS_PER_CALL_MAX) {
+                let request =
+                    requests::Describe { stream, chunks: chunks.to_vec(), windows: Vec::new() };
+                let remote = self.call_peer(peer, request).await?;
+                unseen.merge(&cell.decide(|state| state.unseen(&remote.seen)));
+                count += cell.decide(|state| state.missing_keyed_ids(&remote.keyed).len());
+            }
+            from = next;
+        }
+
+        // A response covers a limited number of messages, so ask again for the rest.
+        while !unseen.is_empty() {
+            let request = requests::Availability { stream, dots: unseen.clone() };
+            let found = self.call_peer(peer, request).await?;
+            count += found.pending.iter().count();
+            if unseen.subtract(&found.pending) + unseen.subtract(&found.settled) == 0 {
+                break;
             }
         }
         Ok(count)

@@ -1,7 +1,7 @@
 //! Serves the repair requests of other replicas.
 
 use super::requests::MessagePage;
-use super::{ATTEMPTS_MAX, KEYED_SUMMARIES_MAX, PULL_IDS_MAX, RepairRequest, RepairResponse};
+use super::{ATTEMPTS_MAX, PULL_IDS_MAX, RepairRequest, RepairResponse};
 use crate::replica::stream_cell::StreamCell;
 use crate::replica::{Replica, scan};
 use std::sync::Arc;
@@ -35,9 +35,6 @@ fn query_hashes(
     layout_version: u64,
 ) -> RepairResponse {
     match request {
-        RepairRequest::Summary(_) => {
-            RepairResponse::Summary(Box::new(state.hashed_summary()), layout_version)
-        }
         RepairRequest::Changes(_, query) => {
             RepairResponse::Changes(Box::new(state.changes(query)), layout_version)
         }
@@ -70,10 +67,9 @@ fn query_state(
         RepairRequest::Availability(_, dots) => {
             RepairResponse::Availability(state.availability(&dots))
         }
-        RepairRequest::PendingSummary(_, reader) => RepairResponse::Summary(
-            Box::new(state.pending_summary(reader, GAPS_MAX)),
-            layout_version,
-        ),
+        RepairRequest::SourceReport(_, reader) => state
+            .source_report(reader, GAPS_MAX)
+            .map_or(RepairResponse::Rejected, RepairResponse::SourceReport),
         RepairRequest::DeadLetters(_, reader) => {
             RepairResponse::DeadLetters(state.dead_dots(reader, DEAD_LETTERS_MAX), layout_version)
         }
@@ -89,10 +85,6 @@ fn query_state(
         }
         RepairRequest::Subscriptions(_) => {
             RepairResponse::Subscriptions((**state.subscriptions()).clone())
-        }
-        RepairRequest::Keyed(_, bucket, after) => {
-            let summaries = state.keyed_summaries(bucket, after, KEYED_SUMMARIES_MAX);
-            RepairResponse::Keyed(state.subscriptions().fingerprint(), summaries)
         }
         RepairRequest::Attempts(_, reader, dots) => {
             RepairResponse::Attempts(state.export_attempts(reader, &dots, ATTEMPTS_MAX))
@@ -129,22 +121,19 @@ impl Replica {
             RepairRequest::Idle(streams) => self.serve_idle_snapshots(streams).await,
             RepairRequest::Pull(stream, dots, after) => self.serve_pull(stream, dots, after).await,
             RepairRequest::PullKeyed(stream, ids) => self.serve_pull_keyed(stream, &ids).await,
-            RepairRequest::Summary(stream) => self.serve_from_hashes(stream, &request).await,
             RepairRequest::Changes(stream, _)
             | RepairRequest::DifferingRanges(stream, _)
             | RepairRequest::ListRanges(stream, _) => {
-                self.compare_by_chunks();
                 self.serve_from_hashes(stream, &request).await
             }
             RepairRequest::Describe(stream, ..)
             | RepairRequest::Availability(stream, _)
-            | RepairRequest::PendingSummary(stream, _)
+            | RepairRequest::SourceReport(stream, _)
             | RepairRequest::DeadLetters(stream, _)
             | RepairRequest::Settled(stream, _)
             | RepairRequest::CanForget(stream, _)
             | RepairRequest::NotPending(stream, ..)
             | RepairRequest::Subscriptions(stream)
-            | RepairRequest::Keyed(stream, ..)
             | RepairRequest::Attempts(stream, ..)
             | RepairRequest::Holds(stream, _)
             | RepairRequest::Conflicts(stream, _)
@@ -342,7 +331,7 @@ impl Replica {
         let result = blocking(&**self.spawn(), read).await;
         let (stored, corrupt, mut next) =
             result.map_err(|error| self.handle_read_error(stream, &error))?;
-        // The next summary lists these messages as corrupt, so the peer knows to pull them from
+        // The next `Changes` lists these messages as corrupt, so the peer knows to pull them from
         // other replicas.
         corrupt.into_iter().for_each(|position| self.mark_message_corrupt(cell, position));
         let messages = cell.decide(|state| {

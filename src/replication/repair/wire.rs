@@ -14,8 +14,8 @@ use tertulia_protocol::stream::{
     RangeSums,
 };
 use tertulia_protocol::stream::{
-    CopyPath, IdleSnapshot, IncarnationRanges, KeyedSummary, LeaseSnapshot, Position,
-    ReaderProgress, RepairMessage, SetFingerprint, SubscriptionSet, Summary,
+    CopyPath, IdleSnapshot, IncarnationRanges, LeaseSnapshot, Position, ReaderProgress,
+    RepairMessage, SourceReport, SubscriptionSet,
 };
 
 /// A repair request from one replica to another. Encoded with postcard, so variants may only be
@@ -25,10 +25,6 @@ pub enum RepairRequest {
     /// Requests the streams whose digests differ from these. Includes the sender's id, so that the
     /// receiver can schedule its own comparison.
     Compare(NodeId, Vec<(Generation, u64)>),
-    /// Requests the summary of a stream.
-    Summary(Generation),
-    /// Requests summaries of the keyed messages in the given bucket, starting after the given id.
-    Keyed(Generation, u8, Option<KeyedId>),
     /// Requests the given messages, starting after the given position.
     Pull(Generation, DotSet, Option<Position>),
     /// Requests a topic's subscription set.
@@ -65,7 +61,7 @@ pub enum RepairRequest {
     Idle(Vec<Generation>),
     /// Makes the receiver verify its next batch of messages on disk, after the given position.
     Verify(Generation, Option<Position>),
-    /// Requests the changes after a cursor. This and all later variants need format level 0.3.
+    /// Requests the changes after a cursor.
     Changes(Generation, ChangesQuery),
     /// Checks which of these ranges of chunks differ.
     DifferingRanges(Generation, Vec<RangeSums>),
@@ -75,8 +71,8 @@ pub enum RepairRequest {
     Describe(Generation, Vec<Chunk>, Vec<DedupWindow>),
     /// Checks which of these sequenced and derived messages are pending or settled.
     Availability(Generation, DotSet),
-    /// Requests a summary of bounded size with a superset of one reader's pending messages.
-    PendingSummary(Generation, SubscriptionId),
+    /// Requests a report of bounded size with a superset of one reader's pending messages.
+    SourceReport(Generation, SubscriptionId),
     /// Requests a reader's dead letters.
     DeadLetters(Generation, SubscriptionId),
 }
@@ -88,11 +84,6 @@ pub enum RepairResponse {
     Rejected,
     /// The streams whose digests differ.
     Differing(Vec<Generation>),
-    /// The summary of the stream, and the version of the replica's layout.
-    Summary(Box<Summary>, u64),
-    /// The subscription set's version and hash, and keyed messages in ascending order. A page that
-    /// is not full is the last one.
-    Keyed(SetFingerprint, Vec<KeyedSummary>),
     /// Messages, and the cursor for the next page, which is `None` on the last page.
     Messages(Vec<RepairMessage>, Option<Position>),
     /// The topic's subscription set.
@@ -130,6 +121,8 @@ pub enum RepairResponse {
     Description(Box<Description>),
     /// The requested messages that are pending or settled.
     Availability(Availability),
+    /// What the replica knows about the reader of a link.
+    SourceReport(SourceReport),
     /// The dead letters, or `None` if there are too many, and the version of the replica's layout.
     DeadLetters(Option<DotSet>, u64),
 }

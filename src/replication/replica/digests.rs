@@ -7,31 +7,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tertulia_base::boxed;
-use tertulia_base::format::FormatLevel;
 use tertulia_base::ids::Generation;
 use tertulia_protocol::op::ReplicaError;
-use tertulia_protocol::stream::{Comparison, IdleSnapshot, Stream};
+use tertulia_protocol::stream::Stream;
 use tokio::time::Instant;
 
 /// How long a round of comparisons hashes one stream.
 const HASHING_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Replica {
-    /// Returns how streams are compared at the current format level.
-    pub(crate) fn comparison(&self) -> Comparison {
-        let level = self.store().format().current();
-        match level >= FormatLevel::V0_3 || self.is_compared_by_chunks.load(Relaxed) {
-            true => Comparison::Chunks,
-            false => Comparison::Summaries,
-        }
-    }
-
-    /// Follows a peer that compares by chunks. A store that is being merged into a recovered node
-    /// keeps its own format level, which may be lower.
-    pub(crate) fn compare_by_chunks(&self) {
-        self.is_compared_by_chunks.store(true, Relaxed);
-    }
-
     /// Like [`Self::with_state`], but first updates the stream's hashes. After a load, that takes
     /// many decisions, between which other requests can run. Canceling it loses no progress.
     pub(crate) async fn with_hashes<T>(
@@ -80,9 +64,8 @@ impl Replica {
     }
 
     fn hash_step(&self, state: &mut Stream, now_ms: u64) -> bool {
-        let comparison = self.comparison();
-        if state.comparison() != Some(comparison) {
-            state.start_hashing(comparison, self.new_log_id(), self.log_entries_max.load(Relaxed));
+        if !state.is_hashing() {
+            state.start_hashing(self.new_log_id(), self.log_entries_max.load(Relaxed));
         }
         state.update_hashes(now_ms)
     }
@@ -107,17 +90,8 @@ impl Replica {
     /// digest of the stream's slot.
     #[boxed]
     pub async fn digest(&self, cell: &StreamCell) -> u64 {
-        let digest = self.with_hashes(cell, Stream::digest).await;
+        let digest = self.with_hashes(cell, |state| state.digest()).await;
         self.record_digest(cell.generation, digest);
         digest
-    }
-
-    /// Records the digest of a stream whose whole state is `idle`.
-    pub(crate) fn record_idle_digest(&self, stream: Generation, idle: &IdleSnapshot) {
-        let digest = match self.comparison() {
-            Comparison::Summaries => idle.summary.clone().digest(),
-            Comparison::Chunks => idle.summary.idle_digest(),
-        };
-        self.record_digest(stream, digest);
     }
 }

@@ -20,8 +20,7 @@ use tertulia_protocol::settings::{
     Change, DeliveryChange, Kind, QueueChange, Setting, TopicChange,
 };
 use tertulia_protocol::stream::{
-    Chunk, Comparison, LoadedStream, Position, RangeSums, StoreLimits, Stream, StreamKind,
-    SubscriptionSet,
+    Chunk, LoadedStream, Position, RangeSums, StoreLimits, Stream, StreamKind, SubscriptionSet,
 };
 
 const NODE: NodeId = NodeId(1);
@@ -60,10 +59,10 @@ fn describe_settings<C: Change>() -> Vec<String> {
     C::SETTINGS.iter().map(to_line).collect()
 }
 
-/// Returns what replicas compare at format level 0.3.
+/// Returns what replicas compare.
 fn describe_hashes() -> Vec<String> {
     let mut topic = topic();
-    topic.start_hashing(Comparison::Chunks, 1, usize::MAX);
+    topic.start_hashing(1, usize::MAX);
     while !topic.update_hashes(NOW_MS) {}
     // Every bucket that is not empty differs from these sums.
     let range = RangeSums { from: Chunk::FIRST, to: Chunk::End, sums: vec![0; 1_000] };

@@ -24,9 +24,9 @@ impl TestReplica {
     pub(super) fn hashed(&mut self, now_ms: u64) -> &mut Stream {
         static LOG_COUNT: AtomicU64 = AtomicU64::new(1);
 
-        if self.stream.comparison().is_none() {
+        if !self.stream.is_hashing() {
             let log_id = LOG_COUNT.fetch_add(1, Relaxed);
-            self.stream.start_hashing(Comparison::Chunks, log_id, self.log_entries_max);
+            self.stream.start_hashing(log_id, self.log_entries_max);
         }
         while !self.stream.update_hashes(now_ms) {}
 
@@ -46,8 +46,8 @@ impl TestReplica {
         assert_eq!(digest, self.stream.digest());
         self.stream.hashes = incremental;
 
-        if let Some(idle) = self.stream.idle_snapshot(now_ms) {
-            assert_eq!(digest, idle.summary.idle_digest());
+        if let Some(idle) = self.stream.idle_snapshot() {
+            assert_eq!(digest, idle.digest());
         }
         self.check_log(digest, now_ms);
     }

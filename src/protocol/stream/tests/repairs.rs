@@ -383,20 +383,20 @@ fn f1_late_repair_does_not_resurrect_forgotten_message() {
 #[test]
 fn r24_idle_stream_is_copied_in_one_step() {
     let (mut a, mut b) = replica_pair(StreamKind::Queue, rules());
-    assert!(a.stream.idle_snapshot(0).is_some_and(|idle| idle.is_unused()));
+    assert!(a.stream.idle_snapshot().is_some_and(|idle| idle.is_unused()));
     let dot = a.send(1);
-    assert_eq!(a.stream.idle_snapshot(0), None, "a stream with a message is not idle");
+    assert_eq!(a.stream.idle_snapshot(), None, "a stream with a message is not idle");
     let items = a.receive(1, 1_000, 0);
     a.settle_as(Q, items[0], SettleAction::Ack, 1);
-    let idle = a.stream.idle_snapshot(1).unwrap();
-    let changes = b.stream.merge_idle_snapshot(&idle, 1).unwrap();
+    let idle = a.stream.idle_snapshot().unwrap();
+    let changes = b.stream.merge_idle_snapshot(&idle).unwrap();
     b.commit(changes);
     b.restart(Incarnation(2), 1);
     assert!(b.stream.is_known(dot) && b.stream.next_counter(Q) > items[0].counter);
     assert_eq!(b.shared_state(1), a.shared_state(1));
     b.send(2);
     assert_eq!(
-        b.stream.merge_idle_snapshot(&idle, 1),
+        b.stream.merge_idle_snapshot(&idle),
         None,
         "a stream with a message should not merge an idle snapshot"
     );

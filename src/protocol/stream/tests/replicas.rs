@@ -551,7 +551,6 @@ proptest! {
         }
 
         for (index, step) in steps.into_iter().enumerate() {
-            cluster.replicas.iter_mut().for_each(|replica| replica.stream.enable_context_log());
             cluster.apply(step);
             cluster.replicas[index % 3].check_hashes(cluster.now_ms);
             cluster.check_stored_contexts();

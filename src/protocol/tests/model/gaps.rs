@@ -17,7 +17,7 @@ use tertulia_base::rules::{Rule, without};
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{Dot, Origin};
 use tertulia_protocol::op::{SettleAction, SettleVote};
-use tertulia_protocol::stream::{Position, SourceReport, SourceState, Stream, Summary};
+use tertulia_protocol::stream::{Position, SourceReport, SourceState, Stream};
 
 const REPLICAS: u8 = 3;
 const MESSAGES: u8 = 2;
@@ -205,13 +205,10 @@ impl Gaps {
         let mut reports = BTreeMap::new();
         for (index, report) in (0..).zip(closure.reports) {
             let Some((seen, pending)) = report else { continue };
-            let summary = Summary {
-                context: to_dots(1 << seen, position),
-                pending: BTreeMap::from([(READER, to_dots(pending, position))]),
-                ..Summary::default()
-            };
+            let max_seen = to_dots(1 << seen, position).maxima().collect();
+            let unsettled = to_dots(pending, position);
             let node = if index == 0 { SEQUENCER.0 } else { NodeId(index) };
-            reports.insert(node, SourceReport::from_summary(summary, READER)?);
+            reports.insert(node, SourceReport { max_seen, unsettled });
         }
         Some(SourceState::new(LINK, &reports))
     }

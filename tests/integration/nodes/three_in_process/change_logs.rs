@@ -4,10 +4,8 @@
 use super::{LEASE_MS, ReplicaCluster, content, keyed};
 use std::ops::Range;
 use std::time::Duration;
-use tertulia_base::format::FormatLevel;
 use tertulia_base::ids::SubscriptionId;
 use tertulia_protocol::op::{ReleaseOutcome, SettleAction};
-use tertulia_protocol::stream::Comparison;
 use tertulia_replication::operations::send::NewMessage;
 
 const POISON: SettleAction =
@@ -36,23 +34,21 @@ async fn catch_up(cluster: &ReplicaCluster) -> (usize, usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn equal_replicas_exchange_only_digests_at_both_levels() {
-    for level in [FormatLevel::FIRST, FormatLevel::V0_3] {
-        let cluster = ReplicaCluster::at_level(level).await;
-        cluster.disconnect(2);
-        send_keyed(&cluster, 0..100).await;
-        cluster.send("plain", false).await;
-        settle_next(&cluster, 20, POISON).await;
-        settle_next(&cluster, 5, SettleAction::Ack).await;
-        catch_up(&cluster).await;
-        let (_, bytes) = catch_up(&cluster).await;
-        assert!(bytes < 150, "{bytes} bytes at {level:?}");
-    }
+async fn equal_replicas_exchange_only_digests() {
+    let cluster = ReplicaCluster::start().await;
+    cluster.disconnect(2);
+    send_keyed(&cluster, 0..100).await;
+    cluster.send("plain", false).await;
+    settle_next(&cluster, 20, POISON).await;
+    settle_next(&cluster, 5, SettleAction::Ack).await;
+    catch_up(&cluster).await;
+    let (_, bytes) = catch_up(&cluster).await;
+    assert!(bytes < 150, "{bytes} bytes");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn repair_sends_only_changes() {
-    let cluster = ReplicaCluster::at_level(FormatLevel::V0_3).await;
+    let cluster = ReplicaCluster::start().await;
     send_keyed(&cluster, 0..1_500).await;
     catch_up(&cluster).await;
     cluster.disconnect(2);
@@ -73,7 +69,7 @@ async fn repair_sends_only_changes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn h142_f98_cursor_is_void_after_an_overflow_or_a_reload() {
-    let cluster = ReplicaCluster::at_level(FormatLevel::V0_3).await;
+    let cluster = ReplicaCluster::start().await;
     cluster.components(0).replica.limit_change_logs(2);
     catch_up(&cluster).await;
     cluster.disconnect(2);
@@ -87,7 +83,7 @@ async fn h142_f98_cursor_is_void_after_an_overflow_or_a_reload() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn h143_f99_dead_lettering_is_merged_after_the_local_lease_has_ended() {
-    let cluster = ReplicaCluster::at_level(FormatLevel::V0_3).await;
+    let cluster = ReplicaCluster::start().await;
     cluster.send("one", true).await;
     let lease = cluster.receive(1, LEASE_MS).await.unwrap()[0].lease;
     catch_up(&cluster).await;
@@ -101,7 +97,7 @@ async fn h143_f99_dead_lettering_is_merged_after_the_local_lease_has_ended() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn receive_stops_confirming_an_empty_result_when_a_message_arrives() {
-    let cluster = ReplicaCluster::at_level(FormatLevel::V0_3).await;
+    let cluster = ReplicaCluster::start().await;
     let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("expected three replicas") };
     cluster.hold_repair_from(a);
     let send = async {
@@ -116,11 +112,11 @@ async fn receive_stops_confirming_an_empty_result_when_a_message_arrives() {
 /// Runs on one thread, so that background repair cannot do the hashing first.
 #[tokio::test]
 async fn hashing_stops_at_its_deadline_and_resumes() {
-    let cluster = ReplicaCluster::at_level(FormatLevel::V0_3).await;
+    let cluster = ReplicaCluster::start().await;
     send_keyed(&cluster, 0..2_100).await;
     let node = cluster.components(0);
     let cell = node.replica.wait_for_cell(node.stream.generation).await.unwrap();
-    cell.decide(|state| state.start_hashing(Comparison::Chunks, 1, 100));
+    cell.decide(|state| state.start_hashing(1, 100));
     let mut timeouts = 0;
     while node.replica.update_hashes(&cell, Duration::ZERO).await.is_err() {
         timeouts += 1;
@@ -132,7 +128,7 @@ async fn hashing_stops_at_its_deadline_and_resumes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(debug_assertions, ignore = "slow")]
 async fn repair_does_not_list_delayed_messages() {
-    let cluster = ReplicaCluster::at_level(FormatLevel::V0_3).await;
+    let cluster = ReplicaCluster::start().await;
     // Every other message is settled, so that the delayed ones do not form an interval.
     let message =
         |n: u64| NewMessage { delay_ms: n % 2 * 3_600_000, ..NewMessage::new(content("x")) };
@@ -155,7 +151,7 @@ async fn repair_does_not_list_delayed_messages() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn repair_does_not_list_unchanged_subscriptions() {
-    let cluster = ReplicaCluster::with_topic().await.raise_level(FormatLevel::V0_3);
+    let cluster = ReplicaCluster::with_topic().await;
     let readers: Vec<_> =
         (1..=1_000_u128).map(|n| SubscriptionId((n << 8).to_be_bytes())).collect();
     cluster.activate_subscriptions_at(0, 1, &readers).await;

@@ -46,7 +46,7 @@ async fn busy_replica_is_not_behind_although_digests_never_match() {
     .await;
 }
 
-/// The replica responds to every probe, and its summary does not list keyed messages.
+/// The replica responds to every probe, and its context does not list keyed messages.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replica_with_full_disk_is_behind_until_it_has_caught_up() {
     let cluster = ReplicaCluster::start().await;

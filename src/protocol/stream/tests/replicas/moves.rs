@@ -48,8 +48,8 @@ fn r58_new_replica_rejects_ack_of_lease_before_move() {
     let cluster = Cluster::with_moved_message();
     let mut new = TestReplica::on_node(NodeId(4), StreamKind::Queue, rules());
     let now_ms = cluster.now_ms;
-    let idle = cluster.replicas[0].stream.idle_snapshot(now_ms).unwrap();
-    let changes = new.stream.merge_idle_snapshot(&idle, now_ms).unwrap();
+    let idle = cluster.replicas[0].stream.idle_snapshot().unwrap();
+    let changes = new.stream.merge_idle_snapshot(&idle).unwrap();
     new.commit(changes);
     new.restart(Incarnation(2), now_ms);
     assert_eq!(
