@@ -49,6 +49,8 @@ pub mod suggestions;
 mod takeover;
 #[cfg(any(test, feature = "checks"))]
 pub mod testing;
+#[cfg(test)]
+mod unknown_field_tests;
 pub mod usage;
 pub mod webhooks;
 

@@ -22,8 +22,8 @@ use tertulia_base::memory::Memory;
 use tertulia_base::tasks::TaskRunner;
 use tertulia_metadata::{Catalog, Draft, Registers};
 use tertulia_protocol::record::{
-    Kind, MoveTask, MoveTaskState, Permission, Queue, Record, RecordKey, RecordState, Target,
-    Value, WorkKind,
+    Kind, MoveTask, MoveTaskInit, MoveTaskState, Permission, Queue, Record, RecordKey, RecordState,
+    Target, Value, WorkKind,
 };
 use tertulia_replication::operations::admin::browse::Browser;
 use tertulia_replication::operations::admin::stats::MessageCounter;
@@ -109,7 +109,7 @@ impl MoveTasks {
         let creator = caller.to_task_creator()?;
         let query = self.counter.stats(&source.stream, source.reader);
         let stats = self.errors.translate_result(&source.address, query.await).await?.stats;
-        let task = MoveTask {
+        let task = MoveTaskInit {
             id: MoveTaskId::random(&*self.rng),
             to: target,
             messages_per_second: messages_per_second.map(|rate| rate.clamp(1, RATE_MAX)),
@@ -119,7 +119,8 @@ impl MoveTasks {
             total: stats.depth.total(),
             moved: 0,
             skipped: 0,
-        };
+        }
+        .build();
         let add = |queue: &mut Queue| {
             self.access.require(caller, from, &*queue, Permission::Manage)?;
             let tasks = &mut queue.move_tasks;
@@ -132,7 +133,7 @@ impl MoveTasks {
             }
             tasks.recent.insert(0, task.clone());
             tasks.recent.truncate(HISTORY_MAX);
-            queue.extension.move_task_approval = self.access.approve(caller, None)?;
+            queue.move_task_approval = self.access.approve(caller, None)?;
             Ok(())
         };
         let to = to.map_or_else(String::new, |to| format!(" to={to}"));

@@ -67,7 +67,7 @@ pub trait Object: Clone + Send + Sync {
 
 macro_rules! object {
     ($type:ident, $name:ident, $kind_name:literal, $field:literal, $any_permission:literal, $not_found:ident,
-        $owned:ident, $($tags:ident).+, [$($permission:ident),*]) => {
+        $owned:ident, [$($permission:ident),*]) => {
         impl Object for $type {
             const KIND: Kind = Kind::$type;
             const KIND_NAME: &'static str = $kind_name;
@@ -114,10 +114,10 @@ macro_rules! object {
                 self.config.replicas
             }
             fn tags(&self) -> &Tags {
-                &self.$($tags).+
+                &self.tags
             }
             fn with_tags(mut self, tags: Tags) -> Self {
-                self.$($tags).+ = tags;
+                self.tags = tags;
                 self
             }
             fn with_owner(self, owner: UserId) -> Self {
@@ -141,7 +141,6 @@ object!(
     "send, receive, browse or manage",
     QueueNotFound,
     queues_of,
-    tags,
     [Send, Receive, Browse, Manage]
 );
 object!(
@@ -152,7 +151,6 @@ object!(
     "publish, subscribe or manage",
     TopicNotFound,
     topics_of,
-    extension.tags,
     [Publish, Subscribe, Manage]
 );
 

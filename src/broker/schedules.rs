@@ -35,8 +35,8 @@ use tertulia_base::names::ScheduleName;
 use tertulia_base::tasks::TaskRunner;
 use tertulia_metadata::{Catalog, Draft};
 use tertulia_protocol::record::{
-    DeletionState, Kind, Permission, Queue, Record, RecordKey, RecordState, Schedule,
-    ScheduleExtension, Topic, Value,
+    DeletionState, Kind, Permission, Queue, Record, RecordKey, RecordState, Schedule, ScheduleInit,
+    Topic, Value,
 };
 use tertulia_replication::operations::admin::last_outcomes::{LastOutcome, LastOutcomes};
 use tertulia_replication::operations::send::Sends;
@@ -327,7 +327,7 @@ impl Schedules {
             if change.redefines() && current.sender != caller.user {
                 self.check_new_sender(caller, &parent)?;
                 next.sender = caller.user;
-                next.extension.approval = approval;
+                next.approval = approval;
                 next.sender_name = caller.name.to_string();
             }
             if let Some(message) = &change.message
@@ -479,16 +479,19 @@ impl Schedules {
         self.check_new_sender(caller, parent)?;
         let generation = Generation::random(&*self.rng);
         let schedule = Schedule {
-            parent: parent.key.clone(),
-            stream: parent.target.stream.generation,
-            sender: caller.user,
-            sender_name: caller.name.to_string(),
-            timing,
-            active_since_ms: now_ms,
-            message: message.encrypt(&parent.target.stream.key, generation, &*self.rng),
-            created_ms: now_ms,
-            updated_ms: now_ms,
-            extension: ScheduleExtension { approval: self.access.approve(caller, None)? },
+            approval: self.access.approve(caller, None)?,
+            ..ScheduleInit {
+                parent: parent.key.clone(),
+                stream: parent.target.stream.generation,
+                sender: caller.user,
+                sender_name: caller.name.to_string(),
+                timing,
+                active_since_ms: now_ms,
+                message: message.encrypt(&parent.target.stream.key, generation, &*self.rng),
+                created_ms: now_ms,
+                updated_ms: now_ms,
+            }
+            .build()
         };
         Ok(Draft { generation, state: RecordState::Live, value: Value::Schedule(schedule) })
     }

@@ -32,7 +32,7 @@ use tertulia_base::{boxed, limits};
 use tertulia_metadata::{Catalog, Draft};
 use tertulia_protocol::record::{
     Approval, Kind, Permission, Queue, Record, RecordKey, RecordState, TaskCreator, Topic, Webhook,
-    WorkKind,
+    WebhookInit, WorkKind,
 };
 use tertulia_replication::operations::admin::last_outcomes::{LastOutcome, LastOutcomes};
 use tertulia_security::{DataKey, WebhookSecret};
@@ -388,14 +388,15 @@ impl Webhooks {
         creator: &TaskCreator,
     ) -> Webhook {
         let revision = Generation::random(&*self.rng);
-        Webhook {
+        let webhook = WebhookInit {
             revision,
             endpoint: endpoint.encrypt(&parent.data_key, revision, &*self.rng),
             max_in_flight: request.max_in_flight,
             timeout_seconds: request.timeout_seconds,
             creator: creator.clone(),
             updated_ms: self.clock.wall_ms(),
-        }
+        };
+        webhook.replacing(parent.record.webhook())
     }
 
     fn describe_webhook(&self, source: Source<'_>, parent: &Parent) -> BrokerResult<WebhookInfo> {

@@ -74,7 +74,7 @@ impl FromBroker<ApiKey> for ApiKeyView {
             scopes: key.scopes.map(sorted_permissions),
             queues: to_list(names.queues),
             topics: to_list(names.topics),
-            owner: key.extension.owner.map(|it| it.name),
+            owner: key.owner.map(|it| it.name),
             created_at: Time(key.created_ms),
             expires_at: key.expires_ms.map(Time),
         }

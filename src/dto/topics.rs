@@ -58,7 +58,7 @@ pub fn topic_view(broker: &Broker, caller: &Caller, entry: Entry<Topic>) -> Topi
             topic,
         )),
         config: TopicConfig { settings: settings::from_config::<TopicChange>(&topic.config) },
-        tags: Some(topic.extension.tags.clone()).filter(|tags| !tags.is_empty()),
+        tags: Some(topic.tags.clone()).filter(|tags| !tags.is_empty()),
         subscription_count: to_i32(count),
         name: entry.name,
         stats: None,

@@ -113,7 +113,7 @@ impl FromBroker<Entry<User>> for UserView {
             roles: if user.admin { vec![Role::Admin.into()] } else { Vec::new() },
             credential: None,
             disabled: user.disabled,
-            can_create: Some(!user.extension.is_creation_denied),
+            can_create: Some(!user.is_creation_denied),
             quotas: (user.quotas != Quotas::default()).then(|| user_quotas(&user.quotas)),
             usage: None,
             background_work: None,

@@ -49,7 +49,7 @@ pub fn memory_charge(state: RecordState, value: &Value) -> Option<(UserId, usize
         }
         Value::Topic(it) => {
             let name_bytes = text_bytes(it.config.display_name.as_ref());
-            (it.owner, tag_bytes(&it.extension.tags) + it.grants.len() * GRANT_BYTES + name_bytes)
+            (it.owner, tag_bytes(&it.tags) + it.grants.len() * GRANT_BYTES + name_bytes)
         }
         Value::Schedule(it) => (it.sender, it.message.len()),
     };

@@ -303,7 +303,7 @@ fn is_revocation(current: &Record, next: &Record) -> bool {
         (Value::User(old), Value::User(new)) if next.state == RecordState::Live => {
             (new.disabled && !old.disabled)
                 || (old.admin && !new.admin)
-                || (new.extension.is_creation_denied && !old.extension.is_creation_denied)
+                || (new.is_creation_denied && !old.is_creation_denied)
                 || old.password_version != new.password_version
                 || old.sessions_epoch != new.sessions_epoch
                 || old.pattern_grants.iter().any(|(grantee, grants)| {

@@ -110,10 +110,10 @@ mod tests {
     use tertulia_base::ids::{ApiKeyId, Generation, NodeId, SessionId, SubscriptionId, UserId};
     use tertulia_base::names::Zone;
     use tertulia_protocol::layout::changes::{ChangePhase, LayoutCommand, LayoutTransition};
-    use tertulia_protocol::layout::versions::{Layout, LayoutMember};
+    use tertulia_protocol::layout::versions::{LayoutInit, LayoutMember};
     use tertulia_protocol::record::*;
     use tertulia_protocol::settings::{QueueConfig, SubscriptionConfig, TopicConfig};
-    use tertulia_protocol::stream::SubscriptionSet;
+    use tertulia_protocol::stream::SubscriptionSetInit;
 
     fn unhex(text: &str) -> Vec<u8> {
         let byte = |offset| u8::from_str_radix(&text[offset..offset + 2], 16).unwrap();
@@ -131,56 +131,63 @@ mod tests {
             granted_ms: 1,
             grantee_name: "*".into(),
         };
-        Value::User(User {
-            id: UserId([2; 16]),
-            password: "$scrypt$x".into(),
-            password_version: 3,
-            admin: true,
-            disabled: false,
-            created_ms: 1_000,
-            updated_ms: 2_000,
-            sessions_epoch: 4,
-            exempt_session: Some(SessionId([4; 16])),
-            keys_epoch: 0,
-            is_trusted: true,
-            quotas: Default::default(),
-            pattern_grants: BTreeMap::from([(Grantee::Everyone, [(pattern(), grant)].into())]),
-            extension: Default::default(),
-        })
+        Value::User(
+            UserInit {
+                id: UserId([2; 16]),
+                password: "$scrypt$x".into(),
+                password_version: 3,
+                admin: true,
+                disabled: false,
+                created_ms: 1_000,
+                updated_ms: 2_000,
+                sessions_epoch: 4,
+                exempt_session: Some(SessionId([4; 16])),
+                keys_epoch: 0,
+                is_trusted: true,
+                quotas: Default::default(),
+                pattern_grants: BTreeMap::from([(Grantee::Everyone, [(pattern(), grant)].into())]),
+            }
+            .build(),
+        )
     }
 
     fn session() -> Value {
-        Value::Session(Session {
-            id: SessionId([4; 16]),
-            user: UserId([2; 16]),
-            user_name: "ana".into(),
-            created_ms: 1_000,
-            expires_ms: 2_000,
-            address: "::1".into(),
-            epoch: 4,
-            is_address_bound: true,
-            kernel_boot_id: 7,
-            expires_boottime_ms: 9,
-        })
+        Value::Session(
+            SessionInit {
+                id: SessionId([4; 16]),
+                user: UserId([2; 16]),
+                user_name: "ana".into(),
+                created_ms: 1_000,
+                expires_ms: 2_000,
+                address: "::1".into(),
+                epoch: 4,
+                is_address_bound: true,
+                kernel_boot_id: 7,
+                expires_boottime_ms: 9,
+            }
+            .build(),
+        )
     }
 
     fn api_key() -> Value {
-        Value::ApiKey(ApiKey {
-            id: ApiKeyId([5; 16]),
-            user: UserId([2; 16]),
-            user_name: "ana".into(),
-            name: "ci".into(),
-            created_ms: 1_000,
-            expires_ms: Some(2_000),
-            scopes: Some(BTreeSet::from([Permission::Send, Permission::Browse])),
-            epoch: 0,
-            names: Some(tertulia_protocol::record::NameLimits {
-                queues: BTreeSet::from([pattern()]),
-                topics: BTreeSet::new(),
-            }),
-            signing_secret: vec![9, 8, 7],
-            extension: Default::default(),
-        })
+        Value::ApiKey(
+            ApiKeyInit {
+                id: ApiKeyId([5; 16]),
+                user: UserId([2; 16]),
+                user_name: "ana".into(),
+                name: "ci".into(),
+                created_ms: 1_000,
+                expires_ms: Some(2_000),
+                scopes: Some(BTreeSet::from([Permission::Send, Permission::Browse])),
+                epoch: 0,
+                names: Some(tertulia_protocol::record::NameLimits {
+                    queues: BTreeSet::from([pattern()]),
+                    topics: BTreeSet::new(),
+                }),
+                signing_secret: vec![9, 8, 7],
+            }
+            .build(),
+        )
     }
 
     fn queue() -> Value {
@@ -190,27 +197,29 @@ mod tests {
             granted_ms: 1_500,
             grantee_name: name.into(),
         };
-        Value::Queue(Queue {
-            owner: UserId([2; 16]),
-            config: QueueConfig { max_message_bytes: 1_024, ..QueueConfig::default() },
-            deletion: DeletionState::Drain,
-            data_key: vec![9, 8, 7],
-            grants: BTreeMap::from([
-                (Grantee::Everyone, grant(&[Permission::Send], "*")),
-                (
-                    Grantee::User(UserId([6; 16])),
-                    grant(&[Permission::Receive, Permission::Manage], "eva"),
-                ),
-            ]),
-            created_ms: 1_000,
-            updated_ms: 2_000,
-            purges: 0,
-            renewals: 0,
-            tags: BTreeMap::from([("k".into(), "v".into())]),
-            move_tasks: Default::default(),
-            extension: Default::default(),
-            webhook: None,
-        })
+        Value::Queue(
+            QueueInit {
+                owner: UserId([2; 16]),
+                config: QueueConfig { max_message_bytes: 1_024, ..QueueConfig::default() },
+                deletion: DeletionState::Drain,
+                data_key: vec![9, 8, 7],
+                grants: BTreeMap::from([
+                    (Grantee::Everyone, grant(&[Permission::Send], "*")),
+                    (
+                        Grantee::User(UserId([6; 16])),
+                        grant(&[Permission::Receive, Permission::Manage], "eva"),
+                    ),
+                ]),
+                created_ms: 1_000,
+                updated_ms: 2_000,
+                purges: 0,
+                renewals: 0,
+                tags: BTreeMap::from([("k".into(), "v".into())]),
+                move_tasks: Default::default(),
+                webhook: None,
+            }
+            .build(),
+        )
     }
 
     fn topic() -> Value {
@@ -220,61 +229,73 @@ mod tests {
             granted_ms: 1_500,
             grantee_name: "*".into(),
         };
-        Value::Topic(Topic {
-            owner: UserId([2; 16]),
-            config: TopicConfig { retention_seconds: 60, max_bytes: 5, ..TopicConfig::default() },
-            deletion: DeletionState::Discard,
-            data_key: vec![9, 8, 7],
-            grants: BTreeMap::from([(Grantee::Everyone, grant)]),
-            created_ms: 1_000,
-            updated_ms: 2_000,
-            keep_epoch: 2,
-            extension: Default::default(),
-        })
+        Value::Topic(
+            TopicInit {
+                owner: UserId([2; 16]),
+                config: TopicConfig {
+                    retention_seconds: 60,
+                    max_bytes: 5,
+                    ..TopicConfig::default()
+                },
+                deletion: DeletionState::Discard,
+                data_key: vec![9, 8, 7],
+                grants: BTreeMap::from([(Grantee::Everyone, grant)]),
+                created_ms: 1_000,
+                updated_ms: 2_000,
+                keep_epoch: 2,
+            }
+            .build(),
+        )
     }
 
     fn subscription() -> Value {
-        use tertulia_protocol::record::{CredentialId, TaskCreator, Webhook};
-        Value::Subscription(Subscription {
-            topic: Generation([3; 16]),
-            owner: UserId([2; 16]),
-            config: SubscriptionConfig {
-                dead_letter_queue: Some("dead".into()),
-                paused: true,
-                max_renewal_seconds: 5,
-                ..SubscriptionConfig::default()
-            },
-            filter: Filter {
-                routing_key: Some("a.#".into()),
-                attributes: BTreeMap::from([("k".into(), "v".into())]),
-            },
-            start: Start::Earliest,
-            deliver_to: Some(Target { name: "orders".into(), generation: Generation([7; 16]) }),
-            phase: Phase::Active,
-            renewals: 0,
-            created_ms: 1_000,
-            updated_ms: 2_000,
-            webhook: Some(Box::new(Webhook {
-                revision: Generation([5; 16]),
-                endpoint: vec![9, 8, 7],
-                max_in_flight: 10,
-                timeout_seconds: 30,
-                creator: TaskCreator {
-                    user: UserId([2; 16]),
-                    user_name: "ana".into(),
-                    credential: CredentialId::Delegated,
+        Value::Subscription(
+            SubscriptionInit {
+                topic: Generation([3; 16]),
+                owner: UserId([2; 16]),
+                config: SubscriptionConfig {
+                    dead_letter_queue: Some("dead".into()),
+                    paused: true,
+                    max_renewal_seconds: 5,
+                    ..SubscriptionConfig::default()
                 },
+                filter: Filter {
+                    routing_key: Some("a.#".into()),
+                    attributes: BTreeMap::from([("k".into(), "v".into())]),
+                },
+                start: Start::Earliest,
+                deliver_to: Some(Target { name: "orders".into(), generation: Generation([7; 16]) }),
+                phase: Phase::Active,
+                renewals: 0,
+                created_ms: 1_000,
                 updated_ms: 2_000,
-            })),
-            extension: Default::default(),
-        })
+                webhook: Some(Box::new(
+                    WebhookInit {
+                        revision: Generation([5; 16]),
+                        endpoint: vec![9, 8, 7],
+                        max_in_flight: 10,
+                        timeout_seconds: 30,
+                        creator: TaskCreator {
+                            user: UserId([2; 16]),
+                            user_name: "ana".into(),
+                            credential: CredentialId::Delegated,
+                        },
+                        updated_ms: 2_000,
+                    }
+                    .build(),
+                )),
+            }
+            .build(),
+        )
     }
 
     fn readers() -> Value {
         let filter = Filter { routing_key: Some("a.#".into()), attributes: BTreeMap::new() };
         let filters = BTreeMap::from([(SubscriptionId([9; 16]), filter)]);
         let backfilling = BTreeSet::from([SubscriptionId([8; 16])]);
-        Value::SubscriptionSet(SubscriptionSet { version: 5, filters, backfilling, keep_epoch: 2 })
+        Value::SubscriptionSet(
+            SubscriptionSetInit { version: 5, filters, backfilling, keep_epoch: 2 }.build(),
+        )
     }
 
     fn layout() -> Value {
@@ -292,31 +313,36 @@ mod tests {
             copied: BTreeSet::from([NodeId(8)]),
         };
         let former_members = BTreeSet::from([NodeId(3)]);
-        Value::Layout(Layout {
-            version: 4,
-            slots: 256,
-            members,
-            change: Some(change),
-            former_members,
-            last_loss_version: 3,
-        })
+        Value::Layout(
+            LayoutInit {
+                version: 4,
+                slots: 256,
+                members,
+                change: Some(change),
+                former_members,
+                last_loss_version: 3,
+            }
+            .build(),
+        )
     }
 
     fn schedule() -> Value {
         let cron = "@daily".into();
         let time_zone = "UTC".into();
-        Value::Schedule(Schedule {
-            parent: RecordKey::new(Kind::Queue, "q"),
-            stream: Generation([3; 16]),
-            sender: UserId([2; 16]),
-            sender_name: "ana".into(),
-            timing: Timing { cron, time_zone, catch_up_seconds: 10, paused: true },
-            active_since_ms: 5,
-            message: vec![9, 8, 7],
-            created_ms: 1_000,
-            updated_ms: 2_000,
-            extension: Default::default(),
-        })
+        Value::Schedule(
+            ScheduleInit {
+                parent: RecordKey::new(Kind::Queue, "q"),
+                stream: Generation([3; 16]),
+                sender: UserId([2; 16]),
+                sender_name: "ana".into(),
+                timing: Timing { cron, time_zone, catch_up_seconds: 10, paused: true },
+                active_since_ms: 5,
+                message: vec![9, 8, 7],
+                created_ms: 1_000,
+                updated_ms: 2_000,
+            }
+            .build(),
+        )
     }
 
     fn record(state: RecordState, value: Value) -> Record {
@@ -345,6 +371,41 @@ mod tests {
             assert_eq!(stored, record);
             assert_eq!(encode(&stored), unhex(golden), "{kind:?}");
         }
+    }
+
+    /// Returns the encoding of a value's optional fields, given the value without them.
+    fn optional_bytes(plain: &Value, value: Value) -> Vec<u8> {
+        let plain = encode(&record(RecordState::Live, plain.clone()));
+        let record = record(RecordState::Live, value);
+        let bytes = encode(&record);
+        assert_eq!(postcard::from_bytes::<Record>(&bytes).unwrap(), record);
+
+        // The last byte of the plain encoding is its number of optional fields.
+        bytes.strip_prefix(&plain[..plain.len() - 1]).unwrap().to_vec()
+    }
+
+    /// Checks the bytes that an optional field adds: the number 1, its tag, its length and its value.
+    macro_rules! assert_golden {
+        ($plain:expr, $variant:ident.$field:ident = $value:expr, $golden:expr) => {
+            let Value::$variant(mut value) = $plain else { unreachable!() };
+            value.$field = $value;
+            assert_eq!(optional_bytes(&$plain, Value::$variant(value)), unhex($golden));
+        };
+    }
+
+    #[test]
+    fn optional_fields_match_golden_bytes() {
+        let owner = UserRef { id: UserId([6; 16]), name: "eva".into() };
+        let owner_bytes = format!("01011501{}03657661", "06".repeat(16));
+
+        assert_golden!(user(), User.work_epoch = 5, "01010105");
+        assert_golden!(user(), User.is_creation_denied = true, "01020101");
+        assert_golden!(api_key(), ApiKey.owner = Some(owner), &owner_bytes);
+        assert_golden!(queue(), Queue.webhook_approval = Approval::Epoch(5), "0101020005");
+        assert_golden!(queue(), Queue.move_task_approval = Approval::Withheld, "01020101");
+        assert_golden!(topic(), Topic.tags = [("k".into(), "v".into())].into(), "01010501016b0176");
+        assert_golden!(subscription(), Subscription.approval = Approval::Withheld, "01010101");
+        assert_golden!(schedule(), Schedule.approval = Approval::Epoch(5), "0101020005");
     }
 
     #[test]
@@ -394,28 +455,28 @@ mod tests {
     }
 
     const USER: &str = "01010101010101010101010101010101ac0200010202020202020202020202020202020209247363\
-        727970742478030100e807d00f04010404040404040404040404040404040400010000000001000102612a010003616e6101012a";
+        727970742478030100e807d00f04010404040404040404040404040404040400010000000001000102612a010003616e6101012a00";
     const SESSION: &str = "01010101010101010101010101010101ac0200020404040404040404040404040404040402020202\
-        02020202020202020202020203616e61e807d00f033a3a3104010709";
+        02020202020202020202020203616e61e807d00f033a3a310401070900";
     const API_KEY: &str = "01010101010101010101010101010101ac0200030505050505050505050505050505050502020202\
-        02020202020202020202020203616e61026369e80701d00f0102000300010102612a0003090807";
+        02020202020202020202020203616e61026369e80701d00f0102000300010102612a000309080700";
     const QUEUE: &str = "01010101010101010101010101010101ac0201040202020202020202020202020202020202020080\
         100c020b626573745f6566666f727401030908070200010003616e61dc0b012a0106060606060606060606\
-        06060606060602010203616e61dc0b03657661e807d00f000001016b0176000000";
+        06060606060602010203616e61dc0b03657661e807d00f000001016b017600000000";
     const FIRST_ADMIN: &str =
         "01010101010101010101010101010101ac02000502020202020202020202020202020202";
     const TOPIC: &str = "01010101010101010101010101010101ac0201060202020202020202020202020202020202040078\
-        0b000a0303090807010002040503616e61dc0b012ae807d00f02";
+        0b000a0303090807010002040503616e61dc0b012ae807d00f0200";
     const SUBSCRIPTION: &str = "01010101010101010101010101010101ac0200070303030303030303030303030303030302020202\
         020202020202020202020202030d0204646561640e01010f000a0103612e2301016b01760101066f726465\
         7273070707070707070707070707070707070100e807d00f0105050505050505050505050505050505\
-        030908070a1e0202020202020202020202020202020203616e6103d00f";
+        030908070a1e0202020202020202020202020202020203616e6103d00f0000";
     const READERS: &str = "01010101010101010101010101010101ac02000805010909090909090909090909090909090901\
-        03612e2300010808080808080808080808080808080802";
+        03612e230001080808080808080808080808080808080200";
     const LAYOUT: &str = "01010101010101010101010101010101ac02000904800202020201010000010668616c6c2d3103090201\
         0000010668616c6c2d3101000208010668616c6c2d3102020804010000010668616c6c2d310309020100\
-        00010668616c6c2d3101020300010108010303";
+        00010668616c6c2d310102030001010801030300";
     const SCHEDULE: &str = "01010101010101010101010101010101ac02000a030171030303030303030303030303030303\
-        030202020202020202020202020202020203616e6106406461696c79035554430a010503090807e807d00f";
+        030202020202020202020202020202020203616e6106406461696c79035554430a010503090807e807d00f00";
     const FREE: &str = "01010101010101010101010101010101ac020200";
 }

@@ -17,7 +17,7 @@ use tertulia_base::tasks::TaskRunner;
 use tertulia_net::membership::{Health, Member, Members};
 use tertulia_net::rpc::{Class, ClientPool, Handler, RpcClient, RpcError};
 use tertulia_protocol::layout::members::InitialLayout;
-use tertulia_protocol::record::{DeletionState, Kind, Queue, RecordKey, RecordState, Value};
+use tertulia_protocol::record::{DeletionState, Kind, QueueInit, RecordKey, RecordState, Value};
 use tertulia_store::Store;
 use tokio::sync::watch;
 
@@ -188,7 +188,7 @@ pub fn queue(name: &str) -> (RecordKey, Draft) {
     // The data key has the length of a wrapped key.
     let config = Default::default();
     let data_key = vec![1; 64];
-    let queue = Queue {
+    let queue = QueueInit {
         owner,
         config,
         deletion: DeletionState::NotRequested,
@@ -200,9 +200,9 @@ pub fn queue(name: &str) -> (RecordKey, Draft) {
         renewals: 0,
         tags: BTreeMap::new(),
         move_tasks: Default::default(),
-        extension: Default::default(),
         webhook: None,
-    };
+    }
+    .build();
     let generation = Generation([1; 16]);
     let value = Value::Queue(queue);
     (RecordKey::new(Kind::Queue, name), Draft { generation, state: RecordState::Live, value })

@@ -352,7 +352,7 @@ mod tests {
     use crate::testing::{MEMBERS, TestCluster, queue};
     use futures_util::poll;
     use tertulia_base::ids::{ApiKeyId, UserId};
-    use tertulia_protocol::record::{ApiKey, Value};
+    use tertulia_protocol::record::{ApiKeyInit, Value};
     use tertulia_protocol::register::Floor;
 
     /// Runs on a single thread, so background work only progresses when the test awaits.
@@ -411,7 +411,7 @@ mod tests {
 
     fn api_key(user: u8) -> (RecordKey, Draft) {
         let id = [user; 16];
-        let api_key = ApiKey {
+        let api_key = ApiKeyInit {
             id: ApiKeyId(id),
             user: UserId([user; 16]),
             user_name: "ana".into(),
@@ -422,8 +422,8 @@ mod tests {
             names: None,
             signing_secret: Vec::new(),
             epoch: 0,
-            extension: Default::default(),
-        };
+        }
+        .build();
         let generation = Generation([user; 16]);
         let value = Value::ApiKey(api_key);
         (RecordKey::new(Kind::ApiKey, id), Draft { generation, state: RecordState::Live, value })

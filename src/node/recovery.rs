@@ -17,7 +17,7 @@ use tertulia_net::rpc::{Dialer, LocalIdentity, NO_CLUSTER};
 use tertulia_protocol::layout::bootstrap::{BootstrapReport, BootstrapState};
 use tertulia_protocol::layout::members::InitialLayout;
 use tertulia_protocol::layout::placement::Placement;
-use tertulia_protocol::layout::versions::{Layout, LayoutMember};
+use tertulia_protocol::layout::versions::{Layout, LayoutInit, LayoutMember};
 use tertulia_protocol::record::Kind;
 use tertulia_replication::replica::indexes::StreamIndexes;
 use tertulia_security::{Keys, PeerTls};
@@ -322,7 +322,7 @@ fn single_node_layout(previous: &Layout, old: NodeId, node: NodeId) -> Layout {
     let mut former_members = previous.former_members.clone();
     former_members.extend(previous.participants());
     former_members.insert(old);
-    Layout {
+    LayoutInit {
         version,
         slots: previous.slots,
         members: BTreeMap::from([(node, LayoutMember::new(node, 1, 1, zone))]),
@@ -330,4 +330,5 @@ fn single_node_layout(previous: &Layout, old: NodeId, node: NodeId) -> Layout {
         former_members,
         last_loss_version: version,
     }
+    .build()
 }

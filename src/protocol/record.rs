@@ -2,7 +2,7 @@
 //! compare-and-swap on its version and propagates by merging, in which the higher version wins
 //! [VersionsNeverRestart].
 
-mod extensions;
+pub(crate) mod encoding;
 mod identity;
 mod move_tasks;
 mod name_policy;
@@ -11,15 +11,13 @@ mod webhooks;
 mod work;
 mod wrapped;
 
-pub use extensions::{
-    ApiKeyExtension, QueueExtension, ScheduleExtension, SubscriptionExtension, TopicExtension,
-    UserExtension,
-};
-pub use identity::{ApiKey, NameLimits, Quotas, Session, User};
-pub use move_tasks::{CredentialId, MoveTask, MoveTaskState, MoveTasks, TaskCreator};
-pub use name_policy::{NamePolicy, UserRef};
-pub use schedules::{Schedule, Timing};
-pub use webhooks::Webhook;
+pub use encoding::TaggedFields;
+pub(crate) use encoding::record;
+pub use identity::{ApiKey, ApiKeyInit, NameLimits, Quotas, Session, SessionInit, User, UserInit};
+pub use move_tasks::{CredentialId, MoveTask, MoveTaskInit, MoveTaskState, MoveTasks, TaskCreator};
+pub use name_policy::{NamePolicy, NamePolicyInit, UserRef};
+pub use schedules::{Schedule, ScheduleInit, Timing};
+pub use webhooks::{Webhook, WebhookInit};
 pub use work::{Approval, Work, WorkKind};
 
 use crate::layout::versions::Layout;
@@ -27,6 +25,7 @@ use crate::settings::{QueueConfig, SubscriptionConfig, TopicConfig};
 use crate::stream::SubscriptionSet;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use tertulia_base::format::FormatLevel;
 use tertulia_base::ids::{Generation, UserId};
 use tertulia_base::inline::InlineBytes;
 use tertulia_base::names::NamePattern;
@@ -55,7 +54,7 @@ pub enum Kind {
     Layout,
     /// A schedule, by `generation/name`, with the generation of its queue or topic.
     Schedule,
-    /// The name policy. It is a single register, and requires format level 0.3.
+    /// The name policy. It is a single register.
     NamePolicy,
 }
 
@@ -176,8 +175,9 @@ impl Record {
     }
 }
 
-/// The content of a record, by kind. The module `extensions` defines its encoding.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The content of a record, by kind. Variants may only be appended. The module `encoding` explains how
+/// a value gains a field.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Value {
     /// The name is free.
     Empty,
@@ -194,6 +194,33 @@ pub enum Value {
     Layout(Layout),
     Schedule(Schedule),
     NamePolicy(NamePolicy),
+}
+
+impl Value {
+    /// Returns the lowest format level at which this value may be written. A new kind of record, or
+    /// a setting that an older node must not ignore, raises it too.
+    pub fn format_level(&self) -> FormatLevel {
+        match self {
+            Self::Empty | Self::FirstAdmin(_) => FormatLevel::FIRST,
+            Self::User(user) => user.format_level(),
+            Self::Session(session) => session.format_level(),
+            Self::ApiKey(key) => key.format_level(),
+            Self::Queue(queue) => {
+                let webhook = queue.webhook.as_deref().map(Webhook::format_level);
+                let tasks = queue.move_tasks.recent.iter().map(MoveTask::format_level);
+                tasks.chain(webhook).fold(queue.format_level(), Ord::max)
+            }
+            Self::Topic(topic) => topic.format_level(),
+            Self::Subscription(subscription) => {
+                let webhook = subscription.webhook.as_deref().map(Webhook::format_level);
+                webhook.into_iter().fold(subscription.format_level(), Ord::max)
+            }
+            Self::SubscriptionSet(set) => set.format_level(),
+            Self::Layout(layout) => layout.format_level(),
+            Self::Schedule(schedule) => schedule.format_level(),
+            Self::NamePolicy(policy) => policy.format_level(),
+        }
+    }
 }
 
 /// A permission on an object. The discriminants are persisted, so variants may only be appended.
@@ -249,27 +276,31 @@ pub struct PatternGrant {
     pub permissions: BTreeSet<Permission>,
 }
 
-/// A topic: a stream with any number of readers.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Topic {
-    /// The user who may delete the topic.
-    pub owner: UserId,
-    pub config: TopicConfig,
-    /// Whether and how the topic is being deleted. Topics do not drain.
-    pub deletion: DeletionState,
-    /// The encryption key for the topic's messages, wrapped by the store key.
-    pub data_key: Vec<u8>,
-    /// The permissions of other users.
-    pub grants: BTreeMap<Grantee, Grant>,
-    /// The creation time, in wall-clock ms.
-    pub created_ms: u64,
-    /// The time of the last change, in wall-clock ms.
-    pub updated_ms: u64,
-    /// Incremented whenever `keep_seconds` changes from 0 or to 0, so that a stalled change cannot
-    /// undo a later one [KeepEpochsOnlyIncrease].
-    pub keep_epoch: u64,
-    #[serde(skip)]
-    pub extension: TopicExtension,
+record! {
+    /// A topic: a stream with any number of readers.
+    #[derive(Clone, PartialEq, Eq)]
+    pub struct Topic from TopicInit {
+        /// The user who may delete the topic.
+        owner: UserId,
+        config: TopicConfig,
+        /// Whether and how the topic is being deleted. Topics do not drain.
+        deletion: DeletionState,
+        /// The encryption key for the topic's messages, wrapped by the store key.
+        data_key: Vec<u8>,
+        /// The permissions of other users.
+        grants: BTreeMap<Grantee, Grant>,
+        /// The creation time, in wall-clock ms.
+        created_ms: u64,
+        /// The time of the last change, in wall-clock ms.
+        updated_ms: u64,
+        /// Incremented whenever `keep_seconds` changes from 0 or to 0, so that a stalled change cannot
+        /// undo a later one [KeepEpochsOnlyIncrease].
+        keep_epoch: u64,
+    }
+    optional {
+        /// Key-value metadata that users define. The broker does not interpret it.
+        1 tags: BTreeMap<String, String>, FIRST;
+    }
 }
 
 impl std::fmt::Debug for Topic {
@@ -321,31 +352,35 @@ pub enum Phase {
     Active,
 }
 
-/// A subscription: a named reader of a topic. The generation of its record is its id.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Subscription {
-    /// The generation of the topic. The subscription does not apply to a later topic with the same
-    /// name.
-    pub topic: Generation,
-    /// The user who created the subscription, and the only one who may receive from it.
-    pub owner: UserId,
-    pub config: SubscriptionConfig,
-    pub filter: Filter,
-    pub start: Start,
-    /// The queue to which the broker moves the messages, or `None` if they are received from the
-    /// subscription.
-    pub deliver_to: Option<Target>,
-    pub phase: Phase,
-    /// The number of versions of the record that only noted a use, to postpone idle expiry
-    /// [UseRenewsTheRecord].
-    pub renewals: u64,
-    /// The creation time, in wall-clock ms.
-    pub created_ms: u64,
-    /// The time of the last change, in wall-clock ms.
-    pub updated_ms: u64,
-    pub webhook: Option<Box<Webhook>>,
-    #[serde(skip)]
-    pub extension: SubscriptionExtension,
+record! {
+    /// A subscription: a named reader of a topic. The generation of its record is its id.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Subscription from SubscriptionInit {
+        /// The generation of the topic. The subscription does not apply to a later topic with the same
+        /// name.
+        topic: Generation,
+        /// The user who created the subscription, and the only one who may receive from it.
+        owner: UserId,
+        config: SubscriptionConfig,
+        filter: Filter,
+        start: Start,
+        /// The queue to which the broker moves the messages, or `None` if they are received from the
+        /// subscription.
+        deliver_to: Option<Target>,
+        phase: Phase,
+        /// The number of versions of the record that only noted a use, to postpone idle expiry
+        /// [UseRenewsTheRecord].
+        renewals: u64,
+        /// The creation time, in wall-clock ms.
+        created_ms: u64,
+        /// The time of the last change, in wall-clock ms.
+        updated_ms: u64,
+        webhook: Option<Box<Webhook>>,
+    }
+    optional {
+        /// The approval of the link or the webhook. A subscription cannot have both.
+        1 approval: Approval, FIRST;
+    }
 }
 
 /// Whether and how a queue is being deleted. In a sealed record, it lets any node complete the
@@ -361,34 +396,39 @@ pub enum DeletionState {
     Discard,
 }
 
-/// A queue.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Queue {
-    /// The user who may delete the queue.
-    pub owner: UserId,
-    pub config: QueueConfig,
-    /// Whether and how the queue is being deleted.
-    pub deletion: DeletionState,
-    /// The encryption key for the queue's messages, wrapped by the store key.
-    pub data_key: Vec<u8>,
-    /// The permissions of other users.
-    pub grants: BTreeMap<Grantee, Grant>,
-    /// The creation time, in wall-clock ms.
-    pub created_ms: u64,
-    /// The time of the last change, in wall-clock ms.
-    pub updated_ms: u64,
-    /// The number of purges started. It is part of the ids of keyed messages, so each purge frees
-    /// all keys.
-    pub purges: u64,
-    /// The number of versions of the record that only noted a use, to postpone idle expiry
-    /// [UseRenewsTheRecord].
-    pub renewals: u64,
-    /// Key-value metadata that users define. The broker does not interpret it.
-    pub tags: BTreeMap<String, String>,
-    pub move_tasks: MoveTasks,
-    pub webhook: Option<Box<Webhook>>,
-    #[serde(skip)]
-    pub extension: QueueExtension,
+record! {
+    /// A queue.
+    #[derive(Clone, PartialEq, Eq)]
+    pub struct Queue from QueueInit {
+        /// The user who may delete the queue.
+        owner: UserId,
+        config: QueueConfig,
+        /// Whether and how the queue is being deleted.
+        deletion: DeletionState,
+        /// The encryption key for the queue's messages, wrapped by the store key.
+        data_key: Vec<u8>,
+        /// The permissions of other users.
+        grants: BTreeMap<Grantee, Grant>,
+        /// The creation time, in wall-clock ms.
+        created_ms: u64,
+        /// The time of the last change, in wall-clock ms.
+        updated_ms: u64,
+        /// The number of purges started. It is part of the ids of keyed messages, so each purge frees
+        /// all keys.
+        purges: u64,
+        /// The number of versions of the record that only noted a use, to postpone idle expiry
+        /// [UseRenewsTheRecord].
+        renewals: u64,
+        /// Key-value metadata that users define. The broker does not interpret it.
+        tags: BTreeMap<String, String>,
+        move_tasks: MoveTasks,
+        webhook: Option<Box<Webhook>>,
+    }
+    optional {
+        1 webhook_approval: Approval, FIRST;
+        /// The approval of the newest move task.
+        2 move_task_approval: Approval, FIRST;
+    }
 }
 
 impl std::fmt::Debug for Queue {

@@ -45,7 +45,7 @@ use tertulia_protocol::op::{
     Seal, SealScope, SettleAction, SettleItem, SettleOp, StoreOp, VoterResponse,
 };
 use tertulia_protocol::record::{
-    DeletionState, Filter, Kind, Queue, Record, RecordKey, RecordState, Topic, Value,
+    DeletionState, Filter, Kind, Queue, QueueInit, Record, RecordKey, RecordState, TopicInit, Value,
 };
 use tertulia_protocol::settings::QueueConfig;
 use tertulia_protocol::stream::{
@@ -313,7 +313,7 @@ async fn put_queue_with(
     wrapped_key: &[u8],
     config: QueueConfig,
 ) {
-    let queue = Queue {
+    let queue = QueueInit {
         owner: UserId([1; 16]),
         config,
         deletion: DeletionState::NotRequested,
@@ -325,15 +325,15 @@ async fn put_queue_with(
         renewals: 0,
         tags: BTreeMap::new(),
         move_tasks: Default::default(),
-        extension: Default::default(),
         webhook: None,
-    };
+    }
+    .build();
     let draft = Draft { generation, state: RecordState::Live, value: Value::Queue(queue) };
     registers.change(RecordKey::new(Kind::Queue, "q"), 0, draft).await.unwrap();
 }
 
 async fn put_topic(registers: &Registers, wrapped_key: &[u8]) {
-    let topic = Topic {
+    let topic = TopicInit {
         owner: UserId([1; 16]),
         config: Default::default(),
         deletion: DeletionState::NotRequested,
@@ -342,8 +342,8 @@ async fn put_topic(registers: &Registers, wrapped_key: &[u8]) {
         created_ms: 0,
         updated_ms: 0,
         keep_epoch: 0,
-        extension: Default::default(),
-    };
+    }
+    .build();
     let draft = Draft { generation: STREAM, state: RecordState::Live, value: Value::Topic(topic) };
     registers.change(RecordKey::new(Kind::Topic, "t"), 0, draft).await.unwrap();
 }

@@ -42,7 +42,7 @@ fn translate(error: BrokerError) -> AwsError {
 
 async fn current_tags(call: &Call<'_>, topic: &str) -> Result<Tags, AwsError> {
     let entry = call.broker.objects.get_topic(call.caller, topic).await.map_err(translate)?;
-    Ok(entry.value.extension.tags)
+    Ok(entry.value.tags)
 }
 
 async fn update(call: &Call<'_>, topic: &str, change: TagChange) -> Result<Value, AwsError> {

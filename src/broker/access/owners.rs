@@ -97,7 +97,7 @@ impl Access {
     /// Returns `false` if an administrator has barred the user from creating queues and topics.
     pub(crate) fn can_create(&self, user: UserId) -> bool {
         let record = self.catalog.user_by_id(user).map(|(_, record)| record);
-        !record.is_some_and(|it| it.user().is_some_and(|user| user.extension.is_creation_denied))
+        !record.is_some_and(|it| it.user().is_some_and(|user| user.is_creation_denied))
     }
 
     /// Checks that the caller may create an object called `name`. `expected` is the owner that the

@@ -363,7 +363,7 @@ pub(crate) fn parse_queue_name(name: &str) -> BrokerResult<QueueName> {
 /// Returns the credential of a caller who presents this key.
 pub(super) fn api_key_credential(key: &ApiKey) -> Credential {
     let names = key.names.clone().map(Arc::new);
-    let owner = key.extension.owner.as_ref().map(|it| it.id);
+    let owner = key.owner.as_ref().map(|it| it.id);
     let is_limited = names.is_some() || owner.is_some();
     let scopes = key.scopes.clone().or_else(|| is_limited.then(|| Permission::ALL.into()));
     Credential::ApiKey { id: key.id, scopes, names, owner }

@@ -333,7 +333,7 @@ impl Users {
             // [CachedRecordsExpire].
             if (patch.disabled == Some(true) && before.disabled)
                 || (patch.admin == Some(false) && !before.admin)
-                || (patch.can_create == Some(false) && before.extension.is_creation_denied)
+                || (patch.can_create == Some(false) && before.is_creation_denied)
             {
                 self.records.wait_until_propagated(&user_key(&name)).await?;
             }
@@ -453,7 +453,7 @@ impl Users {
         next.admin = patch.admin.unwrap_or(user.admin);
         next.disabled = patch.disabled.unwrap_or(user.disabled);
         if let Some(can_create) = patch.can_create {
-            next.extension.is_creation_denied = !can_create;
+            next.is_creation_denied = !can_create;
         }
         if let Some(hash) = hash {
             hash.clone_into(&mut next.password);
@@ -492,7 +492,7 @@ fn audit_update(caller: &Caller, name: &UserName, user: &User, patch: &UserPatch
     let flags = [
         format_flag("admin", user.admin, patch.admin),
         format_flag("disabled", user.disabled, patch.disabled),
-        format_flag("can_create", !user.extension.is_creation_denied, patch.can_create),
+        format_flag("can_create", !user.is_creation_denied, patch.can_create),
         patch.quotas.map(|it| it.audit_detail(&user.quotas)),
     ];
     let flags = flags.into_iter().flatten().collect::<Vec<_>>().join(" ");

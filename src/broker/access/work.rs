@@ -20,7 +20,7 @@ pub(crate) const SUSPENSION_DETAIL: &str = "work=suspended";
 /// Suspends all of a user's work. The same write must raise `keys_epoch`, which makes it wait for
 /// every node [RevocationsReachAllNodes].
 pub(crate) fn suspend_work(user: &mut User) {
-    user.extension.work_epoch += 1;
+    user.work_epoch += 1;
 }
 
 impl Access {
@@ -77,7 +77,7 @@ impl Access {
             Some(work) if self.is_suspended(work) => Approval::Withheld,
             _ => {
                 let found = self.catalog.user_by_id(user);
-                let epoch = found.and_then(|(_, it)| Some(it.user()?.extension.work_epoch));
+                let epoch = found.and_then(|(_, it)| Some(it.user()?.work_epoch));
                 epoch.map(Approval::Epoch).unwrap_or_default()
             }
         }

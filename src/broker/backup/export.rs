@@ -162,7 +162,10 @@ impl Export<'_> {
             is_trusted: _,
             created_ms: _,
             updated_ms: _,
-            extension,
+            is_creation_denied,
+            // Each item of background work says whether it is suspended.
+            work_epoch: _,
+            unknown: _,
         } = user;
         for (grantee, grants) in pattern_grants {
             let Some(grantee) = self.grantee_name(*grantee) else { continue };
@@ -177,7 +180,7 @@ impl Export<'_> {
             name,
             admin: Some(*admin),
             disabled: Some(*disabled),
-            can_create: extension.is_creation_denied.then_some(false),
+            can_create: is_creation_denied.then_some(false),
             quotas: exported::Quotas {
                 messages: Some(*messages),
                 bytes: Some(*bytes),
@@ -190,7 +193,7 @@ impl Export<'_> {
     }
 
     fn add_reservations(&mut self, policy: &NamePolicy) {
-        let NamePolicy { reservations } = policy;
+        let NamePolicy { reservations, unknown: _ } = policy;
         for (prefix, owner) in reservations {
             let owner = self.user_name(owner.id).unwrap_or_default();
             let pattern = format!("{prefix}*");
@@ -210,11 +213,12 @@ impl Export<'_> {
             signing_secret,
             user_name: _,
             epoch: _,
-            extension,
+            owner,
+            unknown: _,
         } = key;
         let is_valid = |record: &Record| record.user().is_some_and(|it| it.is_api_key_valid(key));
-        let owner = self.backups.catalog.user_by_id(*user);
-        let Some((user, _)) = owner.filter(|(_, it)| self.with_credentials && is_valid(it)) else {
+        let holder = self.backups.catalog.user_by_id(*user);
+        let Some((user, _)) = holder.filter(|(_, it)| self.with_credentials && is_valid(it)) else {
             return Ok(());
         };
         let secret = self.backups.unwrap_key(Generation(id.0), signing_secret)?;
@@ -228,7 +232,7 @@ impl Export<'_> {
             expires_at_ms: *expires_ms,
             scopes: scopes.as_ref().map(permission_names),
             names: names.clone().map(to_limits),
-            owner: extension.owner.as_ref().map(|it| self.user_name(it.id).unwrap_or_default()),
+            owner: owner.as_ref().map(|it| self.user_name(it.id).unwrap_or_default()),
         });
         Ok(())
     }
@@ -240,7 +244,9 @@ impl Export<'_> {
             grants,
             tags,
             webhook,
-            extension,
+            webhook_approval,
+            move_task_approval: _,
+            unknown: _,
             // Operations in progress are not resumed: a draining queue is imported as a normal one.
             deletion: _,
             move_tasks: _,
@@ -257,7 +263,7 @@ impl Export<'_> {
             settings: to_settings::<QueueChange>(config),
             grants: self.grants(grants),
             tags: tags.clone(),
-            webhook: self.webhook(record, webhook.as_deref(), extension.webhook_approval)?,
+            webhook: self.webhook(record, webhook.as_deref(), *webhook_approval)?,
         });
         Ok(())
     }
@@ -267,7 +273,8 @@ impl Export<'_> {
             owner,
             config,
             grants,
-            extension,
+            tags,
+            unknown: _,
             deletion: _,
             data_key: _,
             keep_epoch: _,
@@ -279,7 +286,7 @@ impl Export<'_> {
             owner: self.user_name(*owner),
             settings: to_settings::<TopicChange>(config),
             grants: self.grants(grants),
-            tags: extension.tags.clone(),
+            tags: tags.clone(),
         });
     }
 
@@ -296,7 +303,8 @@ impl Export<'_> {
             renewals: _,
             created_ms: _,
             updated_ms: _,
-            extension,
+            approval,
+            unknown: _,
         } = subscription;
         let has_target = deliver_to.iter().all(|it| self.stream(it.generation).is_some());
         let (Some(topic), Some(owner), true) =
@@ -324,7 +332,7 @@ impl Export<'_> {
             suspended: subscription
                 .link_work()
                 .is_some_and(|it| self.backups.access.is_suspended(it)),
-            webhook: self.webhook(&topic, webhook.as_deref(), extension.approval)?,
+            webhook: self.webhook(&topic, webhook.as_deref(), *approval)?,
         });
         Ok(())
     }
@@ -344,6 +352,7 @@ impl Export<'_> {
             endpoint: _,
             revision: _,
             updated_ms: _,
+            unknown: _,
         } = webhook;
         let Endpoint { url, secret, authorization, ack_on_202 } =
             Endpoint::decrypt(&self.backups.data_key(stream)?, webhook)?;
@@ -378,7 +387,8 @@ impl Export<'_> {
             active_since_ms: _,
             created_ms: _,
             updated_ms: _,
-            extension: _,
+            approval: _,
+            unknown: _,
         } = schedule;
         let Some(stream) = self.stream(*stream) else { return Ok(()) };
         let data_key = self.backups.data_key(&stream)?;

@@ -204,7 +204,7 @@ impl Backups {
         let patch = UserPatch {
             admin: definition.admin.filter(|it| *it != user.admin),
             disabled: definition.disabled.filter(|it| *it != user.disabled),
-            can_create: definition.can_create.filter(|it| *it == user.extension.is_creation_denied),
+            can_create: definition.can_create.filter(|it| *it == user.is_creation_denied),
             quotas: (quotas.apply_to(user.quotas) != user.quotas).then_some(quotas),
             ..UserPatch::default()
         };

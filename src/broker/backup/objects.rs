@@ -23,7 +23,8 @@ use tertulia_protocol::backup::definitions::{
 use tertulia_protocol::backup::messages::check_times;
 use tertulia_protocol::record::{
     CredentialId, DeletionState, Filter, Grant, Grantee, Kind, MoveTasks, Permission, Phase, Queue,
-    RecordKey, Schedule, Start, Subscription, Target, TaskCreator, Topic, Value, Webhook, WorkKind,
+    QueueInit, RecordKey, ScheduleInit, Start, Subscription, SubscriptionInit, Target, TaskCreator,
+    Topic, TopicInit, Value, Webhook, WebhookInit, WorkKind,
 };
 use tertulia_protocol::settings::{self, Change};
 use tertulia_security::{DataKey, WebhookSecret};
@@ -199,15 +200,15 @@ impl Import<'_> {
             return Ok(current);
         }
         let creator = creator.unwrap_or_else(|| self.caller.to_webhook_creator());
-        if current.is_none_or(|it| it.creator.user != creator.user) {
+        if current.as_ref().is_none_or(|it| it.creator.user != creator.user) {
             self.check_attachment(creator.user, kind, name)?;
         }
         let revision = Generation::random(rng);
         let updated_ms = self.now_ms;
         let endpoint = endpoint.encrypt(key, revision, rng);
         let webhook =
-            Webhook { revision, endpoint, max_in_flight, timeout_seconds, creator, updated_ms };
-        Ok(Some(Box::new(webhook)))
+            WebhookInit { revision, endpoint, max_in_flight, timeout_seconds, creator, updated_ms };
+        Ok(Some(Box::new(webhook.replacing(current.as_deref()))))
     }
 }
 
@@ -243,20 +244,22 @@ impl Definition for exported::Queue {
         if config.dead_letter_queue.as_ref() == Some(&self.name) {
             return Err(invalid("a queue cannot be its own dead-letter queue; choose another"));
         }
-        let mut queue = current.cloned().unwrap_or_else(|| Queue {
-            owner,
-            config: config.clone(),
-            deletion: DeletionState::NotRequested,
-            data_key: import.new_data_key(id),
-            grants: BTreeMap::new(),
-            created_ms: import.now_ms,
-            updated_ms: import.now_ms,
-            purges: 0,
-            renewals: 0,
-            tags: BTreeMap::new(),
-            move_tasks: MoveTasks::default(),
-            extension: Default::default(),
-            webhook: None,
+        let mut queue = current.cloned().unwrap_or_else(|| {
+            QueueInit {
+                owner,
+                config: config.clone(),
+                deletion: DeletionState::NotRequested,
+                data_key: import.new_data_key(id),
+                grants: BTreeMap::new(),
+                created_ms: import.now_ms,
+                updated_ms: import.now_ms,
+                purges: 0,
+                renewals: 0,
+                tags: BTreeMap::new(),
+                move_tasks: MoveTasks::default(),
+                webhook: None,
+            }
+            .build()
         });
         queue.config = config;
         queue.tags.extend(self.tags.clone());
@@ -292,19 +295,21 @@ impl Definition for exported::Topic {
         let owner = import.object_owner(&self.name, self.owner.as_deref(), current)?;
         let change = parse_settings::<TopicChange>(&self.settings)?;
         let config = to_config(&change, current.map(|it| &it.config))?;
-        let mut topic = current.cloned().unwrap_or_else(|| Topic {
-            owner,
-            config: settings::TopicConfig::default(),
-            deletion: DeletionState::NotRequested,
-            data_key: import.new_data_key(id),
-            grants: BTreeMap::new(),
-            created_ms: import.now_ms,
-            updated_ms: import.now_ms,
-            keep_epoch: 0,
-            extension: Default::default(),
+        let mut topic = current.cloned().unwrap_or_else(|| {
+            TopicInit {
+                owner,
+                config: settings::TopicConfig::default(),
+                deletion: DeletionState::NotRequested,
+                data_key: import.new_data_key(id),
+                grants: BTreeMap::new(),
+                created_ms: import.now_ms,
+                updated_ms: import.now_ms,
+                keep_epoch: 0,
+            }
+            .build()
         });
-        topic.extension.tags.extend(self.tags.clone());
-        tags::validate(&topic.extension.tags).map_err(|error| in_field("tags", error))?;
+        topic.tags.extend(self.tags.clone());
+        tags::validate(&topic.tags).map_err(|error| in_field("tags", error))?;
         let is_switched = (config.keep_seconds > 0) != (topic.config.keep_seconds > 0);
         let keep_epoch = topic.keep_epoch + u64::from(is_switched);
         import.with_grants(Topic { config, keep_epoch, ..topic }, &self.grants)
@@ -369,7 +374,7 @@ impl Definition for exported::Subscription {
             }
             // It belongs to an earlier topic, and is about to be deleted.
             Some(_) => return Err(CHANGED_CONCURRENTLY),
-            None => Subscription {
+            None => SubscriptionInit {
                 topic,
                 owner: import.owner(self.owner.as_deref(), None)?,
                 config: change.delivery.create()?,
@@ -381,8 +386,8 @@ impl Definition for exported::Subscription {
                 created_ms: import.now_ms,
                 updated_ms: import.now_ms,
                 webhook: None,
-                extension: Default::default(),
-            },
+            }
+            .build(),
         };
         subscription.config.check_link_settings(subscription.deliver_to.is_some())?;
         if subscription.deliver_to.is_some() && self.webhook.is_some() {
@@ -478,7 +483,7 @@ impl Definition for exported::Schedule {
         let encrypt = || message.encrypt(&key, id, &*import.backups.rng);
         let mut schedule = match current {
             Some(Value::Schedule(it)) => it.clone(),
-            _ => Schedule {
+            _ => ScheduleInit {
                 parent: RecordKey::new(kind, parent),
                 stream,
                 sender: import.caller.user,
@@ -488,8 +493,8 @@ impl Definition for exported::Schedule {
                 message: encrypt(),
                 created_ms: import.now_ms,
                 updated_ms: import.now_ms,
-                extension: Default::default(),
-            },
+            }
+            .build(),
         };
         let timing = change.update(&schedule.timing)?;
         let catch_ups = limits::CATCH_UP_SECONDS_MIN.into()..=limits::CATCH_UP_SECONDS_MAX.into();

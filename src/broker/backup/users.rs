@@ -15,7 +15,7 @@ use tertulia_base::names::NamePattern;
 use tertulia_protocol::backup::definitions as exported;
 use tertulia_protocol::backup::messages::{check_times, parse_hex};
 use tertulia_protocol::record::{
-    ApiKey, ApiKeyExtension, Kind, NameLimits, Permission, RecordKey, User, Value,
+    ApiKey, ApiKeyInit, Kind, NameLimits, Permission, RecordKey, User, Value,
 };
 use tertulia_security::DataKey;
 use zeroize::Zeroizing;
@@ -83,7 +83,7 @@ impl Definition for exported::User {
             return Ok(current.clone());
         }
         let mut user = User::new(UserId::random(&*import.backups.rng), import.now_ms);
-        user.extension.is_creation_denied = self.can_create == Some(false);
+        user.is_creation_denied = self.can_create == Some(false);
         if is_oidc {
             let subject = self.oidc_subject.as_deref().unwrap_or_default();
             let subject =
@@ -175,17 +175,20 @@ impl Definition for exported::ApiKey {
         let to_limits = |exported::NameLimits { queues, topics }| NameLimits { queues, topics };
         let owner = self.owner.as_deref().map(|name| import.owner_ref(name)).transpose()?;
         Ok(Value::ApiKey(ApiKey {
-            id: ApiKeyId(id.0),
-            user,
-            user_name: self.user.clone(),
-            name: self.name.clone(),
-            created_ms: self.created_at_ms,
-            expires_ms: self.expires_at_ms,
-            scopes: self.scopes.as_ref().map(to_scopes).transpose()?,
-            epoch: epoch.unwrap_or(0),
-            names: self.names.clone().map(to_limits),
-            signing_secret: backups.keys.wrap(id, &secret, &*backups.rng),
-            extension: ApiKeyExtension { owner },
+            owner,
+            ..ApiKeyInit {
+                id: ApiKeyId(id.0),
+                user,
+                user_name: self.user.clone(),
+                name: self.name.clone(),
+                created_ms: self.created_at_ms,
+                expires_ms: self.expires_at_ms,
+                scopes: self.scopes.as_ref().map(to_scopes).transpose()?,
+                epoch: epoch.unwrap_or(0),
+                names: self.names.clone().map(to_limits),
+                signing_secret: backups.keys.wrap(id, &secret, &*backups.rng),
+            }
+            .build()
         }))
     }
 }

@@ -149,7 +149,7 @@ impl Lockouts {
             return Ok(Step::Keep(item.record));
         }
         let mut value = item.record.value.clone();
-        value.set_approval(item.kind, Approval::Epoch(user.extension.work_epoch));
+        value.set_approval(item.kind, Approval::Epoch(user.work_epoch));
         if let Some(creator) = creator_mut(&mut value, item.kind)
             && self.is_revoked(caller, creator)
         {

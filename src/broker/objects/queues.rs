@@ -17,7 +17,7 @@ use tertulia_base::names::QueueName;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_metadata::Draft;
 use tertulia_protocol::record::{
-    DeletionState, Kind, Permission, Queue, Record, RecordKey, RecordState, Value,
+    DeletionState, Kind, Permission, Queue, QueueInit, Record, RecordKey, RecordState, Value,
 };
 use tertulia_protocol::settings::{Change as _, QueueChange, QueueConfig};
 use tertulia_replication::replica::stream_cell::Side;
@@ -351,7 +351,7 @@ impl Objects {
             _ => Generation::random(rng),
         };
         let now_ms = self.clock.wall_ms();
-        let queue = Queue {
+        let queue = QueueInit {
             owner: caller.user,
             config,
             deletion: DeletionState::NotRequested,
@@ -363,9 +363,9 @@ impl Objects {
             renewals: 0,
             tags: declaration.tags.clone(),
             move_tasks: Default::default(),
-            extension: Default::default(),
             webhook: None,
-        };
+        }
+        .build();
         Ok(Draft { generation, state: RecordState::Live, value: Value::Queue(queue) })
     }
 }

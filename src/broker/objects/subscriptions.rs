@@ -30,7 +30,7 @@ use tertulia_base::shares::is_fair;
 use tertulia_metadata::{Catalog, Draft, KeyLock};
 use tertulia_protocol::record::{
     DeletionState, Kind, Permission, Phase, Record, RecordKey, RecordState, Start, Subscription,
-    Target, Topic,
+    SubscriptionInit, Target, Topic,
 };
 use tertulia_protocol::settings::Change as _;
 use tertulia_security::Keys;
@@ -383,7 +383,7 @@ impl Subscriptions {
         self.check_subscription_limits(caller, topic_record.generation, topic)?;
         let now_ms = self.clock.wall_ms();
         check_start(change.start, topic, now_ms)?;
-        let mut subscription = Subscription {
+        let mut subscription = SubscriptionInit {
             topic: topic_record.generation,
             owner: caller.user,
             config,
@@ -395,10 +395,10 @@ impl Subscriptions {
             created_ms: now_ms,
             updated_ms: now_ms,
             webhook: None,
-            extension: Default::default(),
-        };
+        }
+        .build();
         if subscription.deliver_to.is_some() {
-            subscription.extension.approval = self.access.approve(caller, None)?;
+            subscription.approval = self.access.approve(caller, None)?;
         }
         self.lookup.require_stored_grants(topic_name, &subscription)?;
         Ok(subscription_draft(Generation::random(&*self.rng), RecordState::Live, subscription))

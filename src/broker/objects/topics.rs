@@ -13,8 +13,8 @@ use tertulia_base::ids::Generation;
 use tertulia_base::limits::TOPICS_PER_USER_MAX;
 use tertulia_metadata::Draft;
 use tertulia_protocol::record::{
-    DeletionState, Grant, Grantee, Permission, Record, RecordKey, RecordState, Topic,
-    TopicExtension, Value,
+    DeletionState, Grant, Grantee, Permission, Record, RecordKey, RecordState, Topic, TopicInit,
+    Value,
 };
 use tertulia_protocol::settings::{Change as _, TopicChange};
 use tertulia_security::DataKey;
@@ -38,7 +38,7 @@ impl TopicDeclaration {
     /// Returns the declared settings and tags that `topic` does not have.
     pub fn differences(&self, topic: &Topic) -> Vec<Difference> {
         let mut differences = self.change.differences(&topic.config);
-        differences.extend(tags::difference(&self.tags, &topic.extension.tags));
+        differences.extend(tags::difference(&self.tags, &topic.tags));
         differences
     }
 }
@@ -222,15 +222,18 @@ impl Objects {
         });
         let config = change.with_defaults(defaults).create()?;
         let topic = Topic {
-            owner: caller.user,
-            keep_epoch: u64::from(config.keep_seconds > 0),
-            config,
-            deletion: DeletionState::NotRequested,
-            data_key: self.keys.wrap(generation, &DataKey::generate(rng), rng),
-            grants: public_grant.into_iter().map(|grant| (Grantee::Everyone, grant)).collect(),
-            created_ms: now_ms,
-            updated_ms: now_ms,
-            extension: TopicExtension { tags: tags.clone() },
+            tags: tags.clone(),
+            ..TopicInit {
+                owner: caller.user,
+                keep_epoch: u64::from(config.keep_seconds > 0),
+                config,
+                deletion: DeletionState::NotRequested,
+                data_key: self.keys.wrap(generation, &DataKey::generate(rng), rng),
+                grants: public_grant.into_iter().map(|grant| (Grantee::Everyone, grant)).collect(),
+                created_ms: now_ms,
+                updated_ms: now_ms,
+            }
+            .build()
         };
         Ok(Draft { generation, state: RecordState::Live, value: Value::Topic(topic) })
     }

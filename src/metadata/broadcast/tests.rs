@@ -8,13 +8,13 @@ use futures_util::poll;
 use std::time::Duration;
 use tertulia_base::ids::{Generation, UserId};
 use tertulia_protocol::layout::changes::LayoutCommand;
-use tertulia_protocol::record::{Kind, RecordState, User, Value};
+use tertulia_protocol::record::{Kind, RecordState, UserInit, Value};
 use tertulia_protocol::register::Floor;
 
 const NEW_NODE: NodeId = NodeId(3);
 
 fn alice() -> (RecordKey, Arc<Record>) {
-    let user = User {
+    let user = UserInit {
         id: UserId([1; 16]),
         password: "phc".into(),
         password_version: 1,
@@ -28,8 +28,8 @@ fn alice() -> (RecordKey, Arc<Record>) {
         is_trusted: true,
         quotas: Default::default(),
         pattern_grants: Default::default(),
-        extension: Default::default(),
-    };
+    }
+    .build();
     let generation = Generation([1; 16]);
     let value = Value::User(user);
     let record = Record { generation, version: 1, state: RecordState::Live, value };

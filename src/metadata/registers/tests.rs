@@ -9,7 +9,8 @@ use std::collections::BTreeMap;
 use tertulia_base::ids::{ApiKeyId, NodeId, SessionId, UserId};
 use tertulia_base::names::{QueueName, SubscriptionName, TopicName, UserName};
 use tertulia_protocol::record::{
-    ApiKey, DeletionState, Filter, Phase, Queue, Session, Start, Subscription, Target, Topic, User,
+    ApiKeyInit, DeletionState, Filter, Phase, QueueInit, SessionInit, Start, SubscriptionInit,
+    Target, TopicInit, UserInit,
 };
 use tertulia_protocol::settings::QueueConfig;
 use tertulia_protocol::settings::{SubscriptionConfig, TopicConfig};
@@ -47,105 +48,118 @@ fn draft(state: RecordState, value: Value) -> Draft {
 }
 
 fn user(id: u8, admin: bool) -> Value {
-    Value::User(User {
-        id: UserId([id; 16]),
-        password: "phc".into(),
-        password_version: 1,
-        admin,
-        disabled: false,
-        created_ms: 1,
-        updated_ms: 1,
-        sessions_epoch: 4,
-        exempt_session: None,
-        keys_epoch: 0,
-        is_trusted: true,
-        quotas: Default::default(),
-        pattern_grants: Default::default(),
-        extension: Default::default(),
-    })
+    Value::User(
+        UserInit {
+            id: UserId([id; 16]),
+            password: "phc".into(),
+            password_version: 1,
+            admin,
+            disabled: false,
+            created_ms: 1,
+            updated_ms: 1,
+            sessions_epoch: 4,
+            exempt_session: None,
+            keys_epoch: 0,
+            is_trusted: true,
+            quotas: Default::default(),
+            pattern_grants: Default::default(),
+        }
+        .build(),
+    )
 }
 
 fn queue(owner: u8, created_ms: u64) -> Value {
-    Value::Queue(Queue {
-        owner: UserId([owner; 16]),
-        config: QueueConfig { replicas: 1, ..QueueConfig::default() },
-        deletion: DeletionState::NotRequested,
-        data_key: vec![],
-        grants: BTreeMap::new(),
-        created_ms,
-        updated_ms: created_ms,
-        purges: 0,
-        renewals: 0,
-        tags: BTreeMap::new(),
-        move_tasks: Default::default(),
-        extension: Default::default(),
-        webhook: None,
-    })
+    Value::Queue(
+        QueueInit {
+            owner: UserId([owner; 16]),
+            config: QueueConfig { replicas: 1, ..QueueConfig::default() },
+            deletion: DeletionState::NotRequested,
+            data_key: vec![],
+            grants: BTreeMap::new(),
+            created_ms,
+            updated_ms: created_ms,
+            purges: 0,
+            renewals: 0,
+            tags: BTreeMap::new(),
+            move_tasks: Default::default(),
+            webhook: None,
+        }
+        .build(),
+    )
 }
 
 fn topic(owner: u8) -> Value {
     let config = TopicConfig { replicas: 1, ..TopicConfig::default() };
-    Value::Topic(Topic {
-        owner: UserId([owner; 16]),
-        config,
-        deletion: DeletionState::NotRequested,
-        data_key: vec![],
-        grants: BTreeMap::new(),
-        created_ms: 1,
-        updated_ms: 1,
-        keep_epoch: 0,
-        extension: Default::default(),
-    })
+    Value::Topic(
+        TopicInit {
+            owner: UserId([owner; 16]),
+            config,
+            deletion: DeletionState::NotRequested,
+            data_key: vec![],
+            grants: BTreeMap::new(),
+            created_ms: 1,
+            updated_ms: 1,
+            keep_epoch: 0,
+        }
+        .build(),
+    )
 }
 
 fn subscription(topic: u8, owner: u8, queue: Option<u8>, phase: Phase) -> Value {
     let config = SubscriptionConfig::default();
     let deliver_to = queue.map(|n| Target { name: "orders".into(), generation: generation(n) });
-    Value::Subscription(Subscription {
-        webhook: None,
-        topic: generation(topic),
-        owner: UserId([owner; 16]),
-        config,
-        filter: Filter::default(),
-        start: Start::New,
-        deliver_to,
-        phase,
-        renewals: 0,
-        created_ms: 1,
-        updated_ms: 1,
-        extension: Default::default(),
-    })
+    Value::Subscription(
+        SubscriptionInit {
+            webhook: None,
+            topic: generation(topic),
+            owner: UserId([owner; 16]),
+            config,
+            filter: Filter::default(),
+            start: Start::New,
+            deliver_to,
+            phase,
+            renewals: 0,
+            created_ms: 1,
+            updated_ms: 1,
+        }
+        .build(),
+    )
 }
 
 fn session(id: u8, owner: u8, created_ms: u64, expires_ms: u64) -> Value {
-    Value::Session(Session {
-        id: SessionId([id; 16]),
-        user: UserId([owner; 16]),
-        user_name: "x".into(),
-        created_ms,
-        expires_ms,
-        address: String::new(),
-        epoch: 4,
-        is_address_bound: false,
-        kernel_boot_id: 0,
-        expires_boottime_ms: 0,
-    })
+    Value::Session(
+        SessionInit {
+            id: SessionId([id; 16]),
+            user: UserId([owner; 16]),
+            user_name: "x".into(),
+            created_ms,
+            expires_ms,
+            address: String::new(),
+            epoch: 4,
+            is_address_bound: false,
+            kernel_boot_id: 0,
+            expires_boottime_ms: 0,
+        }
+        .build(),
+    )
 }
 
 fn api_key(owner: u8, expires_ms: Option<u64>) -> Value {
-    Value::ApiKey(ApiKey {
-        id: ApiKeyId([9; 16]),
-        user: UserId([owner; 16]),
-        user_name: "x".into(),
-        name: "ci".into(),
-        created_ms: 1,
-        expires_ms,
-        scopes: None,
-        names: None,
-        signing_secret: Vec::new(),
-        epoch: 0,
-        extension: Default::default(),
-    })
+    Value::ApiKey(
+        ApiKeyInit {
+            id: ApiKeyId([9; 16]),
+            user: UserId([owner; 16]),
+            user_name: "x".into(),
+            name: "ci".into(),
+            created_ms: 1,
+            expires_ms,
+            scopes: None,
+            names: None,
+            signing_secret: Vec::new(),
+            epoch: 0,
+        }
+        .build(),
+    )
 }
 
 fn key(kind: Kind, name: &str) -> RecordKey {
@@ -161,6 +175,19 @@ async fn free(registers: &Registers, key: &RecordKey) -> Arc<Record> {
     let record = registers.catalog().get(key).unwrap();
     let next = draft(RecordState::Free, Value::Empty);
     registers.change(key.clone(), record.version, next).await.unwrap()
+}
+
+#[tokio::test]
+async fn field_is_not_written_below_its_format_level() {
+    let Fixture { registers, catalog, .. } = open();
+    let key = key(Kind::Session, "s");
+    let Value::Session(mut session) = session(1, 1, 1, 2) else { unreachable!() };
+    session.is_from_next_release = true;
+
+    let next = draft(RecordState::Live, Value::Session(session));
+    let result = registers.change(key.clone(), 0, next).await;
+    assert!(matches!(result, Err(ChangeError::NotStored(_))), "{result:?}");
+    assert_eq!(catalog.get(&key), None);
 }
 
 #[tokio::test]

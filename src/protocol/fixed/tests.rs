@@ -8,11 +8,11 @@ use crate::crdt::dot::{DedupKey, DedupWindow, Dot, KeyedId, SendKey};
 use crate::failure::FailureKind;
 use crate::layout::changes::{ChangePhase, LayoutCommand, LayoutTransition};
 use crate::layout::members::InitialLayout;
-use crate::layout::versions::{Layout, LayoutMember};
+use crate::layout::versions::{LayoutInit, LayoutMember};
 use crate::message::envelope::DeadLetterReason;
 use crate::op::{Seal, SealScope};
 use crate::record::Filter;
-use crate::stream::{MessageId, SubscriptionSet};
+use crate::stream::{MessageId, SubscriptionSetInit};
 
 const SEQUENCED: Dot = Dot::Sequenced { node: NodeId(1), incarnation: Incarnation(2), seq: 3 };
 const KEYED: Dot = Dot::Keyed(KeyedId([6; 16]));
@@ -46,7 +46,7 @@ fn repair_digests_match_golden_values() {
     let filter = Filter { routing_key: Some("a.*".into()), attributes };
     let filters = BTreeMap::from([(READER, filter)]);
     let backfilling = BTreeSet::from([READER]);
-    let set = SubscriptionSet { version: 2, filters, backfilling, keep_epoch: 0 };
+    let set = SubscriptionSetInit { version: 2, filters, backfilling, keep_epoch: 0 }.build();
     assert_eq!(set.fingerprint(), (2, 0xe390_9c13_930b_067c));
 
     let dots = DotSet::from_iter([SEQUENCED, KEYED]);
@@ -76,8 +76,15 @@ fn layout_ids_match_golden_values() {
         copied: BTreeSet::from([node]),
     });
     let former_members = BTreeSet::from([NodeId(8)]);
-    let layout =
-        Layout { version: 5, slots: 256, members, change, former_members, last_loss_version: 4 };
+    let layout = LayoutInit {
+        version: 5,
+        slots: 256,
+        members,
+        change,
+        former_members,
+        last_loss_version: 4,
+    }
+    .build();
     assert_eq!(layout.id().hash, 0xe5bf_9809_0ae8_2360);
 }
 

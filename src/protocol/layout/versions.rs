@@ -23,6 +23,7 @@ use super::changes::{ChangePhase, LayoutCommand, LayoutTransition};
 use super::members::InitialLayout;
 use super::view::ViewId;
 use crate::fixed::{encode, fixed_enum, fixed_struct};
+use crate::record::record;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
@@ -55,29 +56,31 @@ impl LayoutMember {
     }
 }
 
-/// One version of the layout. It is persisted and sent to every node, so its fields must not
-/// change.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Layout {
-    /// The version, which increases by one with every step of a change.
-    pub version: u64,
-    /// The number of placement slots, which is fixed by the first version.
-    pub slots: u16,
-    /// The members, by placement id.
-    pub members: BTreeMap<NodeId, LayoutMember>,
-    /// The change in progress.
-    pub change: Option<LayoutTransition>,
-    /// Former members. They can never become members again, because their data is outdated
-    /// [FormerReplicasStartEmpty].
-    pub former_members: BTreeSet<NodeId>,
-    /// The latest version that removed members with lost disks, or 0 if there is none.
-    pub last_loss_version: u64,
+record! {
+    /// One version of the layout. It is persisted and sent to every node, so its fields must not
+    /// change.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Layout from LayoutInit {
+        /// The version, which increases by one with every step of a change.
+        version: u64,
+        /// The number of placement slots, which is fixed by the first version.
+        slots: u16,
+        /// The members, by placement id.
+        members: BTreeMap<NodeId, LayoutMember>,
+        /// The change in progress.
+        change: Option<LayoutTransition>,
+        /// Former members. They can never become members again, because their data is outdated
+        /// [FormerReplicasStartEmpty].
+        former_members: BTreeSet<NodeId>,
+        /// The latest version that removed members with lost disks, or 0 if there is none.
+        last_loss_version: u64,
+    }
 }
 
 // The encoding from which `Layout::id` is computed.
 fixed_struct!(Encode for Layout {
     version, slots, members, change, former_members, last_loss_version
-});
+} except { unknown });
 fixed_struct!(Encode for LayoutMember { node, since, weight, is_excluded, rejoining_since, zone });
 fixed_struct!(Encode for LayoutTransition {
     command, members, lost, start_version, has_shrunk, phase
@@ -102,7 +105,7 @@ impl Layout {
     /// Returns the first version, with which the cluster bootstrapped.
     pub fn initial(layout: &InitialLayout) -> Self {
         let member = |node: &NodeId| (*node, LayoutMember::new(*node, 1, 1, None));
-        Self {
+        LayoutInit {
             version: layout.version,
             slots: layout.slots,
             members: layout.members.iter().map(member).collect(),
@@ -110,6 +113,7 @@ impl Layout {
             former_members: BTreeSet::new(),
             last_loss_version: 0,
         }
+        .build()
     }
 
     /// Returns the id that identifies this layout on the wire. The id does not depend on which

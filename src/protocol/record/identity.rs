@@ -1,6 +1,6 @@
 //! The record values that identify clients: users, sessions and API keys.
 
-use super::{ApiKeyExtension, Grant, Grantee, Kind, Permission, UserExtension};
+use super::{Grant, Grantee, Kind, Permission, UserRef, record};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tertulia_base::ids::{ApiKeyId, SessionId, UserId};
@@ -9,40 +9,47 @@ use tertulia_base::limits::{
 };
 use tertulia_base::names::NamePattern;
 
-/// A user.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct User {
-    /// A user who is recreated with the same name gets a different id.
-    pub id: UserId,
-    /// The password's scrypt hash as a PHC string. Empty for an OIDC user.
-    pub password: String,
-    /// Increases with each new password, which invalidates cached checks of the old one
-    /// [PasswordCacheIsVersioned].
-    pub password_version: u64,
-    /// Whether the user has an owner's permissions on every object and may manage users.
-    pub admin: bool,
-    /// Whether all the user's credentials are rejected.
-    pub disabled: bool,
-    /// The creation time, in wall-clock ms.
-    pub created_ms: u64,
-    /// The time of the last change, in wall-clock ms.
-    pub updated_ms: u64,
-    /// Incremented by each change that revokes the user's sessions. Sessions from earlier epochs
-    /// are then invalid even if their own records still exist.
-    pub sessions_epoch: u64,
-    /// The session that changed the password. It remains valid although its epoch is outdated.
-    pub exempt_session: Option<SessionId>,
-    /// Incremented by each change that revokes the user's API keys. It works like `sessions_epoch`.
-    pub keys_epoch: u64,
-    /// Whether the user registered with the setup token or from a node's own machine. Only such a
-    /// user can become the first administrator.
-    pub is_trusted: bool,
-    pub quotas: Quotas,
-    /// The permissions of other users on those of this user's queues and topics that match a
-    /// pattern.
-    pub pattern_grants: BTreeMap<Grantee, BTreeMap<NamePattern, Grant>>,
-    #[serde(skip)]
-    pub extension: UserExtension,
+record! {
+    /// A user.
+    #[derive(Clone, PartialEq, Eq)]
+    pub struct User from UserInit {
+        /// A user who is recreated with the same name gets a different id.
+        id: UserId,
+        /// The password's scrypt hash as a PHC string. Empty for an OIDC user.
+        password: String,
+        /// Increases with each new password, which invalidates cached checks of the old one
+        /// [PasswordCacheIsVersioned].
+        password_version: u64,
+        /// Whether the user has an owner's permissions on every object and may manage users.
+        admin: bool,
+        /// Whether all the user's credentials are rejected.
+        disabled: bool,
+        /// The creation time, in wall-clock ms.
+        created_ms: u64,
+        /// The time of the last change, in wall-clock ms.
+        updated_ms: u64,
+        /// Incremented by each change that revokes the user's sessions. Sessions from earlier epochs
+        /// are then invalid even if their own records still exist.
+        sessions_epoch: u64,
+        /// The session that changed the password. It remains valid although its epoch is outdated.
+        exempt_session: Option<SessionId>,
+        /// Incremented by each change that revokes the user's API keys. It works like `sessions_epoch`.
+        keys_epoch: u64,
+        /// Whether the user registered with the setup token or from a node's own machine. Only such a
+        /// user can become the first administrator.
+        is_trusted: bool,
+        quotas: Quotas,
+        /// The permissions of other users on those of this user's queues and topics that match a
+        /// pattern.
+        pattern_grants: BTreeMap<Grantee, BTreeMap<NamePattern, Grant>>,
+    }
+    optional {
+        /// Incremented by each change that suspends the user's background work. Work from an earlier
+        /// epoch does not run.
+        1 work_epoch: u64, FIRST;
+        /// Whether the user may not create queues or topics.
+        2 is_creation_denied: bool, FIRST;
+    }
 }
 
 /// The limits that an administrator has set for a user. 0 means no limit.
@@ -75,7 +82,7 @@ impl Quotas {
 impl User {
     /// Creates an enabled user with no password, role, quotas or grants.
     pub fn new(id: UserId, now_ms: u64) -> Self {
-        Self {
+        UserInit {
             id,
             password: String::new(),
             password_version: 0,
@@ -89,8 +96,8 @@ impl User {
             is_trusted: false,
             quotas: Quotas::default(),
             pattern_grants: BTreeMap::new(),
-            extension: UserExtension::default(),
         }
+        .build()
     }
 
     /// Returns whether the user authenticates with OIDC tokens, and therefore has no password.
@@ -121,59 +128,70 @@ impl std::fmt::Debug for User {
     }
 }
 
-/// A login session. Only the client knows its token.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Session {
-    /// The hash of the token, which serves as both the public id and the record name.
-    pub id: SessionId,
-    /// The user who owns the session.
-    pub user: UserId,
-    /// The user's name at login, used to look up the user record.
-    pub user_name: String,
-    /// The login time, in wall-clock ms.
-    pub created_ms: u64,
-    /// The expiry time, in wall-clock ms.
-    pub expires_ms: u64,
-    /// The client address at login.
-    pub address: String,
-    /// The user's `sessions_epoch` at login.
-    pub epoch: u64,
-    /// Whether the session is accepted only from `address`.
-    pub is_address_bound: bool,
-    /// The OS boot during which the login happened (`Clock::kernel_boot_id`).
-    pub kernel_boot_id: u64,
-    /// The expiry on that kernel's boottime clock, in ms. It is used by a node that has no other
-    /// clock to check its wall clock against.
-    pub expires_boottime_ms: u64,
+record! {
+    /// A login session. Only the client knows its token.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Session from SessionInit {
+        /// The hash of the token, which serves as both the public id and the record name.
+        id: SessionId,
+        /// The user who owns the session.
+        user: UserId,
+        /// The user's name at login, used to look up the user record.
+        user_name: String,
+        /// The login time, in wall-clock ms.
+        created_ms: u64,
+        /// The expiry time, in wall-clock ms.
+        expires_ms: u64,
+        /// The client address at login.
+        address: String,
+        /// The user's `sessions_epoch` at login.
+        epoch: u64,
+        /// Whether the session is accepted only from `address`.
+        is_address_bound: bool,
+        /// The OS boot during which the login happened (`Clock::kernel_boot_id`).
+        kernel_boot_id: u64,
+        /// The expiry on that kernel's boottime clock, in ms. It is used by a node that has no other
+        /// clock to check its wall clock against.
+        expires_boottime_ms: u64,
+    }
+    optional {
+        /// A field that an older node must not ignore, for testing upgrades.
+        #[cfg(feature = "checks")]
+        99 is_from_next_release: bool, TEST;
+    }
 }
 
-/// An API key. Only the client knows its bearer token.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ApiKey {
-    /// The hash of the token, which serves as both the public id and the record name.
-    pub id: ApiKeyId,
-    /// The user who owns the key.
-    pub user: UserId,
-    /// The user's name when the key was created.
-    pub user_name: String,
-    /// A label chosen by the owner.
-    pub name: String,
-    /// The creation time, in wall-clock ms.
-    pub created_ms: u64,
-    /// The expiry time in wall-clock ms, or `None` if the key never expires.
-    pub expires_ms: Option<u64>,
-    /// If set, the key is limited to these permissions and cannot manage identities. `None` gives
-    /// it all of its user's permissions.
-    pub scopes: Option<BTreeSet<Permission>>,
-    /// The user's `keys_epoch` when the key was created.
-    pub epoch: u64,
-    /// If set, the key is limited to these queues and topics and cannot manage identities.
-    pub names: Option<NameLimits>,
-    /// The key from which the secret access key is derived, wrapped with the cluster secret. It is
-    /// bound to the record's generation, which equals `id`.
-    pub signing_secret: Vec<u8>,
-    #[serde(skip)]
-    pub extension: ApiKeyExtension,
+record! {
+    /// An API key. Only the client knows its bearer token.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct ApiKey from ApiKeyInit {
+        /// The hash of the token, which serves as both the public id and the record name.
+        id: ApiKeyId,
+        /// The user who owns the key.
+        user: UserId,
+        /// The user's name when the key was created.
+        user_name: String,
+        /// A label chosen by the owner.
+        name: String,
+        /// The creation time, in wall-clock ms.
+        created_ms: u64,
+        /// The expiry time in wall-clock ms, or `None` if the key never expires.
+        expires_ms: Option<u64>,
+        /// If set, the key is limited to these permissions and cannot manage identities. `None` gives
+        /// it all of its user's permissions.
+        scopes: Option<BTreeSet<Permission>>,
+        /// The user's `keys_epoch` when the key was created.
+        epoch: u64,
+        /// If set, the key is limited to these queues and topics and cannot manage identities.
+        names: Option<NameLimits>,
+        /// The key from which the secret access key is derived, wrapped with the cluster secret. It is
+        /// bound to the record's generation, which equals `id`.
+        signing_secret: Vec<u8>,
+    }
+    optional {
+        /// If set, the key is limited to the queues and topics of this user.
+        1 owner: Option<UserRef>, FIRST;
+    }
 }
 
 /// The queues and topics that an API key is limited to. Everything else is denied.

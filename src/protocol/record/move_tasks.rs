@@ -1,7 +1,7 @@
 //! Move tasks, which are stored in the record of their source queue. A compare-and-swap on that
 //! record therefore admits one running task per queue, and deleting the queue deletes its tasks.
 
-use super::Target;
+use super::{Target, record};
 use serde::{Deserialize, Serialize};
 use tertulia_base::ids::{ApiKeyId, MoveTaskId, SessionId, UserId};
 
@@ -22,24 +22,26 @@ impl MoveTasks {
     }
 }
 
-/// A request to move the messages of a queue in the background.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MoveTask {
-    pub id: MoveTaskId,
-    /// The destination, or `None` to return each dead letter to its source.
-    pub to: Option<Target>,
-    /// The rate limit, or `None` if there is none.
-    pub messages_per_second: Option<u32>,
-    pub creator: TaskCreator,
-    /// The start time, in wall-clock ms.
-    pub started_ms: u64,
-    pub state: MoveTaskState,
-    /// The number of messages in the queue at the start.
-    pub total: u64,
-    /// A lower bound on the number of messages moved.
-    pub moved: u64,
-    /// The number of messages that a completed task left in the queue.
-    pub skipped: u64,
+record! {
+    /// A request to move the messages of a queue in the background.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct MoveTask from MoveTaskInit {
+        id: MoveTaskId,
+        /// The destination, or `None` to return each dead letter to its source.
+        to: Option<Target>,
+        /// The rate limit, or `None` if there is none.
+        messages_per_second: Option<u32>,
+        creator: TaskCreator,
+        /// The start time, in wall-clock ms.
+        started_ms: u64,
+        state: MoveTaskState,
+        /// The number of messages in the queue at the start.
+        total: u64,
+        /// A lower bound on the number of messages moved.
+        moved: u64,
+        /// The number of messages that a completed task left in the queue.
+        skipped: u64,
+    }
 }
 
 /// The state of a move task. Every stored state but `Running` is final.

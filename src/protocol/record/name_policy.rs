@@ -1,7 +1,7 @@
 //! The cluster's rules for who may own which names. They are a single record, so concurrent
 //! reservations are decided one after the other.
 
-use super::{Kind, RecordKey};
+use super::{Kind, RecordKey, record};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tertulia_base::ids::UserId;
@@ -14,12 +14,14 @@ pub struct UserRef {
     pub name: String,
 }
 
-/// The reserved prefixes. The record does not exist until the first change.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NamePolicy {
-    /// The only user who may create queues and topics under each prefix. An entry outlives its user,
-    /// because clients may still be sending to those names.
-    pub reservations: BTreeMap<String, UserRef>,
+record! {
+    /// The reserved prefixes. The record does not exist until the first change.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct NamePolicy from NamePolicyInit {
+        /// The only user who may create queues and topics under each prefix. An entry outlives its user,
+        /// because clients may still be sending to those names.
+        reservations: BTreeMap<String, UserRef>,
+    }
 }
 
 impl NamePolicy {
@@ -30,7 +32,7 @@ impl NamePolicy {
 }
 
 impl RecordKey {
-    /// Returns the key of the name policy. It must not be sent to a peer before format level 0.3.
+    /// Returns the key of the name policy.
     pub fn name_policy() -> Self {
         Self::new(Kind::NamePolicy, "")
     }

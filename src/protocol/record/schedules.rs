@@ -1,32 +1,35 @@
 //! Recurring schedules. A record holds only the definition, so a tick writes no metadata
 //! [TicksAreDeduplicated].
 
-use super::{Kind, Record, RecordKey, RecordState, ScheduleExtension, Value};
+use super::{Approval, Kind, Record, RecordKey, RecordState, Value, record};
 use serde::{Deserialize, Serialize};
 use tertulia_base::ids::{Generation, UserId};
 
-/// Sends a message to a queue or topic at the times that match a cron expression.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Schedule {
-    /// The key of the queue or topic.
-    pub parent: RecordKey,
-    /// The generation of the queue or topic.
-    pub stream: Generation,
-    /// The user in whose name, and with whose permissions, the messages are sent.
-    pub sender: UserId,
-    pub sender_name: String,
-    pub timing: Timing,
-    /// When `timing` last changed, in wall-clock ms. Only later ticks are sent.
-    pub active_since_ms: u64,
-    /// The message, encrypted with the data key of the queue or topic. A rotation of the cluster
-    /// secret therefore does not affect it.
-    pub message: Vec<u8>,
-    /// The creation time, in wall-clock ms.
-    pub created_ms: u64,
-    /// The time of the last change, in wall-clock ms.
-    pub updated_ms: u64,
-    #[serde(skip)]
-    pub extension: ScheduleExtension,
+record! {
+    /// Sends a message to a queue or topic at the times that match a cron expression.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Schedule from ScheduleInit {
+        /// The key of the queue or topic.
+        parent: RecordKey,
+        /// The generation of the queue or topic.
+        stream: Generation,
+        /// The user in whose name, and with whose permissions, the messages are sent.
+        sender: UserId,
+        sender_name: String,
+        timing: Timing,
+        /// When `timing` last changed, in wall-clock ms. Only later ticks are sent.
+        active_since_ms: u64,
+        /// The message, encrypted with the data key of the queue or topic. A rotation of the cluster
+        /// secret therefore does not affect it.
+        message: Vec<u8>,
+        /// The creation time, in wall-clock ms.
+        created_ms: u64,
+        /// The time of the last change, in wall-clock ms.
+        updated_ms: u64,
+    }
+    optional {
+        1 approval: Approval, FIRST;
+    }
 }
 
 /// When a schedule sends its message.

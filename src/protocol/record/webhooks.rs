@@ -1,25 +1,36 @@
 //! Webhooks. Each is stored in the record of its queue or subscription, and is deleted with it.
 
-use super::{Record, RecordState, TaskCreator, Value};
-use serde::{Deserialize, Serialize};
+use super::{Record, RecordState, TaskCreator, Value, record};
 use tertulia_base::ids::Generation;
 
-/// Pushes the messages of a queue or subscription to an HTTPS endpoint.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Webhook {
-    /// A random id that every change replaces.
-    pub revision: Generation,
-    /// The URL, its credentials and the meaning of a 202, encrypted with the data key of the queue
-    /// or topic. A rotation of the cluster secret therefore does not affect them.
-    pub endpoint: Vec<u8>,
-    /// The maximum number of concurrent requests.
-    pub max_in_flight: u32,
-    /// The timeout of one request, including the time to connect.
-    pub timeout_seconds: u32,
-    /// Who last set the webhook. Messages are received with this user's permissions.
-    pub creator: TaskCreator,
-    /// The time of the last change, in wall-clock ms.
-    pub updated_ms: u64,
+record! {
+    /// Pushes the messages of a queue or subscription to an HTTPS endpoint.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Webhook from WebhookInit {
+        /// A random id that every change replaces.
+        revision: Generation,
+        /// The URL, its credentials and the meaning of a 202, encrypted with the data key of the queue
+        /// or topic. A rotation of the cluster secret therefore does not affect them.
+        endpoint: Vec<u8>,
+        /// The maximum number of concurrent requests.
+        max_in_flight: u32,
+        /// The timeout of one request, including the time to connect.
+        timeout_seconds: u32,
+        /// Who last set the webhook. Messages are received with this user's permissions.
+        creator: TaskCreator,
+        /// The time of the last change, in wall-clock ms.
+        updated_ms: u64,
+    }
+}
+
+impl WebhookInit {
+    /// Returns a webhook that keeps the optional and unknown fields of the one that it replaces.
+    pub fn replacing(self, previous: Option<&Webhook>) -> Webhook {
+        match previous {
+            Some(previous) => self.apply_to(previous.clone()),
+            None => self.build(),
+        }
+    }
 }
 
 impl Record {

@@ -16,7 +16,6 @@ pub enum Approval {
     Withheld,
 }
 
-/// Items from format level 0.2 belong to the first epoch.
 impl Default for Approval {
     fn default() -> Self {
         Self::Epoch(0)
@@ -27,7 +26,7 @@ impl Approval {
     /// Returns whether an item of `user` may run. A later epoch is valid: it only means that the
     /// local user record is outdated.
     pub fn is_valid_for(self, user: &User) -> bool {
-        matches!(self, Self::Epoch(epoch) if epoch >= user.extension.work_epoch)
+        matches!(self, Self::Epoch(epoch) if epoch >= user.work_epoch)
     }
 }
 
@@ -69,13 +68,13 @@ impl Value {
     pub fn work(&self, kind: WorkKind) -> Option<Work> {
         let (user, approval) = match (self, kind) {
             (Self::Queue(it), WorkKind::Webhook) => {
-                (it.webhook.as_ref()?.creator.user, it.extension.webhook_approval)
+                (it.webhook.as_ref()?.creator.user, it.webhook_approval)
             }
             (Self::Queue(it), WorkKind::MoveTask) => {
-                (it.move_tasks.running()?.creator.user, it.extension.move_task_approval)
+                (it.move_tasks.running()?.creator.user, it.move_task_approval)
             }
             (Self::Subscription(it), WorkKind::Webhook) => {
-                (it.webhook.as_ref()?.creator.user, it.extension.approval)
+                (it.webhook.as_ref()?.creator.user, it.approval)
             }
             (Self::Subscription(it), WorkKind::Link) => return it.link_work(),
             (Self::Schedule(it), WorkKind::Schedule) => return Some(it.work()),
@@ -87,10 +86,10 @@ impl Value {
     /// Replaces the approval of the item of this kind.
     pub fn set_approval(&mut self, kind: WorkKind, approval: Approval) {
         match (self, kind) {
-            (Self::Queue(it), WorkKind::Webhook) => it.extension.webhook_approval = approval,
-            (Self::Queue(it), WorkKind::MoveTask) => it.extension.move_task_approval = approval,
-            (Self::Subscription(it), _) => it.extension.approval = approval,
-            (Self::Schedule(it), _) => it.extension.approval = approval,
+            (Self::Queue(it), WorkKind::Webhook) => it.webhook_approval = approval,
+            (Self::Queue(it), WorkKind::MoveTask) => it.move_task_approval = approval,
+            (Self::Subscription(it), _) => it.approval = approval,
+            (Self::Schedule(it), _) => it.approval = approval,
             _ => {}
         }
     }
@@ -99,7 +98,7 @@ impl Value {
 impl Subscription {
     /// Returns the subscription as background work, if it is a link.
     pub fn link_work(&self) -> Option<Work> {
-        let work = Work { user: self.owner, approval: self.extension.approval };
+        let work = Work { user: self.owner, approval: self.approval };
         self.deliver_to.is_some().then_some(work)
     }
 }
@@ -107,6 +106,6 @@ impl Subscription {
 impl Schedule {
     /// Returns the schedule as background work.
     pub fn work(&self) -> Work {
-        Work { user: self.sender, approval: self.extension.approval }
+        Work { user: self.sender, approval: self.approval }
     }
 }

@@ -2,30 +2,31 @@
 
 use super::repair::fnv;
 use crate::fixed::fixed_struct;
-use crate::record::Filter;
-use serde::{Deserialize, Serialize};
+use crate::record::{Filter, record};
 use std::collections::{BTreeMap, BTreeSet};
 use tertulia_base::ids::SubscriptionId;
 
-/// The subscriptions of a topic. The set is versioned and always replaced as a whole
-/// [SubscriptionSetsAreVersioned].
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SubscriptionSet {
-    /// Incremented on every change. Version 0 means that the topic has never had a subscription.
-    pub version: u64,
-    /// The filter of each subscription, and of [`SubscriptionId::HISTORY`] if the topic keeps its
-    /// messages. It may be a [`Filter::reference`].
-    pub filters: BTreeMap<SubscriptionId, Filter>,
-    /// Subscriptions that are still being backfilled with older messages. If a message is not
-    /// pending for one of them on some replica, that does not prove that the subscription has
-    /// settled it.
-    pub backfilling: BTreeSet<SubscriptionId>,
-    /// The `keep_epoch` of the topic's record that `filters` reflects. Only a higher one may start
-    /// or stop the keeping of messages [KeepEpochsOnlyIncrease].
-    pub keep_epoch: u64,
+record! {
+    /// The subscriptions of a topic. The set is versioned and always replaced as a whole
+    /// [SubscriptionSetsAreVersioned].
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct SubscriptionSet from SubscriptionSetInit {
+        /// Incremented on every change. Version 0 means that the topic has never had a subscription.
+        version: u64,
+        /// The filter of each subscription, and of [`SubscriptionId::HISTORY`] if the topic keeps its
+        /// messages. It may be a [`Filter::reference`].
+        filters: BTreeMap<SubscriptionId, Filter>,
+        /// Subscriptions that are still being backfilled with older messages. If a message is not
+        /// pending for one of them on some replica, that does not prove that the subscription has
+        /// settled it.
+        backfilling: BTreeSet<SubscriptionId>,
+        /// The `keep_epoch` of the topic's record that `filters` reflects. Only a higher one may start
+        /// or stop the keeping of messages [KeepEpochsOnlyIncrease].
+        keep_epoch: u64,
+    }
 }
 
-fixed_struct!(Encode for SubscriptionSet { version, filters, backfilling } except { keep_epoch });
+fixed_struct!(Encode for SubscriptionSet { version, filters, backfilling } except { keep_epoch, unknown });
 fixed_struct!(Encode for Filter { routing_key, attributes });
 
 /// The version and hash of a subscription set. Replicas use it to compare their sets.

@@ -68,6 +68,23 @@ fn describe_exported(item: &ItemMacro) -> Vec<String> {
     code.join(" ").split("pub struct ").skip(1).map(to_line).collect()
 }
 
+/// Returns a line for the required fields in a call of `record!`, and one for each optional field.
+fn describe_record(item: &ItemMacro) -> Vec<String> {
+    let source = item.span().source_text().unwrap();
+    let mut lines = source.lines().map(str::trim).filter(|line| !line.starts_with("//"));
+    let declaration = lines.find_map(|line| line.strip_prefix("pub struct ")).unwrap();
+    let name = declaration.split(' ').next().unwrap();
+
+    let required: Vec<&str> = lines.by_ref().take_while(|line| *line != "}").collect();
+    let mut described = vec![format!("{name} ({})", required.join(" ").trim_end_matches(','))];
+
+    // The field of the invented level is never released.
+    let optional = lines.filter_map(|line| line.strip_suffix(';'));
+    let released = optional.filter(|field| !field.ends_with("TEST"));
+    described.extend(released.map(|field| format!("{name} optional {field}")));
+    described
+}
+
 /// Returns a line for each struct, enum variant, alias or constant that is part of a format.
 fn describe(item: &Item) -> Vec<String> {
     let is_serialized = |attrs| attributes(attrs, "derive").contains("Serialize");
@@ -91,6 +108,7 @@ fn describe(item: &Item) -> Vec<String> {
             vec![format!("const {} = {}", it.ident, text(&it.expr))]
         }
         Item::Macro(it) if it.mac.path.is_ident("exported") => describe_exported(it),
+        Item::Macro(it) if it.mac.path.is_ident("record") => describe_record(it),
         _ => Vec::new(),
     }
 }

@@ -9,7 +9,7 @@ use tertulia_base::boxed;
 use tertulia_base::ids::{ApiKeyId, Generation};
 use tertulia_base::limits::API_KEYS_PER_USER_MAX;
 use tertulia_protocol::record::{
-    ApiKey, ApiKeyExtension, Kind, NameLimits, Permission, Record, RecordKey, Value,
+    ApiKey, ApiKeyInit, Kind, NameLimits, Permission, Record, RecordKey, Value,
 };
 use tertulia_security::{DataKey, Token, TokenKind};
 
@@ -95,17 +95,20 @@ impl Credentials {
         let (token, hash) = tertulia_security::generate_token(TokenKind::ApiKey, &*self.rng);
         let secret = DataKey::generate(&*self.rng);
         let api_key = ApiKey {
-            id: ApiKeyId(hash),
-            user: caller.user,
-            user_name: caller.name.to_string(),
-            name: name.to_owned(),
-            created_ms: now_ms,
-            expires_ms,
-            scopes,
-            epoch,
-            names,
-            signing_secret: self.keys.wrap(Generation(hash), &secret, &*self.rng),
-            extension: ApiKeyExtension { owner },
+            owner,
+            ..ApiKeyInit {
+                id: ApiKeyId(hash),
+                user: caller.user,
+                user_name: caller.name.to_string(),
+                name: name.to_owned(),
+                created_ms: now_ms,
+                expires_ms,
+                scopes,
+                epoch,
+                names,
+                signing_secret: self.keys.wrap(Generation(hash), &secret, &*self.rng),
+            }
+            .build()
         };
         let key = RecordKey::new(Kind::ApiKey, hash);
         let id = api_key.id.to_string();
@@ -139,7 +142,7 @@ fn format_limits(key: &ApiKey) -> String {
             limits.push(format!("{field}={}", patterns.join(",")));
         }
     }
-    limits.extend(key.extension.owner.iter().map(|it| format!("owner={}", it.name)));
+    limits.extend(key.owner.iter().map(|it| format!("owner={}", it.name)));
     limits.join(" ")
 }
 

@@ -8,7 +8,7 @@ use crate::{BrokerError, BrokerResult, Caller, Credential, RequestOrigin};
 use tertulia_base::boxed;
 use tertulia_base::ids::SessionId;
 use tertulia_base::limits::{SESSION_SECONDS_MAX, SESSIONS_PER_USER_MAX};
-use tertulia_protocol::record::{Kind, RecordKey, Session, Value};
+use tertulia_protocol::record::{Kind, RecordKey, Session, SessionInit, Value};
 use tertulia_security::{Token, TokenKind};
 
 /// The minimum lifetime of a session.
@@ -67,7 +67,7 @@ impl Credentials {
         let (name, user) = self.authenticator.check_password(name, password, &origin).await?;
         let (token, hash) = tertulia_security::generate_token(TokenKind::Session, &*self.rng);
         let now_ms = self.clock.wall_ms();
-        let session = Session {
+        let session = SessionInit {
             id: SessionId(hash),
             user: user.id,
             user_name: name.to_string(),
@@ -78,7 +78,8 @@ impl Credentials {
             is_address_bound: options.is_address_bound,
             kernel_boot_id: self.kernel_boot_id,
             expires_boottime_ms: self.clock.boottime_ms() + ttl_ms,
-        };
+        }
+        .build();
         let key = RecordKey::new(Kind::Session, hash);
         self.add_credential(&key, Value::Session(session.clone())).await?;
         // A concurrent password change or disabling of the user also revokes this session.

@@ -86,7 +86,7 @@ impl Users {
                     keys_epoch: current.keys_epoch.max(before.keys_epoch),
                     ..before.clone()
                 };
-                user.extension.work_epoch = current.extension.work_epoch;
+                user.work_epoch = current.work_epoch;
                 Ok(Step::Write(user_draft(generation, user)))
             }
             // Another request has changed the user in the meantime. Keep that change.

@@ -86,13 +86,15 @@ fn put_subscriptions(set: &SubscriptionSet, replicas: [&mut TestReplica; 2]) {
 fn r36_backfilling_reader_reports_nothing_as_settled() {
     const OLD_SUB: SubscriptionId = SubscriptionId([9; 16]);
     let (mut a, mut b) = replica_pair(StreamKind::Topic, rules());
-    let new_set =
-        |version, ids: &[SubscriptionId], backfilling: &[SubscriptionId]| SubscriptionSet {
+    let new_set = |version, ids: &[SubscriptionId], backfilling: &[SubscriptionId]| {
+        SubscriptionSetInit {
             version,
             filters: ids.iter().map(|id| (*id, Filter::default())).collect(),
             backfilling: backfilling.iter().copied().collect(),
             keep_epoch: 0,
-        };
+        }
+        .build()
+    };
     put_subscriptions(&new_set(1, &[OLD_SUB], &[]), [&mut a, &mut b]);
     let sequenced = a.stream.next_dot(0);
     let keyed = Dot::Keyed(KeyedId([7; 16]));
@@ -130,7 +132,8 @@ fn f1_backfill_uses_local_timestamp_of_keyed_message() {
     let (mut a, _) = replica_pair(StreamKind::Topic, rules());
     let dot = Dot::Keyed(KeyedId([7; 16]));
     let filters = [OLD_SUB, SUB].map(|id| (id, Filter::default())).into();
-    let set = SubscriptionSet { version: 1, filters, backfilling: [SUB].into(), keep_epoch: 0 };
+    let set = SubscriptionSetInit { version: 1, filters, backfilling: [SUB].into(), keep_epoch: 0 }
+        .build();
     a.stream.put_subscriptions(1, &set, &|_| rules(), 0).unwrap();
     let header = Header { set_version: 1, matched: vec![OLD_SUB], ..message_header(dot, 1) };
     let local_position = (header.hlc, dot);

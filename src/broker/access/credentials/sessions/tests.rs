@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use tertulia_base::clock::Clock as _;
 use tertulia_base::limits;
 use tertulia_base::names::UserName;
-use tertulia_protocol::record::User;
+use tertulia_protocol::record::{SessionInit, UserInit};
 
 async fn fail_login(broker: &Broker, name: &str, address: IpAddr) -> BrokerError {
     broker.credentials.log_in(name, "a wrong guess", 600, address).await.err().unwrap()
@@ -443,7 +443,7 @@ async fn password_change_does_not_revive_revoked_session() {
 
 #[test]
 fn session_with_newer_epoch_is_valid_against_stale_user() {
-    let user = User {
+    let user = UserInit {
         id: tertulia_base::ids::UserId([1; 16]),
         password: String::new(),
         password_version: 1,
@@ -457,19 +457,22 @@ fn session_with_newer_epoch_is_valid_against_stale_user() {
         is_trusted: true,
         quotas: Default::default(),
         pattern_grants: Default::default(),
-        extension: Default::default(),
-    };
-    let session_at = |epoch| Session {
-        id: SessionId([2; 16]),
-        user: user.id,
-        user_name: "ana".into(),
-        created_ms: 0,
-        expires_ms: 1,
-        address: String::new(),
-        epoch,
-        is_address_bound: false,
-        kernel_boot_id: 0,
-        expires_boottime_ms: 0,
+    }
+    .build();
+    let session_at = |epoch| {
+        SessionInit {
+            id: SessionId([2; 16]),
+            user: user.id,
+            user_name: "ana".into(),
+            created_ms: 0,
+            expires_ms: 1,
+            address: String::new(),
+            epoch,
+            is_address_bound: false,
+            kernel_boot_id: 0,
+            expires_boottime_ms: 0,
+        }
+        .build()
     };
     assert_eq!(
         [1, 2, 3].map(|epoch| user.is_session_valid(&session_at(epoch))),
