@@ -205,6 +205,18 @@ impl<T: Decode> Decode for Arc<T> {
     }
 }
 
+impl<T: Encode> Encode for Box<T> {
+    fn write_to(&self, out: &mut Vec<u8>) {
+        T::write_to(self, out);
+    }
+}
+
+impl<T: Decode> Decode for Box<T> {
+    fn read_from(input: &mut &[u8]) -> Option<Self> {
+        T::read_from(input).map(Box::new)
+    }
+}
+
 impl<T: Encode> Encode for Option<T> {
     fn write_to(&self, out: &mut Vec<u8>) {
         out.push(u8::from(self.is_some()));

@@ -14,7 +14,7 @@ use tertulia_broker::{Body, Content};
 use tertulia_dto::convert::format_uuid;
 use tertulia_protocol::backup::messages::escape_bytes;
 use tertulia_protocol::message::attributes::DEFAULT_TYPE;
-use tertulia_protocol::message::extension::Notification;
+use tertulia_protocol::message::envelope::Notification;
 use tertulia_types::scalars::Time;
 
 /// An upper estimate of an envelope's size without the body and the attributes.

@@ -5,7 +5,6 @@ use super::definitions::exported;
 use crate::failure::{FailureKind, LastError};
 use crate::message::attributes::check_type;
 use crate::message::envelope::{self, Body, DeadLetterInfo, DeadLetterReason, Reason};
-use crate::message::extension;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
@@ -219,9 +218,9 @@ impl DeadLetter {
     }
 }
 
-impl From<extension::Notification> for Notification {
-    fn from(notification: extension::Notification) -> Self {
-        let extension::Notification { subscription, uuid, hlc, published_ms } = notification;
+impl From<envelope::Notification> for Notification {
+    fn from(notification: envelope::Notification) -> Self {
+        let envelope::Notification { subscription, uuid, hlc, published_ms } = notification;
         Self {
             subscription,
             uuid: base16ct::lower::encode_string(&uuid),
@@ -232,12 +231,12 @@ impl From<extension::Notification> for Notification {
 }
 
 impl Notification {
-    fn parse(self) -> Parsed<extension::Notification> {
+    fn parse(self) -> Parsed<envelope::Notification> {
         let (wall_ms, logical) = self.order;
         check_times([Some(wall_ms), Some(self.published_at_ms)])?;
         SubscriptionName::parse(&self.subscription)
             .map_err(|error| format!("`notification.subscription` is invalid: {error}"))?;
-        Ok(extension::Notification {
+        Ok(envelope::Notification {
             subscription: self.subscription,
             uuid: parse_hex("notification.uuid", &self.uuid)?,
             hlc: Hlc { wall_ms, logical, node: NodeId(0) },

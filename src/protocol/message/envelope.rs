@@ -2,7 +2,6 @@
 //! together.
 
 use super::attributes::{DEFAULT_TYPE, value_size};
-use super::extension::Notification;
 use super::format::Format;
 use crate::crdt::dot::DedupWindow;
 use crate::crdt::dot::Dot;
@@ -61,10 +60,8 @@ impl std::fmt::Debug for Body {
     }
 }
 
-/// The content of a message. All of it is encrypted. [`super::extension`] encodes the fields that
-/// serde skips.
+/// The content of a message. All of it is encrypted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(remote = "Self")]
 pub struct Content {
     pub body: Body,
     /// The media type of the body.
@@ -89,17 +86,29 @@ pub struct Content {
     pub topic: Option<String>,
     /// Where and why the message was dead-lettered, if it was moved to this queue as a dead letter.
     pub dead_letter: Option<DeadLetterInfo>,
+    /// A line that summarizes the message.
+    pub subject: Option<String>,
+    /// Set if a link with the `envelope` setting made this copy.
+    pub notification: Option<Box<Notification>>,
     /// The W3C trace context of the send request.
     pub traceparent: Option<String>,
     /// The AWS X-Ray trace header of the send request.
-    #[serde(skip)]
     pub aws_trace_header: Option<String>,
-    /// A line that summarizes the message. It requires format level 0.3.
-    #[serde(skip)]
-    pub subject: Option<String>,
-    /// Set if a link with the `envelope` setting made this copy. It requires format level 0.3.
-    #[serde(skip)]
-    pub notification: Option<Box<Notification>>,
+}
+
+/// Describes the publish behind a copy whose subscription has the `envelope` setting. The SQS API
+/// delivers such a copy as an SNS notification. No content hash covers it, because nodes that see
+/// different settings must make the same copy [ContentIsComparedByHash].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Notification {
+    /// The subscription's name, without its topic.
+    pub subscription: String,
+    /// The UUID that the publisher received.
+    pub uuid: [u8; 16],
+    /// The timestamp that determines the sequence number of the publish.
+    pub hlc: Hlc,
+    /// When the message was published, in wall-clock ms.
+    pub published_ms: u64,
 }
 
 /// Where and why a message was dead-lettered.

@@ -1,12 +1,12 @@
 //! The formats in which messages are stored and encrypted.
 //!
 //! An encrypted message is never rewritten, so the encodings of a released format must not change.
-//! To store another field of the header, add a [`Format`], and list the field after `except` in the
-//! encodings of the older ones. For the content, see [`super::extension`].
+//! To store another field, add a [`Format`], and list the field after `except` in the encodings of
+//! the older ones.
 
 use super::envelope::{
-    Body, Content, DeadLetterInfo, DeadLetterReason, Envelope, GroupHash, Header, Original, Reason,
-    StoredMessage,
+    Body, Content, DeadLetterInfo, DeadLetterReason, Envelope, GroupHash, Header, Notification,
+    Original, Reason, StoredMessage,
 };
 use crate::failure::{FailureKind, LastError};
 use crate::fixed::{Decode, Encode, encode, fixed_enum, fixed_newtypes, fixed_struct};
@@ -63,6 +63,12 @@ fixed_struct!(Encode + Decode for Header {
     priority, hop, set_version, matched
 });
 fixed_struct!(Encode + Decode for Original { stream, reader, dot, dead_letter_link });
+// `Content::dedup_bytes` relies on the last three fields being last.
+fixed_struct!(Encode + Decode for Content {
+    body, content_type, attributes, attribute_types, routing_key, group, priority, dedup_id,
+    first_id, scheduled_ms, topic, dead_letter, subject, notification, traceparent, aws_trace_header
+});
+fixed_struct!(Encode + Decode for Notification { subscription, uuid, hlc, published_ms });
 fixed_enum!(Encode + Decode for Body { 0 => Text(text), 1 => Binary(bytes) });
 fixed_struct!(Encode + Decode for DeadLetterInfo {
     source, reason, dead_lettered_ms, last_error, receive_count, first_received_ms
@@ -95,10 +101,8 @@ impl Content {
     /// the same bytes for content that format 1 can hold, or a retry would conflict with its
     /// original.
     pub fn dedup_bytes<'a>(&self, bytes: &'a [u8]) -> &'a [u8] {
-        let omitted = encode(
-            &[&self.tagged_notification(), &self.traceparent, &self.aws_trace_header],
-            CONTENT_BYTES,
-        );
+        let omitted =
+            encode(&[&self.notification, &self.traceparent, &self.aws_trace_header], CONTENT_BYTES);
         &bytes[..bytes.len() - omitted.len()]
     }
 
@@ -118,10 +122,10 @@ impl Content {
             first_id,
             scheduled_ms,
             topic,
+            subject,
             dead_letter: _,
             traceparent: _,
             aws_trace_header: _,
-            subject: _,
             notification: _,
         } = self;
         let capacity = self.memory_size() + CONTENT_BYTES;
@@ -138,7 +142,7 @@ impl Content {
                 first_id,
                 scheduled_ms,
                 topic,
-                &self.tagged_subject(),
+                subject,
             ],
             capacity,
         )
@@ -214,5 +218,54 @@ impl StoredMessage {
                 Self { envelope: envelope(input)?, received_ms: Decode::read_from(input)? }
             }
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use tertulia_base::hlc::Hlc;
+    use tertulia_base::ids::NodeId;
+
+    fn plain() -> Content {
+        Content { content_type: "b".into(), ..Content::new(Body::Text("a".into())) }
+    }
+
+    fn with_subject() -> Content {
+        Content { subject: Some("s".into()), ..plain() }
+    }
+
+    fn marked(content: Content) -> Content {
+        let hlc = Hlc { wall_ms: 4, logical: 5, node: NodeId(6) };
+        let mark = Notification { subscription: "n".into(), uuid: [9; 16], hlc, published_ms: 7 };
+        Content { notification: Some(Box::new(mark)), ..content }
+    }
+
+    #[test]
+    fn content_matches_golden_bytes() {
+        let head = [&b"\x00\x01a\x01b"[..], &[0; 10]].concat();
+        let tail = [&b"\x01\x01s\x01\x01n"[..], &[9; 16], &[4, 5, 6, 7], b"\x00\x01\x01x"].concat();
+        let full = Content { aws_trace_header: Some("x".into()), ..marked(with_subject()) };
+
+        for (content, tail) in [(plain(), vec![0; 4]), (full, tail)] {
+            let golden = [head.clone(), tail].concat();
+            assert_eq!(content.to_bytes(), golden);
+            assert_eq!(Content::from_bytes(Format::V1, &golden).unwrap(), content);
+            assert_eq!(postcard::to_stdvec(&content).unwrap(), golden);
+        }
+    }
+
+    #[test]
+    fn content_hashes_cover_the_subject_but_not_the_notification() {
+        let dedup_bytes = |it: &Content| it.dedup_bytes(&it.to_bytes()).to_vec();
+        assert_ne!(dedup_bytes(&plain()), dedup_bytes(&with_subject()));
+        assert_ne!(plain().copy_bytes(), with_subject().copy_bytes());
+        for content in [plain(), with_subject()] {
+            let copy = marked(content.clone());
+            assert_eq!(dedup_bytes(&copy), dedup_bytes(&content));
+            assert_eq!(copy.copy_bytes(), content.copy_bytes());
+            assert_eq!(copy.size(), plain().size());
+        }
     }
 }

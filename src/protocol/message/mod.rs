@@ -6,6 +6,5 @@
 
 pub mod attributes;
 pub mod envelope;
-pub mod extension;
 pub mod format;
 pub mod trace;
