@@ -11,6 +11,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 use tokio::sync::SetOnce;
 
+/// How to leave a version whose formats are older than [`FormatLevel::FIRST`].
+pub const MIGRATION_HINT: &str = "to move its data, stop all producers and consumers, run `tertulia backup \
+create FILE` with the old binary while the old nodes are running, then start this version with empty \
+data directories and run `tertulia backup restore FILE` (see \
+docs/upgrade.md#move-from-version-03-or-earlier)";
+
 /// A format level. It is named after the release that introduced it, so that an older binary can
 /// say which release it needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -20,12 +26,12 @@ pub struct FormatLevel {
 }
 
 impl FormatLevel {
-    /// The level of the first release. A new store has this level until it is part of a cluster.
-    pub const FIRST: Self = Self { major: 0, minor: 2 };
+    /// The lowest level that this release reads. A new store has it until it is part of a cluster.
+    pub const FIRST: Self = Self { major: 0, minor: 4 };
     /// The level of version 0.3.
     pub const V0_3: Self = Self { major: 0, minor: 3 };
     /// The highest level that this release supports.
-    pub const LATEST: Self = Self::V0_3;
+    pub const LATEST: Self = Self::FIRST;
     /// A level for testing upgrades. It changes how messages are stored and transmitted.
     #[cfg(feature = "checks")]
     pub const TEST: Self = Self { major: 99, minor: 0 };
@@ -39,7 +45,7 @@ impl FormatLevel {
         Self::LATEST
     }
 
-    /// Parses a level such as `0.2`.
+    /// Parses a level such as `0.4`.
     pub fn parse(text: &str) -> Option<Self> {
         let (major, minor) = text.split_once('.')?;
         Some(Self { major: major.parse().ok()?, minor: minor.parse().ok()? })

@@ -158,6 +158,9 @@ fn ensure_store_exists(path: &Path) -> Result<(), CliError> {
 /// Opens the store of another member.
 fn open_store(path: &PathBuf) -> Result<NamedStore, CliError> {
     ensure_store_exists(path)?;
+    FileDisk::check_format(path)
+        .map_err(|error| CliError::new(DATA_DIR, anyhow!("{}: {error}", path.display())))?;
+
     let disk = FileDisk::open(path).map_err(|error| CliError::new(DATA_DIR, error))?;
     Ok((path.display().to_string(), Arc::new(disk)))
 }

@@ -165,17 +165,15 @@ pub(super) fn compact(flags: &ServeFlags) -> Result<(), CliError> {
     print(format!("{}: {before} bytes before, {} after\n", path.display(), bytes()?))
 }
 
-/// Opens the store's files with an exclusive lock, and checks their format level.
+/// Checks the format of the store's files, and opens them with an exclusive lock.
 pub(super) fn open_disk(settings: &Settings) -> Result<FileDisk, CliError> {
-    let disk = FileDisk::open(settings.data_dir.join(data_dir::STORE_DIR)).map_err(|error| {
+    let path = settings.data_dir.join(data_dir::STORE_DIR);
+    FileDisk::check_format(&path).map_err(|error| CliError::new(DATA_DIR, error))?;
+
+    FileDisk::open(path).map_err(|error| {
         let code = if matches!(error, DiskOpenError::Locked { .. }) { DATA_DIR } else { FAILURE };
         CliError::new(code, error)
-    })?;
-    match Store::check_format(&disk, &settings.store) {
-        // Opening the store reports a failing disk.
-        Ok(()) | Err(OpenError::Disk(_) | OpenError::Unreadable(_)) => Ok(disk),
-        Err(error) => Err(CliError::new(DATA_DIR, error)),
-    }
+    })
 }
 
 /// Runs `tertulia serve`.
@@ -395,6 +393,7 @@ fn exit_code(error: &StartError) -> u8 {
         StartError::WrongSecret { .. }
         | StartError::MissingSecret { .. }
         | StartError::UnsupportedLevel(_)
+        | StartError::Store(OpenError::Obsolete | OpenError::UnsupportedLevel(_))
         | StartError::SeedsMissing
         | StartError::JoinMissing { .. }
         | StartError::OtherCluster { .. }

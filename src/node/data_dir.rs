@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use tertulia_base::files::{FileError, replace_file, replace_file_unsynced};
 use tertulia_base::rng::Rng;
 use tertulia_security::ClusterSecret;
-use tertulia_store::{FileDisk, is_out_of_space};
+use tertulia_store::{FileDisk, OpenError, is_out_of_space};
 use zeroize::Zeroizing;
 
 /// The name of the store's subdirectory.
@@ -35,6 +35,9 @@ pub enum DataDirError {
     /// The directory contains unrelated files.
     #[error("{0} is not empty and contains no Tertulia data; empty it or choose another data_dir")]
     Foreign(PathBuf),
+    /// The store's format is too old or too new for this binary.
+    #[error(transparent)]
+    Format(OpenError),
     /// The cluster secret is missing or invalid.
     #[error("{path}: {reason}")]
     Secret { path: PathBuf, reason: String },
@@ -46,10 +49,11 @@ fn io_error(path: &Path) -> impl FnOnce(io::Error) -> DataDirError {
 }
 
 /// Creates the directory with mode 0700, or accepts an existing one that is empty or holds Tertulia
-/// data.
+/// data that this binary can read.
 ///
 /// # Errors
-/// Returns [`DataDirError`] if the directory is inaccessible or has other contents.
+/// Returns [`DataDirError`], without changing anything, if the directory is inaccessible or has other
+/// contents.
 pub fn prepare(dir: &Path) -> Result<(), DataDirError> {
     if inspect(dir)? {
         return make_private(dir).map_err(io_error(dir));
@@ -59,6 +63,8 @@ pub fn prepare(dir: &Path) -> Result<(), DataDirError> {
 
 /// Checks that [`prepare`] would accept the directory, and returns whether it exists.
 pub(super) fn inspect(dir: &Path) -> Result<bool, DataDirError> {
+    FileDisk::check_format(&dir.join(STORE_DIR)).map_err(DataDirError::Format)?;
+
     match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(error) => Err(io_error(dir)(error)),

@@ -9,7 +9,8 @@ use std::collections::BTreeMap;
 use tertulia_base::ids::{Incarnation, NodeId};
 use tertulia_base::rng::Rng;
 
-const FORMAT: u8 = 1;
+/// The first byte of a datagram. Tertulia 0.3 and earlier use 1, so neither reads the other's gossip.
+const FORMAT: u8 = 2;
 /// Domain separation label. Data encrypted for another purpose cannot be decrypted as a datagram.
 const PURPOSE: &[u8; 17] = b"tertulia/1 gossip";
 /// The size of the header, which holds the format, key id, node, incarnation, salt and counter.

@@ -2,7 +2,9 @@
 //! accesses any disk.
 
 use super::ballast::Ballast;
+use super::header::Header;
 use super::record::PAGE_BYTES;
+use super::{OpenError, paged_file};
 use parking_lot::Mutex;
 use std::fs::{DirBuilder, File, OpenOptions, TryLockError};
 use std::io;
@@ -13,6 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tertulia_base::env::{BallastFile, BlockFile, Disk, DiskSpace, ScratchFile};
+use tertulia_base::format::FormatLevel;
 use tertulia_base::os;
 use tertulia_base::rules::{Rule, rule_on};
 use thiserror::Error;
@@ -117,6 +120,27 @@ impl FileDisk {
         // The file exists only if a process ended while creating it.
         let _ = std::fs::remove_file(&scratch_path);
         Ok(Self { tables, journal, ballast, scratch_path })
+    }
+
+    /// Checks that this binary can read the store in `dir`, if there is one. Unlike [`Self::open`], it
+    /// creates, locks and writes nothing. It leaves a failing disk for [`crate::Store::open_with`] to
+    /// report.
+    ///
+    /// # Errors
+    /// Returns [`OpenError::Obsolete`] or [`OpenError::UnsupportedLevel`].
+    pub fn check_format(dir: &Path) -> Result<(), OpenError> {
+        let [tables, journal] = Self::FILES.map(|name| {
+            let file = File::open(dir.join(name)).ok()?;
+            Some(SystemFile { file, unsynced_directories: Arc::default() })
+        });
+        if tables.is_some_and(|tables| paged_file::is_obsolete(&tables)) {
+            return Err(OpenError::Obsolete);
+        }
+
+        match journal.map(|journal| Header::read(&journal, FormatLevel::supported())) {
+            Some(Err(error @ (OpenError::Obsolete | OpenError::UnsupportedLevel(_)))) => Err(error),
+            _ => Ok(()),
+        }
     }
 
     /// Returns the disk space used by the store in `dir`, excluding the ballast. The files are

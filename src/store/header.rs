@@ -1,5 +1,5 @@
 //! The header of the journal, which holds the store's id and format level. It is checked before
-//! anything else is read or written, so a binary that is too old leaves the store untouched.
+//! anything else is read or written, so a binary leaves a store that it cannot read untouched.
 //!
 //! Each of its two pages starts with a copy: `[magic][store id][major][minor][crc32c, little
 //! endian]`. This layout is the same at every format level.
@@ -44,10 +44,10 @@ impl Header {
 
     /// Reads the intact copy with the highest level. Returns `None` if there is none.
     pub(super) fn read(file: &dyn BlockFile, max: FormatLevel) -> Result<Option<Self>, OpenError> {
-        let len = file.len()?;
-        if len < HEADER_BYTES {
+        if file.len()? < HEADER_BYTES {
             return Ok(None);
         }
+
         let mut copies = [[0; COPY_BYTES]; 2];
         let mut read_error = None;
         for (offset, copy) in COPY_OFFSETS.into_iter().zip(&mut copies) {
@@ -57,12 +57,15 @@ impl Header {
         if let (None, Some(error)) = (header, read_error) {
             return Err(OpenError::Unreadable(error));
         }
-        let lacks_level = copies[0].starts_with(&MAGIC) && copies[0].ends_with(&[0; 6]);
-        if header.is_none() && lacks_level && len > HEADER_BYTES {
-            return Err(OpenError::PreRelease);
+
+        match header {
+            Some(header) if header.level < FormatLevel::FIRST => Err(OpenError::Obsolete),
+            Some(header) => {
+                header.level.check(max).map_err(OpenError::UnsupportedLevel)?;
+                Ok(Some(header))
+            }
+            None => Ok(None),
         }
-        header.map_or(Ok(()), |it| it.level.check(max)).map_err(OpenError::UnsupportedLevel)?;
-        Ok(header)
     }
 
     /// Writes the header of a new journal, and syncs it.

@@ -71,7 +71,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tertulia_base::boxed;
 use tertulia_base::env::{Disk, ScratchFile, Spawn};
-use tertulia_base::format::{FormatLevel, FormatReport, FormatTracker, UnsupportedLevel};
+use tertulia_base::format::{
+    FormatLevel, FormatReport, FormatTracker, MIGRATION_HINT, UnsupportedLevel,
+};
 use tertulia_base::inline::{InlineBytes, RowBytes};
 use tertulia_base::spliced::Spliced;
 use thiserror::Error;
@@ -215,11 +217,12 @@ pub enum OpenError {
     /// A newer release wrote the store.
     #[error("the data directory {0}")]
     UnsupportedLevel(UnsupportedLevel),
-    /// A development build wrote the store, in a format that no release reads.
+    /// The store's format is older than [`FormatLevel::FIRST`].
     #[error(
-        "the store was written by a development build before version 0.2; move or delete the data directory to start over"
+        "the data directory was written by Tertulia 0.3 or earlier, which this version cannot read, \
+         and was not changed; {MIGRATION_HINT}"
     )]
-    PreRelease,
+    Obsolete,
     /// The files are not a Tertulia store.
     #[error("not a Tertulia store ({0}); check that data_dir points to the right directory")]
     NotAStore(String),
@@ -383,15 +386,6 @@ impl Store {
         index_rules: &'static dyn IndexRules,
     ) -> Result<OpenStore, OpenError> {
         open::open(&*disk, settings, index_rules)
-    }
-
-    /// Checks that this binary supports the store's format level, without writing anything.
-    ///
-    /// # Errors
-    /// Returns [`OpenError::UnsupportedLevel`], [`OpenError::PreRelease`], [`OpenError::Unreadable`]
-    /// or [`OpenError::Disk`].
-    pub fn check_format(disk: &dyn Disk, settings: &StoreSettings) -> Result<(), OpenError> {
-        header::Header::read(&*disk.journal(), settings.format_level_max).map(drop)
     }
 
     /// Returns the node's format level. A raised level is durable after the next commit or barrier.

@@ -21,6 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::{Bound, Range};
 use std::sync::{Arc, Weak};
+use tertulia_base::env::BlockFile;
 use thiserror::Error;
 
 pub(super) const BLOCK_BYTES: u64 = 4_096;
@@ -34,6 +35,8 @@ const GROUP_BLOCKS: u64 = BLOCK_BYTES / CHECKSUM_BYTES as u64;
 const REDB_HEADER_BYTES: usize = 496;
 /// Size of an encoded [`Header`]: one sector.
 const HEADER_BYTES: usize = 512;
+/// Marks the file as a current one. An obsolete store is thus recognized even without its journal.
+const LAYOUT_VERSION: u8 = 1;
 
 /// The panic payload for a read of a corrupt page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
@@ -49,11 +52,13 @@ struct Header {
     len: u64,
     /// Whether a corrupt page has been found since the tables were last rebuilt.
     needs_rebuild: bool,
+    /// [`LAYOUT_VERSION`], or 0 in a file that Tertulia 0.3 or earlier wrote.
+    version: u8,
 }
 
 impl Header {
     fn encode(&self) -> Vec<u8> {
-        let flags = [u8::from(self.needs_rebuild), 0, 0, 0];
+        let flags = [u8::from(self.needs_rebuild), self.version, 0, 0];
         let mut bytes = [&self.redb[..], &self.len.to_le_bytes(), &flags].concat();
         bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
         bytes
@@ -72,9 +77,9 @@ impl Header {
         let (redb, rest) = bytes.split_first_chunk()?;
         let (len, flags) = rest.split_first_chunk()?;
         let len = u64::from_le_bytes(*len);
-        let needs_rebuild = *flags.first()? != 0;
+        let &[needs_rebuild, version] = flags.first_chunk()?;
         let is_intact = crc32c::crc32c(bytes) == u32::from_le_bytes(*crc);
-        is_intact.then_some(Self { redb: *redb, len, needs_rebuild })
+        is_intact.then_some(Self { redb: *redb, len, needs_rebuild: needs_rebuild != 0, version })
     }
 }
 
@@ -177,10 +182,24 @@ fn blocks(offset: u64, len: usize) -> Range<usize> {
     first..first + len.div_ceil(BLOCK_BYTES as usize).max(1)
 }
 
+/// Returns whether an intact copy of the header shows that Tertulia 0.3 or earlier wrote the file.
+pub(super) fn is_obsolete(file: &dyn BlockFile) -> bool {
+    (0..COPIES).any(|copy| {
+        let mut sector = [0; HEADER_BYTES];
+        let is_read = retry_read(|| file.read(copy * BLOCK_BYTES, &mut sector)).is_ok();
+        is_read && Header::decode(&sector).is_some_and(|header| header.version < LAYOUT_VERSION)
+    })
+}
+
 impl PagedFile {
     /// Opens the file, which may be empty.
     pub(super) fn open(file: GuardedFile) -> Result<Self, OpenError> {
-        let mut header = Header { redb: [0; REDB_HEADER_BYTES], len: 0, needs_rebuild: false };
+        let mut header = Header {
+            redb: [0; REDB_HEADER_BYTES],
+            len: 0,
+            needs_rebuild: false,
+            version: LAYOUT_VERSION,
+        };
         if file.len()? > 0 {
             let read =
                 |copy| retry_read(|| Header::read(&file, copy)).map_err(OpenError::Unreadable);
@@ -190,12 +209,16 @@ impl PagedFile {
                 first => {
                     let second = read(1)?;
                     let second = if second.is_some() { second } else { first? };
-                    let reason = "tables.redb has no valid header: it is corrupt, or was written by an older build or another program";
+                    let reason = "tables.redb has no valid header: it is corrupt, or was written by another program";
                     let second = second.ok_or_else(|| OpenError::NotAStore(reason.to_owned()))?;
                     tracing::warn!("the header of tables.redb is corrupt; using its second copy");
                     second
                 }
             };
+            if header.version < LAYOUT_VERSION {
+                return Err(OpenError::Obsolete);
+            }
+
             if file.len()? < file_len(header.len) {
                 // Truncated pages then read as zeros and fail their checksums.
                 file.set_len(file_len(header.len))?;
@@ -491,8 +514,9 @@ mod tests {
     #[test]
     fn header_matches_golden_bytes() {
         let sector =
-            Header { redb: [7; REDB_HEADER_BYTES], len: 258, needs_rebuild: true }.encode();
-        assert_eq!(sector[495..508], [7, 2, 1, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0]);
+            Header { redb: [7; REDB_HEADER_BYTES], len: 258, needs_rebuild: true, version: 1 }
+                .encode();
+        assert_eq!(sector[495..508], [7, 2, 1, 0, 0, 0, 0, 0, 0, 1, 1, 0, 0]);
         assert_eq!(sector[508..], crc32c::crc32c(&sector[..508]).to_le_bytes());
         assert!(Header::decode(&[0; HEADER_BYTES]).is_none());
     }

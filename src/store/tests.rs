@@ -204,20 +204,41 @@ async fn r7_panic_in_a_commit_fails_the_store() {
     assert_eq!(store.shared.space.waiting_bytes(), 0);
 }
 
-#[tokio::test]
-async fn pre_release_store_is_rejected_with_a_remedy() {
-    let dir = TestDir::new();
-    let store = dir.start(0);
-    submit(&store, vec![put(Table::Records, b"key", b"value")]).await.unwrap();
-    store.close().await;
-    let [_, path] = dir.files();
-    let mut journal = std::fs::read(&path).unwrap();
-    for level in [32, 4_096 + 32] {
-        journal[level..level + 6].fill(0);
+/// Sets one byte in both copies of a file's header, whose last four bytes are a checksum.
+fn edit_header(path: &std::path::Path, header_bytes: usize, offset: usize, value: u8) {
+    let mut file = std::fs::read(path).unwrap();
+    for start in [0, 4_096] {
+        let (body, checksum) = file[start..start + header_bytes].split_at_mut(header_bytes - 4);
+        body[offset] = value;
+        checksum.copy_from_slice(&crc32c::crc32c(body).to_le_bytes());
     }
-    std::fs::write(path, journal).unwrap();
-    let error = dir.open().err().unwrap().to_string();
-    assert!(error.contains("move or delete the data directory"), "{error}");
+    std::fs::write(path, file).unwrap();
+}
+
+/// Any other error would count as data loss, and a member would set its store aside.
+#[tokio::test]
+async fn obsolete_store_is_recognized_by_either_file_and_left_unchanged() {
+    for destroyed in [None, Some(0), Some(1)] {
+        let dir = TestDir::new();
+        let store = dir.start(0);
+        submit(&store, vec![put(Table::Records, b"key", b"value")]).await.unwrap();
+        store.close().await;
+
+        // Give the tables the version 0, and the journal the level 0.3.
+        let files = dir.files();
+        edit_header(&files[0], 512, 505, 0);
+        edit_header(&files[1], 38, 33, 3);
+        if let Some(index) = destroyed {
+            std::fs::write(&files[index], [1; 16_384]).unwrap();
+        }
+        let read_files = || files.each_ref().map(|path| std::fs::read(path).unwrap());
+        let before = read_files();
+
+        let result = FileDisk::check_format(&dir.0.path().join("store"));
+        assert!(matches!(result, Err(OpenError::Obsolete)), "{destroyed:?}: {result:?}");
+        assert!(matches!(dir.open(), Err(OpenError::Obsolete)), "{destroyed:?}");
+        assert!(read_files() == before, "{destroyed:?}");
+    }
 }
 
 #[tokio::test]

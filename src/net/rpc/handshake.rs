@@ -5,19 +5,21 @@ use super::Class;
 use serde::{Deserialize, Serialize};
 use std::io;
 use tertulia_base::env::ByteStream;
-use tertulia_base::format::FormatTracker;
+use tertulia_base::format::{FormatTracker, MIGRATION_HINT};
 use tertulia_base::ids::{Incarnation, NodeId};
 use tertulia_base::limits;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 /// The first bytes of a handshake.
 const MAGIC: [u8; 4] = *b"TTLA";
+/// Follows the [`Handshake`]. Tertulia 0.3 and earlier send nothing there.
+const PROTOCOL_VERSION: u8 = 1;
 /// The cluster id of a node that has not joined a cluster yet. Such a node may only open `Control`
 /// connections, to query the bootstrap state of other nodes.
 pub const NO_CLUSTER: [u8; 32] = [0; 32];
 
-/// The handshake message that each side sends. Trailing bytes are ignored, so a later release can
-/// send a second message after it.
+/// The handshake message that each side sends. Bytes after the protocol version are ignored, so a
+/// later release can send a second message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Handshake {
     /// The hash of the cluster's initial layout, or [`NO_CLUSTER`].
@@ -51,6 +53,11 @@ pub enum HandshakeError {
     /// The peer does not speak this protocol.
     #[error("the peer sent a malformed handshake")]
     Malformed,
+    /// The peer gets no frame, because it would exit on learning this node's format level.
+    #[error(
+        "the peer runs Tertulia 0.3 or earlier, which cannot be in a cluster with this version; {MIGRATION_HINT}"
+    )]
+    Obsolete,
     #[error("the peer has not joined a cluster yet")]
     NoCluster,
     /// This node does not know its cluster id yet, so it cannot serve members.
@@ -175,7 +182,8 @@ async fn write(stream: &mut dyn ByteStream, handshake: &Handshake) -> Result<(),
 }
 
 fn encode(handshake: &Handshake) -> Vec<u8> {
-    let body = postcard::to_stdvec(handshake).expect("encoding a handshake cannot fail");
+    let body = postcard::to_stdvec(&(handshake, PROTOCOL_VERSION))
+        .expect("encoding a handshake cannot fail");
     let length = u32::try_from(body.len()).expect("a handshake's length fits in u32");
     [&MAGIC[..], &length.to_be_bytes(), &body].concat()
 }
@@ -187,11 +195,15 @@ async fn read(stream: &mut dyn ByteStream) -> Result<Handshake, HandshakeError> 
     if magic != MAGIC || length > limits::PEER_HANDSHAKE_BYTES_MAX {
         return Err(HandshakeError::Malformed);
     }
+
     let mut body = vec![0; length];
     stream.read_exact(&mut body).await?;
-    let (handshake, _unknown_fields) =
-        postcard::take_from_bytes(&body).map_err(|_| HandshakeError::Malformed)?;
-    Ok(handshake)
+
+    match postcard::take_from_bytes(&body) {
+        Ok((_, [])) => Err(HandshakeError::Obsolete),
+        Ok((handshake, _version_and_unknown_fields)) => Ok(handshake),
+        Err(_) => Err(HandshakeError::Malformed),
+    }
 }
 
 #[cfg(test)]

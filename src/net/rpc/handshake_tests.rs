@@ -109,8 +109,25 @@ async fn silent_peer_times_out() {
 #[test]
 fn handshake_matches_golden_bytes() {
     let bytes = encode(&CLIENT.handshake(Class::Data, None));
-    let golden = [&b"TTLA"[..], &[0, 0, 0, 36], &[7; 32], &[1, 3, 1, 0]].concat();
+    let golden = [&b"TTLA"[..], &[0, 0, 0, 37], &[7; 32], &[1, 3, 1, 0, 1]].concat();
     assert_eq!(bytes, golden);
+}
+
+#[tokio::test]
+async fn obsolete_peer_is_refused_and_gets_no_response() {
+    let obsolete = [&b"TTLA"[..], &[0, 0, 0, 36], &[7; 32], &[1, 3, 1, 0]].concat();
+
+    let (mut client, mut server) = duplex(4_096);
+    client.write_all(&obsolete).await.unwrap();
+    let result = SERVER.accept_handshake(&mut server, None).await;
+    assert!(matches!(result, Err(HandshakeError::Obsolete)), "{result:?}");
+    drop(server);
+    assert_eq!(client.read_to_end(&mut Vec::new()).await.unwrap(), 0);
+
+    let (mut client, mut server) = duplex(4_096);
+    server.write_all(&obsolete).await.unwrap();
+    let result = SERVER.initiate_handshake(&mut client, Class::Control, None).await;
+    assert!(matches!(result, Err(HandshakeError::Obsolete)), "{result:?}");
 }
 
 #[tokio::test]

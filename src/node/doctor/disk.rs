@@ -1,6 +1,6 @@
 //! Checks the data directory, and the free space and fsync latency of its disk.
 
-use super::{Check, with_disk_timeout};
+use super::{Check, Status, with_disk_timeout};
 use crate::config::Settings;
 use crate::data_dir;
 use std::fs::{self, File};
@@ -20,16 +20,21 @@ const FSYNC_SAMPLING_TIME: Duration = Duration::from_secs(1);
 /// The median latency above which a disk is reported as slow. Even a hard disk is faster.
 const FSYNC_SLOW: Duration = Duration::from_millis(50);
 
-pub(super) async fn check(settings: &Settings) -> [Check; 3] {
+pub(super) async fn check(settings: &Settings) -> Vec<Check> {
     let run = async |name: &'static str, check: fn(&str, &Settings) -> Check| {
         let settings = settings.clone();
         with_disk_timeout(name, move || check(name, &settings)).await.unwrap_or_else(|it| it)
     };
     // This comes first, so that it does not mistake the fsync check's file for unrelated data.
     let directory = run("data directory", check_directory).await;
+    // Nothing may be written to a directory that the node would refuse.
+    if matches!(directory.status, Status::Failed { .. }) {
+        return vec![directory];
+    }
+
     let (free_space, fsync) =
         tokio::join!(run("free space", check_free_space), run("fsync", check_fsync));
-    [directory, free_space, fsync]
+    vec![directory, free_space, fsync]
 }
 
 fn check_directory(name: &str, settings: &Settings) -> Check {

@@ -15,6 +15,7 @@ use std::time::Duration;
 use tertulia_base::clock::SystemClock;
 use tertulia_base::env::{ByteStream, Listener, Net, Rng, SystemNet, SystemSpawn};
 use tertulia_base::format::FormatTracker;
+use tertulia_base::format::MIGRATION_HINT;
 use tertulia_base::ids::{Incarnation, NodeId};
 use tertulia_base::rng::SystemRng;
 use tertulia_net::membership::{PingReply, ping};
@@ -190,6 +191,9 @@ fn diagnose(error: &DialError, is_connected: bool) -> TcpFailure {
             "connected, but the handshake timed out".to_owned(),
             "check that the peer is not frozen or overloaded, and that this is its cluster port",
         ),
+        _ if matches!(error, DialError::Handshake { error: HandshakeError::Obsolete, .. }) => {
+            ("the peer runs Tertulia 0.3 or earlier".to_owned(), MIGRATION_HINT)
+        }
         _ if error.is_secret_mismatch() => (
             "the peer has a different secret or cluster name".to_owned(),
             "use the same secret and cluster.name on every node",

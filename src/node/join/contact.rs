@@ -9,6 +9,7 @@ use std::fmt::Display;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::format::MIGRATION_HINT;
 use tertulia_base::limits;
 use tertulia_net::rpc::{DialError, Dialer, HandshakeError, PeerClient};
 
@@ -32,6 +33,11 @@ pub enum JoinError {
          its secret with --secret-file, and use the same cluster.name"
     )]
     WrongSecret { address: String },
+    #[error(
+        "cannot join {address}: that node runs Tertulia 0.3 or earlier, which cannot be in a cluster \
+         with this version; {MIGRATION_HINT}"
+    )]
+    Obsolete { address: String },
     #[error(
         "cannot join {address}: it is not a cluster port, and may be the port for clients; use the \
          port of that node's cluster.listen, which by default is its client port plus one"
@@ -119,6 +125,9 @@ impl Contact {
         let tls_error = match error {
             DialError::Handshake { error: HandshakeError::DuplicateIdentity, .. } => {
                 return JoinError::OwnAddress { address };
+            }
+            DialError::Handshake { error: HandshakeError::Obsolete, .. } => {
+                return JoinError::Obsolete { address };
             }
             DialError::Unreachable { error, .. } => {
                 error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>())
