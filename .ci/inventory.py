@@ -12,8 +12,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-# Programs under tests/ that are not tests: benchmarks, a generator, and the wrapper around pytest.
-NOT_TESTS = ("tests/bench/", "tests/golden/create.py", "tests/e2e/run.sh")
+# Programs under tests/ that are not tests: benchmarks, generators, and the wrapper around pytest.
+NOT_TESTS = ("tests/bench/", "tests/golden/", "tests/e2e/run.sh")
 # tests/e2e/sdk/test_*_frameworks.py run these against the installed packages.
 EXAMPLE_TESTS = {"src/sdk/examples/express/app.test.js", "src/sdk/examples/fastapi/test_app.py"}
 TEST_FILE = re.compile(r"(^|/)test_[^/]*\.py$|_test\.py$|\.(test|spec)\.[cm]?[jt]s$")

@@ -102,6 +102,8 @@ DECLARED.update(flags_in("cli/tips.rs", "--follow --deliver-to --messages --paus
 DECLARED.add(Hint("cli/restart.rs", "--join"))
 # `test_rolling_upgrade_and_rollback_under_load` in test_upgrade.py follows this hint.
 DECLARED.add(Hint("remote/cluster.rs", "tertulia cluster upgrade"))
+# `test_backup_is_restored_as_the_guide_says` in test_previous_release.py follows these hints, because it has the old binary.
+DECLARED.update(Hint("base/format.rs", f"tertulia backup {it} FILE") for it in ("create", "restore"))
 # `test_command_line` in test_webhooks.py and the tests in test_sandbox_command.py use these flags.
 DECLARED.update(flags_in("remote/webhooks.rs", "--no-authorization"), flags_in("cli/sandbox.rs", "--definitions --exit-with-stdin"))
 # `test_command_line` in test_lockouts.py follows these hints.
