@@ -1406,7 +1406,7 @@ impl ReplicaCluster {
         let mut counts = Vec::new();
         for member in &self.0.members {
             let context =
-                member.replica.cell(STREAM).await.unwrap().decide(|stream| stream.seen_dots());
+                member.replica.cell(STREAM).await.unwrap().decide(|stream| stream.context().clone());
             let count_gaps = |origin| context.gaps(origin, u64::MAX).count();
             counts.push(context.origins().filter(|it| it.route.is_some()).map(count_gaps).sum());
         }
@@ -1418,7 +1418,7 @@ impl ReplicaCluster {
         let mut counts = Vec::new();
         for member in &self.0.members {
             let cell = member.replica.cell(STREAM).await.unwrap();
-            counts.push(cell.decide(|stream| stream.seen_dots().origins().count()));
+            counts.push(cell.decide(|stream| stream.context().origins().count()));
         }
         counts
     }

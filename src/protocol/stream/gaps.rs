@@ -123,6 +123,12 @@ impl SourceState {
 }
 
 impl Stream {
+    /// Returns every sequence number that this replica has seen.
+    #[cfg(feature = "checks")]
+    pub fn context(&self) -> &DotSet {
+        &self.context
+    }
+
     /// Returns the sequence numbers that this replica has seen, without those of forwarded messages.
     pub fn seen_sequences(&self) -> DotSet {
         let mut seen = DotSet::new();
