@@ -28,8 +28,6 @@ pub struct FormatLevel {
 impl FormatLevel {
     /// The lowest level that this release reads. A new store has it until it is part of a cluster.
     pub const FIRST: Self = Self { major: 0, minor: 4 };
-    /// The level of version 0.3.
-    pub const V0_3: Self = Self { major: 0, minor: 3 };
     /// The highest level that this release supports.
     pub const LATEST: Self = Self::FIRST;
     /// A level for testing upgrades. It changes how messages are stored and transmitted.

@@ -345,6 +345,11 @@ mod tests {
         )
     }
 
+    fn name_policy() -> Value {
+        let owner = UserRef { id: UserId([6; 16]), name: "eva".into() };
+        Value::NamePolicy(NamePolicyInit { reservations: [("a.".into(), owner)].into() }.build())
+    }
+
     fn record(state: RecordState, value: Value) -> Record {
         Record { generation: Generation([1; 16]), version: 300, state, value }
     }
@@ -363,6 +368,7 @@ mod tests {
             (Kind::SubscriptionSet, RecordState::Live, readers(), READERS),
             (Kind::Layout, RecordState::Live, layout(), LAYOUT),
             (Kind::Schedule, RecordState::Live, schedule(), SCHEDULE),
+            (Kind::NamePolicy, RecordState::Live, name_policy(), NAME_POLICY),
             (Kind::User, RecordState::Free, Value::Empty, FREE),
         ];
         for (kind, state, value, golden) in cases {
@@ -478,5 +484,7 @@ mod tests {
         00010668616c6c2d310102030001010801030300";
     const SCHEDULE: &str = "01010101010101010101010101010101ac02000a030171030303030303030303030303030303\
         030202020202020202020202020202020203616e6106406461696c79035554430a010503090807e807d00f00";
+    const NAME_POLICY: &str = "01010101010101010101010101010101ac02000b0102612e\
+        060606060606060606060606060606060365766100";
     const FREE: &str = "01010101010101010101010101010101ac020200";
 }

@@ -7,8 +7,6 @@
 //! The tag identifies the setting on disk and between nodes. Never change or reuse one. A stored record that lacks
 //! a tag gets the default, so the default of a new setting must keep the previous behavior. A new value of
 //! an existing choice is a new format: older nodes cannot decode a record that uses it.
-//!
-//! Tags from 40 on require format level 0.3, because version 0.2 would store them without enforcing them.
 
 mod group;
 mod policies;

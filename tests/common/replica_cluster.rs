@@ -1405,8 +1405,12 @@ impl ReplicaCluster {
     pub async fn forwarded_gap_counts(&self) -> Vec<usize> {
         let mut counts = Vec::new();
         for member in &self.0.members {
-            let context =
-                member.replica.cell(STREAM).await.unwrap().decide(|stream| stream.context().clone());
+            let context = member
+                .replica
+                .cell(STREAM)
+                .await
+                .unwrap()
+                .decide(|stream| stream.context().clone());
             let count_gaps = |origin| context.gaps(origin, u64::MAX).count();
             counts.push(context.origins().filter(|it| it.route.is_some()).map(count_gaps).sum());
         }

@@ -59,7 +59,7 @@ impl SubscriptionConfig {
     }
 
     /// Returns the name of the first setting that is in use and applies only to links.
-    pub(crate) fn first_link_setting(&self) -> Option<&'static str> {
+    fn first_link_setting(&self) -> Option<&'static str> {
         let settings = [
             ("filter_policy", self.filter_policy.is_some()),
             ("filter_policy_scope", self.filter_policy_scope != FilterScope::Attributes),

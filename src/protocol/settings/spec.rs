@@ -2,11 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
-use tertulia_base::format::FormatLevel;
 use tertulia_base::names::QueueName;
-
-/// The lowest tag that version 0.2 does not know.
-const FIRST_TAG_OF_0_3: u16 = 40;
 
 /// One row of the settings table.
 #[derive(Debug)]
@@ -133,11 +129,6 @@ impl Setting {
     /// Returns the default, or `None` if the setting is unset by default.
     pub fn default_value(&self) -> Option<Value> {
         Some((self.default)()).filter(|value| !value.is_unset())
-    }
-
-    /// Returns the lowest format level at which every node knows the setting.
-    pub fn format_level(&self) -> FormatLevel {
-        if self.tag >= FIRST_TAG_OF_0_3 { FormatLevel::V0_3 } else { FormatLevel::FIRST }
     }
 
     /// Compares two valid values. In JSON, whitespace and the order of keys do not matter.

@@ -2,7 +2,6 @@
 
 use common::node_cluster::Cluster;
 use std::sync::Arc;
-use tertulia_base::format::FormatLevel;
 use tertulia_base::ids::{Generation, LinkId, SubscriptionId};
 use tertulia_base::memory::IndexLimits;
 use tertulia_base::names::QueueName;
@@ -237,7 +236,6 @@ async fn send_is_not_stored_if_only_the_other_replicas_lack_memory() {
     let mut backlog = Backlog::new(3).await;
     let replica = backlog.start().await;
     let Backlog { cluster, ana, stream, node } = &backlog;
-    replica.store().format().raise(FormatLevel::V0_3).unwrap();
     replica.wait_for_cell(*stream).await.unwrap();
     let charges = [1, 2].map(|offset| {
         let budget = cluster.node((node + offset) % 3).replication().coordinator.replica().budget();

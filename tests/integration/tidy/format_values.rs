@@ -53,8 +53,7 @@ fn describe_settings<C: Change>() -> Vec<String> {
             Kind::Text { length_max, .. } => format!("text up to {length_max}"),
             Kind::Choice { values, .. } => values.join(" | "),
         };
-        let level = setting.format_level();
-        format!("setting {} {:02} {} ({kind}) level {level}", C::OBJECT, setting.tag, setting.name)
+        format!("setting {} {:02} {} ({kind})", C::OBJECT, setting.tag, setting.name)
     };
     C::SETTINGS.iter().map(to_line).collect()
 }
