@@ -297,7 +297,9 @@ def test_recover_takes_no_message_in_a_lost_journal_record_for_settled(sandbox, 
     journal = damaged.data_dir / "store/journal"
     bodies = send_to_both("earlier")
     before = journal.read_bytes()
-    bodies += send_to_both("lost")
+    # The sizes of 256 messages share a row. The later records rewrite only one of the rows in the lost ones.
+    for batch in range(5):
+        bodies += send_to_both(f"lost-{batch}")
     after = journal.read_bytes()
     bodies += send_to_both("later") + send_to_both("last")
 
