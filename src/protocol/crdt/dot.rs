@@ -108,11 +108,7 @@ impl DedupWindow {
         if rule_on(Rule::VotesCoverContent) {
             hash.update(content_mac);
         }
-        let mut id = truncate_hash(hash);
-        // Repair assigns buckets by the first byte, and must see all messages with the same key
-        // together.
-        id[0] = self.key.0[0];
-        KeyedId(id)
+        KeyedId(truncate_hash(hash))
     }
 }
 
@@ -318,10 +314,10 @@ mod tests {
         let ids: Vec<_> = windows.map(|window| (window, window.message_id(&[0; 32]))).collect();
         for (window, id) in &ids {
             assert!(ids.iter().all(|(other, other_id)| other_id != id || other.overlaps(window)));
-            let conflicting = window.message_id(&[1; 32]);
-            assert!(
-                *id != conflicting && id.0[0] == conflicting.0[0],
-                "conflicting ids differ but share a bucket"
+            assert_ne!(
+                *id,
+                window.message_id(&[1; 32]),
+                "conflicting sends should have different ids"
             );
         }
     }

@@ -166,7 +166,7 @@ fn digest_matches_golden_value() {
     replica.send(1);
     replica.store(keyed_envelope(1, 1, 1), 1);
     replica.hashed(1);
-    assert_eq!(replica.stream.digest(), 13_438_256_302_333_211_529);
+    assert_eq!(replica.stream.digest(), 18_380_625_130_947_454_731);
 }
 
 /// The backlog takes more than one step to hash.
