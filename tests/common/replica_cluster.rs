@@ -462,7 +462,6 @@ impl ReplicaCluster {
             let open = Store::open(Arc::new(disk.clone()), &SMALL_STORE).unwrap();
             let options = StoreOptions { reserve_bytes: 0, stamp: Arc::new(|_| stamp_row()) };
             let store = open.start(&*spawn, options, 0);
-            store.format().raise(tertulia_base::format::FormatLevel::LATEST).unwrap();
             let registers = single_node_registers(node, &store);
             let catalog = registers.catalog().clone();
             put_record(&registers, &wrapped_key).await;
