@@ -430,14 +430,14 @@ mod tests {
     use super::*;
     use tertulia_base::env::SystemSpawn;
     use tertulia_base::ids::{Generation, SubscriptionId};
-    use tertulia_protocol::record::{Filter, Kind, Record, Value};
-    use tertulia_protocol::stream::SubscriptionSet;
+    use tertulia_protocol::record::{Kind, Record, Value};
+    use tertulia_protocol::stream::{ReaderFilter, SubscriptionSet};
 
     async fn acceptors_with_large_records(count: u8) -> Arc<Acceptors> {
         let acceptors =
             Acceptors::new(tertulia_store::scratch(), Arc::new(SystemSpawn), Arc::default());
         for n in 0..count {
-            let filter = Filter { routing_key: Some("a".repeat(400 << 10)), ..Filter::default() };
+            let filter = ReaderFilter::InRecord("a".repeat(400 << 10));
             let filters = BTreeMap::from([(SubscriptionId([n; 16]), filter)]);
             let value = Value::SubscriptionSet(SubscriptionSet {
                 version: 1,

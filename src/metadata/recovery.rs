@@ -297,7 +297,7 @@ mod tests {
     use crate::testing::queue;
     use tertulia_base::ids::{NodeId, SubscriptionId};
     use tertulia_protocol::layout::members::InitialLayout;
-    use tertulia_protocol::record::Filter;
+    use tertulia_protocol::stream::ReaderFilter;
     use tertulia_protocol::stream::SubscriptionSet;
     use tertulia_store::{CorruptRow, Store, WriteClass};
 
@@ -323,7 +323,7 @@ mod tests {
         let (only_accepted, _) = queue("late");
         let session = RecordKey::new(Kind::Session, [1; 32]);
         let readers = RecordKey::new(Kind::SubscriptionSet, [2; 16]);
-        let filters = BTreeMap::from([(SubscriptionId([3; 16]), Filter::default())]);
+        let filters = BTreeMap::from([(SubscriptionId([3; 16]), ReaderFilter::All)]);
         let set = SubscriptionSet { version: 5, filters, ..SubscriptionSet::default() };
         let unreadable = RecordKey::new(Kind::User, "eva");
         let corrupt_row = |table| {

@@ -113,7 +113,7 @@ mod tests {
     use tertulia_protocol::layout::versions::{LayoutInit, LayoutMember};
     use tertulia_protocol::record::*;
     use tertulia_protocol::settings::{QueueConfig, SubscriptionConfig, TopicConfig};
-    use tertulia_protocol::stream::SubscriptionSetInit;
+    use tertulia_protocol::stream::{ReaderFilter, SubscriptionSetInit};
 
     fn unhex(text: &str) -> Vec<u8> {
         let byte = |offset| u8::from_str_radix(&text[offset..offset + 2], 16).unwrap();
@@ -290,7 +290,7 @@ mod tests {
     }
 
     fn readers() -> Value {
-        let filter = Filter { routing_key: Some("a.#".into()), attributes: BTreeMap::new() };
+        let filter = ReaderFilter::InRecord("new".into());
         let filters = BTreeMap::from([(SubscriptionId([9; 16]), filter)]);
         let backfilling = BTreeSet::from([SubscriptionId([8; 16])]);
         Value::SubscriptionSet(
@@ -478,7 +478,7 @@ mod tests {
         7273070707070707070707070707070707070100e807d00f0105050505050505050505050505050505\
         030908070a1e0202020202020202020202020202020203616e6103d00f0000";
     const READERS: &str = "01010101010101010101010101010101ac02000805010909090909090909090909090909090901\
-        03612e230001080808080808080808080808080808080200";
+        036e657701080808080808080808080808080808080200";
     const LAYOUT: &str = "01010101010101010101010101010101ac02000904800202020201010000010668616c6c2d3103090201\
         0000010668616c6c2d3101000208010668616c6c2d3102020804010000010668616c6c2d310309020100\
         00010668616c6c2d310102030001010801030300";

@@ -49,7 +49,7 @@ use tertulia_protocol::record::{
 };
 use tertulia_protocol::settings::QueueConfig;
 use tertulia_protocol::stream::{
-    ChangesQuery, DedupEntry, KeyedSummary, MessageId, Position, SubscriptionSet,
+    ChangesQuery, DedupEntry, KeyedSummary, MessageId, Position, ReaderFilter, SubscriptionSet,
 };
 use tertulia_replication::Replication;
 use tertulia_replication::maintenance::Maintenance;
@@ -1272,7 +1272,7 @@ impl ReplicaCluster {
         version: u64,
         readers: &[SubscriptionId],
     ) {
-        let filters = readers.iter().map(|id| (*id, Filter::default())).collect();
+        let filters = readers.iter().map(|id| (*id, ReaderFilter::All)).collect();
         let Member { operations, replica, stream, .. } = &self.0.members[node];
         // A local vote that waits for the stream to load does not count as in flight.
         replica.cell(STREAM).await.unwrap();
@@ -1290,7 +1290,7 @@ impl ReplicaCluster {
         let stream = stream.with_new_deadline();
         let cell = replica.cell(STREAM).await.unwrap();
         let mut set = cell.decide(|state| SubscriptionSet::clone(state.subscriptions()));
-        set.filters.insert(reader, Filter::default());
+        set.filters.insert(reader, ReaderFilter::All);
         set.version += 1;
         set.backfilling = [reader].into();
         self.run_and_wait_idle(operations.subscriptions.activate_subscriptions(&stream, &set))

@@ -119,7 +119,7 @@ impl SubscriptionLifecycle {
             let active = Subscription { phase: Phase::Active, ..subscription.clone() };
             Ok(Step::Write(subscription_draft(latest.generation, RecordState::Live, active)))
         };
-        let result = match self.attach_reader(starting).await {
+        let result = match self.attach_reader(key, starting).await {
             Ok(()) => self.records.update(key, rule).await,
             Err(error) => Err(error),
         };

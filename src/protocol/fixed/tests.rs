@@ -11,8 +11,7 @@ use crate::layout::members::InitialLayout;
 use crate::layout::versions::{LayoutInit, LayoutMember};
 use crate::message::envelope::DeadLetterReason;
 use crate::op::{Seal, SealScope};
-use crate::record::Filter;
-use crate::stream::{MessageId, SubscriptionSetInit};
+use crate::stream::{MessageId, ReaderFilter, SubscriptionSetInit};
 
 const SEQUENCED: Dot = Dot::Sequenced { node: NodeId(1), incarnation: Incarnation(2), seq: 3 };
 const KEYED: Dot = Dot::Keyed(KeyedId([6; 16]));
@@ -42,12 +41,11 @@ fn derived_ids_match_golden_values() {
 
 #[test]
 fn repair_digests_match_golden_values() {
-    let attributes = BTreeMap::from([("k".to_owned(), "v".to_owned())]);
-    let filter = Filter { routing_key: Some("a.*".into()), attributes };
+    let filter = ReaderFilter::InRecord("a".into());
     let filters = BTreeMap::from([(READER, filter)]);
     let backfilling = BTreeSet::from([READER]);
     let set = SubscriptionSetInit { version: 2, filters, backfilling, keep_epoch: 0 }.build();
-    assert_eq!(set.fingerprint(), (2, 0xe390_9c13_930b_067c));
+    assert_eq!(set.fingerprint(), (2, 0xf2a0_be4c_5695_8368));
 
     let dots = DotSet::from_iter([SEQUENCED, KEYED]);
     let states = BTreeMap::from([((1_u32, true, 4_u64), dots)]);

@@ -97,7 +97,9 @@ pub use repair::RepairMessage;
 pub use retention_scan::RetentionStep;
 pub use sizes::Sizes;
 pub use store::StoreLimits;
-pub use subscriptions::{ActiveSet, SetFingerprint, SubscriptionSet, SubscriptionSetInit};
+pub use subscriptions::{
+    ActiveSet, ReaderFilter, SetFingerprint, SubscriptionSet, SubscriptionSetInit,
+};
 
 use super::lease::{Attempt, DeliveryRules};
 use super::op::{Change, ReplicaError, Seal, SealScope};

@@ -1,8 +1,9 @@
 //! The set of a topic's readers.
 
 use super::repair::fnv;
-use crate::fixed::fixed_struct;
-use crate::record::{Filter, record};
+use crate::fixed::{fixed_enum, fixed_struct};
+use crate::record::record;
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tertulia_base::ids::SubscriptionId;
 
@@ -14,8 +15,8 @@ record! {
         /// Incremented on every change. Version 0 means that the topic has never had a subscription.
         version: u64,
         /// The filter of each subscription, and of [`SubscriptionId::HISTORY`] if the topic keeps its
-        /// messages. It may be a [`Filter::reference`].
-        filters: BTreeMap<SubscriptionId, Filter>,
+        /// messages.
+        filters: BTreeMap<SubscriptionId, ReaderFilter>,
         /// Subscriptions that are still being backfilled with older messages. If a message is not
         /// pending for one of them on some replica, that does not prove that the subscription has
         /// settled it.
@@ -27,7 +28,6 @@ record! {
 }
 
 fixed_struct!(Encode for SubscriptionSet { version, filters, backfilling } except { keep_epoch, unknown });
-fixed_struct!(Encode for Filter { routing_key, attributes });
 
 /// The version and hash of a subscription set. Replicas use it to compare their sets.
 pub type SetFingerprint = (u64, u64);
@@ -41,21 +41,17 @@ impl SubscriptionSet {
     }
 }
 
-/// Marks a reference. No valid pattern starts with an empty segment.
-const REFERENCE_PREFIX: char = '.';
-
-impl Filter {
-    /// Returns the entry of a subscription set that stands for the filter in the record of the
-    /// subscription `name` [MissingFiltersAreFetched].
-    pub fn reference(name: &str) -> Self {
-        Self { routing_key: Some(format!("{REFERENCE_PREFIX}{name}")), ..Self::default() }
-    }
-
-    /// Returns the name of the subscription, if this is a [`Self::reference`].
-    pub fn referenced_name(&self) -> Option<&str> {
-        self.routing_key.as_ref()?.strip_prefix(REFERENCE_PREFIX)
-    }
+/// Says which messages a reader gets. A set is written and sent as a whole, so it must stay small,
+/// and leaves the filters themselves in their records [MissingFiltersAreFetched].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ReaderFilter {
+    /// The reader gets every message.
+    All,
+    /// The filter is in the record of the subscription with this name.
+    InRecord(String),
 }
+
+fixed_enum!(Encode for ReaderFilter { 0 => All, 1 => InRecord(name) });
 
 /// The subscription set of a replica, with its fingerprint computed once.
 #[derive(Debug)]

@@ -6,23 +6,24 @@ use tertulia_metadata::Catalog;
 use tertulia_protocol::filter::{KeyCache, Matcher};
 use tertulia_protocol::message::envelope::Content;
 use tertulia_protocol::record::{Filter, Value};
-use tertulia_protocol::stream::ActiveSet;
+use tertulia_protocol::stream::{ActiveSet, ReaderFilter};
 
 /// Maximum number of filters that are matched without yielding. With more filters, matching yields
 /// to other tasks after each message.
 const FILTERS_WITHOUT_YIELD_MAX: usize = 100;
 
-/// Calls `read` with the filter that an entry of a subscription set holds or refers to. Returns
+/// Calls `read` with the filter that an entry of a subscription set stands for. Returns
 /// `None` if it refers to a record that this node does not have.
 pub(crate) fn with_filter<T>(
     catalog: &Catalog,
     id: SubscriptionId,
-    entry: &Filter,
+    entry: &ReaderFilter,
     read: impl FnOnce(&Filter) -> T,
 ) -> Option<T> {
-    if entry.referenced_name().is_none() {
-        return Some(read(entry));
+    if *entry == ReaderFilter::All {
+        return Some(read(&Filter::default()));
     }
+
     let (_, record) = catalog.subscription_by_generation(Generation(id.0))?;
     let Value::Subscription(subscription) = &record.value else { return None };
     Some(read(&subscription.filter))

@@ -15,12 +15,12 @@ use tertulia_protocol::op::{
     LeaseDot, LeaseOp, OpHeader, Purpose, ReleaseOutcome, Seal, SealScope, SettleAction,
     SettleItem, SettleOp, StoreOp,
 };
-use tertulia_protocol::record::Filter;
 use tertulia_protocol::settings::{
     Change, DeliveryChange, Kind, QueueChange, Setting, TopicChange,
 };
 use tertulia_protocol::stream::{
-    Chunk, LoadedStream, Position, RangeSums, StoreLimits, Stream, StreamKind, SubscriptionSet,
+    Chunk, LoadedStream, Position, RangeSums, ReaderFilter, StoreLimits, Stream, StreamKind,
+    SubscriptionSet,
 };
 
 const NODE: NodeId = NodeId(1);
@@ -38,7 +38,6 @@ pub(super) fn describe() -> Vec<String> {
     lines.extend(describe_settings::<QueueChange>());
     lines.extend(describe_settings::<TopicChange>());
     lines.extend(describe_settings::<DeliveryChange>());
-    lines.push(format!("value filter reference = {:?}", Filter::reference("a").routing_key));
     lines.push(format!("value SNS subscription = {}", tertulia_aws::sns::subscription_name("a")));
     lines
 }
@@ -80,7 +79,7 @@ fn topic() -> Stream {
     let rules = |_: SubscriptionId| DeliveryRules::UNLIMITED;
     let loaded = LoadedStream::default();
     let mut topic = Stream::load(NODE, Incarnation(1), StreamKind::Topic, loaded, 0, &rules);
-    let filters = READERS.iter().map(|id| (*id, Filter::default())).collect();
+    let filters = READERS.iter().map(|id| (*id, ReaderFilter::All)).collect();
     let set = SubscriptionSet { version: 1, filters, ..SubscriptionSet::default() };
     topic.merge_subscriptions(&set, &rules, NOW_MS);
 

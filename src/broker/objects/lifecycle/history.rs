@@ -9,8 +9,8 @@ use super::SubscriptionLifecycle;
 use crate::{BrokerError, BrokerResult, Outcome};
 use tertulia_base::ids::SubscriptionId;
 use tertulia_base::rules::{Rule, rule_on};
-use tertulia_protocol::record::{Filter, Record, Start, Topic};
-use tertulia_protocol::stream::SubscriptionSet;
+use tertulia_protocol::record::{Record, Start, Topic};
+use tertulia_protocol::stream::{ReaderFilter, SubscriptionSet};
 
 /// How far a `start_at` may be ahead of this node's clock, in ms. It may be the current time on
 /// another machine.
@@ -47,7 +47,7 @@ impl SubscriptionLifecycle {
             set.keep_epoch = topic.keep_epoch;
             match topic.config.keep_seconds {
                 0 => set.filters.remove(&SubscriptionId::HISTORY),
-                _ => set.filters.insert(SubscriptionId::HISTORY, Filter::default()),
+                _ => set.filters.insert(SubscriptionId::HISTORY, ReaderFilter::All),
             };
             true
         };

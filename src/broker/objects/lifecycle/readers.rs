@@ -13,9 +13,9 @@ use tertulia_base::limits::SUBSCRIPTIONS_PER_TOPIC_MAX;
 use tertulia_metadata::Draft;
 use tertulia_protocol::op;
 use tertulia_protocol::record::{
-    DeletionState, Kind, Record, RecordKey, RecordState, Start, Subscription, Topic, Value,
+    DeletionState, Filter, Kind, Record, RecordKey, RecordState, Start, Subscription, Topic, Value,
 };
-use tertulia_protocol::stream::SubscriptionSet;
+use tertulia_protocol::stream::{ReaderFilter, SubscriptionSet};
 use tertulia_replication::operations::admin::subscribe::Backfill;
 use tertulia_replication::quorum::coordinator::StreamRef;
 
@@ -37,11 +37,15 @@ pub(crate) fn subscription_set_key(topic: Generation) -> RecordKey {
 impl SubscriptionLifecycle {
     /// Makes a new subscription a reader of its topic. It receives messages published from now on
     /// and the stored ones that its start selects. Safe to repeat until the subscription is active.
-    pub(super) async fn attach_reader(&self, starting: &Record) -> BrokerResult<()> {
+    pub(super) async fn attach_reader(
+        &self,
+        key: &RecordKey,
+        starting: &Record,
+    ) -> BrokerResult<()> {
         let Value::Subscription(value) = &starting.value else { return Ok(()) };
         let (_, stream) = self.lookup.topic_stream(starting).ok_or(BrokerError::TopicNotFound)?;
         let id = SubscriptionId::from_generation(starting.generation);
-        let needs_backfill = self.add_to_subscription_set(&stream, id, value).await?;
+        let needs_backfill = self.add_to_subscription_set(&stream, key, id, value).await?;
         if value.start != Start::New {
             // Another node may have finished the backfill but failed to activate the new
             // subscription set on all replicas. Assume that there is a backlog unless this call
@@ -98,18 +102,28 @@ impl SubscriptionLifecycle {
     async fn add_to_subscription_set(
         &self,
         stream: &StreamRef,
+        key: &RecordKey,
         id: SubscriptionId,
         subscription: &Subscription,
     ) -> BrokerResult<bool> {
         let Subscription { topic, filter, start, .. } = subscription;
+        let full_name = record_name(key);
+        let (_, name) = full_name.split_once('/').ok_or(BrokerError::Internal)?;
+        let entry = if *filter == Filter::default() {
+            ReaderFilter::All
+        } else {
+            ReaderFilter::InRecord(name.to_owned())
+        };
+
         let add = |set: &mut SubscriptionSet| {
-            let is_new = set.filters.insert(id, filter.clone()).is_none();
+            let is_new = set.filters.insert(id, entry.clone()).is_none();
             if is_new && *start != Start::New {
                 set.backfilling.insert(id);
             }
             is_new
         };
         let set = self.update_subscription_set(*topic, add).await?;
+
         let result = self.subscription_sets.activate_subscriptions(stream, &set).await;
         self.lookup.map_topic_error(*topic, result).await?;
         Ok(set.backfilling.contains(&id))
@@ -182,7 +196,6 @@ impl SubscriptionLifecycle {
                     limit,
                 });
             }
-            self.subscription_sets.replace_filters_with_references(&mut set);
             set.version += 1;
             let value = Value::SubscriptionSet(set);
             Ok(Step::Write(Draft { generation: topic, state: RecordState::Live, value }))

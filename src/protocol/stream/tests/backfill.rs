@@ -4,7 +4,6 @@ use super::repairs::{SUB, replica_pair};
 use crate::crdt::dot::KeyedId;
 use crate::message::envelope::Header;
 use crate::op::{LeaseDot, LeaseOp, Purpose, ReplicaError};
-use crate::record::Filter;
 use crate::stream::*;
 use tertulia_base::ids::RequesterId;
 
@@ -23,7 +22,7 @@ fn r36_backfilled_message_is_pending_on_late_replica() {
         let envelope = envelope_with(header);
         for (version, id) in [(1, OLD_SUB), (2, SUB)] {
             set.version = version;
-            set.filters.insert(id, Filter::default());
+            set.filters.insert(id, ReaderFilter::All);
             set.backfilling = [id].into();
             put_subscriptions(&set, [&mut a, &mut b]);
             if version == 1 {
@@ -89,7 +88,7 @@ fn r36_backfilling_reader_reports_nothing_as_settled() {
     let new_set = |version, ids: &[SubscriptionId], backfilling: &[SubscriptionId]| {
         SubscriptionSetInit {
             version,
-            filters: ids.iter().map(|id| (*id, Filter::default())).collect(),
+            filters: ids.iter().map(|id| (*id, ReaderFilter::All)).collect(),
             backfilling: backfilling.iter().copied().collect(),
             keep_epoch: 0,
         }
@@ -131,7 +130,7 @@ fn f1_backfill_uses_local_timestamp_of_keyed_message() {
     const OLD_SUB: SubscriptionId = SubscriptionId([9; 16]);
     let (mut a, _) = replica_pair(StreamKind::Topic, rules());
     let dot = Dot::Keyed(KeyedId([7; 16]));
-    let filters = [OLD_SUB, SUB].map(|id| (id, Filter::default())).into();
+    let filters = [OLD_SUB, SUB].map(|id| (id, ReaderFilter::All)).into();
     let set = SubscriptionSetInit { version: 1, filters, backfilling: [SUB].into(), keep_epoch: 0 }
         .build();
     a.stream.put_subscriptions(1, &set, &|_| rules(), 0).unwrap();
@@ -148,7 +147,7 @@ fn new_set_affects_only_added_and_removed_readers() {
     let mut replica = TestReplica::with_rules(StreamKind::Topic, rules());
     let [kept, removed, added] = [1, 2, 3].map(|n| SubscriptionId([n; 16]));
     let mut put = |version: u64, ids: [SubscriptionId; 2]| {
-        let filters = ids.map(|id| (id, Filter::default())).into();
+        let filters = ids.map(|id| (id, ReaderFilter::All)).into();
         let set = SubscriptionSet { version, filters, ..SubscriptionSet::default() };
         replica.stream.track_readers(|it| it.merge_subscriptions(&set, &|_| rules(), 0)).1
     };

@@ -3,7 +3,6 @@ use super::paging::{RETRY_LATER, add_key, send};
 use super::*;
 use crate::message::envelope::Header;
 use crate::paging::tests::CountingStore;
-use crate::record::Filter;
 
 const BACKLOG: u64 = 200;
 /// The step length of a pager with four entries per page.
@@ -99,7 +98,7 @@ fn r32_listing_does_not_continue_without_its_arrivals() {
 fn removed_subscription_is_purged_in_steps_across_restarts() {
     let ids @ [removed, kept] = [SubscriptionId([1; 16]), SubscriptionId([2; 16])];
     let subscribe = |replica: &mut TestReplica, version, ids: &[SubscriptionId]| {
-        let filters = ids.iter().map(|id| (*id, Filter::default())).collect();
+        let filters = ids.iter().map(|id| (*id, ReaderFilter::All)).collect();
         let set = SubscriptionSet { version, filters, ..SubscriptionSet::default() };
         replica.stream.put_subscriptions(1, &set, &|_| rules(), 0).unwrap()
     };

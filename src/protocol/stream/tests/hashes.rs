@@ -174,7 +174,7 @@ fn digest_matches_golden_value() {
 fn hashing_a_keyed_message_visits_only_its_own_readers() {
     let mut replica = TestReplica::with_rules(StreamKind::Topic, rules());
     let readers: Vec<_> = (1..=100).map(|n| SubscriptionId([n; 16])).collect();
-    let filters = readers.iter().map(|id| (*id, crate::record::Filter::default())).collect();
+    let filters = readers.iter().map(|id| (*id, ReaderFilter::All)).collect();
     let set = SubscriptionSet { version: 1, filters, ..SubscriptionSet::default() };
     let stream = &mut replica.stream;
     stream.merge_subscriptions(&set, &|_| rules(), 1);
@@ -198,7 +198,7 @@ fn apply_topic_step(replica: &mut TestReplica, action: u8, n: u8, now_ms: u64) {
     let changes = match action {
         0 | 1 => {
             set.version += 1;
-            set.filters.insert(id, crate::record::Filter::default());
+            set.filters.insert(id, ReaderFilter::All);
             set.filters.retain(|it, _| *it != id || n > 50);
             set.backfilling = set.filters.keys().copied().filter(|_| n > 200).collect();
             replica.stream.merge_subscriptions(&set, &|_| rules(), now_ms)

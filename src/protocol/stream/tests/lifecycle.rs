@@ -3,7 +3,6 @@ use super::harness::*;
 use crate::crdt::dot::KeyedId;
 use crate::message::envelope::{DeadLetterReason, GroupHash, Header};
 use crate::op::{Purpose, ReleaseOutcome, SettleAction, SettleItem, SettleVote, StoreVote};
-use crate::record::Filter;
 use crate::stream::*;
 use tertulia_base::ids::Generation;
 
@@ -351,7 +350,7 @@ fn topic_stores_message_until_all_matched_readers_settle_it() {
     assert!(replica.messages.is_empty(), "a topic without subscriptions should store nothing");
     let set = |version, ids: &[SubscriptionId]| SubscriptionSet {
         version,
-        filters: ids.iter().map(|id| (*id, Filter::default())).collect(),
+        filters: ids.iter().map(|id| (*id, ReaderFilter::All)).collect(),
         ..SubscriptionSet::default()
     };
     let default_rules = rules();
@@ -412,7 +411,7 @@ fn new_reader_backfills_stored_messages() {
     let mut set = SubscriptionSet::default();
     for (version, id) in [(1, x), (2, y)] {
         set.version = version;
-        set.filters.insert(id, Filter::default());
+        set.filters.insert(id, ReaderFilter::All);
         set.backfilling = [id].into();
         let changes = replica.stream.put_subscriptions(1, &set, &|_| rules(), 0).unwrap();
         replica.commit(changes);

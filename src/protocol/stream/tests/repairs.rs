@@ -5,7 +5,6 @@ use crate::message::envelope::{GroupHash, Header};
 use crate::op::{
     LeaseDot, LeaseOp, LeaseVote, Purpose, ReleaseOutcome, ReplicaError, SettleAction, SettleVote,
 };
-use crate::record::Filter;
 use crate::stream::*;
 use tertulia_base::ids::{Incarnation, RequesterId};
 
@@ -95,7 +94,7 @@ fn r36_conflicting_sets_with_same_version_settle_nothing() {
     let (mut a, mut c) = replica_pair(StreamKind::Topic, rules());
     for (replica, id) in [(&mut a, SUB), (&mut c, OTHER)] {
         let mut set = SubscriptionSet { version: 1, ..SubscriptionSet::default() };
-        set.filters.insert(id, Filter::default());
+        set.filters.insert(id, ReaderFilter::All);
         let changes = replica.stream.put_subscriptions(1, &set, &|_| rules(), 0).unwrap();
         replica.commit(changes);
     }
@@ -127,7 +126,7 @@ fn r36_conflicting_sets_with_same_version_settle_nothing() {
 fn f23_replica_rejects_message_matched_against_newer_subscriptions() {
     let (mut a, mut b) = replica_pair(StreamKind::Topic, rules());
     let mut set = SubscriptionSet { version: 1, ..SubscriptionSet::default() };
-    set.filters.insert(SUB, Filter::default());
+    set.filters.insert(SUB, ReaderFilter::All);
     let changes = a.stream.put_subscriptions(1, &set, &|_| rules(), 0).unwrap();
     a.commit(changes);
     let dot = a.send_with(1, 0, |header| (header.set_version, header.matched) = (1, vec![SUB]));
@@ -160,7 +159,7 @@ fn f23_replica_rejects_message_matched_against_newer_subscriptions() {
 fn topic_replica_rejects_purge_of_missing_messages() {
     let (mut a, _) = replica_pair(StreamKind::Topic, rules());
     let mut set = SubscriptionSet { version: 1, ..SubscriptionSet::default() };
-    set.filters.insert(SUB, Filter::default());
+    set.filters.insert(SUB, ReaderFilter::All);
     let changes = a.stream.merge_subscriptions(&set, &|_| rules(), 0);
     a.commit(changes);
     let missing = Dot::Sequenced { node: NodeId(2), incarnation: INCARNATION, seq: 1 };

@@ -21,7 +21,6 @@ use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::filter::{KeyCache, Matcher};
 use tertulia_protocol::message::envelope::{Content, Header};
 use tertulia_protocol::op::{ReplicaError, Request, Response, SubscriptionOp};
-use tertulia_protocol::record::Filter;
 use tertulia_protocol::stream::{MIN_DOT, Position, SubscriptionSet};
 use tokio::time::Instant;
 
@@ -103,21 +102,6 @@ impl Subscriptions {
             self.apply_on_all(&stream, request).await?.then_some(()).ok_or(ReplicaError::Overloaded)
         };
         self.coordinator.follow_layout(stream, attempt).await
-    }
-
-    /// Replaces the filters in a set with references to their records. The set is written and sent
-    /// as a whole, so it must stay small [MissingFiltersAreFetched].
-    pub fn replace_filters_with_references(&self, set: &mut SubscriptionSet) {
-        let catalog = self.replica.catalog();
-        for (id, entry) in &mut set.filters {
-            if *entry != Filter::default()
-                && entry.referenced_name().is_none()
-                && let Some((key, _)) = catalog.subscription_by_generation(Generation(id.0))
-                && let Some((_, name)) = String::from_utf8_lossy(&key.name).split_once('/')
-            {
-                *entry = Filter::reference(name);
-            }
-        }
     }
 
     /// Returns the `keep_epoch` of a topic's subscription set on this replica, if it is loaded.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::op::ReplicaError;
 use tertulia_protocol::record::RecordKey;
-use tertulia_protocol::stream::SubscriptionSet;
+use tertulia_protocol::stream::{ReaderFilter, SubscriptionSet};
 
 /// The number of records that a publish reads concurrently.
 const CONCURRENT_READS_MAX: usize = 16;
@@ -47,8 +47,11 @@ impl Sends {
         let keys: Vec<RecordKey> = set
             .filters
             .iter()
-            .filter_map(|(id, entry)| entry.referenced_name().filter(|_| !has_record(catalog, *id)))
-            .map(|name| RecordKey::subscription(&topic, name))
+            .filter(|(id, _)| !has_record(catalog, **id))
+            .filter_map(|(_, filter)| match filter {
+                ReaderFilter::All => None,
+                ReaderFilter::InRecord(name) => Some(RecordKey::subscription(&topic, name)),
+            })
             .collect();
         for batch in keys.chunks(CONCURRENT_READS_MAX) {
             let reads = try_join_all(batch.iter().map(|key| registers.confirm(key)));

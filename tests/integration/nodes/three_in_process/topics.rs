@@ -5,8 +5,7 @@ use std::time::Duration;
 use tertulia_base::ids::{Incarnation, NodeId, SubscriptionId};
 use tertulia_protocol::crdt::dot::Origin;
 use tertulia_protocol::op::{Request, SettleAction, SubscriptionOp};
-use tertulia_protocol::record::Filter;
-use tertulia_protocol::stream::SubscriptionSet;
+use tertulia_protocol::stream::{ReaderFilter, SubscriptionSet};
 use tertulia_replication::operations::send::{NewMessage, StoreOutcome};
 use tertulia_replication::operations::settle::SettleOutcome;
 use tertulia_store::Table;
@@ -68,7 +67,7 @@ async fn f120_repair_does_not_undo_a_partial_backfill() {
 
         let set = SubscriptionSet {
             version: 2,
-            filters: [OLD, NEW].map(|id| (id, Filter::default())).into(),
+            filters: [OLD, NEW].map(|id| (id, ReaderFilter::All)).into(),
             backfilling: [NEW].into(),
             ..SubscriptionSet::default()
         };

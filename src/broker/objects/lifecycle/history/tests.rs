@@ -11,6 +11,7 @@ use std::sync::Arc;
 use tertulia_base::env::Clock as _;
 use tertulia_base::limits::SUBSCRIPTIONS_PER_TOPIC_MAX;
 use tertulia_base::rules::without;
+use tertulia_protocol::record::Filter;
 use tertulia_protocol::record::Kind;
 use tertulia_protocol::settings::Ordering;
 
@@ -236,7 +237,7 @@ async fn f69_interrupted_change_is_completed() {
         if is_set_decided {
             let add = |set: &mut SubscriptionSet| {
                 set.keep_epoch = 1;
-                set.filters.insert(SubscriptionId::HISTORY, Filter::default()).is_none()
+                set.filters.insert(SubscriptionId::HISTORY, ReaderFilter::All).is_none()
             };
             it.broker.lifecycle.update_subscription_set(record.generation, add).await.unwrap();
             it.publish(message("too early")).await;
@@ -285,7 +286,7 @@ async fn history_does_not_count_against_the_subscription_limit() {
     let fill = |set: &mut SubscriptionSet| {
         let ids =
             (1..SUBSCRIPTIONS_PER_TOPIC_MAX as u128).map(|it| SubscriptionId(it.to_be_bytes()));
-        set.filters.extend(ids.map(|id| (id, Filter::default())));
+        set.filters.extend(ids.map(|id| (id, ReaderFilter::All)));
         true
     };
     it.broker.lifecycle.update_subscription_set(topic, fill).await.unwrap();

@@ -9,7 +9,6 @@ use crate::{
 };
 use tertulia_base::rules::{Rule, without};
 use tertulia_metadata::testing::{MEMBERS, TestCluster};
-use tertulia_protocol::record::Filter;
 use tertulia_replication::replica::Replica;
 
 const TOPIC: &str = "news";
@@ -18,6 +17,10 @@ struct Fixture {
     broker: Arc<Broker>,
     ana: Caller,
     topic: Arc<Record>,
+}
+
+fn in_record(name: &str) -> ReaderFilter {
+    ReaderFilter::InRecord(name.to_owned())
 }
 
 fn filter(pattern: &str) -> Filter {
@@ -43,7 +46,7 @@ impl Fixture {
     }
 
     /// Adds readers to the subscription set without creating their records.
-    async fn add_readers(&self, ids: std::ops::Range<u128>, entry: Filter) {
+    async fn add_readers(&self, ids: std::ops::Range<u128>, entry: ReaderFilter) {
         let lifecycle = &self.broker.lifecycle;
         let add = |set: &mut SubscriptionSet| {
             set.filters
@@ -72,11 +75,8 @@ impl Fixture {
         self.broker.receiver.receive(&self.ana, source, request, || ()).await.unwrap().len()
     }
 
-    fn patterns_in_set(&self) -> Vec<String> {
-        let filters = subscription_set(&self.broker, self.topic.generation).filters;
-        let mut patterns: Vec<_> = filters.into_values().filter_map(|it| it.routing_key).collect();
-        patterns.sort();
-        patterns
+    fn filters_in_set(&self) -> Vec<ReaderFilter> {
+        subscription_set(&self.broker, self.topic.generation).filters.into_values().collect()
     }
 }
 
@@ -85,10 +85,11 @@ async fn count_visits(others: u128) -> u64 {
     let (broker, clock) = broker_and_clock();
     let it = Fixture::new(broker).await;
     it.subscribe("a", "own").await;
-    it.add_readers(1..others + 1, filter("other")).await;
-    for routing_key in ["other", "own", "own"] {
-        it.publish(routing_key).await.unwrap();
-    }
+    it.publish("own").await.unwrap();
+    it.publish("own").await.unwrap();
+    it.add_readers(1..others + 1, ReaderFilter::All).await;
+    it.publish("other").await.unwrap();
+
     let cell = it.replica().cell(it.topic.generation).await.unwrap();
     let before = cell.decide(|state| state.reader_visits());
     assert_eq!(it.receive("a", true).await, 1);
@@ -116,12 +117,11 @@ async fn work_on_one_subscription_does_not_visit_the_others() {
 async fn set_holds_references_instead_of_filters() {
     let it = Fixture::new(broker()).await;
     it.subscribe("a", "eu.*").await;
-    assert_eq!(it.patterns_in_set(), [".a"]);
+    assert_eq!(it.filters_in_set(), [in_record("a")]);
     assert_eq!(it.publish("eu.paid").await, Some(1));
     it.subscribe("b", "*.paid").await;
-    assert_eq!(it.patterns_in_set(), [".a", ".b"]);
-    assert!(Filter::reference("a").check().is_err());
-    for (routing_key, matched) in [("eu.paid", 2), ("us.paid", 1), ("us.sent", 0), (".a", 0)] {
+    assert!(it.filters_in_set().contains(&in_record("b")));
+    for (routing_key, matched) in [("eu.paid", 2), ("us.paid", 1), ("us.sent", 0)] {
         assert_eq!(it.publish(routing_key).await, Some(matched), "{routing_key}");
     }
 }
@@ -131,8 +131,8 @@ async fn set_holds_references_instead_of_filters() {
 async fn deleted_subscription_in_the_set_matches_nothing() {
     let it = Fixture::new(broker()).await;
     it.subscribe("reused", "key").await;
-    it.add_readers(1..2, Filter::reference("reused")).await;
-    it.add_readers(2..3, Filter::reference("free")).await;
+    it.add_readers(1..2, in_record("reused")).await;
+    it.add_readers(2..3, in_record("free")).await;
     assert_eq!(it.publish("key").await, Some(1));
 }
 
@@ -150,7 +150,7 @@ async fn publish_without_record(has_quorum: bool) -> Option<i32> {
         .change(key.clone(), 0, Draft { generation, state: RecordState::Live, value })
         .await
         .unwrap();
-    it.add_readers(1..2, Filter::reference("b")).await;
+    it.add_readers(1..2, in_record("b")).await;
     assert!(it.replica().catalog().get(&key).is_none());
     if !has_quorum {
         nodes.stop(MEMBERS[1]);
