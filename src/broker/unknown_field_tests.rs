@@ -15,6 +15,7 @@ use tertulia_metadata::Draft;
 use tertulia_protocol::record::{Kind, Permission, RecordKey, TaggedFields, Value};
 
 const QUEUE: Source<'static> = Source::Queue("q");
+const PARENT: ParentName<'static> = ParentName::Queue("q");
 const SUBSCRIPTION: Source<'static> = Source::Subscription { topic: "t", name: "s" };
 
 struct AcceptingClient;
@@ -68,11 +69,10 @@ async fn put_webhooks(broker: &Broker, owner: &Caller, timeout_seconds: u32) {
     }
 }
 
-async fn put_schedule(broker: &Broker, owner: &Caller, cron: &str) {
+fn schedule(cron: &str) -> ScheduleChange {
     let content = Content::new(Body::Text(cron.into()));
     let message = Some(ScheduledMessage { content, delay_seconds: None, ttl_seconds: None });
-    let change = ScheduleChange { cron: Some(cron.into()), message, ..ScheduleChange::default() };
-    broker.schedules.put_schedule(owner, ParentName::Queue("q"), "tick", &change).await.unwrap();
+    ScheduleChange { cron: Some(cron.into()), message, ..ScheduleChange::default() }
 }
 
 /// Creates one record of each kind that users update, and returns their keys.
@@ -85,7 +85,7 @@ async fn create_records(broker: &Broker, owner: &Caller) -> [RecordKey; 6] {
     broker.objects.put_queue(owner, "target", QueueChange::default()).await.unwrap();
     broker.move_tasks.start_move_task(owner, "q", Some("target"), None).await.unwrap();
     put_webhooks(broker, owner, 10).await;
-    put_schedule(broker, owner, "@daily").await;
+    broker.schedules.put_schedule(owner, PARENT, "tick", &schedule("@daily")).await.unwrap();
 
     [
         RecordKey::new(Kind::User, "eva"),
@@ -147,7 +147,11 @@ async fn updates_keep_unknown_fields() {
     update_queue(&broker, &owner).await;
     update_topic(&broker, &owner).await;
     put_webhooks(&broker, &owner, 20).await;
-    put_schedule(&broker, &owner, "@hourly").await;
+    broker
+        .schedules
+        .update_schedule(&owner, PARENT, "tick", &schedule("@hourly"), None)
+        .await
+        .unwrap();
 
     // The import undoes the changes of the settings, the webhooks and the schedule.
     broker

@@ -312,14 +312,14 @@ fn golden_bytes_of_report_and_state() {
         postcard::to_stdvec(&BootstrapReport { format, ..report }).unwrap()
     };
     let layout = || InitialLayout { version: 1, slots: 256, members: [NodeId(5)].into() };
-    assert_eq!(bytes(BootstrapState::Waiting), [1, 1, 3, b'a', b':', b'1', 0, 0, 0, 0, 2, 0, 2]);
+    assert_eq!(bytes(BootstrapState::Waiting), [1, 1, 3, b'a', b':', b'1', 0, 0, 0, 0, 4, 0, 4]);
     assert_eq!(
         bytes(BootstrapState::Voted(layout())),
-        [1, 1, 3, b'a', b':', b'1', 1, 1, 0x80, 2, 1, 5, 0, 0, 0, 2, 0, 2]
+        [1, 1, 3, b'a', b':', b'1', 1, 1, 0x80, 2, 1, 5, 0, 0, 0, 4, 0, 4]
     );
     assert_eq!(
         bytes(BootstrapState::Active { layout: layout(), is_member: true }),
-        [1, 1, 3, b'a', b':', b'1', 2, 1, 0x80, 2, 1, 5, 1, 0, 0, 0, 2, 0, 2]
+        [1, 1, 3, b'a', b':', b'1', 2, 1, 0x80, 2, 1, 5, 1, 0, 0, 0, 4, 0, 4]
     );
 }
 

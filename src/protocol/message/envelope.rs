@@ -461,7 +461,7 @@ mod tests {
             ..Content::new(Body::Text("a".into()))
         };
         // The fields are body, content type, attributes, their types, routing key, group, priority,
-        // deduplication id, first id, tick, topic and dead letter info.
+        // deduplication id, first id, tick, topic, dead letter info and subject.
         let bytes = [
             &[0, 1][..],
             b"a",
@@ -473,6 +473,7 @@ mod tests {
             &[1, 3, 1, 0, 1, 3],
             b"why",
             &[4, 1, 5],
+            &[0],
         ]
         .concat();
         let traced = Content {
@@ -480,10 +481,12 @@ mod tests {
             aws_trace_header: Some("x".into()),
             ..untraced.clone()
         };
-        for (content, suffix) in [(untraced, &[0, 0][..]), (traced, &[1, 1, b't', 1, 1, b'x'])] {
+        for (content, suffix) in
+            [(untraced, &[0, 0, 0][..]), (traced, &[0, 1, 1, b't', 1, 1, b'x'])]
+        {
             assert_eq!(content.to_bytes(), [&bytes[..], suffix].concat());
             assert_eq!(content.dedup_bytes(&content.to_bytes()), bytes);
-            assert_eq!(content.copy_bytes(), bytes[..14]);
+            assert_eq!(content.copy_bytes(), [&bytes[..14], &[0]].concat());
             assert!(!format!("{content:?}").contains("why"));
             assert_eq!(Content::from_bytes(Format::V1, &content.to_bytes()), Some(content));
         }
