@@ -254,8 +254,7 @@ pub async fn merge_stores(
                 deletions.extend(
                     records.into_iter().filter(|(_, record)| record.state != RecordState::Live),
                 );
-                wait_for_subscriptions(&node, &mut report).await;
-                merge_messages(node.replication(), &other, &mut report).await;
+                merge_streams(&node, &other, &mut report).await;
                 other.store.close().await;
             }
             Ok(_) => report.skipped.push(format!("{name}: {WRONG_CLUSTER}")),
@@ -398,6 +397,23 @@ fn display_key(RecordKey { kind, name }: &RecordKey) -> String {
     }
 }
 
+/// Imports the messages of a source store whose records have been merged.
+async fn merge_streams(node: &Node, other: &SourceStore, report: &mut MergeReport) {
+    let Replication { coordinator, repairer, .. } = node.replication();
+    coordinator.peers().clone().insert(other.node, Arc::new(RepairSource(other.replica.clone())));
+
+    // A corrupt topic cannot activate its subscriptions, so salvage it first. If that fails,
+    // `merge_messages` tries again and reports the reason.
+    for stream in coordinator.replica().corruption().streams() {
+        if let Some(stream) = coordinator.find_stream(stream) {
+            let _ = salvage_both_replicas(repairer, &stream, other).await;
+        }
+    }
+
+    wait_for_subscriptions(node, report).await;
+    merge_messages(node.replication(), other, report).await;
+}
+
 /// Waits until new subscriptions are active. Until then, a topic retains no messages for them.
 async fn wait_for_subscriptions(node: &Node, report: &mut MergeReport) {
     let deadline = Instant::now() + ACTIVATION_TIMEOUT;
@@ -430,7 +446,6 @@ async fn salvage_both_replicas(
 /// Compares every queue and topic with the source store, and imports the missing messages.
 async fn merge_messages(replication: &Replication, other: &SourceStore, report: &mut MergeReport) {
     let Replication { coordinator, repairer, .. } = replication;
-    coordinator.peers().clone().insert(other.node, Arc::new(RepairSource(other.replica.clone())));
     let replica = coordinator.replica();
     let count = async |stream: Generation| match replica.wait_for_cell(stream).await {
         Ok(cell) => cell.decide(|state| state.count()),
