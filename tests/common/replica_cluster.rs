@@ -1517,8 +1517,8 @@ impl ReplicaCluster {
         responses
     }
 
-    /// On `node` only, marks the messages of another node's incarnation as settled, up to sequence
-    /// number `up_to`.
+    /// On `node` only, marks the unseen messages of another node's incarnation as settled, up to
+    /// sequence number `up_to`.
     pub async fn mark_settled(&self, node: usize, origin: usize, incarnation: u64, up_to: u64) {
         let cell = self.0.members[node].replica.cell(STREAM).await.unwrap();
         let node = NodeId(origin as u64);
@@ -1526,7 +1526,10 @@ impl ReplicaCluster {
         let mut dots = DotSet::new();
         dots.insert_range(Origin { route: None, node, incarnation }, 1, up_to);
 
-        cell.decide(|stream| stream.merge_settled(stream.subscriptions().fingerprint(), &dots, 0));
+        cell.decide(|stream| {
+            let unseen = stream.unseen(&dots);
+            stream.merge_settled(stream.subscriptions().fingerprint(), &unseen, 0)
+        });
     }
 
     /// Makes `node` remember the keys of `count` settled messages, in memory only.
