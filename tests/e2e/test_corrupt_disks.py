@@ -264,14 +264,6 @@ def test_recover_merges_intact_messages_from_two_corrupt_replicas(sandbox, clust
     assert lagging.client("alice").expect(200, "GET", path)["stats"]["ready"] == 300
 
 
-def send_batch(node, path, name):
-    """Stores 100 messages on all replicas, half of them with a key, and returns their bodies."""
-    bodies = [f"{name}-{number}" for number in range(100)]
-    messages = [{"body": body} for body in bodies[:50]] + [{"body": body, "dedup_id": body} for body in bodies[50:]]
-    node.admin.expect(201, "POST", f"{path}/messages?durability=all", {"messages": messages})
-    return bodies
-
-
 def zero_changed_pages(path, before, after):
     """Zeroes the pages of a file that differ between two of its earlier images."""
     with path.open("r+b") as file:
@@ -285,23 +277,31 @@ def zero_changed_pages(path, before, after):
 @pytest.mark.parametrize("damaged_store", ["merged", "recovered"])
 def test_recover_takes_no_message_in_a_lost_journal_record_for_settled(sandbox, cluster, damaged_store):
     intact, damaged, _ = cluster.nodes
-    queue, topic, subscription = "/v1/queues/orders", "/v1/topics/news", "/v1/topics/news/subscriptions/reader"
-    for path in (queue, topic, subscription):
+    # Lost keys make a stream fail to load, which would hide the loss of plain messages in the same stream.
+    queue, keyed_queue = "/v1/queues/orders", "/v1/queues/keyed"
+    topic, subscription = "/v1/topics/news", "/v1/topics/news/subscriptions/reader"
+    for path in (queue, keyed_queue, topic, subscription):
         call(intact, range(200, 202), "PUT", path, {})
 
-    def send_to_both(name):
-        send_batch(intact, topic, name)
-        return send_batch(intact, queue, name)
+    bodies = []
 
-    # The later records have contexts that include the messages of the lost ones.
+    def send_batches(count):
+        for _ in range(count):
+            batch = [str(len(bodies) + number) for number in range(100)]
+            bodies.extend(batch)
+            keyed = [{"body": body, "dedup_id": body} for body in batch]
+            intact.admin.expect(201, "POST", f"{keyed_queue}/messages?durability=all", {"messages": keyed})
+            send_to_all_replicas(intact, topic, batch)
+            send_to_all_replicas(intact, queue, batch)
+
+    # The later records have contexts that include the lost messages. The sizes of 256 messages share a row, so
+    # those records rewrite only one of the two lost rows.
     journal = damaged.data_dir / "store/journal"
-    bodies = send_to_both("earlier")
+    send_batches(1)
     before = journal.read_bytes()
-    # The sizes of 256 messages share a row. The later records rewrite only one of the rows in the lost ones.
-    for batch in range(5):
-        bodies += send_to_both(f"lost-{batch}")
+    send_batches(2)
     after = journal.read_bytes()
-    bodies += send_to_both("later") + send_to_both("last")
+    send_batches(2)
 
     for node in cluster.nodes:
         node.kill()
@@ -312,7 +312,7 @@ def test_recover_takes_no_message_in_a_lost_journal_record_for_settled(sandbox, 
     sandbox.check("recover", command, 120, env=target.environment())
 
     target.tokens["alice"] = target.start().log_in("alice")
-    for path in (queue, subscription):
+    for path in (queue, keyed_queue, subscription):
         assert call(target, 200, "GET", path)["stats"]["ready"] == len(bodies)
         check_delivery(target, path, bodies)
 
