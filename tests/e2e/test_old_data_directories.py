@@ -15,6 +15,8 @@ OLD_VERSION = "Tertulia 0.3 or earlier"
 WAY_FORWARD = ["tertulia backup create", "tertulia backup restore"]
 TIMEOUT_SECONDS = 60
 COMMANDS = [["serve"], ["doctor"], ["compact"], ["cluster", "recover"], ["cluster", "recover", "--yes"]]
+# These exit with 1 on any failure, and the others with 4 if the data directory is unusable.
+GENERIC_FAILURES = {"doctor", "dev"}
 
 
 def expect_refusal(node, directory, *args):
@@ -23,7 +25,7 @@ def expect_refusal(node, directory, *args):
     result = subprocess.run([node.binary, *args], env=node.environment(), cwd=node.sandbox.directory, stdin=subprocess.DEVNULL,
                             stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=TIMEOUT_SECONDS)
 
-    assert result.returncode == 4, result
+    assert result.returncode == (1 if args[0] in GENERIC_FAILURES else 4), result
     for text in OLD_VERSION, *WAY_FORWARD:
         assert text in result.stdout, result
     assert snapshot(directory) == before, result

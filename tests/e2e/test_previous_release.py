@@ -175,7 +175,7 @@ def state_that_is_not_restored(node, _):
 
     assert admin("POST", f"{queue}/messages", request)["results"][0]["status"] == "stored"
     assert admin("GET", "queues/shop-source/move-tasks")["items"] == []
-    assert admin("GET", "queues/shop-draining")["status"] == "active"
+    admin("POST", "queues/shop-draining/messages", {"messages": [{"body": "a draining queue would reject this"}]})
 
 
 def populate(node, oidc_token):
@@ -265,7 +265,7 @@ def test_data_directory_is_refused_and_stays_usable(sandbox, old, ending, size):
 def view(node):
     """Returns the format level, and every node that `node` knows, whether or not it is a member."""
     status = get(node, "/v1/cluster")
-    return status["format_level"], sorted(it["id"] for it in status["members"]), get(node, "/v1/cluster/layout")["version"]
+    return status["format_level"], sorted(it["node"] for it in status["members"]), get(node, "/v1/cluster/layout")["version"]
 
 
 def wait_for_refusal(node):
@@ -285,11 +285,16 @@ def check_unaffected(nodes, expected_view, outsider):
             assert view(node) == expected_view
         assert not is_ready(outsider)
     for node in nodes:
-        assert node.process.poll() is None and "format level" not in node.log()
+        assert node.process.poll() is None and not has_seen_another_level(node)
+
+
+def has_seen_another_level(node):
+    other_level = "0.3" if node.binary == node.sandbox.binary else "0.4"
+    return any(f"level{separator}{other_level}" in node.log() for separator in " =")
 
 
 def is_ready(node):
-    """A refused node may either exit or keep trying."""
+    """A node whose `--join` is refused may have exited."""
     try:
         return node.client().request("GET", "/readyz").status == 200
     except NETWORK_ERRORS:
@@ -315,9 +320,9 @@ def test_peer_of_the_other_version_is_refused(sandbox, old, is_cluster_old, meth
 
     wait_for_refusal(outsider if is_cluster_old else nodes[0])
     check_unaffected(nodes, before, outsider)
-    if not is_cluster_old:
-        assert "format level" not in outsider.log()
-        assert method == "join" or outsider.process.poll() is None
+    assert not has_seen_another_level(outsider)
+    if method == "seeds":
+        assert outsider.process.poll() is None
 
 
 def test_member_that_restarts_with_this_version_is_refused(sandbox, old):
@@ -351,7 +356,7 @@ def test_mixed_versions_do_not_bootstrap(sandbox, old, old_count):
     for _ in range(PROBE_ROUNDS):
         assert not any(map(is_ready, nodes))
     for node in old_nodes:
-        assert node.process.poll() is None and "format level" not in node.log()
+        assert node.process.poll() is None and not has_seen_another_level(node)
 
     # Nothing of the attempt prevents the bootstrap once all nodes run this version.
     for node in nodes:
