@@ -19,7 +19,7 @@ COMMANDS = [["serve"], ["doctor"], ["compact"], ["cluster", "recover"], ["cluste
 GENERIC_FAILURES = {"doctor", "dev"}
 
 
-def expect_refusal(node, directory, *args):
+def expect_rejection(node, directory, *args):
     """Runs a command with the settings of `node`, and checks that it refuses `directory` without changing it."""
     before = snapshot(directory)
     result = subprocess.run([node.binary, *args], env=node.environment(), cwd=node.sandbox.directory, stdin=subprocess.DEVNULL,
@@ -46,7 +46,7 @@ def test_command_is_refused(sandbox, version, deployment, command):
     expected = unpack(sandbox, version, deployment)
     size, settings = expected["size"], expected["settings"]
     node = sandbox.cluster(size, **settings).nodes[0] if size > 1 else sandbox.node(**settings)
-    expect_refusal(node, node.data_dir, *command)
+    expect_rejection(node, node.data_dir, *command)
 
 
 def test_store_is_not_replaced(sandbox, version):
@@ -55,14 +55,14 @@ def test_store_is_not_replaced(sandbox, version):
     node = sandbox.node(**settings)
     peer = start_current_node(sandbox, settings)
 
-    expect_refusal(node, node.data_dir, "serve")
-    expect_refusal(node, node.data_dir, "serve", "--join", address(peer))
+    expect_rejection(node, node.data_dir, "serve")
+    expect_rejection(node, node.data_dir, "serve", "--join", address(peer))
 
     node.settings |= {"CLUSTER__SEEDS": f"{address(node)},{address(peer)}", "CLUSTER__BOOTSTRAP_EXPECT": 2}
-    expect_refusal(node, node.data_dir, "serve")
+    expect_rejection(node, node.data_dir, "serve")
 
     (node.data_dir / "member").unlink()
-    expect_refusal(node, node.data_dir, "serve")
+    expect_rejection(node, node.data_dir, "serve")
 
 
 def test_dev_cluster_is_refused(sandbox, version):
@@ -77,7 +77,7 @@ def test_dev_cluster_is_refused(sandbox, version):
 
     node = sandbox.node(port=sandbox.allocate_ports(3))
     node.settings.clear()
-    expect_refusal(node, directory, "dev", "--dir", directory, "--port", str(node.port))
+    expect_rejection(node, directory, "dev", "--dir", directory, "--port", str(node.port))
 
 
 def test_stores_are_not_merged(sandbox, version):
@@ -88,7 +88,7 @@ def test_stores_are_not_merged(sandbox, version):
     current.stop()
 
     for target, source, refused in (current, first, first), (first, current, first), (first, second, first), (first, second, second):
-        expect_refusal(target, refused.data_dir, "cluster", "recover", "--yes", "--merge-from", source.data_dir / "store")
+        expect_rejection(target, refused.data_dir, "cluster", "recover", "--yes", "--merge-from", source.data_dir / "store")
 
     # A recovery would have revoked this session.
     current.start().admin.expect(200, "GET", "/v1/users/me")

@@ -19,7 +19,7 @@ from harness.golden import api, definitions, differences
 from harness.tokens import TokenIssuer
 from sqs.helpers import boto_client, create_key, queue_arn
 from test_golden import bodies, check_credentials, check_new_writes, check_no_corruption, check_restored_responses
-from test_old_data_directories import COMMANDS, OLD_VERSION, address, expect_refusal
+from test_old_data_directories import COMMANDS, OLD_VERSION, address, expect_rejection
 from test_policies import allow
 from test_upgrade import TIMEOUT_SECONDS, TrackedBacklog, get, old, wait_until_connected  # noqa: F401
 
@@ -250,7 +250,7 @@ def test_data_directory_is_refused_and_stays_usable(sandbox, old, ending, size):
     for node in nodes:
         node.binary = sandbox.binary
         for command in COMMANDS:
-            expect_refusal(node, node.data_dir, *command)
+            expect_rejection(node, node.data_dir, *command)
 
     for node in nodes:
         node.binary = old
@@ -268,7 +268,7 @@ def view(node):
     return status["format_level"], sorted(it["node"] for it in status["members"]), get(node, "/v1/cluster/layout")["version"]
 
 
-def wait_for_refusal(node):
+def wait_for_rejection(node):
     """Waits until a node of this version says which peer is too old, and what to do."""
     def lines():
         return [line for line in node.log().splitlines() if OLD_VERSION in line]
@@ -318,7 +318,7 @@ def test_peer_of_the_other_version_is_refused(sandbox, old, is_cluster_old, meth
         outsider.settings |= {"CLUSTER__SEEDS": ",".join(map(address, [*nodes[:2], outsider])), "CLUSTER__BOOTSTRAP_EXPECT": 3}
         outsider.spawn()
 
-    wait_for_refusal(outsider if is_cluster_old else nodes[0])
+    wait_for_rejection(outsider if is_cluster_old else nodes[0])
     check_unaffected(nodes, before, outsider)
     assert not has_seen_another_level(outsider)
     if method == "seeds":
@@ -332,7 +332,7 @@ def test_member_that_restarts_with_this_version_is_refused(sandbox, old):
 
     member.stop()
     successor = with_new_directory(member, sandbox.binary).spawn()
-    wait_for_refusal(successor)
+    wait_for_rejection(successor)
     check_unaffected(others, before, successor)
 
     successor.process.kill()
@@ -352,7 +352,7 @@ def test_mixed_versions_do_not_bootstrap(sandbox, old, old_count):
         node.spawn()
 
     for node in new_nodes:
-        wait_for_refusal(node)
+        wait_for_rejection(node)
     for _ in range(PROBE_ROUNDS):
         assert not any(map(is_ready, nodes))
     for node in old_nodes:
