@@ -744,6 +744,11 @@ impl ReplicaCluster {
         member.repairer.catch_up(&member.stream.with_new_deadline(), NodeId(from)).await
     }
 
+    /// Returns how many of a peer's unsettled messages a node lacks.
+    pub async fn count_missing(&self, node: usize, peer: u64) -> usize {
+        self.0.members[node].repairer.count_missing(STREAM, NodeId(peer)).await.unwrap()
+    }
+
     /// Makes a node copy the stream from other nodes, as in a layout change. Returns whether it is
     /// then certain to have all messages.
     pub async fn take_over(&self, node: usize, from: &[usize]) -> bool {

@@ -165,3 +165,22 @@ async fn repair_does_not_list_unchanged_subscriptions() {
     let (calls, bytes) = catch_up(&cluster).await;
     assert!(calls == 1 && bytes < 500, "{calls} calls, {bytes} bytes");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_unsettled_messages_count_as_missing() {
+    let cluster = ReplicaCluster::start().await;
+    cluster.disconnect(2);
+    for round in 0..2 {
+        cluster.send("plain", false).await;
+        send_keyed(&cluster, 2 * round..2 * round + 2).await;
+        if round == 0 {
+            settle_next(&cluster, 3, SettleAction::Ack).await;
+        }
+    }
+
+    cluster.reconnect(2).await;
+    assert_eq!(cluster.count_missing(2, 0).await, 3);
+
+    catch_up(&cluster).await;
+    assert_eq!(cluster.count_missing(2, 0).await, 0);
+}
