@@ -335,6 +335,7 @@ impl MessageAdmin {
                 // Treat the lease as expired, so that a majority is queried before any write
                 // [AckRequiresCurrentLease].
                 expires_ms: 0,
+                started_ms: None,
             };
             let settlement =
                 Settlement { receipt: receipt.encrypt(&self.receipts), ..release.clone() };

@@ -35,23 +35,21 @@ pub struct Receipt {
     /// The original expiry time of the lease (wall clock, ms). This is only a hint; the replicas
     /// decide.
     pub expires_ms: u64,
+    /// For a named worker, the time of the delivery (wall clock, ms), so that any node can tell the
+    /// age of its job.
+    pub started_ms: Option<u64>,
 }
 
 impl Receipt {
     /// Returns the opaque string that is sent to the client.
     pub fn encrypt(&self, cipher: &ReceiptCipher) -> String {
-        encrypt(cipher, self)
+        let mut buffer = [0; ENCODED_BYTES_MAX];
+        cipher.encrypt(postcard::to_slice(self, &mut buffer).expect("a receipt has a bounded size"))
     }
 
     /// Decrypts a receipt issued by any node of this cluster. Returns `None` for any other string.
     pub fn decrypt(cipher: &ReceiptCipher, text: &str) -> Option<Self> {
         postcard::from_bytes(&cipher.decrypt(text)?).ok()
-    }
-
-    /// Like [`Self::encrypt`], but appends the time of the delivery (wall clock, ms), so that any
-    /// node can tell the age of a worker's job. Every release ignores trailing bytes in a receipt.
-    pub(super) fn encrypt_job(&self, cipher: &ReceiptCipher, started_ms: u64) -> String {
-        encrypt(cipher, &(self, started_ms))
     }
 
     /// Returns the job for a receipt of the given source. It starts at `now_ms` if the receipt lacks
@@ -62,10 +60,8 @@ impl Receipt {
         info: &SourceInfo,
         now_ms: u64,
     ) -> Option<Job> {
-        let plaintext = cipher.decrypt(text)?;
-        let (receipt, rest) = postcard::take_from_bytes::<Self>(&plaintext).ok()?;
-        let job = receipt.to_job(postcard::from_bytes(rest).unwrap_or(now_ms));
-        receipt.belongs_to(info).then_some(job)
+        let receipt = Self::decrypt(cipher, text).filter(|it| it.belongs_to(info))?;
+        Some(receipt.to_job(receipt.started_ms.unwrap_or(now_ms)))
     }
 
     pub(super) fn belongs_to(&self, info: &SourceInfo) -> bool {
@@ -81,11 +77,6 @@ impl Receipt {
         let Self { position, requester, counter, receive_count, failure_count, .. } = self;
         SettleItem { position, requester, counter, receive_count, failure_count, action }
     }
-}
-
-fn encrypt(cipher: &ReceiptCipher, fields: &impl Serialize) -> String {
-    let mut buffer = [0; ENCODED_BYTES_MAX];
-    cipher.encrypt(postcard::to_slice(fields, &mut buffer).expect("a receipt has a bounded size"))
 }
 
 /// Returns the fingerprint of a source's name, as stored in receipts.

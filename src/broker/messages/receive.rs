@@ -577,11 +577,9 @@ impl Receiver {
             receive_count: lease.receive_count,
             failure_count: lease.failure_count,
             expires_ms,
+            started_ms,
         };
-        match started_ms {
-            Some(started_ms) => receipt.encrypt_job(&self.receipts, started_ms),
-            None => receipt.encrypt(&self.receipts),
-        }
+        receipt.encrypt(&self.receipts)
     }
 }
 
