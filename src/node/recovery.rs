@@ -330,5 +330,19 @@ fn single_node_layout(previous: &Layout, old: NodeId, node: NodeId) -> Layout {
         former_members,
         last_loss_version: version,
     }
-    .build()
+    .apply_to(previous.clone())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn recovered_layout_keeps_unknown_fields() {
+        let mut previous = Layout::initial(&InitialLayout::single_node(NodeId(1)));
+        previous.unknown.put(1_000, &true);
+
+        let recovered = single_node_layout(&previous, NodeId(1), NodeId(2));
+        assert_eq!(recovered.unknown, previous.unknown);
+    }
 }

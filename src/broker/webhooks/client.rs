@@ -47,7 +47,10 @@ impl Endpoint {
         let secret = WebhookSecret::parse(secret)?;
         let ack_on_202 = lines.next()?.parse().ok()?;
         let authorization = Zeroizing::new(lines.next()?.to_owned());
-        Some(Self { url: url.to_owned(), secret, authorization, ack_on_202 })
+
+        // A further line would be lost in the next change, so new settings are fields of `Webhook`.
+        let endpoint = Self { url: url.to_owned(), secret, authorization, ack_on_202 };
+        lines.next().is_none().then_some(endpoint)
     }
 
     pub(crate) fn encrypt(&self, key: &DataKey, revision: Generation, rng: &dyn Rng) -> Vec<u8> {

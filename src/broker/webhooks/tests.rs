@@ -208,6 +208,7 @@ fn endpoint_matches_golden_text() {
             (ack_on_202, authorization)
         );
         assert_eq!(*endpoint.encode(), text);
+        assert!(Endpoint::decode(&format!("{text}\nmore")).is_none());
     }
 }
 

@@ -57,8 +57,8 @@ impl LayoutMember {
 }
 
 record! {
-    /// One version of the layout. It is persisted and sent to every node, so its fields must not
-    /// change.
+    /// One version of the layout. Nodes must agree on its id, which therefore cannot cover an optional
+    /// field.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct Layout from LayoutInit {
         /// The version, which increases by one with every step of a change.
