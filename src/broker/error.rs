@@ -273,6 +273,7 @@ pub(crate) fn map_change_error(error: &ChangeError) -> BrokerError {
     match error {
         ChangeError::Conflict(_) => BrokerError::PreconditionFailed,
         ChangeError::NotStored(reason) => BrokerError::Overloaded { reason },
+        ChangeError::LevelTooLow { .. } => BrokerError::invalid("", "invalid", error.to_string()),
         ChangeError::Unknown | ChangeError::Superseded => {
             BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown }
         }

@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::boxed;
+use tertulia_base::format::FormatLevel;
 use tertulia_base::ids::Generation;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_net::rpc::Handler;
@@ -48,6 +49,11 @@ pub enum ChangeError {
     /// The change was rejected before any write, for the given reason.
     #[error("the change was not stored: {0}")]
     NotStored(&'static str),
+    /// The value has a field that some member may not know, so nothing was written.
+    #[error(
+        "the change requires format level {required}; upgrade every node, then run `tertulia cluster upgrade`"
+    )]
+    LevelTooLow { required: FormatLevel },
     /// The change may or may not have been stored.
     #[error("the outcome of the change is unknown: it may or may not have been stored")]
     Unknown,
@@ -207,9 +213,11 @@ impl Registers {
         mut next: Draft,
     ) -> Result<Arc<Record>, ChangeError> {
         let client = &self.client;
-        if next.value.format_level() > client.deps.store.format().current() {
-            return Err(ChangeError::NotStored("it requires a higher format level"));
+        let required = next.value.format_level();
+        if required > client.deps.store.format().current() {
+            return Err(ChangeError::LevelTooLow { required });
         }
+
         let lock = client.locks.lock(&key).await;
         let current = self.catalog().get(&key);
         if current.as_ref().map_or(0, |record| record.version) != expected_version {

@@ -100,8 +100,8 @@ DECLARED.update(
 DECLARED.update(flags_in("cli/tips.rs", "--follow --deliver-to --messages --paused"))
 # `test_nodes_join_once_and_do_not_return_silently` in test_join.py follows this hint, because it has a drained node.
 DECLARED.add(Hint("cli/restart.rs", "--join"))
-# `test_rolling_upgrade_and_rollback_under_load` in test_upgrade.py follows this hint.
-DECLARED.add(Hint("remote/cluster.rs", "tertulia cluster upgrade"))
+# `test_rolling_upgrade_and_rollback_under_load` in test_upgrade.py follows these hints.
+DECLARED.update(Hint(source, "tertulia cluster upgrade") for source in ("remote/cluster.rs", "metadata/registers.rs"))
 # `test_backup_is_restored_as_the_guide_says` in test_previous_release.py follows these hints, because it has the old binary.
 DECLARED.update(Hint("base/format.rs", f"tertulia backup {it} FILE") for it in ("create", "restore"))
 # `test_command_line` in test_webhooks.py and the tests in test_sandbox_command.py use these flags.

@@ -439,7 +439,9 @@ fn map_invalid_change(command: LayoutCommand, error: InvalidChange) -> BrokerErr
 pub(super) fn map_layout_error(error: &ChangeError) -> BrokerError {
     let outcome = match error {
         ChangeError::Conflict(_) => return BrokerError::LayoutChangeInProgress,
-        ChangeError::NotStored(reason) => return BrokerError::Overloaded { reason },
+        ChangeError::NotStored(_) | ChangeError::LevelTooLow { .. } => {
+            return crate::map_change_error(error);
+        }
         ChangeError::NoQuorum => Outcome::NotStored,
         ChangeError::Unknown | ChangeError::Superseded => Outcome::Unknown,
     };

@@ -186,7 +186,8 @@ async fn field_is_not_written_below_its_format_level() {
 
     let next = draft(RecordState::Live, Value::Session(session));
     let result = registers.change(key.clone(), 0, next).await;
-    assert!(matches!(result, Err(ChangeError::NotStored(_))), "{result:?}");
+    let error = result.unwrap_err().to_string();
+    assert!(error.contains("level 99.0") && error.contains("tertulia cluster upgrade"), "{error}");
     assert_eq!(catalog.get(&key), None);
 }
 
