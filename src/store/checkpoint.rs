@@ -115,7 +115,8 @@ impl Checkpointer {
             self.target = self.target.filter(|target| self.live.contains_key(&target.segment));
             self.advance(kind);
             let mut own_rows = segment_changes(&live_before, &self.live);
-            own_rows.extend([position_row(&self.position)]);
+            let (key, value) = position_row(&self.position);
+            own_rows.insert(key, value);
             mirror::put_rows(transaction, Table::Node, &own_rows)
         })?;
         let freed = &used_segments - &self.used_segments();

@@ -130,7 +130,7 @@ impl Remaining {
         // Records may use the reserved disk space, but messages may not.
         let can_store = |stream: Generation| {
             !report.is_disk_full
-                && report.corrupt_streams.as_ref().is_some_and(|it| !it.contains(&stream))
+                && report.unavailable_streams.as_ref().is_some_and(|it| !it.contains(&stream))
         };
         (report.is_change_cleanup_done || !view.is_new(node))
             && (report.is_rejoin_cleanup_done || !view.is_rejoining(node))
@@ -147,7 +147,9 @@ impl Remaining {
                 Ok(report) if report.is_disk_full => {
                     Some("has a full disk; free up or add disk space")
                 }
-                Ok(report) if report.corrupt_streams.as_ref().is_none_or(|it| !it.is_empty()) => {
+                Ok(report)
+                    if report.unavailable_streams.as_ref().is_none_or(|it| !it.is_empty()) =>
+                {
                     Some("is loading queues or topics, or repairing corrupt ones; wait for that")
                 }
                 Ok(_) => None,
@@ -178,7 +180,7 @@ mod tests {
             is_rejoin_cleanup_done: true,
             is_disk_full: false,
             issues: BTreeSet::new(),
-            corrupt_streams: Some(BTreeSet::new()),
+            unavailable_streams: Some(BTreeSet::new()),
         };
         let reports = (2..=5).map(|node| (NodeId(node), report.clone())).collect();
         Remaining { stopped: NodeId(1), layout: LAYOUT, reports }
@@ -221,8 +223,8 @@ mod tests {
             with_node_2(|it| it.issues = [HealthIssue::StalledDisk].into()),
             with_node_2(|it| it.issues = [HealthIssue::Unreachable(NodeId(3))].into()),
             with_node_2(|it| it.is_disk_full = true),
-            with_node_2(|it| it.corrupt_streams = Some([STREAM].into())),
-            with_node_2(|it| it.corrupt_streams = None),
+            with_node_2(|it| it.unavailable_streams = Some([STREAM].into())),
+            with_node_2(|it| it.unavailable_streams = None),
         ] {
             let problems = problems(&remaining);
             assert!(matches!(&problems[..], [it] if it.starts_with("2 ")), "{problems:?}");
@@ -237,7 +239,7 @@ mod tests {
         for remaining in [
             with_node_2(|it| it.issues = [HealthIssue::SlowDisk, HealthIssue::NoGossip].into()),
             with_node_2(|it| it.issues = [HealthIssue::Unreachable(NodeId(1))].into()),
-            with_node_2(|it| it.corrupt_streams = Some([Generation([2; 16])].into())),
+            with_node_2(|it| it.unavailable_streams = Some([Generation([2; 16])].into())),
         ] {
             assert!(!loses(&remaining, &[1, 2, 3]));
         }

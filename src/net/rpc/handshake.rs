@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 /// The first bytes of a handshake.
 const MAGIC: [u8; 4] = *b"TTLA";
-/// Follows the [`Handshake`]. Tertulia 0.3 and earlier send nothing there.
+/// Follows the [`Handshake`]. Only its presence matters: Tertulia 0.3 and earlier send nothing there.
 const PROTOCOL_VERSION: u8 = 1;
 /// The cluster id of a node that has not joined a cluster yet. Such a node may only open `Control`
 /// connections, to query the bootstrap state of other nodes.

@@ -323,18 +323,7 @@ impl Reader {
         now_ms: u64,
     ) -> bool {
         let entry = self.copy_entry(position.1);
-        self.index_with(position, payload, meta, entry.as_ref(), now_ms)
-    }
-
-    /// Like [`Self::index`], for a caller that has looked up the message's entry.
-    pub(super) fn index_with(
-        &mut self,
-        position: Position,
-        payload: Option<StoredMessage>,
-        meta: Option<&DeliveryMeta>,
-        entry: Option<&AttemptEntry>,
-        now_ms: u64,
-    ) -> bool {
+        let entry = entry.as_ref();
         let dot = position.1;
         let attempt = entry.map(|entry| &entry.attempt);
         let state = self.state_with(position, meta, attempt, now_ms);

@@ -30,9 +30,8 @@ use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_protocol::failure::LastError;
 use tertulia_protocol::lease::Attempt;
-use tertulia_protocol::message::envelope::Notification;
 use tertulia_protocol::message::envelope::{
-    Content, Envelope, GroupHash, Header, Original, Reason,
+    Content, Envelope, GroupHash, Header, Notification, Original, Reason,
 };
 use tertulia_protocol::op::{
     Purpose, Reasons, ReleaseOutcome, ReplicaError, SettleAction, SettleItem, StoreOp,

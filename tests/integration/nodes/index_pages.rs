@@ -223,7 +223,7 @@ async fn node_report_lists_a_large_replica_that_no_request_has_used() {
     let reporter = &backlog.cluster.node(backlog.node).replication().operations.reporter;
     let is_listed = async || {
         let reports = reporter.node_reports(&[replica.node()].into()).await;
-        reports[&replica.node()].corrupt_streams.as_ref().unwrap().contains(&backlog.stream)
+        reports[&replica.node()].unavailable_streams.as_ref().unwrap().contains(&backlog.stream)
     };
     assert!(is_listed().await);
     drop(hold);

@@ -19,7 +19,7 @@ pub use crate::operations::wire::admin::NodeReport;
 /// The maximum number of loss reports that are listed per node.
 const LISTED_REPORTS_MAX: usize = 100;
 /// The maximum number of corrupt streams that a report lists.
-const CORRUPT_STREAMS_MAX: usize = 1_000;
+const UNAVAILABLE_STREAMS_MAX: usize = 1_000;
 
 /// Returns whether this node has finished starting, can do its work, and is not stopping.
 pub type ReadinessProbe = Box<dyn Fn() -> bool + Send + Sync>;
@@ -80,7 +80,7 @@ impl NodeReporter {
             is_rejoin_cleanup_done: active.is_rejoin_cleanup_done,
             is_disk_full: self.replica.store().is_full(),
             issues: self.coordinator.peers().health().local_issues(),
-            corrupt_streams: (streams.len() <= CORRUPT_STREAMS_MAX)
+            unavailable_streams: (streams.len() <= UNAVAILABLE_STREAMS_MAX)
                 .then(|| streams.into_iter().collect()),
         }
     }

@@ -225,7 +225,7 @@ pub struct NodeReport {
     /// The node's current issues, however recent.
     pub issues: BTreeSet<HealthIssue>,
     /// The streams that are corrupt or still loading, or `None` if there are too many to list.
-    pub corrupt_streams: Option<BTreeSet<Generation>>,
+    pub unavailable_streams: Option<BTreeSet<Generation>>,
 }
 
 /// A link that cannot move its messages.
