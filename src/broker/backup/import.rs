@@ -297,7 +297,9 @@ impl Import<'_> {
             if let Step::Write(_) = step {
                 let (kind, name) = definition.label();
                 let event = if is_update { "import_update" } else { "import_create" };
-                self.caller.audit(event, kind, &name, "");
+                // A restore is exempt from the owner rules.
+                let detail = if self.is_restore { "restore=true" } else { "" };
+                self.caller.audit(event, kind, &name, detail);
             }
             Ok(step)
         };
