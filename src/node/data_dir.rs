@@ -2,6 +2,7 @@
 //! data, and is never cleaned up automatically.
 
 use crate::config::SECRET_VARIABLE;
+use crate::member_file::MemberFile;
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
@@ -64,6 +65,9 @@ pub fn prepare(dir: &Path) -> Result<(), DataDirError> {
 /// Checks that [`prepare`] would accept the directory, and returns whether it exists.
 pub(super) fn inspect(dir: &Path) -> Result<bool, DataDirError> {
     FileDisk::check_format(&dir.join(STORE_DIR)).map_err(DataDirError::Format)?;
+    if MemberFile::is_obsolete(dir) {
+        return Err(DataDirError::Format(OpenError::Obsolete));
+    }
 
     match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),

@@ -11,9 +11,11 @@ use std::path::{Path, PathBuf};
 use tertulia_base::files::{FileError, replace_file};
 use tertulia_base::ids::NodeId;
 
-/// The file name. The first line of the file is the node id, and each remaining line is a peer
-/// address.
+/// The file name. The first line of the file is [`ID_PREFIX`] and the node id, and each remaining line
+/// is a peer address.
 pub const FILE_NAME: &str = "member";
+/// Tertulia 0.3 and earlier start the file with the bare id.
+const ID_PREFIX: &str = "node ";
 
 /// The contents of the `member` file, which exists only in multi-node clusters.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,9 +30,16 @@ impl MemberFile {
     pub fn read(data_dir: &Path) -> Option<Self> {
         let text = fs::read_to_string(data_dir.join(FILE_NAME)).ok()?;
         let mut lines = text.lines();
-        let node = NodeId::parse(lines.next()?)?;
+        let node = NodeId::parse(lines.next()?.strip_prefix(ID_PREFIX)?)?;
         let peers: BTreeSet<SocketAddr> = lines.filter_map(|line| line.parse().ok()).collect();
         (!peers.is_empty()).then_some(Self { node, peers })
+    }
+
+    /// Returns whether Tertulia 0.3 or earlier wrote the file. That identifies a member's directory
+    /// even if its store is missing, or too corrupt to show its format.
+    pub(super) fn is_obsolete(data_dir: &Path) -> bool {
+        let text = fs::read_to_string(data_dir.join(FILE_NAME)).unwrap_or_default();
+        text.lines().next().and_then(NodeId::parse).is_some()
     }
 
     /// Durably replaces the file unless it is up to date. Blocks on disk I/O.
@@ -41,7 +50,7 @@ impl MemberFile {
         if Self::read(data_dir).as_ref() == Some(self) {
             return Ok(());
         }
-        let mut text = format!("{}\n", self.node);
+        let mut text = format!("{ID_PREFIX}{}\n", self.node);
         self.peers.iter().for_each(|peer| _ = writeln!(text, "{peer}"));
         replace_file(&data_dir.join(FILE_NAME), text.as_bytes(), 0o644)
     }
@@ -77,11 +86,11 @@ mod tests {
         let member = MemberFile { node: NodeId(0xab), peers };
         member.write(dir.path()).unwrap();
         let text = fs::read_to_string(dir.path().join(FILE_NAME)).unwrap();
-        assert_eq!(text, "00000000000000ab\n10.0.0.2:7421\n[::1]:7431\n");
+        assert_eq!(text, "node 00000000000000ab\n10.0.0.2:7421\n[::1]:7431\n");
         assert_eq!(MemberFile::awaiting_replacement(dir.path()), None);
         fs::create_dir(member.corrupt_store_path(dir.path())).unwrap();
         assert_eq!(MemberFile::awaiting_replacement(dir.path()), Some(member));
-        fs::write(dir.path().join(FILE_NAME), &text[..20]).unwrap();
+        fs::write(dir.path().join(FILE_NAME), &text[..25]).unwrap();
         assert_eq!(
             MemberFile::read(dir.path()),
             None,

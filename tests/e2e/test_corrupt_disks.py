@@ -117,7 +117,7 @@ def flip_bits_in_large_payloads(node):
 
 def wait_for_member_file(node):
     return wait_until("the `member` file is written", lambda: (node.data_dir / "member").exists()
-                      and (node.data_dir / "member").read_text().split()[0])
+                      and (node.data_dir / "member").read_text().split()[1])
 
 
 def wait_for_replacement(healthy, old_id):

@@ -605,7 +605,7 @@ def readiness(node, text):
 
 def member_id(node):
     file = node.data_dir / "member"
-    return wait_until("the `member` file is written", lambda: file.exists() and file.read_text().split()[0])
+    return wait_until("the `member` file is written", lambda: file.exists() and file.read_text().split()[1])
 
 
 def node_env(node):

@@ -65,6 +65,20 @@ def test_store_is_not_replaced(sandbox, version):
     expect_rejection(node, node.data_dir, "serve")
 
 
+def test_member_without_a_recognizable_store_is_refused(sandbox, version):
+    node = sandbox.node(**unpack(sandbox, version, "cluster")["settings"])
+    store = node.data_dir / "store"
+    member_id = (node.data_dir / "member").read_text().split()[0]
+
+    for name in "journal", "tables.redb":
+        (store / name).write_bytes(b"x" * 65536)
+    expect_rejection(node, node.data_dir, "serve")
+
+    # The old version has set the store aside, and was stopped before it created another.
+    store.rename(node.data_dir / f"store.corrupt-{member_id}")
+    expect_rejection(node, node.data_dir, "serve")
+
+
 def test_dev_cluster_is_refused(sandbox, version):
     settings = unpack(sandbox, version, "cluster")["settings"]
     directory = sandbox.directory / "tertulia-dev"
