@@ -52,7 +52,7 @@ Quick start: run `tertulia` to start a broker. Then, in another terminal in the 
   tertulia receive orders --ack";
 
 const EXIT_CODES: &str = "Exit codes: 0 success, 1 failure, 2 usage error, 3 invalid \
-    configuration, 4 data directory in use or created with another secret, 5 no messages.";
+    configuration, 4 data directory in use, or of another secret or version, 5 no messages.";
 
 #[derive(Debug, Subcommand)]
 enum Command {

@@ -6,7 +6,7 @@ pub const FAILURE: u8 = 1;
 pub const USAGE: u8 = 2;
 /// The configuration is invalid.
 pub const CONFIGURATION: u8 = 3;
-/// The data directory is in use, was created with another secret, or needs a newer binary.
+/// The data directory is in use, was created with another secret, or needs another version.
 pub const DATA_DIR: u8 = 4;
 /// There was no message to receive, or a complete search found none.
 pub const NO_MESSAGES: u8 = 5;
