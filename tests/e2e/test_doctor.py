@@ -34,7 +34,7 @@ def nodes(open_sandbox):
         nodes = sandbox.cluster().start().nodes
         nodes[0].register("alice")
         member_file = nodes[0].data_dir / "member"
-        wait_until("the member file lists both peers", lambda: member_file.exists() and len(member_file.read_text().split()) == 3)
+        wait_until("the member file lists both peers", lambda: member_file.exists() and len(member_file.read_text().splitlines()) == 3)
         yield nodes
 
 
