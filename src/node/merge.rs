@@ -237,29 +237,26 @@ pub async fn merge_stores(
 
     for (name, disk) in sources {
         let catalog = node.registers().catalog().clone();
-        match opener.open(disk, catalog) {
-            Ok(other)
-                if node
-                    .replication()
-                    .coordinator
-                    .layouts()
-                    .current()
-                    .layout
-                    .former_members
-                    .contains(&other.node) =>
-            {
-                node.store.format().raise(other.store.format().current())?;
-                let records = other.records.all_records();
-                merge_records(node.registers(), &records, &deleted, &mut report).await;
-                deletions.extend(
-                    records.into_iter().filter(|(_, record)| record.state != RecordState::Live),
-                );
-                merge_streams(&node, &other, &mut report).await;
-                other.store.close().await;
+        let other = match opener.open(disk, catalog) {
+            Ok(other) => other,
+            Err(error) => {
+                report.skipped.push(format!("{name}: {}", error.cause()));
+                continue;
             }
-            Ok(_) => report.skipped.push(format!("{name}: {WRONG_CLUSTER}")),
-            Err(error) => report.skipped.push(format!("{name}: {}", error.cause())),
+        };
+        let layouts = node.replication().coordinator.layouts();
+        if !layouts.current().layout.former_members.contains(&other.node) {
+            report.skipped.push(format!("{name}: {WRONG_CLUSTER}"));
+            continue;
         }
+
+        node.store.format().raise(other.store.format().current())?;
+        let records = other.records.all_records();
+        merge_records(node.registers(), &records, &deleted, &mut report).await;
+        deletions.extend(records.into_iter().filter(|(_, it)| it.state != RecordState::Live));
+
+        merge_streams(&node, &other, &mut report).await;
+        other.store.close().await;
     }
     drop(pause);
 

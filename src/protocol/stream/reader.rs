@@ -322,18 +322,19 @@ impl Reader {
         meta: Option<&DeliveryMeta>,
         now_ms: u64,
     ) -> bool {
-        let entry = self.copy_entry(position.1);
-        let entry = entry.as_ref();
         let dot = position.1;
-        let attempt = entry.map(|entry| &entry.attempt);
+        let entry = self.copy_entry(dot);
+        let attempt = entry.as_ref().map(|entry| &entry.attempt);
         let state = self.state_with(position, meta, attempt, now_ms);
-        self.count_message(position, meta, entry, state, now_ms);
+
+        self.count_message(position, meta, entry.as_ref(), state, now_ms);
         if state != MessageState::Settled {
             self.recheck_retention(position);
         }
         if let Some(meta) = meta {
             self.record_group_delay(position, meta, now_ms);
         }
+
         if let Some(class) = self.class(meta).filter(|_| state != MessageState::Ready) {
             if attempt.is_some_and(|it| it.is_leased(now_ms) && it.dead_letter.is_none()) {
                 self.scheduler.set(position, None, class, State::Leased, None);
@@ -341,6 +342,7 @@ impl Reader {
                 self.scheduler.remove(position);
             }
         }
+
         match state {
             MessageState::Settled | MessageState::Blocked => false,
             MessageState::Leased => {
