@@ -99,10 +99,16 @@ def test_guide_output_matches(sandbox, name):
             f"{name}:{line}: expected the block to print\n{expected}but it printed\n{output[:2000]}")
 
 
+def anchors(path):
+    """Returns the anchors that GitHub derives from the headings of a page."""
+    headings = re.findall(r"(?m)^#+ (.*)$", path.read_text())
+    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
 def broken_links(name):
     for target, _, heading in re.findall(r"\]\((?!http)([^)#]*)(#([^)]*))?\)", (ROOT / name).read_text()):
         path = (ROOT / name).parent / target if target else ROOT / name
-        exists = path.exists() and (not heading or re.search(f"(?im)^#+ {heading.replace('-', '[-, ]+')}$", path.read_text()))
+        exists = path.exists() and (not heading or heading in anchors(path))
         if not exists:
             yield f"{name}: broken link to {target}#{heading}"
 
