@@ -42,6 +42,12 @@ pub(super) enum RoundResult<T> {
     NoQuorum,
 }
 
+struct AcceptRound {
+    result: RoundResult<()>,
+    /// Whether every acceptor has responded that it did not store the record.
+    is_rejected_by_all: bool,
+}
+
 /// The records accepted by a majority of the acceptors.
 #[derive(Default)]
 struct QuorumRead {
@@ -221,7 +227,7 @@ impl AcceptorClient {
     }
 
     /// Runs rounds until one succeeds. Sets `was_proposed` before sending the proposer's record to
-    /// an acceptor.
+    /// an acceptor, and restores it if all acceptors reject the record.
     async fn run_rounds(
         self: &Arc<Self>,
         key: &RecordKey,
@@ -237,6 +243,7 @@ impl AcceptorClient {
             let promises = self.run_prepare_phase(&view, key, ballot, is_quorum).await;
             let round_trip = started_at.elapsed();
             let mut is_preempted = matches!(promises, RoundResult::Preempted);
+
             if let RoundResult::Done((latest_vote, floor)) = promises {
                 let next = match (proposal, latest_vote) {
                     (Some(proposal), latest_vote) => {
@@ -249,22 +256,32 @@ impl AcceptorClient {
                     Ok(record) => record,
                     Err(outcome) => return outcome,
                 };
+
+                let was_proposed_earlier = *was_proposed;
                 *was_proposed |= proposal.is_some_and(|it| Arc::ptr_eq(it.record, &record));
                 let round = self.run_accept_phase(&view, key, ballot, Arc::clone(&record)).await;
-                if let RoundResult::Done(()) = round {
+                if let RoundResult::Done(()) = round.result {
                     return match proposal {
                         Some(proposal) => to_outcome(proposal, record, *was_proposed),
                         None => Outcome::Lost { record, may_have_won: false },
                     };
                 }
-                is_preempted = matches!(round, RoundResult::Preempted);
+
+                // Such a round leaves no vote that could be decided later, so it must not make the
+                // outcome unknown [RejectedMeansNotStored].
+                if round.is_rejected_by_all {
+                    *was_proposed = was_proposed_earlier;
+                }
+                is_preempted = matches!(round.result, RoundResult::Preempted);
             }
+
             let mut delay = backoff.next_delay(&*self.deps.rng);
             if is_preempted {
                 let pause_max = PREEMPTED_PAUSE_MAX.min(PREEMPTED_ROUND_TRIPS * round_trip);
                 delay += self.deps.rng.duration_below(pause_max);
             }
             tokio::time::sleep(delay).await;
+
             // Once the version is known to be decided, another round would only preempt the
             // proposers of the next one. A free record may be a local placeholder.
             if let Some(proposal) = proposal.filter(|it| !it.is_create)
@@ -320,12 +337,14 @@ impl AcceptorClient {
         key: &RecordKey,
         ballot: Ballot,
         record: Arc<Record>,
-    ) -> RoundResult<()> {
+    ) -> AcceptRound {
         let accept_view = self.accept_view(view, &record);
         let request = Request::Accept(view.id(), key.clone(), ballot, record);
         let mut responses = self.call_acceptors(view, &request);
+
         let mut voters = BTreeSet::new();
-        let mut is_preempted = false;
+        let mut rejections = 0;
+        let mut result = RoundResult::NoQuorum;
         while let Some((node, response)) = responses.recv().await {
             match response {
                 Some(Response::Accepted) => {
@@ -333,15 +352,20 @@ impl AcceptorClient {
                 }
                 Some(Response::Preempted(promised)) => {
                     self.ballot_counter.fetch_max(promised.counter, Ordering::SeqCst);
-                    is_preempted = true;
+                    result = RoundResult::Preempted;
+                    rejections += 1;
                 }
+                Some(Response::ViewMismatch) => rejections += 1,
+                // The request or the acceptor's write failed, possibly after the vote was stored.
                 _ => {}
             }
             if is_quorum(&accept_view, &voters) {
-                return RoundResult::Done(());
+                result = RoundResult::Done(());
+                break;
             }
         }
-        if is_preempted { RoundResult::Preempted } else { RoundResult::NoQuorum }
+
+        AcceptRound { result, is_rejected_by_all: rejections == view.replicas().len() }
     }
 
     /// Updates a record in the local catalog with a quorum read. On return, the node knows

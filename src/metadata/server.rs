@@ -120,8 +120,9 @@ impl AcceptorClient {
     ) -> Response {
         let _guard = self.deps.layouts.start_request();
         if !self.is_acceptor(view, key) {
-            return Response::Rejected;
+            return Response::ViewMismatch;
         }
+
         let current = self.deps.catalog.get(key);
         // During a layout change, nodes that copy from this acceptor need its records decided even
         // if disks are full.

@@ -104,6 +104,11 @@ impl TestCluster {
         (store, registers)
     }
 
+    /// Passes the requests for a node to `handler` instead.
+    pub fn intercept(&self, node: NodeId, handler: Handler) {
+        self.network.lock().unwrap().handlers.insert(node, handler);
+    }
+
     /// Makes a node stop responding.
     pub fn stop(&self, node: NodeId) {
         self.network.lock().unwrap().handlers.remove(&node);

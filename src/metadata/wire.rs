@@ -106,8 +106,8 @@ pub(super) enum Response {
         next: Option<RecordKey>,
     },
     NoticeReceived,
-    /// Nothing was read: the acceptor has a different layout version, or is still preparing for
-    /// this one.
+    /// Nothing was read or accepted: the acceptor has a different layout version, or is still
+    /// preparing for this one.
     ViewMismatch,
 }
 

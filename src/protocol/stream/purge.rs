@@ -36,7 +36,9 @@ impl Stream {
         let mut dots = DotSet::new();
         let mut cursors = super::PurgeCursors::new();
         loop {
-            let page = self.list_for_purge(id, &cursors, PURGE_STEP_MESSAGES, now_ms).expect("the cursors are current");
+            let page = self
+                .list_for_purge(id, &cursors, PURGE_STEP_MESSAGES, now_ms)
+                .expect("the cursors are current");
             dots.merge(&page.dots);
             if page.next.is_none() {
                 return dots;
