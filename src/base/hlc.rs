@@ -22,6 +22,9 @@ pub struct Hlc {
 }
 
 impl Hlc {
+    /// Precedes all other timestamps.
+    pub const MIN: Self = Self { wall_ms: 0, logical: 0, node: NodeId(0) };
+
     /// Returns the timestamp, without its node, as one number that sorts in the same order.
     pub fn sequence_number(self) -> u128 {
         (u128::from(self.wall_ms) << 32) | u128::from(self.logical)

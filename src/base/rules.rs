@@ -31,7 +31,7 @@ macro_rules! rules {
 rules! {
     /// Rules that replicas enforce. Tests run a schedule of replica decisions with one of them
     /// disabled.
-    REPLICA: 41 = {
+    REPLICA: 42 = {
         /// Sequence numbers are allocated under the incarnation of the running process.
         DotsIncludeIncarnation = "R10",
         /// A vote covers the content of a message as well as its id.
@@ -98,6 +98,9 @@ rules! {
         OldestInGroupFirst = "F25",
         /// A keyed message with two timestamps is ordered within its group by the earlier one.
         EarliestTimestampOrdersGroup = "F41",
+        /// A replica accepts a message from another replica only after the earlier ones of its batch
+        /// and group.
+        BatchesSpreadInOrder = "F130",
         /// A replica grants a message of a group only together with the one before it.
         BatchesSkipNoMessage = "F49",
         /// A receive returns no message whose predecessor in the group it failed to lease.
@@ -301,11 +304,18 @@ rules! {
     }
     /// Rules for limits. A simulated cluster runs with and without the rule.
     LIMITS: 2 = {
-        /// Only the coordinator of a send or move applies `max_bytes` to it.
+        /// Only the coordinator of a send, move or link applies `max_bytes` to it.
         CoordinatorsApplyMaxBytes = "F119",
         /// While another replica is low on memory, a coordinator asks a majority before it stores
         /// a send.
         SendsProbeLowMemory = "F111",
+    }
+    /// Rules for the order of a batch. A simulated cluster runs with and without the rule.
+    BATCH_ORDER: 2 = {
+        /// After a message that has to be sent again, a request stores no later one of its group.
+        BatchesAreStoredWithoutGaps = "F131",
+        /// A link gives all copies of a batch the timestamps of the same attempt.
+        PinsFixTimestamps = "F132",
     }
     /// Rules for layout changes. A simulated cluster runs with and without the rule.
     LAYOUTS: 3 = {
@@ -392,7 +402,8 @@ pub const fn rule_on(_: Rule) -> bool {
 /// process.
 #[cfg(feature = "checks")]
 pub fn rule_on(rule: Rule) -> bool {
-    switches::DISABLED_IN_THREAD.get() != Some(rule) && *switches::DISABLED_IN_PROCESS != Some(rule)
+    !switches::DISABLED_IN_THREAD.get().contains(&Some(rule))
+        && *switches::DISABLED_IN_PROCESS != Some(rule)
 }
 
 #[cfg(feature = "checks")]
@@ -411,23 +422,27 @@ mod switches {
     });
 
     thread_local! {
-        pub(super) static DISABLED_IN_THREAD: Cell<Option<Rule>> = const { Cell::new(None) };
+        pub(super) static DISABLED_IN_THREAD: Cell<Disabled> = const { Cell::new([None; 2]) };
     }
 
-    /// Re-enables the rule on drop, even if the test panics.
-    struct ResetGuard;
+    /// The rules that the two innermost calls of [`without`] have disabled.
+    type Disabled = [Option<Rule>; 2];
+
+    /// Restores the previous rules on drop, even if the test panics.
+    struct ResetGuard(Disabled);
 
     impl Drop for ResetGuard {
         fn drop(&mut self) {
-            DISABLED_IN_THREAD.set(None);
+            DISABLED_IN_THREAD.set(self.0);
         }
     }
 
     /// Runs `run` with `rule` disabled. Only the current thread is affected, so concurrent tests
-    /// and any work on other threads keep the rule.
+    /// and any work on other threads keep the rule. Nest two calls to disable two rules.
     pub fn without<T>(rule: Rule, run: impl FnOnce() -> T) -> T {
-        DISABLED_IN_THREAD.set(Some(rule));
-        let _guard = ResetGuard;
+        let previous = DISABLED_IN_THREAD.get();
+        DISABLED_IN_THREAD.set([Some(rule), previous[0]]);
+        let _guard = ResetGuard(previous);
         run()
     }
 }

@@ -445,7 +445,7 @@ pub fn decide_settle(
     item: &SettleItem,
     now_ms: u64,
 ) -> SettleVote {
-    if item.action == SettleAction::Pin {
+    if matches!(item.action, SettleAction::Pin(_)) {
         return SettleVote::Accepted;
     }
     let is_ack = matches!(item.action, SettleAction::Ack | SettleAction::Remove);

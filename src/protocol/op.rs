@@ -136,12 +136,20 @@ pub struct LeaseDot {
     /// The start of the message's retention, which is used only if `envelope` is set. See
     /// [`crate::time::Moment::retained_from_ms`].
     pub retained_from_ms: u64,
+    /// The messages that a replica must have before it stores `envelope` [BatchesSpreadInOrder].
+    pub predecessors: Vec<Dot>,
 }
 
 impl LeaseDot {
     /// Creates an entry for a message that every replica should already have.
     pub fn without_payload(position: Position) -> Self {
-        Self { position, envelope: None, pending: Vec::new(), retained_from_ms: 0 }
+        Self {
+            position,
+            envelope: None,
+            pending: Vec::new(),
+            retained_from_ms: 0,
+            predecessors: Vec::new(),
+        }
     }
 }
 
@@ -217,8 +225,9 @@ pub enum SettleAction {
     /// held several messages [SuspectsAreDeliveredAlone].
     Interrupt,
     /// Prevents repair from replacing a keyed message with another attempt of the same send,
-    /// because a link is about to copy it [LinksPinKeyedMessages].
-    Pin,
+    /// because a link is about to copy it [LinksPinKeyedMessages]. See
+    /// [`DedupEntry::pin`](crate::stream::DedupEntry::pin) for the timestamp.
+    Pin(Hlc),
 }
 
 /// The processing outcome of a released message.

@@ -26,6 +26,7 @@ pub(super) mod scrub;
 mod scrubber;
 mod serve;
 pub(super) mod stale_leases;
+mod transfer;
 pub(super) mod wire;
 
 use super::quorum::coordinator::{Coordinator, StreamRef};
@@ -35,22 +36,20 @@ use super::replica::rows::ROW_BYTES;
 use super::replica::settings;
 use super::replica::stream_cell::StreamCell;
 pub use pull::SourceCompleteness;
-use pull::{KeyedPull, defer_rejection};
+use pull::defer_rejection;
 pub(crate) use schedule::{NEXT_ROUND, REPAIR_TASK};
 pub use scrubber::ScrubSettings;
 use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::ids::{NodeId, SubscriptionId};
-use tertulia_base::limits::{PULL_BYTES_MAX, PULL_MESSAGES_MAX};
 use tertulia_protocol::crdt::context::DotSet;
-use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_protocol::op::{Change, ReplicaError};
-use tertulia_protocol::stream::{KeyedSummary, OrderKey, RepairMessage, SetFingerprint, Stream};
+use tertulia_protocol::stream::{KeyedSummary, SetFingerprint, Stream};
 use tertulia_store::WriteClass;
 use tokio::sync::{Mutex, Semaphore};
 pub use wire::{RepairRequest, RepairResponse};
 
-/// Maximum number of keyed messages that a call may request.
+/// Maximum number of messages that a call may request by id.
 const PULL_IDS_MAX: usize = 2_048;
 /// Maximum number of lease states per response.
 pub(super) const ATTEMPTS_MAX: usize = 1_024;
@@ -155,7 +154,7 @@ impl Repairer {
         Ok(())
     }
 
-    /// Merges a peer's state of some keyed messages, except their order, and pulls the missing ones.
+    /// Merges a peer's state of some keyed messages, and pulls the missing ones.
     #[boxed]
     async fn merge_keyed(
         &self,
@@ -181,100 +180,6 @@ impl Repairer {
         let missing = cell.decide(|state| state.missing_keyed_ids(summaries));
         self.pull_keyed_messages(stream, cell, peer, &missing).await?;
         deferred.map_or(Ok(()), Err)
-    }
-
-    /// Adopts a peer's order of grouped messages, in one commit. A partial update could reorder
-    /// the messages of a batch [EarliestTimestampOrdersGroup].
-    pub(super) async fn merge_order_keys(
-        &self,
-        cell: &Arc<StreamCell>,
-        mut keys: Vec<OrderKey>,
-    ) -> Result<(), RepairError> {
-        cell.decide(|state| keys.retain(|key| state.is_earlier_order_key(*key)));
-        if !keys.is_empty() {
-            let bytes = keys.len() * ROW_BYTES;
-            self.replica
-                .apply_repair(cell, WriteClass::Reserve, bytes, |state, now_ms| {
-                    ((), state.merge_order_keys(&keys, now_ms))
-                })
-                .await?;
-        }
-        Ok(())
-    }
-
-    pub(super) async fn pull_keyed_messages(
-        &self,
-        stream: &StreamRef,
-        cell: &Arc<StreamCell>,
-        peer: NodeId,
-        ids: &[KeyedId],
-    ) -> Result<(), RepairError> {
-        if ids.is_empty() {
-            return Ok(());
-        }
-        let pull = KeyedPull::start(&self.replica, cell, ids);
-        let mut remaining = &pull.ids[..];
-        while !remaining.is_empty() {
-            drop(self.replica.admit(WriteClass::Growth, PULL_BYTES_MAX)?);
-            let _pulling = self.lag.start_pull();
-            let batch = &remaining[..remaining.len().min(PULL_MESSAGES_MAX)];
-            let request = requests::PullKeyed { stream: stream.generation, ids: batch.to_vec() };
-            let (messages, next) = self.call_peer(peer, request).await?;
-            self.store_messages(stream, cell, messages).await?;
-            let last = next.and_then(|(_, dot)| batch.iter().position(|id| dot == Dot::Keyed(*id)));
-            remaining = &remaining[last.map_or(batch.len(), |last| last + 1)..];
-        }
-        Ok(())
-    }
-
-    pub(super) async fn pull(
-        &self,
-        stream: &StreamRef,
-        cell: &Arc<StreamCell>,
-        peer: NodeId,
-        dots: &DotSet,
-    ) -> Result<(), RepairError> {
-        if dots.is_empty() {
-            return Ok(());
-        }
-        // Do not pull while the disk is full, or the same messages would be transferred repeatedly.
-        drop(self.replica.admit(WriteClass::Growth, PULL_BYTES_MAX)?);
-        let _pulling = self.lag.start_pull();
-        let fetch_page = |after| {
-            let request = requests::Pull { stream: stream.generation, dots: dots.clone(), after };
-            self.call_peer(peer, request)
-        };
-        let (mut messages, mut next) = fetch_page(None).await?;
-        while next.is_some() {
-            // The peer reads the next page while this node writes the current one.
-            let storing = self.store_messages(stream, cell, messages);
-            ((), (messages, next)) =
-                futures_util::future::try_join(storing, fetch_page(next)).await?;
-        }
-        self.store_messages(stream, cell, messages).await
-    }
-
-    async fn store_messages(
-        &self,
-        stream: &StreamRef,
-        cell: &Arc<StreamCell>,
-        messages: Vec<RepairMessage>,
-    ) -> Result<(), RepairError> {
-        // A message that fails to decrypt is corrupt on the peer, and is not stored [G18].
-        let is_intact = |repaired: &RepairMessage| stream.decrypt(&repaired.envelope).is_some();
-        let messages: Vec<RepairMessage> = messages.into_iter().filter(is_intact).collect();
-        if messages.is_empty() {
-            return Ok(());
-        }
-        let message_bytes = |message: &RepairMessage| message.envelope.ciphertext.len() + ROW_BYTES;
-        let bytes = messages.iter().map(message_bytes).sum();
-        metrics::counter!("tertulia_messages_repaired_total").increment(messages.len() as u64);
-        self.replica
-            .apply_repair(cell, WriteClass::Growth, bytes, |state, now_ms| {
-                ((), state.merge_messages(&messages, now_ms))
-            })
-            .await?;
-        Ok(())
     }
 
     pub(super) async fn fetch_dead_letter_states(

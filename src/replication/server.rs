@@ -166,6 +166,10 @@ impl ForwardServer {
             ForwardRequest::Store(target, sender, messages, all_replicas) => {
                 self.serve_send(target, deadline, &sender, messages, all_replicas).await?
             }
+            ForwardRequest::StoreCopies(target, envelopes) => {
+                let stream = resolve(target).await?;
+                ForwardResult::Stored(operations.sends.coordinate_copies(&stream, envelopes).await)
+            }
             ForwardRequest::Receive(target, options, requester, acks) => {
                 let stream = resolve(target).await?;
                 self.serve_receive(&stream, &options, requester, CarriedAcks::new(acks)).await?

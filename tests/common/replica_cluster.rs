@@ -1550,7 +1550,7 @@ impl ReplicaCluster {
                 window,
                 original: None,
                 matched_count: 0,
-                is_pinned: false,
+                pin: None,
             };
             let id = window.message_id(&content_mac);
             KeyedSummary { id, entry, pending: Vec::new(), is_delivered: true, order_hlc: None }

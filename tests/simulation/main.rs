@@ -14,6 +14,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod availability;
+mod batch_order;
 mod checkers;
 mod clock;
 mod cluster;

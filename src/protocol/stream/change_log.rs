@@ -1,8 +1,8 @@
 //! A bounded log of the chunks that have changed, and this replica's progress through the logs of its
 //! peers. Neither is persisted.
 
+use super::Stream;
 use super::chunks::{CHUNKS_PER_CALL_MAX, Chunk, Description, summable_hash};
-use super::{OrderKey, Stream};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::{Dot, KeyedId, Origin};
 use crate::paging::{PagedMap, Pager};
@@ -45,8 +45,6 @@ pub struct SyncProgress {
     pub compare_from: Option<Chunk>,
     /// Chunks that could not be merged yet [UnmergedChunksAreRetried].
     pub unmerged: BTreeSet<Chunk>,
-    /// Earlier timestamps of retried sends, to be adopted together [EarliestTimestampOrdersGroup].
-    pub order_keys: BTreeSet<OrderKey>,
 }
 
 /// Asks a replica what has changed.

@@ -312,7 +312,7 @@ impl Stream {
         changes
     }
 
-    /// Returns whether a summary has news for this replica, apart from the message's order.
+    /// Returns whether a summary has news for this replica.
     pub fn lacks_keyed(&self, summary: &KeyedSummary, now_ms: u64) -> bool {
         let KeyedSummary { id, entry: remote, pending, .. } = summary;
         let Some(local) = self.dedup_keys.get(*id) else {
@@ -323,7 +323,8 @@ impl Stream {
         };
         let is_settled = |it| pending.binary_search(&it).is_err() && !self.is_backfilling(it);
         remote.window.until_ms < local.window.until_ms
-            || (remote.is_pinned && !local.is_pinned && !pending.is_empty())
+            || (remote.pin > local.pin && !pending.is_empty())
+            || summary.order_key().is_some_and(|key| self.is_earlier_order_key(key))
             || self.pending_readers(Dot::Keyed(*id)).into_iter().any(is_settled)
     }
 

@@ -4,7 +4,7 @@
 
 use super::chunk_hashes::Report;
 use super::known_keys::DedupEntry;
-use super::{Chunk, Position, SetFingerprint, Stream};
+use super::{Chunk, OrderKey, Position, SetFingerprint, Stream};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::{DedupWindow, Dot, KeyedId};
 use crate::op::Change;
@@ -26,6 +26,13 @@ pub struct KeyedSummary {
     /// The timestamp that orders the message within its group, if it has one and is pending
     /// [EarliestTimestampOrdersGroup].
     pub order_hlc: Option<Hlc>,
+}
+
+impl KeyedSummary {
+    /// Returns the key that sorts the message within its group, if it has one and is pending.
+    pub(super) fn order_key(&self) -> Option<OrderKey> {
+        Some((self.order_hlc?, Dot::Keyed(self.id)))
+    }
 }
 
 impl Stream {
@@ -75,14 +82,13 @@ impl Stream {
 
         mix(&id.0);
         mix(&entry.window.until_ms.to_le_bytes());
-        if let Some(Hlc { wall_ms, logical, node }) = self.order_hlc(Dot::Keyed(id)) {
-            [wall_ms, logical.into(), node.0].iter().for_each(|word| mix(&word.to_le_bytes()));
-        }
 
         // A new replica must learn of a pin for as long as the message can be replaced
         // [LinksPinKeyedMessages].
-        if entry.is_pinned && is_pending {
-            mix(&1u64.to_le_bytes());
+        let pin = entry.pin.filter(|_| is_pending);
+        for Hlc { wall_ms, logical, node } in self.order_hlc(Dot::Keyed(id)).into_iter().chain(pin)
+        {
+            [wall_ms, logical.into(), node.0].iter().for_each(|word| mix(&word.to_le_bytes()));
         }
 
         // In a topic, the readers' chunks say for whom the message is pending.
@@ -160,8 +166,8 @@ impl Stream {
                 let entry = DedupEntry { window: remote.window, ..local.clone() };
                 self.put_dedup_entry(*id, entry, &mut changes);
             }
-            if remote.is_pinned && !pending.is_empty() {
-                self.pin(Dot::Keyed(*id), &mut changes);
+            if let Some(hlc) = remote.pin.filter(|_| !pending.is_empty()) {
+                self.pin(Dot::Keyed(*id), hlc, &mut changes);
             }
             let mut readers = self.pending_readers(Dot::Keyed(*id));
             readers.retain(|it| !pending.contains(it) && !self.is_backfilling(*it));

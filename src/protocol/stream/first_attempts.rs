@@ -26,18 +26,24 @@ impl Stream {
         (applies && rule_on(Rule::DeadlinesStartAtFirstAttempt)).then_some(meta)
     }
 
-    /// Returns the messages with deadlines of which another replica has an earlier attempt. Pull them
-    /// before merging `summaries`, which makes the attempts indistinguishable.
+    /// Returns the messages of which another replica has an earlier attempt, if that changes their
+    /// deadlines or their place in a group [EarliestTimestampOrdersGroup]. Pull them before merging
+    /// `summaries`, which makes the attempts indistinguishable.
     pub fn earlier_attempts(&self, summaries: &[KeyedSummary]) -> Vec<KeyedId> {
-        let is_earlier = |KeyedSummary { id, entry, pending, .. }: &&KeyedSummary| {
-            !pending.is_empty()
-                && self.keyed_deadlines(*id).is_some()
-                && self
-                    .dedup_keys
-                    .get(*id)
-                    .is_some_and(|it| entry.window.from_ms < it.window.from_ms)
+        let is_earlier = |summary: &&KeyedSummary| {
+            self.has_earlier_deadlines(summary)
+                || summary.order_key().is_some_and(|key| self.is_earlier_order_key(key))
         };
         summaries.iter().filter(is_earlier).map(|summary| summary.id).collect()
+    }
+
+    fn has_earlier_deadlines(
+        &self,
+        KeyedSummary { id, entry, pending, .. }: &KeyedSummary,
+    ) -> bool {
+        !pending.is_empty()
+            && self.keyed_deadlines(*id).is_some()
+            && self.dedup_keys.get(*id).is_some_and(|it| entry.window.from_ms < it.window.from_ms)
     }
 
     /// Replaces a stored retry if `envelope` is an earlier attempt, and returns whether it did. The

@@ -10,7 +10,7 @@
 
 use super::load::for_each_meta;
 use super::reader::Reader;
-use super::{DeliveryMeta, KeyedSummary, MessageState, Position, Stream};
+use super::{DeliveryMeta, GroupPlace, MessageState, Position, Stream};
 use super::{MIN_DOT, MIN_POSITION};
 use crate::crdt::dot::Dot;
 use crate::lease::{Attempt, LeaseState};
@@ -96,6 +96,16 @@ impl Groups {
             true => self.first(group).is_some_and(|(first, _)| first < key),
             false => !self.heads.contains(&key.1),
         }
+    }
+
+    /// Returns the keys of a group's messages that follow `key`, in order.
+    pub(super) fn members_after(
+        &self,
+        group: GroupHash,
+        key: OrderKey,
+    ) -> impl Iterator<Item = OrderKey> + '_ {
+        let later = self.members.after(Some((group, key)));
+        later.map_while(move |((found, key), _)| (found == group).then_some(key))
     }
 
     pub(super) fn insert(&mut self, group: GroupHash, position: Position, meta: &DeliveryMeta) {
@@ -302,15 +312,7 @@ impl Stream {
     /// Returns the timestamp that orders a message within its group, or `None` if the message has
     /// no group or is not pending for any reader.
     pub fn order_hlc(&self, dot: Dot) -> Option<Hlc> {
-        let meta = self.delivery_meta.get(&dot).filter(|meta| meta.group.is_some())?;
-        self.is_pending_for_any(dot).then_some(meta.order_hlc)
-    }
-
-    /// Returns the keys in `summaries` that are earlier than the local ones, and those of missing
-    /// messages, whose envelopes may arrive with a later timestamp.
-    pub fn earlier_order_keys(&self, summaries: &[KeyedSummary]) -> Vec<OrderKey> {
-        let keys = summaries.iter().filter_map(|it| Some((it.order_hlc?, Dot::Keyed(it.id))));
-        keys.filter(|key| !self.is_known(key.1) || self.is_earlier_order_key(*key)).collect()
+        self.group_place(dot).map(|place| place.order_hlc)
     }
 
     /// Returns whether `key` would move a pending message forward in its group.
@@ -319,30 +321,29 @@ impl Stream {
         self.order_hlc(dot).is_some_and(|local| hlc < local)
     }
 
-    /// Adopts another replica's keys where they are earlier [EarliestTimestampOrdersGroup]. Pass
-    /// all keys from that replica in one call. Otherwise a message could overtake its predecessor
-    /// from the same batch, which still has the timestamp of the retry.
-    pub fn merge_order_keys(&mut self, keys: &[OrderKey], now_ms: u64) -> Vec<Change> {
-        let mut changes = Vec::new();
-        keys.iter().for_each(|key| self.merge_order_key(*key, now_ms, &mut changes));
-        changes
-    }
-
-    pub(super) fn merge_order_key(
+    /// Adopts the place that another attempt gave a message, if it is earlier
+    /// [EarliestTimestampOrdersGroup]. The message's predecessors must have been merged before.
+    /// Otherwise it would overtake those that still have the timestamp of the retry.
+    pub(super) fn merge_place(
         &mut self,
-        key: OrderKey,
+        dot: Dot,
+        place: GroupPlace,
         now_ms: u64,
         changes: &mut Vec<Change>,
     ) {
-        if !self.is_earlier_order_key(key) || !rule_on(Rule::EarliestTimestampOrdersGroup) {
+        if !self.is_earlier_order_key((place.order_hlc, dot))
+            || !rule_on(Rule::EarliestTimestampOrdersGroup)
+        {
             return;
         }
-        let (order_hlc, dot) = key;
+
         let Some(meta) = self.delivery_meta.get_mut(&dot) else { return };
         let old = *meta;
-        meta.order_hlc = order_hlc;
+        meta.order_hlc = place.order_hlc;
+        meta.batch_start = old.batch_start.into_iter().chain(place.batch_start).min();
         self.hashes.mark_key(dot);
         changes.push(Change::PutDeliveryMeta(dot, *meta));
+
         let position = (meta.hlc, dot);
         let Some(group) = meta.group else { return };
         for reader in self.readers.values_mut() {
@@ -413,7 +414,7 @@ impl Stream {
     }
 
     /// Returns a reader's groups and the group of a message, if it has one.
-    fn group_of(&self, id: SubscriptionId, dot: Dot) -> Option<(&Groups, GroupHash)> {
+    pub(super) fn group_of(&self, id: SubscriptionId, dot: Dot) -> Option<(&Groups, GroupHash)> {
         Some((&self.readers.get(&id)?.groups, self.delivery_meta.get(&dot)?.group?))
     }
 }

@@ -27,6 +27,7 @@ use crate::op::Change;
 use crate::quorum::is_quorum;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{NodeId, SubscriptionId};
 use tertulia_base::rules::{Rule, rule_on};
 
@@ -111,19 +112,19 @@ impl Stream {
         candidates.find(|other| *other != id).filter(|_| rule_on(Rule::RejectKeyConflicts))
     }
 
-    /// Pins a keyed message, so that a conflicting message with equal content cannot replace it.
-    pub(super) fn pin(&mut self, dot: Dot, changes: &mut Vec<Change>) {
+    /// Pins a keyed message, so that a conflicting message with equal content cannot replace it. Of
+    /// two pins, the later timestamp wins.
+    pub(super) fn pin(&mut self, dot: Dot, hlc: Hlc, changes: &mut Vec<Change>) {
         let Some(id) = dot.key() else { return };
-        if let Some(entry) = self.dedup_keys.get(id).filter(|it| !it.is_pinned) {
-            let entry = DedupEntry { is_pinned: true, ..entry.clone() };
+        if let Some(entry) = self.dedup_keys.get(id).filter(|it| it.pin < Some(hlc)) {
+            let entry = DedupEntry { pin: Some(hlc), ..entry.clone() };
             self.put_dedup_entry(id, entry, changes);
         }
     }
 
-    /// Returns whether this replica has pinned a message, because a link may have copied it
-    /// [LinksPinKeyedMessages].
-    pub fn is_pinned(&self, dot: Dot) -> bool {
-        dot.key().and_then(|id| self.dedup_keys.get(id)).is_some_and(|it| it.is_pinned)
+    /// Returns a message's [pin](DedupEntry::pin), if a link may have copied it.
+    pub fn pin_of(&self, dot: Dot) -> Option<Hlc> {
+        self.dedup_keys.get(dot.key()?)?.pin
     }
 
     /// Returns whether this replica has leased a keyed message to a consumer or pinned it for a
@@ -133,7 +134,7 @@ impl Stream {
         let matched_count = self.dedup_keys.get(id).map_or(0, |it| it.matched_count);
         let mut attempts = self.readers.values().filter_map(|reader| reader.attempts.get(&dot));
         let pending = self.pending_readers(dot);
-        self.is_pinned(dot)
+        self.pin_of(dot).is_some()
             || pending.is_empty()
             || pending.iter().filter(|id| **id != SubscriptionId::HISTORY).count() < matched_count
             || attempts.any(|it| it.attempt.receive_count > 0 || it.attempt.may_be_moved())

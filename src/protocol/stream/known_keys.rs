@@ -30,9 +30,10 @@ pub struct DedupEntry {
     pub original: Option<Arc<Original>>,
     /// The number of subscriptions that the message matched. Always 0 in queues.
     pub matched_count: usize,
-    /// Whether a link may have copied the message, in which case repair must not replace it
-    /// [LinksPinKeyedMessages].
-    pub is_pinned: bool,
+    /// Set if a link may have copied the message, in which case repair must not replace it
+    /// [LinksPinKeyedMessages]. No copy gets an earlier timestamp than this one
+    /// [PinsFixTimestamps].
+    pub pin: Option<Hlc>,
 }
 
 impl DedupEntry {
@@ -47,7 +48,7 @@ impl DedupEntry {
             window: header.dedup.unwrap_or_else(copy_window),
             original: envelope.original.clone(),
             matched_count: header.subscription_count(),
-            is_pinned: false,
+            pin: None,
         }
     }
 

@@ -69,6 +69,7 @@ impl Stream {
     pub fn attach_payload(&self, id: SubscriptionId, item: &mut LeaseDot, stored: &StoredMessage) {
         item.envelope = Some(stored.envelope.clone());
         item.retained_from_ms = self.retained_from_ms(stored);
+        item.predecessors = self.predecessors(&stored.envelope.header);
         if id != SubscriptionId::QUEUE {
             item.pending = self.pending_readers(item.position.1);
         }
@@ -94,11 +95,14 @@ impl Stream {
         let mut granted: Vec<Attempt> = Vec::with_capacity(op.dots.len());
         let is_superfluous = self.is_leased_to_other_attempt(op, now_ms);
         for (i, item) in op.dots.iter().enumerate() {
-            if let Some(envelope) = &item.envelope {
+            if let Some(envelope) = &item.envelope
+                && item.predecessors.iter().all(|dot| self.is_known(*dot))
+            {
                 self.store_replicated(
                     envelope,
                     &item.pending,
                     item.retained_from_ms,
+                    None,
                     now_ms,
                     &mut changes,
                 );

@@ -45,6 +45,9 @@ pub struct DeliveryMeta {
     /// another coordinator gave the same keyed message an earlier one
     /// [EarliestTimestampOrdersGroup].
     pub order_hlc: Hlc,
+    /// The earliest timestamp among the messages of the same group that preceded this one in its
+    /// batch, if any did [BatchesSpreadInOrder].
+    pub batch_start: Option<Hlc>,
     pub priority: u8,
 }
 
@@ -59,6 +62,7 @@ impl DeliveryMeta {
             ttl_ms: header.ttl_ms,
             group: header.group,
             order_hlc: header.hlc,
+            batch_start: None,
             priority: header.priority,
         })
     }

@@ -14,7 +14,7 @@ use super::deadlines::inherit_change_time;
 use super::reader::{AttemptEntry, Reader};
 use super::scheduler::State;
 use super::settle::SettleContext;
-use super::{Position, Stream, StreamKind};
+use super::{GroupPlace, Position, Stream, StreamKind};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::Dot;
 use crate::fixed::{Encode, encode, fixed_enum, fixed_struct};
@@ -25,6 +25,7 @@ use crate::time::Moment;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::SubscriptionId;
 use tertulia_base::rules::{Rule, rule_on};
 
@@ -42,9 +43,10 @@ pub struct RepairMessage {
     pub pending: Vec<SubscriptionId>,
     /// When the message's retention started. See [`Moment::retained_from_ms`].
     pub retained_from_ms: u64,
-    /// Whether a link may have copied the message, in which case repair must not replace it
-    /// [LinksPinKeyedMessages].
-    pub is_pinned: bool,
+    /// See [`DedupEntry::pin`](super::DedupEntry::pin).
+    pub pin: Option<Hlc>,
+    /// The message's place in its group on the sending replica, if it has a group.
+    pub place: Option<GroupPlace>,
 }
 
 /// Computes FNV-1a of a value's encoding, which is sufficient to detect accidental differences.
@@ -118,19 +120,50 @@ impl Stream {
         }
     }
 
+    /// Prepares a stored message for a replica that has requested it.
+    pub fn to_repair_message(&self, stored: StoredMessage) -> RepairMessage {
+        let dot = stored.envelope.header.dot;
+        RepairMessage {
+            pending: self.pending_readers(dot),
+            retained_from_ms: self.retained_from_ms(&stored),
+            pin: self.pin_of(dot),
+            place: self.group_place(dot),
+            envelope: stored.envelope,
+        }
+    }
+
+    /// Returns the positions of the known messages among `dots`, in the given order. It finds only
+    /// messages that are keyed or have delivery metadata.
+    pub fn indexed_positions(&self, dots: &[Dot]) -> Vec<Position> {
+        let hlc = |dot: Dot| match dot {
+            Dot::Keyed(id) => self.dedup_keys.get(id).map(|entry| entry.hlc),
+            _ => self.delivery_meta.get(&dot).map(|meta| meta.hlc),
+        };
+        dots.iter().filter_map(|dot| Some((hlc(*dot)?, *dot))).collect()
+    }
+
+    /// Returns whether pulling any of these messages would add a payload to this replica.
+    pub fn lacks_any_payload(&self, mut dots: impl Iterator<Item = Dot>) -> bool {
+        !self.corrupt.is_empty() || dots.any(|dot| !self.is_known(dot))
+    }
+
     /// Stores missing messages, each in the same batch as its context update
-    /// [ContextRequiresPayload].
+    /// [ContextRequiresPayload]. The caller must have merged the messages that a
+    /// [`PredecessorSearch`](super::PredecessorSearch) finds for them.
     pub fn merge_messages(&mut self, messages: &[RepairMessage], now_ms: u64) -> Vec<Change> {
         let mut changes = Vec::new();
-        for RepairMessage { envelope, pending, retained_from_ms, is_pinned } in messages {
+        for RepairMessage { envelope, pending, retained_from_ms, pin, place } in messages {
             let header = &envelope.header;
             let position: Position = (header.hlc, header.dot);
-            if !self.store_replicated(envelope, pending, *retained_from_ms, now_ms, &mut changes) {
+            let from_ms = *retained_from_ms;
+            if !self.store_replicated(envelope, pending, from_ms, *place, now_ms, &mut changes) {
                 continue;
             }
-            if *is_pinned {
-                self.pin(header.dot, &mut changes);
+
+            if let Some(hlc) = pin {
+                self.pin(header.dot, *hlc, &mut changes);
             }
+
             // If a reader has settled the message on the sending replica, settle it locally too.
             let settled_readers: Vec<SubscriptionId> = self
                 .pending_readers(header.dot)

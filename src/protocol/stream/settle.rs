@@ -190,7 +190,7 @@ impl Stream {
             SettleAction::Interrupt => self.release(item, ReleaseOutcome::Requeue, None, ctx),
             SettleAction::Withdraw => self.withdraw(item, ctx),
             SettleAction::Redrive => self.redrive(item.position, ctx),
-            SettleAction::Pin => self.pin(item.position.1, ctx.changes),
+            SettleAction::Pin(hlc) => self.pin(item.position.1, hlc, ctx.changes),
         }
     }
 

@@ -3,8 +3,9 @@
 
 use super::chunk_hashes::Report;
 use super::known_keys::DedupEntry;
+use super::predecessors::BatchStarts;
 use super::reader::DeliveryMeta;
-use super::{Position, Stream, StreamKind};
+use super::{GroupPlace, Position, Stream, StreamKind};
 use crate::admission::{AtLimit, Ingress, Load, Overdraft};
 use crate::crdt::dot::{Dot, Origin};
 use crate::message::envelope::{Envelope, Header, StoredMessage};
@@ -26,6 +27,18 @@ pub struct StoreLimits {
     pub dedup_window_ms: u64,
     /// The maximum total size of all messages, or 0 for no limit.
     pub bytes_max: u64,
+}
+
+/// How a new message reached this replica.
+#[derive(Clone, Copy)]
+struct Arrival<'a> {
+    /// The readers for which the message is pending on the replica that sent it.
+    pending: &'a [SubscriptionId],
+    enqueued_at: Moment,
+    /// The message's place in its group, if more is known of it than its header says.
+    place: Option<GroupPlace>,
+    /// Whether the payload stays in memory until delivery.
+    should_cache: bool,
 }
 
 impl Stream {
@@ -82,17 +95,56 @@ impl Stream {
         should_cache: bool,
     ) -> Result<(Vec<StoreVote>, Vec<Change>), ReplicaError> {
         self.check_writable(op.header.record_version)?;
-
         self.validate_store(op, limits, now_ms)?;
+
         let mut changes = Vec::with_capacity(op.envelopes.len() + 1);
         let mut votes = Vec::with_capacity(op.envelopes.len());
+        let mut starts = BatchStarts::default();
         for envelope in &op.envelopes {
-            votes.push(self.store_one(envelope, now_ms, should_cache, &mut changes));
+            let header = &envelope.header;
+            let place = starts.place_of(header);
+            let vote = self.store_one(envelope, place, now_ms, should_cache, &mut changes);
+            votes.push(vote);
+
+            if let Some(group) = header.group {
+                // A retry keeps the place of its first attempt.
+                starts
+                    .record(group, if let StoreVote::Known(hlc) = vote { hlc } else { header.hlc });
+            }
         }
+
         if !op.closed.is_empty() {
             self.skip_dots(&op.closed, &mut changes);
         }
         Ok((votes, changes))
+    }
+
+    /// Returns whether a send would add a message, because it is neither a duplicate nor in conflict
+    /// with another one.
+    pub fn is_new(&self, header: &Header) -> bool {
+        !self.is_known(header.dot) && self.key_conflict_vote(header).is_none()
+    }
+
+    /// Returns how many of the first messages of a batch can be stored without a gap in a group. A
+    /// message whose key is in use may have to be sent again, so a new one of its group must wait
+    /// for that outcome [BatchesAreStoredWithoutGaps].
+    pub fn count_without_gaps(&self, envelopes: &[Arc<Envelope>]) -> usize {
+        if envelopes.len() == 1 || !rule_on(Rule::BatchesAreStoredWithoutGaps) {
+            return envelopes.len();
+        }
+
+        let mut disputed = Vec::new();
+        for (index, envelope) in envelopes.iter().enumerate() {
+            let header = &envelope.header;
+            let Some(group) = header.group else { continue };
+            if disputed.contains(&group) && self.is_new(header) {
+                return index;
+            }
+            if self.key_conflict_vote(header).is_some() {
+                disputed.push(group);
+            }
+        }
+        envelopes.len()
     }
 
     /// Returns whether a message was evaluated against a subscription set that this replica does
@@ -123,7 +175,7 @@ impl Stream {
             }
             self.check_incarnation(header.dot)?;
             self.check_window(header, now_ms)?;
-            if !self.is_known(header.dot) && self.key_conflict_vote(header).is_none() {
+            if self.is_new(header) {
                 bytes += envelope.ciphertext.len() as u64;
             }
         }
@@ -215,6 +267,7 @@ impl Stream {
     fn store_one(
         &mut self,
         envelope: &Arc<Envelope>,
+        place: GroupPlace,
         now_ms: u64,
         should_cache: bool,
         changes: &mut Vec<Change>,
@@ -224,13 +277,15 @@ impl Stream {
         if dot.key().is_some() {
             // The vote promises that the message precedes later sends of its group
             // [EarliestTimestampOrdersGroup].
-            self.merge_order_key((header.hlc, dot), now_ms, changes);
+            self.merge_place(dot, place, now_ms, changes);
         }
+
         // A known message must still be stored if its payload was lost [KnownIdsDoNotSkipStorage].
         let sent_at = Moment::from_past(header.entered_ms(), now_ms, self.offset);
         if self.restore_corrupt_message(envelope, sent_at, now_ms, changes) {
             return StoreVote::Stored;
         }
+
         if self.is_known(dot) {
             let Dot::Sequenced { node, incarnation, .. } = dot else {
                 let hlc = self.first_hlc(dot).unwrap_or(header.hlc);
@@ -244,9 +299,11 @@ impl Stream {
             };
             return StoreVote::KnownUpTo(self.context.max_seq(node, incarnation));
         }
+
         self.key_conflict_vote(header).unwrap_or_else(|| {
             let enqueued_at = Moment::now(header.entered_ms(), now_ms);
-            self.store_new(envelope, &[], enqueued_at, now_ms, should_cache, changes);
+            let arrival = Arrival { pending: &[], enqueued_at, place: Some(place), should_cache };
+            self.store_new(envelope, arrival, now_ms, changes);
             StoreVote::Stored
         })
     }
@@ -258,10 +315,15 @@ impl Stream {
         envelope: &Arc<Envelope>,
         pending: &[SubscriptionId],
         retained_from_ms: u64,
+        place: Option<GroupPlace>,
         now_ms: u64,
         changes: &mut Vec<Change>,
     ) -> bool {
         let header = &envelope.header;
+        if let Some(place) = place {
+            self.merge_place(header.dot, place, now_ms, changes);
+        }
+
         let enqueued_at =
             Moment::from_replica(header.entered_ms(), retained_from_ms, now_ms, self.offset);
         if self.needs_newer_subscriptions(envelope)
@@ -280,7 +342,8 @@ impl Stream {
             }
         }
 
-        self.store_new(envelope, pending, enqueued_at, now_ms, false, changes);
+        let arrival = Arrival { pending, enqueued_at, place, should_cache: false };
+        self.store_new(envelope, arrival, now_ms, changes);
         true
     }
 
@@ -288,22 +351,22 @@ impl Stream {
     fn store_new(
         &mut self,
         envelope: &Arc<Envelope>,
-        pending: &[SubscriptionId],
-        enqueued_at: Moment,
+        arrival: Arrival<'_>,
         now_ms: u64,
-        should_cache: bool,
         changes: &mut Vec<Change>,
     ) {
         if envelope.header.dot.key().is_none() {
             self.extend_context(|it| _ = it.insert(envelope.header.dot), changes);
         }
-        let message =
-            StoredMessage { received_ms: enqueued_at.service_ms, envelope: envelope.clone() };
-        let readers = self.target_readers(envelope, pending);
+
+        let received_ms = arrival.enqueued_at.service_ms;
+        let message = StoredMessage { received_ms, envelope: envelope.clone() };
+        let readers = self.target_readers(envelope, arrival.pending);
         // A message that matches no reader is settled immediately, and only its id is remembered.
         if !readers.is_empty() {
-            self.store_for_readers(&readers, message, now_ms, should_cache, changes);
+            self.store_for_readers(&readers, message, arrival, now_ms, changes);
         }
+
         // This comes last, because the entry of a message that is not stored can be collected.
         if let Dot::Keyed(id) = envelope.header.dot {
             self.put_dedup_entry(id, DedupEntry::from_envelope(id, envelope), changes);
@@ -335,8 +398,8 @@ impl Stream {
         &mut self,
         readers: &[SubscriptionId],
         message: StoredMessage,
+        arrival: Arrival<'_>,
         now_ms: u64,
-        should_cache: bool,
         changes: &mut Vec<Change>,
     ) {
         let header = &message.envelope.header;
@@ -346,14 +409,20 @@ impl Stream {
         // A message that arrives late through repair does not count as an arrival, because the
         // dispatcher already counted it when it was sent.
         let is_fresh = message.age_ms(now_ms) == 0;
-        let meta = DeliveryMeta::from_message(&message);
+        let mut meta = DeliveryMeta::from_message(&message);
+        if let Some((meta, place)) = meta.as_mut().zip(arrival.place) {
+            meta.order_hlc = meta.order_hlc.min(place.order_hlc);
+            meta.batch_start = place.batch_start;
+        }
+
         self.sizes.insert(position.1, bytes);
         self.locator.insert(position);
         if let Some(meta) = meta {
             self.delivery_meta.insert(position.1, meta);
             changes.push(Change::PutDeliveryMeta(position.1, meta));
         }
-        let should_cache = should_cache && readers.len() <= CACHING_READERS_MAX;
+
+        let should_cache = arrival.should_cache && readers.len() <= CACHING_READERS_MAX;
         for id in readers {
             let Some(reader) = self.readers.get_mut(id) else { continue };
             if reader.add_pending(position.1, bytes as u64) {
@@ -365,6 +434,7 @@ impl Stream {
             if *id != SubscriptionId::QUEUE {
                 changes.push(Change::PutPending(*id, position));
             }
+
             let payload = (should_cache && *id != SubscriptionId::HISTORY).then(|| message.clone());
             match &meta {
                 None => {

@@ -445,9 +445,10 @@ fn lease_rows_match_golden_bytes() {
         ttl_ms: 2,
         group: Some(GroupHash([3; 16])),
         order_hlc: Hlc { logical: 0, ..position.0 },
+        batch_start: Some(Hlc { wall_ms: 0, ..position.0 }),
         priority: 7,
     };
-    let bytes = [&[1, 2, 1, 4, 10, 1, 2, 1], &[3; 16][..], &[1, 0, 1, 7]].concat();
+    let bytes = [&[1, 2, 1, 4, 10, 1, 2, 1], &[3; 16][..], &[1, 0, 1, 1, 0, 2, 1, 7]].concat();
     assert_eq!(postcard::to_stdvec(&meta).unwrap(), bytes);
 }
 

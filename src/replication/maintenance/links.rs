@@ -26,7 +26,6 @@ use tertulia_base::ids::{Generation, LinkId, SubscriptionId};
 use tertulia_base::limits::{LINK_HOPS_MAX, RECEIVE_BYTES_MAX};
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::admission::Ingress;
-use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_protocol::failure::LastError;
 use tertulia_protocol::lease::Attempt;
@@ -34,10 +33,10 @@ use tertulia_protocol::message::envelope::{
     Content, Envelope, GroupHash, Header, Notification, Original, Reason,
 };
 use tertulia_protocol::op::{
-    Purpose, Reasons, ReleaseOutcome, ReplicaError, SettleAction, SettleItem, StoreOp,
+    Purpose, Reasons, ReleaseOutcome, ReplicaError, SettleAction, SettleItem,
 };
 use tertulia_protocol::policy::TooExpensive;
-use tertulia_protocol::stream::{MessageState, Position};
+use tertulia_protocol::stream::{MessageState, Position, Stream};
 use tertulia_security::encryption::{copy_mac, group_hash};
 use tokio::time::Instant;
 
@@ -62,7 +61,7 @@ struct Batch {
 /// What a copy depends on, apart from the link and the stored message.
 struct CopySource {
     position: Position,
-    /// See [`Stream::order_hlc`](tertulia_protocol::stream::Stream::order_hlc).
+    /// The timestamp that orders the copy within its group, if it has one. See [`order_of_copy`].
     order_hlc: Option<Hlc>,
     attempt: Option<Attempt>,
     last_error: Option<LastError>,
@@ -76,6 +75,46 @@ fn copy_timestamp(source: &Header, order_hlc: Option<Hlc>, keeps_order: bool) ->
     let hlc = order_hlc.unwrap_or(source.hlc);
     let delay_ms = if keeps_order { 0 } else { source.delay_ms };
     Hlc { wall_ms: hlc.wall_ms.saturating_add(delay_ms), ..hlc }
+}
+
+/// Returns the timestamp that orders the copy of a grouped message. Repair may have moved the message
+/// forward since a link copied the start of its batch, whose copies keep their timestamps. The rest
+/// of the batch must not overtake them [PinsFixTimestamps].
+fn order_of_copy(state: &Stream, dot: Dot) -> Option<Hlc> {
+    let pin = state.pin_of(dot).filter(|_| rule_on(Rule::PinsFixTimestamps));
+    state.order_hlc(dot).map(|hlc| hlc.max(pin.unwrap_or(Hlc::MIN)))
+}
+
+/// Returns the pins that must reach a majority before a link stores these copies, in their order.
+/// Each has the index of the first copy that depends on it.
+fn required_pins(
+    state: &Stream,
+    reader: SubscriptionId,
+    copies: &[LinkCopy],
+) -> Vec<(usize, SettleItem)> {
+    let pin = |position, hlc| unleased_item(position, SettleAction::Pin(hlc));
+    let mut pins = Vec::new();
+    let mut group_ends = BTreeMap::new();
+    for (index, LinkCopy { position, envelope }) in copies.iter().enumerate() {
+        // Only an ordered link has caught up with a majority, so no other may fix a timestamp.
+        let group = envelope.header.group.filter(|_| state.needs_group_order(reader, &[*position]));
+        if let Some(group) = group {
+            group_ends.entry(group).or_insert((index, position.1)).1 = position.1;
+        }
+        if position.1.key().is_some() {
+            pins.push((index, pin(*position, group.map_or(Hlc::MIN, |_| envelope.header.hlc))));
+        }
+    }
+
+    // The copies may end in the middle of a batch.
+    for (first_index, last_dot) in group_ends.into_values() {
+        let mut successors = state.successors(reader, last_dot);
+        successors.retain(|(_, dot)| dot.key().is_some());
+        pins.extend(successors.into_iter().map(|key| (first_index, pin(key, key.0))));
+    }
+
+    pins.sort_by_key(|(index, _)| *index);
+    pins
 }
 
 /// Moves messages over links.
@@ -257,7 +296,7 @@ impl LinkMover {
             };
             let describe = |position: Position| CopySource {
                 position,
-                order_hlc: state.order_hlc(position.1),
+                order_hlc: order_of_copy(state, position.1),
                 attempt: state.attempt(reader, position.1).copied(),
                 last_error: None,
             };
@@ -418,14 +457,18 @@ impl LinkMover {
         link: &Link,
         copies: &mut Vec<LinkCopy>,
     ) -> Result<(), ReplicaError> {
-        let keyed = copies.iter().enumerate().filter(|(_, copy)| copy.position.1.key().is_some());
-        let (indexes, pins): (Vec<_>, Vec<_>) =
-            keyed.map(|(i, copy)| (i, unleased_item(copy.position, SettleAction::Pin))).unzip();
         // A sole replica never stores two attempts of a send.
-        let is_replicated = link.source.view.replicas().len() > 1;
-        if pins.is_empty() || !is_replicated || !rule_on(Rule::LinksPinKeyedMessages) {
+        if link.source.view.replicas().len() == 1 || !rule_on(Rule::LinksPinKeyedMessages) {
             return Ok(());
         }
+
+        let cell = self.replica.cell(link.source.generation).await?;
+        let required = cell.decide(|state| required_pins(state, link.reader, copies));
+        let (indexes, pins): (Vec<_>, Vec<_>) = required.into_iter().unzip();
+        if pins.is_empty() {
+            return Ok(());
+        }
+
         let outcomes = self.settlements.settle(&link.source, link.reader, pins, false).await;
         match indexes.into_iter().zip(outcomes).find(|(_, it)| *it != SettleOutcome::Done) {
             Some((0, SettleOutcome::Rejected(error))) => return Err(error),
@@ -491,9 +534,8 @@ impl LinkMover {
     }
 
     async fn store_copy_batch(&self, link: &Link, copies: &[LinkCopy]) -> Vec<StoreOutcome> {
-        let envelopes: Vec<Arc<Envelope>> = copies.iter().map(|c| c.envelope.clone()).collect();
-        let op = StoreOp { header: link.target.header(), envelopes, closed: DotSet::new() };
-        self.sends.replicate_copies(&link.target, op).await
+        let envelopes = copies.iter().map(|copy| copy.envelope.clone()).collect();
+        self.sends.store_link_copies(&link.target, envelopes).await
     }
 
     async fn move_copies(

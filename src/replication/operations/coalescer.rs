@@ -74,32 +74,39 @@ pub(super) type EarlyOutcomes<'a, T> = dyn FnMut(&dyn Fn(usize) -> Option<T>) + 
 /// in the batch.
 pub(super) struct PendingRequests<T>(SmallVec<[PendingRequest<T>; 1]>);
 
-type PendingRequest<T> = (Range<usize>, oneshot::Sender<Vec<T>>);
+/// A request that has no response yet.
+pub(super) struct PendingRequest<T> {
+    /// The request's index in its batch.
+    pub(super) index: usize,
+    /// The indexes of its messages among all those of the batch.
+    pub(super) messages: Range<usize>,
+    pub(super) reply: oneshot::Sender<Vec<T>>,
+}
 
 impl<T> PendingRequests<T> {
     /// Takes each request's message count and response channel, in batch order.
     pub(super) fn new(requests: impl Iterator<Item = (usize, oneshot::Sender<Vec<T>>)>) -> Self {
         let mut end = 0;
-        let with_range = |(count, reply)| {
+        let to_pending = |(index, (count, reply))| {
             end += count;
-            (end - count..end, reply)
+            PendingRequest { index, messages: end - count..end, reply }
         };
-        Self(requests.map(with_range).collect())
+        Self(requests.enumerate().map(to_pending).collect())
     }
 
     /// Responds to each request whose messages all have a final outcome.
     pub(super) fn respond(&mut self, outcome_at: &dyn Fn(usize) -> Option<T>) {
-        for (range, reply) in std::mem::take(&mut self.0) {
-            match range.clone().map(outcome_at).collect() {
-                Some(outcomes) => drop(reply.send(outcomes)),
-                None => self.0.push((range, reply)),
+        for request in std::mem::take(&mut self.0) {
+            match request.messages.clone().map(outcome_at).collect() {
+                Some(outcomes) => drop(request.reply.send(outcomes)),
+                None => self.0.push(request),
             }
         }
     }
 
-    /// Returns the channels of the requests that have no response yet, in batch order.
-    pub(super) fn into_replies(self) -> impl Iterator<Item = oneshot::Sender<Vec<T>>> {
-        self.0.into_iter().map(|(_, reply)| reply)
+    /// Returns the requests that have no response yet, in batch order.
+    pub(super) fn into_unanswered(self) -> impl Iterator<Item = PendingRequest<T>> {
+        self.0.into_iter()
     }
 }
 

@@ -12,6 +12,7 @@ pub mod admin;
 mod coalescer;
 pub(crate) mod disk_reader;
 mod forward;
+mod lease_payloads;
 pub mod pacing;
 pub mod receive;
 pub mod send;

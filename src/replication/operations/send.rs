@@ -4,11 +4,14 @@
 //!
 //! 1. `send` picks the replica that runs it, and forwards it if that is another node.
 //! 2. `admit` throttles it, and coalesces it with concurrent sends if it is small.
-//! 3. `commit` runs the next two steps for a whole batch, or in parts if it has many subscribers.
+//! 3. `commit_part` runs the next two steps for a whole batch, or for as much of it as it can.
+//!    [`batches`] stores the rest.
 //! 4. `write_locally` assigns the ids, encrypts the messages and submits them to the local replica.
 //! 5. `replicate` passes them to the other replicas. `reach_majority` repeats `run_round`, which
 //!    counts the votes, if the layout changes.
 
+mod batches;
+mod copies;
 mod failover;
 mod filters;
 mod ids;
@@ -56,7 +59,7 @@ use tertulia_protocol::stream::StreamKind;
 use tertulia_security::encryption::{encrypt_envelope, group_hash, send_mac};
 use tertulia_store::WriteClass;
 use throttling::SaturationProbe;
-use tokio::sync::{Mutex, MutexGuard, Notify};
+use tokio::sync::{Mutex, MutexGuard, Notify, oneshot};
 use votes::{StoreTally, new_tallies};
 
 pub use super::wire::send::{Dedup, NewMessage, Sender, StoreOutcome};
@@ -84,6 +87,8 @@ struct Batch<'a> {
     stream: &'a StreamRef,
     messages: &'a [(&'a Sender, &'a NewMessage)],
     all_replicas: bool,
+    /// If set, the batch fails with this error unless all of its messages are already stored.
+    reject_new: Option<ReplicaError>,
 }
 
 /// Stores new messages on a majority of their replicas.
@@ -200,93 +205,25 @@ impl Sends {
         self.coalescer.submit(send).await.unwrap_or_else(|| vec![StoreOutcome::Unknown; count])
     }
 
-    /// Stores the messages of one send without coalescing.
-    async fn commit_alone(
-        &self,
-        SendParams { stream, sender, all_replicas }: SendParams<'_>,
-        messages: &[NewMessage],
-    ) -> Vec<StoreOutcome> {
-        let messages: Vec<_> = messages.iter().map(|message| (sender, message)).collect();
-        let batch = Batch { stream, messages: &messages, all_replicas };
-        match self.commit(batch, &mut |_| {}).await {
-            Ok(outcomes) => outcomes,
-            // Retry one by one, so that a duplicate or a message that still fits is not rejected
-            // with the rest.
-            Err(ReplicaError::Full | ReplicaError::TooManyKeys) if messages.len() > 1 => {
-                let mut outcomes = Vec::with_capacity(messages.len());
-                for message in messages.chunks(1) {
-                    let result = match stream.deadline.remaining().is_zero() {
-                        true => Err(ReplicaError::Overloaded),
-                        false => {
-                            self.commit(Batch { messages: message, ..batch }, &mut |_| {}).await
-                        }
-                    };
-                    outcomes.extend(
-                        result.unwrap_or_else(|error| vec![StoreOutcome::NotStored(error)]),
-                    );
-                }
-                outcomes
-            }
-            Err(error) => messages.iter().map(|_| StoreOutcome::NotStored(error)).collect(),
-        }
-    }
-
-    /// Stores messages on the local replica, then replicates them.
+    /// Stores as many of the first messages as fit in one decision on the local replica, replicates
+    /// them, and returns their outcomes.
     ///
     /// # Errors
     /// Fails if the local replica accepts none of the messages.
-    async fn commit(
+    async fn commit_part(
         &self,
         batch: Batch<'_>,
         on_early: &mut EarlyOutcomes<'_, StoreOutcome>,
     ) -> Result<Vec<StoreOutcome>, ReplicaError> {
-        let Batch { stream, messages, .. } = batch;
+        let Batch { stream, messages, all_replicas, .. } = batch;
         if !self.coordinator.clock().is_synchronized() {
             Box::pin(self.await_cluster_time(stream)).await?;
         }
-        let mut outcomes = Vec::new();
-        let mut failure = ReplicaError::Overloaded;
-        loop {
-            let done = outcomes.len();
-            let on_early = &mut |outcome_at: &dyn Fn(usize) -> Option<StoreOutcome>| {
-                on_early(&|i| outcome_at(i.checked_sub(done)?));
-            };
-            match self.commit_part(Batch { messages: &messages[done..], ..batch }, on_early).await {
-                Ok(part) if done == 0 => outcomes = part,
-                Ok(part) => outcomes.extend(part),
-                Err(error) if done == 0 => return Err(error),
-                Err(error) => {
-                    failure = error;
-                    break;
-                }
-            }
-            // Later messages must not overtake those that the client has to send again.
-            let needs_retry = |it: &StoreOutcome| match it {
-                StoreOutcome::Done { .. } => false,
-                StoreOutcome::NotStored(error) => *error != ReplicaError::ContentConflict,
-                StoreOutcome::Unknown => true,
-            };
-            if outcomes.len() == messages.len()
-                || outcomes.iter().any(needs_retry)
-                || stream.deadline.remaining().is_zero()
-            {
-                break;
-            }
-        }
-        outcomes.resize(messages.len(), StoreOutcome::NotStored(failure));
-        Ok(outcomes)
-    }
 
-    /// Stores as many of the first messages as fit in one decision, and returns their outcomes.
-    async fn commit_part(
-        &self,
-        Batch { stream, messages, all_replicas }: Batch<'_>,
-        on_early: &mut EarlyOutcomes<'_, StoreOutcome>,
-    ) -> Result<Vec<StoreOutcome>, ReplicaError> {
         for _ in 0..FILTER_ATTEMPTS_MAX {
             // The layout may have changed while the send was queued.
             let stream = &*self.coordinator.with_current_view(stream);
-            match self.write_locally(stream, messages).await {
+            match self.write_locally(Batch { stream, ..batch }).await {
                 // The subscriptions have changed, so evaluate the filters again.
                 Err(ReplicaError::StaleSubscriptions) => {}
                 Err(ReplicaError::ViewChanged)
@@ -354,12 +291,11 @@ impl Sends {
     }
 
     /// Builds the envelopes and submits them to the local replica, without waiting for the disk.
-    /// Leaves out the messages beyond [`Self::part_rows_max`]. A paced write must keep its turn until
-    /// it is replicated.
+    /// Leaves out the messages beyond [`Self::part_rows_max`], and those that [`Replica::originate`]
+    /// does. A paced write must keep its turn until it is replicated.
     async fn write_locally(
         &self,
-        stream: &StreamRef,
-        entries: &[(&Sender, &NewMessage)],
+        Batch { stream, messages: entries, reject_new, .. }: Batch<'_>,
     ) -> Result<(LocalWrite, Option<Turn>), ReplicaError> {
         let replica = &self.replica;
         let messages: Vec<&NewMessage> = entries.iter().map(|(_, message)| *message).collect();
@@ -373,15 +309,16 @@ impl Sends {
         {
             return Err(ReplicaError::Overloaded);
         }
-        let (set_version, matched) = match is_topic {
-            true => {
-                let routes = self.routes(stream, &cell).await?;
-                let rows_max = self.part_rows_max(stream, &routes, messages.len());
-                (routes.subscriptions().version, match_readers(&routes, &messages, rows_max).await)
-            }
-            false => (0, vec![Vec::new(); messages.len()]),
+
+        let (set_version, matched) = if is_topic {
+            let routes = self.routes(stream, &cell).await?;
+            let rows_max = self.part_rows_max(stream, &routes, messages.len());
+            (routes.subscriptions().version, match_readers(&routes, &messages, rows_max).await)
+        } else {
+            (0, vec![Vec::new(); messages.len()])
         };
         let messages = &messages[..matched.len()];
+
         let rows: usize = matched.iter().map(Vec::len).sum();
         let turn = match self.choose_pace(stream, messages, rows) {
             Some((owner, pace)) => Some(self.pacer.take_turn(owner, stream.deadline, pace).await?),
@@ -391,6 +328,7 @@ impl Sends {
             true => Some(Box::pin(self.await_fan_out_turn(stream)).await?),
             false => None,
         };
+
         let mut plaintexts: PerMessage<Vec<u8>> =
             messages.iter().map(|m| m.content.to_bytes()).collect();
         let bytes = plaintexts.iter().map(|p| p.len() + ROW_BYTES).sum();
@@ -403,6 +341,7 @@ impl Sends {
         };
         let macs: PerMessage<[u8; 32]> =
             run_cpu_bound(bytes, || entries.iter().zip(&plaintexts).map(mac).collect());
+
         let id_source = |i: usize| {
             let is_routed = !is_topic || !matched[i].is_empty();
             (
@@ -411,8 +350,9 @@ impl Sends {
             )
         };
         let id_sources: PerMessage<_> = (0..messages.len()).map(id_source).collect();
+
         let write = run_cpu_bound(bytes, || {
-            replica.originate(&cell, stream.header(), &id_sources, |i, assigned| {
+            replica.originate(&cell, stream.header(), &id_sources, reject_new, |i, assigned| {
                 let (sender, message) = entries[i];
                 let (header, original) = build_header(stream, sender, message, macs[i], assigned);
                 // See `Header::has_explicit_delay`.
@@ -492,19 +432,6 @@ impl Sends {
         let local = async move { replica.reply_stored(ticket, local).await };
         let request = Arc::new(Request::Store(op));
         self.reach_majority(stream, request, votes, local, all_replicas, on_early).await
-    }
-
-    /// Replicates messages whose ids derive from their originals, as those of a link or a restore
-    /// do. They need none of the earlier steps, and this node need not be a replica.
-    pub(crate) async fn replicate_copies(
-        &self,
-        stream: &StreamRef,
-        op: StoreOp,
-    ) -> Vec<StoreOutcome> {
-        let votes = vec![StoreVote::Stored; op.envelopes.len()];
-        let request = Arc::new(Request::Store(op));
-        let local = self.coordinator.local_vote(request.clone());
-        self.reach_majority(stream, request, votes, local, false, &mut |_| {}).await
     }
 
     /// Sends a store request to the replicas and counts their votes. If the layout changes, the
@@ -633,24 +560,41 @@ struct CoalescedSend {
 }
 
 impl CoalescedSend {
-    /// Stores all sends as one batch. Returns `None` if there are several, and this replica accepts
-    /// none of their messages.
+    /// Stores all sends as one batch. Returns the outcomes of the first messages, and none if this
+    /// replica rejects the batch.
     async fn run_together(
         sends: &[Self],
         on_early: &mut EarlyOutcomes<'_, StoreOutcome>,
-    ) -> Option<Vec<StoreOutcome>> {
-        let [first, _, ..] = sends else { return Some(sends.first()?.run_alone().await) };
+    ) -> Vec<StoreOutcome> {
+        let first = match sends {
+            [] => return Vec::new(),
+            [only] => return only.sends.commit_alone(only.params(), &only.messages).await,
+            [first, ..] => first,
+        };
+
         let mut messages = Vec::with_capacity(sends.len());
         for send in sends {
             messages.extend(send.messages.iter().map(|message| (&send.sender, message)));
         }
-        let batch = Batch { stream: &first.stream, messages: &messages, all_replicas: false };
-        first.sends.commit(batch, on_early).await.ok()
+
+        let stream = &first.stream;
+        let batch = Batch { stream, messages: &messages, all_replicas: false, reject_new: None };
+        first.sends.commit_part(batch, on_early).await.unwrap_or_default()
     }
 
-    async fn run_alone(&self) -> Vec<StoreOutcome> {
-        let params = SendParams { stream: &self.stream, sender: &self.sender, all_replicas: false };
-        self.sends.commit_alone(params, &self.messages).await
+    /// Stores the messages that a batch left out. The earlier ones have these `outcomes`.
+    async fn finish_alone(
+        &self,
+        outcomes: &[StoreOutcome],
+        reply: oneshot::Sender<Vec<StoreOutcome>>,
+    ) {
+        let finishing =
+            self.sends.commit_rest(self.params(), &self.messages, outcomes.to_vec(), false);
+        let _ = reply.send(finishing.await);
+    }
+
+    fn params(&self) -> SendParams<'_> {
+        SendParams { stream: &self.stream, sender: &self.sender, all_replicas: false }
     }
 }
 
@@ -688,16 +632,14 @@ impl Coalesce for CoalescedSend {
                 PendingRequests::new(sends.iter().map(|send| send.messages.len()).zip(replies));
             let stored =
                 Self::run_together(&sends, &mut |outcome_at| pending.respond(outcome_at)).await;
-            if let Some(stored) = stored {
-                return pending.respond(&|i| stored.get(i).cloned());
-            }
-            // Nothing was stored. A single send may have caused the rejection, so run each one
-            // separately.
-            let retries =
-                sends.iter().zip(pending.into_replies()).map(|(send, reply)| async move {
-                    let _ = reply.send(send.run_alone().await);
-                });
-            join_all(retries).await;
+            pending.respond(&|i| stored.get(i).cloned());
+
+            // A single send may have ended the batch early, so the others continue separately.
+            let unfinished = pending.into_unanswered().map(|request| {
+                let outcomes = stored.get(request.messages.start..).unwrap_or_default();
+                sends[request.index].finish_alone(outcomes, request.reply)
+            });
+            join_all(unfinished).await;
         })
     }
 }

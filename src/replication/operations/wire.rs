@@ -21,10 +21,11 @@ use search::{SearchOptions, SearchPage};
 use send::{NewMessage, Sender, StoreOutcome};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use tertulia_base::format::FormatReport;
 use tertulia_base::ids::{Generation, RequesterId, SubscriptionId, UserId};
 use tertulia_protocol::crdt::dot::Dot;
-use tertulia_protocol::message::envelope::Reason;
+use tertulia_protocol::message::envelope::{Envelope, Reason};
 use tertulia_protocol::op::{OpHeader, ReplicaError, SettleItem};
 use tertulia_protocol::record::NameLimits;
 use tertulia_protocol::stream::{MessageId, Position};
@@ -99,6 +100,8 @@ pub enum ForwardRequest {
     Workers,
     /// Report how much time remains of these leases.
     CheckLeases(Vec<LeaseQuery>),
+    /// Store a link's copies, if they fit in the queue's `max_bytes`.
+    StoreCopies(StreamVersion, Vec<Arc<Envelope>>),
 }
 
 /// The result of a forwarded operation.

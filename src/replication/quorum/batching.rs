@@ -27,11 +27,13 @@ use tertulia_protocol::op::{LeaseVote, ReplicaError, Request, Response, StoreOp,
 /// waiting behind it.
 const SENDERS_MAX: usize = 2;
 
+/// Builds the same request with payloads, for a replica that lacks one [GrantsRequirePayload].
+pub(crate) type Fallback = Arc<dyn Fn() -> Option<Request> + Send + Sync>;
+
 /// A pending request to one replica.
 pub(crate) struct PeerCall {
     pub(crate) request: Arc<Request>,
-    /// The same request with payloads, sent if the replica lacks one [GrantsRequirePayload].
-    pub(crate) fallback: Option<Arc<Request>>,
+    pub(crate) fallback: Option<Fallback>,
     /// The operation's deadline. The request is not sent after it [OperationsHaveDeadlines].
     pub(crate) deadline: Deadline,
     pub(crate) responses: ResponseSender,
@@ -120,11 +122,11 @@ impl PeerCall {
     /// Passes the response to the coordinator. If the replica lacks a payload, sends the fallback
     /// and passes on its response instead.
     async fn finish(&self, peer: &dyn Peer, node: NodeId, response: Result<Response, CallError>) {
-        let response = match (&response, &self.fallback) {
-            (Ok(first), Some(fallback)) if needs_payload(first) => {
-                request_vote(peer, node, fallback, self.deadline).await
-            }
-            _ => response,
+        let fallback =
+            self.fallback.as_ref().filter(|_| response.as_ref().is_ok_and(needs_payload));
+        let response = match fallback.and_then(|build| build()) {
+            Some(request) => request_vote(peer, node, &Arc::new(request), self.deadline).await,
+            None => response,
         };
         self.respond(node, response);
     }

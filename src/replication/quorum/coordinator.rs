@@ -4,7 +4,7 @@
 //! [`Tally`]. It returns as soon as the outcome is certain, and the remaining calls finish in the
 //! background. A stream with a single replica is handled the same way.
 
-use super::batching::{Batcher, PeerCall};
+use super::batching::{Batcher, Fallback, PeerCall};
 use super::deadline::Deadline;
 use super::peers::{CallError, Peers};
 use super::responses::response_channel;
@@ -76,8 +76,7 @@ impl StreamRef {
 #[derive(Clone)]
 pub(crate) struct QuorumRequest {
     pub(crate) request: Arc<Request>,
-    /// The same request with payloads, sent to a replica that lacks one [GrantsRequirePayload].
-    pub(crate) fallback: Option<Arc<Request>>,
+    pub(crate) fallback: Option<Fallback>,
     /// Whether the caller waits for every replica. If so, no replica is a spare.
     pub(crate) needs_all: bool,
     /// Whether the caller stops waiting for a replica as soon as it is found unresponsive.

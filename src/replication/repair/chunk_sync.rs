@@ -266,16 +266,17 @@ impl ChunkSync<'_> {
     ) -> Result<(), RepairError> {
         let Self { repairer, stream, cell, peer, .. } = *self;
         repairer.sync_subscriptions(cell, peer, remote.subscriptions).await?;
-        let (mut unseen, mut order_keys) = repairer.replica.with_state(cell, |state, now_ms| {
-            let order_keys = state.earlier_order_keys(&remote.keyed);
+
+        let mut unseen = repairer.replica.with_state(cell, |state, now_ms| {
             remote.keyed.retain(|summary| state.lacks_keyed(summary, now_ms));
-            (state.unseen(&remote.seen), order_keys)
+            state.unseen(&remote.seen)
         });
         if !remote.keyed.is_empty() {
             self.state.lock().has_pulled = true;
             let set = remote.subscriptions;
             self.defer(repairer.merge_keyed(stream, cell, peer, set, &remote.keyed).await)?;
         }
+
         unseen.subtract(&remote.settled);
         if skip_in_flight && !unseen.is_empty() {
             let overdue = cell.missing.lock().record_comparison(peer, unseen, Instant::now());
@@ -284,18 +285,18 @@ impl ChunkSync<'_> {
         } else {
             self.pull(unseen).await?;
         }
+
         self.settle_in_steps(remote.subscriptions, remote.settled.clone()).await?;
         self.apply(&|state, now_ms| state.merge_description(&remote, now_ms)).await?;
         for (reader, excerpt) in remote.readers.iter().filter(|it| !it.1.states.is_empty()) {
             let dots = cell.decide(|state| state.outdated_states(*reader, &excerpt.states));
             repairer.fetch_dead_letter_states(cell, peer, *reader, dots).await?;
         }
+
         self.check_subscriptions(remote.subscriptions);
-        let unmerged = repairer.replica.with_state(cell, |state, now_ms| {
-            order_keys.retain(|key| state.is_earlier_order_key(*key));
-            state.unmerged_chunks(&remote, now_ms)
-        });
-        self.state.lock().progress.order_keys.extend(order_keys);
+        let unmerged = repairer
+            .replica
+            .with_state(cell, |state, now_ms| state.unmerged_chunks(&remote, now_ms));
         self.retry_later(unmerged);
         Ok(())
     }
@@ -382,7 +383,7 @@ impl ChunkSync<'_> {
         self.state.lock().has_other_subscriptions |= local != remote;
     }
 
-    /// Restores corrupt messages, which no hash covers, and adopts the peer's order of messages.
+    /// Restores corrupt messages, which no hash covers, and reports how complete the sync is.
     async fn finish(&self, mut last: Poll) -> Result<SyncReport, RepairError> {
         let Self { repairer, stream, cell, peer, .. } = *self;
         let mut corrupt = cell.decide(|state| state.corrupt_dots());
@@ -390,22 +391,17 @@ impl ChunkSync<'_> {
         self.pull(corrupt.numbered()).await?;
         let ids = Vec::from_iter(corrupt.keyed());
         repairer.pull_keyed_messages(stream, cell, peer, &ids).await?;
-        let (order_keys, may_have_failed) = {
+
+        let may_have_failed = {
             let state = self.state.lock();
             state.rejection.map_or(Ok(()), Err)?;
-            let progress = &state.progress;
-            // Adopting only some of the keys could reorder the messages of a batch.
-            let keys = progress.order_keys.iter().filter(|_| progress.compare_from.is_none());
-            (Vec::from_iter(keys.copied()), state.has_pulled && !progress.unmerged.is_empty())
+            state.has_pulled && !state.progress.unmerged.is_empty()
         };
-        if !order_keys.is_empty() {
-            repairer.merge_order_keys(cell, order_keys).await?;
-            self.advance(|progress| progress.order_keys.clear());
-        }
         if may_have_failed && self.mode != SyncMode::Background {
             // The peer may have discovered corrupt messages while reading them for a pull.
             last = self.poll(0).await?;
         }
+
         let corrupt = &last.changes.corrupt;
         let is_complete = corrupt.len() < CORRUPT_LISTED_MAX as u64
             && cell.decide(|state| corrupt.iter().all(|dot| state.is_known(dot)));

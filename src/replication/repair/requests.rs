@@ -8,9 +8,9 @@ use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{DedupWindow, Dot, KeyedId, Origin};
 use tertulia_protocol::lease::Attempt;
 use tertulia_protocol::stream::{
-    self, ChangesQuery, Chunk, Conflict, CopyPath, Description, IdleSnapshot, IncarnationRanges,
-    KeyOccupant, LeaseSnapshot, Position, RangeListing, RangeSums, ReaderProgress, RepairMessage,
-    SubscriptionSet,
+    self, ChangesQuery, Chunk, Conflict, CopyPath, Description, GroupListing, GroupRange,
+    IdleSnapshot, IncarnationRanges, KeyOccupant, LeaseSnapshot, Position, RangeListing, RangeSums,
+    ReaderProgress, RepairMessage, SubscriptionSet,
 };
 
 /// A repair request with a known response type.
@@ -79,7 +79,7 @@ requests! {
     Attempts { stream: Generation, reader: SubscriptionId, dots: DotSet } -> Vec<Attempt> {
         Attempts(attempts) => attempts
     }
-    PullKeyed { stream: Generation, ids: Vec<KeyedId> } -> MessagePage {
+    PullListed { stream: Generation, dots: Vec<Dot> } -> MessagePage {
         Messages(messages, next) => (messages, next)
     }
     Holds { stream: Generation, ids: Vec<KeyedId> } -> Vec<bool> {
@@ -138,5 +138,8 @@ requests! {
     }
     DeadLetters { stream: Generation, reader: SubscriptionId } -> WithLayout<Option<DotSet>> {
         DeadLetters(value, layout_version) => WithLayout { value, layout_version }
+    }
+    ListGroups { stream: Generation, ranges: Vec<GroupRange> } -> Vec<GroupListing> {
+        Groups(listings) => listings
     }
 }

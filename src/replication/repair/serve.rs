@@ -11,11 +11,9 @@ use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
 use tertulia_base::limits::{FAN_OUT_ROWS_MAX, PULL_BYTES_MAX, PULL_MESSAGES_MAX};
 use tertulia_protocol::crdt::context::DotSet;
-use tertulia_protocol::crdt::dot::{Dot, KeyedId};
+use tertulia_protocol::crdt::dot::Dot;
 use tertulia_protocol::op::ReplicaError;
-use tertulia_protocol::stream::{
-    CHUNKS_PER_CALL_MAX, Location, MIN_DOT, Position, RepairMessage, Stream,
-};
+use tertulia_protocol::stream::{CHUNKS_PER_CALL_MAX, Location, MIN_DOT, Position, Stream};
 
 /// The number of positions scanned at a time for a pull. Finding a position costs as much as
 /// reading its message.
@@ -102,6 +100,9 @@ fn query_state(
             state.reader_progress(reader).map_or(RepairResponse::Rejected, RepairResponse::Progress)
         }
         RepairRequest::Gaps(_, below) => RepairResponse::Gaps(state.gaps(&below, GAPS_MAX)),
+        RepairRequest::ListGroups(_, ranges) => {
+            RepairResponse::Groups(state.list_group_ranges(&ranges))
+        }
         RepairRequest::Incarnations(_, path) => {
             RepairResponse::Incarnations(state.incarnation_ranges(path))
         }
@@ -120,7 +121,7 @@ impl Replica {
             RepairRequest::Verify(stream, after) => self.handle_verify(stream, after).await,
             RepairRequest::Idle(streams) => self.serve_idle_snapshots(streams).await,
             RepairRequest::Pull(stream, dots, after) => self.serve_pull(stream, dots, after).await,
-            RepairRequest::PullKeyed(stream, ids) => self.serve_pull_keyed(stream, &ids).await,
+            RepairRequest::PullListed(stream, dots) => self.serve_pull_listed(stream, &dots).await,
             RepairRequest::Changes(stream, _)
             | RepairRequest::DifferingRanges(stream, _)
             | RepairRequest::ListRanges(stream, _) => {
@@ -141,6 +142,7 @@ impl Replica {
             | RepairRequest::Leases(stream, ..)
             | RepairRequest::Progress(stream, _)
             | RepairRequest::Gaps(stream, _)
+            | RepairRequest::ListGroups(stream, _)
             | RepairRequest::Incarnations(stream, _) => {
                 self.query_stream(stream, |state, now_ms| {
                     // Read under the stream's lock, so that the version is no older than the state.
@@ -275,16 +277,16 @@ impl Replica {
         Ok(())
     }
 
-    /// Responds with the requested keyed messages. Their rows are not adjacent, so they are read
-    /// one by one.
-    async fn serve_pull_keyed(
+    /// Responds with the requested messages, in the given order. Their rows are not adjacent, so they
+    /// are read one by one.
+    async fn serve_pull_listed(
         &self,
         stream: Generation,
-        ids: &[KeyedId],
+        dots: &[Dot],
     ) -> Result<RepairResponse, ReplicaError> {
         let cell = self.cell_for_repair(stream).await?;
-        let ids = &ids[..ids.len().min(PULL_IDS_MAX)];
-        let mut positions = cell.decide(|state| state.keyed_positions(ids));
+        let dots = &dots[..dots.len().min(PULL_IDS_MAX)];
+        let mut positions = cell.decide(|state| state.indexed_positions(dots));
         let (messages, next) =
             self.serve_messages(&cell, move || Ok((std::mem::take(&mut positions), None))).await?;
         Ok(RepairResponse::Messages(messages, next))
@@ -335,17 +337,10 @@ impl Replica {
         // other replicas.
         corrupt.into_iter().for_each(|position| self.mark_message_corrupt(cell, position));
         let messages = cell.decide(|state| {
-            let to_repair_message =
-                |stored: tertulia_protocol::message::envelope::StoredMessage| RepairMessage {
-                    pending: state.pending_readers(stored.envelope.header.dot),
-                    retained_from_ms: state.retained_from_ms(&stored),
-                    is_pinned: state.is_pinned(stored.envelope.header.dot),
-                    envelope: stored.envelope,
-                };
             let mut messages = Vec::new();
             let mut fan_out = 0;
             for (position, row) in stored {
-                let message = to_repair_message(row);
+                let message = state.to_repair_message(row);
                 if message.pending.is_empty() {
                     // It was settled during the read.
                     continue;

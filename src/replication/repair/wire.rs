@@ -10,8 +10,8 @@ use tertulia_protocol::crdt::dot::DedupWindow;
 use tertulia_protocol::crdt::dot::{Dot, KeyedId, Origin};
 use tertulia_protocol::lease::Attempt;
 use tertulia_protocol::stream::{
-    Availability, Changes, ChangesQuery, Chunk, Conflict, Description, KeyOccupant, RangeListing,
-    RangeSums,
+    Availability, Changes, ChangesQuery, Chunk, Conflict, Description, GroupListing, GroupRange,
+    KeyOccupant, RangeListing, RangeSums,
 };
 use tertulia_protocol::stream::{
     CopyPath, IdleSnapshot, IncarnationRanges, LeaseSnapshot, Position, ReaderProgress,
@@ -33,8 +33,8 @@ pub enum RepairRequest {
     Settled(Generation, Vec<KeyedId>),
     /// Requests a reader's lease states for the given messages.
     Attempts(Generation, SubscriptionId, DotSet),
-    /// Requests up to 2,048 keyed messages, in the given order.
-    PullKeyed(Generation, Vec<KeyedId>),
+    /// Requests up to 2,048 keyed or grouped messages, in the given order.
+    PullListed(Generation, Vec<Dot>),
     /// Checks which of these keyed messages the receiver holds, whether settled or not.
     Holds(Generation, Vec<KeyedId>),
     /// Requests the message that occupies the key on the receiver, for each of these conflicts.
@@ -75,6 +75,8 @@ pub enum RepairRequest {
     SourceReport(Generation, SubscriptionId),
     /// Requests a reader's dead letters.
     DeadLetters(Generation, SubscriptionId),
+    /// Requests the messages that are pending for an ordered reader in these parts of groups.
+    ListGroups(Generation, Vec<GroupRange>),
 }
 
 /// The response to a [`RepairRequest`].
@@ -125,6 +127,8 @@ pub enum RepairResponse {
     SourceReport(SourceReport),
     /// The dead letters, or `None` if there are too many, and the version of the replica's layout.
     DeadLetters(Option<DotSet>, u64),
+    /// The first messages in each of the first requested parts of groups.
+    Groups(Vec<GroupListing>),
 }
 
 /// Sends a repair request to another replica and waits up to `timeout` for the response.

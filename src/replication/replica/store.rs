@@ -13,7 +13,7 @@ use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow, Dot, KeyedId};
 use tertulia_protocol::message::envelope::Envelope;
 use tertulia_protocol::op::{OpHeader, ReplicaError, Response, StoreOp, StoreVote, VoterResponse};
-use tertulia_protocol::stream::{DeliveryMeta, Position};
+use tertulia_protocol::stream::{DeliveryMeta, Position, StoreLimits, Stream};
 use tertulia_store::{Flush, Ticket};
 
 /// How a new message gets its id.
@@ -59,75 +59,107 @@ pub struct LocalWrite {
 impl Replica {
     /// Assigns ids to messages, encrypts them and stores them in one decision. This is the
     /// coordinator's own vote. The flag beside each id source is true if the message has a group.
+    /// It leaves out the last messages if they would [leave a gap](Stream::count_without_gaps).
     ///
     /// # Errors
     /// Returns [`ReplicaError`] if the request is rejected, in which case no sequence number was
-    /// allocated.
+    /// allocated. Returns `reject_new`, if set, unless all messages are already stored.
     pub fn originate(
         &self,
         cell: &Arc<StreamCell>,
         header: OpHeader,
         id_sources: &[(IdSource, bool)],
+        reject_new: Option<ReplicaError>,
         mut encrypt: impl FnMut(usize, Assignment) -> Arc<Envelope>,
     ) -> Result<LocalWrite, ReplicaError> {
         let _request_guard = self.deps.layouts.start_request();
         self.check_view(&header)?;
         let (_, bounds) = self.bounds(cell.generation).ok_or(ReplicaError::Sealed)?;
         let cache_payloads = self.budget().can_cache_payloads();
-        // Only a single node uses monotonic timestamps. In a cluster, timestamps must follow the
-        // median clock, because a node that takes over a group may have missed the group's last
-        // message [ClusterTimeIsTheMedian, FutureTimestampsAreRejected].
-        let is_single_node = self.deps.layouts.current().layout.len() == 1;
+
         let stored = self.with_state(cell, |stream, now_ms| {
             stream.check_writable(header.record_version)?;
-            let sent_ms = self.deps.hlc.wall_ms();
-            let mut allocated = 0;
-            let mut envelopes = Vec::with_capacity(id_sources.len());
-            for (i, (id_source, has_group)) in id_sources.iter().enumerate() {
-                let hlc = match is_single_node && *has_group {
-                    true => self.deps.hlc.monotonic(),
-                    false => self.deps.hlc.now(),
-                };
-                let keyed = |window, content_mac| match stream.find_original(window, content_mac) {
-                    Some((id, first)) => ((first.hlc, Dot::Keyed(id)), Some(first.window)),
-                    None => ((hlc, Dot::Keyed(window.message_id(content_mac))), Some(window)),
-                };
-                let (position, dedup) = match id_source {
-                    IdSource::Sequenced => {
-                        allocated += 1;
-                        ((hlc, stream.next_dot(allocated - 1)), None)
-                    }
-                    IdSource::Explicit(id) => ((hlc, Dot::Keyed(*id)), None),
-                    IdSource::Keyed(key, content_mac) => {
-                        keyed(DedupWindow::new(*key, sent_ms, bounds.dedup_window_ms), content_mac)
-                    }
-                    IdSource::Generated(window, content_mac) => keyed(*window, content_mac),
-                    IdSource::Tick(window, content_mac) => {
-                        let is_open = (window.from_ms..window.until_ms).contains(&sent_ms);
-                        if !is_open && rule_on(Rule::TicksAreStoredInTheirWindow) {
-                            return Err(ReplicaError::Behind);
-                        }
-                        keyed(*window, content_mac)
-                    }
-                };
-                let first_attempt = dedup
-                    .and(position.1.key())
-                    .and_then(|id| stream.keyed_deadlines(id))
-                    .filter(|it| it.applies_to_retry_at(sent_ms));
-                envelopes.push(encrypt(i, Assignment { position, sent_ms, dedup, first_attempt }));
-            }
+            let mut envelopes = self.assign_ids(stream, id_sources, bounds, &mut encrypt)?;
+            envelopes.truncate(stream.count_without_gaps(&envelopes));
+
             // The coordinator can still evaluate the filters again, so it needs no overlap.
             if envelopes.iter().any(|it| it.header.set_version < stream.subscriptions().version) {
                 return Err(ReplicaError::StaleSubscriptions);
             }
+            if let Some(error) = reject_new
+                && envelopes.iter().any(|it| stream.is_new(&it.header))
+            {
+                return Err(error);
+            }
+
             let op = StoreOp { header, envelopes, closed: DotSet::new() };
             let admission = self.admit_messages(cell, stream, &op, Role::Coordinator)?;
             let (votes, changes) = stream.store(&op, bounds, now_ms, cache_payloads)?;
             let wake_at_ms = stream.next_wake_ms();
             Ok((op, votes, self.submit(admission, cell.generation, stream, changes), wake_at_ms))
         });
+
         let (op, votes, ticket, wake_at_ms) = stored?;
         self.after_store(cell, &op, wake_at_ms);
+        Ok(LocalWrite { op, votes, ticket })
+    }
+
+    /// Gives each message its id and timestamp, and returns the envelopes that `encrypt` builds.
+    fn assign_ids(
+        &self,
+        stream: &Stream,
+        id_sources: &[(IdSource, bool)],
+        bounds: StoreLimits,
+        encrypt: &mut impl FnMut(usize, Assignment) -> Arc<Envelope>,
+    ) -> Result<Vec<Arc<Envelope>>, ReplicaError> {
+        // Only a single node uses monotonic timestamps. In a cluster, timestamps must follow the
+        // median clock, because a node that takes over a group may have missed the group's last
+        // message [ClusterTimeIsTheMedian, FutureTimestampsAreRejected].
+        let is_single_node = self.deps.layouts.current().layout.len() == 1;
+        let sent_ms = self.deps.hlc.wall_ms();
+
+        let mut allocated = 0;
+        let mut envelopes = Vec::with_capacity(id_sources.len());
+        for (i, (id_source, has_group)) in id_sources.iter().enumerate() {
+            let clock = &self.deps.hlc;
+            let hlc = if is_single_node && *has_group { clock.monotonic() } else { clock.now() };
+            let keyed = |window, content_mac| match stream.find_original(window, content_mac) {
+                Some((id, first)) => ((first.hlc, Dot::Keyed(id)), Some(first.window)),
+                None => ((hlc, Dot::Keyed(window.message_id(content_mac))), Some(window)),
+            };
+
+            let (position, dedup) = match id_source {
+                IdSource::Sequenced => {
+                    allocated += 1;
+                    ((hlc, stream.next_dot(allocated - 1)), None)
+                }
+                IdSource::Explicit(id) => ((hlc, Dot::Keyed(*id)), None),
+                IdSource::Keyed(key, content_mac) => {
+                    keyed(DedupWindow::new(*key, sent_ms, bounds.dedup_window_ms), content_mac)
+                }
+                IdSource::Generated(window, content_mac) => keyed(*window, content_mac),
+                IdSource::Tick(window, content_mac) => {
+                    let is_open = (window.from_ms..window.until_ms).contains(&sent_ms);
+                    if !is_open && rule_on(Rule::TicksAreStoredInTheirWindow) {
+                        return Err(ReplicaError::Behind);
+                    }
+                    keyed(*window, content_mac)
+                }
+            };
+
+            let first_attempt = dedup
+                .and(position.1.key())
+                .and_then(|id| stream.keyed_deadlines(id))
+                .filter(|it| it.applies_to_retry_at(sent_ms));
+            envelopes.push(encrypt(i, Assignment { position, sent_ms, dedup, first_attempt }));
+        }
+        Ok(envelopes)
+    }
+
+    /// Like [`Self::originate`], for a link's copies, which already have their ids.
+    pub(crate) async fn originate_copies(&self, op: StoreOp) -> Result<LocalWrite, ReplicaError> {
+        let _request_guard = self.deps.layouts.start_request();
+        let (ticket, votes) = self.store_batch(&op, Role::Coordinator, Flush::Now).await?;
         Ok(LocalWrite { op, votes, ticket })
     }
 
@@ -167,6 +199,16 @@ impl Replica {
         op: &StoreOp,
         flush: Flush,
     ) -> Result<(Ticket, Response), ReplicaError> {
+        let (ticket, votes) = self.store_batch(op, Role::Voter, flush).await?;
+        Ok((ticket, Response::Stored(votes)))
+    }
+
+    async fn store_batch(
+        &self,
+        op: &StoreOp,
+        role: Role,
+        flush: Flush,
+    ) -> Result<(Ticket, Vec<StoreVote>), ReplicaError> {
         self.check_view(&op.header)?;
         self.check_origins(op)?;
         for envelope in &op.envelopes {
@@ -177,29 +219,31 @@ impl Replica {
                 self.deps.hlc.observe(envelope.header.hlc).map_err(|_| ReplicaError::ClockAhead)?;
             }
         }
+
         let cell = self.cell(op.header.stream).await?;
         // Only the messages of a topic have a set version.
         if let Some(version @ 1..) = op.envelopes.iter().map(|it| it.header.set_version).max() {
             cell.wait_for_set(version).await;
         }
+
+        // The coordinator has already stored the messages, and repair would bring them here anyway
+        // [CoordinatorsApplyMaxBytes].
         let (_, mut bounds) = self.bounds(cell.generation).ok_or(ReplicaError::Sealed)?;
-        // Except for a link's copies, the coordinator has already stored the messages, and repair
-        // would bring them here anyway [CoordinatorsApplyMaxBytes].
-        if op.envelopes.iter().all(|it| it.header.hop == 0)
-            && rule_on(Rule::CoordinatorsApplyMaxBytes)
-        {
+        if role == Role::Voter && rule_on(Rule::CoordinatorsApplyMaxBytes) {
             bounds.bytes_max = 0;
         }
         self.check_same_content(&cell, op).await?;
+
         let cache_payloads = self.budget().can_cache_payloads();
         let (votes, ticket, next) = self.with_state(&cell, |stream, now_ms| {
-            let admission = self.admit_messages(&cell, stream, op, Role::Voter)?.with_flush(flush);
+            let admission = self.admit_messages(&cell, stream, op, role)?.with_flush(flush);
             let (votes, changes) = stream.store(op, bounds, now_ms, cache_payloads)?;
             let next = stream.next_wake_ms();
             Ok((votes, self.submit(admission, cell.generation, stream, changes), next))
         })?;
+
         self.after_store(&cell, op, next);
-        Ok((ticket, Response::Stored(votes)))
+        Ok((ticket, votes))
     }
 
     /// Rejects a known dot that arrives with different content [VotesCoverContent]. Keyed dots need

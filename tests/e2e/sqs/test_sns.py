@@ -242,3 +242,30 @@ def test_fifo_topic_orders_and_deduplicates(sns, sqs, create_queue):
     for group in "bc":
         published = sns.publish(TopicArn=topic, Message="z", MessageGroupId=group)
         assert json.loads(take(sqs, queue)["Body"])["MessageId"] == published["MessageId"]
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("service", ["sqs", "sns"])
+def test_fifo_batch_at_max_bytes_skips_no_message(sns, sqs, client, create_queue, service):
+    queue = create_queue(fifo=True, ContentBasedDeduplication="true")
+    if service == "sqs":
+        limited, field = f"/v1/queues/{queue_name(queue)}", "MessageBody"
+        send = lambda entries: sqs.send_message_batch(QueueUrl=queue, Entries=entries)  # noqa: E731
+    else:
+        attributes = {"FifoTopic": "true", "ContentBasedDeduplication": "true"}
+        topic = sns.create_topic(Name=unique_name("topic") + ".fifo", Attributes=attributes)["TopicArn"]
+        subscribe(sns, topic, queue, **RAW)
+        limited, field = f"/v1/topics/{name_of(topic)}", "Message"
+        send = lambda entries: sns.publish_batch(TopicArn=topic, PublishBatchRequestEntries=entries)  # noqa: E731
+
+    bodies = {"1": "1" * 4000, "2": "2", "3": "3", "other": "other"}
+    entries = [{"Id": name, field: body, "MessageGroupId": "g" if name.isdigit() else name} for name, body in bodies.items()]
+    client.expect(200, "PATCH", limited, {"max_bytes": 3000})
+    response = send(entries)
+    assert [entry["Id"] for entry in response["Failed"]] == ["1", "2", "3"]
+    assert len({entry["Code"] for entry in response["Failed"]}) == 1
+    assert take(sqs, queue)["Body"] == "other"
+
+    client.expect(200, "PATCH", limited, {"max_bytes": 0})
+    assert len(send(entries)["Successful"]) == 4
+    assert [take(sqs, queue)["Body"][0] for _ in range(3)] == ["1", "2", "3"]

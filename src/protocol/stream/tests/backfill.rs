@@ -40,8 +40,11 @@ fn r36_backfilled_message_is_pending_on_late_replica() {
         );
         let pending = a.stream.pending_readers(dot);
         let changes = if is_leased {
-            let lease_dot =
-                LeaseDot { position, envelope: Some(envelope), pending, retained_from_ms: 0 };
+            let lease_dot = LeaseDot {
+                envelope: Some(envelope),
+                pending,
+                ..LeaseDot::without_payload(position)
+            };
             let op = LeaseOp {
                 header: super::harness::op_header(1),
                 reader: OLD_SUB,
@@ -56,7 +59,7 @@ fn r36_backfilled_message_is_pending_on_late_replica() {
             b.stream.lease(&op, 1, 1).unwrap().1
         } else {
             b.stream.merge_messages(
-                &[RepairMessage { envelope, pending, retained_from_ms: 0, is_pinned: false }],
+                &[RepairMessage { envelope, pending, retained_from_ms: 0, pin: None, place: None }],
                 1,
             )
         };

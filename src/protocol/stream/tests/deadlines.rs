@@ -59,7 +59,8 @@ fn f11_message_copied_to_new_node_keeps_its_deadlines() {
             envelope: envelope_with(delayed_header()),
             pending: vec![Q],
             retained_from_ms: 0,
-            is_pinned: false,
+            pin: None,
+            place: None,
         }],
         0,
     );
@@ -88,7 +89,8 @@ fn f11_clock_step_does_not_shorten_retention_on_new_replica() {
         envelope: stored.envelope,
         pending: vec![Q],
         retained_from_ms,
-        is_pinned: false,
+        pin: None,
+        place: None,
     };
     let changes = new.stream.merge_messages(&[repair_message], 0);
     new.commit(changes);

@@ -198,7 +198,7 @@ impl Message {
                 self.dead_ack_lease = last.is_dead_letter.then_some(*item);
             }
             SettleAction::Reschedule { .. } => unreachable!("only the broker reschedules"),
-            SettleAction::Detach { .. } | SettleAction::Interrupt | SettleAction::Pin => {
+            SettleAction::Detach { .. } | SettleAction::Interrupt | SettleAction::Pin(_) => {
                 unreachable!("not generated")
             }
             SettleAction::Extend { duration_ms } => {

@@ -135,8 +135,13 @@ fn f23_replica_rejects_message_matched_against_newer_subscriptions() {
     let envelope = stored.unwrap().envelope;
     let op = store_op(vec![envelope.clone()]);
     assert_eq!(b.stream.store(&op, LIMITS, 0, true).unwrap_err(), ReplicaError::Behind);
-    let repaired =
-        [RepairMessage { envelope, pending: vec![SUB], retained_from_ms: 0, is_pinned: false }];
+    let repaired = [RepairMessage {
+        envelope,
+        pending: vec![SUB],
+        retained_from_ms: 0,
+        pin: None,
+        place: None,
+    }];
     assert!(b.stream.merge_messages(&repaired, 0).is_empty() && !b.stream.is_known(dot));
     // Once the replica has the subscription set, it accepts the message and delivers it to the
     // reader.
@@ -183,7 +188,8 @@ fn repaired_message_is_deliverable_again() {
         envelope: envelope(dot, 1),
         pending: vec![Q],
         retained_from_ms: 0,
-        is_pinned: false,
+        pin: None,
+        place: None,
     }];
     let changes = a.stream.merge_messages(&repaired, 2);
     a.commit(changes);
@@ -211,7 +217,8 @@ fn r13_corrupt_dead_letter_is_deliverable_after_repair() {
         envelope: envelope(dot, 1),
         pending: vec![Q],
         retained_from_ms: 0,
-        is_pinned: false,
+        pin: None,
+        place: None,
     }];
     let changes = a.stream.merge_messages(&repaired, 3);
     a.commit(changes);
@@ -236,7 +243,7 @@ fn r13_restored_message_keeps_delay_ttl_and_group() {
     a.restart(Incarnation(2), 0);
     assert!(a.stream.mark_corrupt(first));
     let repaired =
-        [RepairMessage { envelope, pending: vec![Q], retained_from_ms: 0, is_pinned: false }];
+        [RepairMessage { envelope, pending: vec![Q], retained_from_ms: 0, pin: None, place: None }];
     let changes = a.stream.merge_messages(&repaired, 0);
     a.commit(changes);
 
@@ -362,7 +369,8 @@ fn f1_late_repair_does_not_resurrect_forgotten_message() {
         envelope,
         pending: a.stream.pending_readers(Dot::Keyed(id)),
         retained_from_ms: 0,
-        is_pinned: false,
+        pin: None,
+        place: None,
     };
     let items = a.receive(1, 1_000, 1);
     a.settle(items[0], SettleAction::Ack, 2);

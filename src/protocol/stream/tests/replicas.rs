@@ -22,6 +22,7 @@ mod group_order;
 mod key_conflicts;
 mod limits;
 mod moves;
+mod predecessors;
 mod redrives;
 mod retries;
 mod withdrawals;
@@ -55,8 +56,14 @@ fn sync_options() -> impl Strategy<Value = SyncOptions> {
     let entries_max = prop_oneof![3 => Just(u32::MAX), 1 => 1..4u32];
     let calls_max = prop_oneof![3 => Just(usize::MAX), 1 => 1..6usize];
 
-    (prop::sample::select(modes), entries_max, calls_max)
-        .prop_map(|(mode, entries_max, calls_max)| SyncOptions { mode, entries_max, calls_max })
+    (prop::sample::select(modes), entries_max, calls_max).prop_map(
+        |(mode, entries_max, calls_max)| SyncOptions {
+            mode,
+            entries_max,
+            calls_max,
+            page_messages_max: entries_max as usize,
+        },
+    )
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -214,12 +221,7 @@ impl Cluster {
                 purpose,
                 counter,
                 duration_ms: LEASE_MS,
-                dots: vec![LeaseDot {
-                    position,
-                    envelope,
-                    pending: Vec::new(),
-                    retained_from_ms: 0,
-                }],
+                dots: vec![LeaseDot { envelope, ..LeaseDot::without_payload(position) }],
                 failures: vec![failures],
             };
             let mut vote = self.lease_at(n, &lease_op(None));

@@ -21,7 +21,7 @@ struct KeyState {
     until_ms: u64,
     order_hlc: Option<Hlc>,
     /// A pin matters only while its message is pending.
-    is_pinned: bool,
+    pin: Option<Hlc>,
 }
 
 impl TestReplica {
@@ -41,8 +41,8 @@ impl TestReplica {
             let entry = stream.dedup_keys.get(id).unwrap();
             if !stream.is_expired_and_settled(id, entry, now_ms) {
                 let order_hlc = stream.order_hlc(Dot::Keyed(id));
-                let is_pinned = entry.is_pinned && stream.is_keyed_id_pending(id);
-                keys.insert(id, KeyState { until_ms: entry.window.until_ms, order_hlc, is_pinned });
+                let pin = entry.pin.filter(|_| stream.is_keyed_id_pending(id));
+                keys.insert(id, KeyState { until_ms: entry.window.until_ms, order_hlc, pin });
             }
         }
 

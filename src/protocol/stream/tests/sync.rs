@@ -1,5 +1,5 @@
 //! Syncs one test replica from another. The steps, their order and their names are those of
-//! `replication::repair::chunk_sync`, with each request replaced by a direct call.
+//! `replication::repair::{chunk_sync, transfer}`, with each request replaced by a direct call.
 use super::harness::*;
 use crate::layout::view::{View, ViewId};
 use crate::message::envelope::StoredMessage;
@@ -25,11 +25,17 @@ pub(super) struct SyncOptions {
     pub(super) entries_max: u32,
     /// The number of calls after which the peer stops responding.
     pub(super) calls_max: usize,
+    /// Maximum number of messages in the response to a pull by id.
+    pub(super) page_messages_max: usize,
 }
 
 impl SyncOptions {
-    pub(super) const FOREGROUND: Self =
-        Self { mode: SyncMode::Foreground, entries_max: u32::MAX, calls_max: usize::MAX };
+    pub(super) const FOREGROUND: Self = Self {
+        mode: SyncMode::Foreground,
+        entries_max: u32::MAX,
+        calls_max: usize::MAX,
+        page_messages_max: usize::MAX,
+    };
     pub(super) const BACKGROUND: Self = Self { mode: SyncMode::Background, ..Self::FOREGROUND };
 }
 
@@ -92,18 +98,11 @@ impl TestReplica {
     fn serve_messages(&self, positions: &[Position]) -> Vec<RepairMessage> {
         let mut messages = Vec::new();
         for position in positions {
-            let pending = self.stream.pending_readers(position.1);
-            if pending.is_empty() || self.stream.is_corrupt(*position) {
-                continue;
+            let is_pending = !self.stream.pending_readers(position.1).is_empty();
+            if is_pending && !self.stream.is_corrupt(*position) {
+                let stored = StoredMessage::from_bytes(&self.messages[position]).unwrap();
+                messages.push(self.stream.to_repair_message(stored));
             }
-
-            let stored = StoredMessage::from_bytes(&self.messages[position]).unwrap();
-            messages.push(RepairMessage {
-                pending,
-                retained_from_ms: self.stream.retained_from_ms(&stored),
-                is_pinned: self.stream.is_pinned(position.1),
-                envelope: stored.envelope,
-            });
         }
         messages
     }
@@ -251,7 +250,6 @@ impl ChunkSync<'_> {
         self.sync_subscriptions(set)?;
 
         // First the messages.
-        let mut order_keys = self.local.stream.earlier_order_keys(&remote.keyed);
         remote.keyed.retain(|summary| self.local.stream.lacks_keyed(summary, now_ms));
         let mut unseen = self.local.stream.unseen(&remote.seen);
         unseen.subtract(&remote.settled);
@@ -269,8 +267,6 @@ impl ChunkSync<'_> {
         }
         self.check_subscriptions(set);
 
-        order_keys.retain(|key| self.local.stream.is_earlier_order_key(*key));
-        self.progress.order_keys.extend(order_keys);
         self.retry_later(self.local.stream.unmerged_chunks(&remote, now_ms));
         Some(())
     }
@@ -333,14 +329,35 @@ impl ChunkSync<'_> {
         }
 
         let ids = self.local.stream.start_pull(ids, self.now_ms);
-        let response =
-            self.call().map(|peer| peer.serve_messages(&peer.stream.keyed_positions(&ids)));
-        if let Some(messages) = &response {
-            self.apply(|stream, now_ms| stream.merge_messages(messages, now_ms));
-        }
+        let dots = Vec::from_iter(ids.iter().copied().map(Dot::Keyed));
+        let result = dots.chunks(self.options.page_messages_max).try_for_each(|dots| {
+            let page = self.fetch_listed(dots)?;
+            self.store_page(&page)
+        });
 
         self.local.stream.finish_pull(&ids);
-        response.map(drop)
+        result
+    }
+
+    fn fetch_listed(&mut self, dots: &[Dot]) -> Option<Vec<RepairMessage>> {
+        let peer = self.call()?;
+        Some(peer.serve_messages(&peer.stream.indexed_positions(dots)))
+    }
+
+    fn store_page(&mut self, page: &[RepairMessage]) -> Option<()> {
+        let mut search = PredecessorSearch::new(&self.local.stream, page);
+        while let Some(ranges) = search.next_ranges() {
+            let listings = self.call()?.stream.list_group_ranges(&ranges);
+            let predecessors = search.advance(&self.local.stream, &listings);
+
+            for dots in predecessors.chunks(self.options.page_messages_max) {
+                let messages = self.fetch_listed(dots)?;
+                self.apply(|stream, now_ms| stream.merge_messages(&messages, now_ms));
+            }
+        }
+
+        self.apply(|stream, now_ms| stream.merge_messages(page, now_ms));
+        Some(())
     }
 
     fn pull(&mut self, mut remaining: DotSet) -> Option<()> {
@@ -355,8 +372,8 @@ impl ChunkSync<'_> {
             let mut missing = self.local.stream.unseen(&found.pending);
             missing.merge(&self.local.stream.corrupt_dots().intersection(&found.pending));
             if !missing.is_empty() {
-                let messages = self.call()?.serve_pull(&missing);
-                self.apply(|stream, now_ms| stream.merge_messages(&messages, now_ms));
+                let page = self.call()?.serve_pull(&missing);
+                self.store_page(&page)?;
             }
 
             if remaining.subtract(&found.settled) + remaining.subtract(&found.pending) == 0 {
@@ -379,19 +396,11 @@ impl ChunkSync<'_> {
         Some(())
     }
 
-    /// Restores corrupt messages, and adopts the peer's order of messages.
+    /// Restores corrupt messages.
     fn finish(&mut self, peer_corrupt: &DotSet) -> Option<()> {
         let mut corrupt = self.local.stream.corrupt_dots();
         corrupt.subtract(peer_corrupt);
         self.pull(corrupt.numbered())?;
-        self.pull_keyed(&Vec::from_iter(corrupt.keyed()))?;
-
-        if self.progress.compare_from.is_none() && !self.progress.order_keys.is_empty() {
-            let mut keys = Vec::from_iter(std::mem::take(&mut self.progress.order_keys));
-            keys.retain(|key| self.local.stream.is_earlier_order_key(*key));
-            self.apply(|stream, now_ms| stream.merge_order_keys(&keys, now_ms));
-            self.save_progress();
-        }
-        Some(())
+        self.pull_keyed(&Vec::from_iter(corrupt.keyed()))
     }
 }

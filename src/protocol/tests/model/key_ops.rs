@@ -162,7 +162,7 @@ fn repair(stream: &mut Stream, remote: Inventory, third: Option<u8>, now_ms: u64
         stream.merge_keyed_summaries(stream.subscriptions().fingerprint(), &summaries, now_ms);
         if !stream.missing_keyed_ids(&summaries).is_empty() {
             stream.merge_messages(
-                &[RepairMessage { envelope, pending, retained_from_ms: 0, is_pinned: false }],
+                &[RepairMessage { envelope, pending, retained_from_ms: 0, pin: None, place: None }],
                 now_ms,
             );
         }

@@ -14,10 +14,11 @@ use crate::operations::wire::{ForwardRequest, ForwardResult};
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::losses::LossReport;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use tertulia_base::format::FormatReport;
 use tertulia_base::ids::{Generation, RequesterId, SubscriptionId, UserId};
 use tertulia_protocol::crdt::dot::Dot;
-use tertulia_protocol::message::envelope::Reason;
+use tertulia_protocol::message::envelope::{Envelope, Reason};
 use tertulia_protocol::op::{OpHeader, SettleItem};
 use tertulia_protocol::record::NameLimits;
 use tertulia_protocol::stream::{MessageId, Position};
@@ -56,6 +57,13 @@ pub(crate) fn send(
     all_replicas: bool,
 ) -> Call<Vec<StoreOutcome>> {
     call!(ForwardRequest::Store(stream.version(), sender, messages, all_replicas), Stored)
+}
+
+pub(crate) fn store_copies(
+    stream: &StreamRef,
+    envelopes: Vec<Arc<Envelope>>,
+) -> Call<Vec<StoreOutcome>> {
+    call!(ForwardRequest::StoreCopies(stream.version(), envelopes), Stored)
 }
 
 pub(crate) fn receive(

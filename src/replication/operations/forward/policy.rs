@@ -73,6 +73,10 @@ impl Policy {
                 is_repeatable: are_deduplicated(messages, stream.generation, replica),
                 takeover: Takeover::IfUnavailableInTime,
             },
+            // The ids of copies derive from their originals.
+            ForwardRequest::StoreCopies(..) => {
+                repeatable(OPERATION_TIMEOUT, Takeover::IfUnavailableInTime)
+            }
             // The leases of a lost attempt are withdrawn, or found again by their idempotency key.
             ForwardRequest::Receive(..) => repeatable(DISPATCH_TIMEOUT, Takeover::IfUnavailable),
             // The dispatcher may be down although the failure has not been detected yet.
@@ -123,22 +127,27 @@ impl Policy {
         match (request, response) {
             (_, ForwardResult::Rejected(error)) => Err(Failure::Rejected(*error)),
             (ForwardRequest::Store(_, _, messages, _), ForwardResult::Stored(outcomes)) => {
-                let are_all = |outcome| outcomes.iter().all(|it| *it == outcome);
-                // Another replica may reach the majority that this one could not [SendsFailOver].
-                if self.is_repeatable
-                    && are_all(StoreOutcome::Unknown)
-                    && rule_on(Rule::SendsFailOver)
-                {
-                    Err(Failure::InDoubt)
-                } else if outcomes.len() != messages.len() {
-                    Err(Failure::Malformed)
-                } else if are_all(StoreOutcome::NotStored(ReplicaError::DiskFull)) {
-                    Err(Failure::DiskFull)
-                } else {
-                    Ok(())
-                }
+                self.check_stored(messages.len(), outcomes)
+            }
+            (ForwardRequest::StoreCopies(_, envelopes), ForwardResult::Stored(outcomes)) => {
+                self.check_stored(envelopes.len(), outcomes)
             }
             _ => Ok(()),
+        }
+    }
+
+    fn check_stored(self, count: usize, outcomes: &[StoreOutcome]) -> Result<(), Failure> {
+        let are_all = |outcome| outcomes.iter().all(|it| *it == outcome);
+
+        // Another replica may reach the majority that this one could not [SendsFailOver].
+        if self.is_repeatable && are_all(StoreOutcome::Unknown) && rule_on(Rule::SendsFailOver) {
+            Err(Failure::InDoubt)
+        } else if outcomes.len() != count {
+            Err(Failure::Malformed)
+        } else if are_all(StoreOutcome::NotStored(ReplicaError::DiskFull)) {
+            Err(Failure::DiskFull)
+        } else {
+            Ok(())
         }
     }
 

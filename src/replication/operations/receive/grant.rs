@@ -4,6 +4,7 @@ use super::batch::{DecryptedBatch, DecryptedMessage, LeasedBatch, order_hlc};
 use super::rejected_grants::VoteHints;
 use super::{Delivery, Lease, ReceiveAttempt, ReceiveError, ReceiveOptions, Receives};
 use crate::operations::PerMessage;
+use crate::operations::lease_payloads::with_payloads;
 use crate::quorum::coordinator::{QuorumRequest, StreamRef};
 use crate::replica::StoreFailed;
 use crate::replica::stream_cell::{Side, StreamCell};
@@ -45,6 +46,7 @@ impl Receives {
             // No client is waiting for a withdrawn request.
             return Err(ReceiveError::Contended);
         }
+
         decrypted.messages.truncate(votes.len());
         let mut attempts = local_attempts(&cell, &op).into_iter();
         // Leave only the messages that this replica did not grant in `picked`, which requeues them
@@ -52,10 +54,12 @@ impl Receives {
         // the other votes.
         let mut is_granted = votes.iter().map(|vote| matches!(vote, LeaseVote::Granted { .. }));
         decrypted.picked.messages.retain(|_| is_granted.next() != Some(true));
+
+        let counter = op.counter;
         let lease = |m: &DecryptedMessage| Lease {
             position: m.position,
-            requester: op.requester,
-            counter: op.counter,
+            requester,
+            counter,
             receive_count: 0,
             failure_count: 0,
             first_received_ms: 0,
@@ -74,8 +78,12 @@ impl Receives {
                 is_suspect: attempt.is_some_and(|it| it.is_suspect),
             }
         };
-        let full_op = with_payload(&cell, &op, &decrypted.messages);
+
+        let request = Arc::new(Request::Lease(op));
+        let payloads = decrypted.messages.iter().map(|it| Some(it.stored.clone())).collect();
+        let fallback = with_payloads(cell.clone(), request.clone(), payloads);
         let deliveries = decrypted.messages.drain(..).map(deliver).collect();
+
         // From here on, dropping `batch` withdraws the leases.
         let batch = LeasedBatch {
             settlements: self.settlements.clone(),
@@ -84,9 +92,9 @@ impl Receives {
             deliveries,
             is_repeat: false,
         };
+
         let replica = replica.clone();
         let local = async move { replica.reply_leased(ticket, votes).await };
-        let [request, fallback] = [op, full_op].map(|op| Arc::new(Request::Lease(op)));
         let request = QuorumRequest { fallback: Some(fallback), ..QuorumRequest::new(request) };
         self.count_grants(batch, (options.max_per_group > 1).then_some(&*cell), request, local)
             .await
@@ -189,17 +197,6 @@ fn lease_op(
         dots: messages.iter().map(|m| LeaseDot::without_payload(m.position)).collect(),
         failures: Vec::new(),
     }
-}
-
-/// Returns the lease request with payloads attached, for a replica that is missing the messages.
-fn with_payload(cell: &StreamCell, op: &LeaseOp, messages: &[DecryptedMessage]) -> LeaseOp {
-    let mut op = op.clone();
-    cell.decide(|state| {
-        for (dot, m) in op.dots.iter_mut().zip(messages) {
-            state.attach_payload(op.reader, dot, &m.stored);
-        }
-    });
-    op
 }
 
 /// Returns this replica's lease state for each message of a request.

@@ -4,6 +4,7 @@
 use super::{Settlements, unleased_item};
 use crate::operations::disk_reader::{DiskReader, Payload};
 use crate::operations::forward::{Forwarder, calls};
+use crate::operations::lease_payloads::with_payloads;
 use crate::quorum::coordinator::{Coordinator, QuorumRequest, StreamRef};
 use crate::quorum::routing::Route;
 use crate::repair::Repairer;
@@ -320,9 +321,7 @@ impl InternalLeases {
             dots: positions.iter().copied().map(LeaseDot::without_payload).collect(),
             failures,
         };
-        let fallback = with_payloads(&cell, &op, payloads).map(Request::Lease).map(Arc::new);
-        let request =
-            QuorumRequest { fallback, ..QuorumRequest::new(Arc::new(Request::Lease(op))) };
+        let request = lease_call(&cell, op, payloads);
         let mut voters = Tally::new(stream.view.clone());
         let ack = |position: &Position| SettleItem {
             requester,
@@ -385,22 +384,19 @@ impl InternalLeases {
     }
 }
 
-/// Returns a lease request with `payloads` attached, or `None` if there are none.
-fn with_payloads(cell: &StreamCell, op: &LeaseOp, payloads: &[Payload]) -> Option<LeaseOp> {
+/// Returns the call that requests leases, and supplies `payloads` to the replicas that need them.
+fn lease_call(cell: &Arc<StreamCell>, op: LeaseOp, payloads: &[Payload]) -> QuorumRequest {
+    let request = Arc::new(Request::Lease(op));
     if payloads.is_empty() || !rule_on(Rule::MovesSupplyPayloads) {
-        return None;
+        return QuorumRequest::new(request);
     }
-    let mut op = op.clone();
-    cell.decide(|state| {
-        for (item, payload) in op.dots.iter_mut().zip(payloads) {
-            if let Payload::Found(stored) = payload
-                && state.is_pending(op.reader, item.position.1)
-            {
-                state.attach_payload(op.reader, item, stored);
-            }
-        }
+
+    let found = payloads.iter().map(|payload| match payload {
+        Payload::Found(stored) => Some(stored.clone()),
+        Payload::Missing | Payload::Skipped => None,
     });
-    Some(op)
+    let fallback = with_payloads(cell.clone(), request.clone(), found.collect());
+    QuorumRequest { fallback: Some(fallback), ..QuorumRequest::new(request) }
 }
 
 /// Returns whether a vote rejects a lease because of the message's state.

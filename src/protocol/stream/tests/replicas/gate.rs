@@ -10,6 +10,7 @@ use super::limits::{
     h88_new_dispatcher_missed_lease_of_group, h89_dispatchers_restart_after_burst,
 };
 use super::moves::h56_expired_lease_acked_after_move;
+use super::predecessors::h180_batch_on_one_replica_spreads_in_pieces;
 use super::redrives::h28_repair_copies_active_lease;
 use super::retries::h74_replica_misses_retry;
 use super::withdrawals::{
@@ -37,7 +38,7 @@ macro_rules! schedules {
     ($($rule:ident: $run:ident,)*) => { [$((Rule::$rule, stringify!($run), $run)),*] };
 }
 
-const SCHEDULES: [Schedule; 41] = schedules! {
+const SCHEDULES: [Schedule; 42] = schedules! {
     FencingTokensAreUnique: h25_late_withdrawal,
     ContextRequiresPayload: h13_context_without_payload,
     CorruptReplicasGiveNoEvidence: h14_repair_from_corrupt_replica,
@@ -63,6 +64,7 @@ const SCHEDULES: [Schedule; 41] = schedules! {
     MaintenanceRequiresLease: h33_expiry_of_leased_message,
     OldestInGroupFirst: h29_dispatcher_lacks_oldest_message,
     EarliestTimestampOrdersGroup: h70_keyed_message_has_two_timestamps,
+    BatchesSpreadInOrder: h180_batch_on_one_replica_spreads_in_pieces,
     BatchesSkipNoMessage: h81_dispatcher_lacks_middle_of_batch,
     DeliveredBatchesAreGapless: h82_only_end_of_batch_reaches_majority,
     EveryLeaseLocksItsGroup: h83_head_of_batch_is_released,
@@ -223,7 +225,7 @@ fn h69_pulled_page_arrives_after_key_gc() {
     let pulled = cluster.replicas[2].stream.start_pull(&[position.1.key().unwrap()], now_ms);
     let envelope = cluster.stored_message(0, position).unwrap().envelope;
     let page =
-        [RepairMessage { envelope, pending: vec![Q], retained_from_ms: 0, is_pinned: false }];
+        [RepairMessage { envelope, pending: vec![Q], retained_from_ms: 0, pin: None, place: None }];
     cluster.lease(0, Purpose::Deliver, position, A | B, 0);
     cluster.settle(0, 0, A | B);
     cluster.now_ms += 5 * LIMITS.dedup_window_ms;

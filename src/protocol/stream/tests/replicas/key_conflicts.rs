@@ -158,7 +158,7 @@ fn f47_pin_spreads_by_repair_and_prevents_replacement() {
     let retry = keyed_envelope(7, 1, 1_005);
     let mut cluster = Cluster::with_competing_sends([&first, &retry, &retry]);
     let mut changes = Vec::new();
-    cluster.replicas[2].stream.pin(retry.header.dot, &mut changes);
+    cluster.replicas[2].stream.pin(retry.header.dot, Hlc::MIN, &mut changes);
     cluster.replicas[2].commit(changes);
     cluster.repair(1, 2);
     cluster.offline = Some(2);
@@ -173,10 +173,10 @@ fn f47_pulled_message_keeps_its_pin() {
     let mut cluster = Cluster::new();
     cluster.try_store(&message, 0b011);
     let mut changes = Vec::new();
-    cluster.replicas[1].stream.pin(message.header.dot, &mut changes);
+    cluster.replicas[1].stream.pin(message.header.dot, Hlc::MIN, &mut changes);
     cluster.replicas[1].commit(changes);
     cluster.repair(2, 1);
-    assert!(cluster.replicas[2].stream.is_pinned(message.header.dot));
+    assert!(cluster.replicas[2].stream.pin_of(message.header.dot).is_some());
 }
 
 #[test]
