@@ -9,26 +9,27 @@
 //! A new dead-letter route can lead to a queue that has been read already. The remaining passes then
 //! read that queue in full, and add the dead letters that the backup lacks. So they do for a cycle of
 //! routes, which concurrent updates can create.
+//!
+//! A queue or topic that stays unavailable in any pass makes the backup incomplete. The file keeps what
+//! was read of it, and later passes skip it.
 
 use super::catalog::Catalog;
 use super::definition::{Definition, Kind};
 use super::file::{Chunk, NewBackup, Summary};
+use super::reader::{Page, Read, Reader, Stream};
 use super::restore::markers;
 use super::selection::{Selection, subscription_key};
-use super::{CONCURRENCY, call, patiently, post};
+use super::{call, post};
 use crate::broker::RemoteBroker;
 use crate::exit::CliError;
 use crate::process::StopSignals;
 use anyhow::{Context as _, anyhow};
-use futures_util::future::try_join_all;
-use serde::Deserialize;
-use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};
+use std::ops::ControlFlow;
 use std::path::Path;
 use tertulia_protocol::backup::Message;
 use tertulia_protocol::stream::StreamKind;
-use tertulia_types::backup::{self as api, MessagesExportRequest};
 use tertulia_types::operations::ClusterView;
 
 /// A message that is moved at most twice during a backup cannot evade three passes [G31].
@@ -39,21 +40,13 @@ const ATTEMPTS_MAX: usize = 3;
 /// exceeds the duration of a move and the skew of clocks.
 const MARGIN_MS: u64 = 60_000;
 
-type Stream = (StreamKind, String);
-
-/// The broker's response to an export of messages.
-#[derive(Deserialize)]
-struct Page {
-    messages: Vec<Message>,
-    owner: Option<String>,
-    next_cursor: Option<String>,
-}
-
-/// The state that concurrent reads share.
+/// The state of one attempt.
 struct Output {
     backup: NewBackup,
-    /// The streams that have been read completely.
+    /// The streams whose first read has begun.
     streams: BTreeMap<Stream, Seen>,
+    /// The streams that stayed unavailable.
+    missing: BTreeSet<Stream>,
     /// No later pass returns a moved message from before this time.
     repeats_from_ms: u64,
     selection: Selection,
@@ -61,6 +54,65 @@ struct Output {
 }
 
 impl Output {
+    /// Writes those of the streams' messages that the backup lacks. A stream that has been read before
+    /// is asked only for those that were moved since `since_ms`, unless it is one of the `stale_queues`.
+    async fn read_stage(
+        &mut self,
+        reader: &mut Reader<'_>,
+        catalog: &Catalog,
+        streams: Vec<Stream>,
+        since_ms: u64,
+        stale_queues: &BTreeSet<String>,
+    ) -> Result<(), CliError> {
+        let mut reads = Vec::new();
+        for stream in streams.into_iter().filter(|it| !self.missing.contains(it)) {
+            let is_first_read = !self.streams.contains_key(&stream);
+            self.streams.entry(stream.clone()).or_default().is_first_read = is_first_read;
+
+            let is_stale = stream.0 == StreamKind::Queue && stale_queues.contains(&stream.1);
+            reads.push(Read::new(stream, (!is_first_read && !is_stale).then_some(since_ms)));
+        }
+
+        let unavailable =
+            reader.read(reads, |stream, page| self.save_page(catalog, stream, page)).await?;
+
+        for missing in unavailable {
+            self.missing.insert((missing.kind, missing.name.clone()));
+            self.backup.write(&Chunk::Missing(missing))?;
+        }
+        Ok(())
+    }
+
+    /// Writes those of a page's messages that the backup lacks. Breaks if the stream has been replaced.
+    fn save_page(
+        &mut self,
+        catalog: &Catalog,
+        stream: &Stream,
+        page: Page,
+    ) -> anyhow::Result<ControlFlow<()>> {
+        let (kind, name) = stream;
+        let definition =
+            catalog.get(Kind::from(*kind), name).expect("the streams come from the catalog");
+
+        // One user's messages must not be restored into another user's queue.
+        if page.owner.as_deref() != definition.owner() {
+            self.warnings.insert(replaced_warning(Kind::from(*kind), name, definition));
+            return Ok(ControlFlow::Break(()));
+        }
+
+        // A redrive into a subscription that is not listed yet is left to the next pass.
+        let mut messages = page.messages;
+        messages.retain(|message| {
+            let mut keys = message.deliveries.iter().filter_map(|it| subscription_key(name, it));
+            message.moved_id.is_none() || keys.all(|it| catalog.0.contains_key(&it))
+        });
+
+        let seen = self.streams.get_mut(stream).expect("the stream is being read");
+        messages.retain(|it| seen.add(it, self.repeats_from_ms));
+        self.write(catalog, *kind, name.clone(), messages)?;
+        Ok(ControlFlow::Continue(()))
+    }
+
     fn write(
         &mut self,
         catalog: &Catalog,
@@ -83,6 +135,8 @@ impl Output {
 /// The messages of a stream that are in the backup, and that a later pass may return again.
 #[derive(Default)]
 struct Seen {
+    /// Whether the current read of the stream is its first.
+    is_first_read: bool,
     moved_ids: BTreeSet<String>,
     /// Hashes, because there may be millions.
     dead_letters: BTreeSet<u64>,
@@ -91,13 +145,13 @@ struct Seen {
 
 impl Seen {
     /// Records a message, and returns whether the backup lacks it.
-    fn add(&mut self, message: &Message, is_first_read: bool, repeats_from_ms: u64) -> bool {
+    fn add(&mut self, message: &Message, repeats_from_ms: u64) -> bool {
         let id = message.moved_id.clone().filter(|_| message.order.0 >= repeats_from_ms);
         let is_new_dead_letter = message.content.dead_letter.as_ref().is_some_and(|it| {
             let key = (&message.content.uuid, message.order, &it.source, it.dead_lettered_at_ms);
             self.dead_letters.insert(self.hasher.hash_one(key))
         });
-        id.map_or(is_first_read || is_new_dead_letter, |id| self.moved_ids.insert(id))
+        id.map_or(self.is_first_read || is_new_dead_letter, |id| self.moved_ids.insert(id))
     }
 }
 
@@ -112,10 +166,14 @@ pub(super) async fn create(
         result = write_backup(broker, path, passphrase) => result?,
         () = signals.next(false) => return Err(anyhow!("interrupted; nothing was written").into()),
     };
-    let completion = post("/v1/backup/completions", &serde_json::Map::new());
-    if let Err(failure) = call(broker, &completion).await {
-        warnings.insert(format!("cannot report the backup to the cluster: {}", failure.error));
+
+    if summary.is_complete() {
+        let completion = post("/v1/backup/completions", &serde_json::Map::new());
+        if let Err(failure) = call(broker, &completion).await {
+            warnings.insert(format!("cannot report the backup to the cluster: {}", failure.error));
+        }
     }
+
     match broker.get::<ClusterView>("/v1/cluster").await {
         Ok(cluster) => {
             warnings.extend(cluster.members.iter().filter(|it| it.corrupt).map(|it| {
@@ -131,6 +189,7 @@ pub(super) async fn create(
                 .insert(format!("cannot check the cluster for corrupt data: {}", failure.error));
         }
     }
+
     Ok((summary, warnings))
 }
 
@@ -152,9 +211,11 @@ async fn write_backup(
     path: &Path,
     passphrase: &str,
 ) -> Result<(Summary, BTreeSet<String>), CliError> {
+    let mut reader = Reader::new(broker);
     let mut attempts = 1;
     loop {
-        if let Some(result) = attempt(broker, path, passphrase, attempts == ATTEMPTS_MAX).await? {
+        let is_last = attempts == ATTEMPTS_MAX;
+        if let Some(result) = attempt(broker, &mut reader, path, passphrase, is_last).await? {
             return Ok(result);
         }
         attempts += 1;
@@ -164,6 +225,7 @@ async fn write_backup(
 /// Returns `None`, and leaves no file, if the backup should start over.
 async fn attempt(
     broker: &RemoteBroker,
+    reader: &mut Reader<'_>,
     path: &Path,
     passphrase: &str,
     is_last: bool,
@@ -171,13 +233,15 @@ async fn attempt(
     let (mut catalog, mut started_ms) = fetch_catalog(broker).await?;
     let backup = NewBackup::create(path, passphrase, started_ms)?;
     let selection = Selection::new(&catalog, &backup.manifest.id);
-    let output = RefCell::new(Output {
+    let mut output = Output {
         backup,
         streams: BTreeMap::new(),
+        missing: BTreeSet::new(),
         repeats_from_ms: started_ms.saturating_sub(2 * MARGIN_MS),
         selection,
         warnings: BTreeSet::new(),
-    });
+    };
+
     let mut previous_ms = started_ms;
     let mut changes = Changes::default();
     let mut last = Catalog::default();
@@ -185,33 +249,23 @@ async fn attempt(
         let since_ms = previous_ms.saturating_sub(MARGIN_MS);
         let (stages, cyclic) = stages(&catalog);
         changes.stale_queues.extend(cyclic.into_iter().map(str::to_owned));
+
         for streams in stages {
-            let streams = RefCell::new(streams.into_iter());
-            let next = &|| streams.borrow_mut().next();
-            let output = &output;
-            let catalog = &catalog;
-            let stale = &changes.stale_queues;
-            let workers = (0..CONCURRENCY).map(|_| async move {
-                while let Some(stream) = next() {
-                    let is_stale = stream.0 == StreamKind::Queue && stale.contains(&stream.1);
-                    let since_ms = (!is_stale).then_some(since_ms);
-                    read_stream(broker, catalog, stream, since_ms, output).await?;
-                }
-                Ok::<_, CliError>(())
-            });
-            try_join_all(workers).await?;
-            if !is_last && output.borrow().selection.has_recovery_queues() {
+            output.read_stage(reader, &catalog, streams, since_ms, &changes.stale_queues).await?;
+            if !is_last && output.selection.has_recovery_queues() {
                 return Ok(None);
             }
         }
+
         let (latest, now_ms) = fetch_catalog(broker).await?;
         changes.merge(&mut catalog, &latest);
-        output.borrow_mut().selection.update(&catalog, &latest);
+        output.selection.update(&catalog, &latest);
         last = latest;
         previous_ms = started_ms;
         started_ms = now_ms;
     }
-    let Output { backup, selection, mut warnings, .. } = output.into_inner();
+
+    let Output { backup, selection, mut warnings, .. } = output;
     warnings.extend(selection.finish(&mut catalog, &last));
     warnings.extend(changes.replaced.into_iter().chain(changes.rerouted));
     Ok(Some((backup.finish(catalog)?, warnings)))
@@ -317,63 +371,6 @@ impl Changes {
             pending.extend(next.filter(|it| self.stale_queues.insert(it.clone())));
         }
     }
-}
-
-/// Writes those of a stream's messages that the backup lacks. If the stream has been read before,
-/// `since_ms` limits the request to those that were moved since then.
-async fn read_stream(
-    broker: &RemoteBroker,
-    catalog: &Catalog,
-    stream: Stream,
-    since_ms: Option<u64>,
-    output: &RefCell<Output>,
-) -> Result<(), CliError> {
-    let (kind, name) = stream.clone();
-    let (catalog_kind, api_kind) = match kind {
-        StreamKind::Queue => (Kind::Queue, api::StreamKind::Queue),
-        StreamKind::Topic => (Kind::Topic, api::StreamKind::Topic),
-    };
-    let definition = catalog.get(catalog_kind, &name).expect("the streams come from the catalog");
-    let seen = output.borrow_mut().streams.remove(&stream);
-    let is_first_read = seen.is_none();
-    let mut body = MessagesExportRequest {
-        kind: api_kind,
-        name: name.clone(),
-        moved_since_ms: since_ms.filter(|_| !is_first_read).map(u64::cast_signed),
-        cursor: None,
-    };
-    let mut seen = seen.unwrap_or_default();
-    let repeats_from_ms = output.borrow().repeats_from_ms;
-    loop {
-        let request = post("/v1/backup/exports", &body);
-        let response = match broker.client.call_with(&request, &patiently).await {
-            Ok(response) => response,
-            Err(error) if matches!(&*error.code(), "queue-not-found" | "topic-not-found") => break,
-            Err(error) => {
-                let CliError { code, error } = broker.explain(error).await;
-                return Err(CliError::new(code, error.context(format!("cannot read {name}"))));
-            }
-        };
-        let Page { mut messages, owner, next_cursor } = response.json().map_err(|_| {
-            anyhow!("cannot parse the broker's messages; use its version of tertulia")
-        })?;
-        // One user's messages must not be restored into another user's queue.
-        if owner.as_deref() != definition.owner() {
-            output.borrow_mut().warnings.insert(replaced_warning(catalog_kind, &name, definition));
-            break;
-        }
-        // A redrive into a subscription that is not listed yet is left to the next pass.
-        messages.retain(|message| {
-            let mut keys = message.deliveries.iter().filter_map(|it| subscription_key(&name, it));
-            message.moved_id.is_none() || keys.all(|it| catalog.0.contains_key(&it))
-        });
-        messages.retain(|it| seen.add(it, is_first_read, repeats_from_ms));
-        output.borrow_mut().write(catalog, kind, name.clone(), messages)?;
-        let Some(cursor) = next_cursor else { break };
-        body.cursor = Some(cursor);
-    }
-    output.borrow_mut().streams.insert(stream, seen);
-    Ok(())
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! The content of a backup file: one JSON object in each encrypted chunk. The manifest comes first,
-//! then the messages, and last the definitions, which can grow while the messages are read.
+//! then the messages, and last the definitions, which can grow while the messages are read. Among the
+//! messages, an incomplete backup names each queue or topic that it could not finish.
 //!
 //! This format is frozen. Later versions must read it.
 
@@ -33,6 +34,17 @@ pub(super) enum Chunk {
     Manifest(Manifest),
     Messages { kind: StreamKind, name: String, messages: Vec<Message> },
     Definitions(Value),
+    // A release that predates this chunk rejects the file, so none takes it for a complete one.
+    Missing(Missing),
+}
+
+/// A queue or topic that stayed unavailable. The backup may lack some or all of its messages.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Missing {
+    pub(super) kind: StreamKind,
+    pub(super) name: String,
+    /// Why the last request for it failed.
+    pub(super) error: String,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -57,12 +69,48 @@ impl Manifest {
 
 /// What a backup contains.
 pub(super) struct Summary {
+    pub(super) path: PathBuf,
     pub(super) manifest: Manifest,
     pub(super) catalog: Catalog,
     messages: usize,
+    missing: Vec<Missing>,
 }
 
 impl Summary {
+    pub(super) fn is_complete(&self) -> bool {
+        self.missing.is_empty()
+    }
+
+    /// Returns why the backup lacks the messages of some objects, under labels such as `queue orders`.
+    fn missing_objects(&self) -> BTreeMap<String, String> {
+        let mut objects = BTreeMap::new();
+        for Missing { kind, name, error } in &self.missing {
+            objects.insert(format!("{} {name}", Kind::from(*kind).name()), error.clone());
+        }
+
+        // A topic stores the messages of its subscriptions.
+        for (name, _) in self.catalog.of(Kind::Subscription) {
+            let (topic, _) = name.split_once('/').unwrap_or_default();
+            if objects.contains_key(&format!("topic {topic}")) {
+                objects.insert(format!("subscription {name}"), "its topic was unavailable".into());
+            }
+        }
+        objects
+    }
+
+    /// Returns the text of an error that names what the backup lacks, unless it is complete.
+    pub(super) fn describe_missing(&self) -> Option<String> {
+        if self.is_complete() {
+            return None;
+        }
+
+        let mut text = "the backup is incomplete, and may lack any message of:".to_owned();
+        for (label, error) in self.missing_objects() {
+            text += &format!("\n  {label}: {}", error.replace("\n  ", " "));
+        }
+        Some(text)
+    }
+
     fn started_at(&self) -> String {
         let time = OffsetDateTime::from_unix_timestamp(
             (self.manifest.started_at_ms / 1_000).cast_signed(),
@@ -72,11 +120,13 @@ impl Summary {
 
     pub(super) fn to_report(&self) -> Report {
         Report {
+            file: self.path.display().to_string(),
             id: self.manifest.id.clone(),
             started_at: self.started_at(),
             written_by: self.manifest.written_by.clone(),
             messages: self.messages,
             definitions: Kind::ALL.map(|kind| (kind.list(), self.catalog.of(kind).count())).into(),
+            missing: self.missing_objects(),
             warnings: None,
             resume_commands: None,
             failures: None,
@@ -87,6 +137,7 @@ impl Summary {
 /// The JSON output of the backup commands.
 #[derive(Serialize)]
 pub(super) struct Report {
+    pub file: String,
     pub id: String,
     pub started_at: String,
     pub written_by: String,
@@ -94,6 +145,9 @@ pub(super) struct Report {
     /// The length of each list of definitions.
     #[serde(flatten)]
     pub definitions: BTreeMap<String, usize>,
+    /// Only for an incomplete backup: the error of each object whose messages it may lack.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub missing: BTreeMap<String, String>,
     /// Only for a new backup.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warnings: Option<BTreeSet<String>>,
@@ -146,13 +200,16 @@ fn resolve_destination(path: &Path) -> anyhow::Result<PathBuf> {
     Ok(path.canonicalize()?)
 }
 
-/// A backup that is being written. It gets its name only when it is complete.
+/// A backup that is being written. It gets the requested name only when it is complete.
 pub(super) struct NewBackup {
     writer: Writer<File>,
     temporary: Temporary,
+    /// The path as the user gave it.
+    requested: PathBuf,
     path: PathBuf,
     pub(super) manifest: Manifest,
     messages: usize,
+    missing: Vec<Missing>,
     bytes: u64,
     progress: ProgressBar,
 }
@@ -163,25 +220,35 @@ impl NewBackup {
         passphrase: &str,
         started_at_ms: u64,
     ) -> anyhow::Result<Self> {
+        let requested = path.to_owned();
         let context = || format!("cannot write {}", path.display());
         let path = resolve_destination(path).with_context(context)?;
+
         let id = format!("{:016x}", (&SystemRng as &dyn Rng).u64());
         let temporary = path.with_added_extension(format!("{id}.partial"));
         let file = File::options().write(true).create_new(true).mode(0o600).open(&temporary);
         let file = file.with_context(context)?;
         let temporary = Temporary(temporary);
         let writer = Writer::new(file, passphrase, COST_LOG2, &SystemRng).with_context(context)?;
-        let written_by = env!("CARGO_PKG_VERSION").to_owned();
+
         let manifest = Manifest {
             format: FORMAT,
             id,
             started_at_ms,
-            written_by,
+            written_by: env!("CARGO_PKG_VERSION").to_owned(),
             enforces_owner_rules: Some(true),
         };
-        let progress = progress_bar(None);
-        let mut backup =
-            Self { writer, temporary, path, manifest, messages: 0, bytes: 0, progress };
+        let mut backup = Self {
+            writer,
+            temporary,
+            requested,
+            path,
+            manifest,
+            messages: 0,
+            missing: Vec::new(),
+            bytes: 0,
+            progress: progress_bar(None),
+        };
         backup.write(&Chunk::Manifest(backup.manifest.clone())).map(|()| backup)
     }
 
@@ -190,9 +257,13 @@ impl NewBackup {
         self.writer
             .write(&json)
             .with_context(|| format!("cannot write {}", self.path.display()))?;
-        if let Chunk::Messages { messages, .. } = chunk {
-            self.messages += messages.len();
+
+        match chunk {
+            Chunk::Messages { messages, .. } => self.messages += messages.len(),
+            Chunk::Missing(missing) => self.missing.push(missing.clone()),
+            Chunk::Manifest(_) | Chunk::Definitions(_) => {}
         }
+
         self.bytes += json.len() as u64;
         let messages = self.messages;
         let bytes = HumanBytes(self.bytes);
@@ -200,12 +271,21 @@ impl NewBackup {
         Ok(())
     }
 
-    /// Writes the definitions, and makes the file durable under its name.
+    /// Writes the definitions, and makes the file durable under its name. The name of an incomplete
+    /// backup contains its random id, so that it replaces no other file.
     pub(super) fn finish(mut self, catalog: Catalog) -> anyhow::Result<Summary> {
         for batch in catalog.batches() {
             self.write(&Chunk::Definitions(batch.to_lists()))?;
         }
-        let Self { writer, temporary, path, manifest, messages, .. } = self;
+
+        let Self {
+            writer, temporary, mut requested, mut path, manifest, messages, missing, ..
+        } = self;
+        if !missing.is_empty() {
+            path.add_extension(format!("{}.incomplete", manifest.id));
+            requested.clone_from(&path);
+        }
+
         let directory = path.parent().filter(|it| !it.as_os_str().is_empty());
         let commit = || {
             writer.finish()?.sync_all()?;
@@ -213,7 +293,7 @@ impl NewBackup {
             File::open(directory.unwrap_or(Path::new(".")))?.sync_all()
         };
         commit().with_context(|| format!("cannot write {}", path.display()))?;
-        Ok(Summary { manifest, catalog, messages })
+        Ok(Summary { path: requested, manifest, catalog, messages, missing })
     }
 }
 
@@ -261,18 +341,24 @@ fn read_chunk(reader: &mut Reader<File>) -> anyhow::Result<Option<Chunk>> {
 
 /// Reads and checks a whole backup.
 pub(super) fn verify(path: &Path, passphrase: &str) -> anyhow::Result<Summary> {
-    let read = || {
-        let mut backup = Backup::open(path, passphrase, "verifying")?;
-        let mut catalog = Catalog::default();
-        let mut count = 0;
-        while let Some(chunk) = backup.read()? {
-            match chunk {
-                Chunk::Manifest(_) => bail!("the backup has two manifests"),
-                Chunk::Messages { messages, .. } => count += messages.len(),
-                Chunk::Definitions(lists) => catalog.extend(lists)?,
-            }
+    summarize(path, passphrase).with_context(|| format!("cannot read {}", path.display()))
+}
+
+fn summarize(path: &Path, passphrase: &str) -> anyhow::Result<Summary> {
+    let mut backup = Backup::open(path, passphrase, "verifying")?;
+    let mut catalog = Catalog::default();
+    let mut count = 0;
+    let mut missing = Vec::new();
+
+    while let Some(chunk) = backup.read()? {
+        match chunk {
+            Chunk::Manifest(_) => bail!("the backup has two manifests"),
+            Chunk::Messages { messages, .. } => count += messages.len(),
+            Chunk::Definitions(lists) => catalog.extend(lists)?,
+            Chunk::Missing(stream) => missing.push(stream),
         }
-        Ok(Summary { manifest: backup.manifest, catalog, messages: count })
-    };
-    read().with_context(|| format!("cannot read {}", path.display()))
+    }
+
+    let manifest = backup.manifest;
+    Ok(Summary { path: path.to_owned(), manifest, catalog, messages: count, missing })
 }

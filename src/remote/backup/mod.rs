@@ -6,20 +6,21 @@ mod definition;
 mod definitions;
 mod file;
 mod loader;
+mod reader;
 mod restore;
 mod selection;
 
 pub(super) use definitions::{DefinitionsCommand, DefinitionsFile};
 
-use super::access::AccessFlags;
+use super::access::{AccessFlags, Output};
 use super::broker::RemoteBroker;
 use crate::env::PASSPHRASE_VARIABLE;
 use crate::exit::CliError;
 use crate::process::print_stderr;
 use crate::secrets::{prompt_secret, secret_from_file_or_env};
-use anyhow::ensure;
+use anyhow::{anyhow, ensure};
 use clap::{Args, Subcommand};
-use file::Report;
+use file::{Report, Summary};
 use serde::Serialize;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -76,7 +77,7 @@ impl BackupFlags {
 impl BackupCommand {
     pub(super) async fn run(self, access: &AccessFlags) -> Result<(), CliError> {
         let broker = || RemoteBroker::new(access.resolve()?, access.output);
-        let (report, text) = match self {
+        match self {
             Self::Create(flags) => {
                 let broker = broker()?;
                 let (summary, warnings) =
@@ -84,19 +85,37 @@ impl BackupCommand {
                 for warning in &warnings {
                     print_stderr(&format!("warning: {warning}"));
                 }
+
                 let report = Report { warnings: Some(warnings), ..summary.to_report() };
-                (report, format!("wrote {}: {summary}\n", flags.file.display()))
+                access.output.print(&report, &format!("wrote {}: {summary}\n", report.file))?;
+
+                let Some(missing) = summary.describe_missing() else { return Ok(()) };
+                Err(anyhow!(
+                    "{missing}\n  it was saved as {} instead of {}; keep the previous backup, and \
+                     run the command again once these are available",
+                    report.file,
+                    flags.file.display()
+                )
+                .into())
             }
             Self::Verify(flags) => {
                 let summary = file::verify(&flags.file, &flags.passphrase(false)?)?;
-                (summary.to_report(), format!("{} is intact: {summary}\n", flags.file.display()))
+                print_verdict(access.output, &summary)
             }
             Self::Restore(flags) => {
-                restore::restore(&broker()?, &flags.file, &flags.passphrase(false)?).await?
+                restore::restore(&broker()?, &flags.file, &flags.passphrase(false)?).await
             }
-        };
-        access.output.print(&report, &text)
+        }
     }
+}
+
+/// Prints what a verified backup contains. Fails if it is incomplete.
+fn print_verdict(output: Output, summary: &Summary) -> Result<(), CliError> {
+    let report = summary.to_report();
+    let state = if summary.is_complete() { "intact" } else { "incomplete" };
+    output.print(&report, &format!("{} is {state}: {summary}\n", report.file))?;
+
+    summary.describe_missing().map_or(Ok(()), |missing| Err(anyhow!(missing).into()))
 }
 
 /// Creates a POST request. All those of a backup or restore are safe to repeat.

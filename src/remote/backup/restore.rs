@@ -6,7 +6,7 @@
 use super::call;
 use super::catalog::Catalog;
 use super::definition::{Definition, Kind};
-use super::file::{Backup, Report, verify};
+use super::file::{Backup, Report, Summary, verify};
 use super::loader::Loader;
 use crate::broker::RemoteBroker;
 use crate::exit::CliError;
@@ -49,13 +49,13 @@ async fn delete_marker(broker: &RemoteBroker, marker: &str) -> Result<(), CliErr
     }
 }
 
-/// Restores a backup. Returns the report as JSON and as text. If only some objects fail, it prints
-/// the report itself, and the error names them.
+/// Restores a backup and prints the report. If only some objects fail, or are missing from the backup,
+/// the error names them.
 pub(super) async fn restore(
     broker: &RemoteBroker,
     path: &Path,
     passphrase: &str,
-) -> Result<(Report, String), CliError> {
+) -> Result<(), CliError> {
     if path.as_os_str() == "-" || path.metadata().is_ok_and(|it| !it.is_file()) {
         let reason = "a restore reads the backup twice, so it needs a regular file; save it to one";
         return Err(anyhow!("cannot read {}: {reason}", path.display()).into());
@@ -103,7 +103,17 @@ pub(super) async fn restore(
         return Err(CliError::new(code, error.context(context)));
     }
 
-    let failures = loader.failures();
+    print_report(broker, &summary, loader.failures(), paused, &marker)
+}
+
+/// Prints the result of a restore that has reached its end. Fails unless the cluster has everything.
+fn print_report(
+    broker: &RemoteBroker,
+    summary: &Summary,
+    failures: BTreeMap<String, String>,
+    paused: Vec<String>,
+    marker: &str,
+) -> Result<(), CliError> {
     let mut text = match failures.len() {
         0 => format!("restored {summary}\n"),
         count => format!("finished all but {count} of the objects in the backup\n"),
@@ -112,13 +122,14 @@ pub(super) async fn restore(
         text += "webhooks and schedules were restored paused; to resume them, run:\n";
         text.extend(paused.iter().map(|command| format!("  {command}\n")));
     }
-    let report = Report { resume_commands: Some(paused), ..summary.to_report() };
-    if failures.is_empty() {
-        return Ok((report, text));
-    }
-    let error = incomplete_error(&failures, &marker);
-    broker.output.print(&Report { failures: Some(failures), ..report }, &text)?;
-    Err(error)
+
+    let failures = Some(failures).filter(|it| !it.is_empty());
+    let mut errors = Vec::from_iter(summary.describe_missing());
+    errors.extend(failures.as_ref().map(|it| describe_failures(it, marker)));
+
+    let report = Report { resume_commands: Some(paused), failures, ..summary.to_report() };
+    broker.output.print(&report, &text)?;
+    if errors.is_empty() { Ok(()) } else { Err(anyhow!(errors.join("\n")).into()) }
 }
 
 /// Removes the users that the cluster already has. Returns warnings for those that differ.
@@ -190,12 +201,11 @@ fn pause_incomplete(catalog: &mut Catalog, loader: &Loader<'_>) {
     }
 }
 
-fn incomplete_error(failures: &BTreeMap<String, String>, marker: &str) -> CliError {
+fn describe_failures(failures: &BTreeMap<String, String>, marker: &str) -> String {
     let mut text = "the restore is incomplete\n".to_owned();
     text.extend(failures.iter().map(|(name, error)| format!("  cannot restore {name}: {error}\n")));
-    anyhow!(
+    format!(
         "{text}  fix the cause and run the same command again, or delete the queue {marker} to \
          accept the restore as it is"
     )
-    .into()
 }
