@@ -1,4 +1,7 @@
 //! `tertulia send --lines` and `--json-lines`: sends each input line as a message, in batches.
+//!
+//! Within a request, the broker stores no message of an ordered group after one that has to be sent
+//! again [G23]. This module does the same across its requests.
 
 use super::broker::RemoteBroker;
 use super::progress::progress_bar;
@@ -9,13 +12,14 @@ use anyhow::{Context as _, anyhow};
 use indicatif::ProgressBar;
 use serde::Serialize;
 use serde_json::Value;
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read};
 use std::path::Path;
 use tertulia_base::env::{Spawn as _, SystemSpawn};
 use tertulia_base::limits::{BODY_BYTES_MAX, SEND_BATCH_MAX};
 use tertulia_client::{Request, RequestError, random_key};
-use tertulia_types::messages::{OutgoingMessage, SendResponse};
+use tertulia_types::messages::{OutgoingMessage, SendResponse, SendResult};
 use tokio::sync::mpsc;
 
 /// The size in bytes at which a batch is sent without adding more lines.
@@ -34,7 +38,16 @@ pub(super) struct LineFormat {
 }
 
 /// A message and the number of the line that it came from.
-type NumberedMessage = (u64, Value);
+struct Line {
+    number: u64,
+    message: Value,
+}
+
+impl Line {
+    fn group(&self) -> Option<&str> {
+        self.message["group_id"].as_str()
+    }
+}
 
 /// A send request whose messages are raw JSON, so that the broker validates what the user wrote.
 #[derive(Serialize)]
@@ -55,7 +68,14 @@ struct LineSender<'a> {
     path: &'a str,
     bar: ProgressBar,
     stored: u64,
+    /// The number of lines that were not confirmed.
     failed: u64,
+    /// How many of those may have been stored.
+    unknown: u64,
+    /// Whether the target keeps the order of a group. It is looked up when a group first fails.
+    is_ordered: Option<bool>,
+    /// The groups that get no more messages, each with its first line that has to be sent again.
+    stopped_groups: BTreeMap<String, u64>,
 }
 
 /// Sends the lines of a file or of standard input. Empty lines are skipped.
@@ -76,7 +96,11 @@ pub(super) async fn send(
         bar: progress_bar(total_bytes.filter(|bytes| *bytes > 0)),
         stored: 0,
         failed: 0,
+        unknown: 0,
+        is_ordered: None,
+        stopped_groups: BTreeMap::new(),
     };
+
     let mut line_number = 0;
     let mut read_bytes = 0;
     // Batch only the lines that are already available, so that slow input is not delayed.
@@ -89,22 +113,21 @@ pub(super) async fn send(
             line_number += 1;
             bytes += line.len();
             match format.to_message(line_number, line) {
-                Ok(message) => batch.extend(message.map(|message| (line_number, message))),
+                Ok(Some(message)) => batch.push(Line { number: line_number, message }),
+                Ok(None) => {}
                 Err(reason) => sender.record_failure(line_number, &reason),
             }
             let has_capacity = batch.len() < SEND_BATCH_MAX && bytes < BATCH_BYTES;
             next = has_capacity.then(|| lines.try_recv().ok()).flatten();
         }
-        sender.send_batch(&batch).await?;
+
+        sender.send_batch(batch).await?;
         read_bytes += bytes as u64;
         sender.bar.set_position(read_bytes);
         sender.bar.set_message(format!("{} stored", sender.stored));
     }
-    let LineSender { broker, bar, stored, failed, .. } = sender;
-    drop(bar);
-    let report = Report { stored_count: stored, failed_count: failed };
-    broker.output.print(&report, &format!("{stored} messages stored\n"))?;
-    if failed == 0 { Ok(()) } else { Err(anyhow!("{failed} lines were not stored").into()) }
+
+    sender.finish()
 }
 
 /// Reads lines on a dedicated thread, so that slow input does not block the runtime.
@@ -159,9 +182,11 @@ impl LineFormat {
     }
 }
 
-/// Returns whether one of the messages was invalid or too large. A retry would fail the same way.
+/// Returns whether nothing was stored, because one of the messages is invalid or too large. A retry
+/// would fail the same way.
 fn is_invalid_message(error: &RequestError) -> bool {
-    error.response().is_some_and(|response| matches!(response.status, 413 | 422))
+    !error.is_outcome_unknown
+        && error.response().is_some_and(|response| matches!(response.status, 413 | 422))
 }
 
 impl LineSender<'_> {
@@ -174,46 +199,122 @@ impl LineSender<'_> {
 
     /// Sends a batch. If it is rejected because of an invalid message, it is bisected to isolate
     /// that line.
-    async fn send_batch(&mut self, batch: &[NumberedMessage]) -> Result<(), CliError> {
+    async fn send_batch(&mut self, batch: Vec<Line>) -> Result<(), CliError> {
         let mut chunks = vec![batch];
-        while let Some(chunk) = chunks.pop().filter(|chunk| !chunk.is_empty()) {
-            let messages: Vec<&Value> = chunk.iter().map(|(_, message)| message).collect();
+        while let Some(mut chunk) = chunks.pop() {
+            chunk.retain(|line| self.admit(line));
+            if chunk.is_empty() {
+                continue;
+            }
+
+            let messages: Vec<&Value> = chunk.iter().map(|line| &line.message).collect();
             let request = Request::post(self.path).json(&RawSendRequest { messages });
             match self.broker.client.call_deduplicated(&request, &random_key()).await {
                 // The response to a publish has the required fields of a send response.
-                Ok(response) => self.record_results(chunk, &response.json()?),
+                Ok(response) => {
+                    let SendResponse { results, .. } = response.json()?;
+                    for (index, line) in chunk.iter().enumerate() {
+                        self.record_result(line, results.get(index)).await;
+                    }
+                }
                 Err(error) if is_invalid_message(&error) && chunk.len() > 1 => {
-                    let (first, second) = chunk.split_at(chunk.len() / 2);
-                    chunks.extend([second, first]);
+                    let second = chunk.split_off(chunk.len() / 2);
+                    chunks.extend([second, chunk]);
                 }
                 Err(error) if is_invalid_message(&error) => {
                     let detail = error.problem().detail.replace("messages[0].", "");
-                    self.record_failure(chunk[0].0, &detail);
+                    self.record_failure(chunk[0].number, &detail);
                 }
-                Err(error) => {
-                    let failure = self.broker.explain(error).await;
-                    let position = format!(
-                        "stopped at line {} after storing {} messages",
-                        chunk[0].0, self.stored
-                    );
-                    return Err(CliError { error: failure.error.context(position), ..failure });
-                }
+                Err(error) => return Err(self.explain_stop(chunk[0].number, error).await),
             }
         }
         Ok(())
     }
 
-    fn record_results(&mut self, chunk: &[NumberedMessage], response: &SendResponse) {
-        for (index, (number, _)) in chunk.iter().enumerate() {
-            match response.results.get(index) {
-                Some(result) if matches!(&*result.status, "stored" | "duplicate") => {
-                    self.stored += 1
-                }
-                result => {
-                    let detail = result.and_then(|it| it.detail.as_deref());
-                    self.record_failure(*number, detail.unwrap_or_default());
-                }
-            }
+    /// Returns whether a line may be sent. If its group has stopped, records it as failed instead.
+    fn admit(&mut self, line: &Line) -> bool {
+        let Some(earlier) = line.group().and_then(|it| self.stopped_groups.get(it)) else {
+            return true;
+        };
+
+        let reason = format!("not sent, because it would overtake line {earlier} of its group");
+        self.record_failure(line.number, &reason);
+        false
+    }
+
+    /// Counts the result of a line, and stops its group if the line has to be sent again.
+    async fn record_result(&mut self, line: &Line, result: Option<&SendResult>) {
+        let status = result.map_or("unknown", |it| it.status.as_str());
+        if matches!(status, "stored" | "duplicate") {
+            self.stored += 1;
+            return;
+        }
+
+        let is_unknown = status != "failed";
+        self.unknown += u64::from(is_unknown);
+        self.record_failure(
+            line.number,
+            result.and_then(|it| it.detail.as_deref()).unwrap_or(status),
+        );
+
+        if (is_unknown || result.is_some_and(|it| it.retryable))
+            && let Some(group) = line.group()
+            && self.has_ordered_target().await
+        {
+            self.stopped_groups.entry(group.to_owned()).or_insert(line.number);
+        }
+    }
+
+    /// A topic counts as ordered, and so does a queue whose settings cannot be read.
+    async fn has_ordered_target(&mut self) -> bool {
+        if self.is_ordered.is_none() && self.path.starts_with("/v1/queues/") {
+            let path = self.path.strip_suffix("/messages").unwrap_or(self.path);
+            let queue: Value = self.broker.get(path).await.unwrap_or_default();
+            let ordering = queue["config"]["ordering"].as_str();
+            self.is_ordered = Some(ordering.is_none_or(|it| it == "group"));
+        }
+        self.is_ordered.unwrap_or(true)
+    }
+
+    /// Explains the error of a request that ends the command, and that began at this line.
+    async fn explain_stop(&self, line_number: u64, error: RequestError) -> CliError {
+        let CliError { code, error } = self.broker.explain(error).await;
+        let error = anyhow!("{error:#}{}", self.describe_stopped_groups());
+        let position =
+            format!("stopped at line {line_number} after storing {} messages", self.stored);
+        CliError::new(code, error.context(position))
+    }
+
+    /// Returns the lines of an error that say where to resume each group.
+    fn describe_stopped_groups(&self) -> String {
+        let mut groups = self.stopped_groups.iter();
+        let mut text = String::new();
+        for (group, number) in groups.by_ref().take(REPORTED_FAILURES_MAX as usize) {
+            text += &format!("\n  send the group {group:?} again from line {number}");
+        }
+
+        if groups.len() > 0 {
+            text += &format!("\n  {} more groups stopped early", groups.len());
+        }
+        text
+    }
+
+    /// Prints the totals. Fails unless every line was stored.
+    fn finish(self) -> Result<(), CliError> {
+        let groups = self.describe_stopped_groups();
+        let Self { broker, bar, stored, failed, unknown, .. } = self;
+        drop(bar);
+
+        let report = Report { stored_count: stored, failed_count: failed };
+        broker.output.print(&report, &format!("{stored} messages stored\n"))?;
+
+        match (failed, unknown) {
+            (0, _) => Ok(()),
+            (_, 0) => Err(anyhow!("{failed} lines were not stored{groups}").into()),
+            _ => Err(anyhow!(
+                "{failed} lines were not confirmed, of which {unknown} may have been stored{groups}"
+            )
+            .into()),
         }
     }
 }
