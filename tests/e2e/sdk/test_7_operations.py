@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from .driver import eventually, for_all_clients
-from .proxy import DropResponses
+from .proxy import DropResponses, only_if, problem
 
 HOUR_SECONDS = 3600
 
@@ -77,6 +77,21 @@ def test_33_batch_returns_a_result_for_each_message_in_order(driver):
 def test_33_batch_with_a_rejected_message_does_not_succeed(driver):
     queue = driver.queue(max_message_bytes=1000)
     assert driver.connect().error_of("send_batch", queue.name, ["tea", "x" * 2000])["code"] == "too-large"
+
+
+@for_all_clients
+def test_33_batch_does_not_skip_a_message_of_a_group(driver):
+    queue = driver.queue(ordering="group")
+
+    def is_first(exchange):
+        return any(item["body"] == "first" for item in exchange.request["messages"])
+    driver.proxy.inject("messages", only_if(is_first, problem(429, "quota-exceeded", retry_after=HOUR_SECONDS)))
+    # It takes time to submit this many, so the later ones have later deadlines.
+    batch = [outgoing(body, group="table-4") for body in ["first", *map(str, range(2_000))]]
+
+    assert driver.connect(timeout=2).error_of("send_batch", queue.name, batch)["code"] == "quota-exceeded"
+    assert all(map(is_first, driver.proxy.exchanges("messages")))
+    assert queue.messages() == []
 
 
 @for_all_clients

@@ -42,6 +42,9 @@ class Item:
     # At most one item of a group is in flight, so that retries cannot reorder the group.
     group: str | None = None
     dedup_id: str | None = None
+    # Shared by the messages of one `send_batch`: the groups in which one has to be sent again,
+    # each with the code of its error.
+    stopped_groups: dict[str, str] | None = None
 
     payload: bytes = b""
     deadline: float = field(init=False)
@@ -73,8 +76,25 @@ class Item:
         )
         if self.is_written or self.is_ambiguous:
             error = outcome_unknown(error, self.dedup_id)
+
+        must_be_resent = error.retryable or isinstance(error, OutcomeUnknown)
+        if must_be_resent and self.group is not None and self.stopped_groups is not None:
+            self.stopped_groups.setdefault(self.group, error.code)
+
         # The items of a batch share their error, but each caller needs its own traceback.
         self.result.set_exception(copy.copy(error))
+
+    def fail_if_group_stopped(self) -> None:
+        """Keeps a message from overtaking an earlier one that the caller has to send again."""
+        if not self.stopped_groups or self.group is None or self.group not in self.stopped_groups:
+            return
+
+        self.last_error = self.last_error or Unavailable(
+            "an earlier message of this group in the batch failed; send them again in order",
+            code=self.stopped_groups[self.group],
+            retryable=True,
+        )
+        self.fail()
 
 
 Attempt = Callable[[Request], Awaitable[Response]]
@@ -205,6 +225,7 @@ class Batcher:
 
     def _drop_finished(self, batch: list[Item]) -> list[Item]:
         for item in batch:
+            item.fail_if_group_stopped()
             if item.result.done():
                 self._pending_items -= 1
                 self._pending_bytes -= len(item.payload)

@@ -99,4 +99,9 @@ def prepare(body: object, options: Mapping[str, Any], traceparent: str | None) -
 def prepare_batch(messages: Iterable[object], traceparent: str | None) -> list[Item]:
     if isinstance(messages, str | bytes | bytearray | Mapping):
         raise TypeError("messages must be a list of bodies; to send a single one, use send")
-    return [prepare(message, {}, traceparent) for message in messages]
+
+    items = [prepare(message, {}, traceparent) for message in messages]
+    stopped_groups: dict[str, str] = {}
+    for item in items:
+        item.stopped_groups = stopped_groups
+    return items

@@ -33,6 +33,11 @@ export interface Operation {
   /** Operations of one group are sent one at a time, in order. */
   group?: string | undefined;
   dedupId?: string | undefined;
+  /**
+   * Shared by the messages of one `sendBatch`: the groups in which one has to be sent again, each
+   * with the code of its error.
+   */
+  stoppedGroups?: Map<string, string> | undefined;
   /** The timeout of one attempt, if it is shorter than usual. */
   timeoutMs?: number;
 }
@@ -116,6 +121,22 @@ export class Job {
     const error = this.lastError ?? new Unavailable({ code: "timeout", detail, retryable: true });
     const isUnknown = this.isAmbiguous || this.isInFlight;
     this.#reject(isUnknown ? new OutcomeUnknown(error, this.operation.dedupId) : error);
+
+    const { group, stoppedGroups } = this.operation;
+    if (group !== undefined && (isUnknown || error.retryable)) {
+      stoppedGroups?.set(group, error.code);
+    }
+  }
+
+  /** Keeps a message from overtaking an earlier one that the caller has to send again. */
+  failIfGroupStopped(): void {
+    const { group, stoppedGroups } = this.operation;
+    const code = group === undefined ? undefined : stoppedGroups?.get(group);
+    if (code === undefined) return;
+
+    const detail = "an earlier message of this group in the batch failed; send them again in order";
+    this.lastError ??= new Unavailable({ code, detail, retryable: true });
+    this.fail();
   }
 
   #finish(): void {
@@ -281,6 +302,8 @@ export class Batcher {
 
   /** Returns the unfinished jobs, and makes room for those that wait behind the others. */
   #dropDone(jobs: Job[]): Job[] {
+    for (const job of jobs) job.failIfGroupStopped();
+
     for (const { isDone, bytes, operation } of jobs) {
       if (!isDone) continue;
       this.#pendingCount--;

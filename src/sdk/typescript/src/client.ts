@@ -296,8 +296,9 @@ export class Client {
     name: string,
     messages: OutgoingMessage[],
   ): Promise<SendResult[]> {
+    const stoppedGroups = new Map<string, string>();
     const outcomes = await Promise.allSettled(
-      messages.map((it) => this.#submit(operation, name, it)),
+      messages.map((it) => this.#submit(operation, name, it, stoppedGroups)),
     );
     const results = outcomes.map((it) => (it.status === "fulfilled" ? it.value : it.reason));
     const failure = outcomes.find((it) => it.status === "rejected");
@@ -315,6 +316,7 @@ export class Client {
     operation: "send" | "publish",
     name: string,
     message: OutgoingMessage,
+    stoppedGroups?: Map<string, string>,
   ): Promise<SendResult> {
     if (this.#isClosed) throw closedError();
     const { transport, timeoutMs } = this.#context;
@@ -322,7 +324,8 @@ export class Client {
     return traceSend(this.#context, operation, name, async (traceparent) => {
       const existing = this.#batchers.get(path);
       const batcher = existing ?? new Batcher(transport, path, "messages", BATCH_SIZE_MAX);
-      const { result } = batcher.submit(sendOperation(message, traceparent), now() + timeoutMs);
+      const send = { ...sendOperation(message, traceparent), stoppedGroups };
+      const { result } = batcher.submit(send, now() + timeoutMs);
       if (!existing) void this.#keepWhileBusy(path, batcher);
       const { id = "", uuid = "", status } = await result;
       return { id, uuid, duplicate: status === "duplicate" };
