@@ -1,18 +1,28 @@
 """Compares a history with docs/guarantees.md. Each check yields the violations of one guarantee."""
 
 import collections
+import itertools
 import math
 
-from .flows import FLOWS
+from .flows import FLOWS, ORIGINS
+from .history import FAULT_FREE
 
 # Allows for the nodes' estimates of each other's clocks.
 EARLY_TOLERANCE_SECONDS = 0.5
+# A request whose outcome is unknown may take effect this long after its client has given up.
+LATE_EFFECT_SECONDS = 30
 
 
 def destinations(send):
-    """Returns the sources at which a message must arrive."""
+    """Returns the sources at which a message must arrive, other than late subscriptions."""
     flow = FLOWS[send["target"]]
-    return (*flow.sources, flow.dead_letter_queue) if send["action"] == "reject" else flow.sources
+    sources = (*flow.sources, *flow.filtered_sources) if send.get("is_urgent") else flow.sources
+    return (*sources, flow.dead_letter_queue) if send["action"] == "reject" else sources
+
+
+def address(record):
+    """Tells the copies of a message apart that a move or dead-lettering has made. Only the REST client records it."""
+    return record.get("place"), record.get("id")
 
 
 class Checker:
@@ -37,25 +47,50 @@ class Checker:
             if it["action"] != "retry":
                 self.completed.setdefault(copy, it["at"])
 
+        self.leases = collections.defaultdict(list)
+        for it in sorted(records["leased"], key=lambda it: it["at"]):
+            self.leases[address(it)].append(it)
+
+        # The cancellations by source and key, and the purges by source and None.
+        self.removals = collections.defaultdict(list)
+        for it in records["removed"]:
+            self.removals[it["source"], it["key"]].append(it)
+
     def violations(self, is_drained=True):
         """Returns the descriptions of the violations, by label. Two checks need a run that has reached its end."""
-        checks = [self.returned, self.duplicated, self.out_of_order, self.early, self.missing_from_backup, self.unexpected_error]
+        checks = [self.returned, self.duplicated, self.out_of_order, self.early, self.missing_from_backup, self.unexpected_error,
+                  self.leased_twice, self.lease_lost_early, self.token_did_not_increase, self.survived_removal]
         if is_drained:
             checks += [self.lost, self.never_sent]
         return {check.__name__: found for check in checks if (found := list(check()))}
 
+    def required_sources(self, send):
+        """Yields the sources that must deliver a confirmed message."""
+        late_sources = FLOWS[send["target"]].late_sources
+        yield from (it["source"] for it in self.records["subscribed"] if it["source"] in late_sources and it["at"] < send["started"])
+        yield from (source for source in destinations(send) if not self.may_be_removed(source, send))
+
+    def removals_of(self, source, key):
+        return [*self.removals.get((source, key), ()), *self.removals.get((source, None), ())]
+
+    def may_be_removed(self, source, send):
+        """G13: a purge removes no message that is sent after it has returned."""
+        return any(send["started"] < it["finished"] + (0 if it["is_confirmed"] else LATE_EFFECT_SECONDS)
+                   and self.completed.get((source, send["key"]), math.inf) > it["started"]
+                   for it in self.removals_of(source, send["key"]))
+
     def lost(self):
-        """G1, G14, G15, G27, G28: each confirmed message is processed at each source, or rejected and then dead-lettered."""
+        """G1, G2, G14, G15, G27, G28: each confirmed message is processed at each source, or rejected and then dead-lettered."""
         for send in self.confirmed:
-            for source in destinations(send):
+            for source in self.required_sources(send):
                 if (source, send["key"]) not in self.completed:
                     yield f"{send['key']} was confirmed, but never processed from {source}"
 
     def never_sent(self):
-        """G6, G7: each delivered message was sent to that source with that body, and not reported as not stored."""
+        """G6, G7, G15: each delivered message was sent to that source with that body, matches its filter, and may have been stored."""
         for (source, key), deliveries in self.deliveries.items():
             send = self.sends.get(key)
-            if not send or source not in destinations(send):
+            if not send or source not in (*destinations(send), *FLOWS[send["target"]].late_sources):
                 yield f"{source} delivered {key}, which was not sent there"
             elif send["outcome"] == "not_stored":
                 yield f"{source} delivered {key}, which was reported as not stored"
@@ -64,13 +99,59 @@ class Checker:
 
     def returned(self):
         """G4: a receive that starts after an acknowledgment has been confirmed does not return that message."""
-        acked = {}
+        acks = collections.defaultdict(list)
         for it in sorted(self.records["acked"], key=lambda it: it["at"]):
-            acked.setdefault((it["source"], it["uuid"]), it["at"])
+            acks[it["source"], it["uuid"]].append(it)
+
         for it in self.records["delivered"]:
-            at = acked.get((it["source"], it["uuid"]), math.inf)
-            if it["requested"] and it["requested"] > at:
-                yield f"{it['source']} delivered {it['key']} to a receive from {it['requested'] - at:.3f} s after its acknowledgment"
+            for ack in acks.get((it["source"], it["uuid"]), ()):
+                if it["requested"] and it["requested"] > ack["at"] and (address(it) == address(ack) or not self.may_be_copied(it)):
+                    yield f"{it['source']} delivered {it['key']} to a receive from {it['requested'] - ack['at']:.3f} s after its acknowledgment"
+                    break
+
+    def may_be_copied(self, delivery):
+        """Returns whether a failure may have interrupted a transfer of this message, which leaves it in both queues."""
+        send = self.sends.get(delivery["key"])
+        if not send or not FLOWS[send["target"]].detours:
+            return False
+
+        # An error is recorded after its cause.
+        start = send["started"]
+        end = delivery["at"] + LATE_EFFECT_SECONDS
+        return (any(it["name"] != FAULT_FREE and it["started"] < end and start < it["finished"] for it in self.records["period"])
+                or any(it["client"] == "rest" and start < it["at"] < end for it in self.records["error"]))
+
+    def survived_removal(self):
+        """G4, G13: a receive that starts after a cancellation or a purge has completed returns no message that preceded it."""
+        for (source, key), deliveries in self.deliveries.items():
+            send = self.sends.get(key)
+            if not send or send["outcome"] != "confirmed":
+                continue
+
+            ends = [it["finished"] for it in self.removals_of(source, key) if it["is_confirmed"] and send["finished"] < it["started"]]
+            if ends and any(it["requested"] > min(ends) for it in deliveries):
+                yield f"{source} delivered {key} after it was purged or canceled"
+
+    def lease_pairs(self):
+        """Yields each two leases of one message, in the order in which they arrived."""
+        for leases in self.leases.values():
+            yield from itertools.combinations(leases, 2)
+
+    def leased_twice(self):
+        """G3: no two consumers hold a lease on a message at the same time."""
+        for first, second in self.lease_pairs():
+            if second["at"] < min(first["held_until"], second["held_until"]):
+                yield f"{first['place']} leased {first['id']} with the tokens {first['token']} and {second['token']} at the same time"
+
+    def lease_lost_early(self):
+        """G3: a consumer can acknowledge a message for as long as its lease lasts."""
+        return (f"{it['place']} rejected the acknowledgment of {it['id']} during its lease" for it in self.records["leased"] if it["lost_early"])
+
+    def token_did_not_increase(self):
+        """G5: a lease has a higher fencing token than any that was granted before it was requested."""
+        for first, second in self.lease_pairs():
+            if first["at"] < second["requested"] and second["token"] <= first["token"]:
+                yield f"{first['place']} leased {first['id']} with the token {second['token']} after {first['token']}"
 
     def duplicated(self):
         """G8, G15, G27, G28: a keyed message or a tick is stored once in each source, however often it is sent."""
@@ -91,6 +172,10 @@ class Checker:
             earlier = previous.get((send["target"], send["group"]))
             previous[send["target"], send["group"]] = send["key"]
             for source in FLOWS[send["target"]].sources if earlier else ():
+                # A dead letter no longer holds up its group.
+                if any(it.get("place") in ORIGINS for it in self.deliveries.get((source, earlier), ())):
+                    continue
+
                 at = self.first_handled.get((source, send["key"]), math.inf)
                 if at < self.completed.get((source, earlier), math.inf):
                     yield f"{source} delivered {send['key']} before {earlier} was complete"
@@ -106,7 +191,7 @@ class Checker:
     def missing_from_backup(self):
         """G31: a backup has each message that was confirmed before it began, and that was unsettled when it ended."""
         for number, backup in enumerate(self.records["backup"]):
-            contents = {(source, key) for source, keys in backup["contents"].items() for key in keys}
+            contents = {(ORIGINS.get(source, source), key) for source, keys in backup["contents"].items() for key in keys}
             for source, send in self.required_in(backup):
                 flow = FLOWS[send["target"]]
                 # A dead letter may still be in its source.
@@ -117,7 +202,7 @@ class Checker:
     def required_in(self, backup):
         for send in self.confirmed:
             if send["finished"] and send["finished"] < backup["started"]:
-                for source in destinations(send):
+                for source in self.required_sources(send):
                     if self.completed.get((source, send["key"]), math.inf) > backup["finished"]:
                         yield source, send
 
@@ -138,6 +223,11 @@ class Checker:
             "required ticks": sum(not it["finished"] for it in self.confirmed),
             "deliveries": len(records["delivered"]),
             "confirmed acknowledgments": len(records["acked"]),
+            "repeated leases": sum(len(leases) - 1 for leases in self.leases.values()),
+            "deliveries after a detour": sum(it.get("place") in ORIGINS for it in records["delivered"]),
+            "sends in retried batches": sum(it.get("attempts", 1) > 1 for it in records["sent"]),
+            "purges and cancellations": len(records["removed"]),
+            "late subscriptions": len(records["subscribed"]),
             "retries": actions["retry"],
             "rejections": actions["reject"],
             "repeated jobs": actions["process"] + actions["reject"] - len(self.completed),

@@ -2,15 +2,21 @@
 
 | kind | meaning | fields |
 | --- | --- | --- |
-| sent | a send has ended | target, key, digest, action, group, delay, started, finished, outcome |
+| sent | a send has ended | target, key, digest, action, group, delay, started, finished, outcome, and for the REST client is_urgent and attempts |
 | resent | a confirmed message was sent again with its key | target, key, duplicate (None if the API does not say) |
 | delivered | the broker handed out a message | source, uuid, key, digest, at, requested (the start of the receive, if any) |
 | handled | a handler has decided what to do | source, uuid, action, at |
 | acked | the broker has confirmed an acknowledgment | source, uuid, at |
+| leased | the REST client has let go of a lease | place, id, token, requested, at, held_until, lost_early |
+| removed | a purge or a cancellation has ended | source, key (None for a purge), started, finished, is_confirmed |
+| subscribed | a late subscription has been created | source, at |
 | error | a client reported an error | client, text, is_expected, at |
 | backup | a backup was restored | started, finished, contents (the keys in each source) |
 | period | a fault-free period, a fault or an operation has ended | name, started, finished |
 | sample | a measurement | memory, disk, cpu_seconds, at |
+
+The REST client adds `place` and `id` to its deliveries and acknowledgments: the queue or subscription that it received from, which
+may be a detour of the source, and the message's id there. It holds a lease at least from `at` to `held_until`.
 
 An action is `process`, `retry` or `reject`. An outcome is `confirmed`, `unknown` or `not_stored`.
 """

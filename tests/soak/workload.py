@@ -1,6 +1,7 @@
 """Starts the clients, and decides what they send."""
 
 import collections
+import functools
 import itertools
 import json
 import math
@@ -17,6 +18,7 @@ from test_webhooks import new_webhook_secret, verify
 from . import flows, libraries
 from .aws import AwsApplication
 from .history import digest, tick_key
+from .rest import RestApplication
 
 PRODUCERS_PER_FLOW = 2
 GROUPS_PER_PRODUCER = 8
@@ -78,7 +80,23 @@ class Workload:
                              for name in libraries.PROGRAMS]
         clients = {"aws": aws} | {it.name: it for it in self.applications}
         self._producers = [self.start_thread(self._produce, clients[flow.client], flow, index)
-                           for flow in flows.CONTINUOUS for index in range(PRODUCERS_PER_FLOW)]
+                           for flow in flows.CONTINUOUS if flow.client in clients for index in range(PRODUCERS_PER_FLOW)]
+        self._start_rest_application(keys["rest"]["secret"])
+
+    def _start_rest_application(self, token):
+        def start_consumer(place, **options):
+            self._consumers.append(self.start_thread(functools.partial(rest.consume, place, **options)))
+        rest = RestApplication(self._nodes, token, self._history, self._sends_stopped, self._closed)
+
+        # Two consumers compete for the messages of each flow's own sources.
+        rest_flows = [flow for flow in flows.CONTINUOUS if flow.client == "rest"]
+        for place in [*flows.CONSUMERS["rest"], *(source for flow in rest_flows for source in flow.sources)]:
+            start_consumer(place)
+        start_consumer("shop.tenants", from_dead=True)
+
+        self._producers += [self.start_thread(rest.produce, flow, index, self._interval)
+                            for flow in rest_flows for index in range(PRODUCERS_PER_FLOW)]
+        self._producers.append(self.start_thread(rest.administer, start_consumer))
 
     def redeploy(self):
         """Restarts the programs that read the CA file only once."""
