@@ -361,7 +361,7 @@ fn check_query(op: &Operation, ctx: &RequestContext) -> Option<Problem> {
 /// Returns the problem for an operation that timed out [OperationsHaveDeadlines]. A write may still
 /// have taken effect.
 fn timeout_problem(ctx: &RequestContext) -> Problem {
-    Problem::not_enough_replicas(ctx.is_write().then_some(Outcome::Unknown))
+    Problem::not_enough_replicas(ctx.has_side_effects().then_some(Outcome::Unknown))
 }
 
 /// Converts a problem to a response. With the `checks` feature, asserts that the operations table

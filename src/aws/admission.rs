@@ -16,7 +16,7 @@ use tertulia_base::boxed;
 use tertulia_base::ids::ApiKeyId;
 use tertulia_base::limits::{BODY_COST_FACTOR, OPERATION_TIMEOUT};
 use tertulia_base::memory::Reservation;
-use tertulia_broker::{BrokerError, Caller, Signature, sha256};
+use tertulia_broker::{BrokerError, Caller, Signature, effects, sha256};
 use tertulia_dto::problem;
 use tertulia_httpd::in_flight::SlotHandle;
 use tertulia_request::aws::Service;
@@ -113,8 +113,14 @@ pub async fn start_handler<'a>(
             ctx: &context,
             slot: slot_handle.as_ref(),
         };
-        let result = input.run(&call).await;
-        Ok(result.unwrap_or_else(|error| reject(&error, &context)))
+        match input.run(&call).await {
+            Ok(response) => Ok(response),
+            // `RunningHandler` makes the outcome of this problem unknown.
+            Err(error) if effects::may_have_written() && !error.reports_progress() => {
+                Err(error.into_problem().into())
+            }
+            Err(error) => Ok(reject(&error, &context)),
+        }
     });
     Ok(RunningHandler::new(handler, slot, Some(body_memory), ctx))
 }

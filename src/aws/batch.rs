@@ -85,10 +85,14 @@ impl<T> BatchResponse<T> {
                 Err(error) => errors.push((id, error)),
             }
         }
+
+        // The error of another entry could claim that nothing was stored.
+        let unknown = errors.iter().find(|(_, error)| error.is_outcome_unknown());
         let server_error = errors.iter().find(|(_, error)| !error.is_sender_fault());
-        if let Some((_, error)) = server_error.filter(|_| successful.is_empty()) {
+        if let Some((_, error)) = unknown.or(server_error).filter(|_| successful.is_empty()) {
             return Err(error.clone());
         }
+
         let to_failure = |(id, error): (String, AwsError)| Failure {
             id,
             sender_fault: error.is_sender_fault(),
@@ -103,5 +107,20 @@ impl<T: Serialize> BatchResponse<T> {
     /// Converts the response to the form of SNS, which includes empty lists.
     pub(crate) fn with_empty_lists(&self) -> serde_json::Value {
         serde_json::json!({ "Successful": self.successful, "Failed": self.failed })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tertulia_broker::{BrokerError, Outcome};
+
+    #[test]
+    fn failed_batch_has_an_unknown_outcome_if_any_entry_does() {
+        let fail = |outcome| Err(BrokerError::NotEnoughReplicas { outcome }.into());
+        let results = [Outcome::NotStored, Outcome::Unknown].map(|it| (String::new(), fail(it)));
+
+        let response = BatchResponse::<()>::new(results);
+        assert!(response.is_err_and(|error| error.is_outcome_unknown()));
     }
 }

@@ -117,6 +117,24 @@ impl AwsError {
         !self.status.is_server_error()
     }
 
+    /// Returns whether the request may have taken effect.
+    pub(crate) fn is_outcome_unknown(&self) -> bool {
+        self.problem.as_ref().is_some_and(|problem| problem.is_outcome_unknown())
+    }
+
+    /// Returns whether the error means that the request was accepted and is still running.
+    pub(crate) fn reports_progress(&self) -> bool {
+        self.kind == "PurgeQueueInProgress"
+    }
+
+    /// Returns the equivalent `/v1` error, or a retryable one if there is none.
+    pub(crate) fn into_problem(self) -> Problem {
+        match self.problem {
+            Some(problem) => *problem,
+            None => Problem::new(codes::OVERLOADED, self.message),
+        }
+    }
+
     /// Returns the name of the party at fault in both protocols.
     pub(crate) fn fault(&self) -> &'static str {
         if self.is_sender_fault() { "Sender" } else { "Receiver" }

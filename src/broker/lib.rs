@@ -78,6 +78,7 @@ pub use objects::tags::{TagChange, Tags};
 pub use objects::topics::TopicDeclaration;
 pub use owner_error::OwnerError;
 pub use quota::Quota;
+pub use tertulia_metadata::effects;
 pub use tertulia_protocol::failure::{FailureKind, LastError};
 pub use tertulia_protocol::message::envelope::{
     Body, Content, DeadLetterInfo, DeadLetterReason, Reason,

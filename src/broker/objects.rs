@@ -26,7 +26,7 @@ use crate::access::Access;
 use crate::access::owners::count_rejection;
 use crate::access::user_record::{parse_user_name, user_key};
 use crate::cursors::{Paginator, page_limit};
-use crate::error::to_unknown_outcome;
+use crate::effects::Savepoint;
 use crate::object::{Object, key_name, record_name, require_live, to_entry};
 use crate::records::{Records, Step};
 use crate::{
@@ -131,6 +131,8 @@ impl Objects {
                 differences => Err(caller.config_conflict(differences)),
             }
         };
+
+        let savepoint = Savepoint::now();
         let guard = match self.access.has_queue_quota(caller.user) {
             true => Some(self.access.lock_creations(caller).await),
             false => None,
@@ -138,13 +140,15 @@ impl Objects {
         let result = self.records.declare(caller, key, &related, rule).await;
         drop(guard);
         let (is_created, record) = result.inspect_err(count_rejection)?;
+
         if is_created && self.catalog.user_by_id(caller.user).is_none() {
             // The owner was deleted concurrently, and that deletion missed the new object.
             self.deletions.delete_owned_object::<T>(key, &record).await?;
+            savepoint.mark_rolled_back();
             return Err(BrokerError::Unauthenticated);
         }
         if is_created {
-            self.undo_if_reserved::<T>(caller, name, &record).await?;
+            self.undo_if_reserved::<T>(caller, name, &record, savepoint).await?;
         } else {
             self.idle.record_declaration(key, &record).await?;
         }
@@ -153,12 +157,13 @@ impl Objects {
 
     /// Deletes a new object if its name was reserved for another user during its creation, because
     /// that reservation may not have reported it. An object that is already in use stays, and is
-    /// listed as a conflict.
+    /// listed as a conflict. `savepoint` precedes its creation.
     async fn undo_if_reserved<T: Object>(
         &self,
         caller: &Caller,
         name: &str,
         record: &Record,
+        savepoint: Savepoint,
     ) -> BrokerResult<()> {
         let Err(error) = self.access.check_reservation(caller.user, T::KIND, name) else {
             return Ok(());
@@ -167,10 +172,11 @@ impl Objects {
         let policy = MessagePolicy::IfEmpty;
         match self.deletions.delete_object::<T>(caller, name, policy, Some(&version)).await {
             Ok(_) => {
+                savepoint.mark_rolled_back();
                 count_rejection(&error);
                 Err(error)
             }
-            Err(error @ BrokerError::NotEnoughReplicas { .. }) => Err(to_unknown_outcome(error)),
+            Err(error @ BrokerError::NotEnoughReplicas { .. }) => Err(error),
             Err(_) => Ok(()),
         }
     }

@@ -288,7 +288,10 @@ impl Call<'_> {
 /// Returns whether a failed attempt may have taken effect.
 fn may_have_applied(result: &Result<Response, TransportError>) -> bool {
     match result {
-        Ok(response) if response.status == 503 => Problem::parse(response).is_outcome_unknown(),
+        // A receive that carries settlements can have an unknown outcome with any error status.
+        Ok(response) if matches!(response.status, 400..500 | 503) => {
+            Problem::parse(response).is_outcome_unknown()
+        }
         Ok(response) => response.status >= 500,
         Err(error) => !matches!(error, TransportError::Connect(_)),
     }
@@ -337,7 +340,8 @@ mod tests {
 
     #[tokio::test]
     async fn unknown_outcomes_are_retried_only_if_safe() {
-        for first in [LOST, (503, r#"{"outcome":"unknown"}"#), (502, "")] {
+        let unknown = r#"{"outcome":"unknown"}"#;
+        for first in [LOST, (503, unknown), (429, unknown), (502, "")] {
             let (client, _) = serve(vec![first, first, STORED]).await;
             assert!(client.call(&Request::post("/")).await.unwrap_err().is_outcome_unknown);
             client.call(&Request::post("/").idempotent(true)).await.unwrap();

@@ -165,8 +165,7 @@ async fn settle_and_receive(
     let (statuses, received) =
         settler.settle_and_receive(&auth.caller, source, settlements, request).await?;
     // The error of the receive alone would claim that the request changed nothing.
-    let as_unknown = |error| Problem::from(error).with_outcome(Some(broker::Outcome::Unknown));
-    let received = received.map_err(as_unknown)?;
+    let received = received.map_err(|error| Problem::from(error).with_unknown_outcome())?;
     Ok(receive_response(received, Some(batch.into_response(statuses, source).0)))
 }
 

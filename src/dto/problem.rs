@@ -106,6 +106,40 @@ impl Problem {
         self
     }
 
+    /// Returns whether the request may have taken effect.
+    pub fn is_outcome_unknown(&self) -> bool {
+        self.body.outcome.as_deref() == Some(outcome_str(Outcome::Unknown))
+    }
+
+    /// Converts the problem of one step to that of a request whose earlier steps may have taken
+    /// effect. Clients take a 4xx status to mean that nothing has changed, so it becomes a 503.
+    pub fn after_write(self) -> Self {
+        if self.is_outcome_unknown() || self.body.status >= 500 {
+            return self.with_unknown_outcome();
+        }
+
+        // The detail of a failed precondition says that nothing was changed.
+        let types::Problem { code, title, detail, errors, .. } = self.body;
+        let cause = if code == codes::PRECONDITION_FAILED.id { title } else { detail };
+        let mut problem = Self::new(codes::OVERLOADED, format!("{code}: {cause}"));
+        problem.body.errors = errors;
+        problem.with_unknown_outcome()
+    }
+
+    /// Makes the outcome unknown and says so in the detail. Keeps the status and the code.
+    pub fn with_unknown_outcome(mut self) -> Self {
+        if self.is_outcome_unknown() {
+            return self;
+        }
+        if self.body.code == codes::NOT_ENOUGH_REPLICAS.id {
+            return Self::not_enough_replicas(Some(Outcome::Unknown));
+        }
+
+        self.body.detail =
+            format!("the request may have partly taken effect: {}", self.body.detail);
+        self.with_outcome(Some(Outcome::Unknown))
+    }
+
     /// Sets the fields, headers and parameters that caused the problem.
     pub fn with_errors(mut self, errors: Vec<FieldError>) -> Self {
         self.body.errors = Some(errors);
@@ -367,8 +401,7 @@ pub fn batch_problem(problems: Vec<Problem>, field: impl Fn(usize) -> String) ->
         code: problem.body.code.clone(),
     });
     let errors = errors.collect();
-    let unknown =
-        problems.iter().find(|problem| problem.body.outcome.as_deref() == Some("unknown"));
+    let unknown = problems.iter().find(|problem| problem.is_outcome_unknown());
     let primary = unknown.or(problems.first()).cloned();
     let primary = primary.unwrap_or_else(|| Problem::new(codes::INTERNAL, "internal error"));
     primary.with_errors(errors)

@@ -118,3 +118,27 @@ fn limits_name_the_resource_from_the_path() {
         assert!(problem.body.detail.contains("queue `orders`"), "{problem}");
     }
 }
+
+#[test]
+fn no_error_is_definite_after_a_write() {
+    let cases = [
+        (BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored }, "not-enough-replicas"),
+        (BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown }, "not-enough-replicas"),
+        (BrokerError::Overloaded { reason: "the disk is full" }, "overloaded"),
+        (BrokerError::PreconditionFailed, "overloaded"),
+        (BrokerError::QueueNotFound, "overloaded"),
+    ];
+    for (error, code) in cases {
+        let problem = Problem::from(error).after_write();
+
+        assert_eq!((problem.body.status, problem.body.code.as_str()), (503, code));
+        assert!(problem.is_outcome_unknown(), "{problem}");
+        assert!(!problem.body.detail.contains("nothing was"), "{problem}");
+    }
+}
+
+#[test]
+fn error_after_a_write_names_its_cause() {
+    let problem = Problem::from(BrokerError::QueueNotFound).after_write();
+    assert!(problem.body.detail.contains("queue-not-found: queue not found"), "{problem}");
+}

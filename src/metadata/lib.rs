@@ -37,6 +37,7 @@ pub mod catalog;
 mod changelog;
 mod client;
 mod digests;
+pub mod effects;
 mod handoff;
 mod index;
 mod key_lock;

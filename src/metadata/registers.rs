@@ -7,6 +7,7 @@
 
 use super::catalog::Catalog;
 use super::client::{AcceptorClient, RegistersDeps};
+use super::effects::PendingWrite;
 use super::index::is_single_use;
 use super::proposer::Outcome;
 use super::server;
@@ -63,6 +64,18 @@ pub enum ChangeError {
     /// The change was not stored, because no majority of the record's acceptors responded.
     #[error("a majority of the nodes that store this record is unreachable")]
     NoQuorum,
+}
+
+impl ChangeError {
+    /// Returns whether the change certainly did not and will not take effect.
+    fn is_definite(&self) -> bool {
+        match self {
+            Self::Conflict(_) | Self::NotStored(_) | Self::LevelTooLow { .. } | Self::NoQuorum => {
+                true
+            }
+            Self::Unknown | Self::Superseded => false,
+        }
+    }
 }
 
 /// The reason why the catalog cannot be loaded.
@@ -210,6 +223,20 @@ impl Registers {
         &self,
         key: RecordKey,
         expected_version: u64,
+        next: Draft,
+    ) -> Result<Arc<Record>, ChangeError> {
+        let mut write = PendingWrite::start();
+        let result = self.compare_and_swap(key, expected_version, next).await;
+        if result.as_ref().is_err_and(ChangeError::is_definite) {
+            write.mark_rejected();
+        }
+        result
+    }
+
+    async fn compare_and_swap(
+        &self,
+        key: RecordKey,
+        expected_version: u64,
         mut next: Draft,
     ) -> Result<Arc<Record>, ChangeError> {
         let client = &self.client;
@@ -247,14 +274,20 @@ impl Registers {
         }
         match outcome {
             Outcome::Won(record) => {
-                client.broadcast(&key, &record, needs_full_broadcast).await?;
+                // The record is decided, even if this node's store rejects its own copy.
+                let result = client.broadcast(&key, &record, needs_full_broadcast).await;
+                result.map_err(|_| ChangeError::Unknown)?;
                 Ok(record)
             }
-            Outcome::Lost { record, may_have_won } => {
+            Outcome::Lost { record, may_have_won: true } => {
+                client
+                    .learn(vec![(key.clone(), record)])
+                    .await
+                    .map_err(|_| ChangeError::Unknown)?;
+                Err(ChangeError::Superseded)
+            }
+            Outcome::Lost { record, may_have_won: false } => {
                 client.learn(vec![(key.clone(), Arc::clone(&record))]).await?;
-                if may_have_won {
-                    return Err(ChangeError::Superseded);
-                }
                 Err(ChangeError::Conflict(Some(record)))
             }
             Outcome::BelowFloor { may_have_won, .. } => {

@@ -134,7 +134,7 @@ pub fn set_problem(trail: &AuditTrail, problem: &Problem) {
         401 | 403 => AuditOutcome::Denied,
         _ if problem.body.code == codes::INVALID_RECEIPT.id => AuditOutcome::Denied,
         500 => AuditOutcome::Unknown,
-        _ if problem.body.outcome.as_deref() == Some("unknown") => AuditOutcome::Unknown,
+        _ if problem.is_outcome_unknown() => AuditOutcome::Unknown,
         429 | 501.. => AuditOutcome::Failed,
         _ => AuditOutcome::Invalid,
     };

@@ -1,6 +1,9 @@
 //! Runs writes to completion, so that a client disconnect or a deadline cannot leave one half done.
 //! Receives are the exception: they are canceled when the client disconnects, and their leases are
 //! released.
+//!
+//! This is also where the error of a request that may have changed something gets the outcome
+//! `unknown`, whichever step it came from [RejectedMeansNotStored].
 
 use super::audit;
 use super::context::RequestContext;
@@ -12,6 +15,8 @@ use std::task::{Context, Poll};
 use tertulia_base::env::{Spawn, spawn_from_drop};
 use tertulia_base::memory::Reservation;
 use tertulia_broker::audit::{AuditOutcome, AuditTrail};
+use tertulia_broker::effects;
+use tertulia_dto::problem;
 use tertulia_httpd::in_flight::SlotGuard;
 
 /// A running handler. The future is `'static`, so it can continue after the client disconnects.
@@ -34,8 +39,24 @@ pub struct RunningHandler<'a> {
 /// A handler's future, with the request slot and body reservation that it holds until it completes.
 struct Work {
     future: HandlerFuture,
-    slot: SlotGuard,
-    body: Option<Reservation>,
+    /// Whether the handler may have changed anything so far.
+    has_written: bool,
+    _slot: SlotGuard,
+    _body: Option<Reservation>,
+}
+
+impl Future for Work {
+    type Output = poem::Result<Response>;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let Self { future, has_written, .. } = self.get_mut();
+        match effects::track(has_written, || future.as_mut().poll(cx)) {
+            Poll::Ready(Err(error)) if *has_written => {
+                Poll::Ready(Err(problem::from_error(&error).after_write().into()))
+            }
+            poll => poll,
+        }
+    }
 }
 
 impl<'a> RunningHandler<'a> {
@@ -48,7 +69,7 @@ impl<'a> RunningHandler<'a> {
         let is_cancelable = ctx.operation.is_some_and(|op| CANCEL_ON_DISCONNECT.contains(&op.id))
             || ctx.aws_action().is_some_and(|action| action.is_receive);
         Self {
-            work: Some(Work { future, slot, body }),
+            work: Some(Work { future, has_written: false, _slot: slot, _body: body }),
             spawn_on_drop: (ctx.is_write() && !is_cancelable).then_some(&*ctx.app.spawn),
             audit: Arc::clone(&ctx.audit),
         }
@@ -61,7 +82,7 @@ impl Future for RunningHandler<'_> {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         // Take the future out while polling, so that a handler that panics is never polled again.
         let Some(mut work) = self.work.take() else { return Poll::Pending };
-        let poll = work.future.as_mut().poll(cx);
+        let poll = Pin::new(&mut work).poll(cx);
         self.work = poll.is_pending().then_some(work);
         poll
     }
@@ -70,7 +91,7 @@ impl Future for RunningHandler<'_> {
 impl Drop for RunningHandler<'_> {
     fn drop(&mut self) {
         if let Some(spawn) = self.spawn_on_drop
-            && let Some(Work { future, slot, body }) = self.work.take()
+            && let Some(work) = self.work.take()
         {
             // The audit record waits for the handler. If that panics or the node stops first, the
             // outcome remains unknown.
@@ -78,8 +99,8 @@ impl Drop for RunningHandler<'_> {
             let audit_guard = self.audit.guard();
             trail.set_outcome(AuditOutcome::Unknown, "");
             let task = async move {
-                let _guards = (slot, body, audit_guard);
-                let result = future.await;
+                let _guard = audit_guard;
+                let result = work.await;
                 audit::set_result(&trail, &result);
             };
             spawn_from_drop(spawn, Box::pin(task));

@@ -38,6 +38,7 @@ mod names;
 mod net;
 mod ok_to_stop;
 mod operator;
+mod outcomes;
 mod partial_failures;
 mod persistence;
 mod rare_cases;

@@ -207,12 +207,16 @@ impl Users {
         let is_trusted = setup_token.is_some() || origin.is_local;
         let role = if is_trusted { InitialRole::Trusted } else { InitialRole::Regular };
         origin.audit.set_object("user", name.as_str());
+
+        let savepoint = crate::effects::Savepoint::now();
         self.create_user(&name, password, role, origin.address).await?;
         origin.audit.add_change("register", "user", name.as_str(), "");
+
         self.promote_first_admin().await?;
         if !is_open && !is_admin {
-            self.remove_unless_first_admin(&name).await?;
+            self.remove_unless_first_admin(&name, savepoint).await?;
         }
+
         let record = self.catalog.user(&name).ok_or(BrokerError::UserNotFound)?;
         user_entry(&name, record)
     }

@@ -382,6 +382,10 @@ impl Moves {
         }
         let outcomes = self.mover.move_all(&from.stream, moves).await;
         let outcomes = self.errors.translate_result(&from.address, outcomes).await?;
+        if outcomes.iter().any(|it| matches!(it, MoveOutcome::Done | MoveOutcome::Unknown)) {
+            crate::effects::record_write();
+        }
+
         self.deletions.notify_if_drained(from.stream.generation);
         destinations.values().for_each(|to| self.wake_link(to));
         let mut result = Ok(());

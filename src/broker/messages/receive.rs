@@ -444,6 +444,7 @@ impl Receiver {
         };
         if handover == Handover::Expire {
             batch.expire().await;
+            crate::effects::record_write();
             recheck()?;
         }
         let auto_ack = handover == Handover::Ack;

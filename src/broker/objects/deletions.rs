@@ -13,6 +13,7 @@
 use super::lifecycle::SubscriptionLifecycle;
 use super::lookup::Lookup;
 use crate::access::Access;
+use crate::effects::Savepoint;
 use crate::error::to_unknown_outcome;
 use crate::object::{Object, record_name};
 use crate::records::Records;
@@ -162,11 +163,15 @@ impl Deletions {
             if policy != MessagePolicy::Discard {
                 self.reject_known_links(caller, &record).await?;
             }
+
+            let savepoint = Savepoint::now();
             match self.try_delete_object(&key, &record, object, policy).await {
                 // Another request changed the record concurrently. Retry, which checks `If-Match`
                 // again: the progress of a move task does not change the etag.
                 Err(BrokerError::PreconditionFailed) => {}
                 Err(BrokerError::NotEmpty) => {
+                    // If the deletion had started, it has been canceled.
+                    savepoint.mark_rolled_back();
                     // The cause may be a link that was created concurrently.
                     self.reject_known_links(caller, &record).await?;
                     return Err(BrokerError::NotEmpty);

@@ -111,7 +111,8 @@ impl IdleExpiry {
             return Ok(());
         }
         // Boxed to keep the futures of receives and settlements small.
-        match tokio::time::timeout(OPERATION_TIMEOUT, self.renew(key).boxed()).await {
+        let renewal = crate::effects::untracked(self.renew(key)).boxed();
+        match tokio::time::timeout(OPERATION_TIMEOUT, renewal).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(error @ BrokerError::Overloaded { .. })) => Err(error),
             // Whatever became of the renewal, the request itself has had no effect.

@@ -4,7 +4,7 @@ pub(super) mod history;
 pub(crate) mod readers;
 
 use super::lookup::Lookup;
-use crate::error::to_unknown_outcome;
+use crate::effects::{self, Savepoint};
 use crate::records::{Records, Step, free_draft};
 use crate::{BrokerDeps, BrokerError, BrokerResult};
 use futures_util::future::join_all;
@@ -38,7 +38,7 @@ impl SubscriptionLifecycle {
     }
 
     /// Completes the creation of a subscription that is still `Starting`, for example after a
-    /// crash.
+    /// crash. Any node would do so, so this does not count as a write of the running request.
     pub(crate) async fn ensure_active(
         &self,
         key: &RecordKey,
@@ -46,7 +46,7 @@ impl SubscriptionLifecycle {
     ) -> BrokerResult<Arc<Record>> {
         match record.subscription() {
             Some(subscription) if subscription.phase == Phase::Starting => {
-                self.activate_subscription(key, &record).await
+                effects::untracked(self.activate_subscription(key, &record)).await
             }
             _ => Ok(record),
         }
@@ -152,11 +152,12 @@ impl SubscriptionLifecycle {
 
     /// Checks that a new subscription's creator, topic and target queue still exist. A concurrent
     /// deletion of any of them may have missed the subscription, so in that case this deletes it
-    /// and fails.
+    /// and fails. `savepoint` precedes its creation.
     pub(super) async fn require_dependencies(
         &self,
         key: &RecordKey,
         record: &Arc<Record>,
+        savepoint: Savepoint,
     ) -> BrokerResult<()> {
         let Some(subscription) = record.subscription() else { return Ok(()) };
         let is_live = |generation| {
@@ -167,7 +168,7 @@ impl SubscriptionLifecycle {
         if let Some(target) = target {
             // A deletion that must keep messages relies on this read to be current.
             let queue_key = RecordKey::new(Kind::Queue, &*target.name);
-            self.records.confirm(&queue_key).await.map_err(to_unknown_outcome)?;
+            self.records.confirm(&queue_key).await?;
         }
         let queue = target.and_then(|it| self.catalog.stream_record(it.generation));
         let deletion = queue.and_then(|it| Some(it.queue()?.deletion));
@@ -182,7 +183,9 @@ impl SubscriptionLifecycle {
         } else {
             return Ok(());
         };
+
         self.remove_subscription(key, record).await?;
+        savepoint.mark_rolled_back();
         Err(error)
     }
 }

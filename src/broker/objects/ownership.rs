@@ -6,6 +6,7 @@ use crate::access::Access;
 use crate::access::user_record::{user_draft, user_key};
 use crate::access::users::Users;
 use crate::access::users::last_admin::is_enabled_admin;
+use crate::effects;
 use crate::error::to_unknown_outcome;
 use crate::object::{Object, record_name};
 use crate::records::{Records, Step, free_draft};
@@ -117,7 +118,7 @@ impl Ownership {
         };
         check_request(&record)?;
         self.users.require_another_admin(user)?;
-        self.deletions.resolve_pending_deletions(user.id).await?;
+        effects::untracked(self.deletions.resolve_pending_deletions(user.id)).await?;
         if let OwnershipPolicy::Transfer(to) = &policy {
             // Only an administrator may transfer, because the queues will count against the new
             // owner's quotas and can dead-letter into that user's queues.
@@ -128,7 +129,7 @@ impl Ownership {
             }
             self.check_transfer(caller, user.id, new_owner)?;
         }
-        self.withhold_suspended_schedules(user.id).await?;
+        effects::untracked(self.withhold_suspended_schedules(user.id)).await?;
         let has_objects = policy != OwnershipPolicy::Fail && !self.owned_keys(user.id).is_empty();
         if has_objects {
             self.audit_disposal(caller, user.id, &name, &policy);

@@ -16,8 +16,9 @@ use crate::access::owners::count_rejection;
 use crate::access::permissions::{parse_queue_name, require_scope};
 use crate::audit::format_update;
 use crate::cursors::{Paginator, page_limit};
+use crate::effects::{self, Savepoint};
 use crate::error::CHANGED_CONCURRENTLY;
-use crate::object::{key_name, optional_queue_key, record_name, require_live};
+use crate::object::{Object as _, key_name, optional_queue_key, record_name, require_live};
 use crate::records::{Records, Step};
 use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, Entry, Page, check_if_match};
 use std::sync::Arc;
@@ -153,26 +154,54 @@ impl Subscriptions {
                 }
             }
         };
+
+        let savepoint = Savepoint::now();
         let guard = self.lock_subscription_limits(caller, &topic_key).await;
         let result = self.records.declare(caller, &key, &related, rule).await;
         drop(guard);
         let (is_created, record) = result.inspect_err(count_rejection)?;
+
         if is_created {
-            self.lifecycle.require_dependencies(&key, &record).await?;
+            self.lifecycle.require_dependencies(&key, &record, savepoint).await?;
         } else {
             self.idle.record_declaration(&key, &record).await?;
         }
-        let record =
-            self.lifecycle.ensure_active(&key, record).await.map_err(|error| match error {
-                // The subscription was deleted before it became active, either along with its topic
-                // or by another request.
-                BrokerError::SubscriptionNotFound if self.catalog.live(&topic_key).is_none() => {
-                    BrokerError::TopicNotFound
-                }
-                BrokerError::SubscriptionNotFound => CHANGED_CONCURRENTLY,
-                other => other,
-            })?;
+
+        let record = self.activate_declared(&key, record, savepoint).await?;
         Ok((is_created, subscription_entry(name, record)?))
+    }
+
+    /// Activates a subscription that a request has created or found. `savepoint` precedes that.
+    async fn activate_declared(
+        &self,
+        key: &RecordKey,
+        record: Arc<Record>,
+        savepoint: Savepoint,
+    ) -> BrokerResult<Arc<Record>> {
+        let topic = record.subscription().map(|subscription| subscription.topic);
+        let error = match self.lifecycle.ensure_active(key, record).await {
+            Ok(record) => return Ok(record),
+            Err(error) => error,
+        };
+
+        // A topic takes its subscriptions with it once its deletion can no longer be canceled.
+        let may_survive = |(_, record): (RecordKey, Arc<Record>)| {
+            Topic::from_value(&record.value).is_some_and(|it| it.deletion != DeletionState::Discard)
+        };
+        let stream = topic.and_then(|generation| self.catalog.stream_by_generation(generation));
+        let is_not_found =
+            matches!(error, BrokerError::TopicNotFound | BrokerError::SubscriptionNotFound);
+        if is_not_found && !stream.is_some_and(may_survive) {
+            savepoint.mark_rolled_back();
+            return Err(BrokerError::TopicNotFound);
+        }
+
+        // The subscription may still become active, even if an earlier attempt created it.
+        effects::record_write();
+        match error {
+            BrokerError::SubscriptionNotFound => Err(CHANGED_CONCURRENTLY),
+            other => Err(other),
+        }
     }
 
     /// Returns a subscription. It is visible to its creator and the topic's owner.

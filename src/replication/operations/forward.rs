@@ -120,6 +120,12 @@ impl Forwarder {
                 Ok(response) => return Forwarded::Done(response),
                 Err(failure) => failure,
             };
+            // A later attempt or its error says nothing about the messages that this one redrove.
+            let may_have_run = matches!(failure, Failure::InDoubt | Failure::Malformed);
+            if may_have_run && matches!(request, ForwardRequest::Redrive(..)) {
+                tertulia_metadata::effects::record_write();
+            }
+
             may_take_over = policy.may_take_over(failure, stream.deadline);
             if !policy.may_try_next(failure) {
                 outcome = match failure {

@@ -72,17 +72,30 @@ pub(super) async fn associate(
     topic: &str,
     queue: &Entry<Queue>,
 ) -> Result<(), MomError> {
-    let conflict =
-        || MomError::new(409, format!("La cola {} ya tiene una asociación.", queue.name));
-    if !broker.subscriptions.links_into(queue.record.generation).is_empty() {
-        return Err(conflict());
-    }
+    require_no_association(broker, queue)?;
+
     let deliver_to = Some(queue.name.clone());
     let change = SubscriptionChange { deliver_to, ..SubscriptionChange::default() };
     require_created(
         broker.subscriptions.put_subscription(caller, topic, &queue.name, &change).await,
-        conflict,
+        || already_associated(queue),
     )
+}
+
+/// Checks that a queue has no association.
+///
+/// # Errors
+/// Returns 409 if it has one.
+pub(super) fn require_no_association(
+    broker: &Broker,
+    queue: &Entry<Queue>,
+) -> Result<(), MomError> {
+    let links = broker.subscriptions.links_into(queue.record.generation);
+    if links.is_empty() { Ok(()) } else { Err(already_associated(queue)) }
+}
+
+fn already_associated(queue: &Entry<Queue>) -> MomError {
+    MomError::new(409, format!("La cola {} ya tiene una asociación.", queue.name))
 }
 
 /// Returns the name of an exchange's topic, and creates the topic if needed. A new topic is owned

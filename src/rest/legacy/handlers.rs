@@ -200,6 +200,9 @@ impl UserCall<'_> {
 
     async fn bind(&self) -> RouteResult {
         let queue = bindings::get_owned_queue(self.broker, self.caller, self.queue()).await?;
+        // Check this first, so that a rejected request creates no exchange.
+        bindings::require_no_association(self.broker, &queue)?;
+
         let topic = bindings::ensure_exchange(self.broker, self.caller, self.exchange()).await?;
         bindings::associate(self.broker, self.caller, &topic, &queue).await?;
         let exchange = self.exchange();

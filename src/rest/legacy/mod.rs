@@ -23,6 +23,8 @@ pub use session::authenticate_cookie;
 use poem::endpoint::make;
 use poem::error::MethodNotAllowedError;
 use poem::{Endpoint, Request, Response, Route, delete, get, post};
+use tertulia_broker::{Outcome, effects};
+use tertulia_dto::problem::Problem;
 use tertulia_request::context::RequestContext;
 use tertulia_request::legacy::{MOM_OPERATIONS, MomOperation};
 
@@ -51,9 +53,12 @@ impl Endpoint for MomEndpoint {
         let (request, mut body) = request.split();
         let context = RequestContext::from_extensions(&request);
         let is_plain_text = context.mom.is_some_and(|call| call.is_plain_text);
-        Ok(match Box::pin(handlers::handle(self.0, &request, &mut body, &context)).await {
-            Ok(response) => response.into_http(is_plain_text),
-            Err(error) => error.into_http(is_plain_text),
-        })
+        match Box::pin(handlers::handle(self.0, &request, &mut body, &context)).await {
+            Ok(response) => Ok(response.into_http(is_plain_text)),
+            Err(_) if effects::may_have_written() => {
+                Err(Problem::not_enough_replicas(Some(Outcome::Unknown)).into())
+            }
+            Err(error) => Ok(error.into_http(is_plain_text)),
+        }
     }
 }

@@ -121,6 +121,9 @@ impl From<Problem> for MomError {
         let status = u16::try_from(problem.body.status).unwrap_or(500);
         let field = problem.body.errors.as_ref().and_then(|errors| errors.first());
         let message = match (problem.body.code.as_str(), field) {
+            _ if problem.is_outcome_unknown() => {
+                "Puede que la petición haya surtido efecto: compruébelo o repítala."
+            }
             ("validation-failed", Some(field)) => validation_message(&field.field, &field.code),
             (code, _) => problem_message(code),
         };

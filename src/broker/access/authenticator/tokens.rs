@@ -115,7 +115,7 @@ impl Authenticator {
             Some(record) if record.state != RecordState::Free => Ok(Step::Keep(Arc::clone(record))),
             _ => Ok(Step::Write(user_draft(Generation::random(rng), user.clone()))),
         };
-        self.records.update(&user_key(&name), rule).await?;
+        crate::effects::untracked(self.records.update(&user_key(&name), rule)).await?;
         if let Some((name, user)) = self.find_subject(hash) {
             return Ok(((name, user), user == id));
         }

@@ -84,7 +84,8 @@ impl Credentials {
             self.catalog.api_keys_of(caller.user).into_iter().partition(is_active);
         // Expired keys are normally kept for a day. Delete them early if there are too many.
         if expired.len() >= API_KEYS_PER_USER_MAX {
-            self.records.free_all(expired.into_iter().map(|(key, _)| key).collect()).await?;
+            let keys = expired.into_iter().map(|(key, _)| key).collect();
+            crate::effects::untracked(self.records.free_all(keys)).await?;
         }
         if active.len() >= API_KEYS_PER_USER_MAX {
             return Err(BrokerError::QuotaExceeded {

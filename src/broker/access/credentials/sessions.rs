@@ -80,13 +80,17 @@ impl Credentials {
             expires_boottime_ms: self.clock.boottime_ms() + ttl_ms,
         }
         .build();
+
         let key = RecordKey::new(Kind::Session, hash);
+        let savepoint = crate::effects::Savepoint::now();
         self.add_credential(&key, Value::Session(session.clone())).await?;
         // A concurrent password change or disabling of the user also revokes this session.
         if !self.authenticator.is_user_unchanged(&name, &user) {
             self.records.free(&key).await?;
+            savepoint.mark_rolled_back();
             return Err(BrokerError::BadCredentials);
         }
+
         let caller = password_caller(name.clone(), &user, &origin);
         caller.audit("login", "session", &session.id.to_string(), "");
         if self.catalog.sessions_of(user.id).len() > SESSIONS_PER_USER_MAX {

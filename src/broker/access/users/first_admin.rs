@@ -6,6 +6,7 @@ use crate::access::deleted_users::MISSING_GRACE_MS;
 use crate::access::logins::HASHERS_BUSY;
 use crate::access::user_record::{live_user, user_draft, user_key};
 use crate::audit::{AuditOutcome, log_node_action};
+use crate::effects::Savepoint;
 use crate::records::{Step, free_draft};
 use crate::{BrokerError, BrokerResult, Outcome};
 use std::net::{IpAddr, Ipv6Addr};
@@ -41,8 +42,13 @@ impl Users {
     }
 
     /// Removes the newly registered user if another user won the race to become the first
-    /// administrator. The setup token is valid for only one user.
-    pub(super) async fn remove_unless_first_admin(&self, name: &UserName) -> BrokerResult<()> {
+    /// administrator. The setup token is valid for only one user. `savepoint` precedes the
+    /// registration.
+    pub(super) async fn remove_unless_first_admin(
+        &self,
+        name: &UserName,
+        savepoint: Savepoint,
+    ) -> BrokerResult<()> {
         let id = self.catalog.user(name).and_then(|record| Some(record.user()?.id));
         let first = self.catalog.get(&RecordKey::new(Kind::FirstAdmin, ""));
         match (first.as_ref().map(|record| &record.value), id) {
@@ -51,6 +57,7 @@ impl Users {
             {
                 self.demote_or_remove_user(&user_key(name), id, |latest, _| Ok(free_draft(latest)))
                     .await?;
+                savepoint.mark_rolled_back();
                 Err(BrokerError::SetupTokenRejected)
             }
             _ => Ok(()),

@@ -4,7 +4,7 @@
 use super::{Moves, PAGE_SIZE, RedriveReport, Selection, Skips, copy_for_move};
 use crate::messages::sources::{Source, SourceInfo};
 use crate::messages::{reserve_memory, saturating_i64};
-use crate::{BrokerError, BrokerResult, Caller};
+use crate::{BrokerError, BrokerResult, Caller, effects};
 use std::collections::BTreeMap;
 use tertulia_base::boxed;
 use tertulia_base::limits::{OPERATION_TIMEOUT, REDRIVE_BATCH_MAX};
@@ -61,6 +61,10 @@ impl Moves {
         if scan_result.is_ok() {
             let request = self.redriver.redrive(&from.stream, from.reader, moves_left);
             let in_place = self.errors.translate_result(&from.address, request.await).await?;
+            // The dead letters that remain include those whose redrive has an unknown outcome.
+            if in_place.moved > 0 || in_place.remaining > 0 {
+                effects::record_write();
+            }
             report.moved += saturating_i64(in_place.moved);
             report.remaining = saturating_i64(in_place.remaining);
         }
@@ -144,6 +148,9 @@ impl Moves {
                         }
                         false => SettleOutcome::Lost,
                     };
+                    if outcome == SettleOutcome::Unknown {
+                        effects::record_write();
+                    }
                     match outcome {
                         SettleOutcome::Done => report.moved += 1,
                         SettleOutcome::Lost => report.skipped += 1,

@@ -29,7 +29,7 @@ impl Subscriptions {
         change.validate_for(caller)?;
         let [_, key] = subscription_keys(topic, name)?;
         if let Some(queue_key) = optional_queue_key(change.deliver_to.as_deref()) {
-            self.remove_obsolete_link(&key, &queue_key).await?;
+            crate::effects::untracked(self.remove_obsolete_link(&key, &queue_key)).await?;
         }
         let mut initial = SubscriptionChange { delivery: defaults, ..change.clone() };
         for (setting, value) in change.delivery.values() {

@@ -269,7 +269,12 @@ impl MessageBackup {
         let encrypt = |message| self.encrypt_restored(stream, set_version, message);
         let envelopes = run_cpu_bound(bytes, || messages.iter().map(encrypt).collect());
         let op = StoreOp { header: stream.header(), envelopes, closed };
-        for outcome in self.sends.replicate_copies(stream, op).await {
+
+        let outcomes = self.sends.replicate_copies(stream, op).await;
+        if outcomes.iter().any(|it| !matches!(it, StoreOutcome::NotStored(_))) {
+            tertulia_metadata::effects::record_write();
+        }
+        for outcome in outcomes {
             match outcome {
                 StoreOutcome::Done { .. } => {}
                 StoreOutcome::NotStored(error) => return Err(error),

@@ -74,6 +74,10 @@ impl Retrier {
                 Err(error) if result.retried == 0 => return Err(error),
                 Err(_) => break,
             };
+            if outcomes.contains(&SettleOutcome::Unknown) {
+                tertulia_metadata::effects::record_write();
+            }
+
             let count = |outcome| outcomes.iter().filter(|it| **it == outcome).count();
             let leased = outcomes.len() - count(SettleOutcome::Lost);
             result.retried += count(SettleOutcome::Done) as u64;
@@ -131,6 +135,7 @@ impl Retrier {
     ) -> Result<Vec<SettleOutcome>, ReplicaError> {
         let retrier = self.clone();
         let stream = stream.clone();
+        let count = positions.len();
         let retrying = self.replica.tasks().spawn_to_completion(async move {
             let action = SettleAction::Reschedule { from_ms, delay_ms: 0 };
             let leases = retrier.internal_leases.lease_for_move(&stream, reader, positions).await?;
@@ -140,6 +145,6 @@ impl Retrier {
             let items = leases.into_iter().map(|lease| SettleItem { action, ..lease }).collect();
             Ok(retrier.settlements.settle(&stream.with_new_deadline(), reader, items, false).await)
         });
-        retrying.await.unwrap_or(Err(ReplicaError::Stopping))
+        retrying.await.unwrap_or_else(|_| Ok(vec![SettleOutcome::Unknown; count]))
     }
 }
