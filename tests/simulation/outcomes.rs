@@ -249,6 +249,7 @@ impl Session {
     /// Returns what clients can see, without the ids and times that differ between runs.
     async fn state(&self) -> TestResult<Value> {
         let mut state = self.require("POST /v1/definitions/exports {}").await?;
+        state["time_ms"].take();
 
         // Each retry creates another key.
         let keys = self.require("GET /v1/api-keys").await?;
