@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use tertulia_base::env::{Spawn, spawn_from_drop};
 use tertulia_base::memory::Reservation;
+use tertulia_base::rules::{Rule, rule_on};
 use tertulia_broker::audit::{AuditOutcome, AuditTrail};
 use tertulia_broker::effects;
 use tertulia_dto::problem;
@@ -51,7 +52,7 @@ impl Future for Work {
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Self { future, has_written, .. } = self.get_mut();
         match effects::track(has_written, || future.as_mut().poll(cx)) {
-            Poll::Ready(Err(error)) if *has_written => {
+            Poll::Ready(Err(error)) if *has_written && rule_on(Rule::RejectedMeansNotStored) => {
                 Poll::Ready(Err(problem::from_error(&error).after_write().into()))
             }
             poll => poll,

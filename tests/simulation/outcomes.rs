@@ -15,6 +15,7 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
+use tertulia_base::rules::{Rule, without};
 use tokio::time::sleep;
 
 const SEED: u64 = 1;
@@ -39,9 +40,12 @@ const SUBSCRIPTION: &str = "PUT /v1/topics/t/subscriptions/s {}";
 const LINK: &str = r#"PUT /v1/topics/t/subscriptions/s {"deliver_to": "q"}"#;
 const REPLAY: &str = r#"PUT /v1/topics/t/subscriptions/s {"start": "earliest"}"#;
 const SEND: &str = r#"POST /v1/queues/q/messages {"messages": [{"body": "a", "dedup_id": "a"}]}"#;
+const SEND_ANOTHER: &str = r#"POST /v1/queues/q/messages {"messages": [{"body": "b"}]}"#;
 const PUBLISH: &str =
     r#"POST /v1/topics/t/messages {"messages": [{"body": "a", "dedup_id": "a"}]}"#;
 const RECEIVE: &str = "POST /v1/queues/q/leases {}";
+const SETTLE_AND_RECEIVE: &str =
+    r#"POST /v1/queues/q/leases {"settlements": {"ack": ["$receipt"]}}"#;
 const POISON: &str = r#"POST /v1/queues/q/leases/$receipt/releases {"outcome": "poison"}"#;
 const USER: &str = r#"POST /v1/users {"username": "bob", "password": "$password"}"#;
 const GRANT: &str = r#"PUT /v1/queues/q/grants/bob {"permissions": ["send"]}"#;
@@ -92,7 +96,7 @@ const MESSAGES: &[Case] = &[
     &[TOPIC, SUBSCRIPTION, PUBLISH, "DELETE /v1/topics/t/subscriptions/s/messages"],
     &[QUEUE, OTHER_QUEUE, SEND, r#"POST /v1/queues/q/moves {"to": "other"}"#],
     &[QUEUE, SEND, RECEIVE, POISON, "POST /v1/queues/q/redrives {}"],
-    &[QUEUE, SEND, RECEIVE, r#"POST /v1/queues/q/leases {"settlements": {"ack": ["$receipt"]}}"#],
+    &[QUEUE, SEND, SEND_ANOTHER, RECEIVE, SETTLE_AND_RECEIVE],
     &[
         QUEUE,
         r#"POST /v1/backup/imports {"kind": "queue", "name": "q", "restore_id": "r", "first_index": 0,
@@ -102,9 +106,9 @@ const MESSAGES: &[Case] = &[
 ];
 
 slow_tests! {
-    changes_of_objects: OBJECTS.iter().try_for_each(|case| check(case).map(drop));
-    changes_of_users: USERS.iter().try_for_each(|case| check(case).map(drop));
-    changes_of_messages: MESSAGES.iter().try_for_each(|case| check(case).map(drop));
+    changes_of_objects: OBJECTS.iter().copied().try_for_each(check);
+    changes_of_users: USERS.iter().copied().try_for_each(check);
+    changes_of_messages: MESSAGES.iter().copied().try_for_each(check);
 }
 
 /// The record is written first. If the disk fails in a later step, that step stores nothing, but
@@ -113,37 +117,29 @@ slow_tests! {
 fn subscription_that_may_exist_has_an_unknown_outcome() {
     let path = concat!(module_path!(), "::subscription_that_may_exist_has_an_unknown_outcome");
     isolate(path, || {
-        let trials = check(&[TOPIC, SUBSCRIPTION])?;
-        let is_partial =
-            |trial: &Trial| trial.has_changed && matches!(trial.reply, Reply::Response(503, _));
-        assert!(trials.iter().any(is_partial), "no error followed the creation of the record");
+        const CASE: Case = &[TOPIC, SUBSCRIPTION];
+        check(CASE)?;
+
+        let error = without(Rule::RejectedMeansNotStored, || check(CASE)).unwrap_err();
+        assert!(error.contains("the state changed"), "{error}");
         Ok(())
     });
 }
 
-/// The result of one interruption.
-struct Trial {
-    reply: Reply,
-    /// Whether anything had changed after the restart, before any retry.
-    has_changed: bool,
-}
-
 /// Interrupts the last request of `case` later and later, until it succeeds.
-fn check(case: Case) -> TestResult<Vec<Trial>> {
+fn check(case: Case) -> TestResult {
     let describe = |error| format!("{}: {error}", case[case.len() - 1]);
     let expected = simulate(move |session| run_undisturbed(session, case)).map_err(describe)?;
 
-    let mut trials = Vec::new();
     for operations in 1..=DISK_OPERATIONS_MAX {
         let expected = expected.clone();
-        let trial = simulate(move |session| interrupt(session, case, operations, expected));
-        let trial = trial.map_err(|error| describe(format!("at {operations}: {error}")))?;
-        println!("{}", describe(format!("at {operations}: {:?}", trial.reply)));
+        let reply = simulate(move |session| interrupt(session, case, operations, expected));
+        let reply = reply.map_err(|error| describe(format!("at {operations}: {error}")))?;
+        println!("{}", describe(format!("at {operations}: {reply:?}")));
 
-        if matches!(trial.reply, Reply::Response(200..300, _)) {
-            return Ok(trials);
+        if matches!(reply, Reply::Response(200..300, _)) {
+            return Ok(());
         }
-        trials.push(trial);
     }
     Err(describe("the request never succeeded".to_owned()))
 }
@@ -160,12 +156,14 @@ async fn run_undisturbed(session: Session, case: Case) -> TestResult<Value> {
     if after == before { Err("the test cannot see the change".to_owned()) } else { Ok(after) }
 }
 
+/// Cuts the power during the request, checks the reply against the state after the restart, and
+/// returns it.
 async fn interrupt(
     session: Session,
     case: Case,
     operations: u64,
     expected: Value,
-) -> TestResult<Trial> {
+) -> TestResult<Reply> {
     let request = session.prepare(case).await?;
     let before = session.state().await?;
 
@@ -189,7 +187,7 @@ async fn interrupt(
     if after != expected {
         eventually(RETRY_TIMEOUT, retry).await?;
     }
-    Ok(Trial { reply, has_changed: after != before })
+    Ok(reply)
 }
 
 /// Returns whether a client may conclude from the reply that its request had no effect.
@@ -250,6 +248,10 @@ impl Session {
     async fn state(&self) -> TestResult<Value> {
         let mut state = self.require("POST /v1/definitions/exports {}").await?;
         state["time_ms"].take();
+
+        // Definitions without credentials omit webhooks.
+        let webhook = self.send("GET /v1/queues/q/push").await;
+        state["has_webhook"] = json!(matches!(webhook, Reply::Response(200, _)));
 
         // Each retry creates another key.
         let keys = self.require("GET /v1/api-keys").await?;
