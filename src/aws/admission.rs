@@ -98,11 +98,13 @@ pub async fn start_handler<'a>(
     if ctx.aws.as_ref().is_some_and(|aws| aws.action.set(input.describe()).is_ok()) {
         audit_action(ctx);
     }
+
     ctx.deadline.set(OPERATION_TIMEOUT);
     let base_url = base_url(request, ctx);
     let slot_handle = request.data::<SlotHandle>().cloned();
     let trace_header = request.header("x-amzn-trace-id").map(str::to_owned);
     let context = ctx.clone();
+
     let handler: HandlerFuture = Box::pin(async move {
         let call = Call {
             broker: &context.app.broker,

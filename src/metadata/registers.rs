@@ -254,6 +254,7 @@ impl Registers {
             self.confirm(&key).await?;
             return Err(ChangeError::Conflict(self.catalog().get(&key)));
         }
+
         if let Some(current) = &current
             && next.state == RecordState::Free
             && is_single_use(key.kind)
@@ -266,12 +267,14 @@ impl Registers {
         let mut next = Arc::new(next.into_record(self.version_after(current.as_deref())));
         let needs_full_broadcast =
             current.as_ref().is_some_and(|current| is_revocation(current, &next));
+
         let mut outcome = client.decide(&key, &next, is_create).await?;
         if let Outcome::BelowFloor { floor, may_have_won: false } = outcome {
             // The acceptors' floor is higher than this node's, so retry with a version above it.
             next = Arc::new(Record { version: floor + 1, ..(*next).clone() });
             outcome = client.decide(&key, &next, is_create).await?;
         }
+
         match outcome {
             Outcome::Won(record) => {
                 // The record is decided, even if this node's store rejects its own copy.
@@ -290,6 +293,7 @@ impl Registers {
                 client.learn(vec![(key.clone(), Arc::clone(&record))]).await?;
                 Err(ChangeError::Conflict(Some(record)))
             }
+
             Outcome::BelowFloor { may_have_won, .. } => {
                 // Either the record was decided, deleted and garbage-collected, or the floor has
                 // risen again.

@@ -373,6 +373,7 @@ impl Moves {
             });
             targets.push((snapshot, to));
         }
+
         let destinations: BTreeMap<_, _> =
             targets.iter().map(|(_, to)| ((to.stream.generation, to.reader), *to)).collect();
         for to in destinations.values() {
@@ -380,6 +381,7 @@ impl Moves {
                 .translate_result(&to.address, self.check_disk_space(ingress, to).await)
                 .await?;
         }
+
         let outcomes = self.mover.move_all(&from.stream, moves).await;
         let outcomes = self.errors.translate_result(&from.address, outcomes).await?;
         if outcomes.iter().any(|it| matches!(it, MoveOutcome::Done | MoveOutcome::Unknown)) {
@@ -388,6 +390,7 @@ impl Moves {
 
         self.deletions.notify_if_drained(from.stream.generation);
         destinations.values().for_each(|to| self.wake_link(to));
+
         let mut result = Ok(());
         for ((snapshot, to), outcome) in targets.into_iter().zip(outcomes) {
             match outcome {

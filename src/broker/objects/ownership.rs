@@ -104,6 +104,7 @@ impl Ownership {
             // The next request would recreate the user without its quotas.
             caller.reject_token("delete its own user")?;
         }
+
         // Sync first, or objects that this node does not know yet would be left without an owner.
         if !self.registers.wait_for_sync(PROPOSAL_TIMEOUT).await {
             return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored });
@@ -112,12 +113,14 @@ impl Ownership {
         let (name, record) = self.access.resolve_user(caller, name, if_match).await?;
         let key = user_key(&name);
         let user = record.user().ok_or(BrokerError::UserNotFound)?;
+
         let check_request = |latest: &Record| {
             check_if_match(if_match, latest)?;
             if caller.user == user.id { Ok(()) } else { self.access.require_admin(caller) }
         };
         check_request(&record)?;
         self.users.require_another_admin(user)?;
+
         effects::untracked(self.deletions.resolve_pending_deletions(user.id)).await?;
         if let OwnershipPolicy::Transfer(to) = &policy {
             // Only an administrator may transfer, because the queues will count against the new
@@ -129,11 +132,13 @@ impl Ownership {
             }
             self.check_transfer(caller, user.id, new_owner)?;
         }
+
         effects::untracked(self.withhold_suspended_schedules(user.id)).await?;
         let has_objects = policy != OwnershipPolicy::Fail && !self.owned_keys(user.id).is_empty();
         if has_objects {
             self.audit_disposal(caller, user.id, &name, &policy);
         }
+
         let map_error = |error| if has_objects { to_unknown_outcome(error) } else { error };
         if has_objects && is_enabled_admin(user) {
             // Demote first: if the user turns out to be the last administrator, its objects must
@@ -152,6 +157,7 @@ impl Ownership {
         } else {
             self.dispose_of_objects(caller, user.id, &policy).await.map_err(map_error)?;
         }
+
         // Once its objects are deleted or transferred, the user is deleted regardless of later
         // changes.
         let remove = |latest: &Record, _: &User| match has_objects {
@@ -160,6 +166,7 @@ impl Ownership {
         };
         let (previous, removed) =
             self.users.demote_or_remove_user(&key, user.id, remove).await.map_err(map_error)?;
+
         // The user may have acquired objects in the meantime. Now that it is deleted, it cannot
         // acquire more.
         self.dispose_or_restore(caller, &key, &previous, &removed, &policy).await?;

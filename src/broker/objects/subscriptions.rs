@@ -111,10 +111,12 @@ impl Subscriptions {
         require_scope(caller, Permission::Subscribe)?;
         caller.require_name(Kind::Topic, topic)?;
         change.validate_for(caller)?;
+
         let mut related = vec![topic_key.clone()];
         related.extend(optional_queue_key(change.deliver_to.as_deref()));
         related.push(RecordKey::name_policy());
         related.extend(optional_queue_key(change.delivery.dead_letter_queue.as_deref()));
+
         // A subscription from another generation of the topic might hold this name. That
         // subscription can be replaced only if its generation is older, so read it first and then
         // check that the topic record is current.
@@ -124,6 +126,7 @@ impl Subscriptions {
         if observed.is_some() {
             self.records.confirm(&topic_key).await?;
         }
+
         let rule = |latest: Option<&Arc<Record>>| {
             let topic_record = self.catalog.live(&topic_key);
             let (topic_record, value) = require_live::<Topic>(topic_record.as_ref())?;

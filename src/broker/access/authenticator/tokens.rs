@@ -106,6 +106,7 @@ impl Authenticator {
         if let Some(found) = self.find_subject(hash) {
             return Ok((found, false));
         }
+
         let rng = &*self.rng;
         let now_ms = self.clock.wall_ms();
         let mut id = UserId::random(rng);
@@ -116,6 +117,7 @@ impl Authenticator {
             _ => Ok(Step::Write(user_draft(Generation::random(rng), user.clone()))),
         };
         crate::effects::untracked(self.records.update(&user_key(&name), rule)).await?;
+
         if let Some((name, user)) = self.find_subject(hash) {
             return Ok(((name, user), user == id));
         }

@@ -65,6 +65,7 @@ impl Credentials {
             Some(name) => Some(self.access.find_owner(name).await?),
             None => None,
         };
+
         let _guard = self.access.lock_creations(caller).await;
         // Read the epoch before revalidating the caller, so that the key cannot survive a
         // concurrent password change.
@@ -73,6 +74,7 @@ impl Credentials {
             .with_caller(caller, |user| user.keys_epoch)
             .filter(|_| self.access.is_credential_valid(caller));
         let epoch = epoch.ok_or(BrokerError::Unauthenticated)?;
+
         let is_active = |(_, record): &(RecordKey, Arc<Record>)| match &record.value {
             Value::ApiKey(api_key) => {
                 api_key.expires_ms.is_none_or(|expiry_ms| expiry_ms > now_ms)
@@ -93,6 +95,7 @@ impl Credentials {
                 limit: API_KEYS_PER_USER_MAX,
             });
         }
+
         let (token, hash) = tertulia_security::generate_token(TokenKind::ApiKey, &*self.rng);
         let secret = DataKey::generate(&*self.rng);
         let api_key = ApiKey {
@@ -111,6 +114,7 @@ impl Credentials {
             }
             .build()
         };
+
         let key = RecordKey::new(Kind::ApiKey, hash);
         let id = api_key.id.to_string();
         let detail = format_limits(&api_key);

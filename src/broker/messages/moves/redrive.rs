@@ -129,6 +129,7 @@ impl Moves {
             let (from, id) =
                 self.sources.resolve_message(caller, source, Permission::Manage, id).await?;
             let lookup = self.browser.find(&from.stream, from.reader, id, from.retention_ms);
+
             match self.errors.translate_result(&from.address, lookup.await).await? {
                 Some(snapshot) if snapshot.content.dead_letter.is_some() && from.is_queue() => {
                     self.move_to_origin(caller, &from, &[snapshot], usize::MAX, &mut skips, report)
@@ -148,6 +149,7 @@ impl Moves {
                         }
                         false => SettleOutcome::Lost,
                     };
+
                     if outcome == SettleOutcome::Unknown {
                         effects::record_write();
                     }
@@ -158,6 +160,7 @@ impl Moves {
                             report.remaining += 1
                         }
                     }
+
                     let is_redriven = outcome == SettleOutcome::Done
                         || (outcome == SettleOutcome::Lost && !is_dead);
                     skips.groups.extend(group.filter(|_| !is_redriven));
