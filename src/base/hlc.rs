@@ -25,6 +25,11 @@ impl Hlc {
     /// Precedes all other timestamps.
     pub const MIN: Self = Self { wall_ms: 0, logical: 0, node: NodeId(0) };
 
+    /// Returns the timestamp that its node would generate next within the same millisecond.
+    pub fn next(self) -> Self {
+        Self { logical: self.logical.saturating_add(1), ..self }
+    }
+
     /// Returns the timestamp, without its node, as one number that sorts in the same order.
     pub fn sequence_number(self) -> u128 {
         (u128::from(self.wall_ms) << 32) | u128::from(self.logical)

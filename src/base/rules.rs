@@ -314,7 +314,7 @@ rules! {
     BATCH_ORDER: 2 = {
         /// After a message that has to be sent again, a request stores no later one of its group.
         BatchesAreStoredWithoutGaps = "F131",
-        /// A link gives all copies of a batch the timestamps of the same attempt.
+        /// A link gives no copy an earlier timestamp than those of its predecessors in the batch.
         PinsFixTimestamps = "F132",
     }
     /// Rules for layout changes. A simulated cluster runs with and without the rule.

@@ -136,6 +136,8 @@ pub struct LeaseDot {
     /// The start of the message's retention, which is used only if `envelope` is set. See
     /// [`crate::time::Moment::retained_from_ms`].
     pub retained_from_ms: u64,
+    /// See [`DeliveryMeta::batch_start`]. It is used only if `envelope` is set.
+    pub batch_start: Option<Hlc>,
     /// The messages that a replica must have before it stores `envelope` [BatchesSpreadInOrder].
     pub predecessors: Vec<Dot>,
 }
@@ -148,6 +150,7 @@ impl LeaseDot {
             envelope: None,
             pending: Vec::new(),
             retained_from_ms: 0,
+            batch_start: None,
             predecessors: Vec::new(),
         }
     }

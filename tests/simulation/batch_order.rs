@@ -33,6 +33,8 @@ slow_tests! {
     h181_unordered_queue_stores_what_fits: directed::run(1, MONITOR_INTERVAL, full_unordered_queue);
     h182_link_copies_one_attempt_of_a_batch:
         check_rule(3, batch_is_retried_into_a_full_link, Rule::PinsFixTimestamps, OUT_OF_ORDER);
+    h182_link_copies_part_of_a_retry:
+        check_rule(3, batch_is_retried_into_a_full_topic, Rule::PinsFixTimestamps, OUT_OF_ORDER);
     h183_link_keeps_order_after_a_freeze: directed::run(3, MONITOR_INTERVAL, link_after_freeze);
     h183_repair_keeps_order_if_each_replica_applies_max_bytes: check_rules_of_link();
 }
@@ -185,36 +187,61 @@ async fn full_unordered_queue(script: Rc<Script>) -> TestResult {
     send_at_limit(&script, 0, QUEUE, expected).await.map(drop)
 }
 
-/// The first attempt of a publish stays on its coordinator. A link has copied only the start of the
-/// retry when repair brings the earlier timestamps.
-async fn batch_is_retried_into_a_full_link(script: Rc<Script>) -> TestResult {
+/// Links a topic to an ordered queue, and leaves a publish on its coordinator, which stays cut off.
+/// Returns another node.
+async fn strand_publish(
+    script: &Script,
+    queue_bytes_max: u64,
+    batch: &[Value],
+) -> TestResult<usize> {
     const LATENCY: Duration = Duration::from_millis(100);
     script.put(0, TOPIC, json!({})).await?;
-    script.put(0, QUEUE, json!({ "ordering": "group", "max_bytes": 2_800 })).await?;
+    script.put(0, QUEUE, json!({ "ordering": "group", "max_bytes": queue_bytes_max })).await?;
     script.put(0, SUBSCRIPTION, json!({ "deliver_to": "jobs" })).await?;
     let [first, second, third] = script.replicas(SUBSCRIPTION).await?.try_into().unwrap();
-    set_latency(&script, LATENCY).await;
+    set_latency(script, LATENCY).await;
     sleep(SETTLING_TIME).await;
 
     // A keyed publish reads the subscriptions from a majority first, so that round must succeed.
-    let batch = numbered_batch(1, 1_000);
     let silence = async {
         sleep(LATENCY * 3 / 2).await;
         let to = |to| Fault::Partition { from: first, to, is_one_way: true, ms: UNTIL_HEALED_MS };
         script.inject(vec![to(second), to(third)]).await;
     };
-    let (attempt, ()) = join(send(&script, first, TOPIC, &batch), silence).await;
+    let (attempt, ()) = join(send(script, first, TOPIC, batch), silence).await;
     if !attempt.as_ref().is_err_and(|error| error.contains("unknown")) {
         return Err(format!("expected an unknown outcome, got {attempt:?}"));
     }
 
     sleep(SETTLING_TIME).await;
-    send(&script, second, TOPIC, &batch).await?;
+    Ok(second)
+}
+
+/// A link has copied only the start of the retry when repair brings the earlier timestamps.
+async fn batch_is_retried_into_a_full_link(script: Rc<Script>) -> TestResult {
+    let batch = numbered_batch(1, 1_000);
+    let node = strand_publish(&script, 2_800, &batch).await?;
+
+    send(&script, node, TOPIC, &batch).await?;
     script.heal().await;
     sleep(2 * SETTLING_TIME).await;
 
     // The pause lets the link refill the queue while an earlier copy is still there.
-    expect_order(&script, second, QUEUE, BATCH_SIZE, SETTLING_TIME / 2).await
+    expect_order(&script, node, QUEUE, BATCH_SIZE, SETTLING_TIME / 2).await
+}
+
+/// The topic has stored only the start of the retry when repair brings the rest of the first attempt.
+async fn batch_is_retried_into_a_full_topic(script: Rc<Script>) -> TestResult {
+    let batch = numbered_batch(1, 1_000);
+    let node = strand_publish(&script, 0, &batch).await?;
+
+    script.call(node, Method::PATCH, TOPIC, None, Some(json!({ "max_bytes": 2_800 }))).await?;
+    let statuses = send(&script, node, TOPIC, &batch).await?;
+    assert_eq!(statuses[1..3], ["stored", "failed"]);
+
+    script.heal().await;
+    sleep(3 * SETTLING_TIME).await;
+    expect_order(&script, node, QUEUE, BATCH_SIZE, Duration::ZERO).await
 }
 
 /// A replica thaws with room in queues that filled up while it was frozen, just as links bring them a

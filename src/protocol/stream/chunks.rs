@@ -323,7 +323,7 @@ impl Stream {
         };
         let is_settled = |it| pending.binary_search(&it).is_err() && !self.is_backfilling(it);
         remote.window.until_ms < local.window.until_ms
-            || (remote.pin > local.pin && !pending.is_empty())
+            || (remote.pin > local.pin && self.is_keyed_id_pending(*id))
             || summary.order_key().is_some_and(|key| self.is_earlier_order_key(key))
             || self.pending_readers(Dot::Keyed(*id)).into_iter().any(is_settled)
     }

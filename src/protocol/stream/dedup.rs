@@ -160,15 +160,19 @@ impl Stream {
                 }
                 continue;
             };
+
             // Two coordinators timestamped the same send. Use the window of the first attempt,
             // which ends earlier.
             if remote.window.until_ms < local.window.until_ms {
                 let entry = DedupEntry { window: remote.window, ..local.clone() };
                 self.put_dedup_entry(*id, entry, &mut changes);
             }
-            if let Some(hlc) = remote.pin.filter(|_| !pending.is_empty()) {
+
+            // The pin comes before the settlement, because it passes to the rest of a pending batch.
+            if let Some(hlc) = remote.pin.filter(|_| self.is_keyed_id_pending(*id)) {
                 self.pin(Dot::Keyed(*id), hlc, &mut changes);
             }
+
             let mut readers = self.pending_readers(Dot::Keyed(*id));
             readers.retain(|it| !pending.contains(it) && !self.is_backfilling(*it));
             for reader in &readers {

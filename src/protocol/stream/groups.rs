@@ -414,7 +414,7 @@ impl Stream {
     }
 
     /// Returns a reader's groups and the group of a message, if it has one.
-    pub(super) fn group_of(&self, id: SubscriptionId, dot: Dot) -> Option<(&Groups, GroupHash)> {
+    fn group_of(&self, id: SubscriptionId, dot: Dot) -> Option<(&Groups, GroupHash)> {
         Some((&self.readers.get(&id)?.groups, self.delivery_meta.get(&dot)?.group?))
     }
 }

@@ -112,14 +112,23 @@ impl Stream {
         candidates.find(|other| *other != id).filter(|_| rule_on(Rule::RejectKeyConflicts))
     }
 
-    /// Pins a keyed message, so that a conflicting message with equal content cannot replace it. Of
-    /// two pins, the later timestamp wins.
+    /// Pins a keyed message, so that a conflicting message with equal content cannot replace it.
     pub(super) fn pin(&mut self, dot: Dot, hlc: Hlc, changes: &mut Vec<Change>) {
-        let Some(id) = dot.key() else { return };
-        if let Some(entry) = self.dedup_keys.get(id).filter(|it| it.pin < Some(hlc)) {
-            let entry = DedupEntry { pin: Some(hlc), ..entry.clone() };
-            self.put_dedup_entry(id, entry, changes);
+        if self.raise_pin(dot, hlc, changes) {
+            self.pin_successors(dot, hlc, changes);
         }
+    }
+
+    /// Sets a message's pin unless it has a later one, and returns whether that changed it.
+    pub(super) fn raise_pin(&mut self, dot: Dot, hlc: Hlc, changes: &mut Vec<Change>) -> bool {
+        let Some(id) = dot.key() else { return false };
+        let Some(entry) = self.dedup_keys.get(id).filter(|it| it.pin < Some(hlc)) else {
+            return false;
+        };
+
+        let entry = DedupEntry { pin: Some(hlc), ..entry.clone() };
+        self.put_dedup_entry(id, entry, changes);
+        true
     }
 
     /// Returns a message's [pin](DedupEntry::pin), if a link may have copied it.

@@ -1,7 +1,7 @@
 //! Leasing: allocating fencing tokens, voting on lease requests, and recording grants.
 
 use super::reader::{AttemptEntry, GrantEntry, MessageState};
-use super::{Position, Stream};
+use super::{GroupPlace, Position, Stream};
 use crate::crdt::dot::Dot;
 use crate::lease::{Attempt, DeadLetterRecord, LeaseState, decide_lease};
 use crate::message::envelope::{DeadLetterReason, Envelope, StoredMessage};
@@ -69,6 +69,7 @@ impl Stream {
     pub fn attach_payload(&self, id: SubscriptionId, item: &mut LeaseDot, stored: &StoredMessage) {
         item.envelope = Some(stored.envelope.clone());
         item.retained_from_ms = self.retained_from_ms(stored);
+        item.batch_start = self.group_place(item.position.1).and_then(|place| place.batch_start);
         item.predecessors = self.predecessors(&stored.envelope.header);
         if id != SubscriptionId::QUEUE {
             item.pending = self.pending_readers(item.position.1);
@@ -90,6 +91,7 @@ impl Stream {
         if !self.has_reader(op.reader) {
             return Err(ReplicaError::NoReader);
         }
+
         let mut changes = Vec::new();
         let mut votes = Vec::with_capacity(op.dots.len());
         let mut granted: Vec<Attempt> = Vec::with_capacity(op.dots.len());
@@ -98,15 +100,18 @@ impl Stream {
             if let Some(envelope) = &item.envelope
                 && item.predecessors.iter().all(|dot| self.is_known(*dot))
             {
+                let order_hlc = envelope.header.hlc;
+                let place = GroupPlace { order_hlc, batch_start: item.batch_start };
                 self.store_replicated(
                     envelope,
                     &item.pending,
                     item.retained_from_ms,
-                    None,
+                    (!self.is_known(item.position.1)).then_some(place),
                     now_ms,
                     &mut changes,
                 );
             }
+
             let position = self.local_position(item.position);
             let reported = op.failures.get(i).copied().unwrap_or_default();
             let has_conflict = |it: &Arc<Envelope>| {
@@ -117,6 +122,7 @@ impl Stream {
                 false if is_superfluous => LeaseVote::LowBallot { max_rejected: op.counter },
                 false => self.vote_on_lease(position, op, reported, &granted, now_ms),
             };
+
             if let LeaseVote::Granted { receive_count, failure_count, first_received_ms } =
                 &mut vote
             {
@@ -132,6 +138,7 @@ impl Stream {
             }
             votes.push(vote);
         }
+
         // A retried ballot keeps its original expiry time, so that retries do not extend the lease.
         granted.retain(|a| !self.is_same_ballot(op.reader, a));
         if !granted.is_empty() {

@@ -90,7 +90,7 @@ pub use message_id::MessageId;
 pub use message_state::MergedState;
 pub use orphan_leases::UncheckedGrant;
 pub use pick::PickedMessage;
-pub use predecessors::{GroupListing, GroupPlace, GroupRange, PredecessorSearch};
+pub use predecessors::{GroupListing, GroupMember, GroupPlace, GroupRange, PredecessorSearch};
 pub use purge::{PURGE_STEP_MESSAGES, Sweep};
 pub use purge_listing::{PurgeCursor, PurgeCursors, PurgePage};
 pub use reader::{DeliveryMeta, MessageState};

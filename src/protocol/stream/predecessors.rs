@@ -6,15 +6,18 @@
 //! offers a later message first [OldestInGroupFirst]. Each message therefore remembers where its
 //! group began in its batch. The pending messages from there up to the message are its
 //! *predecessors*, and a replica accepts it from another replica only if it has those too.
+//!
+//! A link may have copied the start of the batch from a retry, whose timestamps are later. The pins of
+//! those messages then pass to the rest of the batch, before it spreads [PinsFixTimestamps].
 
 use super::{DeliveryMeta, MIN_DOT, OrderKey, RepairMessage, Stream};
 use crate::crdt::dot::Dot;
 use crate::message::envelope::{GroupHash, Header};
+use crate::op::{Change, ReplicaError};
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet};
 use tertulia_base::hlc::Hlc;
-use tertulia_base::ids::SubscriptionId;
 use tertulia_base::limits::SEND_BATCH_MAX;
 use tertulia_base::rules::{Rule, rule_on};
 
@@ -32,22 +35,37 @@ pub struct GroupPlace {
     pub batch_start: Option<Hlc>,
 }
 
-/// The messages of a group between two sort keys, both of which are excluded.
+/// The messages of a group after one sort key, up to and including another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupRange {
     pub group: GroupHash,
     pub after: OrderKey,
-    pub before: OrderKey,
+    pub last: OrderKey,
+}
+
+/// A pending message in a [`GroupRange`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupMember {
+    pub dot: Dot,
+    pub place: GroupPlace,
+    /// See [`DedupEntry::pin`](super::DedupEntry::pin).
+    pub pin: Option<Hlc>,
 }
 
 /// The first messages of a [`GroupRange`], in order.
-pub type GroupListing = Vec<(Dot, GroupPlace)>;
+pub type GroupListing = Vec<GroupMember>;
+
+impl GroupMember {
+    fn key(&self) -> OrderKey {
+        (self.place.order_hlc, self.dot)
+    }
+}
 
 impl GroupRange {
-    /// Returns the range of a message's predecessors, or `None` if it began its group's batch.
+    /// Returns the range of a message and its predecessors, or `None` if it began its group's batch.
     fn of_predecessors(group: GroupHash, dot: Dot, place: GroupPlace) -> Option<Self> {
         let start = place.batch_start.filter(|_| rule_on(Rule::BatchesSpreadInOrder))?;
-        Some(Self { group, after: (start, MIN_DOT), before: (place.order_hlc, dot) })
+        Some(Self { group, after: (start, MIN_DOT), last: (place.order_hlc, dot) })
     }
 }
 
@@ -96,11 +114,35 @@ impl Stream {
         let mut keys = BTreeSet::new();
         for reader in self.readers.values().filter(|reader| reader.rules.is_ordered()) {
             let members = reader.groups.members_after(range.group, range.after);
-            keys.extend(members.take_while(|key| *key < range.before).take(LISTED_MAX));
+            keys.extend(members.take_while(|key| *key <= range.last).take(LISTED_MAX));
         }
 
-        let with_place = |(_, dot)| Some((dot, self.delivery_meta.get(&dot)?.into()));
-        keys.into_iter().filter_map(with_place).take(LISTED_MAX).collect()
+        let to_member = |(_, dot)| {
+            let place = self.delivery_meta.get(&dot)?.into();
+            Some(GroupMember { dot, place, pin: self.pin_of(dot) })
+        };
+        keys.into_iter().filter_map(to_member).take(LISTED_MAX).collect()
+    }
+
+    /// Lists the pending messages that follow one in its group.
+    fn list_followers(&self, group: GroupHash, key: OrderKey) -> GroupListing {
+        let last = (Hlc { wall_ms: u64::MAX, ..key.0 }, key.1);
+        self.list_group_range(GroupRange { group, after: key, last })
+    }
+
+    /// Returns the timestamp with which a message that this replica has just voted on begins its
+    /// group's batch, or `None` if the later messages need not wait for it.
+    pub(super) fn start_of_batch(&self, header: &Header, is_new: bool) -> Option<Hlc> {
+        let group = header.group?;
+        if is_new {
+            return Some(header.hlc);
+        }
+
+        // A client may repeat an old key in any request, which must not make a whole backlog its
+        // predecessors.
+        let hlc = self.order_hlc(header.dot)?;
+        let is_recent = || self.list_followers(group, (hlc, header.dot)).len() < SEND_BATCH_MAX;
+        (header.dedup.is_none() || is_recent()).then_some(hlc)
     }
 
     /// Returns the messages that a replica must have before it stores this one from a lease request.
@@ -108,22 +150,32 @@ impl Stream {
         let place = header.group.zip(self.group_place(header.dot));
         let range =
             place.and_then(|(group, place)| GroupRange::of_predecessors(group, header.dot, place));
+
         let listing = range.map(|range| self.list_group_range(range)).unwrap_or_default();
-        listing.into_iter().map(|(dot, _)| dot).collect()
+        listing.into_iter().map(|member| member.dot).filter(|dot| *dot != header.dot).collect()
     }
 
-    /// Returns the messages that follow `dot` in its batch and its group, and that are pending for
-    /// an ordered reader. Each has the timestamp that orders it.
-    pub fn successors(&self, id: SubscriptionId, dot: Dot) -> Vec<OrderKey> {
-        let Some((groups, group)) = self.group_of(id, dot) else { return Vec::new() };
-        let Some(hlc) = self.order_hlc(dot) else { return Vec::new() };
-
-        let is_in_batch = |(_, later): &OrderKey| {
-            let start = self.delivery_meta.get(later).and_then(|meta| meta.batch_start);
-            start.is_some_and(|start| start <= hlc)
+    /// Pins the rest of a message's batch behind its new pin, if that is later than its own timestamp.
+    pub(super) fn pin_successors(&mut self, dot: Dot, mut pin: Hlc, changes: &mut Vec<Change>) {
+        let Some(meta) = self.delivery_meta.get(&dot).filter(|meta| meta.order_hlc < pin) else {
+            return;
         };
-        let later = groups.members_after(group, (hlc, dot));
-        later.take_while(is_in_batch).take(SEND_BATCH_MAX).collect()
+        let hlc = meta.order_hlc;
+        let Some(group) = meta.group.filter(|_| rule_on(Rule::PinsFixTimestamps)) else { return };
+
+        for member in self.list_followers(group, (hlc, dot)) {
+            if member.place.batch_start.is_some_and(|start| start <= hlc) {
+                pin = pin.next().max(member.pin.unwrap_or(Hlc::MIN));
+                self.raise_pin(member.dot, pin, changes);
+            }
+        }
+    }
+
+    /// Returns whether another replica has yet to learn of a pin that it must pass on to the rest of
+    /// the message's batch.
+    fn has_later_pin(&self, member: &GroupMember) -> bool {
+        self.pin_of(member.dot) > member.pin.max(Some(member.place.order_hlc))
+            && rule_on(Rule::PinsFixTimestamps)
     }
 
     /// Returns whether another replica's place of a message is news for this one, because it lacks
@@ -146,8 +198,8 @@ struct OpenRange {
 #[derive(Debug)]
 pub struct PredecessorSearch {
     open: Vec<OpenRange>,
-    /// The messages of the page, which are stored in one commit.
-    page: BTreeSet<Dot>,
+    /// The messages of the page with their pins. They are stored in one commit.
+    page: BTreeSet<(Dot, Option<Hlc>)>,
 }
 
 impl PredecessorSearch {
@@ -162,7 +214,7 @@ impl PredecessorSearch {
                 && stream.lacks_place(header.dot, place)
             {
                 let widest = ranges.entry((group, range.after.0)).or_insert(range);
-                widest.before = widest.before.max(range.before);
+                widest.last = widest.last.max(range.last);
             }
         }
 
@@ -171,7 +223,7 @@ impl PredecessorSearch {
                 .into_iter()
                 .map(|((_, start), range)| OpenRange { range, start })
                 .collect(),
-            page: page.iter().map(|message| message.envelope.header.dot).collect(),
+            page: page.iter().map(|message| (message.envelope.header.dot, message.pin)).collect(),
         }
     }
 
@@ -182,32 +234,43 @@ impl PredecessorSearch {
 
     /// Takes the peer's listings of the first ranges. Returns the messages to pull before the next
     /// call, in the order in which they must be stored.
-    pub fn advance(&mut self, stream: &Stream, listings: &[GroupListing]) -> Vec<Dot> {
+    ///
+    /// # Errors
+    /// Returns [`ReplicaError::Behind`] if the peer must first catch up with this replica's pins.
+    pub fn advance(
+        &mut self,
+        stream: &Stream,
+        listings: &[GroupListing],
+    ) -> Result<Vec<Dot>, ReplicaError> {
+        if listings.iter().flatten().any(|member| stream.has_later_pin(member)) {
+            return Err(ReplicaError::Behind);
+        }
+
         let unlisted = self.open.split_off(listings.len().min(self.open.len()));
         let listed = std::mem::replace(&mut self.open, unlisted);
 
         let mut to_pull = BTreeSet::new();
         for (open, listing) in listed.into_iter().zip(listings) {
             let mut lacking = listing.clone();
-            lacking.retain(|(dot, place)| stream.lacks_place(*dot, *place));
+            lacking.retain(|member| stream.lacks_place(member.dot, member.place));
 
             // A message of another batch may lie in between, and has predecessors of its own.
-            let earliest = lacking.iter().filter_map(|(_, place)| place.batch_start).min();
+            let earliest = lacking.iter().filter_map(|member| member.place.batch_start).min();
             if let Some(start) = earliest.filter(|start| *start < open.start) {
                 let range = GroupRange { after: (start, MIN_DOT), ..open.range };
                 self.open.push(OpenRange { range, start });
                 continue;
             }
 
-            if let Some((dot, place)) = listing.get(LISTED_MAX - 1) {
-                let range = GroupRange { after: (place.order_hlc, *dot), ..open.range };
+            if let Some(last_listed) = listing.get(LISTED_MAX - 1) {
+                let range = GroupRange { after: last_listed.key(), ..open.range };
                 self.open.push(OpenRange { range, ..open });
-            } else if lacking.iter().all(|(dot, _)| self.page.contains(dot)) {
+            } else if lacking.iter().all(|member| self.page.contains(&(member.dot, member.pin))) {
                 continue;
             }
-            to_pull.extend(lacking.into_iter().map(|(dot, place)| (place.order_hlc, dot)));
+            to_pull.extend(lacking.iter().map(GroupMember::key));
         }
 
-        to_pull.into_iter().map(|(_, dot)| dot).collect()
+        Ok(to_pull.into_iter().map(|(_, dot)| dot).collect())
     }
 }

@@ -156,12 +156,13 @@ impl Stream {
             let header = &envelope.header;
             let position: Position = (header.hlc, header.dot);
             let from_ms = *retained_from_ms;
-            if !self.store_replicated(envelope, pending, from_ms, *place, now_ms, &mut changes) {
-                continue;
-            }
-
+            let is_new =
+                self.store_replicated(envelope, pending, from_ms, *place, now_ms, &mut changes);
             if let Some(hlc) = pin {
                 self.pin(header.dot, *hlc, &mut changes);
+            }
+            if !is_new {
+                continue;
             }
 
             // If a reader has settled the message on the sending replica, settle it locally too.

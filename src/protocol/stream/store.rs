@@ -106,10 +106,9 @@ impl Stream {
             let vote = self.store_one(envelope, place, now_ms, should_cache, &mut changes);
             votes.push(vote);
 
-            if let Some(group) = header.group {
-                // A retry keeps the place of its first attempt.
-                starts
-                    .record(group, if let StoreVote::Known(hlc) = vote { hlc } else { header.hlc });
+            let start = self.start_of_batch(header, vote == StoreVote::Stored);
+            if let Some((group, hlc)) = header.group.zip(start) {
+                starts.record(group, hlc);
             }
         }
 

@@ -85,36 +85,12 @@ fn order_of_copy(state: &Stream, dot: Dot) -> Option<Hlc> {
     state.order_hlc(dot).map(|hlc| hlc.max(pin.unwrap_or(Hlc::MIN)))
 }
 
-/// Returns the pins that must reach a majority before a link stores these copies, in their order.
-/// Each has the index of the first copy that depends on it.
-fn required_pins(
-    state: &Stream,
-    reader: SubscriptionId,
-    copies: &[LinkCopy],
-) -> Vec<(usize, SettleItem)> {
-    let pin = |position, hlc| unleased_item(position, SettleAction::Pin(hlc));
-    let mut pins = Vec::new();
-    let mut group_ends = BTreeMap::new();
-    for (index, LinkCopy { position, envelope }) in copies.iter().enumerate() {
-        // Only an ordered link has caught up with a majority, so no other may fix a timestamp.
-        let group = envelope.header.group.filter(|_| state.needs_group_order(reader, &[*position]));
-        if let Some(group) = group {
-            group_ends.entry(group).or_insert((index, position.1)).1 = position.1;
-        }
-        if position.1.key().is_some() {
-            pins.push((index, pin(*position, group.map_or(Hlc::MIN, |_| envelope.header.hlc))));
-        }
-    }
-
-    // The copies may end in the middle of a batch.
-    for (first_index, last_dot) in group_ends.into_values() {
-        let mut successors = state.successors(reader, last_dot);
-        successors.retain(|(_, dot)| dot.key().is_some());
-        pins.extend(successors.into_iter().map(|key| (first_index, pin(key, key.0))));
-    }
-
-    pins.sort_by_key(|(index, _)| *index);
-    pins
+/// Returns the pin for the original of a copy. Only an ordered link has caught up with a majority, so
+/// no other may fix a timestamp.
+fn pin_for(state: &Stream, reader: SubscriptionId, copy: &LinkCopy) -> SettleItem {
+    let is_ordered = state.needs_group_order(reader, &[copy.position]);
+    let hlc = if is_ordered { copy.envelope.header.hlc } else { Hlc::MIN };
+    unleased_item(copy.position, SettleAction::Pin(hlc))
 }
 
 /// Moves messages over links.
@@ -463,8 +439,9 @@ impl LinkMover {
         }
 
         let cell = self.replica.cell(link.source.generation).await?;
-        let required = cell.decide(|state| required_pins(state, link.reader, copies));
-        let (indexes, pins): (Vec<_>, Vec<_>) = required.into_iter().unzip();
+        let keyed = copies.iter().enumerate().filter(|(_, copy)| copy.position.1.key().is_some());
+        let (indexes, pins): (Vec<_>, Vec<_>) = cell
+            .decide(|state| keyed.map(|(i, copy)| (i, pin_for(state, link.reader, copy))).unzip());
         if pins.is_empty() {
             return Ok(());
         }

@@ -83,7 +83,7 @@ impl Repairer {
                 return Err(RepairError::NoResponse);
             }
 
-            let predecessors = cell.decide(|state| search.advance(state, &listings));
+            let predecessors = cell.decide(|state| search.advance(state, &listings))?;
             self.pull_in_order(stream, cell, peer, predecessors).await?;
         }
 

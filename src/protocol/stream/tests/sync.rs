@@ -348,7 +348,7 @@ impl ChunkSync<'_> {
         let mut search = PredecessorSearch::new(&self.local.stream, page);
         while let Some(ranges) = search.next_ranges() {
             let listings = self.call()?.stream.list_group_ranges(&ranges);
-            let predecessors = search.advance(&self.local.stream, &listings);
+            let predecessors = search.advance(&self.local.stream, &listings).ok()?;
 
             for dots in predecessors.chunks(self.options.page_messages_max) {
                 let messages = self.fetch_listed(dots)?;

@@ -211,3 +211,51 @@ fn f131_new_message_waits_for_a_disputed_key_of_its_group() {
     assert_eq!(replica.stream.count_without_gaps(&envelopes), 4);
     assert_eq!(replica.stream.count_without_gaps(&envelopes[2..]), 3);
 }
+
+#[test]
+fn f130_old_duplicate_does_not_start_a_batch() {
+    let old = message(1, true, 1);
+    let [_, mut replica] = queues_with(&[vec![old.clone()]]);
+    let mut start_after_duplicate = |wall_ms| {
+        let new = message(wall_ms, false, wall_ms);
+        replica.store_batch(&[old.clone(), new.clone()]);
+        replica.stream.group_place(new.dot).unwrap().batch_start
+    };
+
+    let starts = Vec::from_iter((2..200).map(&mut start_after_duplicate));
+    assert_eq!(starts[0], Some(old.hlc), "this may be the retry of a batch on one replica");
+    assert_eq!(starts.last(), Some(&None));
+}
+
+/// A link has copied message 1 from the retry. Either replica may sync first.
+#[test]
+fn f132_first_attempt_is_pinned_behind_the_copy_of_a_retry() {
+    for is_peer_first in [false, true] {
+        let first_attempt = batch(3, 0b111, 0);
+        let [mut local, mut peer] = queues_with(std::slice::from_ref(&first_attempt));
+        let retry = message(1, true, 11);
+        local.store_batch(std::slice::from_ref(&retry));
+
+        let unleased = SettleItem {
+            position: (retry.hlc, retry.dot),
+            requester: RequesterId([0; 16]),
+            counter: 0,
+            receive_count: 0,
+            failure_count: 0,
+            action: SettleAction::Pin(retry.hlc),
+        };
+        local.settle(unleased, unleased.action, 0);
+        local.settle(unleased, SettleAction::Remove, 0);
+
+        if !is_peer_first {
+            local.sync_from(&mut peer, 0);
+            assert_eq!(local.delivery_order(Q), [0; 0], "the peer has yet to pin its messages");
+        }
+        peer.sync_from(&mut local, 0);
+        local.sync_from(&mut peer, 0);
+
+        let pins = Vec::from_iter(first_attempt.iter().map(|it| local.stream.pin_of(it.dot)));
+        assert_eq!(local.delivery_order(Q), [2, 3]);
+        assert!(pins[0] < pins[1] && pins[1] < pins[2], "{pins:?}");
+    }
+}
