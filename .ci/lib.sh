@@ -13,7 +13,8 @@ PATH=$PATH:$tools/bin:/usr/sbin
 test_binary=$out/bin/test/tertulia
 plain_binary=$out/bin/plain/tertulia
 
-stages=() parts=() current_part='' summary='' total_passed=0 total_failed=0
+# A script may set `notice` to lines that are printed before the first stage, and again in the summary.
+stages=() parts=() current_part='' summary='' notice='' total_passed=0 total_failed=0
 declare -A part_of=() minutes_of=() needs_of=() command_of=() in_background=() selected=() running=() result_of=()
 
 # part NAME: the stages that follow belong to this part.
@@ -130,6 +131,7 @@ main() {
   [ $# -gt 0 ] || set -- "${stages[@]}"
   for name; do select_stages "$name"; done
   mkdir -p "$out"
+  printf %s "$notice"
   trap 'kill "${running[@]}" 2>/dev/null; wait; exit 130' INT TERM HUP
   for name in "${stages[@]}"; do
     [ -n "${selected[$name]-}" ] || continue
@@ -137,7 +139,7 @@ main() {
     [ -n "${in_background[$name]-}" ] || finish_stage "$name"
   done
   for name in "${!running[@]}"; do finish_stage "$name"; done
-  printf '\n%s%s took %d s; the logs are in %s\n' "$summary" "$script" $SECONDS "${out#"$PWD"/}"
+  printf '\n%s%s%s took %d s; the logs are in %s\n' "$summary" "$notice" "$script" $SECONDS "${out#"$PWD"/}"
   echo "$total_passed passed, $total_failed failed"
   exit $((total_failed > 0))
 }

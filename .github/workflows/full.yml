@@ -5,6 +5,10 @@ on:
   schedule:
     - cron: "17 2 * * *"
   workflow_dispatch:
+    inputs:
+      seed:
+        description: The seed of a run to repeat. Leave it empty for a new one.
+        required: false
 
 permissions:
   contents: read
@@ -15,11 +19,18 @@ jobs:
     timeout-minutes: 5
     outputs:
       parts: ${{ steps.list.outputs.parts }}
+      seed: ${{ steps.seed.outputs.seed }}
     steps:
       - uses: actions/checkout@v4
       - id: list
         shell: bash
         run: .ci/full --parts | jq -Rnr '"parts=\([inputs])"' >>"$GITHUB_OUTPUT"
+      # The parts share one seed, so that the shards do not overlap.
+      - id: seed
+        shell: bash
+        env:
+          CI_SEED: ${{ inputs.seed }}
+        run: .ci/full --seed | sed 's/^/seed=/' >>"$GITHUB_OUTPUT"
 
   part:
     needs: list
@@ -47,6 +58,8 @@ jobs:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
       - run: .ci/full ${{ matrix.part }}
+        env:
+          CI_SEED: ${{ needs.list.outputs.seed }}
       - if: failure()
         uses: actions/upload-artifact@v4
         with:

@@ -305,7 +305,8 @@ async fn run_seed(seed: u64) -> CheckResult {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn g1_g4_g5_g8_g15_guarantees_hold_across_power_loss() {
     let mut total = CheckResult::default();
-    for seed in 0..SEEDS {
+    let first: u64 = std::env::var("POWER_LOSS_FIRST").map_or(0, |text| text.parse().unwrap());
+    for seed in first..first + SEEDS {
         let result = tokio::time::timeout(Duration::from_secs(60), run_seed(seed)).await;
         let result = result.unwrap_or_else(|_| panic!("seed {seed} timed out"));
         result.assert_clean(&format!("seed {seed}"));

@@ -4,7 +4,7 @@
 #   tests/fuzz/run.sh [SECONDS] [TARGET...]
 #
 # Requires `cargo install cargo-fuzz` and a C++ compiler. Failing inputs are written to tests/fuzz/artifacts. The
-# corpus is saved in tests/fuzz/corpus, and the next run continues from it.
+# corpus is saved in tests/fuzz/corpus, and the next run continues from it. FUZZ_SEED replaces the random seed.
 set -eu
 cd "$(dirname "$0")/../.."
 seconds=${1:-60}
@@ -17,5 +17,5 @@ for target; do
   mkdir -p "tests/fuzz/corpus/$target"
   cargo fuzz run --fuzz-dir tests/fuzz --sanitizer none "$target" \
     "tests/fuzz/corpus/$target" "tests/fuzz/seeds/$target" -- \
-    -max_total_time="$seconds" -print_final_stats=1 -verbosity=0
+    -seed="${FUZZ_SEED:-0}" -max_total_time="$seconds" -print_final_stats=1 -verbosity=0
 done

@@ -216,7 +216,8 @@ async fn resolved_tickets_survive_power_cut() {
     let mut resolved = 0;
     let mut unresolved = 0;
     let mut stored_unresolved = 0;
-    for seed in 0..SEEDS {
+    let first: u64 = std::env::var("POWER_LOSS_FIRST").map_or(0, |text| text.parse().unwrap());
+    for seed in first..first + SEEDS {
         let (mut restarted, history) = run_until_power_cut(&FaultDisk::new(), seed).await;
         if seed % 2 == 0 {
             // The power fails again during journal replay.
