@@ -6,6 +6,7 @@ use super::op::{LeaseVote, SettleAction, SettleItem, SettleVote};
 use super::stream::Position;
 use crate::failure::{Failure, FailureKind};
 use crate::message::envelope::DeadLetterReason;
+use crate::record::HoldEnds;
 use crate::settings::Ordering;
 use crate::time::Moment;
 use serde::{Deserialize, Serialize};
@@ -30,6 +31,8 @@ pub struct DeliveryRules {
     pub retention_ms: u64,
     /// Whether dead letters are bound for another queue.
     pub has_dead_letter_queue: bool,
+    /// When earlier settings stopped holding messages back.
+    pub hold_ends: HoldEnds,
     pub ordering: Ordering,
     /// The maximum number of leases per group with [`Ordering::Fair`], or `usize::MAX` for no limit.
     pub group_limit: usize,
@@ -52,6 +55,7 @@ impl DeliveryRules {
         backoff_max_ms: 0,
         retention_ms: u64::MAX,
         has_dead_letter_queue: false,
+        hold_ends: HoldEnds { dead_letters_ms: 0, backoff_ms: 0 },
         ordering: Ordering::BestEffort,
         group_limit: usize::MAX,
         rate_limit: None,
@@ -109,7 +113,8 @@ pub struct Attempt {
     pub redrives: u32,
     /// The wall time of the last redrive in ms, or 0 if there was none.
     pub redriven_ms: u64,
-    /// The delay that replaces the sender's, if the message was rescheduled or released with one.
+    /// The delay that replaces the sender's, if the message was rescheduled, or released with a
+    /// delay or backoff.
     pub schedule: Option<Schedule>,
     /// When the message was last dead-lettered, redriven or rescheduled, in ms on this replica's
     /// service clock. See [`Moment::service_ms`].

@@ -3,6 +3,7 @@
 //! [VersionsNeverRestart].
 
 pub(crate) mod encoding;
+mod holds;
 mod identity;
 mod move_tasks;
 mod name_policy;
@@ -13,6 +14,7 @@ mod wrapped;
 
 pub use encoding::TaggedFields;
 pub(crate) use encoding::record;
+pub use holds::HoldEnds;
 pub use identity::{ApiKey, ApiKeyInit, NameLimits, Quotas, Session, SessionInit, User, UserInit};
 pub use move_tasks::{CredentialId, MoveTask, MoveTaskInit, MoveTaskState, MoveTasks, TaskCreator};
 pub use name_policy::{NamePolicy, NamePolicyInit, UserRef};
@@ -380,6 +382,7 @@ record! {
     optional {
         /// The approval of the link or the webhook. A subscription cannot have both.
         1 approval: Approval, FIRST;
+        2 hold_ends: HoldEnds, FIRST;
     }
 }
 
@@ -428,6 +431,7 @@ record! {
         1 webhook_approval: Approval, FIRST;
         /// The approval of the newest move task.
         2 move_task_approval: Approval, FIRST;
+        4 hold_ends: HoldEnds, FIRST;
     }
 }
 

@@ -26,6 +26,7 @@ mod disk;
 mod endpoint;
 mod faults;
 mod growth;
+mod holds;
 mod idle_consumers;
 mod joins;
 mod latent_corruption;

@@ -246,6 +246,8 @@ impl Export<'_> {
             webhook,
             webhook_approval,
             move_task_approval: _,
+            // The retention of an imported message starts over.
+            hold_ends: _,
             unknown: _,
             // Operations in progress are not resumed: a draining queue is imported as a normal one.
             deletion: _,
@@ -300,6 +302,7 @@ impl Export<'_> {
             deliver_to,
             webhook,
             phase: _,
+            hold_ends: _,
             renewals: _,
             created_ms: _,
             updated_ms: _,

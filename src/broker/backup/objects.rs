@@ -23,8 +23,8 @@ use tertulia_protocol::backup::definitions::{
 use tertulia_protocol::backup::messages::check_times;
 use tertulia_protocol::record::{
     CredentialId, DeletionState, Filter, Grant, Grantee, Kind, MoveTasks, Permission, Phase, Queue,
-    QueueInit, RecordKey, ScheduleInit, Start, Subscription, SubscriptionInit, Target, TaskCreator,
-    Topic, TopicInit, Value, Webhook, WebhookInit, WorkKind,
+    QueueInit, RecordKey, ScheduleInit, Start, SubscriptionInit, Target, TaskCreator, Topic,
+    TopicInit, Value, Webhook, WebhookInit, WorkKind,
 };
 use tertulia_protocol::settings::{self, Change};
 use tertulia_security::{DataKey, WebhookSecret};
@@ -261,7 +261,7 @@ impl Definition for exported::Queue {
             }
             .build()
         });
-        queue.config = config;
+        queue = queue.with_config(config, import.now_ms);
         queue.tags.extend(self.tags.clone());
         tags::validate(&queue.tags).map_err(|error| in_field("tags", error))?;
         let key = import.backups.unwrap_key(id, &queue.data_key)?;
@@ -370,7 +370,7 @@ impl Definition for exported::Subscription {
                 import.owner(self.owner.as_deref(), Some(it.owner))?;
                 change.check_immutable(it)?;
                 change.check_idle(it.deliver_to.is_some())?;
-                Subscription { config: change.delivery.update(&it.config)?, ..it.clone() }
+                it.clone().with_config(change.delivery.update(&it.config)?, import.now_ms)
             }
             // It belongs to an earlier topic, and is about to be deleted.
             Some(_) => return Err(CHANGED_CONCURRENTLY),

@@ -241,7 +241,7 @@ impl Maintainer {
         }
         match &record.value {
             Value::Queue(queue) => {
-                let retention_ms = settings::queue_rules(&queue.config).retention_ms;
+                let retention_ms = settings::queue_rules(queue).retention_ms;
                 self.drop_expired_messages(&stream, SubscriptionId::QUEUE, retention_ms).await;
             }
             Value::Topic(topic) => {

@@ -225,8 +225,9 @@ impl Objects {
             if !is_changed {
                 return Ok(Step::Keep(Arc::clone(latest)));
             }
-            let next = Queue { config, ..queue.clone() };
-            let draft = next_version_draft(latest, next, self.clock.wall_ms());
+            let now_ms = self.clock.wall_ms();
+            let draft =
+                next_version_draft(latest, queue.clone().with_config(config, now_ms), now_ms);
             let detail = format_update(&change, &queue.config);
             caller.audit("update_queue", "queue", name.as_str(), &detail);
             Ok(Step::Write(draft))

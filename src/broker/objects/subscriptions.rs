@@ -273,7 +273,8 @@ impl Subscriptions {
                 self.objects.require_dead_letter_access(caller, key_name(&resolved.key), target)?;
             }
             let updated_ms = self.clock.wall_ms();
-            let next = Subscription { config, updated_ms, ..subscription.clone() };
+            let next =
+                Subscription { updated_ms, ..subscription.clone() }.with_config(config, updated_ms);
             if next.config.dead_letter_queue != subscription.config.dead_letter_queue {
                 self.lookup.require_stored_grants(topic, &next)?;
             }

@@ -45,12 +45,12 @@ impl Stream {
         let header = &message.envelope.header;
         let default_expiry =
             || message.entered_at().elapsed_at_ms(retention_ms.saturating_add(header.delay_ms));
+        let held_until_ms = self.held_until_ms(id, header.dot, Some(message.entered_at()));
         let retention_expiry_ms = self
             .retained_until_ms(id, header.dot, retention_ms)
             .unwrap_or_else(default_expiry)
-            .max(
-                self.held_until_ms(id, header.dot).map_or(0, |ms| ms.saturating_add(retention_ms)),
-            );
+            .max(held_until_ms.map_or(0, |ms| ms.saturating_add(retention_ms)));
+
         let was_dead_lettered =
             self.attempt(id, header.dot).is_some_and(Attempt::was_dead_lettered);
         let expires_at_ms = match header.ttl_ms {
@@ -103,20 +103,33 @@ impl Stream {
 
     /// Returns the time until which the broker keeps a message from its consumers, for reasons
     /// other than its own delay. It is in ms on the service clock, and may have passed
-    /// [HeldMessagesAreRetained].
-    fn held_until_ms(&self, id: SubscriptionId, dot: Dot) -> Option<u64> {
+    /// [HeldMessagesAreRetained]. Without `entered_at`, it may be too early.
+    fn held_until_ms(
+        &self,
+        id: SubscriptionId,
+        dot: Dot,
+        entered_at: Option<Moment>,
+    ) -> Option<u64> {
         let reader = self.readers.get(&id).filter(|_| rule_on(Rule::HeldMessagesAreRetained))?;
         let rules = &reader.rules;
         let group = self.delivery_meta.get(&dot).and_then(|it| it.group);
         let behind_delay_ms = group.and_then(|it| reader.groups.delayed_until_ms(it));
         let Some(attempt) = self.attempt(id, dot) else { return behind_delay_ms };
+
         if attempt.dead_letter.is_some() {
-            return rules.has_dead_letter_queue.then_some(u64::MAX);
+            return if rules.has_dead_letter_queue {
+                Some(u64::MAX)
+            } else {
+                reader.dead_letter_hold_end.service_ms(attempt.last_change())
+            };
         }
+
         // A message cannot expire under a lease, so assume that the lease runs out.
         let failures = attempt.failures(u64::MAX);
         let has_backoff = rules.backoff_ms(failures, attempt) > 0;
         let backoff_ms = has_backoff.then(|| attempt.due_ms(rules));
+        let backoff_ms = backoff_ms.max(reader.earlier_backoff_ms(attempt, entered_at));
+
         // A detached lease has no backoff, but a shutdown must not cost the message its retry
         // [DetachedLeasesAreNotFailures].
         backoff_ms.max(attempt.detached_until_ms()).max(behind_delay_ms)
@@ -139,7 +152,7 @@ impl Stream {
         let expiry = |from_ms: u64| from_ms.saturating_add(retention_ms);
         let until_ms =
             self.retained_until_ms(id, dot, retention_ms).or_else(|| due_ms().map(expiry));
-        until_ms.max(self.held_until_ms(id, dot).map(expiry)).filter(|ms| *ms > now_ms)
+        until_ms.max(self.held_until_ms(id, dot, None).map(expiry)).filter(|ms| *ms > now_ms)
     }
 
     /// Returns whether a reader has any message whose retention is running.

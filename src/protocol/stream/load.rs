@@ -321,6 +321,7 @@ impl Stream {
         for (id, rows) in loaded.readers {
             let mut reader = Reader::new(id, rules(id), loaded.offset, &pager);
             reader.clock_resumed_ms = loaded.clock_resumed_ms;
+            reader.update_hold_ends(now_ms);
             stream.load_reader(&mut reader, rows, now_ms);
             stream.readers.insert(id, reader);
             stream.trim();

@@ -26,6 +26,7 @@ mod gaps;
 mod group_delays;
 mod groups;
 mod handoff;
+mod hold_ends;
 mod imports;
 mod incarnations;
 mod key_conflicts;
@@ -396,6 +397,12 @@ impl Stream {
     pub fn apply_rules(&mut self, id: SubscriptionId, rules: DeliveryRules, now_ms: u64) {
         let Some(reader) = self.readers.get_mut(&id) else { return };
         let previous = std::mem::replace(&mut reader.rules, rules);
+        reader.update_hold_ends(now_ms);
+
+        // A message whose retention runs again must not wait for the timer of its old backoff.
+        if previous.hold_ends.backoff_ms != rules.hold_ends.backoff_ms {
+            reader.outdated_timers = Some(MIN_DOT);
+        }
         if previous.max_failures != rules.max_failures {
             for position in reader.failed.take().iter() {
                 reader.trim();

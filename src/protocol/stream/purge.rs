@@ -10,6 +10,7 @@ use crate::crdt::dot::{Dot, KeyedId};
 use crate::lease::DeliveryRules;
 use crate::op::{Change, ReplicaError, SealScope};
 use crate::paging::{Paged, PagedMap};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use tertulia_base::ids::SubscriptionId;
 use tertulia_base::rules::{Rule, rule_on};
@@ -345,7 +346,9 @@ impl Stream {
         let pager = self.pager().clone();
         for id in set.filters.keys() {
             if !self.readers.contains_key(id) {
-                self.readers.insert(*id, Reader::new(*id, rules(*id), self.timers_offset, &pager));
+                let mut reader = Reader::new(*id, rules(*id), self.timers_offset, &pager);
+                reader.update_hold_ends(now_ms);
+                self.readers.insert(*id, reader);
             }
         }
         // Maintenance takes the remaining steps.
@@ -459,6 +462,7 @@ impl Reader {
             purged.intervals(origin).map(move |(first, last)| (origin.dot(first), origin.dot(last)))
         });
         let mut has_plain_expired = false;
+        let mut delayed_groups = BTreeSet::new();
         for (first, last) in
             intervals.chain(purged.keyed().map(|id| (Dot::Keyed(id), Dot::Keyed(id))))
         {
@@ -468,9 +472,18 @@ impl Reader {
                     Some(position) => _ = self.forget(position, delivery_meta, now_ms, changes),
                     None => has_plain_expired = true,
                 }
+                let group = delivery_meta.get(&dot).and_then(|meta| meta.group);
+                delayed_groups
+                    .extend(group.filter(|it| self.groups.delayed_until_ms(*it).is_some()));
                 delivery_meta.trim();
             }
         }
+
+        for group in delayed_groups {
+            changes.extend(self.store_group_delay(group, delivery_meta, now_ms));
+            delivery_meta.trim();
+        }
+
         self.tally.imports.subtract(purged);
         self.window.retain_plain(|position| !purged.contains(position.1));
         self.postponed.retain(|dot, _| !purged.contains(*dot));

@@ -4,6 +4,7 @@ use super::active_leases::ActiveLeases;
 use super::delay_queue::{Deferral, DelayQueue};
 use super::depth::Tally;
 use super::groups::Groups;
+use super::hold_ends::HoldEnd;
 use super::pending::PendingSet;
 use super::purge::Sweep;
 use super::retention_scan::RetentionScan;
@@ -134,9 +135,13 @@ pub(super) struct GrantEntry {
 pub(super) struct Reader {
     pub(super) id: SubscriptionId,
     pub(super) rules: DeliveryRules,
+    /// The times of [`DeliveryRules::hold_ends`] on this replica. Not persisted.
+    pub(super) dead_letter_hold_end: HoldEnd,
+    pub(super) backoff_hold_end: HoldEnd,
     /// The offset with which deadlines are computed.
     pub(super) offset: ClockOffset,
-    /// The timers of the messages from this dot onward were computed with an earlier offset.
+    /// The timers of the messages from this dot onward were computed with an earlier offset or
+    /// backoff.
     pub(super) outdated_timers: Option<Dot>,
     /// See [`super::LoadedStream::clock_resumed_ms`].
     pub(super) clock_resumed_ms: u64,
@@ -222,6 +227,8 @@ impl Reader {
         Self {
             id,
             rules,
+            dead_letter_hold_end: HoldEnd::default(),
+            backoff_hold_end: HoldEnd::default(),
             offset,
             outdated_timers: None,
             clock_resumed_ms: 0,

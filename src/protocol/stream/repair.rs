@@ -323,6 +323,7 @@ impl Stream {
             reader.join_group(position, meta);
         }
         self.reindex(id, position, now_ms);
+        changes.extend(self.pass_on_group_delay(id, position.1, now_ms));
     }
 }
 

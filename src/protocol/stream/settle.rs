@@ -369,6 +369,7 @@ impl Stream {
             reader.join_group(position, meta);
         }
         self.reindex(id, position, now_ms);
+        ctx.changes.extend(self.pass_on_group_delay(id, dot, now_ms));
     }
 
     fn matching_attempt(&self, id: SubscriptionId, item: &SettleItem) -> Option<Attempt> {
@@ -376,15 +377,28 @@ impl Stream {
         last.filter(|last| last.counter == item.counter && last.requester == item.requester)
     }
 
-    /// Returns the delay of a release, or 0 for a late settlement that cancels the backoff of its
-    /// expired lease. Returns `None` if the message is not held back in either way.
-    fn remaining_hold_ms(&self, item: &SettleItem, ctx: &SettleContext<'_>) -> Option<u64> {
-        match item.action {
-            SettleAction::Release { delay_ms: Some(delay_ms @ 1..), .. } => Some(delay_ms),
-            SettleAction::Reschedule { .. } => None,
+    /// Returns the delay or backoff of a release, or 0 for a late settlement that cancels the backoff
+    /// of its expired lease. Returns `None` if the message is not held back in either way.
+    fn remaining_hold_ms(
+        &self,
+        item: &SettleItem,
+        state: LeaseState,
+        ctx: &SettleContext<'_>,
+    ) -> Option<u64> {
+        match (item.action, state) {
+            (SettleAction::Release { .. }, LeaseState::Released { ready_ms })
+                if ready_ms > ctx.now_ms =>
+            {
+                Some(ready_ms - ctx.now_ms)
+            }
+            (SettleAction::Reschedule { .. }, _) => None,
             _ => {
                 let last = self.matching_attempt(ctx.id, item)?;
-                let has_backoff = self.readers.get(&ctx.id)?.rules.backoff_min_ms > 0;
+                let reader = self.readers.get(&ctx.id)?;
+                let has_backoff = reader.rules.backoff_min_ms > 0
+                    || reader
+                        .earlier_backoff_ms(&last, None)
+                        .is_some_and(|ms| last.is_lease_expired(ms));
                 (has_backoff && last.is_lease_expired(ctx.now_ms)).then_some(0)
             }
         }
@@ -442,7 +456,7 @@ impl Stream {
         }
         // The schedule outlives this lease state, so retention keeps counting from the end of the
         // delay [HeldMessagesAreRetained]. Its fence stays, because this is not a reschedule.
-        if let Some(delay_ms) = self.remaining_hold_ms(item, ctx)
+        if let Some(delay_ms) = self.remaining_hold_ms(item, state, ctx)
             && attempt.dead_letter.is_none()
             && !ctx.is_repair
             && rule_on(Rule::HeldMessagesAreRetained)

@@ -4,8 +4,10 @@ use tertulia_base::ids::{Generation, SubscriptionId, UserId};
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_metadata::Catalog;
 use tertulia_protocol::lease::{DeliveryRules, RateLimit};
-use tertulia_protocol::record::{DeletionState, Kind, RecordKey, RecordState, Value};
-use tertulia_protocol::settings::{Ordering, QueueConfig, SubscriptionConfig, TopicConfig};
+use tertulia_protocol::record::{
+    DeletionState, Kind, Queue, RecordKey, RecordState, Subscription, Value,
+};
+use tertulia_protocol::settings::{Ordering, SubscriptionConfig, TopicConfig};
 use tertulia_protocol::stream::{StoreLimits, StreamKind, SubscriptionSet};
 
 /// The rules for a reader without a record. Its messages are never dead-lettered and never expire.
@@ -25,7 +27,8 @@ fn rate_limit(messages: i32, seconds: i32) -> Option<RateLimit> {
 }
 
 /// Returns the rules for a queue's settings.
-pub fn queue_rules(config: &QueueConfig) -> DeliveryRules {
+pub fn queue_rules(queue: &Queue) -> DeliveryRules {
+    let config = &queue.config;
     DeliveryRules {
         max_failures: u32::try_from(config.max_failures).unwrap_or(0),
         dead_letter_on_receive: config.dead_letter_on_receive,
@@ -33,6 +36,7 @@ pub fn queue_rules(config: &QueueConfig) -> DeliveryRules {
         backoff_max_ms: to_ms(config.backoff_max_seconds),
         retention_ms: to_ms(config.retention_seconds),
         has_dead_letter_queue: config.dead_letter_queue.is_some(),
+        hold_ends: queue.hold_ends,
         ordering: config.ordering,
         group_limit: group_limit(config.max_in_flight_per_group),
         rate_limit: rate_limit(config.rate_limit_messages, config.rate_limit_seconds),
@@ -40,7 +44,8 @@ pub fn queue_rules(config: &QueueConfig) -> DeliveryRules {
 }
 
 /// Returns the rules for a subscription's settings, combined with those of its topic.
-pub fn subscription_rules(config: &SubscriptionConfig, topic: &TopicConfig) -> DeliveryRules {
+pub fn subscription_rules(subscription: &Subscription, topic: &TopicConfig) -> DeliveryRules {
+    let config = &subscription.config;
     DeliveryRules {
         max_failures: u32::try_from(config.max_failures).unwrap_or(0),
         dead_letter_on_receive: false,
@@ -48,6 +53,7 @@ pub fn subscription_rules(config: &SubscriptionConfig, topic: &TopicConfig) -> D
         backoff_max_ms: to_ms(config.backoff_max_seconds),
         retention_ms: to_ms(topic.retention_seconds),
         has_dead_letter_queue: config.dead_letter_queue.is_some(),
+        hold_ends: subscription.hold_ends,
         ordering: config.ordering,
         group_limit: group_limit(config.max_in_flight_per_group),
         rate_limit: rate_limit(config.rate_limit_messages, config.rate_limit_seconds),
@@ -181,9 +187,9 @@ pub fn reader_rules(
     match &stream.value {
         // A drain must finish even if the last consumer has left.
         Value::Queue(queue) if queue.deletion == DeletionState::Drain => {
-            DeliveryRules { dead_letter_on_receive: false, ..queue_rules(&queue.config) }
+            DeliveryRules { dead_letter_on_receive: false, ..queue_rules(queue) }
         }
-        Value::Queue(queue) => queue_rules(&queue.config),
+        Value::Queue(queue) => queue_rules(queue),
         Value::Topic(topic) if id == SubscriptionId::HISTORY => match topic.config.keep_seconds {
             // The record may be older than the subscription set that added the reader.
             0 => FALLBACK_RULES,
@@ -193,7 +199,7 @@ pub fn reader_rules(
             let found = catalog.subscription_by_generation(Generation(id.0));
             match found.as_ref().map(|(_, record)| &record.value) {
                 Some(Value::Subscription(subscription)) => {
-                    let rules = subscription_rules(&subscription.config, &topic.config);
+                    let rules = subscription_rules(subscription, &topic.config);
                     // A link preserves the ordering that its target queue guarantees.
                     let is_ordered =
                         |target| reader_rules(catalog, target, SubscriptionId::QUEUE).is_ordered();

@@ -3,7 +3,8 @@
 
 use super::harness::*;
 use crate::lease::LeaseState;
-use crate::message::envelope::{Header, StoredMessage};
+use crate::message::envelope::{GroupHash, Header, StoredMessage};
+use crate::record::HoldEnds;
 use crate::stream::*;
 use crate::time::{ClockOffset, SKEW_MS};
 use tertulia_base::rules::{Rule, without};
@@ -217,4 +218,47 @@ fn late_extension_does_not_restart_the_retention_of_a_dead_letter() {
     let vote = replica.settle(lease, SettleAction::Extend { duration_ms: 100 }, 5_000);
     assert_eq!(vote, SettleVote::Accepted);
     assert_eq!(replica.retained_until_ms(HOUR_MS), retained_until_ms);
+}
+
+#[test]
+fn f94_group_is_retained_after_its_delayed_head_is_purged() {
+    let rules = DeliveryRules { ordering: Ordering::Group, retention_ms: HOUR_MS, ..rules() };
+    let mut replica = TestReplica::with_rules(StreamKind::Queue, rules);
+    let group = Some(GroupHash([1; 16]));
+    replica.send_with(1, 0, |header| {
+        header.group = group;
+        header.delay_ms = 12 * HOUR_MS;
+    });
+    let listing = replica.stream.list_all_for_purge(Q, 0);
+    replica.send_with(2, 0, |header| header.group = group);
+
+    let (_, changes) = replica.stream.purge(1, Q, &listing, 5 * HOUR_MS).unwrap();
+    replica.commit(changes);
+    replica.run_maintenance(Q, 5 * HOUR_MS);
+    replica.restart(Incarnation(2), 5 * HOUR_MS);
+
+    assert_eq!(replica.retained_until_ms(HOUR_MS), 6 * HOUR_MS);
+}
+
+#[test]
+fn f94_wrong_time_of_a_change_does_not_shorten_the_retention_of_dead_letters() {
+    use crate::op::{ReleaseOutcome, SettleAction};
+    let held = DeliveryRules { has_dead_letter_queue: true, ..rules() };
+    let retained_until_ms = |dead_letters_ms| {
+        let mut replica = TestReplica::with_rules(StreamKind::Queue, held);
+        replica.state_at(0, 0);
+        replica.store(envelope_with(message_header(DOT, SENT_MS)), 0);
+        let lease = replica.receive(1, 100, 0)[0];
+        let poison = SettleAction::Release { outcome: ReleaseOutcome::Poison, delay_ms: None };
+        replica.settle(lease, poison, 10);
+
+        // The setting is cleared between these two decisions.
+        let hold_ends = HoldEnds { dead_letters_ms, backoff_ms: 0 };
+        replica.stream.apply_rules(Q, held, 5 * HOUR_MS);
+        replica.stream.apply_rules(Q, DeliveryRules { hold_ends, ..rules() }, 5 * HOUR_MS + 1);
+        replica.retained_until_ms(HOUR_MS)
+    };
+
+    assert_eq!(retained_until_ms(1), 6 * HOUR_MS);
+    assert_eq!(retained_until_ms(SENT_MS + 900 * HOUR_MS), 6 * HOUR_MS + 1);
 }
