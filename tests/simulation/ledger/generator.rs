@@ -3,6 +3,7 @@
 //! Each history enables a random subset of the features (Groce et al., "Swarm Testing", 2012). With
 //! all of them at once, purges and consumers would rarely let a backlog reach a limit or expire.
 
+mod holds;
 mod messages;
 mod objects;
 mod sns;
@@ -50,6 +51,7 @@ enum Feature {
     Restarts,
     Crashes,
     PageFaults,
+    EndedHolds,
 }
 
 /// Appends a few related steps.
@@ -94,6 +96,7 @@ const FEATURES: &[(Feature, u64, &[Action])] = &[
     (Feature::Restarts, 20, &[Generator::restart, Generator::move_task]),
     (Feature::Crashes, 15, &[Generator::crash]),
     (Feature::PageFaults, 20, &[Generator::damage_pages]),
+    (Feature::EndedHolds, 10, &[Generator::end_hold]),
 ];
 
 struct Generator {

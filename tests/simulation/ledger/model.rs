@@ -74,6 +74,8 @@ pub enum Allowance {
     Expire {
         location: Location,
         retention_ms: u64,
+        /// The retention does not count from before this time, when a hold was still in force.
+        held_until_ms: u64,
     },
     Discard(Place),
     /// Drop the messages of a link that have the attribute, or those that lack it.
@@ -107,6 +109,8 @@ pub struct Ledger {
     copied: BTreeSet<(Label, Location)>,
     /// Each allowance ends with the first audit that starts after its time.
     allowances: BTreeMap<Allowance, u64>,
+    /// The last time at which each place was known to hold back its dead letters.
+    held_until_ms: BTreeMap<Place, u64>,
     /// The start of the last successful audit.
     audited_ms: u64,
 }
@@ -162,15 +166,32 @@ impl Ledger {
         *end_ms = until_ms.max(*end_ms);
     }
 
+    /// Records the holds of settings that were still in force at `at_ms`.
+    pub fn note_holds(&mut self, topology: &Topology, at_ms: u64) {
+        let holding = topology.places().filter(|place| topology.holds_dead_letters(place));
+        self.held_until_ms.extend(holding.map(|place| (place.clone(), at_ms)));
+    }
+
+    /// Allows the backoffs to end early wherever a setting for them was lowered.
+    pub fn allow_new_backoffs(&mut self, old: &Topology, new: &Topology, until_ms: u64) {
+        for place in old.places() {
+            let is_lower = |name| new.setting_ms(place, name) < old.setting_ms(place, name);
+            if is_lower("backoff_min_seconds") || is_lower("backoff_max_seconds") {
+                self.allow(Allowance::Reschedule(place.clone()), until_ms);
+            }
+        }
+    }
+
     /// Allows what the broker does by itself under these settings.
     pub fn allow_settings(&mut self, topology: &Topology, until_ms: u64) {
-        let mut allow = |allowance| self.allow(allowance, until_ms);
         for place in topology.places() {
+            let held_until_ms = self.held_until_ms.get(place).copied().unwrap_or(0);
+            let mut allow = |allowance| self.allow(allowance, until_ms);
             let live = || Location::live(place);
             let dead = || Location::dead(place);
             let retention_ms = topology.retention_ms(place);
             if !topology.dead_letters_expired(place) {
-                allow(Allowance::Expire { location: live(), retention_ms });
+                allow(Allowance::Expire { location: live(), retention_ms, held_until_ms: 0 });
             }
             if is_topic(place) {
                 if retention_ms == 0 {
@@ -187,10 +208,12 @@ impl Ledger {
                     allow(Allowance::Filter { location: live(), has_attribute });
                 }
             }
-            allow(match topology.dead_letter_queue(place) {
-                Some(target) => Allowance::Transfer { from: dead(), to: Location::live(&target) },
-                None => Allowance::Expire { location: dead(), retention_ms },
-            });
+            if let Some(target) = topology.dead_letter_queue(place) {
+                allow(Allowance::Transfer { from: dead(), to: Location::live(&target) });
+            }
+            if !topology.holds_dead_letters(place) {
+                allow(Allowance::Expire { location: dead(), retention_ms, held_until_ms });
+            }
         }
     }
 
@@ -229,8 +252,12 @@ impl Ledger {
 
     fn may_expire(&self, at: &Location, lifetime: Lifetime, now_ms: u64) -> bool {
         self.allowances.keys().any(|it| {
-            matches!(it, Allowance::Expire { location, retention_ms }
-                if location == at && lifetime.ends_ms(*retention_ms) <= now_ms + CLOCK_SLACK_MS)
+            let Allowance::Expire { location, retention_ms, held_until_ms } = it else {
+                return false;
+            };
+            let retained_from_ms = lifetime.retained_from_ms.max(*held_until_ms);
+            let ends_ms = Lifetime { retained_from_ms, ..lifetime }.ends_ms(*retention_ms);
+            location == at && ends_ms <= now_ms + CLOCK_SLACK_MS
         })
     }
 

@@ -72,6 +72,11 @@ impl Topology {
         (has_same_owner && !self.is_draining(&target)).then_some(target)
     }
 
+    /// Returns whether dead letters wait for a dead-letter queue, even if that does not exist.
+    pub fn holds_dead_letters(&self, place: &str) -> bool {
+        self.setting(place, "dead_letter_queue").as_str().is_some_and(|name| !name.is_empty())
+    }
+
     pub fn dead_letters_expired(&self, place: &str) -> bool {
         let target = self.link_target(place);
         self.setting(target.as_deref().unwrap_or(place), "dead_letter_expired") == true

@@ -10,6 +10,7 @@ use crate::ledger::topology::{Topology, has_attribute, is_queue, name_of, topic_
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::time::Duration;
+use tertulia_base::limits::RECORD_CACHE_TTL;
 use tokio::time::sleep;
 
 /// The pauses before an audit is repeated. A listing is not atomic, and omits an expired message
@@ -67,7 +68,10 @@ impl Driver {
     pub(super) async fn audit(&mut self) -> Checked {
         let mut retries = RETRY_SECONDS.into_iter();
         loop {
+            // A node may list settings that have changed a moment ago.
+            let listed_ms = wall_ms() - RECORD_CACHE_TTL.as_secs() * 1_000;
             self.refresh_topology().await?;
+            self.ledger.note_holds(&self.topology, listed_ms);
             self.poll_move_tasks().await?;
             let snapshot = self.take_snapshot().await?;
             self.log(&format!("audit: {}{} expired", snapshot.describe(), self.expiries.get()));
@@ -199,6 +203,7 @@ impl Driver {
     pub(super) fn set_topology(&mut self, topology: Topology) -> Checked {
         let old = std::mem::replace(&mut self.topology, topology);
         self.ledger.allow_settings(&old, wall_ms());
+        self.ledger.allow_new_backoffs(&old, &self.topology, wall_ms());
         let is_gone =
             |it: &&String| old.field(it, "created_at") != self.topology.field(it, "created_at");
         let gone: Vec<_> = old.places().filter(is_gone).collect();
