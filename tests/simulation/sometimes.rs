@@ -92,6 +92,8 @@ pub const REDRIVEN_TO_SOURCE: &str = "a message was redriven out of a dead-lette
 pub const RESCHEDULED: &str = "a delayed message was rescheduled";
 pub const RETRIED: &str = "a failed message was redelivered after a retry";
 pub const GROUP_BATCH_RECEIVED: &str = "one receive returned several messages of a group";
+pub const LINK_TARGET_FULL: &str = "a link waited for a full queue";
+pub const DEAD_LETTER_QUEUE_FULL: &str = "dead letters waited for a full dead-letter queue";
 pub const GROUP_ORDER_CHECKED: &str = "the order of a published group was checked";
 
 // Points that are derived from the operations on names and permissions.
@@ -146,6 +148,8 @@ const POINTS: &[&str] = &[
     RETRIED,
     GROUP_BATCH_RECEIVED,
     GROUP_ORDER_CHECKED,
+    LINK_TARGET_FULL,
+    DEAD_LETTER_QUEUE_FULL,
     FULL_DISK_WRITE,
     STALE_PAGE_CACHE,
     READ_FAILED,

@@ -1,5 +1,5 @@
 //! Scenarios that check their own invariants: key reuse, key races, moves, timers, listings, group
-//! order, replay, retries, scheduling, schedules, backups, management and credentials.
+//! order, full targets, replay, retries, scheduling, schedules, backups, management and credentials.
 //!
 //! The checker in `common::check` identifies a message by its queue and body. These scenarios send
 //! the same body several times or move it between queues, so each keeps its own records and checks
@@ -7,6 +7,7 @@
 
 mod backups;
 mod credentials;
+mod full_targets;
 mod idle;
 mod keys;
 mod management;
@@ -219,6 +220,7 @@ pub fn start(shared: &Rc<Shared>, seed: u64, nodes: usize) -> Vec<JoinHandle<()>
             spawn_local(keys::share([30, 31, 32].map(session))),
             spawn_local(moves::run([2, 3, 4].map(session))),
             spawn_local(management::manage_subscription(session(12))),
+            spawn_local(full_targets::run([90, 91].map(session))),
             spawn_local(idle::run(session(97))),
             spawn_local(retries::on_queue(session(15))),
             spawn_local(scheduling::run([50, 51, 52].map(session), nodes)),
