@@ -382,7 +382,7 @@ record! {
     optional {
         /// The approval of the link or the webhook. A subscription cannot have both.
         1 approval: Approval, FIRST;
-        2 hold_ends: HoldEnds, FIRST;
+        3 hold_ends: HoldEnds, FIRST;
     }
 }
 

@@ -69,13 +69,19 @@ struct Case {
     path: &'static str,
     hold: Hold,
     end: End,
+    /// Without group order, `b` is held back in the same way as `a`, and not by `a`.
+    is_ordered: bool,
 }
 
 const fn case(path: &'static str, hold: Hold, end: End) -> Case {
-    Case { path, hold, end }
+    Case { path, hold, end, is_ordered: true }
 }
 
-const CASES: [Case; 13] = [
+const fn unordered_case(path: &'static str, hold: Hold, end: End) -> Case {
+    Case { path, hold, end, is_ordered: false }
+}
+
+const CASES: [Case; 15] = [
     case("/queues/cleared", Hold::DeadLetters, End::Patch),
     case("/queues/imported", Hold::DeadLetters, End::Import),
     case("/queues/rerouted", Hold::DeadLetters, End::Reroute),
@@ -83,8 +89,10 @@ const CASES: [Case; 13] = [
     case("/topics/imported/subscriptions/it", Hold::DeadLetters, End::Import),
     case("/queues/failed", Hold::Failure, End::Patch),
     case("/queues/abandoned", Hold::ExpiredLease, End::Patch),
-    case("/queues/abandoned_imported", Hold::ExpiredLease, End::Import),
-    case("/topics/abandoned/subscriptions/it", Hold::ExpiredLease, End::Patch),
+    unordered_case("/queues/both_failed", Hold::Failure, End::Patch),
+    unordered_case("/queues/both_abandoned", Hold::ExpiredLease, End::Patch),
+    unordered_case("/queues/abandoned_imported", Hold::ExpiredLease, End::Import),
+    unordered_case("/topics/abandoned/subscriptions/it", Hold::ExpiredLease, End::Patch),
     case("/queues/deleted", Hold::DelayedHead, End::DeleteHead),
     case("/queues/rescheduled", Hold::DelayedHead, End::RescheduleHead),
     case("/queues/moved", Hold::DelayedHead, End::MoveHead),
@@ -125,7 +133,7 @@ impl Case {
             // The dead letter must outlast the delay too.
             Hold::DelayedHead => json!({ "dead_letter_queue": MISSING_QUEUE }),
         };
-        settings["ordering"] = json!("group");
+        settings["ordering"] = json!(if self.is_ordered { "group" } else { "best_effort" });
 
         let retention = json!({ "retention_seconds": RETENTION_SECONDS });
         if matches!(self.end, End::Reroute | End::MoveHead) {
@@ -171,15 +179,17 @@ impl Case {
         }
         let sent = self.send(script, json!(messages)).await?;
 
-        match self.hold {
-            Hold::DeadLetters => {
-                self.receive(script, Some("poison")).await?;
-                self.receive(script, Some("poison")).await?;
-            }
-            Hold::Failure => self.receive(script, Some("failed")).await?,
-            Hold::ExpiredLease => self.receive(script, None).await?,
-            Hold::DelayedHead => {}
+        let failing_count = if self.is_ordered { 1 } else { 2 };
+        let (count, outcome) = match self.hold {
+            Hold::DeadLetters => (2, Some("poison")),
+            Hold::Failure => (failing_count, Some("failed")),
+            Hold::ExpiredLease => (failing_count, None),
+            Hold::DelayedHead => (0, None),
+        };
+        for _ in 0..count {
+            self.receive(script, outcome).await?;
         }
+
         Ok(sent["results"][0]["id"].as_str().unwrap().to_owned())
     }
 

@@ -47,7 +47,7 @@ pub(super) async fn run([mut publisher, mut consumer]: [Session; 2]) {
 
 async fn create(session: &mut Session) {
     let mut settings = json!({
-        "ordering": "group", "max_failures": 0, "backoff_max_seconds": 0, "max_bytes": 1_000,
+        "ordering": "group", "max_failures": 0, "backoff_max_seconds": 0, "max_bytes": 500,
     });
     session.0.put(DEAD_LETTER_QUEUE, &settings).await;
 
@@ -104,8 +104,7 @@ async fn consume(session: &mut Session) -> ConsumerLog {
         // An occasional stall lets the queues fill up.
         if session.random_below(12) == 0 {
             session.0.pause(5_000).await;
-            record_if_full(session, LINK, sometimes::LINK_TARGET_FULL).await;
-            record_if_full(session, QUEUE, sometimes::DEAD_LETTER_QUEUE_FULL).await;
+            record_full_targets(session).await;
         }
 
         let source = if session.random_below(8) == 0 { DEAD_LETTER_QUEUE } else { QUEUE };
@@ -126,14 +125,20 @@ async fn consume(session: &mut Session) -> ConsumerLog {
         }
         session.0.pause(300).await;
     }
+
+    record_full_targets(session).await;
     log
 }
 
-/// Records a coverage point if the messages of `source` wait for a full queue.
-async fn record_if_full(session: &mut Session, source: &str, point: &'static str) {
-    if let Reply::Response(200, view) = session.call(Method::GET, source, None).await {
-        let is_full = view["status_detail"].as_str().is_some_and(|it| it.contains("max_bytes"));
-        session.0.shared.hit(point, u64::from(is_full));
+/// Records a coverage point for each source whose messages wait for a full queue.
+async fn record_full_targets(session: &mut Session) {
+    for (source, point) in
+        [(LINK, sometimes::LINK_TARGET_FULL), (QUEUE, sometimes::DEAD_LETTER_QUEUE_FULL)]
+    {
+        if let Reply::Response(200, view) = session.call(Method::GET, source, None).await {
+            let is_full = view["status_detail"].as_str().is_some_and(|it| it.contains("max_bytes"));
+            session.0.shared.hit(point, u64::from(is_full));
+        }
     }
 }
 
