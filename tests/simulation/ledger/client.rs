@@ -13,7 +13,9 @@ use http_body_util::Full;
 use hyper::Request;
 use hyper::http::request::Builder;
 use serde_json::{Value, json};
+use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::fmt;
 use std::rc::Rc;
 use std::time::Duration;
 use time::OffsetDateTime;
@@ -24,12 +26,20 @@ use tokio_tungstenite::tungstenite::client::IntoClientRequest as _;
 use tokio_tungstenite::{WebSocketStream, client_async};
 use turmoil::net::TcpStream;
 
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a new push consumer waits for another message.
 const PUSH_WAIT: Duration = Duration::from_millis(400);
 
 pub struct Client {
     shared: Rc<Shared>,
+    seed: u64,
+    nodes: usize,
+    /// 0 for the client that runs the sequential steps.
+    number: u64,
+    /// The number of clients that were forked from this one.
+    forks: u64,
+    /// Counts the starts and ends of the requests of all clients.
+    events: Rc<Cell<u64>>,
     connection: Connection,
     /// The API key of each user other than the administrator.
     keys: BTreeMap<&'static str, Value>,
@@ -41,11 +51,39 @@ impl Client {
     pub fn new(shared: &Rc<Shared>, seed: u64, nodes: usize) -> Self {
         Self {
             shared: shared.clone(),
+            seed,
+            nodes,
+            number: 0,
+            forks: 0,
+            events: Rc::default(),
             connection: Connection::new(shared, seed, 0, nodes),
             keys: BTreeMap::new(),
             streams: Vec::new(),
             socket: None,
         }
+    }
+
+    /// Returns a client with the same credentials and connections of its own.
+    pub fn fork(&mut self) -> Self {
+        self.forks += 1;
+        let number = self.forks;
+        let mut connection = Connection::new(&self.shared, self.seed, number, self.nodes);
+        // A WebSocket goes to the node of the last request, so this spreads those that come first.
+        connection.node = number % self.nodes as u64;
+
+        Self {
+            number,
+            events: self.events.clone(),
+            connection,
+            keys: self.keys.clone(),
+            ..Self::new(&self.shared, self.seed, self.nodes)
+        }
+    }
+
+    /// Returns a number that is higher than any that a client got before.
+    pub fn next_event(&self) -> u64 {
+        self.events.set(self.events.get() + 1);
+        self.events.get()
     }
 
     pub fn switch_node(&mut self) {
@@ -159,6 +197,12 @@ impl Client {
         }
         self.socket = Some(socket);
         Some(Reply::Response(response["status"].as_u64()? as u16, body))
+    }
+}
+
+impl fmt::Display for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "c{} on n{}", self.number, self.connection.node)
     }
 }
 

@@ -1,15 +1,21 @@
-//! Runs the steps of a history, one at a time, and keeps the ledger up to date.
+//! Runs the steps of a history in turn, and keeps the ledger up to date.
 
 mod audit;
+mod concurrency;
 mod effects;
 mod placeholders;
 mod progress;
+mod sending;
+mod traces;
 
 use super::Violation;
 use super::client::Client;
 use super::expiries::ExpiryCounter;
 use super::finality::Finality;
 use super::model::Ledger;
+use super::order::Order;
+use super::process::extend_time_limit;
+use super::sends::Sends;
 use super::step::{Call, Step, USERS};
 use super::topology::{Place, Topology};
 use crate::clock::{sim_now, wall_ms};
@@ -27,6 +33,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::time::sleep;
+use traces::Traces;
 
 /// Well below the shortest retention, so that a message cannot enter a queue and expire there
 /// between two audits.
@@ -42,6 +49,9 @@ pub struct Driver {
     pushes: Pushes,
     pub ledger: Ledger,
     finality: Finality,
+    sends: Sends,
+    order: Order,
+    traces: Traces,
     bindings: Bindings,
     topology: Topology,
     /// The time until which the topology may differ from the last listing.
@@ -50,6 +60,10 @@ pub struct Driver {
     deleted: BTreeSet<Place>,
     /// The source and destination of each move task that may be running.
     move_tasks: BTreeSet<(Place, Option<Place>)>,
+    /// The time until which a move or redrive may have added messages to each place.
+    moved_until_ms: BTreeMap<Place, u64>,
+    /// The queues that a `dead_letter_queue` has ever named.
+    dead_letter_queues: BTreeSet<Place>,
     /// When each place last had a receive, or another reason to dead-letter an exhausted message.
     last_receive_ms: BTreeMap<Place, u64>,
     /// The schedules and webhooks, as the requests that created them.
@@ -79,11 +93,16 @@ impl Driver {
             pushes,
             ledger: Ledger::default(),
             finality: Finality::default(),
+            sends: Sends::new(),
+            order: Order::default(),
+            traces: Traces::default(),
             bindings: Bindings::default(),
             topology: Topology::default(),
             topology_changes_until_ms: 0,
             deleted: BTreeSet::new(),
             move_tasks: BTreeSet::new(),
+            moved_until_ms: BTreeMap::new(),
+            dead_letter_queues: BTreeSet::new(),
             last_receive_ms: BTreeMap::new(),
             background_clients: Vec::new(),
             faults: Vec::new(),
@@ -98,6 +117,7 @@ impl Driver {
         }
         self.audit().await?;
         for (index, step) in steps.into_iter().enumerate() {
+            extend_time_limit(self.script.nodes);
             match step {
                 Step::Call(call) => {
                     if self.script.nodes > 1 && index.is_multiple_of(3) {
@@ -107,6 +127,7 @@ impl Driver {
                         self.succeeded.push(index);
                     }
                 }
+                Step::Rush(rush) => self.run_rush(rush).await?,
                 Step::Wait { seconds } => self.wait(seconds * 1_000).await?,
                 Step::Inject(faults) => {
                     self.faults.extend(faults.clone());
@@ -120,6 +141,7 @@ impl Driver {
                 }
             }
         }
+        self.check_watch().await?;
         self.check_progress().await
     }
 
@@ -156,15 +178,17 @@ impl Driver {
             self.refresh_topology().await?;
         }
         let Some(call) = self.resolve(call).await else { return Ok(None) };
-        let started_ms = wall_ms();
-        let reply = self.client.call(&call).await;
+        let objects = self.objects_before(effect, &call).await?;
+
         // A password reset revokes the user's API key.
         let is_reset =
             |user: &&str| call.place.ends_with(*user) && call.body["password"].is_string();
         let reset_user = USERS.into_iter().find(is_reset);
-        let exchange = Exchange::new(call, reply, started_ms);
+        let exchange = Exchange::perform(&mut self.client, call).await;
         self.log(&format!("{operation} {exchange}"));
+        self.watch_for_traces(effect, &exchange, objects).await?;
         self.record(effect, &exchange).await?;
+
         if let Some(user) = reset_user {
             self.client.register(user).await;
         }

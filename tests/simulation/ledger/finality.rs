@@ -36,6 +36,11 @@ impl Finality {
         self.unique.insert(label.to_owned());
     }
 
+    /// A retry without a key may store a message again.
+    pub fn record_second_copy(&mut self, label: &str) {
+        self.unique.remove(label);
+    }
+
     /// A failure that interrupts a transfer may leave a message in both queues.
     pub fn record_failure(&mut self) {
         self.unique.retain(|label| self.settled.contains_key(label));

@@ -3,6 +3,7 @@
 //! Each history enables a random subset of the features (Groce et al., "Swarm Testing", 2012). With
 //! all of them at once, purges and consumers would rarely let a backlog reach a limit or expire.
 
+mod concurrency;
 mod messages;
 mod objects;
 mod sns;
@@ -50,6 +51,7 @@ enum Feature {
     Restarts,
     Crashes,
     PageFaults,
+    Rushes,
 }
 
 /// Appends a few related steps.
@@ -92,8 +94,9 @@ const FEATURES: &[(Feature, u64, &[Action])] = &[
     (Feature::Bursts, 4, &[]),
     (Feature::FullDisks, 25, &[Generator::fill_disk]),
     (Feature::Restarts, 20, &[Generator::restart, Generator::move_task]),
-    (Feature::Crashes, 15, &[Generator::crash]),
+    (Feature::Crashes, 15, &[Generator::crash, Generator::interrupt_change]),
     (Feature::PageFaults, 20, &[Generator::damage_pages]),
+    (Feature::Rushes, 35, &[]),
 ];
 
 struct Generator {
@@ -133,13 +136,25 @@ pub fn generate(seed: u64, nodes: usize) -> Vec<Step> {
             actions.extend(*added);
         }
     }
+    if generator.has(Feature::Rushes) || (nodes > 1 && generator.chance(40)) {
+        generator.prepare_for_rushes();
+    }
+
     generator.choose_names();
     generator.create_all();
-    generator.send();
-    generator.send();
-    for _ in 0..generator.pick(&[8, 12, 20]) {
-        generator.pick(&actions)(&mut generator);
+    if generator.has(Feature::Rushes) {
+        // A rush costs as much as several other actions.
+        for _ in 0..generator.pick(&[1, 1, 2]) {
+            generator.act(&actions, &[0, 0, 4]);
+            generator.rush();
+        }
+        generator.act(&actions, &[0, 3, 6]);
+    } else {
+        generator.send();
+        generator.send();
+        generator.act(&actions, &[8, 12, 20]);
     }
+
     if generator.has(Feature::ShortRetention) {
         generator.wait(&[0, 40, 70]);
     }
@@ -149,6 +164,13 @@ pub fn generate(seed: u64, nodes: usize) -> Vec<Step> {
 impl Generator {
     fn has(&self, feature: Feature) -> bool {
         self.features.contains(&feature)
+    }
+
+    /// Appends one of `counts` random actions.
+    fn act(&mut self, actions: &[Action], counts: &[usize]) {
+        for _ in 0..self.pick(counts) {
+            self.pick(actions)(self);
+        }
     }
 
     fn chance(&mut self, percent: u64) -> bool {
@@ -271,10 +293,33 @@ impl Generator {
         let fault = if self.chance(30) {
             Fault::Kill { node, down_ms }
         } else {
-            // The power fails in the middle of one of the next steps.
-            let operations = 1 + self.rng.below(20);
-            Fault::PowerLoss { node, operations, tear_seed: self.rng.next(), down_ms }
+            self.power_loss(node, down_ms)
         };
         self.steps.push(Step::Inject(vec![fault]));
+    }
+
+    /// The power fails in the middle of one of the next steps.
+    fn power_loss(&mut self, node: usize, down_ms: u64) -> Fault {
+        let operations = 1 + self.rng.below(20);
+        Fault::PowerLoss { node, operations, tear_seed: self.rng.next(), down_ms }
+    }
+
+    /// Cuts the power between the steps of an operation that has several.
+    fn interrupt_change(&mut self) {
+        let node = self.node();
+        let operations = 1 + self.rng.below(8);
+        let fault = Fault::PowerLoss { node, operations, tear_seed: self.rng.next(), down_ms: 500 };
+        self.steps.push(Step::Inject(vec![fault]));
+
+        let changes: [Action; 7] = [
+            Self::replay,
+            Self::replay,
+            Self::update,
+            Self::delete,
+            Self::delete_safely,
+            Self::delete_user,
+            Self::move_or_redrive,
+        ];
+        self.pick(&changes)(self);
     }
 }

@@ -1,4 +1,4 @@
-//! Runs random histories of requests against simulated nodes, and checks two laws:
+//! Runs random histories of requests against simulated nodes, and checks three laws:
 //!
 //! - **Conservation** ([`model`]): in each queue or subscription that should get it, a confirmed
 //!   message is still there, or was acknowledged, discarded on request, rejected by a filter
@@ -6,6 +6,13 @@
 //!   ([`finality`]).
 //! - **Progress** (`driver::progress`): once producers stop, consumers can empty the broker without
 //!   any limit being raised.
+//! - **Order** ([`order`]): the confirmed messages of a group are first delivered in the order of
+//!   their requests, and of their places in a batch.
+//!
+//! It also checks that a request with the outcome `not_stored` leaves no trace (`driver::traces`).
+//!
+//! Most steps are single requests. In a *rush* (`driver::concurrency`), several producers and consumers
+//! work at once and retry their batches, while nodes freeze and restart.
 //!
 //! `SIM_SEEDS` and `SIM_FIRST` select the seeds of [`single_node`] and [`three_nodes`].
 
@@ -16,8 +23,10 @@ mod expiries;
 mod finality;
 mod generator;
 mod model;
+mod order;
 mod process;
 mod query;
+mod sends;
 mod step;
 mod topology;
 
@@ -41,7 +50,8 @@ use tertulia_base::format::FormatLevel;
 use tertulia_protocol::record::Quotas;
 
 const SEEDS_PER_WORKER_MAX: u64 = 25;
-const TIME_LIMIT: Duration = Duration::from_secs(3_600);
+/// Longer than any history. The driver ends one that stops making progress.
+const FOREVER: Duration = Duration::from_secs(365 * 86_400);
 /// In this many histories, every operation and setting must also have been accepted by the broker.
 const FULL_COVERAGE_SEEDS: u64 = 2_000;
 /// The quotas of new users in one history out of eight.
@@ -90,14 +100,13 @@ fn run(seed: u64, nodes: usize) -> Report {
         // A user is then limited to three subscriptions, and about as many loaded queues and topics.
         memory_budget_bytes: (seed % 8 == 3).then_some(136 << 10).into(),
         default_quotas: if seed % 8 == 5 { DEFAULT_QUOTAS } else { Quotas::default() },
-        monitor_interval: Some(TIME_LIMIT),
+        monitor_interval: Some(FOREVER),
         binaries: RefCell::new((0..nodes).map(|node| (node, FormatLevel::LATEST)).collect()),
         ..Shared::default()
     });
     // Long ticks make idle time cheap. They delay only the network, while timers remain exact.
     let tick = Duration::from_millis(if nodes == 1 { 100 } else { 20 });
-    let mut sim =
-        crate::sim_builder(seed).tick_duration(tick).simulation_duration(TIME_LIMIT).build();
+    let mut sim = crate::sim_builder(seed).tick_duration(tick).simulation_duration(FOREVER).build();
     let cluster = Cluster::new(seed, nodes, nodes, shared.clone());
     cluster.add_hosts(&mut sim);
     let script = Script::new(shared.clone(), nodes);

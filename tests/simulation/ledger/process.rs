@@ -5,11 +5,11 @@
 
 use super::{Report, Violation, run};
 use crate::{REPORT_PREFIX, RUN_TIMEOUT_SECONDS, env_number};
-use rustix::process::{Resource, Rlimit, setrlimit};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::ops::Range;
 use std::process::Command;
 
-/// A history that needs more has a task that spins. Without optimization, most take under a second.
+/// A history that needs more for one step, or between two signs of progress, has a task that spins.
 const CPU_SECONDS_PER_NODE: u64 = 30;
 const HISTORY_PREFIX: &str = "HISTORY ";
 
@@ -18,23 +18,38 @@ const HISTORY_PREFIX: &str = "HISTORY ";
 fn run_forked(work: impl FnOnce() -> bool) -> bool {
     unsafe extern "C" {
         fn fork() -> i32;
-        safe fn alarm(seconds: u32) -> u32;
         safe fn waitpid(pid: i32, status: &mut i32, options: i32) -> i32;
     }
     // SAFETY: the only other thread is that of the test harness, which waits without holding a lock.
     let pid = unsafe { fork() };
     assert!(pid >= 0, "failed to fork: {}", std::io::Error::last_os_error());
     if pid == 0 {
-        alarm(RUN_TIMEOUT_SECONDS as u32);
         std::process::exit(i32::from(!work()));
     }
     let mut status = 0;
     waitpid(pid, &mut status, 0) == pid && status == 0
 }
 
+/// Restarts the limits on the processor time and the real time of this process.
+#[allow(unsafe_code)]
+pub fn extend_time_limit(nodes: usize) {
+    unsafe extern "C" {
+        safe fn alarm(seconds: u32) -> u32;
+        /// Returns the processor time in microseconds.
+        safe fn clock() -> std::ffi::c_long;
+    }
+    alarm(RUN_TIMEOUT_SECONDS as u32);
+
+    let used_seconds = clock() as u64 / 1_000_000;
+    let current = Some(used_seconds + CPU_SECONDS_PER_NODE * nodes as u64);
+    setrlimit(Resource::Cpu, Rlimit { current, ..getrlimit(Resource::Cpu) }).unwrap();
+}
+
 fn run_and_report(seed: u64, nodes: usize) -> bool {
-    let cpu_seconds = Some(CPU_SECONDS_PER_NODE * nodes as u64);
-    setrlimit(Resource::Cpu, Rlimit { current: cpu_seconds, maximum: cpu_seconds }).unwrap();
+    // Exceeding the limit would otherwise dump core.
+    setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) }).unwrap();
+    extend_time_limit(nodes);
+
     let panics = crate::collect_panics();
     let mut report = std::thread::spawn(move || run(seed, nodes)).join().unwrap_or_default();
     if let Some(panic) = panics.lock().unwrap().first() {

@@ -44,9 +44,16 @@ fn elements<'a>(xml: &'a str, name: &str) -> Vec<&'a str> {
     xml.split(&start).skip(1).map(|rest| rest.split_once(&end).unwrap().0).collect()
 }
 
-/// Extracts the error messages, and the entries of a batch that succeeded.
+/// Extracts the error messages, and the results of the entries of a batch.
 pub fn parse_response(xml: &str) -> Value {
     let ids = elements(xml, "Successful").into_iter().flat_map(|it| elements(it, "Id"));
     let successful: Vec<Value> = ids.map(|id| json!({ "Id": id })).collect();
-    json!({ "Successful": successful, "message": elements(xml, "Message") })
+
+    let failure = |member: &str| {
+        let is_sender_fault = elements(member, "SenderFault") == ["true"];
+        json!({ "Id": elements(member, "Id")[0], "SenderFault": is_sender_fault })
+    };
+    let members = elements(xml, "Failed").into_iter().flat_map(|it| elements(it, "member"));
+    let failed: Vec<Value> = members.map(failure).collect();
+    json!({ "Successful": successful, "Failed": failed, "message": elements(xml, "Message") })
 }

@@ -9,16 +9,63 @@ pub const ADMIN: &str = "alice";
 pub const USERS: [&str; 2] = ["bob", "carol"];
 /// The only deduplication id that different messages use.
 pub const REUSED_KEY: &str = "reused";
+/// The start of the reason of a release, which differs in each request.
+pub const REASON_PREFIX: &str = "reason-";
 
 #[derive(Clone, Debug)]
 pub enum Step {
     Call(Call),
+    Rush(Rush),
     Wait {
         seconds: u64,
     },
     Inject(Vec<Fault>),
     /// Drops the event streams and the WebSocket.
     Disconnect,
+}
+
+/// Clients that work at the same time, while nodes fail.
+#[derive(Clone, Debug, Default)]
+pub struct Rush {
+    pub producers: Vec<Producer>,
+    pub consumers: Vec<Consumer>,
+    pub outages: Vec<Outage>,
+}
+
+/// Sends one batch at a time.
+#[derive(Clone, Debug)]
+pub struct Producer {
+    pub batches: Vec<Batch>,
+    pub retry_pause_ms: u64,
+}
+
+/// A send that is repeated unchanged while any of its messages may still succeed.
+#[derive(Clone, Debug)]
+pub struct Batch {
+    /// The time before the first attempt.
+    pub pause_ms: u64,
+    pub call: Call,
+    pub attempts_max: usize,
+}
+
+/// Waits in long polls, and settles what it gets, until the producers have finished.
+#[derive(Clone, Debug)]
+pub struct Consumer {
+    pub receive: Call,
+    /// The time between a receive and its settlement.
+    pub work_ms: u64,
+    /// The number of settlements after which the consumer leaves the rest to later steps.
+    pub rounds_max: usize,
+    /// The number of the settlement that releases its messages, counted from 1.
+    pub failing_round: Option<usize>,
+}
+
+#[derive(Clone, Debug)]
+pub struct Outage {
+    /// The time since the end of the previous outage.
+    pub pause_ms: u64,
+    pub fault: Fault,
+    pub duration_ms: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

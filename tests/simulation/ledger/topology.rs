@@ -66,8 +66,13 @@ impl Topology {
         self.setting(place, "deliver_to").as_str().map(queue)
     }
 
+    /// Returns the queue that `dead_letter_queue` names, whether or not it can take dead letters.
+    pub fn dead_letter_route(&self, place: &str) -> Option<Place> {
+        self.setting(place, "dead_letter_queue").as_str().map(queue)
+    }
+
     pub fn dead_letter_queue(&self, place: &str) -> Option<Place> {
-        let target = queue(self.setting(place, "dead_letter_queue").as_str()?);
+        let target = self.dead_letter_route(place)?;
         let has_same_owner = self.field(&target, "owner") == self.field(place, "owner");
         (has_same_owner && !self.is_draining(&target)).then_some(target)
     }

@@ -1,5 +1,6 @@
 //! Lists everything that the broker stores, and compares it with the ledger.
 
+use super::traces::collect_reasons;
 use super::{Checked, Driver};
 use crate::clock::wall_ms;
 use crate::faults::Fault;
@@ -8,7 +9,7 @@ use crate::ledger::model::{Allowance, Lifetime, Location, Stored};
 use crate::ledger::step::{Call, items, label_of, text};
 use crate::ledger::topology::{Topology, has_attribute, is_queue, name_of, topic_of};
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -23,6 +24,8 @@ pub struct Snapshot {
     pub stored: Vec<Stored>,
     /// The exported messages that topics keep for replay.
     pub kept: Vec<Value>,
+    /// The reasons of the releases that the messages have recorded.
+    pub reasons: BTreeSet<String>,
     expired_count: u64,
     pub start_count: u64,
 }
@@ -75,10 +78,11 @@ impl Driver {
             if self.topology.places().any(|place| self.may_vanish(place)) {
                 self.list_topology().await?;
             }
+            self.check_traces(&snapshot)?;
             let Err(violation) = self.check(&snapshot) else {
                 self.ledger.close_audit(snapshot.started_ms);
                 self.last_audit = snapshot;
-                return Ok(());
+                return self.order.check(&self.sends);
             };
             sleep(Duration::from_secs(retries.next().ok_or(violation)?)).await;
         }
@@ -142,6 +146,7 @@ impl Driver {
                 let page = self.require(&call).await?;
                 for message in items(&page["messages"]) {
                     snapshot.stored.extend(copies_of(message, &stream));
+                    collect_reasons(&message["deliveries"], &mut snapshot.reasons);
                     snapshot.kept.extend((message["kept"] == true).then(|| message.clone()));
                 }
                 let Some(cursor) = page["next_cursor"].as_str() else { break };
@@ -167,7 +172,7 @@ impl Driver {
         Ok(())
     }
 
-    fn may_vanish(&self, place: &str) -> bool {
+    pub(super) fn may_vanish(&self, place: &str) -> bool {
         self.topology.is_temporary(place) || self.topology.is_draining(place)
     }
 
@@ -199,6 +204,7 @@ impl Driver {
     pub(super) fn set_topology(&mut self, topology: Topology) -> Checked {
         let old = std::mem::replace(&mut self.topology, topology);
         self.ledger.allow_settings(&old, wall_ms());
+        self.note_routes(&old);
         let is_gone =
             |it: &&String| old.field(it, "created_at") != self.topology.field(it, "created_at");
         let gone: Vec<_> = old.places().filter(is_gone).collect();
@@ -211,6 +217,7 @@ impl Driver {
         }
         for place in gone {
             self.finality.forget(place);
+            self.order.forget(place);
             self.last_receive_ms.remove(place);
             if !self.deleted.remove(place) {
                 return Err(Violation::new("deleted without a request", place.clone()));

@@ -4,15 +4,17 @@ use super::audit::copies_of;
 use super::{Checked, Driver};
 use crate::clock::{parse_ms, wall_ms};
 use crate::connection::Reply;
+use crate::ledger::client::Client;
 use crate::ledger::finality::{Delivery, Scope};
-use crate::ledger::model::{Allowance, Lifetime, Location};
-use crate::ledger::step::{Call, Protocol, REUSED_KEY, USERS, items, label_of, text};
-use crate::ledger::topology::{Place, has_attribute, is_queue, is_topic, name_of, queue, topic_of};
+use crate::ledger::model::{Allowance, Location};
+use crate::ledger::sends::Span;
+use crate::ledger::step::{Call, Protocol, USERS, items, label_of, text};
+use crate::ledger::topology::{Place, is_queue, is_topic, name_of, queue, topic_of};
 use serde_json::{Value, json};
 use std::fmt;
 
 /// How long a request with an unknown outcome may still take effect.
-const UNKNOWN_OUTCOME_MS: u64 = 30_000;
+pub const UNKNOWN_OUTCOME_MS: u64 = 30_000;
 
 /// What an operation can do to messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,22 +103,29 @@ impl Effect {
 }
 
 /// A request and its response.
+#[derive(Clone)]
 pub struct Exchange {
-    call: Call,
+    pub call: Call,
     /// `None` if the response was lost.
-    status: Option<u16>,
+    pub status: Option<u16>,
     pub response: Value,
-    started_ms: u64,
+    pub started_ms: u64,
+    pub ended_ms: u64,
+    pub span: Span,
 }
 
 impl Exchange {
-    pub fn new(call: Call, reply: Reply, started_ms: u64) -> Self {
-        let (status, response) = match reply {
+    pub async fn perform(client: &mut Client, call: Call) -> Self {
+        let started_ms = wall_ms();
+        let start = client.next_event();
+        let (status, response) = match client.call(&call).await {
             Reply::Response(status, body) => (Some(status), body),
             Reply::NotSent => (None, json!({ "outcome": "not_stored" })),
             Reply::Lost => (None, Value::Null),
         };
-        Self { call, status, response, started_ms }
+
+        let span = Span { start, end: client.next_event() };
+        Self { call, status, response, started_ms, ended_ms: wall_ms(), span }
     }
 
     pub fn is_confirmed(&self) -> bool {
@@ -124,10 +133,17 @@ impl Exchange {
     }
 
     pub fn is_rejected(&self) -> bool {
-        matches!(self.status, Some(400..500)) || self.response["outcome"] == "not_stored"
+        matches!(self.status, Some(400..500)) || self.is_not_stored()
     }
 
-    fn is_unknown(&self) -> bool {
+    /// The errors of SQS and SNS have no field for the outcome, but their message states it.
+    pub fn is_not_stored(&self) -> bool {
+        self.response["outcome"] == "not_stored"
+            || (self.status == Some(503)
+                && self.response["message"].to_string().contains("nothing was stored"))
+    }
+
+    pub fn is_unknown(&self) -> bool {
         !self.is_confirmed() && !self.is_rejected()
     }
 
@@ -137,7 +153,7 @@ impl Exchange {
     }
 
     /// Returns the entries of an SQS or SNS request, each with whether it succeeded.
-    fn aws_entries(&self) -> Vec<(&Value, bool)> {
+    pub fn aws_entries(&self) -> Vec<(&Value, bool)> {
         let successful = items(&self.response["Successful"]);
         let succeeded = |entry: &Value| successful.iter().any(|it| it["Id"] == entry["Id"]);
         let body = &self.call.body;
@@ -147,35 +163,8 @@ impl Exchange {
         }
     }
 
-    /// Returns the messages whose send was confirmed, in the form of `/v1`.
-    fn sent_messages(&self) -> Vec<Value> {
-        if self.call.protocol == Protocol::Sqs {
-            let sent = self.aws_entries().into_iter().filter(|(_, is_sent)| *is_sent);
-            let convert = |it: &Value| json!({ "body": it["MessageBody"], "delay_seconds": it["DelaySeconds"] });
-            return sent.map(|(entry, _)| convert(entry)).collect();
-        }
-        if self.call.protocol == Protocol::Sns {
-            let sent = self.aws_entries().into_iter().filter(|(_, is_sent)| *is_sent);
-            let convert = |it: &Value| {
-                let attributes = json!({ "k": it["MessageAttributes"]["k"]["StringValue"] });
-                json!({ "body": unwrap_body(&it["Message"], "sqs"), "attributes": attributes })
-            };
-            return sent.map(|(entry, _)| convert(entry)).collect();
-        }
-        if let Some(body) = self.call.parameter("message").filter(|_| self.is_confirmed()) {
-            return vec![json!({ "body": body })];
-        }
-        let results =
-            items(&self.call.body["messages"]).iter().zip(items(&self.response["results"]));
-        let sent = results.filter(|(message, result)| {
-            result["status"] == "stored"
-                || (result["status"] == "duplicate" && message["dedup_id"] != REUSED_KEY)
-        });
-        sent.map(|(message, _)| message.clone()).collect()
-    }
-
     /// Returns the received messages, in the form of `/v1`.
-    fn received_messages(&self) -> Vec<Value> {
+    pub fn received_messages(&self) -> Vec<Value> {
         if self.response["empty"] == false {
             return vec![json!({ "body": self.response["message"] })];
         }
@@ -189,7 +178,7 @@ impl Exchange {
 }
 
 /// Returns a plain body as it is, and otherwise the field of the JSON object that wraps it.
-fn unwrap_body(body: &Value, field: &str) -> Value {
+pub fn unwrap_body(body: &Value, field: &str) -> Value {
     serde_json::from_str::<Value>(text(body)).map_or_else(|_| body.clone(), |it| it[field].clone())
 }
 
@@ -242,11 +231,11 @@ impl Driver {
     pub(super) async fn record(&mut self, effect: Effect, exchange: &Exchange) -> Checked {
         let Exchange { call, response, .. } = exchange;
         self.note_crashes();
-        // These requests may fail after a part of their work.
-        if exchange.is_rejected()
-            && call.body["settlements"].is_null()
-            && call.body["definitions"].is_null()
-        {
+
+        // These requests may fail after a part of their work, unless they say that they did not.
+        let has_parts = !call.body["settlements"].is_null() || !call.body["definitions"].is_null();
+        let did_nothing = if has_parts { exchange.is_not_stored() } else { exchange.is_rejected() };
+        if did_nothing && effect != Effect::Send {
             return Ok(());
         }
         let until_ms = exchange.until_ms();
@@ -318,28 +307,6 @@ impl Driver {
         self.bindings.deliveries[text(receipt)].clone()
     }
 
-    fn record_send(&mut self, exchange: &Exchange) {
-        let target = &exchange.call.place;
-        let default_due_ms =
-            exchange.started_ms + self.topology.setting_ms(target, "delay_seconds");
-        for message in exchange.sent_messages() {
-            let after = |name: &str| Some(exchange.started_ms + message[name].as_u64()? * 1_000);
-            let due_ms = message.get("deliver_at").map(parse_ms).or(after("delay_seconds"));
-            let lifetime = Lifetime {
-                retained_from_ms: due_ms.unwrap_or(default_due_ms),
-                ttl_ends_ms: after("ttl_seconds").unwrap_or(u64::MAX),
-            };
-            let label = label_of(&message["body"]);
-            self.ledger.note_attribute(label, has_attribute(&message));
-            for place in self.topology.recipients(target, &message) {
-                self.ledger.confirm(label, Location::live(&place), lifetime);
-            }
-            if is_queue(target) {
-                self.finality.record_send_to_queue(label);
-            }
-        }
-    }
-
     fn record_receive(&mut self, exchange: &Exchange) -> Checked {
         let Exchange { call, response, started_ms, .. } = exchange;
         let place = &call.place;
@@ -360,13 +327,16 @@ impl Driver {
         if !self.move_tasks.is_empty() {
             self.finality.record_move(wall_ms());
         }
-        for message in exchange.received_messages() {
+        let messages = exchange.received_messages();
+        self.record_order(exchange, &messages);
+        for message in messages {
             let delivery = Delivery {
                 label: label_of(&message["body"]).to_owned(),
                 place: place.clone(),
                 id: message["id"].as_str().map(str::to_owned),
                 received_ms: *started_ms,
             };
+            self.check_was_stored(&delivery.label, place)?;
             self.finality.check(&delivery.label, place, delivery.id.as_deref())?;
             if is_auto_ack {
                 self.record_settlement(&delivery, Some(Scope::Everywhere));
@@ -380,7 +350,7 @@ impl Driver {
         Ok(())
     }
 
-    fn note_receive(&mut self, place: &str, at_ms: u64) {
+    pub(super) fn note_receive(&mut self, place: &str, at_ms: u64) {
         let last_ms = self.last_receive_ms.entry(place.to_owned()).or_default();
         *last_ms = at_ms.max(*last_ms);
     }
@@ -460,6 +430,8 @@ impl Driver {
             None => *place == source || (is_queue(source) && !is_topic(place)),
         };
         for place in self.topology.places().filter(is_target) {
+            let moved_until_ms = self.moved_until_ms.entry(place.clone()).or_default();
+            *moved_until_ms = until_ms.max(*moved_until_ms);
             for from in [Location::live(source), Location::dead(source)] {
                 let transfer = Allowance::Transfer { from, to: Location::live(place) };
                 self.ledger.allow(transfer, until_ms);

@@ -6,6 +6,7 @@ use crate::clock::wall_ms;
 use crate::faults::Fault;
 use crate::ledger::Violation;
 use crate::ledger::model::{Location, Stored};
+use crate::ledger::process::extend_time_limit;
 use crate::ledger::step::{Call, Protocol, USERS, items, text};
 use crate::ledger::topology::{is_topic, topic_of};
 use serde_json::{Value, json};
@@ -29,6 +30,9 @@ impl Driver {
         self.audit().await?;
         let mut progressed_ms = wall_ms();
         let mut pause_ms = 0;
+        // Nothing else limits the time, so neither a cycle nor endless copying may count as progress.
+        let mut seen = BTreeSet::from([self.last_audit.describe()]);
+        let stored_max = 2 * self.last_audit.stored.len() + 100;
         loop {
             let locations = self.locations_to_empty();
             let Some(first) = locations.first() else { return Ok(()) };
@@ -43,7 +47,9 @@ impl Driver {
             pause_ms = if has_consumed { 0 } else { (2 * pause_ms).clamp(3_000, 15_000) };
             sleep(Duration::from_millis(pause_ms)).await;
             self.audit().await?;
-            if self.last_audit.describe() != before {
+            if self.last_audit.stored.len() <= stored_max && seen.insert(self.last_audit.describe())
+            {
+                extend_time_limit(self.script.nodes);
                 progressed_ms = progressed_ms.max(wall_ms());
             } else if is_overdue {
                 return Err(Violation::at("stuck", first, before));

@@ -2,7 +2,7 @@
 
 use super::{Feature, Generator};
 use crate::faults::Fault;
-use crate::ledger::step::{Call, Protocol, REUSED_KEY, Step};
+use crate::ledger::step::{Call, Protocol, REASON_PREFIX, REUSED_KEY, Step};
 use crate::ledger::topology::{Place, is_queue, name_of, topic_of};
 use crate::raw_messages::alternating_route;
 use serde_json::{Value, json};
@@ -97,6 +97,9 @@ impl Generator {
             json!({ "outcome": self.pick(&["requeue", "failed", "poison", "poison"]) });
         if self.has(Feature::Delays) && release["outcome"] != "poison" && self.chance(70) {
             release["delay_seconds"] = json!(self.pick(&[0, 3, 40, 75]));
+        }
+        if release["outcome"] != "requeue" {
+            release["reason"] = json!(self.unique(REASON_PREFIX));
         }
         release
     }

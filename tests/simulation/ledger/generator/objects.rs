@@ -34,6 +34,9 @@ impl Generator {
         }
         if self.has(Feature::Groups) && !is_topic(place) {
             config["ordering"] = json!(self.pick(&["group", "group", "fair", "best_effort"]));
+            if self.has(Feature::Rushes) && self.chance(80) {
+                config["ordering"] = json!("group");
+            }
             if config["ordering"] == "fair" {
                 self.maybe(&mut config, "max_in_flight_per_group", &[1, 2]);
             }
@@ -46,7 +49,9 @@ impl Generator {
     }
 
     fn subscribe(&mut self, place: &str, mut config: Value) {
-        let target = self.queue();
+        // The consumers of a rush expect the first link to feed the first queue.
+        let is_rushed = self.has(Feature::Rushes) && place.ends_with("/s0");
+        let target = if is_rushed { self.queues[0].clone() } else { self.queue() };
         if place.ends_with('0') || (place.ends_with('2') && self.chance(50)) {
             config["deliver_to"] = json!(name_of(&target));
             config.as_object_mut().unwrap().remove("idle_seconds");
