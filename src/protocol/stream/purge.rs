@@ -351,6 +351,7 @@ impl Stream {
                 self.readers.insert(*id, reader);
             }
         }
+
         // Maintenance takes the remaining steps.
         for id in removed {
             // Its waiting consumers must be woken, even if it has nothing to drain.

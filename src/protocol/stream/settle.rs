@@ -341,6 +341,7 @@ impl Stream {
         if !reader.attempts.contains_key(&dot) {
             return;
         }
+
         reader.unindex(position);
         if let Some(entry) = reader.attempts.get_mut(&dot) {
             // The lease has expired on this replica, but other replicas may have extended it. Clear
@@ -357,6 +358,7 @@ impl Stream {
             entry.attempt.changed_ms = now_ms.cast_signed();
             entry.attempt.is_move = false;
             entry.attempt.is_suspect = false;
+
             entry.has_row = true;
             ctx.changes.push(Change::PutAttempt(id, dot, entry.attempt));
             if std::mem::take(&mut entry.has_reason) {
@@ -365,6 +367,7 @@ impl Stream {
             let grant = entry.grant.take();
             reader.leave_grant(grant, ctx.changes);
         }
+
         if let Some(meta) = &meta {
             reader.join_group(position, meta);
         }
@@ -428,6 +431,7 @@ impl Stream {
             failure: failure_after(last.as_ref(), item.action, failure_count, ctx.now_ms),
             ..Attempt::new(position, requester, counter, state).with_history(last.as_ref())
         };
+
         if let SettleAction::Reschedule { from_ms, delay_ms } = item.action {
             // A message that has been delivered keeps its age.
             let first_due_ms = match receive_count {
@@ -436,6 +440,7 @@ impl Stream {
             };
             attempt.schedule = Some(Schedule { fence: counter, from_ms, delay_ms, first_due_ms });
         }
+
         attempt.is_detached = matches!(
             item.action,
             SettleAction::Detach { .. }
@@ -454,6 +459,7 @@ impl Stream {
             SettleAction::Interrupt => attempt.is_suspect = true,
             _ => {}
         }
+
         // The schedule outlives this lease state, so retention keeps counting from the end of the
         // delay [HeldMessagesAreRetained]. Its fence stays, because this is not a reschedule.
         if let Some(delay_ms) = self.remaining_hold_ms(item, state, ctx)
@@ -471,6 +477,7 @@ impl Stream {
                 first_due_ms: first_due_ms(position, meta, last.as_ref()),
             });
         }
+
         if let Some(reader) = self.readers.get_mut(&id) {
             reader.max_counter = reader.max_counter.max(counter);
             attempt = reader.with_change_time(attempt, ctx.now_ms);
@@ -481,6 +488,7 @@ impl Stream {
             self.start_attempt(id, attempt, None, ctx.now_ms, ctx.changes);
             return;
         }
+
         let Some(reader) = self.readers.get_mut(&id) else { return };
         reader.unindex(position);
         reader.lock_group(&attempt, self.delivery_meta.get(&dot));
