@@ -341,6 +341,7 @@ impl Stream {
         if !reader.attempts.contains_key(&dot) {
             return;
         }
+
         reader.unindex(position);
         if let Some(entry) = reader.attempts.get_mut(&dot) {
             // The lease has expired on this replica, but other replicas may have extended it. Clear
@@ -357,6 +358,7 @@ impl Stream {
             entry.attempt.changed_ms = now_ms.cast_signed();
             entry.attempt.is_move = false;
             entry.attempt.is_suspect = false;
+
             entry.has_row = true;
             ctx.changes.push(Change::PutAttempt(id, dot, entry.attempt));
             if std::mem::take(&mut entry.has_reason) {
@@ -365,10 +367,12 @@ impl Stream {
             let grant = entry.grant.take();
             reader.leave_grant(grant, ctx.changes);
         }
+
         if let Some(meta) = &meta {
             reader.join_group(position, meta);
         }
         self.reindex(id, position, now_ms);
+        ctx.changes.extend(self.pass_on_group_delay(id, dot, now_ms));
     }
 
     fn matching_attempt(&self, id: SubscriptionId, item: &SettleItem) -> Option<Attempt> {
@@ -376,15 +380,28 @@ impl Stream {
         last.filter(|last| last.counter == item.counter && last.requester == item.requester)
     }
 
-    /// Returns the delay of a release, or 0 for a late settlement that cancels the backoff of its
-    /// expired lease. Returns `None` if the message is not held back in either way.
-    fn remaining_hold_ms(&self, item: &SettleItem, ctx: &SettleContext<'_>) -> Option<u64> {
-        match item.action {
-            SettleAction::Release { delay_ms: Some(delay_ms @ 1..), .. } => Some(delay_ms),
-            SettleAction::Reschedule { .. } => None,
+    /// Returns the delay or backoff of a release, or 0 for a late settlement that cancels the backoff
+    /// of its expired lease. Returns `None` if the message is not held back in either way.
+    fn remaining_hold_ms(
+        &self,
+        item: &SettleItem,
+        state: LeaseState,
+        ctx: &SettleContext<'_>,
+    ) -> Option<u64> {
+        match (item.action, state) {
+            (SettleAction::Release { .. }, LeaseState::Released { ready_ms })
+                if ready_ms > ctx.now_ms =>
+            {
+                Some(ready_ms - ctx.now_ms)
+            }
+            (SettleAction::Reschedule { .. }, _) => None,
             _ => {
                 let last = self.matching_attempt(ctx.id, item)?;
-                let has_backoff = self.readers.get(&ctx.id)?.rules.backoff_min_ms > 0;
+                let reader = self.readers.get(&ctx.id)?;
+                let has_backoff = reader.rules.backoff_min_ms > 0
+                    || reader
+                        .earlier_backoff_ms(&last, None)
+                        .is_some_and(|ms| last.is_lease_expired(ms));
                 (has_backoff && last.is_lease_expired(ctx.now_ms)).then_some(0)
             }
         }
@@ -414,6 +431,7 @@ impl Stream {
             failure: failure_after(last.as_ref(), item.action, failure_count, ctx.now_ms),
             ..Attempt::new(position, requester, counter, state).with_history(last.as_ref())
         };
+
         if let SettleAction::Reschedule { from_ms, delay_ms } = item.action {
             // A message that has been delivered keeps its age.
             let first_due_ms = match receive_count {
@@ -422,6 +440,7 @@ impl Stream {
             };
             attempt.schedule = Some(Schedule { fence: counter, from_ms, delay_ms, first_due_ms });
         }
+
         attempt.is_detached = matches!(
             item.action,
             SettleAction::Detach { .. }
@@ -440,9 +459,10 @@ impl Stream {
             SettleAction::Interrupt => attempt.is_suspect = true,
             _ => {}
         }
+
         // The schedule outlives this lease state, so retention keeps counting from the end of the
         // delay [HeldMessagesAreRetained]. Its fence stays, because this is not a reschedule.
-        if let Some(delay_ms) = self.remaining_hold_ms(item, ctx)
+        if let Some(delay_ms) = self.remaining_hold_ms(item, state, ctx)
             && attempt.dead_letter.is_none()
             && !ctx.is_repair
             && rule_on(Rule::HeldMessagesAreRetained)
@@ -457,6 +477,7 @@ impl Stream {
                 first_due_ms: first_due_ms(position, meta, last.as_ref()),
             });
         }
+
         if let Some(reader) = self.readers.get_mut(&id) {
             reader.max_counter = reader.max_counter.max(counter);
             attempt = reader.with_change_time(attempt, ctx.now_ms);
@@ -467,6 +488,7 @@ impl Stream {
             self.start_attempt(id, attempt, None, ctx.now_ms, ctx.changes);
             return;
         }
+
         let Some(reader) = self.readers.get_mut(&id) else { return };
         reader.unindex(position);
         reader.lock_group(&attempt, self.delivery_meta.get(&dot));
