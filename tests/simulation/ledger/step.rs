@@ -9,6 +9,9 @@ pub const ADMIN: &str = "alice";
 pub const USERS: [&str; 2] = ["bob", "carol"];
 /// The only deduplication id that different messages use.
 pub const REUSED_KEY: &str = "reused";
+/// The start of the label of a message that keeps a queue full, because the consumers of a rush hold
+/// it for as long as they can.
+pub const FILLER_PREFIX: &str = "filler";
 /// The start of the reason of a release, which differs in each request.
 pub const REASON_PREFIX: &str = "reason-";
 

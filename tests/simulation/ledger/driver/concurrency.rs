@@ -6,7 +6,7 @@ use crate::clock::{sim_now, wall_ms};
 use crate::directed::Script;
 use crate::ledger::client::Client;
 use crate::ledger::sends::Outcome;
-use crate::ledger::step::{Call, Consumer, Outage, Producer, Protocol, Rush};
+use crate::ledger::step::{Call, Consumer, FILLER_PREFIX, Outage, Producer, Protocol, Rush, text};
 use futures_util::future::{join_all, join3};
 use serde_json::{Value, json};
 use std::cell::{Cell, RefCell};
@@ -77,7 +77,8 @@ impl Stage<'_> {
         while !self.is_over() && rounds < consumer.rounds_max {
             let is_last = self.busy.get() == 0;
             let exchange = self.exchange(&mut client, consumer.receive.clone()).await;
-            let messages = exchange.received_messages();
+            let mut messages = exchange.received_messages();
+            messages.retain(|it| !text(&it["body"]).starts_with(FILLER_PREFIX));
 
             if !messages.is_empty() {
                 rounds += 1;

@@ -2,9 +2,18 @@
 
 use super::{Feature, Generator};
 use crate::faults::Fault;
-use crate::ledger::step::{Batch, Call, Consumer, Outage, Producer, Protocol, Rush, Step};
+use crate::ledger::step::{
+    Batch, Call, Consumer, FILLER_PREFIX, Outage, Producer, Protocol, Rush, Step,
+};
 use crate::ledger::topology::{Place, is_queue, name_of};
 use serde_json::{Value, json};
+
+const FILLER_BYTES: usize = 2_400;
+
+fn single_batch(target: &str, messages: &[Value], pause_ms: u64) -> Producer {
+    let call = Call::v1("POST", target, "/messages", json!({ "messages": messages }));
+    Producer { batches: vec![Batch { pause_ms, call, attempts_max: 1 }], retry_pause_ms: 0 }
+}
 
 impl Generator {
     /// Adds the features without which there is no order to check, or no limit to meet.
@@ -16,11 +25,20 @@ impl Generator {
     }
 
     pub(super) fn rush(&mut self) {
+        if self.nodes > 1 && self.has(Feature::Topics) && self.chance(60) {
+            self.rush_at_lagging_replica();
+        } else {
+            self.mixed_rush();
+        }
+    }
+
+    fn mixed_rush(&mut self) {
         let queue = self.queues[0].clone();
         let is_published =
             self.has(Feature::Topics) && self.chance(if self.nodes > 1 { 85 } else { 50 });
         let target = if is_published { self.topic.clone() } else { queue.clone() };
-        self.tighten_limits(&queue, &target);
+        let max_bytes = self.pick(&[400, 1_500, 1_500, 3_000]);
+        self.tighten_limits(&queue, &target, max_bytes);
 
         let mut rush = Rush { outages: self.outages(), ..Rush::default() };
         for _ in 0..self.pick(&[1, 2, 2, 3]) {
@@ -35,8 +53,66 @@ impl Generator {
         self.steps.push(Step::Rush(rush));
     }
 
-    fn tighten_limits(&mut self, queue: &str, target: &str) {
-        let mut config = json!({ "max_bytes": self.pick(&[400, 1_500, 1_500, 3_000]) });
+    /// Fills a linked queue while a node is down, and publishes when that node recovers. For a moment,
+    /// it is the only replica below `max_bytes`.
+    fn rush_at_lagging_replica(&mut self) {
+        let queue = self.queues[0].clone();
+        let topic = self.topic.clone();
+        self.tighten_limits(&queue, &topic, FILLER_BYTES as u64 + 400);
+
+        // Each fault comes with a time at which the node is down, and the time of its recovery.
+        let node = self.node();
+        let (fault, filled_ms, recovered_ms) = match self.rng.below(8) {
+            0 => (Fault::Freeze { node, ms: 2_000 }, 800, 2_000),
+            1 => (Fault::Freeze { node, ms: 8_000 }, 7_000, 8_000),
+            2..6 => (Fault::Kill { node, down_ms: 2_000 }, 500, 2_200),
+            _ => (Fault::Restart { node }, 250, 800),
+        };
+        let outage = Outage { pause_ms: 0, fault, duration_ms: recovered_ms + 1_500 };
+        let mut rush = Rush { outages: vec![outage], ..Rush::default() };
+
+        // The small messages take up the room that the large one leaves.
+        let paddings = [FILLER_BYTES].into_iter().chain([0; 9]);
+        let fillers: Vec<_> = paddings.map(|padding| self.filler(padding)).collect();
+        rush.producers.push(single_batch(&queue, &fillers, filled_ms));
+
+        // A link forwards a new batch at once only if its group has no backlog.
+        for _ in 0..6 {
+            let group = self.unique("g");
+            // Repair treats messages with and without keys differently.
+            let messages = [10, 50, 90].map(|percent| self.small_message(&group, percent));
+            let pause_ms = recovered_ms - 100 + self.rng.below(500);
+            rush.producers.push(single_batch(&topic, &messages, pause_ms));
+        }
+
+        let request = json!({ "max_messages": 10, "lease_seconds": 10, "wait_seconds": 3 });
+        let receive = Call::v1("POST", &queue, "/leases", request);
+        let consumer = Consumer { receive, work_ms: 0, rounds_max: 10, failing_round: None };
+        rush.consumers = vec![consumer; 2];
+        self.steps.push(Step::Rush(rush));
+    }
+
+    fn filler(&mut self, padding: usize) -> Value {
+        json!({ "body": self.unique(FILLER_PREFIX) + &" ".repeat(padding), "group_id": "f" })
+    }
+
+    fn small_message(&mut self, group: &str, keyed_percent: u64) -> Value {
+        let mut message = self.plain_message();
+        message["body"] = json!(self.unique("m"));
+        message["group_id"] = json!(group);
+        if self.chance(keyed_percent) {
+            message["dedup_id"] = json!(self.unique("k"));
+        }
+        message
+    }
+
+    /// Returns a message that passes the filter of every subscription.
+    fn plain_message(&mut self) -> Value {
+        json!({ "body": self.body(), "routing_key": "a", "attributes": { "k": "a" } })
+    }
+
+    fn tighten_limits(&mut self, queue: &str, target: &str, max_bytes: u64) {
+        let mut config = json!({ "max_bytes": max_bytes });
         if self.chance(80) {
             config["paused"] = json!(false);
             config["delay_seconds"] = json!(0);
@@ -122,11 +198,7 @@ impl Generator {
 
     fn grouped_message(&mut self, keyed_percent: u64) -> Value {
         // Most messages are plain, because one delay would hold back its group for the whole rush.
-        let mut message = if self.chance(10) {
-            self.message()
-        } else {
-            json!({ "body": self.body(), "routing_key": "a", "attributes": { "k": "a" } })
-        };
+        let mut message = if self.chance(10) { self.message() } else { self.plain_message() };
 
         message["group_id"] = json!(self.pick(&["g", "g", "g", "h"]));
         if self.chance(keyed_percent) {
