@@ -65,8 +65,8 @@ rules! {
         RejectedMeansNotStored = "R30",
         /// The id of a keyed message identifies one send, so reusing a key produces a new id.
         KeyedIdsAreUniquePerSend = "R31",
-        /// A purge settles exactly the messages that a majority had seen when it started, even on a
-        /// replica that is missing some of them.
+        /// A purge settles the messages that a majority had seen when it started, even on a replica
+        /// that is missing some of them.
         PurgeCoversMissingMessages = "R32",
         /// A replica remembers that a message was moved, and rejects an ack under an earlier lease.
         MovesInvalidateOldLeases = "R58",
@@ -330,6 +330,12 @@ rules! {
     SYNC: 1 = {
         /// A node learns a newer layout without confirming it, or any other record, first.
         LayoutIsLearnedUnconfirmed = "F62",
+    }
+    /// Rules for purges. A simulated cluster runs with and without the rule.
+    PURGES: 1 = {
+        /// A purge that continues in the background removes only the messages before its stored
+        /// boundary.
+        PurgesKeepTheirBoundary = "R32",
     }
     /// Rules for schedules. A simulated cluster runs with and without the rule.
     SCHEDULES: 1 = {

@@ -17,12 +17,13 @@ pub struct Entry<T> {
 }
 
 /// Returns a record's etag: 22 characters of `[A-Za-z0-9_-]` that change with every version and
-/// generation, except for versions that only note a use or change a queue's move tasks. The etag is
-/// a hash, so it reveals nothing else.
+/// generation, except for versions that only note a use or a purge's progress, or change a queue's
+/// move tasks. The etag is a hash, so it reveals nothing else.
 pub fn etag(record: &Record) -> String {
-    let hidden_writes = match record.queue() {
-        Some(queue) => queue.move_tasks.writes + queue.renewals,
-        None => record.subscription().map_or(0, |subscription| subscription.renewals),
+    let hidden_writes = match (record.queue(), record.topic()) {
+        (Some(queue), _) => queue.move_tasks.writes + queue.renewals,
+        (_, Some(topic)) => topic.purges,
+        _ => record.subscription().map_or(0, |subscription| subscription.renewals),
     };
     let hash = Sha256::new()
         .chain_update(record.generation.0)

@@ -38,6 +38,7 @@ pub mod objects;
 mod owner_error;
 #[cfg(test)]
 mod publish_tests;
+pub mod purges;
 mod quota;
 mod records;
 pub mod resource_names;
@@ -122,6 +123,7 @@ use objects::lookup::Lookup;
 use objects::ownership::Ownership;
 use objects::reservations::Reservations;
 use objects::subscriptions::Subscriptions;
+use purges::Purges;
 use records::Records;
 use schedules::Schedules;
 use stats::StatsCollector;
@@ -164,6 +166,7 @@ pub struct Broker {
     pub workers: Workers,
     maintainer: Arc<Maintainer>,
     pub move_tasks: Arc<MoveTasks>,
+    pub purges: Arc<Purges>,
     pub schedules: Arc<Schedules>,
     pub webhooks: Arc<Webhooks>,
     pub lockouts: Lockouts,
@@ -214,7 +217,7 @@ impl Broker {
         let searches = Searches::new(deps, &records, &sources, &browsing);
         let moves = Arc::new(Moves::new(deps, &records, &deletions, &sources));
         let message_admin =
-            Arc::new(MessageAdmin::new(deps, &records, &deletions, &objects, &sources, &settler));
+            Arc::new(MessageAdmin::new(deps, &records, &deletions, &sources, &settler));
         let message_stats = Arc::new(MessageStats::new(deps, &records, &access, &lookup, &links));
         let maintainer = Arc::new(Maintainer::new(deps, &lookup, &links));
         let move_tasks =
@@ -236,6 +239,7 @@ impl Broker {
             &cluster,
         ));
         Self {
+            purges: Arc::new(Purges::new(deps, &records, &access, &lookup, &deletions, &sources)),
             lockouts: Lockouts::new(deps, &records, &access, &users, &lookup),
             workers: Workers::new(deps, &lookup, &sources),
             #[cfg(any(test, feature = "checks"))]
@@ -279,10 +283,11 @@ impl Broker {
         }
     }
 
-    /// Starts the tasks that expire, move, schedule and deliver messages.
+    /// Starts the tasks that expire, move, purge, schedule and deliver messages.
     pub fn start_message_tasks(&self) {
         self.maintainer.clone().start_maintenance();
         self.move_tasks.clone().start_move_tasks();
+        self.purges.clone().start_purges();
         self.schedules.clone().start_schedules();
         self.webhooks.clone().start_webhooks();
     }

@@ -221,7 +221,7 @@ async fn topic_stats_count_each_message_once_across_subscriptions() {
     let (ready, leased, dead, bytes) = subscription_stats("sports").await;
     assert_eq!((ready, leased, dead), (0, 1, 1));
     assert!(0 < bytes && bytes < before.bytes);
-    broker.message_admin.purge(&ana, sub("all")).await.unwrap();
+    broker.purges.purge(&ana, sub("all")).await.unwrap();
     assert_eq!(subscription_stats("all").await, (0, 0, 0, 0));
     assert!(topic_stats().await.approximate, "the purge should still be in progress");
     let name = tertulia_base::names::TopicName::parse("news").unwrap();

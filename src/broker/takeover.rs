@@ -1,4 +1,4 @@
-//! Decides which schedules, webhooks and move tasks this node runs.
+//! Decides which schedules, webhooks, move tasks and purges this node runs.
 //!
 //! Each runs on the dispatcher of its queue or topic. A node can become the dispatcher without any
 //! change to a record, so it keeps scanning for as long as the cluster has such work. Otherwise it

@@ -118,7 +118,7 @@ async fn update_queue(broker: &Broker, owner: &Caller) {
 
     let task = queue.value.move_tasks.recent[0].id.to_string();
     broker.move_tasks.cancel_move_task(owner, "q", &task).await.unwrap();
-    broker.message_admin.purge(owner, QUEUE).await.unwrap();
+    broker.purges.purge(owner, QUEUE).await.unwrap();
 }
 
 async fn update_topic(broker: &Broker, owner: &Caller) {

@@ -6,7 +6,7 @@ use super::settlements::SettlementBatch;
 use poem_openapi::OpenApi;
 use std::time::Duration;
 use tertulia_base::limits;
-use tertulia_broker::messages::admin::PurgeReport;
+use tertulia_broker::purges::PurgeReport;
 use tertulia_broker::{self as broker, Source};
 use tertulia_dto::convert::{FromBroker, IntoBroker};
 use tertulia_dto::messages::send_result;
@@ -106,7 +106,7 @@ impl MessageRoutes {
         /// The queue name.
         queue: Path<QueueSegment>,
     ) -> Result<JsonResponse<PurgeResult>, Problem> {
-        let future = auth.app.broker.message_admin.purge(&auth.caller, Source::Queue(&queue.0.0));
+        let future = auth.app.broker.purges.purge(&auth.caller, Source::Queue(&queue.0.0));
         Ok(purge_response(future.await?))
     }
 

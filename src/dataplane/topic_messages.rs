@@ -146,8 +146,7 @@ impl TopicMessageRoutes {
         /// The subscription name.
         subscription: Path<SubscriptionSegment>,
     ) -> Result<JsonResponse<PurgeResult>, Problem> {
-        let future =
-            auth.app.broker.message_admin.purge(&auth.caller, source(&topic, &subscription));
+        let future = auth.app.broker.purges.purge(&auth.caller, source(&topic, &subscription));
         Ok(purge_response(future.await?))
     }
 

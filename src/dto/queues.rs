@@ -78,6 +78,19 @@ pub fn queue_view(broker: &Broker, caller: &Caller, entry: Entry<Queue>) -> Queu
         has_webhook: queue.webhook.is_some().then_some(true),
         name: entry.name,
         status_detail: None,
+        purge_in_progress: queue.unfinished_purge.is_some().then_some(true),
         stats: None,
     }
+}
+
+/// Returns the `status_detail` of a queue or subscription.
+pub fn status_detail(problem: Option<&str>, record: &record::Record) -> Option<String> {
+    let Some(purge) = record.unfinished_purge() else { return problem.map(str::to_owned) };
+
+    let purging = format!(
+        "a purge of about {} messages is in progress; it finishes by itself, and removes no \
+         message that was sent after it",
+        purge.count
+    );
+    Some(problem.map(|problem| format!("{problem}; {purging}")).unwrap_or(purging))
 }

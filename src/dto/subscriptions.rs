@@ -2,6 +2,7 @@
 
 use crate::convert::{FromBroker, IntoBroker};
 use crate::messages::check_attribute_types;
+use crate::queues::status_detail;
 use crate::settings;
 use crate::validate::{Bound, Constraint, Validate, Violations, bound};
 use serde::Deserializer;
@@ -196,6 +197,8 @@ pub fn subscription_view(
         _ if blocked.is_some_and(|it| !it.moves_dead_letters) => "blocked",
         (None, record::Phase::Active) => "active",
     };
+    let problem = suspension.or(blocked.map(|it| it.reason.as_str()));
+
     let is_hidden = |queue: &str| !caller.covers(record::Kind::Queue, queue);
     subscription.deliver_to.take_if(|target| is_hidden(&target.name));
     subscription.config.dead_letter_queue.take_if(|name| is_hidden(name));
@@ -206,7 +209,8 @@ pub fn subscription_view(
         // removed.
         owner: broker.access.user_name(subscription.owner).unwrap_or_default(),
         status: status.to_owned(),
-        status_detail: suspension.or(blocked.map(|it| it.reason.as_str())).map(str::to_owned),
+        status_detail: status_detail(problem, &entry.record),
+        purge_in_progress: subscription.unfinished_purge.is_some().then_some(true),
         created_at: Time(subscription.created_ms),
         updated_at: Time(subscription.updated_ms),
         etag: broker::etag(&entry.record),

@@ -46,6 +46,8 @@ pub(super) struct Index {
     pub(super) owned_queues: BTreeMap<UserId, BTreeSet<QueueName>>,
     /// Live queues with a running move task.
     pub(super) moving_queues: BTreeSet<RecordKey>,
+    /// Live queues and subscriptions with an unfinished purge.
+    pub(super) purging_sources: BTreeSet<RecordKey>,
     /// Live queues and subscriptions with `idle_seconds`.
     pub(super) temporary_sources: BTreeSet<RecordKey>,
     pub(super) owned_topics: BTreeMap<UserId, BTreeSet<TopicName>>,
@@ -210,6 +212,10 @@ impl Index {
         if record.idle_seconds().is_some() {
             self.temporary_sources.insert(key.clone());
         }
+        if record.unfinished_purge().is_some() {
+            self.purging_sources.insert(key.clone());
+        }
+
         match &record.value {
             Value::User(user) => {
                 if let Some(name) = user_name(key) {
@@ -271,6 +277,7 @@ impl Index {
         self.webhook_sources.remove(key);
         self.sealed_records.remove(key);
         self.temporary_sources.remove(key);
+        self.purging_sources.remove(key);
         self.remove_tombstone(key);
         if is_stream(key.kind) {
             self.streams.remove(&record.generation);

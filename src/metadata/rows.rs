@@ -403,12 +403,16 @@ mod tests {
     fn optional_fields_match_golden_bytes() {
         let owner = UserRef { id: UserId([6; 16]), name: "eva".into() };
         let owner_bytes = format!("01011501{}03657661", "06".repeat(16));
+        let purge = tertulia_protocol::record::UnfinishedPurge { boundary: 5, count: 6 };
 
         assert_golden!(user(), User.work_epoch = 5, "01010105");
         assert_golden!(user(), User.is_creation_denied = true, "01020101");
         assert_golden!(api_key(), ApiKey.owner = Some(owner), &owner_bytes);
         assert_golden!(queue(), Queue.webhook_approval = Approval::Epoch(5), "0101020005");
         assert_golden!(queue(), Queue.move_task_approval = Approval::Withheld, "01020101");
+        assert_golden!(queue(), Queue.unfinished_purge = Some(purge), "010303010506");
+        assert_golden!(topic(), Topic.purges = 5, "01020105");
+        assert_golden!(subscription(), Subscription.unfinished_purge = Some(purge), "010203010506");
         assert_golden!(topic(), Topic.tags = [("k".into(), "v".into())].into(), "01010501016b0176");
         assert_golden!(subscription(), Subscription.approval = Approval::Withheld, "01010101");
         assert_golden!(schedule(), Schedule.approval = Approval::Epoch(5), "0101020005");

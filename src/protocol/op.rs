@@ -2,7 +2,7 @@
 //! variants may only be appended and struct fields must not change.
 
 use super::lease::Attempt;
-use super::stream::{DedupEntry, DeliveryMeta, Position, PurgeCursors, PurgePage, SubscriptionSet};
+use super::stream::{DedupEntry, DeliveryMeta, Position, PurgePage, PurgeQuery, SubscriptionSet};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::{Dot, KeyedId};
 use crate::layout::view::ViewId;
@@ -302,9 +302,8 @@ pub enum Request {
     /// Returns the number of a reader's messages that have an active lease. Any such lease prevents
     /// idle expiry [LeasesBlockIdleExpiry].
     CountLeases(OpHeader, SubscriptionId),
-    /// Returns what a purge of the reader settles, with up to this many keyed messages. Each
-    /// replica continues at its cursor, or starts a listing if there are no cursors.
-    ListForPurge(OpHeader, SubscriptionId, PurgeCursors, usize),
+    /// Returns a page of the messages that a purge of the reader settles.
+    ListForPurge(OpHeader, SubscriptionId, PurgeQuery),
 }
 
 impl Request {

@@ -111,6 +111,24 @@ pub struct Record {
 }
 
 impl Record {
+    /// Returns the purge counter of a queue or topic, and 0 for any other record.
+    pub fn purges(&self) -> u64 {
+        match &self.value {
+            Value::Queue(queue) => queue.purges,
+            Value::Topic(topic) => topic.purges,
+            _ => 0,
+        }
+    }
+
+    /// Returns the purge that is in progress, if this is a live queue or subscription record.
+    pub fn unfinished_purge(&self) -> Option<UnfinishedPurge> {
+        match (self.state, &self.value) {
+            (RecordState::Live, Value::Queue(queue)) => queue.unfinished_purge,
+            (RecordState::Live, Value::Subscription(subscription)) => subscription.unfinished_purge,
+            _ => None,
+        }
+    }
+
     /// Returns the user, if this is a live user record.
     pub fn user(&self) -> Option<&User> {
         match (self.state, &self.value) {
@@ -302,6 +320,9 @@ record! {
     optional {
         /// Key-value metadata that users define. The broker does not interpret it.
         1 tags: BTreeMap<String, String>, FIRST;
+        /// The number of purges started on its subscriptions. Each message carries the value that it
+        /// was published under.
+        2 purges: u64, FIRST;
     }
 }
 
@@ -371,7 +392,7 @@ record! {
         deliver_to: Option<Target>,
         phase: Phase,
         /// The number of versions of the record that only noted a use, to postpone idle expiry
-        /// [UseRenewsTheRecord].
+        /// [UseRenewsTheRecord], or only changed `unfinished_purge`.
         renewals: u64,
         /// The creation time, in wall-clock ms.
         created_ms: u64,
@@ -382,8 +403,19 @@ record! {
     optional {
         /// The approval of the link or the webhook. A subscription cannot have both.
         1 approval: Approval, FIRST;
+        2 unfinished_purge: Option<UnfinishedPurge>, FIRST;
         3 hold_ends: HoldEnds, FIRST;
     }
+}
+
+/// A purge that has outlasted its request. It lets any node finish the purge
+/// [PurgesKeepTheirBoundary].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnfinishedPurge {
+    /// The messages with a lower purge counter are removed.
+    pub boundary: u64,
+    /// The approximate number of messages when the purge started.
+    pub count: u64,
 }
 
 /// Whether and how a queue is being deleted. In a sealed record, it lets any node complete the
@@ -416,11 +448,11 @@ record! {
         created_ms: u64,
         /// The time of the last change, in wall-clock ms.
         updated_ms: u64,
-        /// The number of purges started. It is part of the ids of keyed messages, so each purge frees
-        /// all keys.
+        /// The number of purges started. Each message carries the value that it was sent under. It is
+        /// also part of the ids of keyed messages, so each purge frees all keys.
         purges: u64,
         /// The number of versions of the record that only noted a use, to postpone idle expiry
-        /// [UseRenewsTheRecord].
+        /// [UseRenewsTheRecord], or only changed `unfinished_purge`.
         renewals: u64,
         /// Key-value metadata that users define. The broker does not interpret it.
         tags: BTreeMap<String, String>,
@@ -431,6 +463,7 @@ record! {
         1 webhook_approval: Approval, FIRST;
         /// The approval of the newest move task.
         2 move_task_approval: Approval, FIRST;
+        3 unfinished_purge: Option<UnfinishedPurge>, FIRST;
         4 hold_ends: HoldEnds, FIRST;
     }
 }

@@ -145,7 +145,7 @@ impl PurgeFlags {
             if in_progress {
                 return Ok(format!(
                     "still deleting about {purged_count} messages in the background; \
-                     purge again if their number stops falling\n"
+                     the purge finishes by itself, so do not repeat it\n"
                 ));
             }
             let about = if approximate { "about " } else { "" };

@@ -465,8 +465,8 @@ impl Replica {
             Request::Settle(op) => self.handle_settle(op, flush).await,
             Request::Seal(header, seal) => self.handle_seal(header, seal).await,
             Request::Stats(header) => self.handle_count(header).await,
-            Request::ListForPurge(header, reader, cursors, max) => {
-                self.list_for_purge(header, *reader, cursors, *max).await
+            Request::ListForPurge(header, reader, query) => {
+                self.list_for_purge(header, *reader, query).await
             }
             Request::Subscription(header, op) => self.handle_subscription(header, op).await,
             Request::RejectBallots(header, reader, ballots) => {

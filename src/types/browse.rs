@@ -143,7 +143,8 @@ pub struct PurgeResult {
     pub purged_count: i64,
     /// Whether `purged_count` is an estimate.
     pub approximate: bool,
-    /// Whether the purge continues in the background.
+    /// Whether the purge continues in the background. It then finishes by itself, even after a
+    /// restart or a failover, and the queue or subscription has `purge_in_progress` until it does.
     #[serde(default)]
     pub in_progress: bool,
 }

@@ -50,9 +50,13 @@ pub struct QueueView {
     /// deleted when its last message is settled. New values may be added.
     pub state: String,
     /// A human-readable explanation of why the queue's dead letters cannot be moved to its
-    /// dead-letter queue. Only `get_queue` includes this field, and only while that is the case.
+    /// dead-letter queue, and of a purge in progress. Only `get_queue` includes this field, and
+    /// only while one of these is the case.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub status_detail: Option<String>,
+    /// Present and true while a purge continues in the background.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub purge_in_progress: Option<bool>,
     /// The time at which the queue was created.
     pub created_at: Time,
     /// The time at which the queue's settings, tags or grants last changed.

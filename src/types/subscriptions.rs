@@ -123,9 +123,13 @@ pub struct SubscriptionView {
     /// its backlog. New values may be added.
     pub status: String,
     /// A human-readable explanation of why the subscription is suspended or blocked, or else of why
-    /// its dead letters cannot be moved to its dead-letter queue.
+    /// its dead letters cannot be moved to its dead-letter queue. It also describes a purge in
+    /// progress.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub status_detail: Option<String>,
+    /// Present and true while a purge continues in the background.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub purge_in_progress: Option<bool>,
     /// The time at which the subscription was created.
     pub created_at: Time,
     /// The time at which the subscription's settings last changed.

@@ -1068,10 +1068,10 @@ impl ReplicaCluster {
     ) -> Result<Option<u64>, ReplicaError> {
         let Member { operations, stream, .. } = &self.0.members[node];
         let stream = stream.with_new_deadline();
-        Ok(match self.run_and_wait_idle(operations.purger.purge(&stream, reader)).await? {
+        let purge = operations.purger.purge(&stream, reader, u64::MAX, Duration::ZERO);
+        Ok(match self.run_and_wait_idle(purge).await? {
             PurgeOutcome::Done(count) => Some(count),
-            PurgeOutcome::Running { count, completion } => completion.await.then_some(count),
-            PurgeOutcome::Unknown => None,
+            PurgeOutcome::Unfinished(_) => None,
         })
     }
 
@@ -1551,6 +1551,7 @@ impl ReplicaCluster {
                 original: None,
                 matched_count: 0,
                 pin: None,
+                purges: 0,
             };
             let id = window.message_id(&content_mac);
             KeyedSummary { id, entry, pending: Vec::new(), is_delivered: true, order_hlc: None }

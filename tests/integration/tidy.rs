@@ -42,6 +42,7 @@ const MODULE_ORDER: &[(&str, &[&str])] = &[
             "messages",
             "takeover",
             "move_tasks",
+            "purges",
             "schedules",
             "webhooks",
             "lockouts",

@@ -23,6 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 use tertulia_base::format::FormatLevel;
+use tertulia_base::limits::REVOCATION_TIMEOUT;
 use tertulia_node::config::Settings;
 use tertulia_protocol::record::Quotas;
 use tertulia_security::Keys;
@@ -431,9 +432,35 @@ impl Client {
             let count = response["purged_count"].as_u64().unwrap();
             self.shared.hit(sometimes::PURGED, u64::from(count > 0));
         }
-        let is_running = matches!(reply, Reply::Response(202, _));
-        let outcome = if is_running { Outcome::Unknown } else { reply.settle_outcome() };
+
+        let outcome = if matches!(reply, Reply::Response(202, _)) {
+            self.wait_for_purge(&format!("/queues/{queue}")).await;
+            Outcome::Done
+        } else {
+            reply.settle_outcome()
+        };
         self.record(vec![line], &[outcome]);
+    }
+
+    /// Waits until a purge that got 202 has finished. Panics if it does not once the faults are over.
+    pub async fn wait_for_purge(&mut self, source: &str) {
+        // Until then, a node may not know that the purge has started.
+        tokio::time::sleep(REVOCATION_TIMEOUT).await;
+
+        let mut healed_at = None;
+        loop {
+            self.log_in().await;
+            let reply = self.call(Method::GET, source, None, None, 0).await;
+            if matches!(&reply, Reply::Response(200, view) if view["purge_in_progress"].is_null()) {
+                return;
+            }
+
+            if self.shared.is_healed.get() {
+                let waited = healed_at.get_or_insert_with(tokio::time::Instant::now).elapsed();
+                assert!(waited < DRAIN_TIMEOUT, "the purge of {source} does not finish: {reply:?}");
+            }
+            self.pause(1_000).await;
+        }
     }
 
     async fn redrive(&mut self, queue: &'static str) {

@@ -112,7 +112,8 @@ function DiagnosisNote({ source }) {
 function statusText(view) {
   const status = "status" in view ? view.status : undefined;
   if (status === "suspended") return t("warning.suspended");
-  return t(status === "blocked" ? "warning.linkBlocked" : "warning.deadBlocked");
+  if (status === "blocked") return t("warning.linkBlocked");
+  return t(view.purge_in_progress ? "warning.purging" : "warning.deadBlocked");
 }
 
 /**
@@ -128,7 +129,8 @@ function deliveryWarnings(source) {
   return [
     h(DiagnosisNote, { source }),
     "state" in view && view.state === "draining" && note("info", t("warning.draining")),
-    view.status_detail && note("bad", html`${statusText(view)}<p lang="en">${view.status_detail}</p>`),
+    view.status_detail
+      && note(view.purge_in_progress ? "warn" : "bad", html`${statusText(view)}<p lang="en">${view.status_detail}</p>`),
     dead > 0 && note("warn", t("warning.dead", { n: dead }), can("browse") && reviewLink(name)),
     target && moved > 0 && note("warn", t("warning.deadMoved", { n: moved, name: target }), reviewLink(target)),
   ];

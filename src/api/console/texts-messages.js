@@ -78,8 +78,8 @@ export const MESSAGES_TEXTS = {
     "Se eliminarán todos los mensajes, incluidos los reservados y los fallidos. Esta acción no se puede deshacer.",
   ],
   "purge.running": [
-    "Still deleting about {n} messages in the background. Purge again if their number stops falling.",
-    "Se siguen eliminando unos {n} mensajes en segundo plano. Si su número deja de bajar, hay que repetir la purga.",
+    "Still deleting about {n} messages in the background. The purge finishes by itself.",
+    "Se siguen eliminando unos {n} mensajes en segundo plano. La purga terminará por sí sola.",
   ],
   "purge.done": ["{n} message deleted.|{n} messages deleted.", "Se eliminó {n} mensaje.|Se eliminaron {n} mensajes."],
   danger: ["Danger zone", "Zona de peligro"],
@@ -98,6 +98,7 @@ export const MESSAGES_TEXTS = {
     "Delivery is paused. Consumers will not receive messages until it is resumed.",
     "La entrega está en pausa. Los consumidores no recibirán mensajes hasta que se reanude.",
   ],
+  "warning.purging": ["A purge is still deleting messages.", "Una purga sigue eliminando mensajes."],
   "warning.draining": [
     "This queue no longer accepts messages and will be deleted once it is empty.",
     "Esta cola ya no acepta mensajes y se eliminará cuando esté vacía.",

@@ -305,15 +305,15 @@ pub(super) async fn delete_queue(call: &Call<'_>, request: QueueRequest) -> Resu
 
 pub(super) async fn purge_queue(call: &Call<'_>, request: QueueRequest) -> Result<(), AwsError> {
     let source = Source::Queue(call.queue_name(&request.queue_url)?);
-    let report = call.broker.message_admin.purge(call.caller, source).await?;
+    let report = call.broker.purges.purge(call.caller, source).await?;
     // In SQS, success means that the messages will be gone within 60 seconds. This purge may take
-    // longer, or be interrupted.
+    // longer.
     if report.is_running {
         // The error has status 403, but the purge was not denied.
         call.caller.audit_trail().set_outcome(AuditOutcome::Ok, "");
         return Err(AwsError::purge_queue_in_progress(format!(
-            "still deleting about {} messages in the background; purge again if \
-             ApproximateNumberOfMessages stops falling",
+            "still deleting about {} messages in the background; the purge finishes by itself, \
+             so do not repeat it",
             report.count
         )));
     }

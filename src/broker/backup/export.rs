@@ -252,6 +252,8 @@ impl Export<'_> {
             // Operations in progress are not resumed: a draining queue is imported as a normal one.
             deletion: _,
             move_tasks: _,
+            // The messages of an unfinished purge are left out of the backup.
+            unfinished_purge: _,
             // Messages are exported in plain text, with no deduplication keys.
             data_key: _,
             purges: _,
@@ -280,6 +282,7 @@ impl Export<'_> {
             deletion: _,
             data_key: _,
             keep_epoch: _,
+            purges: _,
             created_ms: _,
             updated_ms: _,
         } = topic;
@@ -302,6 +305,7 @@ impl Export<'_> {
             deliver_to,
             webhook,
             phase: _,
+            unfinished_purge: _,
             hold_ends: _,
             renewals: _,
             created_ms: _,

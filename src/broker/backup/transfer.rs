@@ -91,8 +91,13 @@ impl Backups {
             .unwrap_or_else(|| (moved_since_ms.map(first_position), latest_ms()));
         let bytes_max = self.memory.page_bytes_max().min(PAGE_BYTES_MAX);
         let options = ExportOptions { after, only_keyed: moved_since_ms.is_some(), bytes_max };
+
+        // A purge may finish during the read, so its boundary is looked up first.
+        let boundaries = self.purge_boundaries(&target);
         let mut page = self.read_page(caller, name, &target, options).await?;
         truncate(&mut page, bytes_max);
+        omit_purged(&mut page, &boundaries);
+
         let bytes: usize = page.items.iter().map(|it| it.content.memory_size()).sum();
         let account = self.memory.user_account(caller.user, caller.origin.address);
         // The page is in memory already, and users who fill the pool must not fail a backup.
@@ -203,6 +208,20 @@ impl Backups {
             _ => return Err(BrokerError::Internal),
         };
         Ok(Target { address: address.map_err(|_| not_found)?, record, stream })
+    }
+
+    /// Returns the boundaries of the readers that have an unfinished purge.
+    fn purge_boundaries(&self, target: &Target) -> BTreeMap<SubscriptionId, u64> {
+        let mut boundaries = BTreeMap::new();
+        if let Value::Queue(Queue { unfinished_purge: Some(purge), .. }) = &target.record.value {
+            boundaries.insert(SubscriptionId::QUEUE, purge.boundary);
+        }
+
+        for (_, record) in self.catalog.subscriptions_of(target.record.generation) {
+            let id = SubscriptionId::from_generation(record.generation);
+            boundaries.extend(record.unfinished_purge().map(|purge| (id, purge.boundary)));
+        }
+        boundaries
     }
 
     fn subscriptions(&self, target: &Target) -> Subscriptions {
@@ -365,6 +384,14 @@ fn to_reader_state(reader: SubscriptionId, delivery: Delivery) -> Parsed<ReaderS
     })
 }
 
+/// Removes what an unfinished purge is going to delete, so that a restore does not bring it back.
+fn omit_purged(page: &mut ExportPage, boundaries: &BTreeMap<SubscriptionId, u64>) {
+    for ExportedMessage { header, readers, .. } in &mut page.items {
+        readers.retain(|it| boundaries.get(&it.reader).is_none_or(|min| header.purges >= *min));
+    }
+    page.items.retain(|item| !item.readers.is_empty());
+}
+
 /// Converts a message. It becomes two if its TTL applies to only some of its readers
 /// [DeadLetteringClearsTtl].
 fn to_messages(
@@ -389,6 +416,7 @@ fn to_messages(
         group: _,
         priority: _,
         hop: _,
+        purges: _,
         set_version: _,
         matched: _,
     } = header;

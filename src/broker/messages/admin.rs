@@ -1,5 +1,5 @@
-//! What the `manage` permission allows on messages in place: reschedule, delete, purge, retry and
-//! release by force.
+//! What the `manage` permission allows on messages in place: reschedule, delete, retry and release
+//! by force.
 
 use super::moves::{RedriveReport, Selection, UNKNOWN_OUTCOME};
 use super::receipts::{Receipt, fingerprint};
@@ -8,28 +8,23 @@ use super::saturating_i64;
 use super::send::{DELAY_MS_MAX, DELAY_TOO_LONG, Due};
 use super::settle::{SettleStatus, Settlement, Settler};
 use super::sources::{Source, SourceInfo, Sources};
-use crate::audit::{AuditOutcome, log_node_action};
-use crate::objects::Objects;
 use crate::objects::deletions::Deletions;
 use crate::records::Records;
 use crate::{Action, BrokerDeps, BrokerError, BrokerResult, Caller, Outcome, ReleaseOutcome};
-use futures_util::future::BoxFuture;
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::boxed;
 use tertulia_base::env::{Clock, Rng};
 use tertulia_base::limits::REDRIVE_BATCH_MAX;
-use tertulia_base::tasks::{OnStop, TaskRunner};
 use tertulia_protocol::lease::Attempt;
 use tertulia_protocol::record::Permission;
 use tertulia_protocol::stream::MessageState;
 use tertulia_replication::operations::admin::active_leases::ActiveLeases;
 use tertulia_replication::operations::admin::browse::{Browser, MessageSnapshot};
 use tertulia_replication::operations::admin::moves::{self, Mover};
-use tertulia_replication::operations::admin::purge::{PurgeOutcome, Purger};
+use tertulia_replication::operations::admin::purge::Purger;
 use tertulia_replication::operations::admin::retry::Retrier;
 use tertulia_replication::operations::settle::SettleOutcome;
-use tertulia_replication::quorum::deadline::Deadline;
 use tertulia_security::ReceiptCipher;
 
 /// The maximum number of attempts to lease a message that another request has leased.
@@ -45,19 +40,9 @@ pub struct RescheduledMessage {
     pub ready_ms: u64,
 }
 
-/// The result of a purge.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PurgeReport {
-    /// The number of deleted messages, or an estimate of the total if the purge is still running.
-    pub count: i64,
-    /// Whether the purge continues in the background.
-    pub is_running: bool,
-}
-
 /// Changes or deletes messages for a caller who manages their source and holds no receipt.
 pub struct MessageAdmin {
     deletions: Arc<Deletions>,
-    objects: Arc<Objects>,
     errors: ErrorTranslator,
     sources: Arc<Sources>,
     settler: Arc<Settler>,
@@ -69,7 +54,6 @@ pub struct MessageAdmin {
     receipts: Arc<ReceiptCipher>,
     clock: Arc<dyn Clock>,
     rng: Arc<dyn Rng>,
-    tasks: Arc<TaskRunner>,
 }
 
 impl MessageAdmin {
@@ -77,13 +61,11 @@ impl MessageAdmin {
         deps: &BrokerDeps,
         records: &Arc<Records>,
         deletions: &Arc<Deletions>,
-        objects: &Arc<Objects>,
         sources: &Arc<Sources>,
         settler: &Arc<Settler>,
     ) -> Self {
         Self {
             deletions: deletions.clone(),
-            objects: objects.clone(),
             errors: ErrorTranslator::new(records),
             sources: sources.clone(),
             settler: settler.clone(),
@@ -95,7 +77,6 @@ impl MessageAdmin {
             receipts: deps.receipts.clone(),
             clock: deps.clock.clone(),
             rng: deps.rng.clone(),
-            tasks: deps.replication.coordinator.replica().tasks().clone(),
         }
     }
 
@@ -181,57 +162,6 @@ impl MessageAdmin {
         caller.audit("delete_message", info.address.kind(), &info.address.to_string(), "");
         self.deletions.notify_if_drained(info.stream.generation);
         Ok(())
-    }
-
-    /// Deletes every message whose send was confirmed before this call. Messages sent after the
-    /// call are not affected. A purge that outlasts its deadline continues in the background.
-    ///
-    /// # Errors
-    /// `QueueNotFound`, `Forbidden`, `Overloaded`, `NotEnoughReplicas`.
-    #[boxed]
-    pub async fn purge(&self, caller: &Caller, source: Source<'_>) -> BrokerResult<PurgeReport> {
-        let deadline = Deadline::start();
-        // Increment the purge counter first, because that frees the deduplication keys. Otherwise a
-        // message could survive the purge while its key is freed [PurgesFreeKeys].
-        if let Source::Queue(name) = source {
-            self.objects.record_purge(caller, name).await?;
-        }
-        let mut info = self.sources.resolve_source(caller, source, Permission::Manage).await?;
-        info.stream.deadline = deadline;
-        let result = self.purger.purge(&info.stream, info.reader).await;
-        let (count, is_running) = match result {
-            Ok(PurgeOutcome::Done(count)) => (count, false),
-            Ok(PurgeOutcome::Running { count, completion }) => {
-                self.audit_purge_completion(&info, count, completion);
-                (count, true)
-            }
-            Ok(PurgeOutcome::Unknown) => return Err(UNKNOWN_OUTCOME),
-            Err(error) => return Err(self.errors.translate_error(&info.address, error).await),
-        };
-        let event = if is_running { "start_purge" } else { "purge" };
-        let detail = format!("messages={count}");
-        caller.audit(event, info.address.kind(), &info.address.to_string(), &detail);
-        self.deletions.notify_if_drained(info.stream.generation);
-        Ok(PurgeReport { count: saturating_i64(count), is_running })
-    }
-
-    /// Writes a second audit record when a purge that has outlasted its request ends.
-    fn audit_purge_completion(
-        &self,
-        info: &SourceInfo,
-        count: u64,
-        completion: BoxFuture<'static, bool>,
-    ) {
-        let kind = info.address.kind();
-        let name = info.address.to_string();
-        let generation = info.stream.generation;
-        let deletions = self.deletions.clone();
-        let work = async move {
-            let outcome = if completion.await { AuditOutcome::Ok } else { AuditOutcome::Unknown };
-            log_node_action("finish_purge", kind, &name, outcome, &format!("messages={count}"));
-            deletions.notify_if_drained(generation);
-        };
-        self.tasks.spawn(OnStop::Cancel, Box::pin(work));
     }
 
     /// Ends the backoff of failed messages. They keep their ids, their failure counts and their

@@ -68,7 +68,7 @@ fn reserve_bytes(
 }
 
 /// Converts a count to the integer type of API responses, saturating on overflow.
-fn saturating_i64(count: u64) -> i64 {
+pub(crate) fn saturating_i64(count: u64) -> i64 {
     i64::try_from(count).unwrap_or(i64::MAX)
 }
 

@@ -35,7 +35,7 @@ pub const TARGET_NOT_FOUND: &str = "not-found";
 /// The number of messages read and moved per batch.
 pub(crate) const PAGE_SIZE: usize = 100;
 
-pub(super) const UNKNOWN_OUTCOME: BrokerError =
+pub(crate) const UNKNOWN_OUTCOME: BrokerError =
     BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown };
 
 /// The source and target queue of a move.

@@ -57,7 +57,7 @@ impl<'a> Source<'a> {
     }
 
     /// Returns the key of the queue's or the subscription's own record.
-    pub(super) fn record_key(self) -> RecordKey {
+    pub(crate) fn record_key(self) -> RecordKey {
         match self {
             Self::Queue(name) => RecordKey::new(Kind::Queue, name),
             Self::Subscription { topic, name } => RecordKey::subscription(topic, name),

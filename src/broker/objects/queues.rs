@@ -5,7 +5,7 @@ use super::{Declaration, Objects};
 use crate::access::permissions::{parse_queue_name, require_scope};
 use crate::audit::{format_settings, format_update};
 use crate::cursors::{Paginator, page_limit};
-use crate::object::{covered_key, next_version_draft, optional_queue_key, require_live, to_entry};
+use crate::object::{next_version_draft, optional_queue_key, require_live, to_entry};
 use crate::records::Step;
 use crate::{BrokerError, BrokerResult, Caller, Difference, Entry, Page, check_if_match};
 use std::collections::BTreeMap;
@@ -241,24 +241,6 @@ impl Objects {
             self.records.wait_until_propagated(&key).await?;
         }
         to_entry(&key, record)
-    }
-
-    /// Increments the queue's purge counter, which frees all its deduplication keys, and waits
-    /// until no node derives message ids from the old counter [PurgesFreeKeys].
-    pub(crate) async fn record_purge(&self, caller: &Caller, name: &str) -> BrokerResult<()> {
-        let key = covered_key::<Queue>(caller, name)?;
-        let rule = |latest: Option<&Arc<Record>>| {
-            let (latest, queue) = require_live::<Queue>(latest)?;
-            self.access.require(caller, name, queue, Permission::Manage)?;
-            let value = Value::Queue(Queue { purges: queue.purges + 1, ..queue.clone() });
-            Ok(Step::Write(Draft {
-                generation: latest.generation,
-                state: RecordState::Live,
-                value,
-            }))
-        };
-        self.records.update(&key, rule).await?;
-        self.records.wait_until_propagated(&key).await
     }
 
     /// Checks that `target` can be the dead-letter queue of `source`: both must have the same

@@ -16,6 +16,12 @@ impl Catalog {
         super::records_of(&index, Some(&index.moving_queues))
     }
 
+    /// Returns the live queues and subscriptions that have an unfinished purge.
+    pub fn purging_sources(&self) -> Vec<(RecordKey, Arc<Record>)> {
+        let index = self.read();
+        super::records_of(&index, Some(&index.purging_sources))
+    }
+
     /// Returns the live queues and subscriptions that have `idle_seconds` set.
     pub fn temporary_sources(&self) -> Vec<(RecordKey, Arc<Record>)> {
         let index = self.read();

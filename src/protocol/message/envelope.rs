@@ -16,7 +16,7 @@ use tertulia_base::ids::{Generation, LinkId, SubscriptionId, UserId};
 use tertulia_base::inline::InlineStr;
 
 /// The maximum encoded size of an envelope's fixed fields, in bytes.
-const HEADER_BYTES: usize = 305;
+const HEADER_BYTES: usize = 315;
 
 /// The maximum encoded size of an [`Original`], in bytes.
 const ORIGINAL_BYTES: usize = 104;
@@ -248,6 +248,9 @@ pub struct Header {
     /// The number of links that have copied the message so far. It is limited to prevent forwarding
     /// loops.
     pub hop: u8,
+    /// The purge counter of the queue or topic when the message entered it. Only a purge that
+    /// raises the counter above this value removes the message [PurgesKeepTheirBoundary].
+    pub purges: u64,
     /// The version of the subscription set that `matched` was evaluated against. It is 0 in queues.
     pub set_version: u64,
     /// The subscriptions that receive the message. For all others it counts as settled. The list is
@@ -274,6 +277,7 @@ impl Header {
             group: None,
             priority: 0,
             hop: 0,
+            purges: 0,
             set_version: 0,
             matched: Vec::new(),
         }
@@ -389,6 +393,7 @@ mod tests {
             group: Some(GroupHash([1; 16])),
             priority: 9,
             hop: 0,
+            purges: 8,
             set_version: 2,
             matched: vec![SubscriptionId([3; 16])],
         };
@@ -411,7 +416,7 @@ mod tests {
         expected.extend([8; 32]);
         expected.extend([5, 6, 1]);
         expected.extend([1; 16]);
-        expected.extend([9, 0, 2, 1]);
+        expected.extend([9, 0, 8, 2, 1]);
         expected.extend([3; 16]);
         expected.extend([9; 12]);
         expected.extend(b"\x03xyz");

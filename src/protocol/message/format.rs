@@ -60,7 +60,7 @@ fixed_enum!(Encode + Decode for Format { 1 => V1, 99 => Test });
 // The encodings of format 1.
 fixed_struct!(Encode + Decode for Header {
     dot, sender, sender_name, hlc, sent_ms, waited_ms, dedup, content_mac, delay_ms, ttl_ms, group,
-    priority, hop, set_version, matched
+    priority, hop, purges, set_version, matched
 });
 fixed_struct!(Encode + Decode for Original { stream, reader, dot, dead_letter_link });
 // `Content::dedup_bytes` relies on the last three fields being last.

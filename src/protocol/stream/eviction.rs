@@ -76,9 +76,6 @@ impl Stream {
         maps.extend(self.hashes.maps());
         maps.push(&mut self.locator.spans);
         maps.extend(self.pending_counts.maps());
-        if let Some(arrivals) = &mut self.arrivals {
-            maps.push(&mut arrivals.numbers);
-        }
         maps
     }
 }

@@ -34,6 +34,8 @@ pub struct DedupEntry {
     /// [LinksPinKeyedMessages]. No copy gets an earlier timestamp than this one
     /// [PinsFixTimestamps].
     pub pin: Option<Hlc>,
+    /// The purge counter in the message's header.
+    pub purges: u64,
 }
 
 impl DedupEntry {
@@ -49,6 +51,7 @@ impl DedupEntry {
             original: envelope.original.clone(),
             matched_count: header.subscription_count(),
             pin: None,
+            purges: header.purges,
         }
     }
 

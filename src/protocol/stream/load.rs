@@ -302,7 +302,6 @@ impl Stream {
             dedup_keys: loaded.dedup_keys,
             context_size: ContextSize::default(),
             deny_list: DenyList::default(),
-            arrivals: None,
             seal: loaded.meta.seal,
             oldest_set_version: loaded.subscriptions.version,
             subscriptions: Arc::new(loaded.subscriptions.into()),

@@ -93,7 +93,7 @@ pub use orphan_leases::UncheckedGrant;
 pub use pick::PickedMessage;
 pub use predecessors::{GroupListing, GroupMember, GroupPlace, GroupRange, PredecessorSearch};
 pub use purge::{PURGE_STEP_MESSAGES, Sweep};
-pub use purge_listing::{PurgeCursor, PurgeCursors, PurgePage};
+pub use purge_listing::{PurgeCursor, PurgePage, PurgeQuery};
 pub use reader::{DeliveryMeta, MessageState};
 pub use readers::ReaderFlag;
 pub use repair::RepairMessage;
@@ -184,8 +184,6 @@ pub struct Stream {
     dedup_keys: DedupTable,
     /// Keyed dots that repair and lease requests are temporarily not allowed to store.
     deny_list: DenyList,
-    /// Present while a purge lists keyed messages.
-    arrivals: Option<Box<purge_listing::Arrivals>>,
     /// Messages that repair may store despite a key conflict, each mapped to the local message that
     /// it replaces, if any.
     admitted: BTreeMap<KeyedId, Option<KeyedId>>,

@@ -33,18 +33,17 @@ pub struct Sweep {
 impl Stream {
     /// Returns the union of all pages of a listing, which is what a purge of the reader settles.
     #[cfg(test)]
-    pub(super) fn list_all_for_purge(&mut self, id: SubscriptionId, now_ms: u64) -> DotSet {
+    pub(super) fn list_all_for_purge(&self, id: SubscriptionId) -> DotSet {
         let mut dots = DotSet::new();
-        let mut cursors = super::PurgeCursors::new();
+        let mut query =
+            super::PurgeQuery { boundary: u64::MAX, uses_context: true, cursors: [].into() };
         loop {
-            let page = self
-                .list_for_purge(id, &cursors, PURGE_STEP_MESSAGES, now_ms)
-                .expect("the cursors are current");
+            let page = self.list_for_purge(id, &query);
             dots.merge(&page.dots);
-            if page.next.is_none() {
+            if page.next == super::PurgeCursor::End {
                 return dots;
             }
-            cursors.insert(page.node, page.next);
+            query.cursors.insert(page.node, page.next);
         }
     }
 
@@ -141,9 +140,6 @@ impl Stream {
             && reader.purged.interval_count() > max
         {
             reader.purged.merge(&covered);
-        }
-        if let Some(arrivals) = &mut self.arrivals {
-            arrivals.used_ms = now_ms;
         }
         count
     }

@@ -369,7 +369,6 @@ impl Stream {
         // This comes last, because the entry of a message that is not stored can be collected.
         if let Dot::Keyed(id) = envelope.header.dot {
             self.put_dedup_entry(id, DedupEntry::from_envelope(id, envelope), changes);
-            self.record_arrival(id, now_ms);
         }
     }
 

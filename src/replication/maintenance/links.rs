@@ -14,8 +14,8 @@ use crate::operations::settle::internal_leases::InternalLeases;
 use crate::operations::settle::{SettleOutcome, Settlements, unleased_item};
 use crate::quorum::coordinator::Coordinator;
 use crate::repair::Repairer;
-use crate::replica::Replica;
 use crate::replica::stream_cell::StreamCell;
+use crate::replica::{Replica, settings};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tertulia_base::boxed;
@@ -171,6 +171,10 @@ impl LinkMover {
         if link.ingress() == Ingress::DeadLetter {
             self.add_last_errors(link, &cell, &mut pending).await?;
         }
+        if !pending.is_empty() {
+            self.refresh_target(link).await?;
+        }
+
         let mut moved = Moved::default();
         let mut result = Ok(());
         let mut blocked_groups = BTreeSet::new();
@@ -215,6 +219,14 @@ impl LinkMover {
             self.compactor.record_forwarded_messages(&cell, link, moved.count - moved.filtered);
         }
         result.map(|()| moved)
+    }
+
+    /// Fetches the target's record if this node may have missed a purge. Copies with the old purge
+    /// counter would be removed, although they were made later [PurgesKeepTheirBoundary].
+    async fn refresh_target(&self, link: &Link) -> Result<(), ReplicaError> {
+        let found = self.replica.catalog().stream_by_generation(link.target.generation);
+        let Some((key, _)) = found else { return Ok(()) };
+        self.coordinator.deps.registers.ensure_fresh(&key).await.map_err(|_| ReplicaError::Behind)
     }
 
     /// Adds the last errors to a batch of dead letters. The reasons that this replica has missed are
@@ -621,6 +633,7 @@ impl LinkMover {
             waited_ms: now_ms.saturating_sub(source.sent_ms),
             dedup: None,
             hop,
+            purges: settings::purges(self.replica.catalog(), link.target.generation),
             set_version: 0,
             matched: Vec::new(),
             ..source.clone()

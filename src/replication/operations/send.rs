@@ -667,7 +667,7 @@ fn build_header(
     sender: &Sender,
     message: &NewMessage,
     content_mac: [u8; 32],
-    Assignment { position, sent_ms, dedup, first_attempt }: Assignment,
+    Assignment { position, sent_ms, dedup, first_attempt, purges }: Assignment,
 ) -> (Header, Option<Arc<Original>>) {
     let header = Header {
         sender_name: sender.name.clone(),
@@ -677,6 +677,7 @@ fn build_header(
         ttl_ms: message.ttl_ms,
         group: group_hash(&stream.key, &message.content),
         priority: message.content.priority,
+        purges,
         ..Header::new(position, sender.id, content_mac)
     };
     match &message.dedup {

@@ -37,6 +37,11 @@ impl Deadline {
         Self { expires_at: full.expires_at.min(Instant::now() + time_left), is_forwarded: true }
     }
 
+    /// Returns a deadline that leaves `margin` for what follows.
+    pub(crate) fn earlier_by(self, margin: Duration) -> Self {
+        Self { expires_at: self.expires_at - margin.min(self.remaining()), ..self }
+    }
+
     pub(crate) fn expires_at(&self) -> Instant {
         self.expires_at
     }

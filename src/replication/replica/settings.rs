@@ -76,6 +76,12 @@ pub(crate) fn owner(catalog: &Catalog, generation: Generation) -> UserId {
     }
 }
 
+/// Returns the purge counter for a message that enters a stream now. The record must be fresh, or an
+/// earlier purge may remove the message [PurgesKeepTheirBoundary].
+pub(crate) fn purges(catalog: &Catalog, generation: Generation) -> u64 {
+    catalog.stream_record(generation).map_or(0, |record| record.purges())
+}
+
 /// Returns a stream's kind and limits, or `None` if it has no record.
 pub(crate) fn kind_and_bounds(
     catalog: &Catalog,

@@ -4,7 +4,7 @@
 use super::admission::Role;
 use super::read::MessageRow;
 use super::stream_cell::{Side, StreamCell};
-use super::{Replica, StoreFailed};
+use super::{Replica, StoreFailed, settings};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tertulia_base::ids::SubscriptionId;
@@ -44,6 +44,8 @@ pub struct Assignment {
     /// The deadlines of the first attempt, if this is a retry and the message has any
     /// [DeadlinesStartAtFirstAttempt].
     pub first_attempt: Option<DeliveryMeta>,
+    /// The purge counter of the queue or topic.
+    pub purges: u64,
 }
 
 /// A batch that the coordinator's own replica has accepted.
@@ -76,10 +78,12 @@ impl Replica {
         self.check_view(&header)?;
         let (_, bounds) = self.bounds(cell.generation).ok_or(ReplicaError::Sealed)?;
         let cache_payloads = self.budget().can_cache_payloads();
+        let purges = settings::purges(self.catalog(), cell.generation);
 
         let stored = self.with_state(cell, |stream, now_ms| {
             stream.check_writable(header.record_version)?;
-            let mut envelopes = self.assign_ids(stream, id_sources, bounds, &mut encrypt)?;
+            let mut envelopes =
+                self.assign_ids(stream, id_sources, bounds, purges, &mut encrypt)?;
             envelopes.truncate(stream.count_without_gaps(&envelopes));
 
             // The coordinator can still evaluate the filters again, so it needs no overlap.
@@ -110,6 +114,7 @@ impl Replica {
         stream: &Stream,
         id_sources: &[(IdSource, bool)],
         bounds: StoreLimits,
+        purges: u64,
         encrypt: &mut impl FnMut(usize, Assignment) -> Arc<Envelope>,
     ) -> Result<Vec<Arc<Envelope>>, ReplicaError> {
         // Only a single node uses monotonic timestamps. In a cluster, timestamps must follow the
@@ -151,7 +156,8 @@ impl Replica {
                 .and(position.1.key())
                 .and_then(|id| stream.keyed_deadlines(id))
                 .filter(|it| it.applies_to_retry_at(sent_ms));
-            envelopes.push(encrypt(i, Assignment { position, sent_ms, dedup, first_attempt }));
+            let assignment = Assignment { position, sent_ms, dedup, first_attempt, purges };
+            envelopes.push(encrypt(i, assignment));
         }
         Ok(envelopes)
     }

@@ -168,7 +168,7 @@ operations! {
         `discard` also deletes the subscriptions that deliver to the queue, with their messages. \
         The other two fail with `in-use` while there are such subscriptions.";
     purge_queue DELETE "/v1/queues/{queue}/messages" queues QueuePermission("manage");
-        [200 "The number of messages removed.", 202 "The purge continues in the background."]
+        [200 "The number of messages removed.", 202 "The purge is stored, and finishes in the background."]
         [FORBIDDEN, QUEUE_NOT_FOUND]
         "Removes every message whose send was acknowledged before this request, including leased \
         messages, delayed messages and dead letters. Messages sent after the response are not \
@@ -470,7 +470,7 @@ operations! {
         "Works like `search_messages` on a queue.";
     purge_subscription DELETE "/v1/topics/{topic}/subscriptions/{subscription}/messages"
         subscriptions SubscriptionCreator;
-        [200 "The number of messages removed.", 202 "The purge continues in the background."]
+        [200 "The number of messages removed.", 202 "The purge is stored, and finishes in the background."]
         [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, DELIVERS_TO_QUEUE]
         "Discards all messages published before this request, for this subscription only.";
     retry_subscription POST "/v1/topics/{topic}/subscriptions/{subscription}/retries"

@@ -4,7 +4,7 @@ use poem_openapi::OpenApi;
 use tertulia_broker::{DeletionOutcome, QueueDeclaration};
 use tertulia_dto::convert::{FromBroker, IntoBroker, to_page};
 use tertulia_dto::problem::Problem;
-use tertulia_dto::queues::queue_view;
+use tertulia_dto::queues::{queue_view, status_detail};
 use tertulia_request::auth::Auth;
 use tertulia_request::body::{EmptyResponse, JsonBody, JsonResponse};
 use tertulia_request::params::{Cursor, IfMatch, Limit, Owner, Path, Prefix, Query, QueueSegment};
@@ -99,7 +99,8 @@ impl QueueRoutes {
         let entry = broker.objects.get_queue(&auth.caller, &queue.0.0).await?;
         let stats = Some(QueueStats::from_broker(broker.message_stats.queue_stats(&entry).await?));
         let blocked = broker.links.blocked_links(entry.record.generation).await.pop();
-        let status_detail = blocked.map(|it| it.reason);
+        let problem = blocked.as_ref().map(|it| it.reason.as_str());
+        let status_detail = status_detail(problem, &entry.record);
         let view = QueueView { stats, status_detail, ..queue_view(broker, &auth.caller, entry) };
         Ok(JsonResponse::ok(view).etag(|view| &view.etag))
     }

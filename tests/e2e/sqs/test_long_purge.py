@@ -1,4 +1,5 @@
-"""Checks that neither SQS, the CLI nor the audit log reports a purge as done while it is still running."""
+"""Checks that neither SQS, the CLI nor the audit log reports a purge as done while it is still running,
+and that the purge finishes although its node stops."""
 
 import json
 
@@ -40,7 +41,7 @@ def test_long_purge_is_reported_as_running_until_it_ends(sandbox, purge):
     backlog.fill(MESSAGES)
 
     faults.inject(node, "slow_sync")
-    assert purge(node, key).startswith(f"still deleting about {MESSAGES} messages in the background; purge again if")
+    assert purge(node, key).startswith(f"still deleting about {MESSAGES} messages in the background; the purge finishes")
     faults.clear()
 
     wait_until("the purge ends", lambda: len(audit_records()) == 2)
@@ -48,3 +49,32 @@ def test_long_purge_is_reported_as_running_until_it_ends(sandbox, purge):
     assert start[1:] == ("queue/keyed", "ok", f"start_purge messages={MESSAGES}")
     assert finish == ("finish_purge", "queue/keyed", "ok", f"messages={MESSAGES}")
     assert backlog.size() == 0
+
+
+@pytest.mark.parametrize("stop", [pytest.param("stop", marks=pytest.mark.gate), "kill"])
+def test_long_purge_survives_a_restart(sandbox, stop):
+    def queue():
+        return node.client("alice").expect(200, "GET", backlog.target)
+
+    node = sandbox.node()
+    faults = Faults([node])
+    node.start().register("alice", retry_interval=0.2)
+    key = create_key(node)
+    backlog = Backlog("keyed", node).create()
+    backlog.fill(2 * MESSAGES)
+
+    faults.inject(node, "slow_sync")
+    assert backlog.client.expect(202, "DELETE", f"{backlog.target}/messages")["in_progress"]
+    later = [{"body": "reused key", "dedup_id": "0.0"}, {"body": "plain"}]
+    backlog.client.expect(201, "POST", f"{backlog.target}/messages", {"messages": later})
+    status = golden.run(node, key["secret"], "queue", "show", "keyed")
+
+    getattr(node, stop)()
+    faults.clear()
+    node.start().wait_until_ready()
+
+    wait_until("only the later messages are left", lambda: queue().get("stats", {}).get("ready") == len(later))
+    wait_until("the purge ends", lambda: "purge_in_progress" not in queue())
+    received = node.client("alice").expect(200, "POST", f"{backlog.target}/leases", {"max_messages": 10})
+    assert [it["body"] for it in received["messages"]] == ["reused key", "plain"]
+    assert f"a purge of about {2 * MESSAGES} messages is in progress" in status

@@ -13,7 +13,7 @@ const SNAPSHOT: &str = "tests/integration/tidy/formats.txt";
 /// Defines the chunks of a backup file.
 const BACKUP_FILE: &str = "src/remote/backup/file.rs";
 /// The type aliases that occur in serialized types.
-const ALIASES: [&str; 18] = [
+const ALIASES: [&str; 17] = [
     "CopyPath",
     "DeadLetterState",
     "DeadLetterStates",
@@ -24,7 +24,6 @@ const ALIASES: [&str; 18] = [
     "KeyVersion",
     "Permissions",
     "Position",
-    "PurgeCursors",
     "ReaderProgress",
     "Reasons",
     "RecordEntry",

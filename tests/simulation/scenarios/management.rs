@@ -295,11 +295,12 @@ impl Manager {
 
     async fn purge(&mut self) {
         let path = format!("{}/messages", self.source);
-        let is_done = match self.session.call(Method::DELETE, &path, None).await {
-            Reply::Response(200, _) => true,
+        let (is_done, is_running) = match self.session.call(Method::DELETE, &path, None).await {
+            Reply::Response(status @ (200 | 202), _) => (true, status == 202),
             Reply::Response(400..500, _) | Reply::NotSent => return,
-            _ => false,
+            _ => (false, false),
         };
+
         if !is_done {
             self.purging_until_ms = now_ms() + IN_FLIGHT_MAX_MS;
         } else if self.source == SUBSCRIPTION {
@@ -311,6 +312,12 @@ impl Manager {
             if is_done {
                 message.state = State::Removed;
             }
+        }
+
+        // A message that is sent while the purge runs must survive it.
+        if is_running {
+            self.send(if self.source == QUEUE { QUEUE } else { TOPIC }).await;
+            self.session.0.wait_for_purge(&format!("/{}", self.source)).await;
         }
     }
 

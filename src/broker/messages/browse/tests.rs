@@ -251,7 +251,7 @@ async fn purge_deletes_messages_in_all_states_but_not_later_ones() {
     send(&broker, &ana, "later", Due::After(60)).await;
     let messages = receive(&broker, &ana, 2).await;
     release(&broker, &ana, &messages[0], ReleaseOutcome::Poison).await;
-    assert_eq!(broker.message_admin.purge(&ana, Q).await.map(|it| it.count), Ok(4));
+    assert_eq!(broker.purges.purge(&ana, Q).await.map(|it| it.count), Ok(4));
     assert_eq!(browse_all(&broker, &ana, None).await, []);
     send(&broker, &ana, "after", Due::Default).await;
     assert_eq!(receive(&broker, &ana, 10).await.len(), 1);
@@ -268,7 +268,7 @@ async fn emptying_a_draining_queue_wakes_the_deletion_task() {
         broker.deletions.delete_queue(&ana, "q", MessagePolicy::Drain, None).await.unwrap();
         let notification = broker.deletions.deletion_signal.notified();
         if use_purge {
-            assert_eq!(broker.message_admin.purge(&ana, Q).await.map(|it| it.count), Ok(1));
+            assert_eq!(broker.purges.purge(&ana, Q).await.map(|it| it.count), Ok(1));
         } else {
             broker.message_admin.delete_message(&ana, Q, &id).await.unwrap();
         }
@@ -477,7 +477,7 @@ async fn r34_move_retried_after_target_purge_stores_message_again() {
     let sender = Sender { id: ana.user, name: "ana".into() };
     broker.deps.replication.operations.sends.send(&to.stream, &sender, vec![message], false).await;
     assert_eq!(count_in_target(&broker, &ana).await, 1);
-    broker.message_admin.purge(&ana, Source::Queue("to")).await.unwrap();
+    broker.purges.purge(&ana, Source::Queue("to")).await.unwrap();
     assert_eq!(
         (move_all(&broker, &ana).await, count_in_target(&broker, &ana).await),
         (Ok((1, 0)), 1)

@@ -465,7 +465,7 @@ async fn any_request_activates_starting_subscription() {
             }
             3 => {
                 let source = crate::Source::Subscription { topic: "news", name: "a" };
-                broker.message_admin.purge(&eva, source).await.unwrap();
+                broker.purges.purge(&eva, source).await.unwrap();
             }
             _ => drop(broker.deletions.finish_deletions().await),
         }

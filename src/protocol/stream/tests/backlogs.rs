@@ -37,6 +37,12 @@ fn commit_step(replica: &mut TestReplica, id: SubscriptionId, changes: Vec<Chang
     assert!(purged.keyed().count() == 0 && purged.interval_count() <= 2 * STEP, "{purged:?}");
 }
 
+/// Makes a keyed message that was sent after the first purge.
+fn add_later_key(header: &mut Header, n: u64) {
+    add_key(header, n);
+    header.purges = 1;
+}
+
 #[test]
 fn r32_paged_purge_spares_later_messages() {
     let mut replica = with_backlog(|header, n| {
@@ -45,19 +51,19 @@ fn r32_paged_purge_spares_later_messages() {
         }
     });
     replica.receive(BACKLOG as usize, 1_000, 0);
-    let mut cursors = PurgeCursors::new();
+    let mut query = PurgeQuery { boundary: 1, uses_context: true, cursors: [].into() };
     let mut count = 0;
-    while cursors.values().all(Option::is_some) {
-        let mut page = replica.stream.list_for_purge(Q, &cursors, usize::MAX, 0).unwrap();
+    while !query.cursors.values().any(|it| *it == PurgeCursor::End) {
+        let mut page = replica.stream.list_for_purge(Q, &query);
         assert!(page.dots.keyed().count() <= STEP);
-        (0..5).for_each(|_| send(&mut replica, 0, add_key));
-        send(&mut replica, 0, |_, _| {});
+        (0..5).for_each(|_| send(&mut replica, 0, add_later_key));
+        send(&mut replica, 0, |header, _| header.purges = 1);
         while !page.dots.is_empty() {
             let mut changes = replica.stream.start_purge(1, Q, &page.dots).unwrap();
             count += replica.stream.purge_step(Q, &mut page.dots, 0, &mut changes);
             commit_step(&mut replica, Q, changes);
         }
-        cursors.insert(page.node, page.next);
+        query.cursors.insert(page.node, page.next);
     }
     assert_eq!(count, BACKLOG);
     replica.restart(Incarnation(2), 0);
@@ -69,7 +75,7 @@ fn r32_paged_purge_spares_later_messages() {
 #[test]
 fn r32_repeated_purge_request_makes_progress() {
     let mut replica = with_backlog(add_key);
-    let dots = replica.stream.list_all_for_purge(Q, 0);
+    let dots = replica.stream.list_all_for_purge(Q);
     let mut left = BACKLOG;
     while left > 0 {
         let mut remaining = dots.clone();
@@ -83,15 +89,21 @@ fn r32_repeated_purge_request_makes_progress() {
 }
 
 #[test]
-fn r32_listing_does_not_continue_without_its_arrivals() {
+fn r32_listing_after_a_restart_omits_later_messages() {
     let mut replica = with_backlog(add_key);
-    let page = replica.stream.list_for_purge(Q, &PurgeCursors::new(), STEP, 0).unwrap();
-    replica.restart(INCARNATION, 1);
-    replica.stream.list_for_purge(Q, &PurgeCursors::new(), STEP, 1).unwrap();
-    for node in [page.node, NodeId(9)] {
-        let next = replica.stream.list_for_purge(Q, &[(node, page.next)].into(), STEP, 1);
-        assert_eq!(next, Err(ReplicaError::Behind));
+    let earlier = replica.stream.list_all_for_purge(Q);
+    (0..BACKLOG).for_each(|_| send(&mut replica, 0, add_later_key));
+    send(&mut replica, 0, |header, _| header.purges = 1);
+    replica.restart(Incarnation(2), 1);
+
+    let mut query = PurgeQuery { boundary: 1, uses_context: false, cursors: [].into() };
+    let mut listed = DotSet::new();
+    while !query.cursors.values().any(|it| *it == PurgeCursor::Rows(None)) {
+        let page = replica.stream.list_for_purge(Q, &query);
+        listed.merge(&page.dots);
+        query.cursors.insert(page.node, page.next);
     }
+    assert_eq!(listed, earlier);
 }
 
 #[test]

@@ -103,7 +103,7 @@ fn dead_letters_from_other_queues_are_dead_and_have_no_age() {
     assert_eq!(summary(&mut replica), ([1, 1, 0, 0, 1], vec![(link, 2)], Some(3)));
     replica.settle(lease, SettleAction::Ack, 0);
     assert_eq!(summary(&mut replica), ([1, 0, 0, 0, 1], vec![(link, 1)], Some(3)));
-    let seen = replica.stream.list_all_for_purge(Q, 0);
+    let seen = replica.stream.list_all_for_purge(Q);
     replica.stream.purge(1, Q, &seen, 0).unwrap();
     assert_eq!(replica.stream.depth(Q), Depth::default());
 }

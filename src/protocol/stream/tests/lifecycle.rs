@@ -158,7 +158,7 @@ fn failure_reason_is_kept_until_settled_or_redriven() {
     let dot = replica.send(2);
     let item = replica.receive(1, 1_000, 6_000)[0];
     replica.settle_with_reason(Q, with_action(item, FAILED), Some(b"three"), 6_001);
-    let seen = replica.stream.list_all_for_purge(Q, 6_002);
+    let seen = replica.stream.list_all_for_purge(Q);
     let (_, changes) = replica.stream.purge(1, Q, &seen, 6_002).unwrap();
     replica.commit(changes);
     assert!(replica.reasons.is_empty() && !replica.stream.has_reason(Q, dot));
@@ -262,7 +262,7 @@ fn r32_purge_removes_exactly_the_seen_messages_even_if_leased() {
     let old: Vec<Dot> = (1..=5).map(|n| replica.send(n)).collect();
     let leased = replica.receive(2, 60_000, 0);
     replica.settle(leased[1], FAILED, 0);
-    let seen = replica.stream.list_all_for_purge(Q, 0);
+    let seen = replica.stream.list_all_for_purge(Q);
     let new = replica.send(6);
     let (count, changes) = replica.stream.purge(1, Q, &seen, 0).unwrap();
     replica.commit(changes);

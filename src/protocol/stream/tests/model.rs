@@ -401,7 +401,7 @@ impl ModelTest {
                 }
             }
             Step::Purge => {
-                let seen = self.replica.stream.list_all_for_purge(Q, now);
+                let seen = self.replica.stream.list_all_for_purge(Q);
                 let (_, changes) = self.replica.stream.purge(1, Q, &seen, now).unwrap();
                 self.replica.commit(changes);
                 self.model.iter_mut().for_each(|message| message.is_settled = true);

@@ -418,7 +418,7 @@ impl Cluster {
         let mut seen = DotSet::new();
         let queried: Vec<usize> = select_nodes(None, read_mask).collect();
         for n in &queried {
-            seen.merge(&self.replicas[*n].stream.list_all_for_purge(Q, self.now_ms));
+            seen.merge(&self.replicas[*n].stream.list_all_for_purge(Q));
         }
         if queried.len() < MAJORITY {
             return;

@@ -12,7 +12,7 @@ use crate::quorum::coordinator::{Coordinator, StreamRef};
 use crate::quorum::routing::Route;
 use crate::repair::Repairer;
 use crate::replica::Replica;
-use crate::replica::settings::reader_rules;
+use crate::replica::settings::{purges, reader_rules};
 use crate::replica::stream_cell::StreamCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -305,6 +305,7 @@ impl MessageBackup {
             // Replicas accept a timestamp in the future only from a copy
             // [FutureTimestampsAreRejected].
             hop: u8::from(position.0.wall_ms > self.coordinator.clock().wall_ms()),
+            purges: purges(self.replica.catalog(), stream.generation),
             set_version,
             matched: readers.filter(|it| *it != SubscriptionId::QUEUE).collect(),
             ..Header::new(*position, sender.id, mac)

@@ -4,72 +4,95 @@ use super::browse::Browser;
 use crate::operations::settle::{SettleOutcome, Settlements, unleased_item};
 use crate::quorum::coordinator::{CATCH_UP_DELAY, Coordinator, StreamRef};
 use crate::repair::Repairer;
-use futures_util::future::BoxFuture;
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 use tertulia_base::boxed;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{NodeId, SubscriptionId};
 use tertulia_base::rules::{Rule, rule_on};
-use tertulia_base::tasks::OnStop;
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::Dot;
+use tertulia_protocol::layout::view::ViewId;
 use tertulia_protocol::op::{
     QuorumOutcome, Reasons, ReplicaError, Request, Response, SettleAction, SettleOp, SettleVote,
     SubscriptionOp,
 };
 use tertulia_protocol::quorum::is_quorum;
-use tertulia_protocol::stream::{MessageId, PURGE_STEP_MESSAGES, Position, PurgeCursors};
-use tokio::sync::{Semaphore, oneshot};
+use tertulia_protocol::stream::{MessageId, Position, PurgeCursor, PurgeQuery};
 use tokio::time::timeout;
 
-/// The maximum number of purges on a node that may continue after their deadline.
-const DETACHED_PURGES_MAX: usize = 16;
-/// The maximum number of times that a purge starts over because it has lost its listing.
-const RESTARTS_MAX: usize = 4;
-
-/// The union of one page from each replica of a majority.
-#[derive(Default)]
-struct Listing {
-    dots: DotSet,
-    /// The highest number of pending messages that a replica reported.
+/// How far a purge has come. It may be dropped at any time, and started again from its boundary.
+pub struct Purge {
+    reader: SubscriptionId,
+    query: PurgeQuery,
+    /// The view in which the cursors were obtained.
+    view: ViewId,
+    /// The messages that have been listed, but are not settled on a majority yet.
+    listed: DotSet,
+    /// The highest number of pending messages that a replica has reported.
     pending_count: u64,
-    cursors: PurgeCursors,
 }
 
-impl Listing {
-    fn has_next_page(&self) -> bool {
-        self.cursors.values().any(Option::is_some)
+impl Purge {
+    /// Starts a purge whose client no longer waits, and may have sent more messages.
+    pub fn resume(reader: SubscriptionId, boundary: u64) -> Self {
+        let query = PurgeQuery { boundary, uses_context: false, cursors: BTreeMap::new() };
+        Self { reader, query, view: ViewId::NONE, listed: DotSet::new(), pending_count: 0 }
+    }
+
+    /// Starts a purge whose client is waiting. It must be dropped before the response.
+    fn start(reader: SubscriptionId, boundary: u64) -> Self {
+        let mut purge = Self::resume(reader, boundary);
+        purge.query.uses_context = true;
+        purge
+    }
+
+    /// Starts the listing over if the view has changed. A replica that has reached the end in one
+    /// view may have been given more messages for the next.
+    fn follow_view(&mut self, stream: &StreamRef) {
+        if self.view != stream.view.id() {
+            self.view = stream.view.id();
+            self.query.cursors.clear();
+        }
+    }
+
+    /// Returns whether a majority has listed all its messages, and they are settled.
+    fn is_done(&self, stream: &StreamRef) -> bool {
+        let finished = self.query.cursors.iter().filter(|(_, it)| **it == PurgeCursor::End);
+        self.listed.is_empty()
+            && self.view == stream.view.id()
+            && is_quorum(&stream.view, &finished.map(|(node, _)| *node).collect())
     }
 }
 
-/// The outcome of one step of a purge.
-enum Progress {
-    /// A majority has settled all the listed messages, this many of them in this step.
-    Done(u64),
+/// The outcome of [`Purger::advance`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Progress {
+    /// The purge is complete.
+    Done,
+    /// More steps are needed.
+    Advanced,
+    /// No majority has responded.
+    Unknown,
+}
+
+/// The outcome of one request to settle the listed messages.
+enum StepOutcome {
+    /// A majority has settled all of them, this many in this step.
+    Settled(u64),
     /// A majority has settled some of them.
     Partial,
     Unknown,
 }
 
-/// The state of a purge when its caller stops waiting.
+/// The state of a purge when its client stops waiting.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PurgeOutcome {
     /// This many messages were settled.
     Done(u64),
-    /// The purge of about `count` messages continues. `completion` resolves to whether it succeeded.
-    Running { count: u64, completion: BoxFuture<'static, bool> },
-    /// The purge has stopped, and may have settled some of the messages.
-    Unknown,
-}
-
-/// The outcome of purging the messages of one listing.
-enum Pass {
-    /// All of them are settled. Has their number.
-    Done(u64),
-    /// The replicas cannot continue the listing, which was to have this many messages.
-    ListingLost(u64),
-    /// The deadline has passed, and the purge of this many messages continues.
-    Running(u64, oneshot::Receiver<Pass>),
-    Unknown,
+    /// Any number of about this many messages may have been settled. See [`Purge::resume`].
+    Unfinished(u64),
 }
 
 /// Deletes messages, whether or not they are leased.
@@ -78,7 +101,6 @@ pub struct Purger {
     settlements: Arc<Settlements>,
     browser: Arc<Browser>,
     repairer: Arc<Repairer>,
-    detached_purges: Arc<Semaphore>,
 }
 
 impl Purger {
@@ -93,7 +115,6 @@ impl Purger {
             settlements: settlements.clone(),
             browser: browser.clone(),
             repairer: repairer.clone(),
-            detached_purges: Arc::new(Semaphore::new(DETACHED_PURGES_MAX)),
         })
     }
 
@@ -126,21 +147,26 @@ impl Purger {
     ) -> SettleOutcome {
         let position = match id {
             MessageId::At(position) => {
-                match self.list(stream, reader, PurgeCursors::new(), 0).await {
-                    Some(seen) if seen.dots.contains(position.1) => position,
-                    // The sequence number may not have been allocated, so it must not be recorded
-                    // [IgnoreUnallocatedSequences].
-                    Some(_) => return SettleOutcome::Done,
-                    None => return SettleOutcome::Rejected(ReplicaError::Overloaded),
+                let mut seen = Purge::start(reader, 0);
+                if !self.list(stream, &mut seen).await {
+                    return SettleOutcome::Rejected(ReplicaError::Overloaded);
                 }
+                // The sequence number may not have been allocated, so it must not be recorded
+                // [IgnoreUnallocatedSequences].
+                if !seen.listed.contains(position.1) {
+                    return SettleOutcome::Done;
+                }
+                position
             }
             // Each replica substitutes its own timestamp for a keyed message.
             MessageId::Keyed(dot) => (Hlc { wall_ms: 0, logical: 0, node: NodeId(0) }, dot),
         };
+
         let outcome = self.remove_at(stream, reader, position).await;
         if outcome != SettleOutcome::Unknown {
             return outcome;
         }
+
         // A replica abstains on a keyed message that it does not know. If a majority does so, the
         // message was never confirmed, or was settled everywhere and then forgotten
         // [KeyGcRequiresAllReplicas].
@@ -172,108 +198,81 @@ impl Purger {
             .unwrap_or(SettleOutcome::Unknown)
     }
 
-    /// Settles every message that a read quorum has seen. This covers all sends acknowledged before
-    /// the call, and none made after it [G13]. Returns by the deadline, even if steps remain.
+    /// Settles the messages whose purge counter is below `boundary`, and perhaps others that are
+    /// sent before this returns [G13]. Stops `margin` before the deadline, even if steps remain.
     ///
     /// # Errors
     /// Returns [`ReplicaError`] if the purge is rejected. No message was settled in that case.
     #[boxed]
     pub async fn purge(
-        self: &Arc<Self>,
-        stream: &StreamRef,
-        reader: SubscriptionId,
-    ) -> Result<PurgeOutcome, ReplicaError> {
-        let mut total = 0;
-        for restarts in 0..=RESTARTS_MAX {
-            match self.run_pass(&self.coordinator.with_current_view(stream), reader).await {
-                Ok(Pass::Done(count)) => return Ok(PurgeOutcome::Done(count.max(total))),
-                Ok(Pass::Running(count, pass)) => {
-                    let completion = Box::pin(async { matches!(pass.await, Ok(Pass::Done(_))) });
-                    return Ok(PurgeOutcome::Running { count: count.max(total), completion });
-                }
-                Ok(Pass::ListingLost(count)) => total = count.max(total),
-                Err(error) if restarts == 0 => return Err(error),
-                Ok(Pass::Unknown) | Err(_) => break,
-            }
-        }
-        Ok(PurgeOutcome::Unknown)
-    }
-
-    /// Starts a listing, and settles its messages.
-    async fn run_pass(
-        self: &Arc<Self>,
-        stream: &StreamRef,
-        reader: SubscriptionId,
-    ) -> Result<Pass, ReplicaError> {
-        let listing = self.list(stream, reader, PurgeCursors::new(), PURGE_STEP_MESSAGES).await;
-        // A listing from after the response would include later messages [G13].
-        let listing = listing.filter(|_| !stream.deadline.remaining().is_zero());
-        let mut listing = listing.ok_or(ReplicaError::Overloaded)?;
-        let pending_count = listing.pending_count;
-        match self.step(stream, reader, &mut listing.dots).await? {
-            Progress::Done(count) if !listing.has_next_page() => return Ok(Pass::Done(count)),
-            Progress::Done(_) | Progress::Partial => {}
-            Progress::Unknown => return Ok(Pass::Unknown),
-        }
-        // The remaining steps may take longer than the client waits.
-        let finishing = self.clone().finish(stream.clone(), reader, listing);
-        let Ok(permit) = self.detached_purges.clone().try_acquire_owned() else {
-            return Ok(timeout(stream.deadline.remaining(), finishing)
-                .await
-                .unwrap_or(Pass::Unknown));
-        };
-        let (sender, mut receiver) = oneshot::channel();
-        let work = async move {
-            _ = sender.send(finishing.await);
-            drop(permit);
-        };
-        self.coordinator.replica().tasks().spawn(OnStop::Cancel, Box::pin(work));
-        match timeout(stream.deadline.remaining(), &mut receiver).await {
-            Ok(pass) => Ok(pass.unwrap_or(Pass::Unknown)),
-            Err(_) => Ok(Pass::Running(pending_count, receiver)),
-        }
-    }
-
-    /// Takes the remaining steps of a large purge, each with a deadline of its own. Reports the
-    /// number of messages that were pending at the start.
-    async fn finish(
-        self: Arc<Self>,
-        stream: StreamRef,
-        reader: SubscriptionId,
-        mut listing: Listing,
-    ) -> Pass {
-        let count = listing.pending_count;
-        loop {
-            let current = self.coordinator.with_current_view(&stream).with_new_deadline();
-            match self.step(&current, reader, &mut listing.dots).await {
-                Ok(Progress::Done(_)) if !listing.has_next_page() => return Pass::Done(count),
-                Ok(Progress::Done(_)) => {}
-                Ok(Progress::Partial) => continue,
-                Ok(Progress::Unknown) | Err(_) => return Pass::Unknown,
-            }
-            let current = current.with_new_deadline();
-            let next = self.list(&current, reader, listing.cursors, PURGE_STEP_MESSAGES).await;
-            // A majority of a later view may not have had the messages when the listing started.
-            let next =
-                next.filter(|it| is_quorum(&stream.view, &it.cursors.keys().copied().collect()));
-            let Some(next) = next else { return Pass::ListingLost(count) };
-            listing = next;
-        }
-    }
-
-    /// Makes the replicas settle as many of `dots` as fit in one commit.
-    async fn step(
         &self,
         stream: &StreamRef,
         reader: SubscriptionId,
-        dots: &mut DotSet,
+        boundary: u64,
+        margin: Duration,
+    ) -> Result<PurgeOutcome, ReplicaError> {
+        let mut stream = self.coordinator.with_current_view(stream).into_owned();
+        let mut purge = Purge::start(reader, boundary);
+        if !self.list(&stream, &mut purge).await {
+            return Err(ReplicaError::Overloaded);
+        }
+
+        // Most purges take a single step, whose count is exact.
+        stream.deadline = stream.deadline.earlier_by(margin);
+        let estimate = purge.pending_count;
+        if let StepOutcome::Settled(count) = self.step(&stream, &mut purge).await?
+            && purge.is_done(&self.coordinator.with_current_view(&stream))
+        {
+            return Ok(PurgeOutcome::Done(count));
+        }
+
+        while !stream.deadline.remaining().is_zero() {
+            match self.advance(&stream, &mut purge).await {
+                Ok(Progress::Done) => return Ok(PurgeOutcome::Done(estimate)),
+                Ok(Progress::Advanced) => {}
+                Ok(Progress::Unknown) | Err(_) => break,
+            }
+        }
+        Ok(PurgeOutcome::Unfinished(estimate))
+    }
+
+    /// Takes one step of a purge, after listing the next page if necessary.
+    ///
+    /// # Errors
+    /// Returns [`ReplicaError`] if the step is rejected. It may be repeated.
+    #[boxed]
+    pub async fn advance(
+        &self,
+        stream: &StreamRef,
+        purge: &mut Purge,
     ) -> Result<Progress, ReplicaError> {
+        let stream = self.coordinator.with_current_view(stream);
+        if purge.listed.is_empty() && !self.list(&stream, purge).await {
+            return Ok(Progress::Unknown);
+        }
+
+        if !purge.listed.is_empty()
+            && matches!(self.step(&stream, purge).await?, StepOutcome::Unknown)
+        {
+            return Ok(Progress::Unknown);
+        }
+
+        let is_done = purge.is_done(&self.coordinator.with_current_view(&stream));
+        Ok(if is_done { Progress::Done } else { Progress::Advanced })
+    }
+
+    /// Makes the replicas settle as many of the listed messages as fit in one commit.
+    async fn step(
+        &self,
+        stream: &StreamRef,
+        purge: &mut Purge,
+    ) -> Result<StepOutcome, ReplicaError> {
         // If even one replica has purged, repair settles the messages everywhere. From then on, the
         // purge must not be reported as rejected [RejectedMeansNotStored].
         let mut count = 0;
         let mut may_have_purged = false;
         loop {
-            let op = SubscriptionOp::Purge(reader, dots.clone());
+            let op = SubscriptionOp::Purge(purge.reader, purge.listed.clone());
             let request = Request::Subscription(stream.header(), op);
             let mut is_partial = false;
             let accept = |response| {
@@ -285,17 +284,21 @@ impl Purger {
                 true
             };
             let (tally, error) = self.coordinator.poll(stream, request, accept).await;
+
             may_have_purged |= tally.outcome() != Some(QuorumOutcome::NotStored);
             match error {
-                _ if tally.has_quorum() && is_partial => return Ok(Progress::Partial),
-                _ if tally.has_quorum() => return Ok(Progress::Done(count)),
+                _ if tally.has_quorum() && is_partial => return Ok(StepOutcome::Partial),
+                _ if tally.has_quorum() => {
+                    purge.listed = DotSet::new();
+                    return Ok(StepOutcome::Settled(count));
+                }
                 // Repair brings the replica up to date within about a second, so wait and retry.
                 Some(ReplicaError::Behind) if stream.deadline.remaining() > CATCH_UP_DELAY => {
                     tokio::time::sleep(CATCH_UP_DELAY).await;
-                    self.drop_forgotten_messages(stream, dots).await;
+                    self.drop_forgotten_messages(stream, &mut purge.listed).await;
                 }
                 Some(error) if !may_have_purged => return Err(error),
-                _ => return Ok(Progress::Unknown),
+                _ => return Ok(StepOutcome::Unknown),
             }
         }
     }
@@ -311,25 +314,19 @@ impl Purger {
         }
     }
 
-    /// Lists what a majority has seen, with up to `max` keyed messages per replica.
-    async fn list(
-        &self,
-        stream: &StreamRef,
-        reader: SubscriptionId,
-        cursors: PurgeCursors,
-        max: usize,
-    ) -> Option<Listing> {
-        let mut listing = Listing::default();
+    /// Adds the next page of each replica that responds. Returns whether they are a majority.
+    async fn list(&self, stream: &StreamRef, purge: &mut Purge) -> bool {
+        purge.follow_view(stream);
+        let request = Request::ListForPurge(stream.header(), purge.reader, purge.query.clone());
+
         let accept = |response| {
             let Response::PurgePage(page) = response else { return false };
-            listing.dots.merge(&page.dots);
-            listing.pending_count = listing.pending_count.max(page.pending_count);
-            listing.cursors.insert(page.node, page.next);
+            purge.listed.merge(&page.dots);
+            purge.pending_count = purge.pending_count.max(page.pending_count);
+            purge.query.cursors.insert(page.node, page.next);
             true
         };
-
-        let request = Request::ListForPurge(stream.header(), reader, cursors, max);
         let (tally, _) = self.coordinator.poll(stream, request, accept).await;
-        tally.has_quorum().then_some(listing)
+        tally.has_quorum()
     }
 }

@@ -110,7 +110,7 @@ async fn r32_purge_of_several_pages_is_complete() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r32_purge_starts_over_if_a_replica_loses_its_listing() {
+async fn r32_purge_continues_if_a_replica_reloads_the_stream() {
     let cluster = ReplicaCluster::start().await;
     let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("expected three replicas") };
     cluster.disconnect(c);

@@ -4,6 +4,7 @@ use super::audit::copies_of;
 use super::{Checked, Driver};
 use crate::clock::{parse_ms, wall_ms};
 use crate::connection::Reply;
+use crate::ledger::Violation;
 use crate::ledger::client::Client;
 use crate::ledger::finality::{Delivery, Scope};
 use crate::ledger::model::{Allowance, Location};
@@ -12,6 +13,8 @@ use crate::ledger::step::{Call, Protocol, USERS, items, label_of, text};
 use crate::ledger::topology::{Place, is_queue, is_topic, name_of, queue, topic_of};
 use serde_json::{Value, json};
 use std::fmt;
+use tertulia_base::limits::REVOCATION_TIMEOUT;
+use tokio::time::sleep;
 
 /// How long a request with an unknown outcome may still take effect.
 pub const UNKNOWN_OUTCOME_MS: u64 = 30_000;
@@ -133,7 +136,16 @@ impl Exchange {
     }
 
     pub fn is_rejected(&self) -> bool {
-        matches!(self.status, Some(400..500)) || self.is_not_stored()
+        let is_client_error = matches!(self.status, Some(400..500)) && !self.is_running_purge();
+        is_client_error || self.is_not_stored()
+    }
+
+    /// Returns whether a purge continues in the background. SQS reports that as an error.
+    fn is_running_purge(&self) -> bool {
+        self.response["in_progress"] == true
+            || self.response["__type"]
+                .as_str()
+                .is_some_and(|it| it.ends_with("PurgeQueueInProgress"))
     }
 
     /// The errors of SQS and SNS have no field for the outcome, but their message states it.
@@ -273,7 +285,7 @@ impl Driver {
                     self.ledger.confirm(&copy.label, copy.location, copy.lifetime);
                 }
             }
-            Effect::Purge => self.ledger.allow(Allowance::Discard(call.place.clone()), until_ms),
+            Effect::Purge => self.record_purge(exchange).await?,
             Effect::Delete => {
                 let discards = call.parameter("messages").is_none_or(|it| it == "discard");
                 self.record_deletion(&call.place, discards, until_ms);
@@ -441,6 +453,26 @@ impl Driver {
 
     fn expect_topology_change(&mut self, until_ms: u64) {
         self.topology_changes_until_ms = self.topology_changes_until_ms.max(until_ms);
+    }
+
+    /// A purge that continues in the background must finish without being repeated.
+    async fn record_purge(&mut self, exchange: &Exchange) -> Checked {
+        let place = &exchange.call.place;
+        let deadline_ms = wall_ms() + 120_000;
+        while exchange.is_running_purge() {
+            // Until then, a node may not know that the purge has started.
+            sleep(REVOCATION_TIMEOUT).await;
+            let view = self.require(&Call::v1("GET", place, "", Value::Null)).await?;
+            if view["purge_in_progress"].is_null() {
+                break;
+            }
+            if wall_ms() > deadline_ms {
+                return Err(Violation::new("a purge does not finish", format!("{place}: {view}")));
+            }
+        }
+
+        self.ledger.allow(Allowance::Discard(place.clone()), exchange.until_ms());
+        Ok(())
     }
 
     fn record_deletion(&mut self, place: &str, discards: bool, until_ms: u64) {
