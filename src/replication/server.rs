@@ -159,9 +159,8 @@ impl ForwardServer {
         deadline: Deadline,
     ) -> Result<ForwardResult, ReplicaError> {
         let operations = &self.operations;
-        let listeners = &operations.listeners;
-        let workers = &operations.workers;
         let resolve = |target| self.resolve_target(target, deadline);
+
         Ok(match operation {
             ForwardRequest::Store(target, sender, messages, all_replicas) => {
                 self.serve_send(target, deadline, &sender, messages, all_replicas).await?
@@ -174,13 +173,6 @@ impl ForwardServer {
                 let stream = resolve(target).await?;
                 self.serve_receive(&stream, &options, requester, CarriedAcks::new(acks)).await?
             }
-            ForwardRequest::UpdateWatches(id, changes) => {
-                ForwardResult::WatchesUpdated(listeners.server.update(id, changes))
-            }
-            ForwardRequest::PollWatches(id) => ForwardResult::WatchEvents(
-                listeners.server.poll(id).await.ok_or(ReplicaError::Behind)?,
-            ),
-            ForwardRequest::Probe(it) => ForwardResult::Probed(listeners.prober.answer(it).await),
             ForwardRequest::Browse(target, ..)
             | ForwardRequest::Find(target, ..)
             | ForwardRequest::Search(target, ..)
@@ -204,6 +196,36 @@ impl ForwardServer {
                 let leasing = operations.internal_leases.lease_for_move(&stream, reader, positions);
                 ForwardResult::Leased(leasing.await?)
             }
+            ForwardRequest::Export(target, options) => ForwardResult::Exported(
+                operations.backup.export_local(&resolve(target).await?, options).await?,
+            ),
+            ForwardRequest::Backfill(target, backfill) => {
+                let stream = resolve(target).await?;
+                ForwardResult::Backfilled(
+                    operations.subscriptions.backfill_reader(&stream, &backfill).await?,
+                )
+            }
+            _ => self.serve_node_request(operation).await?,
+        })
+    }
+
+    /// Runs a request that is addressed to this node, rather than to its replica of one stream.
+    async fn serve_node_request(
+        &self,
+        request: ForwardRequest,
+    ) -> Result<ForwardResult, ReplicaError> {
+        let operations = &self.operations;
+        let listeners = &operations.listeners;
+        let workers = &operations.workers;
+
+        Ok(match request {
+            ForwardRequest::UpdateWatches(id, changes) => {
+                ForwardResult::WatchesUpdated(listeners.server.update(id, changes))
+            }
+            ForwardRequest::PollWatches(id) => ForwardResult::WatchEvents(
+                listeners.server.poll(id).await.ok_or(ReplicaError::Behind)?,
+            ),
+            ForwardRequest::Probe(it) => ForwardResult::Probed(listeners.prober.answer(it).await),
             ForwardRequest::HoldShutdown(id) => {
                 ForwardResult::ShutdownHeld(operations.shutdown_holds.grant_local(id))
             }
@@ -243,15 +265,7 @@ impl ForwardServer {
                     names.as_ref(),
                 ))
             }
-            ForwardRequest::Export(target, options) => ForwardResult::Exported(
-                operations.backup.export_local(&resolve(target).await?, options).await?,
-            ),
-            ForwardRequest::Backfill(target, backfill) => {
-                let stream = resolve(target).await?;
-                ForwardResult::Backfilled(
-                    operations.subscriptions.backfill_reader(&stream, &backfill).await?,
-                )
-            }
+            _ => return Err(ReplicaError::Behind),
         })
     }
 }
