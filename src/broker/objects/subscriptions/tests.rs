@@ -1,6 +1,5 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::object::Object as _;
 use crate::testing::*;
 use crate::{
     Broker, DeliveryChange, MessagePolicy, OwnerError, OwnershipPolicy, QueueChange, TopicChange,

@@ -231,7 +231,7 @@ fn f94_group_is_retained_after_its_delayed_head_is_purged() {
         header.group = group;
         header.delay_ms = 12 * HOUR_MS;
     });
-    let listing = replica.stream.list_all_for_purge(Q, 0);
+    let listing = replica.stream.list_all_for_purge(Q);
     replica.send_with(2, 0, |header| header.group = group);
 
     let (_, changes) = replica.stream.purge(1, Q, &listing, 5 * HOUR_MS).unwrap();
