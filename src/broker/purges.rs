@@ -22,7 +22,6 @@ use crate::objects::lookup::Lookup;
 use crate::records::{Records, Step};
 use crate::{BrokerDeps, BrokerError, BrokerResult, Caller};
 use std::sync::Arc;
-use std::time::Duration;
 use tertulia_base::boxed;
 use tertulia_base::ids::Generation;
 use tertulia_base::tasks::TaskRunner;
@@ -33,9 +32,6 @@ use tertulia_protocol::record::{
 use tertulia_replication::operations::admin::purge::{PurgeOutcome, Purger};
 use tertulia_replication::quorum::deadline::Deadline;
 use tokio::time::Instant;
-
-/// The least part of a request's time that is reserved for storing the boundary.
-const HANDOVER_MARGIN_MIN: Duration = Duration::from_secs(2);
 
 /// The result of a purge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,13 +89,15 @@ impl Purges {
         let deadline = Deadline::start();
         let (key, record) = self.count_purge(caller, source).await?;
         let boundary = record.purges();
+        let write_time = started.elapsed();
 
-        // Storing the boundary takes another such write, which may wait behind a step of the purge.
-        let margin = HANDOVER_MARGIN_MIN.max(2 * started.elapsed());
         self.records.wait_until_propagated(&key).await?;
         let mut info = self.resolve_in(caller, source, record.generation).await?;
         info.stream.deadline = deadline;
 
+        // Leave ample time to store the boundary. That takes another write like the one above, which
+        // may have to wait behind a step of the purge.
+        let margin = (deadline.remaining() / 2).max(2 * write_time);
         let purge = self.purger.purge(&info.stream, info.reader, boundary, margin);
         let outcome = self.errors.translate_result(&info.address, purge.await).await?;
         let (count, is_running) = match outcome {

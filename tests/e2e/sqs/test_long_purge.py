@@ -2,12 +2,14 @@
 and that the purge finishes although its node stops."""
 
 import json
+import signal
 
 import pytest
 
 from harness import golden, wait_until
 from harness.backlog import Backlog
 from harness.faults import Faults
+from harness.node import STOP_TIMEOUT_SECONDS
 
 from .helpers import boto_client, create_key, raises
 
@@ -51,7 +53,7 @@ def test_long_purge_is_reported_as_running_until_it_ends(sandbox, purge):
     assert backlog.size() == 0
 
 
-@pytest.mark.parametrize("stop", [pytest.param("stop", marks=pytest.mark.gate), "kill"])
+@pytest.mark.parametrize("stop", [pytest.param(signal.SIGTERM, marks=pytest.mark.gate), signal.SIGKILL], ids=["stop", "kill"])
 def test_long_purge_survives_a_restart(sandbox, stop):
     def queue():
         return node.client("alice").expect(200, "GET", backlog.target)
@@ -69,8 +71,10 @@ def test_long_purge_survives_a_restart(sandbox, stop):
     backlog.client.expect(201, "POST", f"{backlog.target}/messages", {"messages": later})
     status = golden.run(node, key["secret"], "queue", "show", "keyed")
 
-    getattr(node, stop)()
+    # The disk recovers only after the signal, so that the purge cannot finish first.
+    node.process.send_signal(stop)
     faults.clear()
+    assert node.process.wait(STOP_TIMEOUT_SECONDS) == (0 if stop == signal.SIGTERM else -stop)
     node.start().wait_until_ready()
 
     wait_until("only the later messages are left", lambda: queue().get("stats", {}).get("ready") == len(later))

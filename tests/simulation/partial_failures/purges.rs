@@ -17,7 +17,7 @@ const OTHER_SUBSCRIPTION: &str = "/topics/events/subscriptions/other";
 const LINK: &str = "/topics/events/subscriptions/link";
 
 /// Slow enough for a request to end after two steps.
-const COMMIT_MS: u64 = 2_000;
+const COMMIT_MS: u64 = 1_200;
 const PURGE_TIMEOUT: Duration = Duration::from_secs(120);
 const LATER_MESSAGES_LOST: &str = "later messages are missing";
 
@@ -140,16 +140,11 @@ async fn restart(script: Rc<Script>) -> TestResult {
 
 async fn purge_twice(script: Rc<Script>) -> TestResult {
     fill_queue(&script).await?;
-    fill(&script, TOPIC).await?;
-    eventually(PURGE_TIMEOUT, async || {
-        let stats = &script.get(0, QUEUE).await?["stats"];
-        (stats["ready"] == 2 * backlog(&script))
-            .then_some(())
-            .ok_or(format!("copies are missing: {stats}"))
-    })
-    .await?;
+    fill(&script, QUEUE).await?;
 
-    slow_down_disk(&script).await;
+    // The second request shares the disk with the first purge, and needs time to store its own.
+    let commit_ms = COMMIT_MS * 2 / 3;
+    script.inject(vec![Fault::SlowCommits { node: 0, commit_ms, ms: UNTIL_HEALED_MS }]).await;
     start_purge(&script, 0, QUEUE).await?;
 
     send(&script, 0, QUEUE, json!([{ "body": "old" }, { "body": "old", "dedup_id": "0-0" }]))
