@@ -17,13 +17,18 @@
 //! A replica replaces a conflicting message with equal content only in the commit that stores the
 //! replacement, and only if it has never leased or pinned the message. Consumers need a lease from
 //! a majority, and links a pin, so only one of the two is ever delivered [G8, G15].
+//!
+//! Such a replacement takes the place of the local message in its group. If the rest of a batch waits
+//! behind that message, it is replaced rather than dropped even if it has lost to a majority
+//! [BatchesSpreadInOrder].
 
 use super::dedup::KeyedSummary;
 use super::settle::SettleContext;
-use super::{DedupEntry, Deferral, Stream};
+use super::{DedupEntry, Deferral, GroupPlace, Stream};
 use crate::crdt::dot::{DedupWindow, Dot, KeyedId};
 use crate::layout::view::View;
-use crate::op::Change;
+use crate::message::envelope::Header;
+use crate::op::{Change, StoreVote};
 use crate::quorum::is_quorum;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -40,6 +45,30 @@ pub struct Conflict {
     pub window: DedupWindow,
     /// The resolution to use if neither message has a majority.
     fallback: Resolution,
+    /// The resolution to use if the remote message has a majority.
+    if_lost: Resolution,
+    /// The pin of the remote message, if it is another attempt of the same send.
+    pin: Option<Hlc>,
+}
+
+/// How repair may store a message whose key is in use.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Admission {
+    /// In addition to the local message.
+    Beside,
+    /// Instead of this message, unless it has been delivered meanwhile.
+    IfUndelivered(KeyedId),
+    /// Instead of this message, which no majority can deliver.
+    Instead(KeyedId),
+}
+
+impl Admission {
+    fn replaced(self) -> Option<KeyedId> {
+        match self {
+            Self::Beside => None,
+            Self::IfUndelivered(id) | Self::Instead(id) => Some(id),
+        }
+    }
 }
 
 /// How a replica resolves a [`Conflict`].
@@ -53,6 +82,8 @@ pub enum Resolution {
     KeepBoth,
     /// Replace the local message with the remote one, if it is still undelivered.
     Replace,
+    /// Drop the local message in the commit that stores the remote one.
+    Yield,
 }
 
 /// The message that a replica stores under the key of a [`Conflict`].
@@ -78,7 +109,8 @@ impl Conflict {
     /// is free during `window`.
     pub fn probe(window: DedupWindow) -> Self {
         let none = KeyedId([0; 16]);
-        Self { local: none, remote: none, window, fallback: Resolution::KeepLocal }
+        let keep = Resolution::KeepLocal;
+        Self { local: none, remote: none, window, fallback: keep, if_lost: keep, pin: None }
     }
 
     /// Chooses a resolution according to the table in the module documentation.
@@ -96,7 +128,7 @@ impl Conflict {
             // That replica will not drop either message, so all other replicas keep both too.
             Resolution::KeepBoth
         } else if is_majority(KeyOccupant::Remote) {
-            Resolution::DropLocal
+            self.if_lost
         } else if is_majority(KeyOccupant::Local) || nodes_with(KeyOccupant::Vacant).any(has_vote) {
             Resolution::KeepLocal
         } else {
@@ -164,26 +196,36 @@ impl Stream {
 
     /// Returns the conflicts between the local messages and those of another replica.
     pub fn find_conflicts(&self, summaries: &[KeyedSummary]) -> Vec<Conflict> {
-        let find_conflict = |summary: &KeyedSummary| {
-            let local = self.conflicting_message(summary.id, summary.entry.window)?;
-            let local_entry = self.dedup_keys.get(local)?;
-            let remote = &summary.entry;
-            let is_earlier =
-                (remote.window.from_ms, summary.id) < (local_entry.window.from_ms, local);
-            let fallback = match local_entry.content_mac == remote.content_mac {
-                false => Resolution::KeepBoth,
-                true if !self.is_delivered(local) && (summary.is_delivered || is_earlier) => {
-                    Resolution::Replace
-                }
-                true => Resolution::KeepLocal,
-            };
-            Some(Conflict { local, remote: summary.id, window: remote.window, fallback })
-        };
         summaries
             .iter()
             .filter(|summary| !self.dedup_keys.contains(summary.id))
-            .filter_map(find_conflict)
+            .filter_map(|summary| self.find_conflict(summary))
             .collect()
+    }
+
+    fn find_conflict(&self, summary: &KeyedSummary) -> Option<Conflict> {
+        let remote = &summary.entry;
+        let local = self.conflicting_message(summary.id, remote.window)?;
+        let local_entry = self.dedup_keys.get(local)?;
+        let is_same_send = local_entry.content_mac == remote.content_mac;
+
+        let is_earlier = (remote.window.from_ms, summary.id) < (local_entry.window.from_ms, local);
+        let fallback = if !is_same_send {
+            Resolution::KeepBoth
+        } else if !self.is_delivered(local) && (summary.is_delivered || is_earlier) {
+            Resolution::Replace
+        } else {
+            Resolution::KeepLocal
+        };
+
+        let blocks_its_batch = is_same_send
+            && !summary.pending.is_empty()
+            && !self.successors(Dot::Keyed(local)).is_empty()
+            && rule_on(Rule::BatchesSpreadInOrder);
+        let if_lost = if blocks_its_batch { Resolution::Yield } else { Resolution::DropLocal };
+
+        let pin = remote.pin.filter(|_| is_same_send);
+        Some(Conflict { local, remote: summary.id, window: remote.window, fallback, if_lost, pin })
     }
 
     /// Applies a resolution. Repair then fetches the remote message like any other missing message.
@@ -193,23 +235,53 @@ impl Stream {
         resolution: Resolution,
         now_ms: u64,
     ) -> Vec<Change> {
-        self.admitted.remove(&conflict.remote);
+        let Conflict { local, remote, pin, .. } = conflict;
+        self.admitted.remove(&remote);
+
+        // A link may have copied the remote message, which the local one's batch must then follow.
+        let mut changes = Vec::new();
+        if let Some(pin) = pin {
+            self.pin_successors(Dot::Keyed(local), pin, &mut changes);
+        }
+
         match resolution {
             Resolution::KeepLocal => {}
-            Resolution::DropLocal => return self.discard(conflict.local, now_ms),
-            Resolution::KeepBoth => _ = self.admitted.insert(conflict.remote, None),
-            Resolution::Replace => _ = self.admitted.insert(conflict.remote, Some(conflict.local)),
+            Resolution::DropLocal => changes.extend(self.discard(local, now_ms)),
+            Resolution::KeepBoth => _ = self.admitted.insert(remote, Admission::Beside),
+            Resolution::Replace => {
+                _ = self.admitted.insert(remote, Admission::IfUndelivered(local))
+            }
+            Resolution::Yield => _ = self.admitted.insert(remote, Admission::Instead(local)),
         }
-        Vec::new()
+        changes
     }
 
     /// Returns whether repair may store a message, because it has no local conflict or the conflict
     /// was resolved in its favor.
     pub(super) fn may_admit(&self, id: KeyedId, window: DedupWindow) -> bool {
-        let is_allowed =
-            |replaced: &Option<KeyedId>| replaced.is_none_or(|local| !self.is_delivered(local));
+        let is_allowed = |admission: &Admission| match admission {
+            Admission::IfUndelivered(local) => !self.is_delivered(*local),
+            Admission::Beside | Admission::Instead(_) => true,
+        };
         self.conflicting_message(id, window).is_none()
             || self.admitted.get(&id).is_some_and(is_allowed)
+    }
+
+    /// Returns the place of the local message that a keyed message is about to replace, if any.
+    pub(super) fn place_to_inherit(&self, dot: Dot) -> Option<GroupPlace> {
+        let replaced = self.admitted.get(&dot.key()?)?.replaced()?;
+        self.group_place(Dot::Keyed(replaced))
+    }
+
+    /// Returns whether repair must leave out a message, because this replica stores another attempt
+    /// of the same send instead.
+    pub(super) fn has_other_attempt(&self, header: &Header) -> bool {
+        let Some((id, window)) = header.dot.key().zip(header.dedup) else { return false };
+        let vote = self.key_conflict_vote(header);
+
+        matches!(vote, Some(StoreVote::KeyInUse { is_same_content: true, .. }))
+            && !self.is_known(header.dot)
+            && !self.may_admit(id, window)
     }
 
     /// Works like [`Self::may_admit`], but also drops the message being replaced. The caller must
@@ -222,7 +294,8 @@ impl Stream {
         changes: &mut Vec<Change>,
     ) -> bool {
         let is_admitted = self.may_admit(id, window);
-        if let Some(Some(replaced)) = self.admitted.remove(&id).filter(|_| is_admitted) {
+        let admission = self.admitted.remove(&id).filter(|_| is_admitted);
+        if let Some(replaced) = admission.and_then(Admission::replaced) {
             changes.extend(self.discard(replaced, now_ms));
         }
         is_admitted

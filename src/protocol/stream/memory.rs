@@ -52,7 +52,7 @@ impl Stream {
         let bytes = self.context_size.bytes
             + self.reader_resident_bytes()
             + self.deny_list.memory_bytes()
-            + tree_bytes::<(KeyedId, Option<KeyedId>)>(self.admitted.len())
+            + tree_bytes::<(KeyedId, super::key_conflicts::Admission)>(self.admitted.len())
             + tree_bytes::<Position>(self.corrupt.len());
         MemoryUse {
             state_bytes: STREAM_OVERHEAD_BYTES + bytes,

@@ -184,9 +184,8 @@ pub struct Stream {
     dedup_keys: DedupTable,
     /// Keyed dots that repair and lease requests are temporarily not allowed to store.
     deny_list: DenyList,
-    /// Messages that repair may store despite a key conflict, each mapped to the local message that
-    /// it replaces, if any.
-    admitted: BTreeMap<KeyedId, Option<KeyedId>>,
+    /// Messages that repair may store despite a key conflict.
+    admitted: BTreeMap<KeyedId, key_conflicts::Admission>,
     seal: Option<Seal>,
     subscriptions: Arc<ActiveSet>,
     /// The oldest subscription set with which a publish is accepted. It is the current one, except

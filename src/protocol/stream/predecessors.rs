@@ -155,20 +155,40 @@ impl Stream {
         listing.into_iter().map(|member| member.dot).filter(|dot| *dot != header.dot).collect()
     }
 
+    /// Lists the pending messages that follow one in its batch and its group.
+    pub(super) fn successors(&self, dot: Dot) -> GroupListing {
+        let Some(meta) = self.delivery_meta.get(&dot) else { return Vec::new() };
+        let Some(group) = meta.group else { return Vec::new() };
+        let hlc = meta.order_hlc;
+
+        let mut followers = self.list_followers(group, (hlc, dot));
+        followers.retain(|member| member.place.batch_start.is_some_and(|start| start <= hlc));
+        followers
+    }
+
     /// Pins the rest of a message's batch behind its new pin, if that is later than its own timestamp.
     pub(super) fn pin_successors(&mut self, dot: Dot, mut pin: Hlc, changes: &mut Vec<Change>) {
-        let Some(meta) = self.delivery_meta.get(&dot).filter(|meta| meta.order_hlc < pin) else {
+        let is_later = self.delivery_meta.get(&dot).is_some_and(|meta| meta.order_hlc < pin);
+        if !is_later || !rule_on(Rule::PinsFixTimestamps) {
             return;
-        };
-        let hlc = meta.order_hlc;
-        let Some(group) = meta.group.filter(|_| rule_on(Rule::PinsFixTimestamps)) else { return };
-
-        for member in self.list_followers(group, (hlc, dot)) {
-            if member.place.batch_start.is_some_and(|start| start <= hlc) {
-                pin = pin.next().max(member.pin.unwrap_or(Hlc::MIN));
-                self.raise_pin(member.dot, pin, changes);
-            }
         }
+
+        for member in self.successors(dot) {
+            pin = pin.next().max(member.pin.unwrap_or(Hlc::MIN));
+            self.raise_pin(member.dot, pin, changes);
+        }
+    }
+
+    /// Checks that this replica can store the predecessors that it has pulled.
+    ///
+    /// # Errors
+    /// Returns [`ReplicaError::Behind`] if it has one of them under the id of another attempt. The rest
+    /// of the batch then has to wait until the two replicas agree on one.
+    pub fn check_predecessors(&self, messages: &[RepairMessage]) -> Result<(), ReplicaError> {
+        if messages.iter().any(|message| self.has_other_attempt(&message.envelope.header)) {
+            return Err(ReplicaError::Behind);
+        }
+        Ok(())
     }
 
     /// Returns whether another replica has yet to learn of a pin that it must pass on to the rest of

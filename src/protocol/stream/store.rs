@@ -332,6 +332,9 @@ impl Stream {
         {
             return false;
         }
+
+        let places = place.into_iter().chain(self.place_to_inherit(header.dot));
+        let place = places.min_by_key(|place| place.order_hlc);
         if let Dot::Keyed(id) = header.dot {
             // This replica voted to retire the message, so other replicas may have forgotten it
             // [KeyGcRequiresAllReplicas].

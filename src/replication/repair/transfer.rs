@@ -106,6 +106,7 @@ impl Repairer {
         let mut remaining = &dots[..];
         while !remaining.is_empty() {
             let page = self.fetch_listed(cell, peer, &mut remaining).await?;
+            cell.decide(|state| state.check_predecessors(&page))?;
             self.store_messages(stream, cell, page).await?;
         }
         Ok(())

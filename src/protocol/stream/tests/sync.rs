@@ -352,6 +352,7 @@ impl ChunkSync<'_> {
 
             for dots in predecessors.chunks(self.options.page_messages_max) {
                 let messages = self.fetch_listed(dots)?;
+                self.local.stream.check_predecessors(&messages).ok()?;
                 self.apply(|stream, now_ms| stream.merge_messages(&messages, now_ms));
             }
         }

@@ -259,3 +259,32 @@ fn f132_first_attempt_is_pinned_behind_the_copy_of_a_retry() {
         assert!(pins[0] < pins[1] && pins[1] < pins[2], "{pins:?}");
     }
 }
+
+/// The retry falls into the next deduplication period, so its ids differ, and only its first message
+/// fits. Any replica may sync first.
+#[test]
+fn f130_retry_with_new_ids_takes_the_place_of_the_first_attempt() {
+    let attempt = |number: u8, wall_ms| {
+        let header = keyed_envelope(number, number, wall_ms).header.clone();
+        Header { group: Some(GroupHash([1; 16])), sent_ms: number.into(), ..header }
+    };
+
+    for syncs in [[(0, 1), (1, 0), (2, 0)], [(1, 0), (0, 1), (1, 0)], [(2, 0), (1, 2), (0, 2)]] {
+        let mut cluster = Cluster { now_ms: 1_010, ..Cluster::new() };
+        for replica in &mut cluster.replicas {
+            let rules = DeliveryRules { ordering: Ordering::Group, ..replica.rules };
+            *replica = TestReplica::on_node(replica.node, StreamKind::Queue, rules);
+        }
+        cluster.replicas[0].store_batch(&[attempt(1, 990), attempt(2, 991)]);
+        cluster.replicas[1..].iter_mut().for_each(|it| it.store_batch(&[attempt(1, 1_010)]));
+
+        for (node, peer) in syncs {
+            cluster.repair(node, peer);
+            assert_is_prefix(&cluster.replicas[node].delivery_order(Q), 1..);
+        }
+
+        cluster.repair_all();
+        assert!(cluster.has_equal_digests());
+        assert!(cluster.replicas.iter().all(|replica| replica.delivery_order(Q) == [1, 2]));
+    }
+}
