@@ -13,6 +13,7 @@ use crate::lease::DeadLetterState;
 use crate::op::{Change, Seal};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{Incarnation, NodeId, SubscriptionId};
 use tertulia_base::rules::{Rule, rule_on};
 
@@ -165,6 +166,7 @@ impl Stream {
         };
         let occupants = windows.iter().flat_map(|window| self.dedup_keys.overlapping(*window));
         let mut ids: BTreeSet<KeyedId> = occupants.map(|(id, _)| id).collect();
+
         for chunk in chunks {
             match *chunk {
                 Chunk::Context(origin, start) => {
@@ -186,11 +188,14 @@ impl Stream {
                         }
                     } else if self.is_known(start) {
                         excerpt.settled.insert(start);
+                        // The message's pin must not arrive after its settlement [PinsFixTimestamps].
+                        ids.extend(start.key().filter(|_| self.pin_of(start) > Some(Hlc::MIN)));
                     }
                 }
                 Chunk::End => {}
             }
         }
+
         for excerpt in description.readers.values_mut() {
             excerpt.settled.subtract(&excerpt.pending);
         }

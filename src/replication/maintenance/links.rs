@@ -46,6 +46,8 @@ pub use super::link::{Link, Moved, Provenance};
 struct LinkCopy {
     position: Position,
     envelope: Arc<Envelope>,
+    /// The request that has pinned the original, if it needed one.
+    pin: Option<SettleItem>,
 }
 
 /// What becomes of the messages of one batch.
@@ -85,12 +87,20 @@ fn order_of_copy(state: &Stream, dot: Dot) -> Option<Hlc> {
     state.order_hlc(dot).map(|hlc| hlc.max(pin.unwrap_or(Hlc::MIN)))
 }
 
-/// Returns the pin for the original of a copy. Only an ordered link has caught up with a majority, so
-/// no other may fix a timestamp.
-fn pin_for(state: &Stream, reader: SubscriptionId, copy: &LinkCopy) -> SettleItem {
-    let is_ordered = state.needs_group_order(reader, &[copy.position]);
+/// Returns the pin for the original of a copy, or `None` if it needs none. Only an ordered link has
+/// caught up with a majority, so no other may fix a timestamp.
+fn pin_for(cell: &StreamCell, link: &Link, copy: &LinkCopy) -> Option<SettleItem> {
+    // A sole replica never stores two attempts of a send.
+    let is_needed = copy.position.1.key().is_some()
+        && link.source.view.replicas().len() > 1
+        && rule_on(Rule::LinksPinKeyedMessages);
+    if !is_needed {
+        return None;
+    }
+
+    let is_ordered = cell.decide(|state| state.needs_group_order(link.reader, &[copy.position]));
     let hlc = if is_ordered { copy.envelope.header.hlc } else { Hlc::MIN };
-    unleased_item(copy.position, SettleAction::Pin(hlc))
+    Some(unleased_item(copy.position, SettleAction::Pin(hlc)))
 }
 
 /// Moves messages over links.
@@ -445,15 +455,13 @@ impl LinkMover {
         link: &Link,
         copies: &mut Vec<LinkCopy>,
     ) -> Result<(), ReplicaError> {
-        // A sole replica never stores two attempts of a send.
-        if link.source.view.replicas().len() == 1 || !rule_on(Rule::LinksPinKeyedMessages) {
-            return Ok(());
+        let cell = self.replica.cell(link.source.generation).await?;
+        for copy in copies.iter_mut() {
+            copy.pin = pin_for(&cell, link, copy);
         }
 
-        let cell = self.replica.cell(link.source.generation).await?;
-        let keyed = copies.iter().enumerate().filter(|(_, copy)| copy.position.1.key().is_some());
-        let (indexes, pins): (Vec<_>, Vec<_>) = cell
-            .decide(|state| keyed.map(|(i, copy)| (i, pin_for(state, link.reader, copy))).unzip());
+        let pinned = copies.iter().enumerate().filter_map(|(index, copy)| Some((index, copy.pin?)));
+        let (indexes, pins): (Vec<_>, Vec<_>) = pinned.unzip();
         if pins.is_empty() {
             return Ok(());
         }
@@ -536,9 +544,16 @@ impl LinkMover {
         if copies.is_empty() {
             return Ok(0);
         }
+
+        // A replica that has missed a pin must get it before it settles the message, or it could not
+        // pass it on [PinsFixTimestamps].
+        let fixes_timestamp = |pin: &SettleItem| pin.action != SettleAction::Pin(Hlc::MIN);
+        let mut items: Vec<_> =
+            copies.iter().filter_map(|copy| copy.pin).filter(fixes_timestamp).collect();
+        let pin_count = items.len();
+
         let store_outcomes = self.store_copies(link, &copies).await;
         let mut first_error = None;
-        let mut items = Vec::new();
         for (copy, outcome) in copies.iter().zip(store_outcomes) {
             match outcome {
                 StoreOutcome::Done { .. } => items.extend(leases.remove(&copy.position.1)),
@@ -548,14 +563,20 @@ impl LinkMover {
                 }
             }
         }
+
         if matches!(link.provenance, Provenance::DeadLetter(_)) {
             // Messages that could not be moved remain dead.
             let withdraw = |ack: SettleItem| SettleItem { action: SettleAction::Withdraw, ..ack };
             let withdrawals = leases.into_values().map(withdraw).collect();
             self.settlements.withdraw_items(&link.source, link.reader, withdrawals);
         }
+        if let Some(error) = first_error.filter(|_| items.len() == pin_count) {
+            return Err(error);
+        }
+
         let outcomes = self.settlements.settle(&link.source, link.reader, items, false).await;
-        let moved = outcomes.iter().filter(|outcome| **outcome == SettleOutcome::Done).count();
+        let moved =
+            outcomes.iter().skip(pin_count).filter(|it| **it == SettleOutcome::Done).count();
         metrics::counter!("tertulia_messages_forwarded_total").increment(moved as u64);
         match first_error {
             Some(error) if moved == 0 => Err(error),
@@ -639,6 +660,6 @@ impl LinkMover {
             ..source.clone()
         };
         let envelope = self.sends.encrypt_message(&link.target, header, original, plaintext);
-        Some(LinkCopy { position, envelope })
+        Some(LinkCopy { position, envelope, pin: None })
     }
 }

@@ -288,3 +288,15 @@ fn f130_retry_with_new_ids_takes_the_place_of_the_first_attempt() {
         assert!(cluster.replicas.iter().all(|replica| replica.delivery_order(Q) == [1, 2]));
     }
 }
+
+/// A topic's settlements and its pins are in different chunks, which may be merged in any order.
+#[test]
+fn f132_settlement_is_described_with_its_pin() {
+    let [_, mut topic] = topics_with_filtered_batch();
+    let position = *topic.messages.keys().last().unwrap();
+    let chunks = [Chunk::Reader(SECOND_SUB, position.1)];
+    assert!(topic.stream.describe(&chunks, &[]).keyed.is_empty());
+
+    topic.stream.pin(position.1, position.0, &mut Vec::new());
+    assert_eq!(topic.stream.describe(&chunks, &[]).keyed[0].entry.pin, Some(position.0));
+}
