@@ -45,7 +45,7 @@ async fn f1_purge_does_not_wait_for_concurrently_collected_key() {
 }
 
 /// One replica applies the purge, one rejects it, and one is down. Repair will propagate the purge,
-/// so its outcome must be reported as unknown.
+/// so it must not be reported as rejected. It is complete if that happens before its deadline.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r30_purge_applied_by_one_replica_is_not_reported_as_rejected() {
     let reader = tertulia_base::ids::SubscriptionId([1; 16]);
@@ -54,7 +54,9 @@ async fn r30_purge_applied_by_one_replica_is_not_reported_as_rejected() {
     cluster.activate_subscriptions_at(0, 1, &[reader]).await;
     cluster.reconnect(2).await;
     cluster.disconnect(1);
-    assert_eq!(cluster.purge_subscription_at(0, reader).await, Ok(None));
+
+    let purged = cluster.purge_subscription_at(0, reader).await;
+    assert!(matches!(purged, Ok(None | Some(0))), "{purged:?}");
 }
 
 /// The first attempt removes the message from one replica only, which also coordinates the retry.
