@@ -128,7 +128,7 @@ pub struct SourceInfo {
     pub is_suspended: bool,
     /// Whether the source is a subscription that delivers to a queue, and so has no consumers.
     pub is_link: bool,
-    /// The number of times the queue was purged [PurgesFreeKeys]. Always 0 for a subscription.
+    /// The purge counter of the queue, or of the subscription's topic [PurgesFreeKeys].
     pub purges: u64,
 }
 
@@ -392,7 +392,7 @@ impl Sources {
             is_paused: config.paused || !is_active || is_suspended,
             is_suspended,
             is_link: subscription.deliver_to.is_some(),
-            purges: 0,
+            purges: value.purges,
         })
     }
 
