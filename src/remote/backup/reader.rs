@@ -22,6 +22,8 @@ use tokio::time::{Instant, sleep_until};
 
 /// How long a stream may be unavailable. It is several times as long as a failover.
 const PATIENCE: Duration = Duration::from_secs(30);
+/// What remains of that after other streams were given up. It still outlasts a failover.
+const PATIENCE_MIN: Duration = Duration::from_secs(10);
 /// How often a page is requested, however little patience is left.
 const ATTEMPTS_MIN: u32 = 3;
 /// The number of retries in flight at a time. Most only wait, but each may return a page.
@@ -104,7 +106,7 @@ fn may_be_outage(error: &RequestError) -> bool {
 /// Reads the streams of one backup, in all its passes.
 pub(super) struct Reader<'a> {
     broker: &'a RemoteBroker,
-    /// Each call that waits in vain halves it, so together they wait less than twice [`PATIENCE`].
+    /// Each call that waits in vain halves it, down to [`PATIENCE_MIN`].
     patience: Duration,
     checked_at: Option<Instant>,
 }
@@ -165,7 +167,7 @@ impl<'a> Reader<'a> {
         }
 
         if !missing.is_empty() {
-            self.patience /= 2;
+            self.patience = PATIENCE_MIN.max(self.patience / 2);
         }
         Ok(missing)
     }
