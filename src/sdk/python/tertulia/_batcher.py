@@ -77,12 +77,15 @@ class Item:
         if self.is_written or self.is_ambiguous:
             error = outcome_unknown(error, self.dedup_id)
 
-        must_be_resent = error.retryable or isinstance(error, OutcomeUnknown)
-        if must_be_resent and self.group is not None and self.stopped_groups is not None:
-            self.stopped_groups.setdefault(self.group, error.code)
+        if error.retryable or isinstance(error, OutcomeUnknown):
+            self.stop_group(error.code)
 
         # The items of a batch share their error, but each caller needs its own traceback.
         self.result.set_exception(copy.copy(error))
+
+    def stop_group(self, code: str) -> None:
+        if self.group is not None and self.stopped_groups is not None:
+            self.stopped_groups.setdefault(self.group, code)
 
     def fail_if_group_stopped(self) -> None:
         """Keeps a message from overtaking an earlier one that the caller has to send again."""
@@ -221,6 +224,7 @@ class Batcher:
                 except Exception as error:  # Unexpected, so the callers must see it.
                     for item in batch:
                         if not item.result.done():
+                            item.stop_group("internal")
                             item.result.set_exception(error)
 
     def _drop_finished(self, batch: list[Item]) -> list[Item]:
