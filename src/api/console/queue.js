@@ -106,6 +106,14 @@ function DiagnosisNote({ source }) {
 }
 
 /**
+ * Whether the `status_detail` is about a purge alone. Any problem is described first.
+ * @param {Source["view"]} view
+ */
+function isOnlyPurging(view) {
+  return Boolean(view.purge_in_progress && view.status_detail?.startsWith("a purge"));
+}
+
+/**
  * What the `status_detail` of a queue or subscription is about.
  * @param {Source["view"]} view
  */
@@ -113,7 +121,7 @@ function statusText(view) {
   const status = "status" in view ? view.status : undefined;
   if (status === "suspended") return t("warning.suspended");
   if (status === "blocked") return t("warning.linkBlocked");
-  return t(view.purge_in_progress ? "warning.purging" : "warning.deadBlocked");
+  return t(isOnlyPurging(view) ? "warning.purging" : "warning.deadBlocked");
 }
 
 /**
@@ -130,7 +138,7 @@ function deliveryWarnings(source) {
     h(DiagnosisNote, { source }),
     "state" in view && view.state === "draining" && note("info", t("warning.draining")),
     view.status_detail
-      && note(view.purge_in_progress ? "warn" : "bad", html`${statusText(view)}<p lang="en">${view.status_detail}</p>`),
+      && note(isOnlyPurging(view) ? "warn" : "bad", html`${statusText(view)}<p lang="en">${view.status_detail}</p>`),
     dead > 0 && note("warn", t("warning.dead", { n: dead }), can("browse") && reviewLink(name)),
     target && moved > 0 && note("warn", t("warning.deadMoved", { n: moved, name: target }), reviewLink(target)),
   ];
