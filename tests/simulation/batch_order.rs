@@ -37,6 +37,8 @@ slow_tests! {
         check_rule(3, batch_is_retried_into_a_full_topic, Rule::PinsFixTimestamps, OUT_OF_ORDER);
     h183_link_keeps_order_after_a_freeze: directed::run(3, MONITOR_INTERVAL, link_after_freeze);
     h183_repair_keeps_order_if_each_replica_applies_max_bytes: check_rules_of_link();
+    h184_batch_on_one_replica_expires:
+        check_rule(3, batch_expires_on_one_replica, Rule::MovesSupplyPayloads, "is still stored");
 }
 
 /// Returns the messages 1 to 6 of one group. Those from `first_keyed` on have a deduplication id.
@@ -116,9 +118,7 @@ async fn batch_on_one_replica(script: Rc<Script>) -> TestResult {
     sleep(SETTLING_TIME).await;
     script.inject(vec![cut(second, third)]).await;
     let attempt = send(&script, second, QUEUE, &numbered_batch(4, 0)).await;
-    if !attempt.as_ref().is_err_and(|error| error.contains("unknown")) {
-        return Err(format!("expected an unknown outcome, got {attempt:?}"));
-    }
+    expect_unknown(attempt)?;
 
     // A waiting receive takes the first message that arrives.
     let heal = async {
@@ -126,6 +126,32 @@ async fn batch_on_one_replica(script: Rc<Script>) -> TestResult {
         script.heal().await;
     };
     join(expect_order(&script, first, QUEUE, BATCH_SIZE, Duration::ZERO), heal).await.0
+}
+
+/// The other replicas reject the batch, and repair cannot copy it to them either.
+async fn batch_expires_on_one_replica(script: Rc<Script>) -> TestResult {
+    script.put(0, QUEUE, json!({ "ordering": "group" })).await?;
+    let [first, second, third] = script.replicas(QUEUE).await?.try_into().unwrap();
+    let mut batch = numbered_batch(4, 0);
+    batch.iter_mut().for_each(|message| message["ttl_seconds"] = 3.into());
+
+    // Only the reserve is left, which the dispatcher has yet to learn.
+    let fill = |node| Fault::DiskFull { node, free_bytes: 240 << 20, ms: UNTIL_HEALED_MS };
+    script.inject(vec![fill(second), fill(third)]).await;
+    expect_unknown(send(&script, first, QUEUE, &batch).await)?;
+
+    eventually(2 * SETTLING_TIME, async || {
+        let stats = &script.get(first, QUEUE).await?["stats"];
+        (stats["bytes"] == 0).then_some(()).ok_or(format!("the batch is still stored: {stats}"))
+    })
+    .await
+}
+
+fn expect_unknown(attempt: TestResult<Vec<String>>) -> TestResult {
+    match attempt {
+        Err(error) if error.contains("unknown") => Ok(()),
+        other => Err(format!("expected an unknown outcome, got {other:?}")),
+    }
 }
 
 /// Fills a target so that only small messages fit, and sends a batch that starts with a large one.
@@ -209,9 +235,7 @@ async fn strand_publish(
         script.inject(vec![to(second), to(third)]).await;
     };
     let (attempt, ()) = join(send(script, first, TOPIC, batch), silence).await;
-    if !attempt.as_ref().is_err_and(|error| error.contains("unknown")) {
-        return Err(format!("expected an unknown outcome, got {attempt:?}"));
-    }
+    expect_unknown(attempt)?;
 
     sleep(SETTLING_TIME).await;
     Ok(second)

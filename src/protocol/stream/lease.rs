@@ -76,6 +76,38 @@ impl Stream {
         }
     }
 
+    /// Stores the payloads of a lease request, except those whose predecessors are missing
+    /// [BatchesSpreadInOrder].
+    ///
+    /// # Errors
+    /// See [`Self::lease`].
+    pub fn store_payloads(
+        &mut self,
+        op: &LeaseOp,
+        now_ms: u64,
+    ) -> Result<Vec<Change>, ReplicaError> {
+        self.check_seal(SealScope::All, op.header.record_version)?;
+        if !self.has_reader(op.reader) {
+            return Err(ReplicaError::NoReader);
+        }
+
+        let mut changes = Vec::new();
+        for item in &op.dots {
+            let Some(envelope) = &item.envelope else { continue };
+            if !item.predecessors.iter().all(|dot| self.is_known(*dot)) {
+                continue;
+            }
+
+            // Only repair moves a known message within its group.
+            let place =
+                GroupPlace { order_hlc: envelope.header.hlc, batch_start: item.batch_start };
+            let place = (!self.is_known(item.position.1)).then_some(place);
+            let from_ms = item.retained_from_ms;
+            self.store_replicated(envelope, &item.pending, from_ms, place, now_ms, &mut changes);
+        }
+        Ok(changes)
+    }
+
     /// Votes on a lease request and records the grants.
     ///
     /// # Errors
@@ -87,31 +119,12 @@ impl Stream {
         now_ms: u64,
         wall_ms: u64,
     ) -> Result<(Vec<LeaseVote>, Vec<Change>), ReplicaError> {
-        self.check_seal(SealScope::All, op.header.record_version)?;
-        if !self.has_reader(op.reader) {
-            return Err(ReplicaError::NoReader);
-        }
+        let mut changes = self.store_payloads(op, now_ms)?;
 
-        let mut changes = Vec::new();
         let mut votes = Vec::with_capacity(op.dots.len());
         let mut granted: Vec<Attempt> = Vec::with_capacity(op.dots.len());
         let is_superfluous = self.is_leased_to_other_attempt(op, now_ms);
         for (i, item) in op.dots.iter().enumerate() {
-            if let Some(envelope) = &item.envelope
-                && item.predecessors.iter().all(|dot| self.is_known(*dot))
-            {
-                let order_hlc = envelope.header.hlc;
-                let place = GroupPlace { order_hlc, batch_start: item.batch_start };
-                self.store_replicated(
-                    envelope,
-                    &item.pending,
-                    item.retained_from_ms,
-                    (!self.is_known(item.position.1)).then_some(place),
-                    now_ms,
-                    &mut changes,
-                );
-            }
-
             let position = self.local_position(item.position);
             let reported = op.failures.get(i).copied().unwrap_or_default();
             let has_conflict = |it: &Arc<Envelope>| {

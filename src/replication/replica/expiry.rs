@@ -5,7 +5,7 @@ use super::stream_cell::StreamCell;
 use super::{Replica, settings};
 use tertulia_base::ids::SubscriptionId;
 use tertulia_protocol::message::envelope::StoredMessage;
-use tertulia_protocol::op::{LeaseOp, LeaseVote, ReplicaError};
+use tertulia_protocol::op::{LeaseDot, LeaseOp, LeaseVote, ReplicaError};
 use tertulia_protocol::stream::{Position, Stream};
 
 impl Replica {
@@ -39,7 +39,10 @@ impl Replica {
             |state: &Stream| op.dots.iter().map(|dot| state.local_position(dot.position)).collect();
         let positions: Vec<Position> = cell.decide(|state| local_positions(state));
         let rows = self.read_messages(cell.generation, positions).await?;
-        let rejection = |row: &MessageRow| match row {
+
+        let is_known = |item: &LeaseDot| cell.decide(|state| state.is_known(item.position.1));
+        let rejection = |(item, row): (&LeaseDot, &MessageRow)| match row {
+            MessageRow::Absent if !is_known(item) => Some(LeaseVote::NeedsPayload),
             MessageRow::Intact(message) => self.with_state(cell, |state, now_ms| {
                 state.apply_rules(op.reader, rules, now_ms);
                 let expires_at_ms = state.expires_at_ms(op.reader, message, rules.retention_ms);
@@ -50,6 +53,6 @@ impl Replica {
                 Some(LeaseVote::Ineligible { due_in_ms: 0 })
             }
         };
-        Ok(rows.iter().map(rejection).collect())
+        Ok(op.dots.iter().zip(&rows).map(rejection).collect())
     }
 }

@@ -18,6 +18,12 @@ use tertulia_store::{Flush, Ticket, WriteClass};
 /// The disk space that is reserved to withdraw the grants of one request.
 const WITHDRAWAL_BYTES: usize = 256 * ROW_BYTES;
 
+/// Returns the disk space that a lease request may take.
+fn lease_bytes(op: &LeaseOp) -> usize {
+    let payload_bytes = |envelope: &Arc<Envelope>| envelope.ciphertext.len();
+    op.dots.iter().map(|item| ROW_BYTES + item.envelope.as_ref().map_or(0, payload_bytes)).sum()
+}
+
 impl Replica {
     pub(super) async fn handle_lease(
         &self,
@@ -30,15 +36,34 @@ impl Replica {
             let (ticket, votes) = self.lease_with_flush(&cell, &mut op, usize::MAX, flush)?;
             return Ok((ticket, Response::Leased(votes)));
         }
+
+        // A replica can check the expiry only of a message that it has.
+        if op.dots.iter().any(|item| item.envelope.is_some()) {
+            self.store_payloads(&cell, &op)?;
+        }
         let rejections = self.check_expired(&cell, &op).await?;
+
         let mut is_expired = rejections.iter().map(Option::is_none);
         op.dots.retain(|_| is_expired.next().unwrap_or(false));
         let (ticket, votes) = self.lease_with_flush(&cell, &mut op, usize::MAX, flush)?;
+
         let mut votes = votes.into_iter();
         let vote = |rejection: Option<LeaseVote>| {
             rejection.or_else(|| votes.next()).unwrap_or(LeaseVote::Ineligible { due_in_ms: 0 })
         };
         Ok((ticket, Response::Leased(rejections.into_iter().map(vote).collect())))
+    }
+
+    /// Submits the payloads of a lease request, without waiting for the disk.
+    fn store_payloads(&self, cell: &Arc<StreamCell>, op: &LeaseOp) -> Result<(), ReplicaError> {
+        self.check_view(&op.header)?;
+        let admission = self.admit(WriteClass::Reserve, lease_bytes(op))?;
+
+        self.decide(cell, op.reader, |stream, now_ms| {
+            let changes = stream.store_payloads(op, now_ms)?;
+            drop(self.submit(admission, cell.generation, stream, changes));
+            Ok(())
+        })
     }
 
     /// Returns a fencing token higher than any granted so far, including by replicas that were
@@ -73,10 +98,8 @@ impl Replica {
     ) -> Result<(Ticket, Vec<LeaseVote>), ReplicaError> {
         let _request_guard = self.deps.layouts.start_request();
         self.check_view(&op.header)?;
-        let payload_len = |e: &Arc<Envelope>| e.ciphertext.len();
-        let bytes =
-            op.dots.iter().map(|d| ROW_BYTES + d.envelope.as_ref().map_or(0, payload_len)).sum();
-        let admission = self.admit(WriteClass::Reserve, bytes)?.with_flush(flush);
+        let admission = self.admit(WriteClass::Reserve, lease_bytes(op))?.with_flush(flush);
+
         let wall_ms = self.deps.hlc.wall_ms();
         self.decide(cell, op.reader, |stream, now_ms| {
             op.dots.truncate(in_flight_max.saturating_sub(stream.in_flight(op.reader)));

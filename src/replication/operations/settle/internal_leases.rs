@@ -45,6 +45,8 @@ struct LeaseRound {
     error: Option<ReplicaError>,
     /// Whether a replica rejected the fencing token as too low.
     is_outbid: bool,
+    /// Whether a replica lacks one of the messages.
+    needs_payloads: bool,
     /// The lost messages that no majority has found unavailable, so another round may win them.
     undecided: Vec<Position>,
     has_quorum: bool,
@@ -123,13 +125,19 @@ impl InternalLeases {
         if positions.is_empty() {
             return Ok(Vec::new());
         }
-        let LeaseRound { won, lost, error, due_in_ms, is_outbid, .. } =
-            self.lease_round(stream, reader, &positions, &[], purpose).await?;
+
+        let mut round = self.lease_round(stream, reader, &positions, &[], purpose).await?;
+        if purpose.needs_expiry_check() && round.needs_payloads && round.won.is_empty() {
+            round = Box::pin(self.repeat_with_payloads(stream, reader, purpose, round)).await?;
+        }
+        let LeaseRound { won, lost, error, due_in_ms, is_outbid, .. } = round;
+
         // A ballot that was too low says nothing about whether a majority agrees on the expiry.
         if purpose.needs_expiry_check() && !is_outbid && rule_on(Rule::RejectedExpiryIsPostponed) {
             let due = |it: &SettleItem| Some((it.position, *due_in_ms.get(&it.position)?));
             self.postpone_expiries(stream, reader, lost.iter().filter_map(due).collect());
         }
+
         // Withdraw the grants that missed a majority, or they would hide their messages until they
         // expire [ReleaseUndeliveredLeases].
         self.settlements.withdraw_items(stream, reader, lost);
@@ -137,6 +145,29 @@ impl InternalLeases {
             Some(error) if won.is_empty() => Err(error),
             _ => Ok(won),
         }
+    }
+
+    /// Repeats a round for as many of its undecided messages as fit in one request, and supplies their
+    /// payloads. Repair cannot copy them to a full disk, so they would otherwise never expire, and
+    /// would block their groups [MovesSupplyPayloads].
+    async fn repeat_with_payloads(
+        &self,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+        purpose: Purpose,
+        lost_round: LeaseRound,
+    ) -> Result<LeaseRound, ReplicaError> {
+        if lost_round.undecided.is_empty() {
+            return Ok(lost_round);
+        }
+        let LeaseRound { lost, mut undecided, .. } = lost_round;
+        self.withdraw_before_retry(stream, reader, lost).await;
+
+        // A replica accepts a payload only after its predecessors.
+        undecided.sort_unstable();
+        let payloads =
+            self.disk_reader.read_payloads(stream, undecided.clone(), PULL_BYTES_MAX).await;
+        self.lease_round(stream, reader, &undecided, &payloads, purpose).await
     }
 
     /// Makes messages deliverable again after other replicas refused to expire them
@@ -332,6 +363,7 @@ impl InternalLeases {
             positions.iter().map(|position| (ack(position), voters.clone())).collect();
         let mut error = None;
         let mut highest_counter = 0;
+        let mut needs_payloads = false;
         let mut due_in_ms = BTreeMap::new();
         // New replicas may have copied a lease without its release, so only the old ones count.
         let mut unavailable = vec![Tally::new(stream.view.old_set_only()); positions.len()];
@@ -341,6 +373,7 @@ impl InternalLeases {
                 if let Ok(Response::Leased(votes)) = response {
                     voters.record_yes(node);
                     highest_counter = highest_counter.max(count_votes(&mut leases, node, &votes));
+                    needs_payloads |= votes.contains(&LeaseVote::NeedsPayload);
                     record_due_times(&mut due_in_ms, positions, &votes);
                     for (tally, vote) in unavailable.iter_mut().zip(votes) {
                         match is_unavailable(vote) {
@@ -380,7 +413,16 @@ impl InternalLeases {
             .map(|(ack, _)| SettleItem { action: SettleAction::Withdraw, ..ack })
             .collect();
         let is_outbid = highest_counter > 0;
-        Ok(LeaseRound { won, lost, error, is_outbid, undecided, has_quorum, due_in_ms })
+        Ok(LeaseRound {
+            won,
+            lost,
+            error,
+            is_outbid,
+            needs_payloads,
+            undecided,
+            has_quorum,
+            due_in_ms,
+        })
     }
 }
 
