@@ -144,6 +144,7 @@ impl MessageBackup {
         if !self.repairer.sync_with_quorum(stream, Instant::now()).await {
             return Err(ReplicaError::Behind);
         }
+
         // A topic stores each message once for all readers, under `SubscriptionId::QUEUE`.
         let scan = self.disk_reader.scan_positions(
             stream,
@@ -152,6 +153,12 @@ impl MessageBackup {
             PAGE_MESSAGES_MAX,
         );
         let (positions, mut next) = scan.await?;
+
+        // The end of a backoff depends on the current settings, which a decision applies.
+        for reader in cell.decide(|state| state.readers()) {
+            self.replica.decide(&cell, reader, |_, _| ());
+        }
+
         let wall_ms = self.coordinator.clock().wall_ms();
         let pending = self.replica.with_state(&cell, |state, now_ms| {
             let readers = state.readers();
@@ -179,6 +186,7 @@ impl MessageBackup {
             }
             pending
         });
+
         let mut items = self.decrypt_exported(stream, &cell, pending).await?;
         self.add_exported_errors(stream, &cell, &mut items).await;
         // The scan of a corrupt replica skips the messages that it has lost [CorruptIsNotAbsent].
