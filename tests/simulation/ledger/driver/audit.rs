@@ -208,7 +208,9 @@ impl Driver {
     pub(super) fn set_topology(&mut self, topology: Topology) -> Checked {
         let old = std::mem::replace(&mut self.topology, topology);
         self.ledger.allow_settings(&old, wall_ms());
-        self.ledger.allow_new_backoffs(&old, &self.topology, wall_ms());
+        // A node may report a backoff by the old settings for as long as it caches them.
+        let applied_ms = wall_ms() + RECORD_CACHE_TTL.as_secs() * 1_000;
+        self.ledger.allow_new_backoffs(&old, &self.topology, applied_ms);
         self.note_routes(&old);
         let is_gone =
             |it: &&String| old.field(it, "created_at") != self.topology.field(it, "created_at");
