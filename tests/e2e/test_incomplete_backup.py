@@ -39,14 +39,14 @@ def create_on(call, node, kind, prefix):
 
 
 def test_unavailable_queues_are_named_and_the_others_are_saved(sandbox):
-    first, second, doomed = sandbox.cluster().start().nodes
+    first, second, failing = sandbox.cluster().start().nodes
     first.register("alice", retry_interval=0.2)
     call = api(first)
     file = sandbox.directory / "daily.backup"
 
     # `halfway` is read before its dead-letter queue `late`, and that one before `safe`.
-    halfway, late = (create_on(call, doomed, "queue", prefix) for prefix in ("halfway", "late"))
-    topic = create_on(call, doomed, "topic", "news")
+    halfway, late = (create_on(call, failing, "queue", prefix) for prefix in ("halfway", "late"))
+    topic = create_on(call, failing, "topic", "news")
     call("PUT", "queues/safe", {})
     call("PATCH", f"queues/{halfway}", {"dead_letter_queue": late})
     call("PATCH", f"queues/{late}", {"dead_letter_queue": "safe"})
@@ -61,8 +61,8 @@ def test_unavailable_queues_are_named_and_the_others_are_saved(sandbox):
     def kill_after_one_page(path, body, forward):
         if path == EXPORTS:
             passes[body["name"]].add(body.get("moved_since_ms"))
-            if "cursor" in body and doomed.process.poll() is None:
-                doomed.kill()
+            if "cursor" in body and failing.process.poll() is None:
+                failing.kill()
         return forward()
     output = run(first, "backup", "create", file, "-o", "json", url=Interceptor(first, kill_after_one_page).url, code=1)
 

@@ -23,7 +23,7 @@ RETRY_SECONDS = 0.3
 WAIT_SECONDS = 3
 BATCH_SIZES = (1, 1, 3, 8)
 GROUPS_PER_PRODUCER = 4
-# With mixed sizes, a full queue may have room for a later message, but not for an earlier one.
+# With mixed sizes, a full queue may have space for a later message, but not for an earlier one.
 PADDING_BYTES = (0, 100, 2_000)
 DELAYS_SECONDS = (0, 0, 0, 2, 5)
 # What a consumer does with a message, and how often.
@@ -206,7 +206,7 @@ class RestApplication:
             else:
                 connection.call(*generator.choice(CHORES), tolerated=(404, 409))
 
-        # Nobody consumes from it, so it would keep the cluster from draining.
+        # It has no consumer, so it would keep the cluster from draining.
         connection.insist("DELETE", CHURN, tolerated=[404])
 
     def consume(self, place, from_dead=False):

@@ -197,6 +197,7 @@ impl LinkMover {
                 result = Err(ReplicaError::Overloaded);
                 break;
             }
+
             let rest = pending.split_off(payloads.len());
             let size = |payload: &Payload| match payload {
                 Payload::Found(message) => message.envelope.ciphertext.len(),
@@ -206,10 +207,12 @@ impl LinkMover {
             let read = pending.into_iter().zip(payloads);
             let build = || self.build_batch(link, &cell, read, &mut blocked_groups);
             let Batch { copies, rejected, filtered } = run_cpu_bound(bytes, build);
+
             self.drop_filtered(link, &filtered).await?;
             moved.filtered += filtered.len();
             moved.count += filtered.len();
             moved.count += self.dead_letter_rejected(link, &cell, rejected).await?;
+
             let count = copies.len();
             if !copies.is_empty() {
                 match self.move_copies(link, copies).await {
@@ -225,6 +228,7 @@ impl LinkMover {
             }
             pending = rest;
         }
+
         if moved.count > moved.filtered {
             self.compactor.record_forwarded_messages(&cell, link, moved.count - moved.filtered);
         }
@@ -602,6 +606,7 @@ impl LinkMover {
             metrics::counter!("tertulia_link_loops_total").increment(1);
             return None;
         }
+
         let mac = copy_mac(&link.target.key, &content, source);
         let content = match &link.provenance {
             Provenance::Topic(topic) => {
@@ -624,6 +629,7 @@ impl LinkMover {
             }
         };
         let plaintext = content.to_bytes();
+
         let link_id = if rule_on(Rule::ForwardedIdsDeriveFromSource) {
             link.id
         } else {
@@ -638,6 +644,7 @@ impl LinkMover {
             let dead_letter_link = is_dead_letter.then_some(link.id);
             Arc::new(Original { stream, reader, dot: source.dot, dead_letter_link })
         });
+
         let now_ms = self.coordinator.clock().wall_ms();
         let ttl_ms =
             source.ttl_ms.saturating_sub(now_ms.saturating_sub(source.entered_ms())).max(1);

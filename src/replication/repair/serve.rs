@@ -304,6 +304,7 @@ impl Replica {
         let stream = cell.generation;
         store.barrier().await.map_err(|_| ReplicaError::Stopping)?;
         let is_only_replica = self.is_only_replica(stream);
+
         let read = move || {
             let mut stored = Vec::new();
             let mut corrupt = Vec::new();
@@ -330,12 +331,15 @@ impl Replica {
             }
             Ok::<_, scan::LoadError>((stored, corrupt, next))
         };
+
         let result = blocking(&**self.spawn(), read).await;
         let (stored, corrupt, mut next) =
             result.map_err(|error| self.handle_read_error(stream, &error))?;
+
         // The next `Changes` lists these messages as corrupt, so the peer knows to pull them from
         // other replicas.
         corrupt.into_iter().for_each(|position| self.mark_message_corrupt(cell, position));
+
         let messages = cell.decide(|state| {
             let mut messages = Vec::new();
             let mut fan_out = 0;

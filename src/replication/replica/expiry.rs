@@ -4,6 +4,7 @@ use super::read::MessageRow;
 use super::stream_cell::StreamCell;
 use super::{Replica, settings};
 use tertulia_base::ids::SubscriptionId;
+use tertulia_protocol::lease::DeliveryRules;
 use tertulia_protocol::message::envelope::StoredMessage;
 use tertulia_protocol::op::{LeaseDot, LeaseOp, LeaseVote, ReplicaError};
 use tertulia_protocol::stream::{Position, Stream};
@@ -31,8 +32,8 @@ impl Replica {
         cell: &StreamCell,
         op: &LeaseOp,
     ) -> Result<Vec<Option<LeaseVote>>, ReplicaError> {
-        let rules = settings::reader_rules(&self.deps.catalog, cell.generation, op.reader);
         self.deps.store.barrier().await.map_err(|_| ReplicaError::Stopping)?;
+
         // Use the local positions. When sends with the same key race, each replica stores the
         // timestamp that it saw first.
         let local_positions =
@@ -40,19 +41,31 @@ impl Replica {
         let positions: Vec<Position> = cell.decide(|state| local_positions(state));
         let rows = self.read_messages(cell.generation, positions).await?;
 
-        let is_known = |item: &LeaseDot| cell.decide(|state| state.is_known(item.position.1));
-        let rejection = |(item, row): (&LeaseDot, &MessageRow)| match row {
-            MessageRow::Absent if !is_known(item) => Some(LeaseVote::NeedsPayload),
-            MessageRow::Intact(message) => self.with_state(cell, |state, now_ms| {
-                state.apply_rules(op.reader, rules, now_ms);
-                let expires_at_ms = state.expires_at_ms(op.reader, message, rules.retention_ms);
-                let due_in_ms = expires_at_ms.saturating_sub(now_ms);
-                (due_in_ms > 0).then_some(LeaseVote::Ineligible { due_in_ms })
-            }),
-            MessageRow::Absent | MessageRow::Corrupt => {
-                Some(LeaseVote::Ineligible { due_in_ms: 0 })
-            }
-        };
-        Ok(op.dots.iter().zip(&rows).map(rejection).collect())
+        let rules = settings::reader_rules(&self.deps.catalog, cell.generation, op.reader);
+        Ok(self.with_state(cell, |state, now_ms| {
+            state.apply_rules(op.reader, rules, now_ms);
+            let check = |(item, row)| reject_expiry(state, op.reader, &rules, item, row, now_ms);
+            op.dots.iter().zip(&rows).map(check).collect()
+        }))
+    }
+}
+
+/// Returns the vote that rejects the expiry of a message, or `None` if it has expired.
+fn reject_expiry(
+    state: &Stream,
+    reader: SubscriptionId,
+    rules: &DeliveryRules,
+    item: &LeaseDot,
+    row: &MessageRow,
+    now_ms: u64,
+) -> Option<LeaseVote> {
+    match row {
+        MessageRow::Intact(message) => {
+            let expires_at_ms = state.expires_at_ms(reader, message, rules.retention_ms);
+            let due_in_ms = expires_at_ms.saturating_sub(now_ms);
+            (due_in_ms > 0).then_some(LeaseVote::Ineligible { due_in_ms })
+        }
+        MessageRow::Absent if !state.is_known(item.position.1) => Some(LeaseVote::NeedsPayload),
+        MessageRow::Absent | MessageRow::Corrupt => Some(LeaseVote::Ineligible { due_in_ms: 0 }),
     }
 }

@@ -110,8 +110,10 @@ impl Replica {
                 op.counter =
                     stream.allocate_counter(op.reader, self.next_counter(stream, op.reader));
             }
+
             let (votes, changes) = stream.lease(op, now_ms, wall_ms)?;
             self.missed_releases.record_conflicts(op, &votes);
+
             let granted = votes.iter().filter(|it| matches!(it, LeaseVote::Granted { .. })).count();
             if granted > 0 {
                 cell.keyed_receives.notify_granted(op.requester);

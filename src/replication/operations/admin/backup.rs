@@ -173,6 +173,7 @@ impl MessageBackup {
                 if states.is_empty() {
                     continue;
                 }
+
                 bytes += state.sizes().get(position.1) as usize;
                 reader_count += states.len();
                 if let Some(last) = pending.last()

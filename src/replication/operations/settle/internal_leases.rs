@@ -333,6 +333,7 @@ impl InternalLeases {
         let stream = &*self.coordinator.with_current_view(stream);
         let replica = &self.replica;
         let cell = replica.cell(stream.generation).await?;
+
         let (counter, failures) = replica.with_state(&cell, |state, now_ms| {
             let failures = positions
                 .iter()
@@ -340,6 +341,7 @@ impl InternalLeases {
                 .collect();
             (state.allocate_counter(reader, replica.next_counter(state, reader)), failures)
         });
+
         let requester = RequesterId::random(self.coordinator.rng());
         let op = LeaseOp {
             header: stream.header(),
@@ -353,6 +355,7 @@ impl InternalLeases {
             failures,
         };
         let request = lease_call(&cell, op, payloads);
+
         let mut voters = Tally::new(stream.view.clone());
         let ack = |position: &Position| SettleItem {
             requester,
@@ -367,6 +370,7 @@ impl InternalLeases {
         let mut due_in_ms = BTreeMap::new();
         // New replicas may have copied a lease without its release, so only the old ones count.
         let mut unavailable = vec![Tally::new(stream.view.old_set_only()); positions.len()];
+
         let local = self.coordinator.local_vote(request.request.clone());
         self.coordinator
             .broadcast(stream, request, local, |node, response| {
@@ -396,14 +400,17 @@ impl InternalLeases {
                     })
             })
             .await;
+
         // The next ballot must exceed the highest that other replicas have seen.
         cell.decide(|state| state.raise_counter(reader, highest_counter));
+
         let undecided = (leases.iter().zip(&unavailable))
             .filter(|((_, granted), unavailable)| {
                 !granted.has_quorum() && !unavailable.has_quorum()
             })
             .map(|((ack, _), _)| ack.position)
             .collect();
+
         let (won, lost): (Vec<_>, Vec<_>) =
             leases.into_iter().partition(|(_, tally)| tally.has_quorum());
         let won = won.into_iter().map(|(ack, _)| ack).collect();
