@@ -308,6 +308,15 @@ impl Ledger {
         self.copied = keys.filter(is_copied).collect();
     }
 
+    /// Forgets the missing messages that were never confirmed. An earlier audit may have found one on
+    /// its only replica.
+    pub fn excuse_unconfirmed(&mut self) {
+        for (label, entries) in &mut self.entries {
+            entries.retain(|it| it.missing_since_ms.is_none() || self.confirmed.contains(label));
+        }
+        self.entries.retain(|_, entries| !entries.is_empty());
+    }
+
     /// Returns whether a message is also in another place to which `from` transfers it.
     fn has_copy(&self, label: &str, from: &Location) -> bool {
         self.entries[label].iter().filter(|it| it.missing_since_ms.is_none()).any(|it| {

@@ -98,7 +98,11 @@ impl Driver {
         }
         self.ledger.allow_settings(&self.topology, 0);
         self.ledger.reconcile(&snapshot.stored, wall_ms());
+        if self.may_lack_majority() {
+            self.ledger.excuse_unconfirmed();
+        }
         self.note_crashes();
+
         // A process can stop between an expiry and its count.
         let counted = self.expiries.get() - self.last_audit.expired_count;
         self.ledger.check(if self.has_restarted() || self.may_lose_pages() {

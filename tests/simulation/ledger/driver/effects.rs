@@ -442,8 +442,12 @@ impl Driver {
             None => *place == source || (is_queue(source) && !is_topic(place)),
         };
         for place in self.topology.places().filter(is_target) {
-            let moved_until_ms = self.moved_until_ms.entry(place.clone()).or_default();
-            *moved_until_ms = until_ms.max(*moved_until_ms);
+            // A link passes on what was redriven into its subscription.
+            for reached in [place.clone()].into_iter().chain(self.topology.link_target(place)) {
+                let moved_until_ms = self.moved_until_ms.entry(reached).or_default();
+                *moved_until_ms = until_ms.max(*moved_until_ms);
+            }
+
             for from in [Location::live(source), Location::dead(source)] {
                 let transfer = Allowance::Transfer { from, to: Location::live(place) };
                 self.ledger.allow(transfer, until_ms);

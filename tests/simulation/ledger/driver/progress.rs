@@ -106,17 +106,20 @@ impl Driver {
                 && self.topology.dead_letter_queue(&it.place).is_none()
                 && self.topology.setting(&it.place, "max_bytes").as_u64().unwrap_or(0) == 0
         };
-        // An unconfirmed send may have reached only a minority, and full disks prevent its repair.
-        let may_lack_majority = self.script.nodes > 1
-            && self.faults.iter().any(|it| matches!(it, Fault::DiskFull { .. }));
-        let is_owed = |it: &&Stored| !may_lack_majority || self.ledger.is_confirmed(&it.label);
+        let is_owed =
+            |it: &&Stored| !self.may_lack_majority() || self.ledger.is_confirmed(&it.label);
         let locations = self.last_audit.stored.iter().filter(is_owed).map(|it| it.location.clone());
         let (last, first): (BTreeSet<_>, BTreeSet<_>) =
             locations.filter(|it| !is_topic(&it.place)).partition(can_wait);
         if first.is_empty() { last } else { first }
     }
 
-    /// Adds the places that hold only unconfirmed messages, which occupy room too.
+    /// Returns whether an unconfirmed send may stay on a minority, because full disks prevent its repair.
+    pub(super) fn may_lack_majority(&self) -> bool {
+        self.script.nodes > 1 && self.faults.iter().any(|it| matches!(it, Fault::DiskFull { .. }))
+    }
+
+    /// Adds the places that hold only unconfirmed messages, which occupy space too.
     fn with_unconfirmed(&self, locations: &BTreeSet<Location>) -> BTreeSet<Location> {
         let unconfirmed =
             self.last_audit.stored.iter().filter(|it| !self.ledger.is_confirmed(&it.label));
