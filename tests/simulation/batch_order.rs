@@ -132,13 +132,19 @@ async fn batch_on_one_replica(script: Rc<Script>) -> TestResult {
 async fn batch_expires_on_one_replica(script: Rc<Script>) -> TestResult {
     script.put(0, QUEUE, json!({ "ordering": "group" })).await?;
     let [first, second, third] = script.replicas(QUEUE).await?.try_into().unwrap();
-    let mut batch = numbered_batch(4, 0);
+    let mut batch = numbered_batch(BATCH_SIZE + 1, 0);
     batch.iter_mut().for_each(|message| message["ttl_seconds"] = 3.into());
 
-    // Only the reserve is left, which the dispatcher has yet to learn.
+    // Only the reserve is left. The replicas notice that shortly before the dispatcher does.
     let fill = |node| Fault::DiskFull { node, free_bytes: 240 << 20, ms: UNTIL_HEALED_MS };
     script.inject(vec![fill(second), fill(third)]).await;
-    expect_unknown(send(&script, first, QUEUE, &batch).await)?;
+    let deadline = Instant::now() + SETTLING_TIME;
+    let mut attempt = Ok(Vec::new());
+    while attempt.is_ok() && Instant::now() < deadline {
+        sleep(Duration::from_millis(50)).await;
+        attempt = send(&script, first, QUEUE, &batch).await;
+    }
+    expect_unknown(attempt)?;
 
     eventually(2 * SETTLING_TIME, async || {
         let stats = &script.get(first, QUEUE).await?["stats"];
