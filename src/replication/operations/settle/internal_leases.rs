@@ -320,6 +320,35 @@ impl InternalLeases {
         }
     }
 
+    /// Builds a lease request under a new ballot.
+    fn new_lease_op(
+        &self,
+        cell: &StreamCell,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+        positions: &[Position],
+        purpose: Purpose,
+    ) -> LeaseOp {
+        let replica = &self.replica;
+        let (counter, failures) = replica.with_state(cell, |state, now_ms| {
+            let failures =
+                positions.iter().map(|(_, dot)| state.failures(reader, *dot, now_ms)).collect();
+            (state.allocate_counter(reader, replica.next_counter(state, reader)), failures)
+        });
+
+        LeaseOp {
+            header: stream.header(),
+            reader,
+            requester: RequesterId::random(self.coordinator.rng()),
+            holder: "".into(),
+            purpose,
+            counter,
+            duration_ms: LEASE_MS,
+            dots: positions.iter().copied().map(LeaseDot::without_payload).collect(),
+            failures,
+        }
+    }
+
     /// Requests leases once. `payloads` belong to the first `positions`, and go only to the
     /// replicas that lack one.
     async fn lease_round(
@@ -331,29 +360,9 @@ impl InternalLeases {
         purpose: Purpose,
     ) -> Result<LeaseRound, ReplicaError> {
         let stream = &*self.coordinator.with_current_view(stream);
-        let replica = &self.replica;
-        let cell = replica.cell(stream.generation).await?;
-
-        let (counter, failures) = replica.with_state(&cell, |state, now_ms| {
-            let failures = positions
-                .iter()
-                .map(|position| state.failures(reader, position.1, now_ms))
-                .collect();
-            (state.allocate_counter(reader, replica.next_counter(state, reader)), failures)
-        });
-
-        let requester = RequesterId::random(self.coordinator.rng());
-        let op = LeaseOp {
-            header: stream.header(),
-            reader,
-            requester,
-            holder: "".into(),
-            purpose,
-            counter,
-            duration_ms: LEASE_MS,
-            dots: positions.iter().copied().map(LeaseDot::without_payload).collect(),
-            failures,
-        };
+        let cell = self.replica.cell(stream.generation).await?;
+        let op = self.new_lease_op(&cell, stream, reader, positions, purpose);
+        let LeaseOp { requester, counter, .. } = op;
         let request = lease_call(&cell, op, payloads);
 
         let mut voters = Tally::new(stream.view.clone());
