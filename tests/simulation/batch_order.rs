@@ -135,8 +135,8 @@ async fn batch_expires_on_one_replica(script: Rc<Script>) -> TestResult {
     let mut batch = numbered_batch(BATCH_SIZE + 1, 0);
     batch.iter_mut().for_each(|message| message["ttl_seconds"] = 3.into());
 
-    // Only the reserve is left. The replicas notice that shortly before the dispatcher does.
-    let fill = |node| Fault::DiskFull { node, free_bytes: 240 << 20, ms: UNTIL_HEALED_MS };
+    // Only part of the reserve is left. The replicas notice that shortly before the dispatcher does.
+    let fill = |node| Fault::DiskFull { node, free_bytes: 64 << 20, ms: UNTIL_HEALED_MS };
     script.inject(vec![fill(second), fill(third)]).await;
     let deadline = Instant::now() + SETTLING_TIME;
     let mut attempt = Ok(Vec::new());
