@@ -38,7 +38,7 @@ slow_tests! {
     h183_link_keeps_order_after_a_freeze: directed::run(3, MONITOR_INTERVAL, link_after_freeze);
     h183_repair_keeps_order_if_each_replica_applies_max_bytes: check_rules_of_link();
     h184_batch_on_one_replica_expires:
-        check_rule(3, batch_expires_on_one_replica, Rule::MovesSupplyPayloads, "is still stored");
+        check_rule(3, batch_expires_on_one_replica, Rule::MovesSupplyPayloads, "to expire");
 }
 
 /// Returns the messages 1 to 6 of one group. Those from `first_keyed` on have a deduplication id.
@@ -130,7 +130,7 @@ async fn batch_on_one_replica(script: Rc<Script>) -> TestResult {
 
 /// The other replicas reject the batch, and repair cannot copy it to them either.
 async fn batch_expires_on_one_replica(script: Rc<Script>) -> TestResult {
-    script.put(0, QUEUE, json!({ "ordering": "group" })).await?;
+    script.put(0, QUEUE, json!({ "ordering": "group", "dead_letter_expired": true })).await?;
     let [first, second, third] = script.replicas(QUEUE).await?.try_into().unwrap();
     let mut batch = numbered_batch(BATCH_SIZE + 1, 0);
     batch.iter_mut().for_each(|message| message["ttl_seconds"] = 3.into());
@@ -140,15 +140,17 @@ async fn batch_expires_on_one_replica(script: Rc<Script>) -> TestResult {
     script.inject(vec![fill(second), fill(third)]).await;
     let deadline = Instant::now() + SETTLING_TIME;
     let mut attempt = Ok(Vec::new());
+    let mut sent = 0;
     while attempt.is_ok() && Instant::now() < deadline {
         sleep(Duration::from_millis(50)).await;
         attempt = send(&script, first, QUEUE, &batch).await;
+        sent += BATCH_SIZE;
     }
     expect_unknown(attempt)?;
 
     eventually(2 * SETTLING_TIME, async || {
         let stats = &script.get(first, QUEUE).await?["stats"];
-        (stats["bytes"] == 0).then_some(()).ok_or(format!("the batch is still stored: {stats}"))
+        (stats["dead"] == sent).then_some(()).ok_or(format!("expected {sent} to expire: {stats}"))
     })
     .await
 }
