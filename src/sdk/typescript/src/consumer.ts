@@ -5,7 +5,7 @@ import { setMaxListeners } from "node:events";
 import { HandlerStuck, TertuliaError } from "./errors.js";
 import { describe, describeFailure } from "./failures.js";
 import { onShutdownSignal } from "./host.js";
-import { type Lease, leaseLost, type Release } from "./lease.js";
+import { type Lease, leaseLost, type Outcome, type Release } from "./lease.js";
 import { type Message, Postpone, Reject, Retry } from "./message.js";
 import { checkOptions } from "./options.js";
 import { type Handler, Receiver, type Source, type Subscription } from "./receiver.js";
@@ -315,7 +315,7 @@ export class Consumer {
     run.timer.cancel();
   }
 
-  #settle(lease: Lease, outcome: "ack" | Release): void {
+  #settle(lease: Lease, outcome: Outcome): void {
     this.#prefetched.delete(lease);
     this.#running.delete(lease);
     void lease.settle(outcome).then(() => {

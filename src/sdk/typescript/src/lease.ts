@@ -17,6 +17,16 @@ export interface Release {
   delaySeconds?: number | undefined;
 }
 
+/** Returns a message to its place in the queue, without a failure and without changing its mark. */
+export interface HandBack {
+  outcome: "hand-back";
+  delaySeconds?: number | undefined;
+}
+
+export type Outcome = "ack" | Release | HandBack;
+
+export const HAND_BACK: HandBack = { outcome: "hand-back" };
+
 export interface LeaseOwner {
   source: Source;
   watch: Watch;
@@ -50,6 +60,7 @@ export class Lease {
   readonly #confirmations: ((isHeld: boolean) => void)[] = [];
   #settlement: Job | undefined;
   #settled: Promise<void> | undefined;
+  #isAbandoned = false;
 
   /** Starts extending the lease by `seconds` at a time. */
   constructor(owner: LeaseOwner, delivery: Delivery, seconds: number) {
@@ -95,15 +106,21 @@ export class Lease {
 
   /** Stops extending or settling the lease, and lets it expire. */
   abandon(): void {
+    this.#isAbandoned = true;
     this.#settlement?.fail();
     this.#leave("closed");
   }
 
+  /** Gives up a message that the worker did not start, or stopped for its own reasons. */
+  handBack(delaySeconds?: number): Promise<void> {
+    return this.settle({ outcome: "hand-back", delaySeconds });
+  }
+
   /**
-   * Acknowledges or releases the message. Only the first call has an effect, and all calls resolve
-   * when it is complete. Errors are reported, not thrown.
+   * Acknowledges, releases or hands back the message. Only the first call has an effect, and all
+   * calls resolve when it is complete. Errors are reported, not thrown.
    */
-  settle(outcome: "ack" | Release): Promise<void> {
+  settle(outcome: Outcome): Promise<void> {
     this.#settled ??= this.#settle(outcome).then(() => {
       // Until now, another handler could have blocked the event loop and delayed the settlement.
       this.#owner.watch.drop(this.#receipt);
@@ -112,16 +129,26 @@ export class Lease {
     return this.#settled;
   }
 
-  async #settle(outcome: "ack" | Release): Promise<void> {
+  async #settle(outcome: Outcome): Promise<void> {
     const state = this.#state;
+    const isHandBack = outcome !== "ack" && outcome.outcome === "hand-back";
+
+    // An extension that arrived after a hand-back would revive the lease, so it has to end first.
+    const extension = isHandBack && this.#extension?.isInFlight ? this.#extension : undefined;
+    if (extension) this.#extension = undefined;
+    if (isHandBack) this.#owner.watch.handBack(this.#receipt);
     this.#leave("closed");
+
     // The broker may accept a late acknowledgment, but a lost lease needs no release.
     if (state === "closed" || (state === "lost" && outcome !== "ack")) return;
-    const { acks, releases, timeoutMs } = this.#owner;
-    const encode = () =>
-      outcome === "ack" ? this.#receipt : encodeRelease(this.#receipt, outcome);
-    const deadline = now() + Math.max(timeoutMs, this.#remainingMs);
-    this.#settlement = (outcome === "ack" ? acks : releases).submit({ encode }, deadline);
+
+    if (extension) {
+      this.#settlement = extension;
+      await extension.result.catch(() => {});
+      if (this.#isAbandoned) return;
+    }
+
+    this.#settlement = this.#submit(outcome);
     try {
       await this.#settlement.result;
     } catch (error) {
@@ -130,6 +157,19 @@ export class Lease {
       const isExpected = lost && (state === "lost" || (outcome !== "ack" && lost !== error));
       if (!isExpected) this.#owner.report(lost ?? error, this.message);
     }
+  }
+
+  #submit(outcome: Outcome): Job {
+    const { acks, extensions, releases, timeoutMs } = this.#owner;
+    const receipt = this.#receipt;
+    const deadline = now() + Math.max(timeoutMs, this.#remainingMs);
+
+    if (outcome === "ack") return acks.submit({ encode: () => receipt }, deadline);
+    if (outcome.outcome === "hand-back") {
+      const item = { receipt, lease_seconds: outcome.delaySeconds ?? 0, fail_on_expiry: false };
+      return extensions.submit({ encode: () => item }, deadline);
+    }
+    return releases.submit({ encode: () => encodeRelease(receipt, outcome) }, deadline);
   }
 
   #schedule(): void {

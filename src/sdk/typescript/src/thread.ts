@@ -47,6 +47,7 @@ export type Command =
       token: string;
     }
   | { type: "start"; receipt: string; uuid: string; isAlone: boolean }
+  | { type: "handBack"; receipt: string }
   | { type: "drop"; receipt: string }
   | { type: "pong"; isAlone: boolean };
 
@@ -76,6 +77,8 @@ interface Lease {
   expiresAt: number;
   /** Set once its handler has started. */
   uuid?: string;
+  /** An ordinary extension would revive the lease, and its expiry would then count a failure. */
+  isHandedBack?: boolean;
 }
 
 /** A received message, or the result of an extension. */
@@ -126,6 +129,9 @@ function execute(command: Command): void {
       source.authorization = `Bearer ${command.token}`;
       hold(source, command.receipt, command.seconds, performance.now() + command.remainingMs);
       break;
+    case "handBack":
+      Object.assign(leases.get(command.receipt) ?? {}, { isHandedBack: true });
+      break;
     case "drop":
       leases.delete(command.receipt);
       break;
@@ -174,6 +180,11 @@ async function poll(source: Source, id: number, request: HttpRequest): Promise<v
   report({ type: "polled", id, result, at, expiries });
 }
 
+function encodeExtension({ receipt, seconds, isHandedBack }: Lease): object {
+  if (isHandedBack) return { receipt, lease_seconds: 0, fail_on_expiry: false };
+  return { receipt, lease_seconds: seconds };
+}
+
 /** Makes one attempt. Until a lease expires, later ticks retry it on the next node. */
 async function extend(source: Source, batch: Lease[]): Promise<void> {
   source.readyAt = Infinity;
@@ -181,7 +192,7 @@ async function extend(source: Source, batch: Lease[]): Promise<void> {
   // If a node hangs, there must be time to try others before the lease expires.
   const attemptMs = source.endpoints.length > 1 ? leaseMs / 6 : leaseMs / 3;
   const timeoutMs = Math.min(Math.max(attemptMs, ATTEMPT_TIMEOUT_MIN_MS), ATTEMPT_TIMEOUT_MAX_MS);
-  const items = batch.map(({ receipt, seconds }) => ({ receipt, lease_seconds: seconds }));
+  const items = batch.map(encodeExtension);
   const result = await post(source, "settlements", { extend: items }, timeoutMs);
   const results = parseItems(result, "results");
   const at = performance.now();

@@ -200,6 +200,11 @@ export class Watch {
     watchdog.flush();
   }
 
+  /** From now on, the thread hands the message back when it would have extended its lease. */
+  handBack(receipt: string): void {
+    this.#watchdog.post({ type: "handBack", receipt });
+  }
+
   drop(receipt: string): void {
     this.#watchdog.drop(receipt);
   }
