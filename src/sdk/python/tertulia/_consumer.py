@@ -185,7 +185,7 @@ class Consumer:
             self._begin_shutdown()
             try:
                 await cancel_all(pollers)
-                await asyncio.gather(self._requeue_unstarted(), self._drain_handlers())
+                await asyncio.gather(self._hand_back_unstarted(), self._drain_handlers())
                 for lease, job in self._jobs.items():
                     if not job.outcome.done():
                         self._abandon(lease, job)
@@ -229,13 +229,13 @@ class Consumer:
             elif blocker.message.uuid == lease.message.uuid:
                 lease.receiver.release(lease, "failed", "its previous handler is still running")
             else:
-                lease.receiver.release(lease, "requeue", delay=REQUEUE_DELAY_SECONDS)
+                lease.receiver.hand_back(lease, REQUEUE_DELAY_SECONDS)
         self.waiting.extendleft(reversed(held_back))
 
-    def requeue_waiting(self, keep: Lease | None = None) -> None:
+    def hand_back_waiting(self, keep: Lease | None = None) -> None:
         for lease in self.waiting:
             if lease is not keep:
-                lease.receiver.release(lease, "requeue")
+                lease.receiver.hand_back(lease)
         self.waiting = deque(lease for lease in self.waiting if lease is keep)
 
     def _start(self, lease: Lease, blocked_seconds: float) -> None:
@@ -274,7 +274,7 @@ class Consumer:
         elif isinstance(error, Postpone):
             release(lease, "requeue", delay=error.delay)
         elif job.is_cancelled or is_torn_down:
-            release(lease, "requeue")
+            lease.receiver.hand_back(lease)
         else:
             release(lease, "failed", describe_failure(error))
             self.report(error, lease.message)
@@ -327,10 +327,10 @@ class Consumer:
             self._stuck.uuid = lease.message.uuid
         self._begin_shutdown()
 
-    async def _requeue_unstarted(self) -> None:
+    async def _hand_back_unstarted(self) -> None:
         # The polls must end first, or they would lease the released messages again.
         await asyncio.gather(*(receiver.stop_receiving() for receiver in self.receivers))
-        self.requeue_waiting()
+        self.hand_back_waiting()
 
     async def _drain_handlers(self) -> None:
         healthy = {lease: job.outcome for lease, job in self._jobs.items() if not job.is_stuck}

@@ -40,6 +40,8 @@ class Lease:
     is_verifying: bool = False
     # Whether the lease has been settled or abandoned, so that nothing more may be sent for it.
     is_closed: bool = False
+    # Whether the watchdog must leave the lease alone, because an extension would revive it.
+    is_handed_back: bool = False
 
 
 @dataclass(eq=False, repr=False)
@@ -85,7 +87,8 @@ class Receiver:
         options = self.consumer.options
         watchdog.tell("source", id(self), self.path, options.max_processing, options.kill_after)
         remaining = self._lease_seconds * 2 / 3
-        if leases := [(key, it.message.uuid, remaining) for key, it in self.leases.items()]:
+        held = [lease for lease in self.leases.values() if not lease.is_handed_back]
+        if leases := [(lease.receipt, lease.message.uuid, remaining) for lease in held]:
             watchdog.tell("hold", id(self), self._lease_seconds, leases)
 
     def is_receiving(self) -> bool:
@@ -260,6 +263,15 @@ class Receiver:
     ) -> None:
         release = partial(self._settler.release, outcome=outcome, reason=reason, delay=delay)
         self.close(lease, None if lease.is_lost else release)
+
+    def hand_back(self, lease: Lease, delay: int = 0) -> None:
+        """Returns a message to its place in the queue after `delay` seconds, without a failure."""
+        lease.is_handed_back = True
+        self.close(lease, partial(self._hand_back, delay=delay))
+
+    async def _hand_back(self, receipt: str, delay: int) -> None:
+        await self._worker.watchdog.stop_extending(receipt)
+        await self._settler.hand_back(receipt, delay)
 
     def close(self, lease: Lease, settlement: Settlement | None = None) -> None:
         """Stops extending a lease and frees its capacity, once `settlement` has ended."""

@@ -2,7 +2,7 @@
 
 It runs as a script and imports only the standard library. Its standard input is a socket, on which
 each line is a JSON list of commands or one event. The commands are the `on_` methods of `Renewer`.
-The events are `ping`, `lost`, `repeated`, `synced` and `unauthorized`.
+The events are `ping`, `lost`, `repeated`, `stopped`, `synced` and `unauthorized`.
 """
 
 from __future__ import annotations
@@ -40,6 +40,7 @@ class Lease:
         self.uuid = uuid
         self.source = source
         self.seconds = seconds
+        self.is_extending = False
         self.renewed(remaining)
 
     def renewed(self, remaining: float) -> None:
@@ -120,6 +121,12 @@ class Renewer:
     def on_drop(self, receipts: list[str]) -> None:
         for receipt in receipts:
             self._leases.pop(receipt, None)
+
+    def on_stop(self, receipt: str) -> None:
+        """Drops a lease, and reports `stopped` once no extension of it is in flight."""
+        lease = self._leases.pop(receipt, None)
+        if not (lease and lease.is_extending):
+            self._emit("stopped", receipt)
 
     def on_poll(self, key: str, source: int, size: int, wait_seconds: int) -> None:
         if key not in self._polls or not self._polls[key].receipts:
@@ -206,6 +213,7 @@ class Renewer:
         for source, batch in list(batches.items())[: REQUESTS_MAX - self._requests]:
             for lease in batch.values():
                 lease.due = math.inf
+                lease.is_extending = True
             items = [{"receipt": key, "lease_seconds": it.seconds} for key, it in batch.items()]
             self._request(source, "settlements", {"extend": items}, partial(self._extended, batch))
 
@@ -216,6 +224,9 @@ class Renewer:
         jitter = random.uniform(0.5, 1)
         for receipt, lease in batch.items():
             result = results.get(receipt, {})
+            lease.is_extending = False
+            if receipt not in self._leases:
+                self._emit("stopped", receipt)
             if lease.expiry == math.inf or self._leases.get(receipt) is not lease:
                 continue
             if result.get("status") == "done":

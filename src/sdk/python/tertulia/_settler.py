@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+
 from ._batcher import Batcher, Item, Send
 from ._errors import LeaseLost, OutcomeUnknown
 from ._transport import Transport
@@ -27,6 +29,14 @@ class Settler:
     async def extend(self, receipt: str, seconds: int) -> None:
         fields = {"receipt": receipt, "lease_seconds": seconds}
         await self._extensions.submit(Item(lambda: encode(fields)))
+
+    async def hand_back(self, receipt: str, delay: int) -> None:
+        """Lets the lease expire after `delay`, without a failure. The message keeps its place."""
+        fields = {"receipt": receipt, "lease_seconds": delay, "fail_on_expiry": False}
+
+        # If the lease has ended, whether by an earlier attempt or not, there is nothing left to do.
+        with contextlib.suppress(LeaseLost):
+            await self._extensions.submit(Item(lambda: encode(fields)))
 
     async def release(
         self, receipt: str, outcome: str, reason: str | None = None, delay: int | None = None

@@ -23,6 +23,8 @@ from ._transport import Transport
 
 # How long the child may take to start or to read its input, before it is replaced.
 RESPONSE_SECONDS = 30
+# How long a lease that is handed back waits for an extension that is still in flight.
+EXTENSION_WAIT_SECONDS = 3
 
 
 class Watchdog:
@@ -44,6 +46,8 @@ class Watchdog:
         self._blocked_seconds = 0.0
         # Receipts that need no more extensions. They are sent with the next command.
         self.dropped: list[str] = []
+        # The callers of `stop_extending`, by receipt.
+        self._stopping: dict[str, asyncio.Future[None]] = {}
         self.ready = asyncio.Event()
         # Cleared after a block, until the events from that time have been read.
         self.is_current = True
@@ -54,6 +58,17 @@ class Watchdog:
 
     def tell(self, *command: object) -> None:
         self._commands.append(command)
+
+    async def stop_extending(self, receipt: str) -> None:
+        """Returns once no extension of this lease is in flight, and none will follow."""
+        stopped = self._stopping[receipt] = asyncio.get_running_loop().create_future()
+        self.tell("stop", receipt)
+        self.flush()
+
+        try:
+            await wait_all([stopped], EXTENSION_WAIT_SECONDS)
+        finally:
+            self._stopping.pop(receipt, None)
 
     def blocked_seconds(self) -> float:
         """Returns for how long the event loop has been blocked in total."""
@@ -130,6 +145,8 @@ class Watchdog:
                 elif event == "synced":
                     self.flush()  # A loop that is always late must still start handlers.
                     self.is_current = True
+                elif event == "stopped" and arguments[0] in self._stopping:
+                    self._stopping.pop(arguments[0]).set_result(None)
                 elif event == "unauthorized":
                     self._transport.credentials.begin_refresh()
                 self._on_event(event, *arguments)

@@ -129,6 +129,6 @@ class Worker:
             self.dispatch()
         elif not any(receiver.is_receiving() for receiver in receivers):
             for consumer in self._consumers:
-                consumer.requeue_waiting(keep=suspect)
+                consumer.hand_back_waiting(keep=suspect)
             if sum(len(receiver.leases) for receiver in receivers) == 1:
                 suspect.receiver.consumer.start_handlers()
