@@ -4,7 +4,9 @@ import json
 import re
 import shutil
 import sys
+import tarfile
 import tomllib
+import zipfile
 
 import pytest
 from packaging.requirements import Requirement
@@ -31,6 +33,25 @@ def test_tools_have_the_versions_that_the_packages_pin():
 @pytest.mark.parametrize("tool", ["ruff check", "ruff format --check", "mypy"])
 def test_python_package_passes(packages, tool):
     packages.run(tool.replace(" ", "-"), [sys.executable, "-m", *tool.split()], packages.python)
+
+
+@pytest.mark.gate
+def test_python_unit_tests_pass(packages):
+    # The other tools in this environment have plugins that are slow to import.
+    packages.run("pytest", [sys.executable, "-m", "pytest", "--disable-plugin-autoload"], packages.python)
+
+
+@pytest.mark.gate
+def test_typescript_unit_tests_pass(packages):
+    output = packages.run("npm-test", ["npm", "test"], packages.typescript)
+    assert re.search(r"\bpass [1-9]", output), "node --test also succeeds if it finds no test"
+
+
+@pytest.mark.gate
+def test_archives_contain_no_unit_tests(packages):
+    with zipfile.ZipFile(packages.wheel) as wheel, tarfile.open(packages.tarball) as tarball:
+        names = wheel.namelist() + tarball.getnames()
+    assert [name for name in names if {"test", "tests"} & set(name.split("/"))] == []
 
 
 def test_wheel_declares_its_types(installation):
