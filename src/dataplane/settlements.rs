@@ -173,7 +173,7 @@ pub(super) async fn extend_one(
     receipt: String,
     body: &LeaseExtension,
 ) -> Result<JsonResponse<LeaseView>, Problem> {
-    let action = Action::Extend { lease_seconds: body.lease_seconds };
+    let action = Action::extension(body.lease_seconds, body.fail_on_expiry);
     let settlement = Settlement::new(receipt.clone(), action);
     let lease = settle_one(&auth.app.broker, &auth.caller, source, settlement).await?;
     let lease = lease.ok_or_else(|| Problem::new(codes::INTERNAL, "internal error"))?;

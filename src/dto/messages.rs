@@ -265,6 +265,7 @@ impl FromBroker<broker::ReceivedMessage> for ReceivedMessage {
             receive_count: message.receive_count,
             failure_count: message.failure_count,
             suspect: message.is_suspect.then_some(true),
+            ordered: message.is_ordered.then_some(true),
             fencing_token: message.fence,
             lease_expires_at: message.lease_expires_ms.map(Time),
             lease_remaining_ms: message.lease_remaining_ms,

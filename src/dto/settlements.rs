@@ -128,7 +128,7 @@ pub fn parse_items(
         items.push((position, parsed.map(|receipt| Settlement::new(receipt, Action::Ack))));
     }
     items.extend(parse_objects(prefix, SettlementAction::Extend, request.extend, |item| {
-        Settlement::new(item.receipt, Action::Extend { lease_seconds: item.lease_seconds })
+        Settlement::new(item.receipt, Action::extension(item.lease_seconds, item.fail_on_expiry))
     }));
     items.extend(parse_objects(prefix, SettlementAction::Release, request.release, |item| {
         release_settlement(item.receipt, item.outcome, item.delay_seconds, item.reason)

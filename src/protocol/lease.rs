@@ -89,6 +89,16 @@ impl DeliveryRules {
     }
 }
 
+/// Returns whether a message may have crashed its consumers [SuspectsAreDeliveredAlone].
+///
+/// One [interruption](Attempt::interruptions) proves nothing, because any kill of a worker causes
+/// it for all of its messages. It is enough only if the message could not survive a neighbor's
+/// next crash.
+pub fn is_suspect(interruptions: u8, failures: u32, max_failures: u32) -> bool {
+    let is_last_delivery = failures.saturating_add(1) == max_failures;
+    interruptions >= if is_last_delivery { 1 } else { 2 }
+}
+
 /// A message's lease state: what a replica knows about a message that has been leased and is not
 /// yet settled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -123,12 +133,15 @@ pub struct Attempt {
     pub is_move: bool,
     /// The last failure that was recorded. Read it with [`Self::last_failure`].
     pub failure: Option<Failure>,
-    /// Whether this lease ends without a failure: a stopping node has detached it from its consumer
+    /// Whether this lease ends without a failure: a stopping node or worker has detached it
     /// [DetachedLeasesAreNotFailures] or, if it is released, the consumer has requeued the message.
     pub is_detached: bool,
-    /// Whether the message may have crashed a consumer. A redrive or a reported failure clears this
-    /// [SuspectsAreDeliveredAlone].
-    pub is_suspect: bool,
+    /// Whether this lease was released in a way that keeps the message's place in the queue.
+    pub is_handed_back: bool,
+    /// The number of deliveries that ended with an expired lease or a disconnect, since the message
+    /// was redriven or a consumer survived it. See [`is_suspect`]. An expired lease is counted when
+    /// the next lease starts.
+    pub interruptions: u8,
     /// When this replica first granted the message to a consumer, in ms on the cluster clock, or 0
     /// if it never did.
     pub first_received_ms: u64,
@@ -218,17 +231,18 @@ impl Attempt {
             is_move: false,
             failure: None,
             is_detached: false,
-            is_suspect: false,
+            is_handed_back: false,
+            interruptions: 0,
             first_received_ms: 0,
         }
     }
 
-    /// Returns this lease state with the redrive history, the schedule, the suspect mark and the
+    /// Returns this lease state with the redrive history, the schedule, the interruptions and the
     /// first receive time copied from `last`.
     pub fn with_history(self, last: Option<&Self>) -> Self {
-        let Self { redrives, redriven_ms, schedule, is_suspect, first_received_ms, .. } =
+        let Self { redrives, redriven_ms, schedule, interruptions, first_received_ms, .. } =
             *last.unwrap_or(&self);
-        Self { redrives, redriven_ms, schedule, is_suspect, first_received_ms, ..self }
+        Self { redrives, redriven_ms, schedule, interruptions, first_received_ms, ..self }
     }
 
     /// Returns the message's [`DeadLetterState`].
@@ -309,10 +323,15 @@ impl Attempt {
     }
 
     /// Detaches the lease if it was active at the start of `downtime_ms` and would count as a
-    /// failure at its end [DetachedLeasesAreNotFailures]. Returns whether it did.
-    pub fn detach_if_ended_in(&mut self, downtime_ms: &Range<u64>) -> bool {
+    /// failure at its end [DetachedLeasesAreNotFailures]. It then lasts at least until
+    /// `reconnected_ms`, so that its holder can settle it before another consumer takes the message.
+    /// Returns whether it was detached.
+    pub fn detach_if_ended_in(&mut self, downtime_ms: &Range<u64>, reconnected_ms: u64) -> bool {
         let has_ended = self.is_leased(downtime_ms.start) && self.is_lease_expired(downtime_ms.end);
-        self.is_detached |= has_ended;
+        if has_ended && let LeaseState::Leased { until_ms } = &mut self.state {
+            *until_ms = reconnected_ms.max(*until_ms);
+            self.is_detached = true;
+        }
         has_ended
     }
 
@@ -498,7 +517,7 @@ pub fn decide_settle(
             // A repeated release gets the same vote. Any other action under this lease is too late.
             (
                 LeaseState::Released { .. } | LeaseState::Dead,
-                SettleAction::Release { .. } | SettleAction::Interrupt,
+                SettleAction::Release { .. } | SettleAction::Interrupt | SettleAction::HandBack,
             )
             | (LeaseState::Released { .. }, SettleAction::Reschedule { .. }) => true,
             (LeaseState::Released { .. } | LeaseState::Dead, _) => false,

@@ -224,13 +224,32 @@ pub enum SettleAction {
     /// still settle the message, and the lease's expiry does not count as a failure
     /// [DetachedLeasesAreNotFailures].
     Detach { duration_ms: u64 },
-    /// Requeues the message and marks it as a suspect, because its consumer disconnected while it
-    /// held several messages [SuspectsAreDeliveredAlone].
+    /// Hands the message back and counts an interruption, because its consumer disconnected while
+    /// it held several messages [SuspectsAreDeliveredAlone].
     Interrupt,
     /// Prevents repair from replacing a keyed message with another attempt of the same send,
     /// because a link is about to copy it [LinksPinKeyedMessages]. See
     /// [`DedupEntry::pin`](crate::stream::DedupEntry::pin) for the timestamp.
     Pin(Hlc),
+    /// Releases a message that its consumer did not process, without a failure. It keeps its place.
+    HandBack,
+    /// Like [`Self::Extend`], but the lease's expiry does not count as a failure, because its holder
+    /// is shutting down [DetachedLeasesAreNotFailures].
+    ExtendDetached { duration_ms: u64 },
+}
+
+impl SettleAction {
+    /// Returns whether the action makes a message available again, now or later.
+    pub fn is_release(self) -> bool {
+        matches!(
+            self,
+            Self::Release { .. }
+                | Self::Interrupt
+                | Self::HandBack
+                | Self::Reschedule { .. }
+                | Self::Redrive
+        )
+    }
 }
 
 /// The processing outcome of a released message.

@@ -321,7 +321,7 @@ mod tests {
             receive_count: 1,
             failure_count: 0,
             is_suspect: false,
-            is_pushed_alone: false,
+            is_ordered: false,
             fence: 1,
             memory: None,
             lease_expires_ms: receipt.map(|_| 0),

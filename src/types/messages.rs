@@ -295,11 +295,16 @@ pub struct ReceivedMessage {
     pub receive_count: i32,
     /// The number of leases that expired or were released as `failed`.
     pub failure_count: i32,
-    /// Present and true if the message may have crashed a consumer: a lease expired or a consumer
-    /// disconnected, and no consumer has reported a failure since. Process it while you hold no
-    /// other message, so that another crash counts only against this one.
+    /// Present and true if the message may have crashed a consumer: two of its deliveries ended with
+    /// an expired lease or a disconnect, or one did and another failure would dead-letter it.
+    /// Process it while you hold no other message, so that another crash counts only against this
+    /// one. The mark ends when the message is released as `failed` or with a delay.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub suspect: Option<bool>,
+    /// Present and true if the message belongs to a group that is delivered in order. If it fails,
+    /// hand back the later messages of its group that you hold.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ordered: Option<bool>,
     /// A number that increases with every lease of the message. Store it with your result and
     /// reject writes that carry a lower token.
     pub fencing_token: i64,

@@ -17,6 +17,12 @@ const BATCH_MAX: usize = limits::SETTLEMENT_BATCH_MAX;
 pub struct LeaseExtension {
     /// The new lease duration, in seconds from now. With 0, the lease expires at once.
     pub lease_seconds: i32,
+    /// Whether the expiry of the lease counts as a failure. With `false`, the message then returns
+    /// to its place in the queue, without a backoff. Together with a `lease_seconds` of 0, this
+    /// hands back a message that you have not processed, and invalidates its receipt. It applies
+    /// until the next extension. Default: `true`.
+    #[serde(default, deserialize_with = "non_null", skip_serializing_if = "Option::is_none")]
+    pub fail_on_expiry: Option<bool>,
 }
 
 /// An extended lease.
@@ -39,7 +45,7 @@ pub struct LeaseView {
 #[serde(rename_all = "snake_case")]
 pub enum ReleaseOutcome {
     /// The message was not processed. It is requeued behind the ready messages, and no failure is
-    /// counted.
+    /// counted. A suspect keeps its place and its mark, unless `delay_seconds` is given.
     #[default]
     Requeue,
     /// Processing failed. A failure is counted, and redelivery is delayed.
@@ -98,7 +104,8 @@ impl SettlementRequest {
 
     /// Returns a batch that extends leases to `lease_seconds` from now.
     pub fn extend(receipts: impl IntoIterator<Item = String>, lease_seconds: i32) -> Self {
-        let items = receipts.into_iter().map(|receipt| ExtendItem { receipt, lease_seconds });
+        let to_item = |receipt| ExtendItem { receipt, lease_seconds, fail_on_expiry: None };
+        let items = receipts.into_iter().map(to_item);
         Self { extend: Some(items.map(Into::into).collect()), ..Self::default() }
     }
 
@@ -121,6 +128,12 @@ pub struct ExtendItem {
     pub receipt: String,
     /// The new lease duration, in seconds from now. With 0, the lease expires at once.
     pub lease_seconds: i32,
+    /// Whether the expiry of the lease counts as a failure. With `false`, the message then returns
+    /// to its place in the queue, without a backoff. Together with a `lease_seconds` of 0, this
+    /// hands back a message that you have not processed, and invalidates its receipt. It applies
+    /// until the next extension. Default: `true`.
+    #[serde(default, deserialize_with = "non_null", skip_serializing_if = "Option::is_none")]
+    pub fail_on_expiry: Option<bool>,
 }
 
 impl From<ExtendItem> for BatchItem<ExtendItem> {

@@ -134,9 +134,8 @@ impl DeliveryState {
     /// Returns whether the next message must wait, because a suspect is delivered alone
     /// [SuspectsAreDeliveredAlone].
     fn is_isolating(&self) -> bool {
-        let is_next_suspect =
-            self.prefetched.front().is_some_and(|next| next.message.is_pushed_alone);
-        self.unsettled.values().next().is_some_and(|lease| lease.is_pushed_alone || is_next_suspect)
+        let is_next_suspect = self.prefetched.front().is_some_and(|next| next.message.is_suspect);
+        self.unsettled.values().next().is_some_and(|lease| lease.is_suspect || is_next_suspect)
             && rule_on(Rule::SuspectsAreDeliveredAlone)
     }
 }
@@ -151,7 +150,7 @@ struct PushedLease {
     expires_at_ms: u64,
     /// When the message was delivered (boottime).
     pushed_at_ms: u64,
-    is_pushed_alone: bool,
+    is_suspect: bool,
 }
 
 struct PrefetchedMessage {
@@ -456,16 +455,10 @@ impl ConsumerState {
             let key = lease_key(&receipt);
             self.consumers.lease_holders.lock().insert(key, Arc::downgrade(self));
             let lease_ms = expires_at_ms - leased_at_ms;
-            let is_pushed_alone = message.is_pushed_alone;
+            let is_suspect = message.is_suspect;
             state.unsettled.insert(
                 key,
-                PushedLease {
-                    receipt,
-                    lease_ms,
-                    expires_at_ms,
-                    pushed_at_ms: now_ms,
-                    is_pushed_alone,
-                },
+                PushedLease { receipt, lease_ms, expires_at_ms, pushed_at_ms: now_ms, is_suspect },
             );
             self.wake_renewal.notify_one();
             metrics::counter!("tertulia_messages_pushed_total").increment(1);

@@ -22,7 +22,7 @@ use tertulia_base::limits::{self, CONSUMERS_WAITING_MAX};
 use tertulia_base::memory::{Memory, Reservation};
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_base::shares::FairPool;
-use tertulia_protocol::failure::FailureKind;
+use tertulia_protocol::lease::is_suspect;
 use tertulia_protocol::message::envelope::Content;
 use tertulia_protocol::op::SettleAction;
 use tertulia_protocol::settings::Ordering;
@@ -149,12 +149,11 @@ pub struct ReceivedMessage {
     pub receive_count: i32,
     /// The number of failed deliveries.
     pub failure_count: i32,
-    /// Whether the message may have crashed a consumer, so that a worker should run it alone.
+    /// Whether the message may have crashed a consumer, so that it should run alone
+    /// [SuspectsAreDeliveredAlone].
     pub is_suspect: bool,
-    /// Whether it became a suspect when a push consumer disconnected with several messages
-    /// [SuspectsAreDeliveredAlone]. Other suspects are pushed as usual, because a crash counts no
-    /// failure for their neighbors, and the loss of a node would otherwise serialize its streams.
-    pub is_pushed_alone: bool,
+    /// Whether the message belongs to a group that is delivered in order.
+    pub is_ordered: bool,
     /// The fencing token, which increases with every lease on the message.
     pub fence: i64,
     /// When the lease expires (wall clock, ms).
@@ -529,18 +528,20 @@ impl Receiver {
             order_hlc,
             dead_letter: record,
             last_error,
-            is_suspect,
+            interruptions,
         } = delivery;
+
         let elapsed_ms = self.clock.boottime_ms().saturating_sub(lease.started_ms);
         let remaining_ms = lease.duration_ms.saturating_sub(elapsed_ms);
         let expires_ms = self.clock.wall_ms() + remaining_ms;
         let receipt = (!auto_ack).then(|| self.issue_receipt(info, &lease, expires_ms, started_ms));
-        let was_abandoned = last_error.as_ref().is_some_and(|it| {
-            matches!(it.kind, FailureKind::LeaseExpired | FailureKind::Disconnected)
-        });
+
+        let max_failures = u32::try_from(info.delivery.max_failures).unwrap_or(0);
+        let is_ordered = info.delivery.ordering == Ordering::Group && record.is_none();
         let local_dead_letter =
             record.map(|record| info.dead_letter_info(record, last_error, &content));
         let content = Content { dead_letter: local_dead_letter.or(content.dead_letter), ..content };
+
         ReceivedMessage {
             id: MessageId::from_position(lease.position).to_text(info.stream.generation),
             uuid: content.uuid(info.stream.generation, header.dot),
@@ -554,8 +555,8 @@ impl Receiver {
             first_received_ms: lease.first_received_ms.max(header.sent_ms),
             receive_count: saturating_i32(u64::from(lease.receive_count)),
             failure_count: saturating_i32(u64::from(lease.failure_count)),
-            is_suspect: is_suspect || was_abandoned,
-            is_pushed_alone: is_suspect,
+            is_suspect: is_suspect(interruptions, lease.failure_count, max_failures),
+            is_ordered: is_ordered && header.group.is_some(),
             fence: i64::try_from(lease.counter).unwrap_or(i64::MAX),
             memory: None,
         }

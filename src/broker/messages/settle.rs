@@ -62,6 +62,9 @@ pub enum Action {
     Ack,
     /// Sets the lease to expire `lease_seconds` from now.
     Extend { lease_seconds: i32 },
+    /// Like [`Self::Extend`], but the expiry does not count as a failure. With 0 seconds, the
+    /// message is handed back, so that no extension that is still in flight can revive the lease.
+    Detach { lease_seconds: i32 },
     /// Gives up the lease.
     Release {
         outcome: ReleaseOutcome,
@@ -72,11 +75,27 @@ pub enum Action {
 }
 
 impl Action {
-    /// Returns the new duration of the lease, if this is an extension.
-    fn extension_ms(self) -> Option<u64> {
-        let Self::Extend { lease_seconds } = self else { return None };
-        Some(u64::try_from(lease_seconds).unwrap_or(0) * 1_000)
+    /// Returns the extension that the API's fields describe.
+    pub fn extension(lease_seconds: i32, fail_on_expiry: Option<bool>) -> Self {
+        if fail_on_expiry == Some(false) {
+            Self::Detach { lease_seconds }
+        } else {
+            Self::Extend { lease_seconds }
+        }
     }
+
+    /// Returns the new duration of the lease, if the lease outlives this action.
+    fn extension_ms(self) -> Option<u64> {
+        match self {
+            Self::Extend { lease_seconds }
+            | Self::Detach { lease_seconds: lease_seconds @ 1.. } => Some(to_ms(lease_seconds)),
+            Self::Ack | Self::Detach { .. } | Self::Release { .. } => None,
+        }
+    }
+}
+
+fn to_ms(seconds: i32) -> u64 {
+    u64::try_from(seconds).unwrap_or(0) * 1_000
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -479,9 +498,8 @@ impl Settler {
 
     fn success_status(&self, receipt: &Receipt, action: Action, elapsed_ms: u64) -> SettleStatus {
         let lease = match action {
-            Action::Extend { lease_seconds } => {
-                let duration_ms = u64::try_from(lease_seconds).unwrap_or(0) * 1_000;
-                let remaining_ms = duration_ms.saturating_sub(elapsed_ms);
+            Action::Extend { lease_seconds } | Action::Detach { lease_seconds } => {
+                let remaining_ms = to_ms(lease_seconds).saturating_sub(elapsed_ms);
                 Some(ExtendedLease {
                     expires_ms: self.clock.wall_ms() + remaining_ms,
                     remaining_ms: saturating_i32(remaining_ms),
@@ -612,11 +630,15 @@ fn to_settle_item(receipt: &Receipt, action: Action) -> SettleItem {
     let action = match action {
         Action::Ack => SettleAction::Ack,
         Action::Extend { lease_seconds } => {
-            SettleAction::Extend { duration_ms: u64::try_from(lease_seconds).unwrap_or(0) * 1_000 }
+            SettleAction::Extend { duration_ms: to_ms(lease_seconds) }
+        }
+        Action::Detach { lease_seconds: ..=0 } => SettleAction::HandBack,
+        Action::Detach { lease_seconds } => {
+            SettleAction::ExtendDetached { duration_ms: to_ms(lease_seconds) }
         }
         Action::Release { outcome, delay_seconds } => {
-            let ms = |seconds: i32| (u64::try_from(seconds).unwrap_or(0) * 1_000).min(DELAY_MS_MAX);
-            SettleAction::Release { outcome, delay_ms: delay_seconds.map(ms) }
+            let delay_ms = delay_seconds.map(|seconds| to_ms(seconds).min(DELAY_MS_MAX));
+            SettleAction::Release { outcome, delay_ms }
         }
     };
     receipt.to_settle_item(action)
@@ -648,7 +670,7 @@ fn count_settlement(action: Action, outcome: SettleOutcome) {
     }
     let action = match action {
         Action::Ack => "ack",
-        Action::Extend { .. } => "extend",
+        Action::Extend { .. } | Action::Detach { .. } => "extend",
         Action::Release { .. } => "release",
     };
     let outcome = match outcome {

@@ -205,7 +205,8 @@ impl Stream {
                 (last.and_then(|last| last.dead_letter), LeaseState::Leased { until_ms })
             }
         };
-        let next = Attempt {
+
+        let mut next = Attempt {
             receive_count,
             failure_count,
             first_received_ms,
@@ -214,6 +215,10 @@ impl Stream {
             failure: last.and_then(|last| last.last_failure(now_ms)),
             ..Attempt::new(position, op.requester, op.counter, state).with_history(last)
         };
+        if last.is_some_and(|last| last.is_lease_expired(now_ms)) {
+            next.interruptions = next.interruptions.saturating_add(1);
+        }
+
         self.readers.get(&op.reader).map_or(next, |reader| reader.with_change_time(next, now_ms))
     }
 

@@ -55,10 +55,12 @@ impl Reader {
 }
 
 fn keeps_position(attempt: &Attempt, now_ms: u64) -> bool {
-    // A message that was retried on request cannot starve the others.
-    if attempt.receive_count == 0 || attempt.is_rescheduled() {
+    // A message that was retried on request cannot starve the others, and one that was handed back
+    // has not had its turn.
+    if attempt.receive_count == 0 || attempt.is_rescheduled() || attempt.is_handed_back {
         return true;
     }
+
     let failures = attempt.failures(now_ms);
     match attempt.state {
         LeaseState::Leased { .. } => attempt.is_detached || failures <= RETRIES_IN_PLACE,

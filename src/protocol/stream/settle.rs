@@ -6,7 +6,7 @@ use super::reader::Reader;
 use super::{Position, Stream};
 use crate::crdt::dot::Dot;
 use crate::failure::{Failure, FailureKind};
-use crate::lease::{Attempt, DeadLetterRecord, LeaseState, Schedule, decide_settle};
+use crate::lease::{Attempt, DeadLetterRecord, LeaseState, Schedule, decide_settle, is_suspect};
 use crate::message::envelope::DeadLetterReason;
 use crate::op::{
     Change, Reasons, ReleaseOutcome, ReplicaError, SealScope, SettleAction, SettleItem, SettleOp,
@@ -166,10 +166,11 @@ impl Stream {
             SettleAction::Reschedule { .. } => self.reschedule(item, ctx),
             SettleAction::Remove => self.settle_message(item.position, ctx),
             SettleAction::Extend { duration_ms }
+            | SettleAction::ExtendDetached { duration_ms }
             | SettleAction::Renew { duration_ms }
             | SettleAction::Detach { duration_ms } => {
                 let mut until_ms = ctx.now_ms.saturating_add(replica_lease_ms(duration_ms));
-                if !matches!(item.action, SettleAction::Extend { .. })
+                if matches!(item.action, SettleAction::Renew { .. } | SettleAction::Detach { .. })
                     && rule_on(Rule::RenewalsNeverShorten)
                     && let Some(last) = self.matching_attempt(ctx.id, item)
                     && let LeaseState::Leased { until_ms: previous_ms } = last.state
@@ -187,7 +188,9 @@ impl Stream {
             SettleAction::Release { outcome, delay_ms } => {
                 self.release(item, outcome, delay_ms, ctx);
             }
-            SettleAction::Interrupt => self.release(item, ReleaseOutcome::Requeue, None, ctx),
+            SettleAction::Interrupt | SettleAction::HandBack => {
+                self.release(item, ReleaseOutcome::Requeue, None, ctx)
+            }
             SettleAction::Withdraw => self.withdraw(item, ctx),
             SettleAction::Redrive => self.redrive(item.position, ctx),
             SettleAction::Pin(hlc) => self.pin(item.position.1, hlc, ctx.changes),
@@ -357,7 +360,8 @@ impl Stream {
             entry.attempt.redriven_ms = ctx.wall_ms;
             entry.attempt.changed_ms = now_ms.cast_signed();
             entry.attempt.is_move = false;
-            entry.attempt.is_suspect = false;
+            entry.attempt.is_handed_back = false;
+            entry.attempt.interruptions = 0;
 
             entry.has_row = true;
             ctx.changes.push(Change::PutAttempt(id, dot, entry.attempt));
@@ -441,24 +445,26 @@ impl Stream {
             attempt.schedule = Some(Schedule { fence: counter, from_ms, delay_ms, first_due_ms });
         }
 
-        attempt.is_detached = matches!(
-            item.action,
+        attempt.is_detached = match item.action {
             SettleAction::Detach { .. }
-                | SettleAction::Release { outcome: ReleaseOutcome::Requeue, .. }
-        );
-        // A consumer that reports a failure has survived the message [SuspectsAreDeliveredAlone].
-        attempt.is_suspect &= !matches!(
-            item.action,
-            SettleAction::Release { outcome: ReleaseOutcome::Failed | ReleaseOutcome::Poison, .. }
-        );
-        match item.action {
+            | SettleAction::ExtendDetached { .. }
+            | SettleAction::Release { outcome: ReleaseOutcome::Requeue, .. } => true,
             // A renewal may still have been in flight when its lease was detached.
-            SettleAction::Renew { .. } => {
-                attempt.is_detached = last.is_some_and(|it| it.is_detached && it.matches(item));
+            SettleAction::Renew { .. } => last.is_some_and(|it| it.is_detached && it.matches(item)),
+            _ => false,
+        };
+
+        let max_failures = self.readers.get(&id).map_or(0, |reader| reader.rules.max_failures);
+        attempt.interruptions = interruptions_after(attempt.interruptions, item.action);
+        attempt.is_handed_back = match item.action {
+            SettleAction::HandBack | SettleAction::Interrupt => true,
+            // A worker runs only one suspect at a time. Behind the backlog, the others would need
+            // a pass through the whole queue each.
+            SettleAction::Release { outcome: ReleaseOutcome::Requeue, .. } => {
+                is_suspect(attempt.interruptions, failure_count, max_failures)
             }
-            SettleAction::Interrupt => attempt.is_suspect = true,
-            _ => {}
-        }
+            _ => false,
+        };
 
         // The schedule outlives this lease state, so retention keeps counting from the end of the
         // delay [HeldMessagesAreRetained]. Its fence stays, because this is not a reschedule.
@@ -512,9 +518,25 @@ fn is_extension(action: SettleAction) -> bool {
     matches!(
         action,
         SettleAction::Extend { duration_ms: 1.. }
+            | SettleAction::ExtendDetached { .. }
             | SettleAction::Renew { .. }
             | SettleAction::Detach { .. }
     )
+}
+
+/// Returns a message's [`Attempt::interruptions`] after a settlement [SuspectsAreDeliveredAlone].
+fn interruptions_after(before: u8, action: SettleAction) -> u8 {
+    match action {
+        SettleAction::Interrupt
+        | SettleAction::Release { outcome: ReleaseOutcome::Disconnected, .. } => {
+            before.saturating_add(1)
+        }
+        // The consumer may not have started the message.
+        SettleAction::Release { outcome: ReleaseOutcome::Requeue, delay_ms: None } => before,
+        // A consumer that fails or postpones a message has survived it.
+        SettleAction::Release { .. } => 0,
+        _ => before,
+    }
 }
 
 /// Returns the failure to record for a settlement that leaves the message with `failure_count`.

@@ -423,12 +423,13 @@ fn lease_rows_match_golden_bytes() {
             number: 7,
         }),
         is_detached: false,
-        is_suspect: true,
+        is_handed_back: true,
+        interruptions: 2,
         first_received_ms: 15,
     };
     let mut bytes = vec![1, 2, 1, 0, 1, 1, 3, 4];
     bytes.extend([5; 16]);
-    bytes.extend([6, 7, 0, 8, 0, 9, 10, 1, 11, 12, 13, 14, 1, 1, 1, 1, 7, 0, 1, 15]);
+    bytes.extend([6, 7, 0, 8, 0, 9, 10, 1, 11, 12, 13, 14, 1, 1, 1, 1, 7, 0, 1, 2, 15]);
     assert_eq!(postcard::to_stdvec(&attempt).unwrap(), bytes);
     let attempts = vec![attempt];
     let previous = vec![attempt];

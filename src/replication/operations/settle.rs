@@ -151,7 +151,12 @@ impl Settlements {
         // A sole replica cannot split a vote, but should reject the same extensions
         // [LimitedLeasesAreNotRevived].
         let is_extension = |it: &SettleItem| {
-            matches!(it.action, SettleAction::Extend { .. } | SettleAction::Renew { .. })
+            matches!(
+                it.action,
+                SettleAction::Extend { .. }
+                    | SettleAction::ExtendDetached { .. }
+                    | SettleAction::Renew { .. }
+            )
         };
         if !is_late || (stream.view.replicas().len() == 1 && !items.iter().any(is_extension)) {
             let settlements = self.clone();

@@ -25,8 +25,23 @@ pub enum DetachError {
     Closed(#[from] StoreClosed),
 }
 
-/// Detaches the leases that ended during `downtime_ms` on the service clock, in the streams for
-/// which `is_only_replica` holds. No lease changes its expiry time. No stream may be loaded yet.
+/// The time from an orderly stop to the next start, in ms on the service clock.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Downtime {
+    /// The expiry times of the leases that end before their holders can reconnect.
+    pub expiries_ms: Range<u64>,
+    /// The time until which those leases are kept.
+    pub reconnected_ms: u64,
+}
+
+impl Downtime {
+    fn detach(&self, attempt: &mut Attempt) -> bool {
+        attempt.detach_if_ended_in(&self.expiries_ms, self.reconnected_ms)
+    }
+}
+
+/// Detaches the leases that ended during `downtime`, in the streams for which `is_only_replica`
+/// holds. No stream may be loaded yet.
 ///
 /// # Errors
 /// Returns [`DetachError`] if the store cannot be read or written. Corrupt rows are left to repair.
@@ -34,7 +49,7 @@ pub enum DetachError {
 pub async fn detach_leases(
     store: &Store,
     spawn: &dyn Spawn,
-    downtime_ms: Range<u64>,
+    downtime: Downtime,
     is_only_replica: &(dyn Fn(Generation) -> bool + Sync),
 ) -> Result<(), DetachError> {
     for table in [Table::Grants, Table::Attempts] {
@@ -54,7 +69,7 @@ pub async fn detach_leases(
             from = Bound::Excluded(last.clone());
             let ops = rows.into_iter().filter_map(|(key, row)| {
                 let stream = Generation(*key.first_chunk()?);
-                detach_row(table, key, &row.ok()?, &downtime_ms).filter(|_| is_only_replica(stream))
+                detach_row(table, key, &row.ok()?, &downtime).filter(|_| is_only_replica(stream))
             });
             let ops: Vec<RowOp> = ops.collect();
             if !ops.is_empty() {
@@ -67,12 +82,12 @@ pub async fn detach_leases(
 }
 
 /// Returns the write that detaches the leases in a row, or `None` if none ended in the downtime.
-fn detach_row(table: Table, key: Vec<u8>, row: &Row, downtime_ms: &Range<u64>) -> Option<RowOp> {
+fn detach_row(table: Table, key: Vec<u8>, row: &Row, downtime: &Downtime) -> Option<RowOp> {
     if table == Table::Grants {
         let mut grant: GrantRow = postcard::from_bytes(&row.bytes).ok()?;
         let mut has_changed = false;
         for attempt in &mut grant.attempts {
-            has_changed |= attempt.detach_if_ended_in(downtime_ms);
+            has_changed |= downtime.detach(attempt);
         }
         return has_changed.then(|| put(table, key, &grant));
     }
@@ -80,5 +95,5 @@ fn detach_row(table: Table, key: Vec<u8>, row: &Row, downtime_ms: &Range<u64>) -
         return None;
     }
     let mut attempt: Attempt = postcard::from_bytes(&row.bytes).ok()?;
-    attempt.detach_if_ended_in(downtime_ms).then(|| put(table, key, &attempt))
+    downtime.detach(&mut attempt).then(|| put(table, key, &attempt))
 }

@@ -7,7 +7,7 @@ use tertulia_base::ids::{Generation, SubscriptionId};
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::Dot;
-use tertulia_protocol::op::{LeaseOp, LeaseVote, SettleAction, SettleOp, SettleVote};
+use tertulia_protocol::op::{LeaseOp, LeaseVote, SettleOp, SettleVote};
 use tokio::sync::Notify;
 
 /// Maximum number of releases that wait to be checked. The periodic check finds the others.
@@ -23,11 +23,8 @@ pub(crate) struct MissedReleases {
 impl MissedReleases {
     /// Records the releases in `op` that `votes` does not accept. A rejected request has no votes.
     pub(super) fn record(&self, op: &SettleOp, votes: &[SettleVote]) {
-        use SettleAction::{Interrupt, Redrive, Release, Reschedule};
         for (i, item) in op.items.iter().enumerate().filter(|_| !op.check_only) {
-            if matches!(item.action, Release { .. } | Interrupt | Reschedule { .. } | Redrive)
-                && votes.get(i) != Some(&SettleVote::Accepted)
-            {
+            if item.action.is_release() && votes.get(i) != Some(&SettleVote::Accepted) {
                 self.add(op.header.stream, op.reader, item.position.1);
             }
         }

@@ -101,7 +101,7 @@ impl ConsumerState {
     pub(super) async fn renew_waiting_suspect(&self) {
         let started_ms = self.now_ms();
         let is_due = |state: &DeliveryState| {
-            let next = state.prefetched.front().filter(|next| next.message.is_pushed_alone);
+            let next = state.prefetched.front().filter(|next| next.message.is_suspect);
             state.is_isolating()
                 && next.is_some_and(|it| started_ms >= it.leased_at_ms + it.age_ms_max() / 4)
         };
@@ -113,7 +113,7 @@ impl ConsumerState {
         let Some(info) = result.ok().filter(|info| !info.is_paused) else { return };
         let (receipt, duration_ms) = {
             let mut state = self.lock();
-            let next = state.prefetched.front_mut().filter(|next| next.message.is_pushed_alone);
+            let next = state.prefetched.front_mut().filter(|next| next.message.is_suspect);
             let Some(next) = next else { return };
             next.is_renewed = true;
             (next.receipt, next.expires_at_ms - next.leased_at_ms)

@@ -187,7 +187,7 @@ impl Message {
             return false;
         }
         let LeaseState::LeasedUntil(until) = last.state else {
-            return matches!(action, SettleAction::Release { .. });
+            return matches!(action, SettleAction::Release { .. } | SettleAction::HandBack);
         };
         let released_state = |is_dead_letter: bool, from_ms: u64| {
             if is_dead_letter { LeaseState::Dead } else { LeaseState::FreeFrom(from_ms) }
@@ -198,7 +198,10 @@ impl Message {
                 self.dead_ack_lease = last.is_dead_letter.then_some(*item);
             }
             SettleAction::Reschedule { .. } => unreachable!("only the broker reschedules"),
-            SettleAction::Detach { .. } | SettleAction::Interrupt | SettleAction::Pin(_) => {
+            SettleAction::Detach { .. }
+            | SettleAction::ExtendDetached { .. }
+            | SettleAction::Interrupt
+            | SettleAction::Pin(_) => {
                 unreachable!("not generated")
             }
             SettleAction::Extend { duration_ms } => {
@@ -209,6 +212,10 @@ impl Message {
                 last.state =
                     LeaseState::LeasedUntil(until.max(now + duration_ms + duration_ms / 40));
                 last.is_extended = true;
+            }
+            SettleAction::HandBack => {
+                last.failure_count = item.failure_count;
+                last.state = released_state(last.is_dead_letter, now);
             }
             SettleAction::Release { outcome, delay_ms } => {
                 let is_failure = outcome != ReleaseOutcome::Requeue;
@@ -254,6 +261,7 @@ fn action() -> impl Strategy<Value = SettleAction> {
         1 => (1..900u64).prop_map(|duration_ms| SettleAction::Renew { duration_ms }),
         5 => (outcome, delay)
             .prop_map(|(outcome, delay_ms)| SettleAction::Release { outcome, delay_ms }),
+        1 => Just(SettleAction::HandBack),
         1 => Just(SettleAction::Withdraw),
     ]
 }

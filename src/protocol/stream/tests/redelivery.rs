@@ -79,7 +79,25 @@ fn requeued_message_keeps_its_turn() {
 
 #[test]
 fn f42_detached_lease_costs_no_turn() {
-    assert_order(&[FAILED, FAILED, FAILED, DETACH], [1, 2, 1_000]);
+    for action in [DETACH, SettleAction::ExtendDetached { duration_ms: 1 }] {
+        assert_order(&[FAILED, FAILED, FAILED, action], [1, 2, 1_000]);
+    }
+}
+
+#[test]
+fn message_that_was_handed_back_keeps_its_place() {
+    for action in [SettleAction::HandBack, SettleAction::Interrupt] {
+        assert_order(&[action], [1, 2, 1_000]);
+        assert_order(&[FAILED, FAILED, FAILED, action], [1, 2, 1_000]);
+    }
+    assert_order(&[SettleAction::HandBack, REQUEUE], [2, 1, 1_000]);
+}
+
+#[test]
+fn r61_suspect_keeps_its_place_until_it_is_postponed() {
+    assert_order(&[EXPIRE, EXPIRE, REQUEUE, REQUEUE], [1, 2, 1_000]);
+    assert_order(&[EXPIRE, REQUEUE], [2, 1, 1_000]);
+    assert_order(&[EXPIRE, EXPIRE, DELAY], [2, 1, 1_000]);
 }
 
 #[test]

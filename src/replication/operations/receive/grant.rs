@@ -69,13 +69,16 @@ impl Receives {
         let deliver = |m: DecryptedMessage| {
             let attempt = attempts.next().flatten();
             Delivery {
-                lease: lease(&m),
+                lease: Lease {
+                    failure_count: attempt.map_or(0, |it| it.failure_count),
+                    ..lease(&m)
+                },
                 header: m.stored.envelope.header.clone(),
                 order_hlc: order_hlc(&cell, &m.stored.envelope.header),
                 content: m.content,
                 dead_letter: attempt.and_then(|it| it.dead_letter).filter(|_| options.from_dead),
                 last_error: attempt.and_then(|it| it.failure).map(Failure::without_reason),
-                is_suspect: attempt.is_some_and(|it| it.is_suspect),
+                interruptions: attempt.map_or(0, |it| it.interruptions),
             }
         };
 
@@ -121,7 +124,7 @@ impl Receives {
                     Ok(Response::Leased(votes)) => {
                         voters.record_yes(node);
                         for (i, vote) in votes.iter().enumerate().take(tallies.len()) {
-                            if batch.deliveries[i].lease.merge_vote(*vote) {
+                            if batch.deliveries[i].merge_vote(*vote) {
                                 tallies[i].record_yes(node);
                             } else {
                                 tallies[i].record_no(node);

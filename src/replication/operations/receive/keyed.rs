@@ -166,7 +166,7 @@ impl Receives {
                 lease: *lease,
                 dead_letter: attempt.dead_letter,
                 last_error: attempt.failure.map(Failure::without_reason),
-                is_suspect: attempt.is_suspect,
+                interruptions: attempt.interruptions,
             });
         }
         Ok(deliveries)
@@ -195,7 +195,7 @@ impl Receives {
                 let failures = attempt.failure.into_iter().chain(known.failure);
                 known.failure =
                     failures.max_by_key(|it| (it.number, it.kind != FailureKind::Unknown));
-                known.is_suspect |= attempt.is_suspect;
+                known.interruptions = known.interruptions.max(attempt.interruptions);
                 known.receive_count = known.receive_count.max(attempt.receive_count);
                 known.failure_count = known.failure_count.max(attempt.failure_count);
                 known.first_received_ms = first_received_ms;

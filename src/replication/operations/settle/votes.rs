@@ -93,11 +93,9 @@ impl SettleTally {
 
     /// Discards the votes, which do not count in another round [VotesBelongToOneView].
     pub(super) fn restart(&mut self, view: &View, action: SettleAction) {
-        use SettleAction::{Interrupt, Redrive, Release, Reschedule};
         let is_in_doubt = !self.check_only && self.outcome() == SettleOutcome::Unknown;
         let mut ended_on = std::mem::take(&mut self.ended_on);
-        if is_in_doubt && matches!(action, Release { .. } | Interrupt | Reschedule { .. } | Redrive)
-        {
+        if is_in_doubt && action.is_release() {
             ended_on.extend(self.tally.yes_voters());
         }
         *self = Self { is_in_doubt, ended_on, ..Self::new(view, self.check_only) };

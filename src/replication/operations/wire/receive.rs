@@ -67,9 +67,23 @@ pub struct Delivery {
     pub dead_letter: Option<DeadLetterRecord>,
     /// The most recent failure. Its reason is included only if the message is dead.
     pub last_error: Option<LastError>,
-    /// Whether the dispatcher knows that the message may have crashed a consumer
+    /// The deliveries that may have ended in a crash, as far as the dispatcher knows
     /// [SuspectsAreDeliveredAlone].
-    pub is_suspect: bool,
+    pub interruptions: u8,
+}
+
+impl Delivery {
+    /// Takes the message's history from a vote, and returns whether the vote is a grant.
+    pub(crate) fn merge_vote(&mut self, vote: LeaseVote) -> bool {
+        let known_failures = self.lease.failure_count;
+        let is_granted = self.lease.merge_vote(vote);
+
+        // The dispatcher has missed a failure, and has to assume that it was a crash.
+        if self.lease.failure_count > known_failures {
+            self.interruptions = self.interruptions.max(1);
+        }
+        is_granted
+    }
 }
 
 /// A granted lease, from the holder's point of view.
