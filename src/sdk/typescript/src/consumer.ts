@@ -5,19 +5,21 @@ import { setMaxListeners } from "node:events";
 import { HandlerStuck, TertuliaError } from "./errors.js";
 import { describe, describeFailure } from "./failures.js";
 import { onShutdownSignal } from "./host.js";
-import { type Lease, leaseLost, type Outcome, type Release } from "./lease.js";
+import { HAND_BACK, type Lease, leaseLost, type Outcome, type Release } from "./lease.js";
 import { type Message, Postpone, Reject, Retry } from "./message.js";
 import { checkOptions } from "./options.js";
 import { type Handler, Receiver, type Source, type Subscription } from "./receiver.js";
-import { Condition, Timer, toMilliseconds } from "./time.js";
+import { Condition, now, Timer, toMilliseconds } from "./time.js";
 import { type TracingOptions, traceHandler } from "./tracing.js";
 import { queuePath, subscriptionPath, type Transport } from "./transport.js";
 import type { Limits } from "./watchdog.js";
 
 /** The least time that a cancelled handler gets to stop. */
 const CANCELLATION_TIMEOUT_MS = 2_000;
-/** How long a message is postponed if it has to wait for the handler of another consumer. */
+/** For how long a message is handed back if it has to wait for the handler of another consumer. */
 const CONFLICT_DELAY_SECONDS = 5;
+/** How long after one suspect the next is likely, because a crash leaves several. */
+const SUSPECTS_EXPECTED_MS = 60_000;
 /** How long the code after `consume` may run in a standalone worker that has abandoned a handler. */
 const EXIT_TIMEOUT_MS = 2_000;
 
@@ -77,17 +79,41 @@ export class Scheduler extends Condition {
    * Open polls are awaited, because an aborted one can go on leasing messages behind a proxy.
    */
   suspect: Lease | undefined;
+  #lastSuspectAt = -Infinity;
   #isNotified = false;
+
+  get expectsSuspects(): boolean {
+    return now() < this.#lastSuspectAt + SUSPECTS_EXPECTED_MS;
+  }
 
   override notify(): void {
     if (this.#isNotified) return;
     this.#isNotified = true;
+
     queueMicrotask(() => {
       this.#isNotified = false;
-      for (const consumer of this.consumers) this.suspect ??= consumer.findSuspect();
+      if (!this.suspect) this.#isolateNextSuspect();
       for (const consumer of this.consumers) consumer.startHandlers();
       super.notify();
     });
+  }
+
+  /** Lets other jobs run again, if `lease` is the suspect. */
+  endIsolation(lease: Lease): void {
+    if (this.suspect !== lease) return;
+    this.suspect = undefined;
+    this.#lastSuspectAt = now();
+  }
+
+  #isolateNextSuspect(): void {
+    for (const consumer of this.consumers) this.suspect ??= consumer.findSuspect();
+    if (!this.suspect) return;
+
+    const { message, source } = this.suspect;
+    console.warn(
+      `tertulia: message ${message.uuid} from ${source.name} runs alone, because it may have ` +
+        "crashed a worker: an earlier delivery was never settled. Other jobs wait until it ends",
+    );
   }
 }
 
@@ -103,7 +129,6 @@ export class Consumer {
   readonly #stopping = new AbortController();
   readonly #prefetched = new Set<Lease>();
   readonly #running = new Map<Lease, Run>();
-  readonly #confirming = new WeakSet<Lease>();
   /** Handlers run in the async context of `consume`, whatever has notified the scheduler. */
   readonly #scope = new AsyncResource("tertulia");
   #error: unknown;
@@ -157,7 +182,7 @@ export class Consumer {
     consumerCount++;
     for (const receiver of receivers) this.#scheduler.receivers.add(receiver);
     await Promise.all(receivers.map((it) => it.run().catch((error) => this.stop(error))));
-    await Promise.all([this.#requeueUnstarted(receivers), this.#finishHandlers()]);
+    await Promise.all([this.#handBackUnstarted(receivers), this.#finishHandlers()]);
     await Promise.all(receivers.map((it) => it.close()));
     for (const receiver of receivers) this.#scheduler.receivers.delete(receiver);
     this.#scheduler.consumers.delete(this);
@@ -202,7 +227,7 @@ export class Consumer {
 
   /** Reacts to the loss of a lease. A running handler keeps its time limit. */
   discard(lease: Lease): void {
-    if (!this.#running.has(lease)) this.#settle(lease, { outcome: "requeue" });
+    if (!this.#running.has(lease)) this.#settle(lease, HAND_BACK);
   }
 
   findSuspect(): Lease | undefined {
@@ -218,7 +243,7 @@ export class Consumer {
         if (this.#running.size >= this.#concurrency) return;
         this.#tryStart(lease);
       } else if (lease !== suspect) {
-        this.#settle(lease, { outcome: "requeue" });
+        this.#settle(lease, HAND_BACK);
       } else if ([...receivers].every((it) => it.holdsOnly(lease))) {
         this.#tryStart(lease);
       }
@@ -231,32 +256,22 @@ export class Consumer {
   }
 
   #tryStart(lease: Lease): void {
-    const { uuid, group } = lease.message;
-    const copy = runs.get(this.#key(lease, uuid));
-    const groupKey = group && this.#key(lease, group);
-    const mayBeOrdered = group && !lease.source.isUnordered;
+    const { message, orderedGroup } = lease;
+    const copy = runs.get(this.#key(lease, message.uuid));
+    const groupKey = orderedGroup && this.#key(lease, orderedGroup);
     const conflict =
-      copy ?? (mayBeOrdered && [...runs.values()].find((it) => it.groupKey === groupKey));
+      copy ?? (groupKey && [...runs.values()].find((it) => it.groupKey === groupKey));
+
     if (!lease.isHeld) {
       lease.expire();
     } else if (!conflict) {
       void this.#scope.runInAsyncScope(() => this.#process(lease, groupKey));
-    } else if (!copy && conflict.lease.isHeld) {
-      void this.#checkOrdering(lease.source, conflict.lease);
     } else if (copy?.state === "stuck") {
       const reason = "the handler of an earlier delivery is still running in this worker";
       this.#settle(lease, { outcome: "failed", reason });
     } else if (!this.#running.has(conflict.lease)) {
-      this.#settle(lease, { outcome: "requeue", delaySeconds: CONFLICT_DELAY_SECONDS });
+      this.#settle(lease, { ...HAND_BACK, delaySeconds: CONFLICT_DELAY_SECONDS });
     }
-  }
-
-  /** A second message of a group means that groups are not ordered, or that `first` is lost. */
-  async #checkOrdering(source: Source, first: Lease): Promise<void> {
-    if (this.#confirming.has(first)) return;
-    this.#confirming.add(first);
-    if (await first.confirm()) source.isUnordered = true;
-    this.#scheduler.notify();
   }
 
   /** A handler keeps its slot and its lease until it stops, even if it has been cancelled. */
@@ -274,7 +289,7 @@ export class Consumer {
     this.#settle(lease, run.failure ?? outcome);
   }
 
-  async #callHandler({ message, source }: Lease): Promise<"ack" | Release> {
+  async #callHandler({ message, source }: Lease): Promise<Outcome> {
     const { name, handler } = source;
     try {
       await traceHandler(this.#context, name, message, () => handler(message));
@@ -286,7 +301,7 @@ export class Consumer {
         return { outcome: "failed", reason: describeFailure(error), delaySeconds: error.delay };
       }
       // A handler that was asked to stop has not failed.
-      if (message.signal.aborted) return { outcome: "requeue" };
+      if (message.signal.aborted) return HAND_BACK;
       this.report(error, message);
       return { outcome: "failed", reason: describeFailure(error) };
     }
@@ -319,16 +334,16 @@ export class Consumer {
     this.#prefetched.delete(lease);
     this.#running.delete(lease);
     void lease.settle(outcome).then(() => {
-      if (this.#scheduler.suspect === lease) this.#scheduler.suspect = undefined;
+      this.#scheduler.endIsolation(lease);
       this.#scheduler.notify();
     });
     this.#scheduler.notify();
   }
 
-  /** Ends the polls before it releases anything, or they would lease the same messages. */
-  async #requeueUnstarted(receivers: Receiver[]): Promise<void> {
+  /** Ends the polls before it hands anything back, or they would lease the same messages. */
+  async #handBackUnstarted(receivers: Receiver[]): Promise<void> {
     await Promise.all(receivers.map((it) => it.endPolls()));
-    for (const lease of this.#prefetched) this.#settle(lease, { outcome: "requeue" });
+    for (const lease of this.#prefetched) this.#settle(lease, HAND_BACK);
   }
 
   async #finishHandlers(): Promise<void> {
@@ -348,7 +363,7 @@ export class Consumer {
         lease.abandon();
       }
       this.#enter(run, "stuck");
-      this.#settle(lease, run.failure ?? { outcome: "requeue" });
+      this.#settle(lease, run.failure ?? HAND_BACK);
     }
   }
 

@@ -48,6 +48,8 @@ type State = "held" | "lost" | "closed";
 export class Lease {
   readonly message: Message;
   readonly source: Source;
+  /** The message's group, if that is delivered in order. */
+  readonly orderedGroup: string | undefined;
   readonly #owner: LeaseOwner;
   readonly #receipt: string;
   readonly #seconds: number;
@@ -57,7 +59,6 @@ export class Lease {
   #expiryTimer: Timer | undefined;
   #extension: Job | undefined;
   #extensionError: unknown;
-  readonly #confirmations: ((isHeld: boolean) => void)[] = [];
   #settlement: Job | undefined;
   #settled: Promise<void> | undefined;
   #isAbandoned = false;
@@ -66,6 +67,7 @@ export class Lease {
   constructor(owner: LeaseOwner, delivery: Delivery, seconds: number) {
     this.message = decodeMessage(delivery, this.#cancellation.signal, owner.source.topic);
     this.source = owner.source;
+    this.orderedGroup = delivery.ordered ? delivery.group_id : undefined;
     this.#owner = owner;
     this.#receipt = delivery.receipt;
     this.#seconds = seconds;
@@ -86,17 +88,6 @@ export class Lease {
   /** Tells the watchdog that the handler is about to start. */
   start(isOnlyHandler: boolean): void {
     this.#owner.watch.start(this.#receipt, this.message.uuid, isOnlyHandler);
-  }
-
-  /** Asks the broker whether the lease is still held, by extending it now. */
-  confirm(): Promise<boolean> {
-    return new Promise((resolve) => {
-      this.#confirmations.push(resolve);
-      this.#extensionTimer?.cancel();
-      // An extension that is in flight would prove nothing about the present.
-      this.#extension?.fail();
-      void this.#extend();
-    });
   }
 
   /** Asks the handler to stop. */
@@ -155,7 +146,7 @@ export class Lease {
       const lost = asLeaseLost(error);
       // A repeated release finds that its own first attempt has ended the lease.
       const isExpected = lost && (state === "lost" || (outcome !== "ack" && lost !== error));
-      if (!isExpected) this.#owner.report(lost ?? error, this.message);
+      if (!isExpected) this.#owner.report(lost ? leaseEnded(lost) : error, this.message);
     }
   }
 
@@ -198,10 +189,9 @@ export class Lease {
       // The response may have waited for a blocked event loop.
       watch.extend(this.#receipt, this.#seconds, startedAt + remainingMs);
       this.#schedule();
-      for (const resolve of this.#confirmations.splice(0)) resolve(true);
     } catch (error) {
       const lost = asLeaseLost(error);
-      if (lost) this.lose(lost);
+      if (lost) this.lose(leaseEnded(lost));
       if (this.#state !== "held" || this.#extension !== job) return;
       // After any other error, the lease is still valid until the expiry timer fires.
       this.#extensionError = error;
@@ -226,7 +216,6 @@ export class Lease {
 
   #leave(state: Exclude<State, "held">): void {
     this.#state = state;
-    for (const resolve of this.#confirmations.splice(0)) resolve(false);
     this.#extensionTimer?.cancel();
     this.#expiryTimer?.cancel();
     this.#extension?.fail();
@@ -250,6 +239,12 @@ export function truncate(reason: string, length = REASON_LENGTH_MAX): string {
 export function leaseLost(reason: string, cause?: unknown): LeaseLost {
   const detail = `the message may be delivered again, because ${reason}`;
   return new LeaseLost({ code: "lease-lost", detail, cause });
+}
+
+/** The broker does not say why a lease has ended, and a cancelled message does not come back. */
+function leaseEnded(error: LeaseLost): LeaseLost {
+  const detail = "the message has been cancelled or released, or its lease has expired";
+  return new LeaseLost({ ...error, detail });
 }
 
 /** A lost lease is definite even if an earlier attempt got no response. */

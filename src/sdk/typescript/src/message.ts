@@ -34,6 +34,7 @@ export interface Delivery {
   lease_expires_at?: string;
   topic?: string;
   suspect?: boolean;
+  ordered?: boolean;
   dead_letter?: {
     source_queue: string;
     reason: string;
@@ -87,7 +88,7 @@ export class Message {
   readonly receiveCount: number = 1;
   /** How many deliveries have failed. */
   readonly failureCount: number = 0;
-  /** Whether its last failed delivery was never settled, as after a crash. It then runs alone. */
+  /** Whether there is evidence that it crashes its worker. It then runs alone. */
   readonly suspect: boolean = false;
   /** Increases with every lease. Store it with your result, and reject lower tokens. */
   readonly fencingToken: number = 1;

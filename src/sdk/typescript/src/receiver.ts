@@ -15,8 +15,8 @@ import { ATTEMPT_TIMEOUT_MS, Failure, type Request, Retrier } from "./transport.
 import { Watch } from "./watchdog.js";
 
 const POLL_WAIT_SECONDS = 20;
-/** With several queues, a suspect from one has to wait for the polls of the others. */
-const SHORT_POLL_WAIT_SECONDS = 3;
+/** A suspect has to wait for all open polls, so they are short while more suspects are likely. */
+const SHORT_POLL_WAIT_SECONDS = 2;
 /** Also limits a batch of acknowledgments, which polls for as many messages as it settles. */
 const POLL_SIZE_MAX = 100;
 const SETTLEMENT_SIZE_MAX = 1_000;
@@ -40,8 +40,6 @@ export interface Source {
   path: string;
   topic: string | undefined;
   handler: Handler;
-  /** Whether two messages of one group have been leased at once, so that groups are not ordered. */
-  isUnordered?: boolean;
 }
 
 /** A poll keeps its key and size across retries, so that any node returns the same messages. */
@@ -138,8 +136,7 @@ export class Receiver {
       // The response to another poll can arrive before this function resumes.
       if (size <= 0) continue;
       const startedAt = now();
-      const waitSeconds =
-        scheduler.receivers.size > 1 ? SHORT_POLL_WAIT_SECONDS : POLL_WAIT_SECONDS;
+      const waitSeconds = scheduler.expectsSuspects ? SHORT_POLL_WAIT_SECONDS : POLL_WAIT_SECONDS;
       const result = await this.#poll({ key: randomUUID(), size, acks: [] }, waitSeconds);
       if (result instanceof Failure) {
         if (!this.#isStopping) throw result.error;
@@ -227,8 +224,6 @@ export class Receiver {
 
   #accept(poll: Poll, deliveries: Delivery[], isRepeated: boolean): void {
     this.#openPolls.delete(poll);
-    const groups = deliveries.flatMap((it) => it.group_id ?? []);
-    this.#leaseOwner.source.isUnordered ||= new Set(groups).size < groups.length;
     for (const delivery of deliveries) {
       const seconds = Math.ceil(delivery.lease_remaining_ms / 1000);
       // A repeated poll returns leases that are partly used, and so understates their duration.
