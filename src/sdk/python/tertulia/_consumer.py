@@ -359,12 +359,11 @@ class Consumer:
         else:
             # A handler that is still running may yet have effects, so its lease is left to expire.
             lease.receiver.close(lease)
-            self.report_lost(lease, "its handler was still running at shutdown")
+            self.report_lost(lease, "the handler was still running at shutdown")
         self.runner.abandon(job.outcome)
 
     def report(self, error: BaseException, message: BaseMessage[Any] | None = None) -> None:
         report(self.options.on_error, error, message)
 
     def report_lost(self, lease: Lease, reason: str) -> None:
-        detail = f"the message may be delivered again, because {reason}"
-        self.report(LeaseLost(detail, code="lease-lost"), lease.message)
+        self.report(LeaseLost(reason, code="lease-lost"), lease.message)

@@ -28,6 +28,9 @@ if TYPE_CHECKING:
 # How long a shutdown tries to find out what an aborted poll has leased.
 RECOVERY_SECONDS = 10
 
+# The broker does not say which of these has happened.
+LEASE_ENDED = "the message has been cancelled or released, or its lease has expired"
+
 Settlement = Callable[[str], Awaitable[None]]
 
 
@@ -36,8 +39,9 @@ class Lease:
     receiver: Receiver
     message: BaseMessage[Any]
     receipt: str
+    # The message's group, if the source delivers it in order.
+    ordered_group: str | None
     is_lost: bool = False
-    is_verifying: bool = False
     # Whether the lease has been settled or abandoned, so that nothing more may be sent for it.
     is_closed: bool = False
     # Whether the watchdog must leave the lease alone, because an extension would revive it.
@@ -77,7 +81,6 @@ class Receiver:
         # The first attempts of polls with acknowledgments, and all other polls.
         self._ack_polls: set[asyncio.Task[Any]] = set()
         self._polls: set[asyncio.Task[Any]] = set()
-        self._verifications: set[asyncio.Task[Any]] = set()
         self._lease_seconds = 1
         self.may_poll = asyncio.Event()
 
@@ -224,36 +227,15 @@ class Receiver:
             self._lease_seconds = max(math.ceil(held[-1][2]), least)
             watchdog.tell("hold", id(self), self._lease_seconds, held)
         watchdog.flush()
-        groups = [fields["group_id"] for fields in entries if "group_id" in fields]
-        if len(set(groups)) < len(groups):
-            self._worker.unordered.add(self.path)
         for fields in entries:
             if not isinstance(self.source, str):
                 fields.setdefault("topic", self.source[0])
-            lease = Lease(self, self.consumer.runner.message(fields), fields["receipt"])
+            message = self.consumer.runner.message(fields)
+            ordered_group = message.group if fields.get("ordered") else None
+            lease = Lease(self, message, fields["receipt"], ordered_group)
             self.leases[lease.receipt] = lease
             self._worker.admit(lease)
         self._worker.dispatch()
-
-    def verify(self, lease: Lease) -> None:
-        """Finds out why another message of a running group has arrived.
-
-        Either the lease has been lost, or the source does not order its groups.
-        """
-        if not (lease.is_verifying or lease.is_lost or lease.is_closed):
-            lease.is_verifying = True
-            spawn(self._verifications, self._verify(lease))
-
-    async def _verify(self, lease: Lease) -> None:
-        try:
-            await self._settler.extend(lease.receipt, self._lease_seconds)
-        except TertuliaError as error:
-            lease.is_verifying = False
-            if error.code == "lease-lost":
-                self.consumer.lose(lease, "the next message of its group was received")
-        else:
-            self._worker.unordered.add(self.path)
-            self._worker.dispatch()
 
     def ack(self, lease: Lease) -> None:
         self.close(lease, self._settler.ack)
@@ -289,7 +271,7 @@ class Receiver:
                     if error.code != "lease-lost":
                         self.consumer.report(error, lease.message)
                     elif not lease.is_lost:
-                        self.consumer.report_lost(lease, "its lease ended before it was settled")
+                        self.consumer.report_lost(lease, LEASE_ENDED)
                     if not error.retryable or self.consumer.stopping.done() or now() > deadline:
                         break
         finally:
@@ -320,5 +302,5 @@ class Receiver:
         await wait_all(self._settlements)
 
     async def shut_down(self) -> None:
-        await cancel_all(self._polls | self._ack_polls | self._settlements | self._verifications)
+        await cancel_all(self._polls | self._ack_polls | self._settlements)
         await self._settler.close()

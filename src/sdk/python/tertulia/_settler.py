@@ -1,11 +1,9 @@
-"""Acknowledges, extends and releases the leases of one consumer."""
+"""Acknowledges, releases and hands back the leases of one source."""
 
 from __future__ import annotations
 
-import contextlib
-
 from ._batcher import Batcher, Item, Send
-from ._errors import LeaseLost, OutcomeUnknown
+from ._errors import LeaseLost, OutcomeUnknown, TertuliaError
 from ._transport import Transport
 from ._values import encode
 
@@ -20,23 +18,22 @@ class Settler:
     def __init__(self, transport: Transport, path: str, send_acks: Send) -> None:
         path = f"{path}/settlements"
         self._acks = Batcher(transport, path, "ack", POLL_MESSAGES_MAX, send_acks)
-        self._extensions = Batcher(transport, path, "extend", BATCH_ITEMS_MAX)
+        self._hand_backs = Batcher(transport, path, "extend", BATCH_ITEMS_MAX)
         self._releases = Batcher(transport, path, "release", BATCH_ITEMS_MAX)
 
     async def ack(self, receipt: str) -> None:
         await self._acks.submit(Item(lambda: encode(receipt)))
 
-    async def extend(self, receipt: str, seconds: int) -> None:
-        fields = {"receipt": receipt, "lease_seconds": seconds}
-        await self._extensions.submit(Item(lambda: encode(fields)))
-
     async def hand_back(self, receipt: str, delay: int) -> None:
         """Lets the lease expire after `delay`, without a failure. The message keeps its place."""
         fields = {"receipt": receipt, "lease_seconds": delay, "fail_on_expiry": False}
 
-        # If the lease has ended, whether by an earlier attempt or not, there is nothing left to do.
-        with contextlib.suppress(LeaseLost):
-            await self._extensions.submit(Item(lambda: encode(fields)))
+        try:
+            await self._hand_backs.submit(Item(lambda: encode(fields)))
+        except TertuliaError as error:
+            # If the lease has ended, perhaps by an earlier attempt, there is nothing left to do.
+            if error.code != "lease-lost":
+                raise
 
     async def release(
         self, receipt: str, outcome: str, reason: str | None = None, delay: int | None = None
@@ -56,5 +53,5 @@ class Settler:
                 raise
 
     async def close(self) -> None:
-        for batcher in self._acks, self._extensions, self._releases:
+        for batcher in self._acks, self._hand_backs, self._releases:
             await batcher.close()

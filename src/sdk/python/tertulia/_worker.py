@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from ._errors import logger
 from ._host import exit_if_blocked
-from ._receiver import Lease, Receiver
+from ._receiver import LEASE_ENDED, Lease, Receiver
 from ._tasks import now
-from ._transport import Transport
+from ._transport import Transport, source_name
 from ._watchdog import Watchdog
 
 if TYPE_CHECKING:
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
 
 POLL_SECONDS = 20
 # A suspect waits for the open polls to end, because a proxy may keep an aborted poll running.
-# Polls are therefore short while suspects are likely: after a restart, and after another suspect.
+# Polls are therefore short while suspects are likely: right after another one.
 SHORT_POLL_SECONDS = 2
 SHORT_POLL_PERIOD_SECONDS = 60
 
@@ -33,10 +34,8 @@ class Worker:
         self.suspect: Lease | None = None
         # The running handlers by path and uuid, including those that outlived their consumers.
         self._running: dict[tuple[str, str], Lease] = {}
-        # The same by path and group.
+        # The same by path and ordered group.
         self._groups: dict[tuple[str, str | None], Lease] = {}
-        # The paths of the sources that have leased two messages of one group at once.
-        self.unordered: set[str] = set()
         self._consumers: list[Consumer] = []
         self._short_polls_until = 0.0
 
@@ -49,8 +48,6 @@ class Worker:
         self._consumers.append(consumer)
         for receiver in consumer.receivers:
             receiver.register()
-        if len(self._receivers()) > 1:
-            self._short_polls_until = now() + SHORT_POLL_PERIOD_SECONDS
 
     async def leave(self, consumer: Consumer) -> None:
         self._consumers.remove(consumer)
@@ -78,34 +75,32 @@ class Worker:
             if event == "repeated" and (poll := receiver.open_polls.get(key)):
                 poll.is_repeated = True
             elif event == "lost" and (lease := receiver.leases.get(key)):
-                receiver.consumer.lose(lease, f"its lease could not be extended ({cause})")
+                expired = f"the lease has expired, because it could not be extended ({cause})"
+                receiver.consumer.lose(lease, LEASE_ENDED if cause == "lease-lost" else expired)
 
     def admit(self, lease: Lease) -> None:
         lease.receiver.consumer.waiting.append(lease)
         earlier = self._running.get((lease.receiver.path, lease.message.uuid))
         if earlier and earlier.message.id == lease.message.id:
-            earlier.receiver.consumer.lose(earlier, "it was received again")
+            earlier.receiver.consumer.lose(earlier, "the message has been delivered again")
+
         if lease.message.suspect and not self.suspect:
-            self.suspect = lease
+            self._begin_isolation(lease)
 
     def blocker(self, lease: Lease) -> Lease | None:
-        """Returns a running copy of the message, or a running predecessor in its group."""
+        """Returns a running copy of the message, or a running predecessor in its ordered group."""
         path = lease.receiver.path
-        if copy := self._running.get((path, lease.message.uuid)):
-            return copy
-        if path not in self.unordered and (other := self._groups.get((path, lease.message.group))):
-            other.receiver.verify(other)
-            return other
-        return None
+        copy = self._running.get((path, lease.message.uuid))
+        return copy or self._groups.get((path, lease.ordered_group))
 
     def started(self, lease: Lease) -> None:
         self._running[lease.receiver.path, lease.message.uuid] = lease
-        if lease.message.group is not None:
-            self._groups[lease.receiver.path, lease.message.group] = lease
+        if lease.ordered_group is not None:
+            self._groups[lease.receiver.path, lease.ordered_group] = lease
 
     def ended(self, lease: Lease) -> None:
-        del self._running[lease.receiver.path, lease.message.uuid]
-        self._groups.pop((lease.receiver.path, lease.message.group), None)
+        self._running.pop((lease.receiver.path, lease.message.uuid), None)
+        self._groups.pop((lease.receiver.path, lease.ordered_group), None)
 
     def dispatch(self) -> None:
         """Starts the handlers that may start."""
@@ -119,16 +114,36 @@ class Worker:
         """Takes the next step toward running the suspect alone, or resumes after it."""
         if not (suspect := self.suspect):
             return
+
         receivers = self._receivers()
         if suspect.receipt not in suspect.receiver.leases:
-            waiting = (lease for consumer in self._consumers for lease in consumer.waiting)
-            self.suspect = next((lease for lease in waiting if lease.message.suspect), None)
-            self._short_polls_until = now() + SHORT_POLL_PERIOD_SECONDS
-            for receiver in receivers:
-                receiver.may_poll.set()
-            self.dispatch()
+            self._end_isolation()
         elif not any(receiver.is_receiving() for receiver in receivers):
             for consumer in self._consumers:
                 consumer.hand_back_waiting(keep=suspect)
             if sum(len(receiver.leases) for receiver in receivers) == 1:
                 suspect.receiver.consumer.start_handlers()
+
+    def _begin_isolation(self, suspect: Lease) -> None:
+        self.suspect = suspect
+        if suspect.receiver.consumer.stopping.done():  # It will only be handed back.
+            return
+
+        logger.warning(
+            "message %s from %s runs alone, because it may have crashed a worker: "
+            "an earlier delivery was never settled. Other jobs wait until it ends",
+            suspect.message.uuid,
+            source_name(suspect.receiver.source),
+        )
+
+    def _end_isolation(self) -> None:
+        self.suspect = None
+        self._short_polls_until = now() + SHORT_POLL_PERIOD_SECONDS
+
+        waiting = (lease for consumer in self._consumers for lease in consumer.waiting)
+        if suspect := next((lease for lease in waiting if lease.message.suspect), None):
+            self._begin_isolation(suspect)
+
+        for receiver in self._receivers():
+            receiver.may_poll.set()
+        self.dispatch()
