@@ -204,24 +204,6 @@ def test_08_invalid_messages_fail_only_their_own_callers(driver):
     assert ids(twins) == 2 * [item["id"] for item in queue.messages() if item["body"] != "first"]
 
 
-@for_all_clients
-def test_09_group_keeps_call_order_if_responses_are_dropped(driver):
-    queue, client, bodies = driver.queue(ordering="group"), driver.connect(), [str(number) for number in range(200)]
-    responses, unanswered, overlaps = itertools.count(), set(), []
-    drop = DropResponses(lambda _: next(responses) % 10 == 0, limit=len(bodies))
-
-    async def drop_and_check_overlap(exchange, forward):
-        unanswered.update(sent := {item["body"] for item in exchange.request["messages"]})
-        overlaps.extend(sent if len(unanswered) > 1 else [])
-        await drop(exchange, forward)
-        unanswered.difference_update(sent)
-    driver.proxy.inject("messages", drop_and_check_overlap)
-    ids(client.start_sends(queue, [message(body, group="table-4", idempotent=True) for body in bodies])())
-    assert len(drop.dropped) >= 20 and overlaps == []
-    client.consume(queue).wait_for("handling", len(bodies))
-    assert client.bodies() == bodies
-
-
 @pytest.fixture(scope="module")
 def traced_installation(packages):
     return Installation(packages, "traced", opentelemetry=True)

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
+from ._backlog import Backlog
 from ._errors import (
     InvalidRequest,
     OutcomeUnknown,
@@ -29,7 +30,6 @@ REQUESTS_MAX = 4
 # At either limit, further items wait in order, and are not encoded until there is room.
 PENDING_ITEMS_MAX = 10_000
 PENDING_BYTES_MAX = 32 << 20
-BATCH_BYTES_MAX = 1 << 20
 # The slowest upload that the timeout of an attempt allows for.
 UPLOAD_BYTES_PER_SECOND = 256 << 10
 
@@ -39,7 +39,7 @@ class Item:
     """One message or settlement."""
 
     encode: Callable[[], bytes]
-    # At most one item of a group is in flight, so that retries cannot reorder the group.
+    # At most one request for a group is in flight, so that retries cannot reorder the group.
     group: str | None = None
     dedup_id: str | None = None
     # Shared by the messages of one `send_batch`: the groups in which one has to be sent again,
@@ -55,8 +55,8 @@ class Item:
     is_written: bool = False
     # Whether an earlier attempt may have taken effect.
     is_ambiguous: bool = False
-    # Whether the item needs its own request, because its batch was rejected.
-    is_isolated: bool = False
+    # A lower limit on the size of the item's next batch, because its last one was rejected.
+    batch_items_max: int | None = None
 
     def record(self, error: TertuliaError) -> None:
         """Records a failed attempt, and fails the item if the error is permanent."""
@@ -127,32 +127,48 @@ class Batcher:
         self._transport = transport
         self._path = path
         self._name = name.encode()
-        self._items_max = items_max
         self._send = send
         self._waiting: deque[Item] = deque()
         self._pending_items = 0
         self._pending_bytes = 0
-        # The items that can be sent now. The isolated ones come first.
-        self._ready: deque[Item] = deque()
-        # For each group with an item that is ready or in flight, the items behind that one.
-        self._blocked: dict[str, deque[Item]] = {}
+        self._backlog = Backlog(items_max)
         self._results: set[asyncio.Future[dict[str, Any]]] = set()
         self._workers: set[asyncio.Task[Any]] = set()
+        self._worker_count = 0
 
     async def submit(self, item: Item) -> dict[str, Any]:
         """Returns the item's entry in the response. Cancelling this drops an unsent item."""
-        loop = asyncio.get_running_loop()
-        item.deadline = now() + self._transport.timeout
-        item.result = loop.create_future()
-        self._waiting.append(item)
-        self._admit()
-        item.timer = loop.call_at(item.deadline, self._expire, item)
-        self._results.add(item.result)
+        self._start(item, now() + self._transport.timeout)
         try:
             return await item.result
         finally:
-            item.timer.cancel()
-            self._results.discard(item.result)
+            self._forget(item)
+
+    async def submit_all(self, items: list[Item]) -> list[dict[str, Any] | BaseException]:
+        """Returns the entry or the error of each item. No later call gets ahead of any of them."""
+        deadline = now() + self._transport.timeout
+        for item in items:
+            self._start(item, deadline)
+
+        try:
+            return await asyncio.gather(*(item.result for item in items), return_exceptions=True)
+        finally:
+            for item in items:
+                self._forget(item)
+
+    def _start(self, item: Item, deadline: float) -> None:
+        loop = asyncio.get_running_loop()
+        item.deadline = deadline
+        item.result = loop.create_future()
+        item.timer = loop.call_at(deadline, self._expire, item)
+        self._results.add(item.result)
+
+        self._waiting.append(item)
+        self._admit()
+
+    def _forget(self, item: Item) -> None:
+        item.timer.cancel()
+        self._results.discard(item.result)
 
     def _expire(self, item: Item) -> None:
         if now() - item.deadline > STALL_SECONDS:  # The time went to a blocked event loop.
@@ -182,50 +198,36 @@ class Batcher:
                 continue
             self._pending_items += 1
             self._pending_bytes += len(item.payload)
-            if item.group in self._blocked:
-                self._blocked[item.group].append(item)
-            else:
-                if item.group is not None:
-                    self._blocked[item.group] = deque()
-                self._enqueue(item)
+            self._backlog.add(item)
 
-    def _enqueue(self, item: Item) -> None:
-        (self._ready.appendleft if item.is_isolated else self._ready.append)(item)
-        if sum(not worker.done() for worker in self._workers) < REQUESTS_MAX:
+        self._add_worker()
+
+    def _add_worker(self) -> None:
+        """Starts one more worker if it has work. That one starts the next, if necessary."""
+        if self._backlog.has_ready and self._worker_count < REQUESTS_MAX:
+            self._worker_count += 1
             spawn(self._workers, self._work())
 
-    def _unblock_group(self, item: Item) -> None:
-        if item.group is None:
-            return
-        if blocked := self._blocked[item.group]:
-            self._enqueue(blocked.popleft())
-        else:
-            del self._blocked[item.group]
-
-    def _take_batch(self) -> list[Item]:
-        batch = [self._ready.popleft()]
-        size = len(batch[0].payload)
-        while self._ready and len(batch) < self._items_max and not batch[0].is_isolated:
-            size += len(self._ready[0].payload)
-            if size > BATCH_BYTES_MAX:
-                break
-            batch.append(self._ready.popleft())
-        return batch
-
     async def _work(self) -> None:
-        while self._ready:
-            batch = self._take_batch()
-            failover = Failover(self._transport)
-            while batch := self._drop_finished(batch):
-                try:
-                    await self._attempt(batch, failover)
-                except _StaleBatch:
-                    continue
-                except Exception as error:  # Unexpected, so the callers must see it.
-                    for item in batch:
-                        if not item.result.done():
-                            item.stop_group("internal")
-                            item.result.set_exception(error)
+        try:
+            while batch := self._backlog.take():
+                await self._deliver(batch)
+        finally:
+            self._worker_count -= 1
+
+    async def _deliver(self, batch: list[Item]) -> None:
+        """Sends a batch and retries its failed items, until each is finished or put back."""
+        failover = Failover(self._transport)
+        while batch := self._drop_finished(batch):
+            try:
+                await self._attempt(batch, failover)
+            except _StaleBatch:
+                continue
+            except Exception as error:  # Unexpected, so the callers must see it.
+                for item in batch:
+                    if not item.result.done():
+                        item.stop_group("internal")
+                        item.result.set_exception(error)
 
     def _drop_finished(self, batch: list[Item]) -> list[Item]:
         for item in batch:
@@ -233,7 +235,7 @@ class Batcher:
             if item.result.done():
                 self._pending_items -= 1
                 self._pending_bytes -= len(item.payload)
-                self._unblock_group(item)
+                self._backlog.finish(item)
         self._admit()
         return [item for item in batch if not item.result.done()]
 
@@ -271,8 +273,10 @@ class Batcher:
             await failover.back_off(batch[0].last_error, deadline)
 
     def _split(self, batch: list[Item]) -> None:
-        """Resends the items individually, because one invalid message fails a whole send."""
-        for item in reversed(batch):
-            item.is_written, item.is_isolated = False, True
-            self._enqueue(item)
+        """Halves a rejected batch, until the message that fails the whole request is alone."""
+        for item in batch:
+            item.is_written = False
+            item.batch_items_max = (len(batch) + 1) // 2
+
+        self._backlog.put_back(batch)
         batch.clear()

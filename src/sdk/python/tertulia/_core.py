@@ -57,17 +57,20 @@ class Core:
             )
 
     async def send(self, path: str, item: Item) -> dict[str, Any]:
+        return await self._sender(path).submit(item)
+
+    def _sender(self, path: str) -> Batcher:
         if self._is_closed:
             raise closed_error()
+
         if path not in self._senders:
             self._senders[path] = Batcher(
                 self._transport, f"{path}/messages", "messages", BATCH_MESSAGES_MAX
             )
-        return await self._senders[path].submit(item)
+        return self._senders[path]
 
     async def send_batch(self, path: str, items: list[Item]) -> list[dict[str, Any]]:
-        sends = (self.send(path, item) for item in items)
-        entries = await asyncio.gather(*sends, return_exceptions=True)
+        entries = await self._sender(path).submit_all(items)
         for error in entries:
             if isinstance(error, BaseException):
                 if not isinstance(error, TertuliaError):  # A body could not be encoded.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import secrets
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Hashable, Iterable, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, TypedDict
@@ -86,6 +86,10 @@ def prepare(body: object, options: Mapping[str, Any], traceparent: str | None) -
     if isinstance(body, OutgoingMessage):
         return prepare(body.body, {**options, **body.options}, traceparent)
     fields = message_fields(options)
+    # The batcher uses the group as a key, and must not fail halfway through a batch.
+    if not isinstance(fields.get("group_id", ""), Hashable):
+        raise TypeError("group must be a string or a UUID")
+
     if options.get("idempotent"):
         fields.setdefault("dedup_id", secrets.token_hex(16))
     # An invalid trace context is dropped, so that it cannot fail the send.

@@ -4,6 +4,7 @@
  * There is no batching timer: operations accumulate only while all request slots are busy.
  */
 
+import { Backlog } from "./backlog.js";
 import {
   createError,
   InvalidRequest,
@@ -22,7 +23,6 @@ import {
 } from "./transport.js";
 
 const REQUESTS_MAX = 4;
-const BATCH_BYTES_MAX = 2 ** 20;
 /** At either limit, further operations wait in order, and are not encoded until there is room. */
 const PENDING_COUNT_MAX = 10_000;
 const PENDING_BYTES_MAX = 32 * 2 ** 20;
@@ -30,7 +30,7 @@ const PENDING_BYTES_MAX = 32 * 2 ** 20;
 export interface Operation {
   /** Returns the operation's entry in the request, as a JSON value. */
   encode(): unknown;
-  /** Operations of one group are sent one at a time, in order. */
+  /** At most one request for a group is in flight, so that retries cannot reorder the group. */
   group?: string | undefined;
   dedupId?: string | undefined;
   /**
@@ -76,6 +76,8 @@ export class Job {
   readonly result: Promise<Entry>;
   json = "";
   bytes = 0;
+  /** A lower limit on the size of the job's next batch, because its last one was rejected. */
+  batchSizeMax = Infinity;
   isDone = false;
   isInFlight = false;
   /** Whether a completed attempt may have taken effect. */
@@ -150,16 +152,11 @@ export class Batcher {
   readonly #transport: Transport;
   readonly #path: string;
   readonly #name: string;
-  readonly #batchSizeMax: number;
   readonly #send: Send;
   /** Jobs beyond the limits on pending operations, oldest first. */
   readonly #waiting = new Set<Job>();
-  /** Jobs that can be sent, oldest first. Those that have timed out are dropped when reached. */
-  readonly #ready = new Set<Job>();
-  /** Jobs of a rejected batch, each of which needs its own request. */
-  readonly #isolated: Job[] = [];
-  /** For each group that has a job in progress, the jobs that wait behind it. */
-  readonly #groups = new Map<string, Job[]>();
+  /** Jobs that have timed out stay in it until they are taken. */
+  readonly #backlog: Backlog;
   readonly #aborted = new AbortController();
   readonly #changed = new Condition();
   #pendingCount = 0;
@@ -177,7 +174,7 @@ export class Batcher {
     this.#transport = transport;
     this.#path = path;
     this.#name = name;
-    this.#batchSizeMax = batchSizeMax;
+    this.#backlog = new Backlog(batchSizeMax);
     this.#send = send;
   }
 
@@ -218,17 +215,13 @@ export class Batcher {
       if (job.isDone || !job.encode()) continue;
       this.#pendingCount++;
       this.#pendingBytes += job.bytes;
-      const { group } = job.operation;
-      const blocked = group === undefined ? undefined : this.#groups.get(group);
-      if (blocked) blocked.push(job);
-      else this.#ready.add(job);
-      if (!blocked && group !== undefined) this.#groups.set(group, []);
+      this.#backlog.add(job);
     }
   }
 
   #dispatch(): void {
-    while (this.#requestCount < REQUESTS_MAX && this.#isolated.length + this.#ready.size > 0) {
-      const batch = this.#isolated.length > 0 ? this.#isolated.splice(0, 1) : this.#takeBatch();
+    while (this.#requestCount < REQUESTS_MAX && this.#backlog.hasReady) {
+      const batch = this.#backlog.take();
       this.#requestCount++;
       void this.#run(batch).finally(() => {
         this.#requestCount--;
@@ -236,19 +229,6 @@ export class Batcher {
       });
     }
     this.#changed.notify();
-  }
-
-  #takeBatch(): Job[] {
-    const batch: Job[] = [];
-    let bytes = 0;
-    for (const job of this.#ready) {
-      if (batch.length === this.#batchSizeMax) break;
-      if (batch[0] && bytes + job.bytes > BATCH_BYTES_MAX) break;
-      this.#ready.delete(job);
-      batch.push(job);
-      bytes += job.bytes;
-    }
-    return batch;
   }
 
   #request(jobs: Job[]): Request<Results> {
@@ -276,7 +256,7 @@ export class Batcher {
       const attempt: Attempt = (request) => retrier.attempt(request, deadline, signal);
       const response = await this.#send(jobs, this.#request(jobs), attempt);
       if (signal.aborted) return;
-      // One invalid message fails a whole send, so find it by sending each one alone.
+      // One invalid message fails a whole send, so halve the batch until that one is alone.
       if (
         jobs.length > 1 &&
         response instanceof Failure &&
@@ -285,8 +265,9 @@ export class Batcher {
         for (const job of jobs) {
           job.isInFlight = false;
           job.isAmbiguous ||= response.isAmbiguous;
+          job.batchSizeMax = Math.ceil(jobs.length / 2);
         }
-        this.#isolated.push(...jobs);
+        this.#backlog.putBack(jobs);
         return;
       }
       const failure = applyResponse(jobs, response);
@@ -304,14 +285,11 @@ export class Batcher {
   #dropDone(jobs: Job[]): Job[] {
     for (const job of jobs) job.failIfGroupStopped();
 
-    for (const { isDone, bytes, operation } of jobs) {
-      if (!isDone) continue;
+    for (const job of jobs) {
+      if (!job.isDone) continue;
       this.#pendingCount--;
-      this.#pendingBytes -= bytes;
-      if (operation.group === undefined) continue;
-      const next = this.#groups.get(operation.group)?.shift();
-      if (next) this.#ready.add(next);
-      else this.#groups.delete(operation.group);
+      this.#pendingBytes -= job.bytes;
+      this.#backlog.finish(job);
     }
     this.#admit();
     return jobs.filter((job) => !job.isDone);

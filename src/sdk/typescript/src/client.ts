@@ -298,7 +298,7 @@ export class Client {
   ): Promise<SendResult[]> {
     const stoppedGroups = new Map<string, string>();
     const outcomes = await Promise.allSettled(
-      messages.map((it) => this.#submit(operation, name, it, stoppedGroups)),
+      messages.map(async (it) => this.#submit(operation, name, it, stoppedGroups)),
     );
     const results = outcomes.map((it) => (it.status === "fulfilled" ? it.value : it.reason));
     const failure = outcomes.find((it) => it.status === "rejected");

@@ -23,7 +23,7 @@ export interface SendOptions {
   attributes?: Record<string, string> | undefined;
   /** The types of the attributes: `String` (the default), `Number` or `Binary` (in base64). */
   attributeTypes?: Record<string, string> | undefined;
-  /** The message group. The messages of a group are stored in the order of the calls. */
+  /** The message group. An ordered group is stored in the order of the calls. */
   group?: string | undefined;
   /** From 0 (the default) to 31. The highest is delivered first. */
   priority?: number | undefined;

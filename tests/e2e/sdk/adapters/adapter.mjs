@@ -55,7 +55,8 @@ function describe(error) {
 
 function report(error) {
   if (![TertuliaError, TypeError, RangeError].some((kind) => error instanceof kind)) throw error;
-  return { error: describe(error) };
+  const results = error.results?.map((result) => (result instanceof Error ? describe(result) : result));
+  return { error: { ...describe(error), results } };
 }
 
 function bodyOf({ body, base64, observed_size: size }) {

@@ -134,7 +134,8 @@ def invoking(client, command):
     try:
         yield partial(getattr(client, command["method"]), *command["args"], **command["options"], **command["verbatim"]), report
     except (tertulia.TertuliaError, TypeError, ValueError) as error:
-        report(error=describe(error))
+        results = [describe(result) if isinstance(result, Exception) else result for result in getattr(error, "results", ())]
+        report(error=describe(error) | {"results": results})
 
 
 def record_spans():
