@@ -40,6 +40,8 @@ export interface Operation {
   stoppedGroups?: Map<string, string> | undefined;
   /** The timeout of one attempt, if it is shorter than usual. */
   timeoutMs?: number;
+  /** The longest pause between two rounds of attempts, if it is shorter than usual. */
+  backoffMaxMs?: number;
 }
 
 /** An entry of a send or settlement response. */
@@ -247,7 +249,7 @@ export class Batcher {
 
   /** Sends a batch and retries its failed entries. The batch keeps its slot while it backs off. */
   async #run(batch: Job[]): Promise<void> {
-    const retrier = new Retrier(this.#transport);
+    const retrier = new Retrier(this.#transport, batch[0]?.operation.backoffMaxMs);
     const { signal } = this.#aborted;
     let jobs = this.#dropDone(batch);
     while (jobs.length > 0) {

@@ -182,7 +182,9 @@ export class Consumer {
     consumerCount++;
     for (const receiver of receivers) this.#scheduler.receivers.add(receiver);
     await Promise.all(receivers.map((it) => it.run().catch((error) => this.stop(error))));
+    const graceEndsAt = now() + this.limits.graceMs;
     await Promise.all([this.#handBackUnstarted(receivers), this.#finishHandlers()]);
+    await this.#finishSettlements(receivers, graceEndsAt);
     await Promise.all(receivers.map((it) => it.close()));
     for (const receiver of receivers) this.#scheduler.receivers.delete(receiver);
     this.#scheduler.consumers.delete(this);
@@ -365,6 +367,13 @@ export class Consumer {
       this.#enter(run, "stuck");
       this.#settle(lease, run.failure ?? HAND_BACK);
     }
+  }
+
+  /** Settlements get the timeout of a call, or the rest of the grace period if that is longer. */
+  async #finishSettlements(receivers: Receiver[], graceEndsAt: number): Promise<void> {
+    const isDone = () => receivers.every((receiver) => receiver.isSettled);
+    await this.#scheduler.wait(isDone, this.#context.timeoutMs);
+    await this.#scheduler.wait(() => isDone() || this.#isGraceSkipped, graceEndsAt - now());
   }
 
   report(error: unknown, message?: Message): void {

@@ -10,6 +10,8 @@ import type { Watch } from "./watchdog.js";
 /** The broker stores no more than this, and a huge reason would exceed the request limit. */
 export const REASON_LENGTH_MAX = 1_024;
 const EXTENSION_TIMEOUT_MIN_MS = 1_000;
+/** After an outage, a settlement has to arrive before another worker receives its message. */
+const SETTLEMENT_BACKOFF_MAX_MS = 2_000;
 
 export interface Release {
   outcome: "requeue" | "failed" | "poison";
@@ -34,8 +36,6 @@ export interface LeaseOwner {
   acks: Batcher;
   extensions: Batcher;
   releases: Batcher;
-  /** How long an acknowledgment or a release is retried, unless the lease lasts longer. */
-  timeoutMs: number;
   report(error: unknown, message: Message): void;
   onLost(lease: Lease): void;
   /** The leases that count toward the capacity, which they do until they are settled. */
@@ -61,6 +61,7 @@ export class Lease {
   #extensionError: unknown;
   #settlement: Job | undefined;
   #settled: Promise<void> | undefined;
+  #outcome: Outcome | undefined;
   #isAbandoned = false;
 
   /** Starts extending the lease by `seconds` at a time. */
@@ -79,6 +80,11 @@ export class Lease {
   /** Also checks the clock, because timers are late after the event loop has been blocked. */
   get isHeld(): boolean {
     return this.#state === "held" && this.#remainingMs > 0;
+  }
+
+  /** Whether the handler has succeeded, whether or not the broker knows that yet. */
+  get hasSucceeded(): boolean {
+    return this.#outcome === "ack";
   }
 
   get #remainingMs(): number {
@@ -123,6 +129,7 @@ export class Lease {
   async #settle(outcome: Outcome): Promise<void> {
     const state = this.#state;
     const isHandBack = outcome !== "ack" && outcome.outcome === "hand-back";
+    this.#outcome = outcome;
 
     // An extension that arrived after a hand-back would revive the lease, so it has to end first.
     const extension = isHandBack && this.#extension?.isInFlight ? this.#extension : undefined;
@@ -130,8 +137,8 @@ export class Lease {
     if (isHandBack) this.#owner.watch.handBack(this.#receipt);
     this.#leave("closed");
 
-    // The broker may accept a late acknowledgment, but a lost lease needs no release.
-    if (state === "closed" || (state === "lost" && outcome !== "ack")) return;
+    // The broker may accept a late result, but a lost lease leaves nothing to hand back.
+    if (state === "closed" || (state === "lost" && isHandBack)) return;
 
     if (extension) {
       this.#settlement = extension;
@@ -150,17 +157,18 @@ export class Lease {
     }
   }
 
+  /** A settlement has no deadline. It is retried until it is final, or the lease is abandoned. */
   #submit(outcome: Outcome): Job {
-    const { acks, extensions, releases, timeoutMs } = this.#owner;
+    const { acks, extensions, releases } = this.#owner;
     const receipt = this.#receipt;
-    const deadline = now() + Math.max(timeoutMs, this.#remainingMs);
+    const submit = (batcher: Batcher, item: unknown) =>
+      batcher.submit({ encode: () => item, backoffMaxMs: SETTLEMENT_BACKOFF_MAX_MS }, Infinity);
 
-    if (outcome === "ack") return acks.submit({ encode: () => receipt }, deadline);
-    if (outcome.outcome === "hand-back") {
-      const item = { receipt, lease_seconds: outcome.delaySeconds ?? 0, fail_on_expiry: false };
-      return extensions.submit({ encode: () => item }, deadline);
-    }
-    return releases.submit({ encode: () => encodeRelease(receipt, outcome) }, deadline);
+    if (outcome === "ack") return submit(acks, receipt);
+    if (outcome.outcome !== "hand-back") return submit(releases, encodeRelease(receipt, outcome));
+
+    const seconds = outcome.delaySeconds ?? 0;
+    return submit(extensions, { receipt, lease_seconds: seconds, fail_on_expiry: false });
   }
 
   #schedule(): void {

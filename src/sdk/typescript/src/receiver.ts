@@ -6,8 +6,10 @@
  */
 
 import { randomUUID } from "node:crypto";
+import { setMaxListeners } from "node:events";
 import { type Attempt, Batcher, type Job, type Results } from "./batcher.js";
 import type { Consumer, ConsumerContext } from "./consumer.js";
+import type { TertuliaError } from "./errors.js";
 import { Lease, type LeaseOwner } from "./lease.js";
 import type { Delivery, Message } from "./message.js";
 import { now, sleep } from "./time.js";
@@ -25,6 +27,8 @@ const EMPTY_POLL_INTERVAL_MS = 100;
 /** How long shutdown tries to recover the messages of the poll that it aborted. */
 const RECOVERY_TIMEOUT_MS = 10_000;
 const HEARTBEAT_TIMEOUT_MS = 8_000;
+/** How often acknowledgments that keep failing are reported. */
+const REPORT_INTERVAL_MS = 5_000;
 
 export interface Subscription {
   topic: string;
@@ -57,6 +61,13 @@ export class Receiver {
   /** The polls that may have leased messages and have no response yet. */
   readonly #openPolls = new Set<Poll>();
   readonly #closing = new AbortController();
+  /** Aborts the polls in progress. It is replaced for those that follow. */
+  #interruption = createController();
+  /**
+   * Set from the failure of an acknowledgment until none is pending. No poll is sent meanwhile,
+   * because it could receive the finished jobs again once their leases have expired.
+   */
+  #ackFailure: Failure | undefined;
   /** The number of polls with acknowledgments that are being sent or retried. */
   #ackPollCount = 0;
   /** The queue's lease duration, as far as the polls have revealed it. */
@@ -75,10 +86,15 @@ export class Receiver {
       acks: new Batcher(transport, path, "ack", POLL_SIZE_MAX, this.#sendAcks.bind(this)),
       extensions: new Batcher(transport, path, "extend", SETTLEMENT_SIZE_MAX),
       releases: new Batcher(transport, path, "release", SETTLEMENT_SIZE_MAX),
-      timeoutMs: context.timeoutMs,
       report: (error, message) => this.#consumer.report(error, message),
       onLost: (lease) => consumer.discard(lease),
     };
+    consumer.stopping.addEventListener("abort", () => this.#interruptPolls());
+  }
+
+  /** Whether every lease has been settled. */
+  get isSettled(): boolean {
+    return this.#leaseOwner.leases.size === 0;
   }
 
   /** Whether a crash could harm no message other than that of `lease`. */
@@ -87,13 +103,12 @@ export class Receiver {
     return this.#openPolls.size === 0 && leases.size === (leases.has(lease) ? 1 : 0);
   }
 
-  /** Waits for the settlements, and frees all resources. */
+  /** Gives up the remaining settlements, and frees all resources. */
   async close(): Promise<void> {
     const { acks, extensions, releases, leases, watch } = this.#leaseOwner;
-    const { scheduler, timeoutMs } = this.#context;
-    await scheduler.wait(() => leases.size === 0, timeoutMs);
     for (const lease of leases) lease.abandon();
-    await scheduler.wait(() => leases.size === 0);
+    await this.#context.scheduler.wait(() => this.isSettled);
+
     // Only operations that are no longer needed can still be in flight.
     for (const batcher of [acks, extensions, releases]) batcher.abort();
     this.#closing.abort();
@@ -119,7 +134,7 @@ export class Receiver {
   }
 
   get #freeCapacity(): number {
-    if (this.#context.scheduler.suspect) return 0;
+    if (this.#context.scheduler.suspect || this.#ackFailure) return 0;
     let used = this.#leaseOwner.leases.size;
     // If an acknowledgment ends before its poll does, the poll may still bring a message for it.
     for (const poll of this.#openPolls) for (const ack of poll.acks) if (ack.isDone) used++;
@@ -148,20 +163,40 @@ export class Receiver {
 
   /** Retries one poll until it succeeds, fails permanently or the consumer stops. */
   async #poll(poll: Poll, waitSeconds: number): Promise<Delivery[] | Failure> {
+    const { scheduler, transport } = this.#context;
     const request = this.#pollRequest(poll, waitSeconds);
-    const retrier = new Retrier(this.#context.transport);
     const wasOpen = this.#openPolls.has(poll);
     let isRepeated = wasOpen;
     this.#openPolls.add(poll);
-    const result = await retrier.run(request, Infinity, this.#consumer.stopping, (error) => {
+
+    const onRetry = (error: TertuliaError) => {
       isRepeated = true;
       // Behind a proxy that cuts off long polls, the poll would otherwise never end.
-      if (this.#context.scheduler.suspect) Object.assign(request, this.#pollRequest(poll, 0));
+      if (scheduler.suspect) Object.assign(request, this.#pollRequest(poll, 0));
       this.#consumer.report(error);
-    });
-    if (!(result instanceof Failure)) this.#accept(poll, result, isRepeated);
-    else if (!(this.#isStopping && (wasOpen || result.isAmbiguous))) this.#openPolls.delete(poll);
-    return result;
+    };
+
+    for (let isAmbiguous = wasOpen; ; isRepeated = true) {
+      const { signal } = this.#interruption;
+      const result = await new Retrier(transport).run(request, Infinity, signal, onRetry);
+      if (!(result instanceof Failure)) {
+        this.#accept(poll, result, isRepeated);
+        return result;
+      }
+
+      isAmbiguous ||= result.isAmbiguous;
+      if (signal.aborted) await scheduler.wait(() => this.#isStopping || !this.#ackFailure);
+      if (signal.aborted && !this.#isStopping) continue;
+
+      // Shutdown repeats a poll that may have leased messages.
+      if (!(this.#isStopping && isAmbiguous)) this.#openPolls.delete(poll);
+      return result;
+    }
+  }
+
+  #interruptPolls(): void {
+    this.#interruption.abort();
+    this.#interruption = createController();
   }
 
   /** Only the first attempt is a poll, so that a failing poll cannot hold up its acks. */
@@ -170,8 +205,44 @@ export class Receiver {
     settlements: Request<Results>,
     attempt: Attempt,
   ): Promise<Results | Failure> {
-    const isPaused = this.#isStopping || this.#context.scheduler.suspect;
-    if (isPaused || acks[0]?.lastError) return attempt(settlements);
+    const isRetry = acks[0]?.lastError !== undefined;
+    const isPaused = this.#isStopping || this.#context.scheduler.suspect || this.#ackFailure;
+    const results = await (isPaused || isRetry
+      ? attempt(settlements)
+      : this.#pollWithAcks(acks, settlements, attempt));
+
+    const failure = [results].flat().find(isRetryable);
+    if (failure) {
+      // A single failure is common, and not worth the connection of a long poll.
+      if (isRetry) this.#interruptPolls();
+      void this.#suspendPolls(failure);
+    }
+    return results;
+  }
+
+  /** Holds back polls until every finished job is acknowledged, and reports a lasting failure. */
+  async #suspendPolls(failure: Failure): Promise<void> {
+    const isSuspended = this.#ackFailure !== undefined;
+    this.#ackFailure = failure;
+    if (isSuspended) return;
+
+    const { scheduler } = this.#context;
+    const isDone = () => ![...this.#leaseOwner.leases].some((lease) => lease.hasSucceeded);
+    for (;;) {
+      await scheduler.wait(isDone, REPORT_INTERVAL_MS);
+      if (isDone()) break;
+      this.#consumer.report(this.#ackFailure.error);
+    }
+
+    this.#ackFailure = undefined;
+    scheduler.notify();
+  }
+
+  async #pollWithAcks(
+    acks: Job[],
+    settlements: Request<Results>,
+    attempt: Attempt,
+  ): Promise<Results | Failure> {
     const poll = { key: randomUUID(), size: acks.length, acks };
     const request = this.#pollRequest(poll, 0, settlements.body);
     const parse = (json: unknown) => ({
@@ -193,9 +264,8 @@ export class Receiver {
   /** Gets the messages of a poll whose response was lost, once there is room for them. */
   async #recover(poll: Poll): Promise<void> {
     this.#ackPollCount++;
-    await this.#context.scheduler.wait(
-      () => this.#isStopping || poll.acks.every((ack) => ack.isDone),
-    );
+    const isReady = () => !this.#ackFailure && poll.acks.every((ack) => ack.isDone);
+    await this.#context.scheduler.wait(() => this.#isStopping || isReady());
     if (!this.#isStopping) {
       const result = await this.#poll(poll, 0);
       // If the error persists, the next long poll throws it.
@@ -236,6 +306,9 @@ export class Receiver {
   async #repeatAtShutdown(poll: Poll): Promise<void> {
     const request = { ...this.#pollRequest(poll, 0), timeoutMs: RECOVERY_TIMEOUT_MS / 2 };
     const deadline = now() + Math.min(this.#context.timeoutMs, RECOVERY_TIMEOUT_MS);
+    await this.#context.scheduler.wait(() => !this.#ackFailure, deadline - now());
+    if (this.#ackFailure) return;
+
     const result = await new Retrier(this.#context.transport).run(request, deadline);
     if (result instanceof Failure) this.#consumer.report(result.error);
     else this.#accept(poll, result, true);
@@ -246,4 +319,15 @@ export class Receiver {
     await this.#context.scheduler.wait(() => this.#ackPollCount === 0);
     await Promise.all([...this.#openPolls].map((poll) => this.#repeatAtShutdown(poll)));
   }
+}
+
+/** Any number of polls may listen to its signal. */
+function createController(): AbortController {
+  const controller = new AbortController();
+  setMaxListeners(Infinity, controller.signal);
+  return controller;
+}
+
+function isRetryable(result: unknown): result is Failure {
+  return result instanceof Failure && result.error.retryable;
 }

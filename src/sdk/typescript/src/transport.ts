@@ -118,9 +118,11 @@ export class Retrier {
   #tokenDeadline: number | undefined;
   #retryAfterMs = 0;
   #backoffMs = BACKOFF_MIN_MS;
+  readonly #backoffMaxMs: number;
 
-  constructor(transport: Transport) {
+  constructor(transport: Transport, backoffMaxMs = BACKOFF_MAX_MS) {
     this.#transport = transport;
+    this.#backoffMaxMs = backoffMaxMs;
   }
 
   async attempt<T>(
@@ -175,7 +177,7 @@ export class Retrier {
     }
     const jitterMs = (Math.random() * this.#backoffMs) / 2;
     const delayMs = Math.max(BACKOFF_MIN_MS, this.#backoffMs / 2, this.#retryAfterMs) + jitterMs;
-    this.#backoffMs = Math.min(this.#backoffMs * 2, BACKOFF_MAX_MS);
+    this.#backoffMs = Math.min(this.#backoffMs * 2, this.#backoffMaxMs);
     this.#failuresInRound = 0;
     this.#retryAfterMs = 0;
     return delayMs;
