@@ -12,6 +12,7 @@ from ._config import Config, ConnectOptions, resolve
 from ._consumer import ConsumeOptions, Consumer, Options, collect_handlers
 from ._core import Core
 from ._message import AsyncMessage
+from ._process import consuming
 from ._requests import DeliveryTime, ScheduleOptions
 from ._runners import TaskRunner
 from ._sender import PATHS, SendOptions, SendResult, prepare, prepare_batch
@@ -122,7 +123,7 @@ class AsyncClient:
         consumer = Consumer(self._core.worker, handlers, TaskRunner(self._tracing), settings)
         loop = asyncio.get_running_loop()
         with ExitStack() as stack:
-            stack.callback(consumer.allow_exit)
+            stack.enter_context(consuming(consumer))
             if stop is None:
                 stack.enter_context(
                     on_shutdown_signal(lambda: loop.call_soon_threadsafe(consumer.signal))

@@ -8,12 +8,22 @@ from __future__ import annotations
 import asyncio
 import inspect
 import math
+import os
+import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import Any, Protocol, TypedDict
 
+from ._abandoned import (
+    HOSTED_LEASE_SECONDS,
+    STANDALONE_LEASE_SECONDS,
+    AbandonedJob,
+    Ending,
+    keep_leased,
+)
 from ._errors import (
     HandlerStuck,
     LeaseLost,
@@ -25,7 +35,6 @@ from ._errors import (
     logger,
 )
 from ._failures import describe_failure, to_text
-from ._host import detach_executor, is_standalone, skip_handlers_at_exit
 from ._message import BaseMessage
 from ._receiver import Lease, Receiver
 from ._tasks import cancel_all, now, wait_all
@@ -61,8 +70,8 @@ class Runner(Protocol):
     def interrupt(self, outcome: Outcome) -> None:
         """Interrupts a running handler, if that is possible."""
 
-    def abandon(self, outcome: Outcome) -> None:
-        """Keeps a handler that does not stop from holding up the exit of the process."""
+    def abandon(self, outcome: Outcome, *, force: bool) -> Ending:
+        """Leaves a handler running. With `force`, it must not hold up the code after `consume`."""
 
 
 class ConsumeOptions(TypedDict, total=False):
@@ -72,12 +81,12 @@ class ConsumeOptions(TypedDict, total=False):
     prefetch: int
     max_processing: Duration
     grace: Duration
-    standalone: bool | None
+    standalone: bool
+    liveness_file: str | os.PathLike[str] | None
 
 
 class Options:
     def __init__(self, given: ConsumeOptions, on_error: ErrorCallback | None) -> None:
-        """Must run in the caller of `consume`, to see whether there is a host application."""
         check_options(given, {*ConsumeOptions.__optional_keys__, "stop", "on_error"})
         self.concurrency = given.get("concurrency", 1)
         self.prefetch = given.get("prefetch", 0)
@@ -90,12 +99,33 @@ class Options:
             raise ValueError("prefetch and grace must not be negative")
         if inspect.iscoroutinefunction(on_error):
             raise TypeError("on_error must be a plain function, not a coroutine function")
-        standalone = given.get("standalone")
-        self.is_standalone_explicit = standalone is not None
-        # None if there may be a host.
-        self.standalone = True if standalone is None and is_standalone() else standalone
+
+        self.standalone = given.get("standalone") or False
+        if not isinstance(self.standalone, bool):
+            raise TypeError("standalone must be True or False")
+        self.liveness_file = create_liveness_file(given.get("liveness_file"))
         # For how long the interpreter may be blocked before the process is killed.
         self.kill_after = self.max_processing + self.grace if self.standalone else math.inf
+
+
+def create_liveness_file(path: str | os.PathLike[str] | None) -> str | None:
+    """Returns the absolute path, because a handler may change the working directory."""
+    if path is None:
+        return None
+
+    try:
+        Path(path).open("a").close()
+        os.utime(path)
+    except (OSError, TypeError) as error:
+        detail = f"liveness_file must be the path of a writable file, such as /tmp/alive: {error}"
+        raise ValueError(detail) from None
+    return os.path.abspath(path)
+
+
+def error_of(outcome: Outcome) -> BaseException | None:
+    if outcome.cancelled():
+        return asyncio.CancelledError()
+    return outcome.exception() or outcome.result()
 
 
 def collect_handlers(source: Source | Handlers, handler: Any) -> Handlers:
@@ -153,7 +183,7 @@ class Consumer:
         self._grace_over: asyncio.Future[None] = self._loop.create_future()
         self._stuck: HandlerStuck | None = None
         self._is_stop_requested = False
-        self._has_interrupted = False
+        self.has_abandoned_handlers = False
         self._signals = 0
 
     def stop(self, *, skip_grace: bool = False) -> None:
@@ -186,9 +216,7 @@ class Consumer:
             try:
                 await cancel_all(pollers)
                 await asyncio.gather(self._hand_back_unstarted(), self._drain_handlers())
-                for lease, job in self._jobs.items():
-                    if not job.outcome.done():
-                        self._abandon(lease, job)
+                self._abandon_handlers()
                 self.worker.dispatch()
                 await asyncio.sleep(0)  # Runs the callbacks of the handlers that have just ended.
                 for receiver in self.receivers:
@@ -203,15 +231,6 @@ class Consumer:
             if isinstance(error, NotFound) and error.code == "topic-not-found":
                 error.detail += f"; {SOURCE_HINT}"
             raise error
-
-    def allow_exit(self) -> None:
-        """Keeps leftover handlers from holding up the exit. Runs in the caller of `consume`."""
-        standalone = self.options.standalone
-        is_explicit = self.options.is_standalone_explicit
-        if self._stuck or (standalone and self._has_interrupted):
-            detach_executor()
-            if standalone is not False:
-                skip_handlers_at_exit(bool(standalone), is_explicit, self._stuck)
 
     def start_handlers(self) -> None:
         if not self.waiting or self.stopping.done():
@@ -250,10 +269,7 @@ class Consumer:
         job = self._jobs.pop(lease)
         job.timer.cancel()
         self.worker.ended(lease)
-        if outcome.cancelled():
-            error: BaseException | None = asyncio.CancelledError()
-        else:
-            error = outcome.exception() or outcome.result()
+        error = error_of(outcome)
         if not lease.is_closed:
             self._finish(lease, job, error)
         self.worker.dispatch()
@@ -339,7 +355,6 @@ class Consumer:
         await cancel_all([finished])
         for lease, outcome in healthy.items():
             if not outcome.done():
-                self._has_interrupted = True
                 self._cancel(lease)
                 self.runner.interrupt(outcome)
         await wait_all(healthy.values(), CANCEL_SECONDS)
@@ -349,18 +364,43 @@ class Consumer:
                 break
             await asyncio.wait(due, timeout=1)
 
-    def _abandon(self, lease: Lease, job: _Job) -> None:
-        job.timer.cancel()
-        if job.failure:
-            lease.receiver.release(lease, "failed", job.failure)
-        elif self._stuck:
-            # This job is not at fault. The delay gives the process time to exit.
-            lease.receiver.release(lease, "requeue", delay=REQUEUE_DELAY_SECONDS)
-        else:
-            # A handler that is still running may yet have effects, so its lease is left to expire.
-            lease.receiver.close(lease)
-            self.report_lost(lease, "the handler was still running at shutdown")
-        self.runner.abandon(job.outcome)
+    def _abandon_handlers(self) -> None:
+        """Leaves the remaining handlers running, and has their leases extended until they end."""
+        kept = []
+        for lease, job in self._jobs.items():
+            if job.outcome.done():
+                continue
+
+            job.timer.cancel()
+            self.has_abandoned_handlers = True
+            force = self.options.standalone or self._stuck is not None
+            ending = self.runner.abandon(job.outcome, force=force)
+            if job.is_stuck or lease.is_lost:
+                lease.receiver.release(lease, "failed", job.failure)
+            else:
+                kept.append(self._keep(lease, job, ending))
+
+        keep_leased(kept, self.worker.transport)
+        if kept:
+            logger.warning(
+                "%d handler(s) did not stop at shutdown; if the process exits before they end, "
+                "their messages are delivered again without a failure",
+                len(kept),
+            )
+
+    def _keep(self, lease: Lease, job: _Job, ending: Ending) -> AbandonedJob:
+        receiver = lease.receiver
+        length = STANDALONE_LEASE_SECONDS if self.options.standalone else HOSTED_LEASE_SECONDS
+
+        # The process may exit as soon as `consume` returns, so the broker has to know by then.
+        receiver.hand_back(lease, length)
+
+        remaining = job.timer.when() - now() + (0 if job.failure else self.options.grace)
+        deadline = time.monotonic() + remaining
+        uuid = lease.message.uuid
+        return AbandonedJob(
+            receiver.path, lease.receipt, uuid, length, ending, deadline, job.failure
+        )
 
     def report(self, error: BaseException, message: BaseMessage[Any] | None = None) -> None:
         report(self.options.on_error, error, message)

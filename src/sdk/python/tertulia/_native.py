@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import importlib
+import select
 import selectors
 import sys
 import threading
@@ -47,11 +48,27 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
     """Ignores the application's event loop policy, which is not meant for the library's thread."""
     if not has_greenlets():
         return asyncio.SelectorEventLoop()
+    return _LoopBesideGevent(_SelectorBesideGevent())
 
-    class Selector(selectors.PollSelector):
-        _selector_cls = original("select", "poll")
 
-    return _LoopBesideGevent(Selector())
+class _SelectorBesideGevent(selectors.SelectSelector):
+    """Waits in the system's `poll`, because gevent has patched all the standard selectors."""
+
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        keys = self.get_map()
+        poll = original("select", "poll")()
+        for key in keys.values():
+            mask = select.POLLIN if key.events & selectors.EVENT_READ else 0
+            mask |= select.POLLOUT if key.events & selectors.EVENT_WRITE else 0
+            poll.register(key.fd, mask)
+
+        # An error or a hangup wakes both the reader and the writer.
+        ready = []
+        for descriptor, mask in poll.poll(None if timeout is None else max(timeout, 0) * 1000):
+            events = selectors.EVENT_READ if mask & ~select.POLLOUT else 0
+            events |= selectors.EVENT_WRITE if mask & ~select.POLLIN else 0
+            ready.append((keys[descriptor], events & keys[descriptor].events))
+        return ready
 
 
 class _LoopBesideGevent(asyncio.SelectorEventLoop):

@@ -88,7 +88,8 @@ class Receiver:
         """Tells a new watchdog about this receiver, and has it extend any leases at once."""
         watchdog = self._worker.watchdog
         options = self.consumer.options
-        watchdog.tell("source", id(self), self.path, options.max_processing, options.kill_after)
+        terms = (options.max_processing, options.kill_after, options.liveness_file)
+        watchdog.tell("source", id(self), self.path, *terms)
         remaining = self._lease_seconds * 2 / 3
         held = [lease for lease in self.leases.values() if not lease.is_handed_back]
         if leases := [(lease.receipt, lease.message.uuid, remaining) for lease in held]:

@@ -33,6 +33,7 @@ BATCH_ITEMS_MAX = 1000
 REQUESTS_MAX = 64
 HEARTBEAT_SECONDS = 10
 HEARTBEAT_ATTEMPT_SECONDS = 5
+LIVENESS_SECONDS = 5
 
 
 class Lease:
@@ -49,6 +50,10 @@ class Lease:
         self.due = self.expiry - self.seconds * 2 / 3
         self.failures = 0
 
+    def extension(self, receipt: str) -> dict[str, object]:
+        fields: dict[str, object] = {"receipt": receipt, "lease_seconds": self.seconds}
+        return fields if self.source.fail_on_expiry else fields | {"fail_on_expiry": False}
+
 
 class Poll:
     def __init__(self, source: Source, size: int, wait_seconds: int) -> None:
@@ -62,10 +67,20 @@ class Poll:
 class Source:
     """A queue or subscription, with the options of its consumer."""
 
-    def __init__(self, path: str, max_processing: float, kill_after: float) -> None:
+    def __init__(
+        self,
+        path: str,
+        max_processing: float,
+        kill_after: float,
+        liveness_file: str | None = None,
+        fail_on_expiry: bool = True,
+    ) -> None:
         self.path = path
         self.max_processing = max_processing
         self.kill_after = kill_after
+        self.liveness_file = liveness_file
+        # False for the leases of handlers that have outlived their consumer.
+        self.fail_on_expiry = fail_on_expiry
         # A cautious guess, until the first message arrives.
         self.lease_seconds = 2
         self.is_given_up = False
@@ -88,6 +103,7 @@ class Renewer:
         # For how long the worker has not responded.
         self._silence = 0.0
         self._limit = math.inf
+        self._liveness_due = 0.0
 
     def on_connect(self, endpoints: list[str], ca: str | None, token_file: str | None) -> None:
         self._endpoints = endpoints
@@ -154,6 +170,7 @@ class Renewer:
                     self._extend_leases(ticked)
                     self._repeat_polls(ticked)
                     self._send_heartbeats(ticked)
+                    self._show_liveness(ticked)
                 time.sleep(PAUSE_SECONDS)
 
     def _read(self) -> bool:
@@ -195,15 +212,15 @@ class Renewer:
             _warn(
                 "a handler still blocks the interpreter after the grace period; killing the worker"
             )
-            for pid in [self._parent, *_multiprocessing_children(self._parent)]:
-                with contextlib.suppress(OSError):
-                    os.kill(pid, signal.SIGKILL)
+            with contextlib.suppress(OSError):
+                os.kill(self._parent, signal.SIGKILL)
             sys.exit()
 
     def _extend_leases(self, now: float) -> None:
         batches: dict[Source, dict[str, Lease]] = {}
         for receipt, lease in self._leases.items():
-            if now >= lease.expiry:
+            # The expiry of an abandoned handler's lease is an estimate, so the broker decides.
+            if now >= lease.expiry and lease.source.fail_on_expiry:
                 cause = "timeout" if lease.due == math.inf or lease.failures else "expired"
                 self._lose(receipt, lease, cause)
             elif now >= lease.due and not lease.source.is_given_up:
@@ -214,7 +231,7 @@ class Renewer:
             for lease in batch.values():
                 lease.due = math.inf
                 lease.is_extending = True
-            items = [{"receipt": key, "lease_seconds": it.seconds} for key, it in batch.items()]
+            items = [lease.extension(receipt) for receipt, lease in batch.items()]
             self._request(source, "settlements", {"extend": items}, partial(self._extended, batch))
 
     def _extended(self, batch: dict[str, Lease], response: dict[str, Any]) -> bool:
@@ -282,6 +299,18 @@ class Renewer:
             if receipts or not is_polling or self._silence > HEARTBEAT_SECONDS:
                 self._request(source, "heartbeats", {"receipts": receipts[:BATCH_ITEMS_MAX]}, None)
 
+    def _show_liveness(self, now: float) -> None:
+        """Touches the files, unless the worker is blocked for longer than any of its jobs may."""
+        if now < self._liveness_due or self._silence > self._limit:
+            return
+
+        self._liveness_due = now + LIVENESS_SECONDS
+        for path in filter(None, {source.liveness_file for source in self._sources.values()}):
+            try:
+                Path(path).touch()
+            except OSError as error:
+                _warn(f"cannot update liveness_file: {error}")
+
     def _request(
         self,
         source: Source,
@@ -346,20 +375,6 @@ class Renewer:
     @cached_property
     def _tls(self) -> ssl.SSLContext:
         return ssl.create_default_context(cadata=self._ca)
-
-
-def _multiprocessing_children(parent: int) -> list[int]:
-    """A blocked worker cannot list them, so this reads /proc. It finds none on other systems."""
-    found = []
-    for process in Path("/proc").glob("[0-9]*"):
-        with contextlib.suppress(OSError):
-            if b"\nPPid:\t%d\n" % parent in (process / "status").read_bytes():
-                command = (process / "cmdline").read_bytes()
-                is_fork = command == Path(f"/proc/{parent}/cmdline").read_bytes()
-                markers = (b"multiprocessing.spawn", b"multiprocessing.forkserver")
-                if is_fork or any(marker in command for marker in markers):
-                    found += [int(process.name), *_multiprocessing_children(int(process.name))]
-    return found
 
 
 def _warn(text: str) -> None:

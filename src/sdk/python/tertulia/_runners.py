@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures
 import contextlib
 import contextvars
 import inspect
-from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
 
-from ._consumer import Handlers, Outcome
+from ._abandoned import Ending
+from ._consumer import Handlers, Outcome, error_of
+from ._executors import Work, collect_work, track_executors
 from ._message import AsyncMessage, BaseMessage, Message
 from ._native import post_to_caller
+from ._pool import DaemonPool
 from ._receiver import Lease
-from ._threads import DaemonPool
 from ._tracing import Tracing
 
 ASYNC_HANDLER = "the handler is asynchronous; use connect_async, or pass a plain function"
@@ -25,8 +26,10 @@ class TaskRunner:
     def __init__(self, tracing: Tracing) -> None:
         self._tracing = tracing
         self._context = contextvars.copy_context()
-        # The executor jobs that each interrupted handler was waiting for.
-        self._threads: dict[object, list[concurrent.futures.Future[Any]]] = {}
+        # What each running handler has passed to an executor.
+        self._work: dict[object, Work] = {}
+        self._interrupted: set[object] = set()
+        track_executors(asyncio.get_running_loop())
 
     def message(self, fields: dict[str, Any]) -> AsyncMessage:
         return AsyncMessage._parse(fields)
@@ -38,20 +41,40 @@ class TaskRunner:
         message.cancelled.set()
 
     def interrupt(self, outcome: Outcome) -> None:
-        if threads := list(_awaited_threads(outcome)):
-            self._threads[outcome] = threads
-            outcome.add_done_callback(lambda _: self._threads.pop(outcome, None))
+        self._interrupted.add(outcome)
+        outcome.add_done_callback(self._interrupted.discard)
         outcome.cancel()
 
-    def abandon(self, outcome: Outcome) -> None:
-        # `asyncio.run` would wait forever for a task that ignores cancellation.
-        if isinstance(outcome, asyncio.Task) and outcome not in self._threads:
-            if coroutine := outcome.get_coro():
-                with contextlib.suppress(RuntimeError, asyncio.CancelledError):
-                    coroutine.close()
+    def abandon(self, outcome: Outcome, *, force: bool) -> Ending:
+        work = self._work.get(outcome, set())
+        ending = Ending(has_work=lambda: bool(work))
+        outcome.add_done_callback(lambda _: ending.record(error_of(outcome)))
+
+        # `asyncio.run` waits for its executor, and for a task that ignores cancellation.
+        if force and work:
+            outcome.get_loop().set_default_executor(ThreadPoolExecutor(None, "asyncio"))
+        elif force and isinstance(outcome, asyncio.Task) and (coroutine := outcome.get_coro()):
+            with contextlib.suppress(RuntimeError, asyncio.CancelledError):
+                coroutine.close()
             outcome.cancel()
+        return ending
 
     async def _invoke(self, lease: Lease) -> BaseException | None:
+        task = asyncio.current_task()
+        work = self._work[task] = set()
+        collect_work(work)
+
+        try:
+            error = await self._call_handler(lease)
+
+            # Cancelling `asyncio.to_thread` does not stop its thread, so the job is still running.
+            if task in self._interrupted:
+                await asyncio.gather(*map(asyncio.wrap_future, list(work)), return_exceptions=True)
+            return error
+        finally:
+            del self._work[task]
+
+    async def _call_handler(self, lease: Lease) -> BaseException | None:
         consumer = lease.receiver.consumer
         # If handlers block one after another, this shows the watchdog that they make progress.
         consumer.worker.watchdog.blocked_seconds()
@@ -62,27 +85,9 @@ class TaskRunner:
                     await result
         except KeyboardInterrupt:
             raise
-        except asyncio.CancelledError:
-            # Cancelling `asyncio.to_thread` does not stop its thread, so the job is still running.
-            if not consumer.stopping.done():
-                threads = self._threads.get(asyncio.current_task(), [])
-                await asyncio.gather(*map(asyncio.wrap_future, threads), return_exceptions=True)
-            raise
         except BaseException as error:
             return error
         return None
-
-
-def _awaited_threads(future: object) -> Iterator[concurrent.futures.Future[Any]]:
-    """asyncio has no public API for this, so it finds nothing if the internals differ."""
-    for inner in [getattr(future, "_fut_waiter", None), *getattr(future, "_children", ())]:
-        if inner is not None:
-            yield from _awaited_threads(inner)
-    for callback, _ in getattr(future, "_callbacks", None) or ():
-        if getattr(callback, "__name__", None) == "_call_check_cancel":
-            source = inspect.getclosurevars(callback).nonlocals.get("source")
-            if isinstance(source, concurrent.futures.Future):
-                yield source
 
 
 class ThreadRunner:
@@ -95,13 +100,16 @@ class ThreadRunner:
         self._context = contextvars.copy_context()
         self._post = post_to_caller()
         self.pool = DaemonPool()
+        self._endings: dict[Outcome, Ending] = {}
 
     def message(self, fields: dict[str, Any]) -> Message:
         return Message._parse(fields)
 
     def start(self, lease: Lease) -> Outcome:
         outcome: Outcome = asyncio.get_running_loop().create_future()
-        self._post(partial(self._submit, lease, outcome))
+        ending = self._endings[outcome] = Ending()
+        outcome.add_done_callback(self._endings.pop)
+        self._post(partial(self._submit, lease, outcome, ending))
         return outcome
 
     def notify(self, message: BaseMessage[Any]) -> None:
@@ -110,11 +118,13 @@ class ThreadRunner:
     def interrupt(self, outcome: Outcome) -> None:
         """Does nothing, because a thread can only be asked to stop."""
 
-    def abandon(self, outcome: Outcome) -> None:
-        """Does nothing, because Python does not wait for daemon threads."""
+    def abandon(self, outcome: Outcome, *, force: bool) -> Ending:
+        """There is nothing to force, because Python does not wait for daemon threads."""
+        return self._endings[outcome]
 
-    def _submit(self, lease: Lease, outcome: Outcome) -> None:
+    def _submit(self, lease: Lease, outcome: Outcome, ending: Ending) -> None:
         def finish(error: BaseException | None) -> None:
+            ending.record(error)
             with contextlib.suppress(RuntimeError):  # The client is closed.
                 outcome.get_loop().call_soon_threadsafe(outcome.set_result, error)
 

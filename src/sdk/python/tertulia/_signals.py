@@ -5,13 +5,12 @@ from __future__ import annotations
 import os
 import signal
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import FrameType
 from typing import Any
 
-from ._host import EXIT_SECONDS, current_task, is_listening
+from ._process import is_ending, withhold
 
 SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
@@ -60,6 +59,13 @@ def on_shutdown_signal(listener: Callable[[], object]) -> Iterator[None]:
     if threading.current_thread() is not threading.main_thread():
         yield
         return
+
+    # A program that calls `consume` in a loop must not outlive the signal that ended the last call.
+    if is_ending():
+        listener()
+        yield
+        return
+
     _listeners.append(listener)
     try:
         if not _handlers:
@@ -69,30 +75,10 @@ def on_shutdown_signal(listener: Callable[[], object]) -> Iterator[None]:
         if _listeners == [listener]:
             for handler in _handlers:
                 if handler.is_withheld and handler.is_installed():
-                    _pass_on(handler.number)
+                    withhold(handler.number)
             _restore()
         elif listener in _listeners:
             _listeners.remove(listener)
-
-
-def _pass_on(number: int) -> None:
-    """Repeats a signal if a host without a handler outlives the code that called `consume`."""
-    task = current_task()
-    is_in_background = task is not None and not getattr(task, "_callbacks", True)
-
-    def repeat() -> None:
-        if is_in_background or is_listening():
-            os.kill(os.getpid(), number)
-
-    def repeat_after_script() -> None:
-        threading.main_thread().join()
-        time.sleep(EXIT_SECONDS)
-        repeat()
-
-    if task:
-        task.add_done_callback(lambda it: it.get_loop().call_later(EXIT_SECONDS, repeat))
-    elif is_listening():
-        threading.Thread(target=repeat_after_script, name="tertulia-signal", daemon=True).start()
 
 
 def _restore() -> None:

@@ -17,6 +17,7 @@ from ._consumer import ConsumeOptions, Consumer, Handlers, Options, collect_hand
 from ._core import Core
 from ._errors import closed_error
 from ._message import Message
+from ._process import consuming
 from ._requests import DeliveryTime, ScheduleOptions
 from ._runners import ThreadRunner
 from ._sender import PATHS, SendOptions, SendResult, prepare, prepare_batch
@@ -51,7 +52,7 @@ class _Consumption:
         runtime = self._runtime
         consumer = runtime.call(self._create(handlers, runner))
         with ExitStack() as stack:
-            stack.callback(consumer.allow_exit)
+            stack.enter_context(consuming(consumer))
             if stop is None:
                 stack.enter_context(on_shutdown_signal(partial(self._signal, consumer)))
             elif stop.is_set():
@@ -70,7 +71,7 @@ class _Consumption:
                 raise
             finally:
                 self._deliver_errors()
-        call.task.result()
+            call.task.result()
 
     async def _create(self, handlers: Handlers, runner: ThreadRunner) -> Consumer:
         return Consumer(self._runtime.core.worker, handlers, runner, self._options)
@@ -229,6 +230,10 @@ class Client:
         Running handlers then have `grace` seconds to finish. Errors that the consumer recovers
         from go to `on_error(error, message)`, or to the `tertulia` logger. Permanent errors are
         raised, and so is `HandlerStuck` if a cancelled handler does not stop within `grace`.
+
+        Pass `standalone=True` if the process is only a worker. The library then ends the process
+        if a handler keeps it from exiting. `liveness_file` is touched every five seconds, unless
+        the process is stuck.
         """
         settings = Options(options, on_error)
         handlers = collect_handlers(source, handler)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from ._errors import logger
-from ._host import exit_if_blocked
+from ._process import exit_if_blocked
 from ._receiver import LEASE_ENDED, Lease, Receiver
 from ._tasks import now
 from ._transport import Transport, source_name
