@@ -2,6 +2,7 @@
 
 import { AsyncResource } from "node:async_hooks";
 import { setMaxListeners } from "node:events";
+import { Capacity } from "./capacity.js";
 import { HandlerStuck, TertuliaError } from "./errors.js";
 import { describe, describeFailure } from "./failures.js";
 import { onShutdownSignal } from "./host.js";
@@ -118,8 +119,7 @@ export class Scheduler extends Condition {
 }
 
 export class Consumer {
-  /** How many messages each receiver may hold. */
-  readonly capacity: number;
+  readonly capacity: Capacity;
   readonly limits: Limits;
   readonly #context: ConsumerContext;
   readonly #scheduler: Scheduler;
@@ -151,7 +151,7 @@ export class Consumer {
     this.#sources = sources;
     this.#options = options;
     this.#concurrency = requireInteger("concurrency", concurrency, 1);
-    this.capacity = concurrency + requireInteger("prefetch", prefetch, 0);
+    this.capacity = new Capacity(concurrency + requireInteger("prefetch", prefetch, 0), 1);
     if (maxProcessing === 0) throw new RangeError("maxProcessing must be greater than 0");
     this.limits = {
       maxProcessingMs: toMilliseconds("maxProcessing", maxProcessing),
@@ -218,13 +218,18 @@ export class Consumer {
     return () => stop.removeEventListener("abort", onAbort);
   }
 
-  accept(lease: Lease): void {
+  /** Takes a new lease. If there is no room for it, hands it back and returns false. */
+  accept(lease: Lease): boolean {
     const { id, uuid, fencingToken } = lease.message;
     const earlier = runs.get(this.#key(lease, uuid))?.lease;
     if (earlier?.message.id === id && earlier.message.fencingToken < fencingToken) {
       earlier.lose(leaseLost("its lease has ended"));
     }
-    this.#prefetched.add(lease);
+
+    const hasRoom = this.#prefetched.size + this.#running.size < this.capacity.limit;
+    if (hasRoom) this.#prefetched.add(lease);
+    else this.#settle(lease, HAND_BACK);
+    return hasRoom;
   }
 
   /** Reacts to the loss of a lease. A running handler keeps its time limit. */

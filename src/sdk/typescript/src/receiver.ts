@@ -3,11 +3,16 @@
  *
  * Each batch of acknowledgments is sent in a poll that does not wait, and that asks for as many
  * messages as it acknowledges. A long poll fills the capacity that these polls leave free.
+ *
+ * If several sources share the capacity, one with a backlog reserves its slots and polls without
+ * waiting. A long poll reserves nothing, because an idle source would block a busy one. If it
+ * brings more than fits, the consumer hands that back.
  */
 
 import { randomUUID } from "node:crypto";
 import { setMaxListeners } from "node:events";
 import { type Attempt, Batcher, type Job, type Results } from "./batcher.js";
+import type { Claimant } from "./capacity.js";
 import type { Consumer, ConsumerContext } from "./consumer.js";
 import type { TertuliaError } from "./errors.js";
 import { Lease, type LeaseOwner } from "./lease.js";
@@ -52,9 +57,11 @@ interface Poll {
   size: number;
   /** The acknowledgments that its first attempt carries. */
   acks: Job[];
+  /** Whether the other sources leave room for its messages. */
+  isReserved: boolean;
 }
 
-export class Receiver {
+export class Receiver implements Claimant {
   readonly #context: ConsumerContext;
   readonly #consumer: Consumer;
   readonly #leaseOwner: LeaseOwner;
@@ -70,6 +77,10 @@ export class Receiver {
   #ackFailure: Failure | undefined;
   /** The number of polls with acknowledgments that are being sent or retried. */
   #ackPollCount = 0;
+  /** Whether `run` is waiting for a slot. */
+  #isBetweenPolls = true;
+  /** Whether the last poll suggests that more messages are ready. */
+  #hasBacklog = true;
   /** The queue's lease duration, as far as the polls have revealed it. */
   #leaseSeconds = 1;
 
@@ -89,6 +100,8 @@ export class Receiver {
       report: (error, message) => this.#consumer.report(error, message),
       onLost: (lease) => consumer.discard(lease),
     };
+
+    consumer.capacity.enqueue(this);
     consumer.stopping.addEventListener("abort", () => this.#interruptPolls());
   }
 
@@ -133,32 +146,74 @@ export class Receiver {
     return this.#consumer.stopping.aborted;
   }
 
-  get #freeCapacity(): number {
-    if (this.#context.scheduler.suspect || this.#ackFailure) return 0;
+  get #isPaused(): boolean {
+    return !!(this.#context.scheduler.suspect || this.#ackFailure);
+  }
+
+  get isWaiting(): boolean {
+    return this.#isBetweenPolls && !this.#isPaused;
+  }
+
+  get usedSlots(): number {
     let used = this.#leaseOwner.leases.size;
-    // If an acknowledgment ends before its poll does, the poll may still bring a message for it.
-    for (const poll of this.#openPolls) for (const ack of poll.acks) if (ack.isDone) used++;
-    return this.#consumer.capacity - used;
+    for (const { isReserved, size, acks } of this.#openPolls) {
+      // The messages of a poll first replace those that it acknowledges, which are still counted.
+      if (isReserved) used += Math.max(size - acks.filter((ack) => !ack.isDone).length, 0);
+    }
+    return used;
+  }
+
+  /** How many messages the next poll may ask for, if it acknowledges `freed` messages. */
+  #share(freed = 0): number {
+    if (this.#isStopping || this.#isPaused) return 0;
+    return Math.min(this.#consumer.capacity.shareOf(this, freed), POLL_SIZE_MAX);
   }
 
   /** Polls until stopped. */
   async run(): Promise<void> {
-    const { scheduler } = this.#context;
-    for (;;) {
-      await this.#context.scheduler.wait(() => this.#isStopping || this.#freeCapacity > 0);
-      if (this.#isStopping) return;
-      const size = Math.min(this.#freeCapacity, POLL_SIZE_MAX);
+    while (!this.#isStopping) {
+      this.#isBetweenPolls = true;
+      await this.#context.scheduler.wait(() => this.#isStopping || this.#share() > 0);
+      this.#isBetweenPolls = false;
+
       // The response to another poll can arrive before this function resumes.
-      if (size <= 0) continue;
-      const startedAt = now();
-      const waitSeconds = scheduler.expectsSuspects ? SHORT_POLL_WAIT_SECONDS : POLL_WAIT_SECONDS;
-      const result = await this.#poll({ key: randomUUID(), size, acks: [] }, waitSeconds);
-      if (result instanceof Failure) {
-        if (!this.#isStopping) throw result.error;
-      } else if (result.length === 0) {
-        await sleep(startedAt + EMPTY_POLL_INTERVAL_MS - now(), this.#consumer.stopping);
-      }
+      const size = this.#share();
+      if (size > 0) await this.#receive(size);
     }
+  }
+
+  /** Makes one poll that carries no acknowledgments. */
+  async #receive(share: number): Promise<void> {
+    const { capacity, stopping } = this.#consumer;
+    const isReserved = capacity.isShared && this.#hasBacklog;
+    const size = isReserved ? share : Math.min(share, capacity.longPollSize);
+    const startedAt = now();
+
+    const poll = { key: randomUUID(), size, acks: [], isReserved };
+    const result = await this.#poll(poll, isReserved ? 0 : this.#waitSeconds);
+    if (result instanceof Failure) {
+      if (!this.#isStopping) throw result.error;
+    } else if (result.length === 0 && !isReserved) {
+      await sleep(startedAt + EMPTY_POLL_INTERVAL_MS - now(), stopping);
+    }
+  }
+
+  get #waitSeconds(): number {
+    return this.#context.scheduler.expectsSuspects ? SHORT_POLL_WAIT_SECONDS : POLL_WAIT_SECONDS;
+  }
+
+  #open(poll: Poll): void {
+    this.#openPolls.add(poll);
+    this.#consumer.capacity.enqueue(this);
+    // The other sources may now take the slots that the poll has not reserved.
+    if (this.#consumer.capacity.isShared) this.#context.scheduler.notify();
+  }
+
+  /** A source that fails must not hold slots that the others could use. */
+  #cancelReservation(poll: Poll): void {
+    if (!this.#consumer.capacity.isShared) return;
+    poll.isReserved = false;
+    this.#context.scheduler.notify();
   }
 
   /** Retries one poll until it succeeds, fails permanently or the consumer stops. */
@@ -167,10 +222,11 @@ export class Receiver {
     const request = this.#pollRequest(poll, waitSeconds);
     const wasOpen = this.#openPolls.has(poll);
     let isRepeated = wasOpen;
-    this.#openPolls.add(poll);
+    this.#open(poll);
 
     const onRetry = (error: TertuliaError) => {
       isRepeated = true;
+      this.#cancelReservation(poll);
       // Behind a proxy that cuts off long polls, the poll would otherwise never end.
       if (scheduler.suspect) Object.assign(request, this.#pollRequest(poll, 0));
       this.#consumer.report(error);
@@ -206,10 +262,14 @@ export class Receiver {
     attempt: Attempt,
   ): Promise<Results | Failure> {
     const isRetry = acks[0]?.lastError !== undefined;
-    const isPaused = this.#isStopping || this.#context.scheduler.suspect || this.#ackFailure;
-    const results = await (isPaused || isRetry
-      ? attempt(settlements)
-      : this.#pollWithAcks(acks, settlements, attempt));
+    const size = isRetry ? 0 : Math.min(this.#share(acks.length), acks.length);
+    const results = await (size > 0
+      ? this.#pollWithAcks(
+          { key: randomUUID(), size, acks, isReserved: true },
+          settlements,
+          attempt,
+        )
+      : attempt(settlements));
 
     const failure = [results].flat().find(isRetryable);
     if (failure) {
@@ -239,17 +299,17 @@ export class Receiver {
   }
 
   async #pollWithAcks(
-    acks: Job[],
+    poll: Poll,
     settlements: Request<Results>,
     attempt: Attempt,
   ): Promise<Results | Failure> {
-    const poll = { key: randomUUID(), size: acks.length, acks };
     const request = this.#pollRequest(poll, 0, settlements.body);
     const parse = (json: unknown) => ({
       deliveries: request.parse(json),
       results: settlements.parse((json as { settlements: unknown }).settlements),
     });
-    this.#openPolls.add(poll);
+
+    this.#open(poll);
     this.#ackPollCount++;
     const response = await attempt({ ...request, parse });
     if (!(response instanceof Failure)) this.#accept(poll, response.deliveries, false);
@@ -257,6 +317,7 @@ export class Receiver {
     else this.#openPolls.delete(poll);
     this.#ackPollCount--;
     this.#context.scheduler.notify();
+
     if (!(response instanceof Failure)) return response.results;
     return response.error.retryable ? response : attempt(settlements);
   }
@@ -294,11 +355,14 @@ export class Receiver {
 
   #accept(poll: Poll, deliveries: Delivery[], isRepeated: boolean): void {
     this.#openPolls.delete(poll);
+    this.#hasBacklog = deliveries.length >= poll.size;
+
     for (const delivery of deliveries) {
       const seconds = Math.ceil(delivery.lease_remaining_ms / 1000);
       // A repeated poll returns leases that are partly used, and so understates their duration.
       this.#leaseSeconds = Math.max(seconds, isRepeated ? this.#leaseSeconds : 1);
-      this.#consumer.accept(new Lease(this.#leaseOwner, delivery, this.#leaseSeconds));
+      const lease = new Lease(this.#leaseOwner, delivery, this.#leaseSeconds);
+      if (!this.#consumer.accept(lease)) this.#hasBacklog = true;
     }
     this.#context.scheduler.notify();
   }
