@@ -2,18 +2,20 @@
 
 import { AsyncResource } from "node:async_hooks";
 import { setMaxListeners } from "node:events";
+import { AbandonedLease } from "./abandoned.js";
 import { Capacity } from "./capacity.js";
 import { HandlerStuck, TertuliaError } from "./errors.js";
 import { describe, describeFailure } from "./failures.js";
-import { onShutdownSignal } from "./host.js";
+import { exit, onShutdownSignal } from "./host.js";
 import { HAND_BACK, type Lease, leaseLost, type Outcome, type Release } from "./lease.js";
+import { createLivenessFile, showLiveness } from "./liveness.js";
 import { type Message, Postpone, Reject, Retry } from "./message.js";
 import { checkOptions } from "./options.js";
 import { type Handler, Receiver, type Source, type Subscription } from "./receiver.js";
 import { Condition, now, Timer, toMilliseconds } from "./time.js";
 import { type TracingOptions, traceHandler } from "./tracing.js";
 import { queuePath, subscriptionPath, type Transport } from "./transport.js";
-import type { Limits } from "./watchdog.js";
+import { handlerCount, type Limits } from "./watchdog.js";
 
 /** The least time that a cancelled handler gets to stop. */
 const CANCELLATION_TIMEOUT_MS = 2_000;
@@ -39,10 +41,12 @@ export interface ConsumeOptions {
   /** Starts a graceful shutdown. Without it, SIGINT and SIGTERM do. */
   stop?: AbortSignal | undefined;
   /**
-   * Whether the process is only a worker, and may be killed if a handler blocks the event loop for
-   * good. Default: true if there is no `stop` and nothing else keeps the process alive.
+   * Whether the process is only a worker. The library then ends the process if a handler keeps it
+   * from exiting, or blocks the event loop for good. Default: false.
    */
   standalone?: boolean | undefined;
+  /** A file that is touched every five seconds, unless the process is stuck. */
+  livenessFile?: string | undefined;
   /** Receives the errors that do not stop the consumer. Default: write to standard error. */
   onError?: ((error: unknown, message?: Message) => unknown) | undefined;
 }
@@ -64,6 +68,9 @@ interface Run {
   state: "healthy" | "overdue" | "stuck";
   /** The outcome, if the handler no longer decides it. */
   failure?: Release;
+  startedAt: number;
+  /** Holds the message if the handler has outlived its consumer. */
+  abandoned?: AbandonedLease;
 }
 
 /** The handlers of all clients, by message. A stuck one outlives its consumer. */
@@ -134,6 +141,7 @@ export class Consumer {
   #error: unknown;
   #isStopRequested = false;
   #isGraceSkipped = false;
+  #signalCount = 0;
 
   constructor(context: ConsumerContext, sources: Source[], options: ConsumeOptions = {}) {
     checkOptions("consume", options, [
@@ -143,6 +151,7 @@ export class Consumer {
       "grace",
       "stop",
       "standalone",
+      "livenessFile",
       "onError",
     ]);
     const { concurrency = 1, prefetch = 0, maxProcessing = 1800, grace = 25 } = options;
@@ -156,7 +165,8 @@ export class Consumer {
     this.limits = {
       maxProcessingMs: toMilliseconds("maxProcessing", maxProcessing),
       graceMs: toMilliseconds("grace", grace),
-      standalone: options.standalone ?? (options.stop ? false : undefined),
+      standalone: requireBoolean("standalone", options.standalone ?? false),
+      livenessFile: createLivenessFile(options.livenessFile),
     };
     // Every receiver listens to it.
     setMaxListeners(Infinity, this.stopping);
@@ -177,6 +187,7 @@ export class Consumer {
   /** Consumes until stopped. After an error that cannot be retried, shuts down and throws it. */
   async run(): Promise<void> {
     const stopListening = this.#listenForStop();
+    const stopLiveness = showLiveness(this.limits.livenessFile);
     const receivers = this.#sources.map((source) => new Receiver(this.#context, this, source));
     this.#scheduler.consumers.add(this);
     consumerCount++;
@@ -190,6 +201,7 @@ export class Consumer {
     this.#scheduler.consumers.delete(this);
     this.#scheduler.notify();
     stopListening();
+    stopLiveness();
     consumerCount--;
     if (this.limits.standalone && runs.size > 0) {
       setTimeout(() => this.#exitIfAbandoned(), EXIT_TIMEOUT_MS).unref();
@@ -199,18 +211,26 @@ export class Consumer {
 
   #exitIfAbandoned(): void {
     if (consumerCount > 0 || runs.size === 0) return;
-    console.error("tertulia: exiting, although a cancelled handler is still running");
-    process.exit(process.exitCode ?? (this.#error ? 1 : 0));
+    exit(this.#exitStatus, "a cancelled handler is still running");
+  }
+
+  get #exitStatus(): number {
+    return this.#error ? 1 : 0;
+  }
+
+  #onSignal(): void {
+    this.#isGraceSkipped = ++this.#signalCount > 1;
+    this.stop();
   }
 
   #listenForStop(): () => void {
     const { stop } = this.#options;
     if (!stop) {
-      let signalCount = 0;
-      return onShutdownSignal(() => {
-        this.#isGraceSkipped = ++signalCount > 1;
-        this.stop();
-      }, this.limits.standalone);
+      return onShutdownSignal({
+        standalone: this.limits.standalone,
+        onSignal: () => this.#onSignal(),
+        exitStatus: () => this.#exitStatus,
+      });
     }
     const onAbort = () => this.stop();
     if (stop.aborted) this.stop();
@@ -285,14 +305,17 @@ export class Consumer {
   async #process(lease: Lease, groupKey: string | undefined): Promise<void> {
     const key = this.#key(lease, lease.message.uuid);
     const timer = new Timer(this.limits.maxProcessingMs, () => this.#timeOut(run));
-    const run: Run = { lease, groupKey, timer, state: "healthy" };
+    const run: Run = { lease, groupKey, timer, state: "healthy", startedAt: now() };
     this.#prefetched.delete(lease);
     this.#running.set(lease, run);
-    lease.start(runs.size === 0);
+    lease.start();
     runs.set(key, run);
+    handlerCount[0] = runs.size;
     const outcome = await this.#callHandler(lease);
     run.timer.cancel();
     runs.delete(key);
+    handlerCount[0] = runs.size;
+    void run.abandoned?.settle(run.failure ?? outcome);
     this.#settle(lease, run.failure ?? outcome);
   }
 
@@ -363,14 +386,31 @@ export class Consumer {
       await this.#scheduler.wait(() => isDone() || this.#isStopRequested);
     }
     await this.#scheduler.wait(isDone, CANCELLATION_TIMEOUT_MS);
+    this.#abandonHandlers();
+  }
+
+  /** Leaves the remaining handlers running, and has their leases extended until they end. */
+  #abandonHandlers(): void {
+    const { maxProcessingMs, graceMs } = this.limits;
+    const kept = [...this.#running.values()].filter(
+      (it) => it.state !== "stuck" && it.lease.isHeld,
+    );
+    for (const run of kept) {
+      const deadline = run.startedAt + maxProcessingMs + graceMs;
+      run.abandoned = new AbandonedLease(this.#context, run.lease, this.limits, deadline);
+    }
+
+    // For the leases that are kept, this only frees their slots.
     for (const [lease, run] of this.#running) {
-      if (run.state === "healthy") {
-        // The handler may yet have effects, so its lease is left to expire.
-        this.report(leaseLost("its handler was still running at shutdown"), lease.message);
-        lease.abandon();
-      }
       this.#enter(run, "stuck");
       this.#settle(lease, run.failure ?? HAND_BACK);
+    }
+
+    if (kept.length > 0) {
+      console.warn(
+        `tertulia: ${kept.length} handler(s) did not stop at shutdown; if the process exits ` +
+          "before they end, their messages are delivered again without a failure",
+      );
     }
   }
 
@@ -414,6 +454,11 @@ export function locate(name: string): Pick<Source, "path" | "topic"> {
   const path =
     topic === undefined ? queuePath(name) : subscriptionPath(topic, name.slice(slash + 1));
   return { path, topic };
+}
+
+function requireBoolean(name: string, value: boolean): boolean {
+  if (typeof value === "boolean") return value;
+  throw new TypeError(`${name} must be true or false`);
 }
 
 function requireInteger(name: string, value: number, min: number): number {

@@ -48,10 +48,10 @@ type State = "held" | "lost" | "closed";
 export class Lease {
   readonly message: Message;
   readonly source: Source;
+  readonly receipt: string;
   /** The message's group, if that is delivered in order. */
   readonly orderedGroup: string | undefined;
   readonly #owner: LeaseOwner;
-  readonly #receipt: string;
   readonly #seconds: number;
   readonly #cancellation = new AbortController();
   #state: State = "held";
@@ -70,10 +70,10 @@ export class Lease {
     this.source = owner.source;
     this.orderedGroup = delivery.ordered ? delivery.group_id : undefined;
     this.#owner = owner;
-    this.#receipt = delivery.receipt;
+    this.receipt = delivery.receipt;
     this.#seconds = seconds;
     owner.leases.add(this);
-    owner.watch.hold(this.#receipt, seconds, delivery.lease_remaining_ms);
+    owner.watch.hold(this.receipt, seconds, delivery.lease_remaining_ms);
     this.#schedule();
   }
 
@@ -88,12 +88,12 @@ export class Lease {
   }
 
   get #remainingMs(): number {
-    return this.#owner.watch.remainingMs(this.#receipt);
+    return this.#owner.watch.remainingMs(this.receipt);
   }
 
   /** Tells the watchdog that the handler is about to start. */
-  start(isOnlyHandler: boolean): void {
-    this.#owner.watch.start(this.#receipt, this.message.uuid, isOnlyHandler);
+  start(): void {
+    this.#owner.watch.start(this.receipt, this.message.uuid);
   }
 
   /** Asks the handler to stop. */
@@ -120,7 +120,7 @@ export class Lease {
   settle(outcome: Outcome): Promise<void> {
     this.#settled ??= this.#settle(outcome).then(() => {
       // Until now, another handler could have blocked the event loop and delayed the settlement.
-      this.#owner.watch.drop(this.#receipt);
+      this.#owner.watch.drop(this.receipt);
       this.#owner.leases.delete(this);
     });
     return this.#settled;
@@ -134,7 +134,7 @@ export class Lease {
     // An extension that arrived after a hand-back would revive the lease, so it has to end first.
     const extension = isHandBack && this.#extension?.isInFlight ? this.#extension : undefined;
     if (extension) this.#extension = undefined;
-    if (isHandBack) this.#owner.watch.handBack(this.#receipt);
+    if (isHandBack) this.#owner.watch.handBack(this.receipt, outcome.delaySeconds ?? 0);
     this.#leave("closed");
 
     // The broker may accept a late result, but a lost lease leaves nothing to hand back.
@@ -160,7 +160,7 @@ export class Lease {
   /** A settlement has no deadline. It is retried until it is final, or the lease is abandoned. */
   #submit(outcome: Outcome): Job {
     const { acks, extensions, releases } = this.#owner;
-    const receipt = this.#receipt;
+    const receipt = this.receipt;
     const submit = (batcher: Batcher, item: unknown) =>
       batcher.submit({ encode: () => item, backoffMaxMs: SETTLEMENT_BACKOFF_MAX_MS }, Infinity);
 
@@ -183,7 +183,7 @@ export class Lease {
   }
 
   async #extend(): Promise<void> {
-    const encode = () => ({ receipt: this.#receipt, lease_seconds: this.#seconds });
+    const encode = () => ({ receipt: this.receipt, lease_seconds: this.#seconds });
     // If a node hangs, there must be time to try another before the lease expires.
     const timeoutMs = Math.max((this.#seconds * 1000) / 3, EXTENSION_TIMEOUT_MIN_MS);
     if (!this.isHeld) return this.expire();
@@ -195,7 +195,7 @@ export class Lease {
       const remainingMs = (await job.result).lease_remaining_ms ?? this.#seconds * 1000;
       if (this.#state !== "held" || this.#extension !== job) return;
       // The response may have waited for a blocked event loop.
-      watch.extend(this.#receipt, this.#seconds, startedAt + remainingMs);
+      watch.extend(this.receipt, this.#seconds, startedAt + remainingMs);
       this.#schedule();
     } catch (error) {
       const lost = asLeaseLost(error);
@@ -216,7 +216,7 @@ export class Lease {
   lose(error: LeaseLost): void {
     if (this.#state !== "held") return;
     this.#leave("lost");
-    this.#owner.watch.drop(this.#receipt);
+    this.#owner.watch.drop(this.receipt);
     this.cancel(error);
     this.#owner.report(error, this.message);
     this.#owner.onLost(this);
@@ -230,7 +230,7 @@ export class Lease {
   }
 }
 
-function encodeRelease(receipt: string, { outcome, reason, delaySeconds }: Release): object {
+export function encodeRelease(receipt: string, { outcome, reason, delaySeconds }: Release): object {
   return {
     receipt,
     outcome,

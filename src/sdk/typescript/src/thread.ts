@@ -1,6 +1,6 @@
 /** The watchdog thread; see `watchdog.ts`. It may import only built-ins, types and `http.ts`. */
 
-import { readFileSync, writeSync } from "node:fs";
+import { readFileSync, utimesSync, writeSync } from "node:fs";
 import { type MessagePort, workerData } from "node:worker_threads";
 import { ConnectionPool, type HttpRequest, type HttpResult } from "./http.js";
 import type { Limits } from "./watchdog.js";
@@ -14,10 +14,12 @@ const ATTEMPT_TIMEOUT_MAX_MS = 15_000;
 const RETRY_DELAY_MAX_MS = 5_000;
 const HEARTBEAT_INTERVAL_MS = 10_000;
 const HEARTBEAT_TIMEOUT_MS = 5_000;
+const LIVENESS_INTERVAL_MS = 5_000;
 
 export interface ThreadData {
   port: MessagePort;
   blockedTime: Float64Array;
+  handlerCount: Int32Array;
   /** The time of the last tick, because the clocks of threads can have different origins. */
   clock: Float64Array;
 }
@@ -46,10 +48,10 @@ export type Command =
       remainingMs: number;
       token: string;
     }
-  | { type: "start"; receipt: string; uuid: string; isAlone: boolean }
-  | { type: "handBack"; receipt: string }
+  | { type: "start"; receipt: string; uuid: string }
+  | { type: "handBack"; receipt: string; delaySeconds: number }
   | { type: "drop"; receipt: string }
-  | { type: "pong"; isAlone: boolean };
+  | { type: "pong" };
 
 type Expiries = [receipt: string, expiresAt: number][];
 
@@ -78,7 +80,7 @@ interface Lease {
   /** Set once its handler has started. */
   uuid?: string;
   /** An ordinary extension would revive the lease, and its expiry would then count a failure. */
-  isHandedBack?: boolean;
+  handBackSeconds?: number;
 }
 
 /** A received message, or the result of an extension. */
@@ -88,7 +90,7 @@ interface Item {
   lease_remaining_ms?: number;
 }
 
-const { port, blockedTime, clock } = workerData as ThreadData;
+const { port, blockedTime, handlerCount, clock } = workerData as ThreadData;
 const sources = new Map<number, Source>();
 const leases = new Map<string, Lease>();
 const polls = new Map<number, AbortController>();
@@ -96,7 +98,7 @@ const polls = new Map<number, AbortController>();
 let pingAgeMs: number | undefined;
 /** The time since the last pong or start of a handler, which one handler may have used alone. */
 let silenceMs = 0;
-let isAlone = false;
+let livenessShownAt = -Infinity;
 let hasGivenUp = false;
 
 function report(message: Report): void {
@@ -130,20 +132,18 @@ function execute(command: Command): void {
       hold(source, command.receipt, command.seconds, performance.now() + command.remainingMs);
       break;
     case "handBack":
-      Object.assign(leases.get(command.receipt) ?? {}, { isHandedBack: true });
+      Object.assign(leases.get(command.receipt) ?? {}, { handBackSeconds: command.delaySeconds });
       break;
     case "drop":
       leases.delete(command.receipt);
       break;
     case "start":
       Object.assign(leases.get(command.receipt) ?? {}, { uuid: command.uuid });
+      silenceMs = 0;
       break;
     case "pong":
       pingAgeMs = undefined;
-  }
-  if ("isAlone" in command) {
-    isAlone = command.isAlone;
-    silenceMs = 0;
+      silenceMs = 0;
   }
 }
 
@@ -180,9 +180,9 @@ async function poll(source: Source, id: number, request: HttpRequest): Promise<v
   report({ type: "polled", id, result, at, expiries });
 }
 
-function encodeExtension({ receipt, seconds, isHandedBack }: Lease): object {
-  if (isHandedBack) return { receipt, lease_seconds: 0, fail_on_expiry: false };
-  return { receipt, lease_seconds: seconds };
+function encodeExtension({ receipt, seconds, handBackSeconds }: Lease): object {
+  if (handBackSeconds === undefined) return { receipt, lease_seconds: seconds };
+  return { receipt, lease_seconds: handBackSeconds, fail_on_expiry: false };
 }
 
 /** Makes one attempt. Until a lease expires, later ticks retry it on the next node. */
@@ -201,7 +201,8 @@ async function extend(source: Source, batch: Lease[]): Promise<void> {
     const { status, lease_remaining_ms: remainingMs = seconds * 1000 } = results[index] ?? {};
     if (status === "lost") leases.delete(receipt);
     if (status !== "done") continue;
-    if (leases.has(receipt)) hold(source, receipt, seconds, at + remainingMs);
+    const lease = leases.get(receipt);
+    if (lease) lease.expiresAt = at + remainingMs;
     expiries.push([receipt, at + remainingMs]);
   }
   report({ type: "extended", at, expiries });
@@ -262,6 +263,8 @@ function tick(): void {
   const isOverdue = isBlocked && enforceLimits();
   if (isOverdue) return;
   hasGivenUp = false;
+  if (isBlocked) showLiveness(now);
+
   // The event loop extends a lease when two thirds of it are left.
   const due = [...leases.values()].filter(
     (it) => now < it.expiresAt && it.expiresAt - now < it.seconds * 500,
@@ -269,6 +272,20 @@ function tick(): void {
   for (const source of sources.values()) {
     const batch = due.filter((it) => it.source === source).slice(0, BATCH_SIZE_MAX);
     if (batch.length > 0 && source.readyAt <= now) void extend(source, batch);
+  }
+}
+
+/** A job may block the event loop for a while. Without one, the process is stuck. */
+function showLiveness(now: number): void {
+  if (handlerCount[0] === 0 || now < livenessShownAt + LIVENESS_INTERVAL_MS) return;
+  livenessShownAt = now;
+
+  for (const { livenessFile } of sources.values()) {
+    try {
+      if (livenessFile) utimesSync(livenessFile, new Date(), new Date());
+    } catch (error) {
+      log(`cannot update livenessFile: ${(error as Error).message}`);
+    }
   }
 }
 
@@ -287,7 +304,7 @@ function enforceLimits(): boolean {
   }
   hasGivenUp = true;
   const isStuck = limits.every((it) => silenceMs >= it.maxProcessingMs + it.graceMs);
-  if (isStuck && all.every((it) => it.standalone ?? isAlone)) void endProcess();
+  if (isStuck && all.every((it) => it.standalone)) void endProcess();
   return true;
 }
 

@@ -20,8 +20,6 @@ export function now(): number {
 }
 
 export class Timer {
-  /** The number of pending timers, which tells them apart from those of the application. */
-  static count = 0;
   #timeout: ReturnType<typeof setTimeout> | undefined;
 
   /** The `real` clock also runs while the event loop is blocked, as the broker's does. */
@@ -31,20 +29,15 @@ export class Timer {
       const dueAt = now() + delayMs;
       const fire = () => {
         if (!clock && blockedMs() > blockedBeforeMs) return start(dueAt - now());
-        this.cancel();
         callback();
       };
       this.#timeout = setTimeout(fire, Math.min(Math.max(Math.ceil(delayMs), 0), TIMER_MAX_MS));
     };
-    Timer.count++;
     start(ms);
   }
 
   cancel(): void {
-    if (this.#timeout === undefined) return;
     clearTimeout(this.#timeout);
-    this.#timeout = undefined;
-    Timer.count--;
   }
 }
 

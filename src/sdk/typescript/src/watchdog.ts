@@ -8,7 +8,6 @@
 
 import { MessageChannel, receiveMessageOnPort, Worker } from "node:worker_threads";
 import type { Access } from "./config.js";
-import { hasEvidentHost, isAloneInProcess } from "./host.js";
 import type { Http, HttpResult } from "./http.js";
 import type { Source } from "./receiver.js";
 import type { Command, Report, ThreadData } from "./thread.js";
@@ -18,14 +17,25 @@ import { blockedTime } from "./time.js";
 export interface Limits {
   maxProcessingMs: number;
   graceMs: number;
-  /** If undefined, it depends on what else runs in the process. */
-  standalone: boolean | undefined;
+  standalone: boolean;
+  livenessFile: string | undefined;
+  /** Whether the leases have outlived their consumer, and must not keep the process alive. */
+  isBackground?: boolean;
+}
+
+interface Watched {
+  access: Access;
+  heartbeat: Heartbeat | undefined;
+  isBackground: boolean;
 }
 
 /** Sends a heartbeat through the application's `fetch`. Never rejects. */
 type Heartbeat = (receipts: string[]) => Promise<void>;
 
 const TOKEN_TIMEOUT_MS = 5_000;
+
+/** The number of running handlers, which the thread cannot ask for during a block. */
+export const handlerCount = new Int32Array(new SharedArrayBuffer(4));
 
 let shared: Watchdog | undefined;
 let nextId = 0;
@@ -35,9 +45,8 @@ class Watchdog {
   readonly leases = new Map<string, { expiresAt: number; isClaimed: boolean }>();
   readonly polls = new Map<number, (result: HttpResult) => void>();
   /** By source. */
-  readonly sources = new Map<number, { access: Access; heartbeat: Heartbeat | undefined }>();
+  readonly sources = new Map<number, Watched>();
   isRunning = true;
-  isAlone = false;
   readonly #channel = new MessageChannel();
   readonly #clock = new Float64Array(new SharedArrayBuffer(8));
   readonly #commands: Command[] = [];
@@ -45,7 +54,7 @@ class Watchdog {
 
   constructor() {
     const port = this.#channel.port2;
-    const workerData: ThreadData = { port, blockedTime, clock: this.#clock };
+    const workerData: ThreadData = { port, blockedTime, handlerCount, clock: this.#clock };
     // The application's loaders and preloaded modules must not run again in the thread.
     const env = { ...process.env, NODE_OPTIONS: "" };
     try {
@@ -80,6 +89,13 @@ class Watchdog {
     if (this.leases.delete(receipt)) this.post({ type: "drop", receipt });
   }
 
+  /** Call this whenever `sources` has changed. */
+  updateKeepAlive(): void {
+    const isNeeded = [...this.sources.values()].some((it) => !it.isBackground);
+    if (isNeeded) this.#channel.port1.ref();
+    else this.#channel.port1.unref();
+  }
+
   async close(): Promise<void> {
     this.isRunning = false;
     this.#channel.port1.close();
@@ -88,8 +104,7 @@ class Watchdog {
 
   #receive(report: Report): void {
     if (report.type === "ping") {
-      this.isAlone &&= !hasEvidentHost();
-      this.post({ type: "pong", isAlone: this.isAlone });
+      this.post({ type: "pong" });
       return;
     }
     if (report.type === "unauthorized") {
@@ -141,7 +156,8 @@ export class Watch {
 
   constructor(access: Access, { name, path }: Source, limits: Limits, heartbeat?: Heartbeat) {
     shared ??= new Watchdog();
-    shared.sources.set(this.#id, { access, heartbeat });
+    shared.sources.set(this.#id, { access, heartbeat, isBackground: !!limits.isBackground });
+    shared.updateKeepAlive();
     this.#watchdog = shared;
     this.#access = access;
     const { endpoints, ca, token, workerHeaders } = access;
@@ -192,17 +208,14 @@ export class Watch {
   }
 
   /** Call this just before a handler starts, because it may block at once. */
-  start(receipt: string, uuid: string, isOnlyHandler: boolean): void {
-    const watchdog = this.#watchdog;
-    // The timers and sockets of a running handler would look like those of a host.
-    if (isOnlyHandler) watchdog.isAlone = !hasEvidentHost() && isAloneInProcess();
-    watchdog.post({ type: "start", receipt, uuid, isAlone: watchdog.isAlone });
-    watchdog.flush();
+  start(receipt: string, uuid: string): void {
+    this.#watchdog.post({ type: "start", receipt, uuid });
+    this.#watchdog.flush();
   }
 
   /** From now on, the thread hands the message back when it would have extended its lease. */
-  handBack(receipt: string): void {
-    this.#watchdog.post({ type: "handBack", receipt });
+  handBack(receipt: string, delaySeconds: number): void {
+    this.#watchdog.post({ type: "handBack", receipt, delaySeconds });
   }
 
   drop(receipt: string): void {
@@ -212,6 +225,7 @@ export class Watch {
   async close(): Promise<void> {
     this.#watchdog.post({ type: "close", source: this.#id });
     this.#watchdog.sources.delete(this.#id);
+    this.#watchdog.updateKeepAlive();
     if (this.#watchdog.sources.size > 0) return;
     shared = undefined;
     await this.#watchdog.close();
