@@ -41,11 +41,16 @@ done`;
 function pythonSnippet({ name, queue, can }) {
   const from = queue ? `"${name}"` : `("${name.replace("/", '", "')}")`;
 
-  return joinParagraphs([
-    "import tertulia",
+  const statements = [
     `client = tertulia.connect("${location.origin}"${usesTls ? "" : ", allow_http=True"})`,
     can("send") && `client.send("${name}", ${EXAMPLE_BODY})`,
-    can("receive") && `def handle(message):\n    print(message.text())\n\nclient.consume(${from}, handle)`,
+    can("receive") && `client.consume(${from}, handle, standalone=True)`,
+  ];
+
+  return joinParagraphs([
+    "import tertulia",
+    can("receive") && "def handle(message):\n    print(message.text())",
+    ['if __name__ == "__main__":', ...statements.filter(Boolean)].join("\n    "),
   ]);
 }
 
@@ -58,7 +63,7 @@ function javaScriptSnippet({ name, queue, can }) {
     'import { connect } from "tertulia";',
     `const client = await connect({ endpoints: "${location.origin}"${usesTls ? "" : ", allowHttp: true"} });`,
     can("send") && `await client.send("${name}", { hello: "world" });`,
-    can("receive") && `await client.consume(${from}, (message) => {\n  console.log(message.text());\n});`,
+    can("receive") && `await client.consume(${from}, (message) => {\n  console.log(message.text());\n}, { standalone: true });`,
   ]);
 }
 

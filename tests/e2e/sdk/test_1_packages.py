@@ -19,7 +19,7 @@ from .packages import SOURCES, Installation
 PROGRAM = re.compile(r"^```(python|js)\n(import .*?)^```$", re.S | re.M)
 TEST_FILE = re.compile(r"^```\w+\n(?:#|//) (\S*test\S*)\n(.*?)^```$", re.S | re.M)
 SUFFIXES = {"python": ".py", "js": ".mjs"}
-README_WORKER_LINES_MAX = 6
+README_WORKER_LINES_MAX = 7
 
 
 @pytest.mark.gate

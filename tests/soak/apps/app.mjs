@@ -62,7 +62,7 @@ createInterface(connection)
   .on("line", (line) => send(JSON.parse(line)))
   .on("close", () => stop.abort());
 const handlers = Object.fromEntries(sources.map((source) => [source, handler(source)]));
-await client.consume(handlers, { concurrency: 8, stop: stop.signal, onError: (error) => report("error", describe(error)) });
+await client.consume(handlers, { concurrency: 8, standalone: true, stop: stop.signal, onError: (error) => report("error", describe(error)) });
 await client.close();
 for (let it; (it = threads.receiveMessageOnPort(responses)); ) report("response", it.message);
 responses.close();

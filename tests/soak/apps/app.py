@@ -64,7 +64,9 @@ def read_commands(client):
 
 
 httpx.AsyncClient.request = observed_request
-with tertulia.connect() as client:
-    threading.Thread(target=read_commands, args=[client], daemon=True).start()
-    handlers = {tuple(source.split("/")) if "/" in source else source: handler(source) for source in sys.argv[2:]}
-    client.consume(handlers, concurrency=8, stop=stop, on_error=lambda error, _: report("error", **describe(error)))
+
+if __name__ == "__main__":
+    with tertulia.connect() as client:
+        threading.Thread(target=read_commands, args=[client], daemon=True).start()
+        handlers = {tuple(source.split("/")) if "/" in source else source: handler(source) for source in sys.argv[2:]}
+        client.consume(handlers, concurrency=8, standalone=True, stop=stop, on_error=lambda error, _: report("error", **describe(error)))

@@ -23,5 +23,6 @@ def pay(message: tertulia.Message) -> None:
     client.publish("paid", {"id": order["id"]}, dedup_id=f"paid-{order['id']}")
 
 
-with tertulia.connect() as client:
-    client.consume("orders", pay, concurrency=32)
+if __name__ == "__main__":
+    with tertulia.connect() as client:
+        client.consume("orders", pay, concurrency=32, standalone=True)

@@ -21,4 +21,5 @@ async def main() -> None:
     print("handled 100 messages")
 
 
-asyncio.run(main())
+if __name__ == "__main__":
+    asyncio.run(main())

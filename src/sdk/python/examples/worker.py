@@ -10,6 +10,7 @@ def send_email(message: tertulia.Message) -> None:
     print("emailed", address, flush=True)
 
 
-with tertulia.connect() as client:
-    client.ensure_queue("emails")
-    client.consume("emails", send_email, concurrency=8)
+if __name__ == "__main__":
+    with tertulia.connect() as client:
+        client.ensure_queue("emails")
+        client.consume("emails", send_email, concurrency=8, standalone=True)

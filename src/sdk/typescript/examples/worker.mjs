@@ -13,5 +13,5 @@ async function sendEmail(message) {
 
 const client = await connect();
 await client.ensureQueue("emails");
-await client.consume("emails", sendEmail, { concurrency: 8 });
+await client.consume("emails", sendEmail, { concurrency: 8, standalone: true });
 await client.close();
