@@ -24,7 +24,7 @@ from ._errors import (
     outcome_unknown,
 )
 from ._tasks import STALL_SECONDS, cancel_all, now, spawn, wait_all
-from ._transport import ATTEMPT_SECONDS, Failover, Request, Response, Transport
+from ._transport import ATTEMPT_SECONDS, BACKOFF_MAX_SECONDS, Failover, Request, Response, Transport
 
 REQUESTS_MAX = 4
 # At either limit, further items wait in order, and are not encoded until there is room.
@@ -123,11 +123,13 @@ class Batcher:
         name: str,
         items_max: int,
         send: Send = send_unchanged,
+        backoff_max_seconds: float = BACKOFF_MAX_SECONDS,
     ) -> None:
         self._transport = transport
         self._path = path
         self._name = name.encode()
         self._send = send
+        self._backoff_max_seconds = backoff_max_seconds
         self._waiting: deque[Item] = deque()
         self._pending_items = 0
         self._pending_bytes = 0
@@ -217,7 +219,7 @@ class Batcher:
 
     async def _deliver(self, batch: list[Item]) -> None:
         """Sends a batch and retries its failed items, until each is finished or put back."""
-        failover = Failover(self._transport)
+        failover = Failover(self._transport, self._backoff_max_seconds)
         while batch := self._drop_finished(batch):
             try:
                 await self._attempt(batch, failover)

@@ -11,7 +11,7 @@ import math
 import os
 import time
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -36,7 +36,9 @@ from ._errors import (
 )
 from ._failures import describe_failure, to_text
 from ._message import BaseMessage
+from ._poller import Poller
 from ._receiver import Lease, Receiver
+from ._settler import BACKOFF_MAX_SECONDS
 from ._tasks import cancel_all, now, wait_all
 from ._transport import Source, source_name
 from ._values import Duration, check_options, seconds
@@ -81,6 +83,7 @@ class ConsumeOptions(TypedDict, total=False):
     prefetch: int
     max_processing: Duration
     grace: Duration
+    until_empty: bool
     standalone: bool
     liveness_file: str | os.PathLike[str] | None
 
@@ -92,7 +95,11 @@ class Options:
         self.prefetch = given.get("prefetch", 0)
         self.max_processing = seconds("max_processing", given.get("max_processing", 1800))
         self.grace = seconds("grace", given.get("grace", 25))
+        self.until_empty = given.get("until_empty", False)
         self.on_error = on_error
+        self.batch_size = 1
+        # The maximum number of leases, over all sources.
+        self.capacity = self.concurrency * self.batch_size + self.prefetch
         if not (self.concurrency >= 1 and self.max_processing > 0):
             raise ValueError("concurrency and max_processing must be positive")
         if not (self.prefetch >= 0 and self.grace >= 0):
@@ -176,6 +183,8 @@ class Consumer:
         self.runner = runner
         self.options = options
         self.receivers = [Receiver(self, *entry) for entry in handlers.items()]
+        self.poller = Poller(self)
+        self.received_count = 0
         self.waiting: deque[Lease] = deque()
         self._jobs: dict[Lease, _Job] = {}
         self._loop = asyncio.get_running_loop()
@@ -204,8 +213,8 @@ class Consumer:
     async def run(self) -> None:
         """Consumes until `stop` or a permanent error, then shuts down."""
         self.worker.join(self)
-        pollers = [asyncio.create_task(receiver.poll_forever()) for receiver in self.receivers]
-        tasks = [*pollers, self.worker.watchdog.task]
+        polling = asyncio.create_task(self.poller.run())
+        tasks = [polling, self.worker.watchdog.task]
         try:
             await asyncio.wait([*tasks, self.stopping], return_when=asyncio.FIRST_COMPLETED)
         except asyncio.CancelledError:
@@ -214,13 +223,13 @@ class Consumer:
         finally:
             self._begin_shutdown()
             try:
-                await cancel_all(pollers)
+                grace_ends_at = now() + self.options.grace
+                await cancel_all([polling])
                 await asyncio.gather(self._hand_back_unstarted(), self._drain_handlers())
                 self._abandon_handlers()
                 self.worker.dispatch()
                 await asyncio.sleep(0)  # Runs the callbacks of the handlers that have just ended.
-                for receiver in self.receivers:
-                    await receiver.settled()
+                await self._wait_for_settlements(grace_ends_at)
             finally:
                 try:
                     await asyncio.gather(*(receiver.shut_down() for receiver in self.receivers))
@@ -231,6 +240,18 @@ class Consumer:
             if isinstance(error, NotFound) and error.code == "topic-not-found":
                 error.detail += f"; {SOURCE_HINT}"
             raise error
+
+    def has_room(self) -> bool:
+        return len(self.waiting) + len(self._jobs) < self.options.capacity
+
+    def is_idle(self) -> bool:
+        return not any(receiver.leases for receiver in self.receivers)
+
+    def count_delivery(self) -> None:
+        """Its handler may send to any source, so `until_empty` has to check them all again."""
+        self.received_count += 1
+        for receiver in self.receivers:
+            receiver.is_empty = False
 
     def start_handlers(self) -> None:
         if not self.waiting or self.stopping.done():
@@ -304,7 +325,7 @@ class Consumer:
             self._cancel(lease)
         else:
             self.waiting.remove(lease)
-            lease.receiver.close(lease)
+            lease.receiver.hand_back(lease)
         self.report_lost(lease, reason)
 
     def _time_out(self, lease: Lease, blocked_before: float) -> None:
@@ -348,11 +369,25 @@ class Consumer:
         await asyncio.gather(*(receiver.stop_receiving() for receiver in self.receivers))
         self.hand_back_waiting()
 
-    async def _drain_handlers(self) -> None:
-        healthy = {lease: job.outcome for lease, job in self._jobs.items() if not job.is_stuck}
-        finished = asyncio.create_task(wait_all(healthy.values(), self.options.grace))
+    async def _wait_for_settlements(self, grace_ends_at: float) -> None:
+        """Waits for the rest of the grace period, and gives each at least the time of any call."""
+        settlements = [task for receiver in self.receivers for task in receiver.settlements]
+        closed_at = max(receiver.closed_at for receiver in self.receivers)
+        deadline = max(closed_at + self.worker.transport.timeout, now() + BACKOFF_MAX_SECONDS)
+
+        await self._wait_within_grace(settlements, grace_ends_at - now())
+        await wait_all(settlements, deadline - now())
+
+    async def _wait_within_grace(
+        self, futures: Iterable[asyncio.Future[Any]], seconds: float
+    ) -> None:
+        finished = asyncio.create_task(wait_all(futures, seconds))
         await asyncio.wait([finished, self._grace_over], return_when=asyncio.FIRST_COMPLETED)
         await cancel_all([finished])
+
+    async def _drain_handlers(self) -> None:
+        healthy = {lease: job.outcome for lease, job in self._jobs.items() if not job.is_stuck}
+        await self._wait_within_grace(healthy.values(), self.options.grace)
         for lease, outcome in healthy.items():
             if not outcome.done():
                 self._cancel(lease)

@@ -1,7 +1,7 @@
 """Polls one queue or subscription for messages, and settles their leases.
 
-Each batch of acknowledgments is sent in a poll that does not wait, and that asks for as many
-messages as it acknowledges. A long poll fills the capacity that these polls leave free.
+Each batch of acknowledgments is sent in a poll that does not wait, and that asks for messages to
+replace them. The `Poller` starts the polls for any capacity that is left.
 """
 
 from __future__ import annotations
@@ -56,6 +56,8 @@ class _Poll:
     # The results of the acknowledgments that its first attempt carries.
     acks: tuple[asyncio.Future[Any], ...] = ()
     key: str = field(default_factory=lambda: secrets.token_hex(16))
+    # When the last attempt was written.
+    written_at: float = math.inf
     # The watchdog's count when the last attempt was written.
     blocked_seconds: float = 0
     # Whether the watchdog has made an attempt since then.
@@ -77,12 +79,27 @@ class Receiver:
         self.leases: dict[str, Lease] = {}
         # The polls that may have leased messages and have no response yet, by key.
         self.open_polls: dict[str, _Poll] = {}
-        self._settlements: set[asyncio.Task[Any]] = set()
+        self.settlements: set[asyncio.Task[Any]] = set()
         # The first attempts of polls with acknowledgments, and all other polls.
         self._ack_polls: set[asyncio.Task[Any]] = set()
         self._polls: set[asyncio.Task[Any]] = set()
         self._lease_seconds = 1
-        self.may_poll = asyncio.Event()
+        # The ids of the messages whose jobs have succeeded, until they are acknowledged.
+        self._finished: set[str] = set()
+        self._settlement_ended = asyncio.Event()
+        # When the latest settlement began.
+        self.closed_at = -math.inf
+
+        # Whether a poll from `start_poll` is in progress, and the slots that it is sure to have.
+        self._is_polling = False
+        self.reserved_slots = 0
+        # When the last poll ended, and whether it got all that it asked for.
+        self.polled_at = -math.inf
+        self.has_backlog = True
+        # Whether `until_empty` has found nothing left to do here.
+        self.is_empty = False
+        # The error that has ended polling for good.
+        self.error: Exception | None = None
 
     def register(self) -> None:
         """Tells a new watchdog about this receiver, and has it extend any leases at once."""
@@ -106,31 +123,66 @@ class Receiver:
         task.add_done_callback(lambda _: self._worker.isolate())
         return task
 
-    async def poll_forever(self) -> None:
-        await self._worker.watchdog.ready.wait()
-        while not self.consumer.stopping.done():
-            size = min(self._free_capacity(), POLL_MESSAGES_MAX)
-            if size <= 0 or self._is_paused():
-                self.may_poll.clear()
-                await self.may_poll.wait()
-                continue
-            started = now()
-            poll = self._poll(_Poll(size), self._worker.poll_seconds())
-            if not await self._spawn_poll(self._polls, poll) and now() - started < 1:
+    def slots(self) -> int:
+        """Returns how much of the consumer's capacity this source takes up."""
+        # If an acknowledgment ends before its poll does, the poll may still bring a message for it.
+        refills = sum(
+            min(sum(ack.done() for ack in poll.acks), poll.size)
+            for poll in self.open_polls.values()
+        )
+        return len(self.leases) + refills + self.reserved_slots
+
+    def can_poll(self) -> bool:
+        return not (self._is_polling or self._is_paused() or self._settler.are_acks_failing())
+
+    def start_poll(self, size: int, wait_seconds: int) -> None:
+        """Starts a poll. One that does not wait reserves its slots."""
+        poll = _Poll(min(size, POLL_MESSAGES_MAX))
+        self._is_polling = True
+        self.reserved_slots = 0 if wait_seconds else poll.size
+        self._spawn_poll(self._polls, self._run_poll(poll, wait_seconds))
+
+    async def _run_poll(self, poll: _Poll, wait_seconds: int) -> None:
+        consumer = self.consumer
+        received_before = consumer.received_count
+        was_idle = consumer.is_idle()
+
+        try:
+            if await self._poll(poll, wait_seconds) or not wait_seconds:
+                return
+            if now() - poll.written_at < 1:
                 # A node that is shutting down ends long polls immediately.
                 await asyncio.sleep(random.uniform(0.1, 0.2))
+            elif consumer.options.until_empty and was_idle:
+                is_empty = await self._has_no_ready_messages()
+                self.is_empty = is_empty and consumer.received_count == received_before
+        except Exception as error:
+            self.error = error
+        finally:
+            self._is_polling = False
+            self.reserved_slots = 0
+            consumer.poller.wake()
 
-    def _free_capacity(self) -> int:
-        # If an acknowledgment ends before its poll does, the poll may still bring a message for it.
-        reserved = sum(ack.done() for poll in self.open_polls.values() for ack in poll.acks)
-        options = self.consumer.options
-        return options.concurrency + options.prefetch - len(self.leases) - reserved
+    async def _has_no_ready_messages(self) -> bool:
+        """Asks the broker, because a poll of a paused or rate-limited queue is empty too."""
+        request = Request("GET", self.path, b"", {}, "stats")
+        self.is_empty = False
+        try:
+            response = await self._transport.call(request, self._transport.timeout)
+        except TertuliaError as error:
+            if not error.retryable:
+                raise
+            self.consumer.report(error)
+            return False
+
+        return bool(response.body["stats"]["ready"] == 0)
 
     async def _poll(self, poll: _Poll, wait_seconds: int) -> bool:
         """Retries one poll until it succeeds, and returns whether it got any messages."""
         failover = Failover(self._transport)
         is_replay = poll.key in self.open_polls
         while is_replay or not self._is_paused():
+            await self._wait_for_failing_acks()
             request = self._poll_request(poll, 0 if self._is_paused() else wait_seconds)
             try:
                 response = await failover.attempt(request, ATTEMPT_SECONDS + wait_seconds)
@@ -140,6 +192,7 @@ class Receiver:
                     self._end_poll(poll)
                 if not error.retryable:
                     raise
+                self._give_way()
                 self.consumer.report(error)
                 await failover.back_off(error, math.inf)
             else:
@@ -148,6 +201,20 @@ class Receiver:
                     return bool(response.entries)
                 is_replay = True
         return False
+
+    async def _wait_for_failing_acks(self) -> None:
+        """After an outage, a poll would lease the finished jobs whose leases have expired."""
+        while self._settler.are_acks_failing():
+            self._give_way()
+            self._settlement_ended.clear()
+            await self._settlement_ended.wait()
+
+    def _give_way(self) -> None:
+        """A source that cannot be polled must neither hold up the others nor count as empty."""
+        self.reserved_slots = 0
+        self.has_backlog = False
+        self.is_empty = False
+        self.consumer.poller.wake()
 
     def _is_stale(self, poll: _Poll, response: Response) -> bool:
         """Returns whether a blocked interpreter may have left the response unread for too long."""
@@ -168,9 +235,12 @@ class Receiver:
         self, acks: list[Item], settlements: Request, attempt: Attempt
     ) -> Response | None:
         """Returns the results of `settlements`, or None if it must be sent by itself."""
-        if self._is_paused():
+        if self._is_paused() or self._settler.are_acks_failing():
             return None
-        poll = _Poll(len(acks), tuple(ack.result for ack in acks))
+        if not (size := self.consumer.poller.slots_to_refill(self, len(acks))):
+            return None
+
+        poll = _Poll(size, tuple(ack.result for ack in acks))
         try:
             response = await attempt(self._poll_request(poll, 0, settlements))
         except TertuliaError as error:
@@ -207,6 +277,7 @@ class Receiver:
             watchdog.flush()
             poll.blocked_seconds = watchdog.blocked_seconds()
             poll.is_repeated = False
+            poll.written_at = now()
             self.open_polls[poll.key] = poll
 
         rest = b',"settlements":' + settlements.body if settlements else b""
@@ -217,7 +288,7 @@ class Receiver:
     def _end_poll(self, poll: _Poll) -> None:
         self.open_polls.pop(poll.key, None)
         self._worker.watchdog.tell("polled", poll.key)
-        self.may_poll.set()
+        self.consumer.poller.wake()
 
     def _accept(self, poll: _Poll, entries: list[dict[str, Any]], is_replay: bool) -> None:
         self._end_poll(poll)
@@ -228,59 +299,87 @@ class Receiver:
             self._lease_seconds = max(math.ceil(held[-1][2]), least)
             watchdog.tell("hold", id(self), self._lease_seconds, held)
         watchdog.flush()
-        for fields in entries:
-            if not isinstance(self.source, str):
-                fields.setdefault("topic", self.source[0])
-            message = self.consumer.runner.message(fields)
-            ordered_group = message.group if fields.get("ordered") else None
-            lease = Lease(self, message, fields["receipt"], ordered_group)
-            self.leases[lease.receipt] = lease
-            self._worker.admit(lease)
+
+        self.polled_at = now()
+        self.has_backlog = len(entries) >= poll.size
+        if not poll.acks:
+            self.reserved_slots = 0
+
+        for lease in map(self._hold, entries):
+            if lease.message.id in self._finished:
+                # A poll that was already open has beaten the acknowledgment of this message.
+                self.ack(lease)
+            elif self.consumer.has_room():
+                self._worker.admit(lease)
+            else:
+                self.has_backlog = True
+                self.hand_back(lease)
         self._worker.dispatch()
 
+    def _hold(self, fields: dict[str, Any]) -> Lease:
+        if not isinstance(self.source, str):
+            fields.setdefault("topic", self.source[0])
+        message = self.consumer.runner.message(fields)
+        ordered_group = message.group if fields.get("ordered") else None
+
+        lease = Lease(self, message, fields["receipt"], ordered_group)
+        self.leases[lease.receipt] = lease
+        self.consumer.count_delivery()
+        return lease
+
     def ack(self, lease: Lease) -> None:
-        self.close(lease, self._settler.ack)
+        self._finished.add(lease.message.id)
+        self._close(lease, self._settler.ack)
 
     def release(
         self, lease: Lease, outcome: str, reason: str | None = None, delay: int | None = None
     ) -> None:
         release = partial(self._settler.release, outcome=outcome, reason=reason, delay=delay)
-        self.close(lease, None if lease.is_lost else release)
+        self._close(lease, release)
 
     def hand_back(self, lease: Lease, delay: int = 0) -> None:
         """Returns a message to its place in the queue after `delay` seconds, without a failure."""
         lease.is_handed_back = True
-        self.close(lease, partial(self._hand_back, delay=delay))
+        self._close(lease, partial(self._hand_back, delay=delay))
 
     async def _hand_back(self, receipt: str, delay: int) -> None:
         await self._worker.watchdog.stop_extending(receipt)
         await self._settler.hand_back(receipt, delay)
 
-    def close(self, lease: Lease, settlement: Settlement | None = None) -> None:
-        """Stops extending a lease and frees its capacity, once `settlement` has ended."""
+    def _close(self, lease: Lease, settlement: Settlement) -> None:
+        """Stops extending a lease and frees its slot, once `settlement` has ended."""
         lease.is_closed = True
-        spawn(self._settlements, self._settle(lease, settlement))
+        self.closed_at = now()
+        spawn(self.settlements, self._settle(lease, settlement))
 
-    async def _settle(self, lease: Lease, settlement: Settlement | None) -> None:
-        # A finished job is not given up during an outage that its lease can outlast.
-        deadline = now() + self._lease_seconds
+    async def _settle(self, lease: Lease, settlement: Settlement) -> None:
+        """Tries for as long as the consumer runs, because the broker accepts a late settlement."""
         try:
-            while settlement:
-                try:
-                    return await settlement(lease.receipt)
-                except TertuliaError as error:
-                    if error.code != "lease-lost":
-                        self.consumer.report(error, lease.message)
-                    elif not lease.is_lost:
-                        self.consumer.report_lost(lease, LEASE_ENDED)
-                    if not error.retryable or self.consumer.stopping.done() or now() > deadline:
-                        break
+            while not await self._try_to_settle(lease, settlement):
+                pass
+        except asyncio.CancelledError:
+            detail = "the message may be delivered again, because it was not settled by shutdown"
+            self.consumer.report_lost(lease, detail)
+            raise
         finally:
             self.leases.pop(lease.receipt, None)
+            self._finished.discard(lease.message.id)
             self._worker.watchdog.dropped.append(lease.receipt)
-            self.may_poll.set()
+            self._settlement_ended.set()
+            self.consumer.poller.wake()
             self._worker.isolate()
-        return None
+
+    async def _try_to_settle(self, lease: Lease, settlement: Settlement) -> bool:
+        """Retries for the client's timeout, and returns whether the result is final."""
+        try:
+            await settlement(lease.receipt)
+        except TertuliaError as error:
+            if error.code != "lease-lost":
+                self.consumer.report(error, lease.message)
+            elif not lease.is_lost:
+                self.consumer.report_lost(lease, LEASE_ENDED)
+            return not error.retryable
+        return True
 
     async def stop_receiving(self) -> None:
         """Aborts the polls, and finds out what they have leased."""
@@ -299,9 +398,6 @@ class Receiver:
         except TertuliaError as error:
             self.consumer.report(error)
 
-    async def settled(self) -> None:
-        await wait_all(self._settlements)
-
     async def shut_down(self) -> None:
-        await cancel_all(self._polls | self._ack_polls | self._settlements)
+        await cancel_all(self._polls | self._ack_polls | self.settlements)
         await self._settler.close()

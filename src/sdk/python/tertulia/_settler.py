@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from ._batcher import Batcher, Item, Send
 from ._errors import LeaseLost, OutcomeUnknown, TertuliaError
 from ._transport import Transport
@@ -12,17 +14,36 @@ BATCH_ITEMS_MAX = 1000
 POLL_MESSAGES_MAX = 100
 # The broker stores no more than this, and a huge reason would exceed the request limit.
 REASON_CHARACTERS_MAX = 1024
+# After an outage, another worker may receive a finished job until it has been settled.
+BACKOFF_MAX_SECONDS = 2
 
 
 class Settler:
     def __init__(self, transport: Transport, path: str, send_acks: Send) -> None:
         path = f"{path}/settlements"
-        self._acks = Batcher(transport, path, "ack", POLL_MESSAGES_MAX, send_acks)
-        self._hand_backs = Batcher(transport, path, "extend", BATCH_ITEMS_MAX)
-        self._releases = Batcher(transport, path, "release", BATCH_ITEMS_MAX)
+        batcher = partial(Batcher, transport, path, backoff_max_seconds=BACKOFF_MAX_SECONDS)
+        self._acks = batcher("ack", POLL_MESSAGES_MAX, send_acks)
+        self._hand_backs = batcher("extend", BATCH_ITEMS_MAX)
+        self._releases = batcher("release", BATCH_ITEMS_MAX)
+        # By receipt. One that has timed out stays, because its caller tries again.
+        self._unsent_acks: dict[str, Item] = {}
+
+    def are_acks_failing(self) -> bool:
+        return any(item.last_error for item in self._unsent_acks.values())
 
     async def ack(self, receipt: str) -> None:
-        await self._acks.submit(Item(lambda: encode(receipt)))
+        earlier = self._unsent_acks.get(receipt)
+        item = Item(lambda: encode(receipt), last_error=earlier.last_error if earlier else None)
+        self._unsent_acks[receipt] = item
+
+        try:
+            await self._acks.submit(item)
+        except TertuliaError as error:
+            item.last_error = error
+            if not error.retryable:
+                del self._unsent_acks[receipt]
+            raise
+        del self._unsent_acks[receipt]
 
     async def hand_back(self, receipt: str, delay: int) -> None:
         """Lets the lease expire after `delay`, without a failure. The message keeps its place."""

@@ -185,8 +185,11 @@ class Transport:
 class Failover:
     """The retry state of one call."""
 
-    def __init__(self, transport: Transport) -> None:
+    def __init__(
+        self, transport: Transport, backoff_max_seconds: float = BACKOFF_MAX_SECONDS
+    ) -> None:
         self._transport = transport
+        self._backoff_max_seconds = backoff_max_seconds
         self._index = transport.current
         self._failures = 0
         self._misconfigured: set[str] = set()
@@ -256,7 +259,7 @@ class Failover:
             if self._failures % len(transport.endpoints):
                 return
         delay = max(self._backoff, self._retry_after) + random.uniform(0, self._backoff)
-        self._backoff = min(2 * self._backoff, BACKOFF_MAX_SECONDS / 2)
+        self._backoff = min(2 * self._backoff, self._backoff_max_seconds / 2)
         self._retry_after = 0
         await asyncio.sleep(min(delay, deadline - now()))
 

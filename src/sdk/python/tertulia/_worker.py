@@ -144,6 +144,6 @@ class Worker:
         if suspect := next((lease for lease in waiting if lease.message.suspect), None):
             self._begin_isolation(suspect)
 
-        for receiver in self._receivers():
-            receiver.may_poll.set()
+        for consumer in self._consumers:
+            consumer.poller.wake()
         self.dispatch()
