@@ -51,7 +51,7 @@ class Exchange:
     @property
     def results(self):
         """The results of the sends or settlements in the response."""
-        return self.response.get("settlements", self.response).get("results", []) if self.succeeded else []
+        return self.response.get("settlements", self.response).get("results", []) if self.succeeded and self.response else []
 
 
 class Proxy:

@@ -11,6 +11,7 @@ from . import _requests
 from ._config import Config, ConnectOptions, resolve
 from ._consumer import ConsumeOptions, Consumer, Options, collect_handlers
 from ._core import Core
+from ._general import RequestOptions, general_request
 from ._message import AsyncMessage
 from ._process import consuming
 from ._requests import DeliveryTime, ScheduleOptions
@@ -48,6 +49,23 @@ class AsyncClient:
     ) -> None:
         """See `Client.ensure_schedule`."""
         await self._core.declare(_requests.declare_schedule(target, name, cron, body, options))
+
+    async def update_schedule(
+        self, target: str, name: str, cron: str, body: object, **options: Unpack[ScheduleOptions]
+    ) -> None:
+        """See `Client.update_schedule`."""
+        definition = _requests.define_schedule(target, name, cron, body, options)
+        await self._core.update_schedule(definition)
+
+    async def delete_schedule(self, target: str, name: str, *, topic: bool = False) -> None:
+        """See `Client.delete_schedule`."""
+        await self._core.delete_schedule(_requests.delete_schedule(target, name, topic))
+
+    async def request(
+        self, method: str, path: str, body: object = None, **options: Unpack[RequestOptions]
+    ) -> Any:
+        """See `Client.request`."""
+        return await self._core.request(general_request(method, path, body, options))
 
     async def send(self, queue: str, body: object, **options: Unpack[SendOptions]) -> str:
         """See `Client.send`."""

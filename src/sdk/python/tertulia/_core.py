@@ -3,16 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 from typing import Any
 
 from ._batcher import Batcher, Item
 from ._config import Config
 from ._consumer import Consumer
-from ._errors import Conflict, InvalidRequest, TertuliaError, closed_error, logger
+from ._errors import (
+    Conflict,
+    InvalidRequest,
+    OutcomeUnknown,
+    TertuliaError,
+    closed_error,
+    logger,
+    without_effect,
+)
 from ._requests import IMMUTABLE_SETTINGS
 from ._sender import SendResult
 from ._tasks import spawn, wait_all
-from ._transport import Request, Transport
+from ._transport import ATTEMPT_SECONDS, Request, Response, Transport
 from ._worker import Worker
 
 BATCH_MESSAGES_MAX = 100
@@ -30,10 +39,42 @@ class Core:
         self._closing: asyncio.Task[None] | None = None
         self._is_closed = False
 
-    async def call(self, request: Request) -> None:
+    async def call(self, request: Request) -> Response:
         if self._is_closed:
             raise closed_error()
-        await spawn(self._calls, self._transport.call(request, self._transport.timeout))
+
+        # Cutting off an attempt that cannot be repeated would only make its outcome unknown.
+        timeout = self._transport.timeout
+        attempt_seconds = ATTEMPT_SECONDS if request.is_repeatable else timeout
+        return await spawn(self._calls, self._transport.call(request, timeout, attempt_seconds))
+
+    async def request(self, request: Request) -> Any:
+        try:
+            return (await self.call(request)).body or None
+        except OutcomeUnknown as error:
+            if request.method != "GET":
+                raise
+            raise without_effect(error) from None
+
+    async def update_schedule(self, definition: Request) -> None:
+        """Tries a declaration first, which writes nothing if the schedule is already right."""
+        if await self._fails_with("config-conflict", definition):
+            change = dataclasses.replace(definition, method="PATCH")
+            if await self._fails_with("schedule-not-found", change):  # Deleted in between.
+                await self.call(definition)
+
+    async def delete_schedule(self, request: Request) -> None:
+        await self._fails_with("schedule-not-found", request)
+
+    async def _fails_with(self, code: str, request: Request) -> bool:
+        """Makes a call, and returns whether it failed with `code`. Raises any other error."""
+        try:
+            await self.call(request)
+        except TertuliaError as error:
+            if error.code != code:
+                raise
+            return True
+        return False
 
     async def declare(self, request: Request) -> None:
         try:
@@ -50,11 +91,11 @@ class Core:
                     "declare the current values, or use another name"
                 )
                 raise
-            logger.warning(
-                "%s keeps its current settings; update it or the declaration: %s",
-                subject,
-                differences,
-            )
+
+            remedy = "update it or the declaration"
+            if subject.split("/")[2:3] == ["schedules"]:
+                remedy = "change it with update_schedule"
+            logger.warning("%s keeps its current settings; %s: %s", subject, remedy, differences)
 
     async def send(self, path: str, item: Item) -> dict[str, Any]:
         return await self._sender(path).submit(item)

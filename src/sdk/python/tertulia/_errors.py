@@ -16,6 +16,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("tertulia")
 
+_MAY_HAVE_TAKEN_EFFECT = "the request may have taken effect, so repeat it only if that is safe: "
+
 
 class TertuliaError(Exception):
     """The base class of all errors that come from the broker or the network."""
@@ -193,7 +195,7 @@ def entry_error(entry: dict[str, object], request_id: str | None) -> TertuliaErr
 def outcome_unknown(cause: TertuliaError, dedup_id: str | None = None) -> OutcomeUnknown:
     """Returns the error for a call that failed with `cause` after an ambiguous attempt."""
     error = OutcomeUnknown(
-        f"the request may have taken effect, so repeat it only if that is safe: {cause.detail}",
+        _MAY_HAVE_TAKEN_EFFECT + cause.detail,
         code=cause.code,
         status=cause.status,
         request_id=cause.request_id,
@@ -201,6 +203,17 @@ def outcome_unknown(cause: TertuliaError, dedup_id: str | None = None) -> Outcom
     )
     error.dedup_id = dedup_id
     return error
+
+
+def without_effect(error: OutcomeUnknown) -> Unavailable:
+    """Returns the error for a read that has failed. It cannot have changed anything."""
+    return Unavailable(
+        error.detail.removeprefix(_MAY_HAVE_TAKEN_EFFECT),
+        code=error.code,
+        status=error.status,
+        request_id=error.request_id,
+        retryable=error.retryable,
+    )
 
 
 def closed_error() -> TertuliaError:

@@ -13,10 +13,12 @@ from ._transport import Request, Source, check_name, source_path, topic_path
 from ._values import Duration, body_fields, check_options, encode, timestamp, whole_seconds
 
 IMMUTABLE_SETTINGS = {"deliver_to", "filter", "ordering", "replicas", "start", "start_at"}
+# What the broker gives a new schedule. An update would keep the old values instead.
+SCHEDULE_DEFAULTS = {"time_zone": "UTC", "catch_up_seconds": 300}
 
 
 class ScheduleOptions(MessageOptions, total=False):
-    """The optional keyword arguments of `ensure_schedule`."""
+    """The optional keyword arguments of `ensure_schedule` and `update_schedule`."""
 
     topic: bool
     time_zone: str | tzinfo
@@ -54,10 +56,27 @@ def declare_schedule(
         return declare_schedule(target, name, cron, body.body, {**options, **body.options})
     check_options(options, ScheduleOptions.__optional_keys__)
     config = dict(options, cron=cron)
-    path = topic_path(target) if config.pop("topic", False) else source_path(target)
+    path = _schedule_path(target, name, config.pop("topic", False))
     message = {key: config.pop(key) for key in options.keys() & MessageOptions.__optional_keys__}
     config["message"] = message_fields(message) | body_fields(body)
-    return declare(f"{path}/schedules/{check_name(name)}", config)
+    return declare(path, config)
+
+
+def define_schedule(
+    target: str, name: str, cron: str, body: object, options: Mapping[str, Any]
+) -> Request:
+    """Declares a schedule with all of its settings, except for `paused` unless that is given."""
+    given = {option: value for option, value in options.items() if value is not None}
+    return declare_schedule(target, name, cron, body, SCHEDULE_DEFAULTS | given)
+
+
+def delete_schedule(target: str, name: str, is_topic: bool) -> Request:
+    return Request("DELETE", _schedule_path(target, name, is_topic), b"", {})
+
+
+def _schedule_path(target: str, name: str, is_topic: object) -> str:
+    parent = topic_path(target) if is_topic else source_path(target)
+    return f"{parent}/schedules/{check_name(name)}"
 
 
 def cancel(source: Source, message_id: str) -> Request:

@@ -16,6 +16,7 @@ from ._config import Config, ConnectOptions, resolve
 from ._consumer import ConsumeOptions, Consumer, Handlers, Options, collect_handlers, report
 from ._core import Core
 from ._errors import closed_error
+from ._general import RequestOptions, general_request
 from ._message import Message
 from ._process import consuming
 from ._requests import DeliveryTime, ScheduleOptions
@@ -143,6 +144,36 @@ class Client:
     ) -> None:
         """Creates a schedule that sends `body` to a queue or, with `topic=True`, to a topic."""
         self._call(Core.declare, _requests.declare_schedule(target, name, cron, body, options))
+
+    def update_schedule(
+        self, target: str, name: str, cron: str, body: object, **options: Unpack[ScheduleOptions]
+    ) -> None:
+        """Creates or changes a schedule, so that it has exactly this definition.
+
+        Options that are omitted return to their defaults, except that a paused schedule stays
+        paused unless `paused` is given.
+        """
+        definition = _requests.define_schedule(target, name, cron, body, options)
+        self._call(Core.update_schedule, definition)
+
+    def delete_schedule(self, target: str, name: str, *, topic: bool = False) -> None:
+        """Deletes a schedule of a queue or topic. It is not an error if it is already gone."""
+        self._call(Core.delete_schedule, _requests.delete_schedule(target, name, topic))
+
+    def request(
+        self, method: str, path: str, body: object = None, **options: Unpack[RequestOptions]
+    ) -> Any:
+        """Calls any route of the HTTP API, and returns its JSON response, or `None` without one.
+
+        `path` starts with `/v1/`, and may have a query. `body` is sent as JSON. `idempotency_key`
+        and `if_match` set the headers of those names.
+
+        The call fails over like any other. After an attempt that may have taken effect, it raises
+        `OutcomeUnknown` unless it is safe to repeat: a GET, a send with an `idempotency_key`, or a
+        PUT or PATCH that neither has `if_match` nor sets a webhook. Pass `safe_to_repeat` to
+        decide for yourself.
+        """
+        return self._call(Core.request, general_request(method, path, body, options))
 
     def send(self, queue: str, body: object, **options: Unpack[SendOptions]) -> str:
         """Sends a message and returns its id once it is stored.

@@ -30,6 +30,8 @@ BACKOFF_MIN_SECONDS = 0.1
 BACKOFF_MAX_SECONDS = 5.0
 UNTRUSTED = "untrusted-certificate"
 UNEXPECTED = "unexpected-response"
+# As `Request.expects`, accepts any JSON object, and a response without content.
+ANY_OBJECT = "*"
 # How long a call waits for a function or a file to replace a token that the broker has rejected.
 TOKEN_RENEWAL_SECONDS = 10
 
@@ -73,6 +75,8 @@ class Request:
     expects: str | None = None
     # Called just before the first byte is written. It may raise to prevent that.
     on_write: Callable[[], None] = lambda: None
+    # Whether to make another attempt after one that may have taken effect.
+    is_repeatable: bool = True
 
 
 @dataclass(frozen=True, repr=False)
@@ -126,6 +130,9 @@ class Transport:
             try:
                 return await failover.attempt(request, min(attempt_seconds, deadline - now()))
             except TertuliaError as error:
+                if isinstance(error, OutcomeUnknown) and not request.is_repeatable:
+                    await failover.back_off(error, now())  # The next call should try another node.
+                    raise outcome_unknown(error) from None
                 if not error.retryable:
                     raise
                 is_ambiguous |= isinstance(error, OutcomeUnknown)
@@ -270,7 +277,11 @@ def _parse(endpoint: str, request: Request, response: httpx.Response) -> Respons
     except ValueError:
         body = None
     status, request_id = response.status_code, response.headers.get("X-Request-Id")
-    if not request.expects:
+    if request.expects == ANY_OBJECT:
+        is_empty = status in (202, 204) and not response.content
+        if is_empty or (200 <= status < 300 and isinstance(body, dict)):
+            return Response([], request_id, body or {})
+    elif not request.expects:
         if status == 204:
             return Response([], request_id, {})
     elif response.is_success and isinstance(body, dict) and request.expects in body:

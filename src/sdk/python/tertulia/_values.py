@@ -86,7 +86,7 @@ def _convert_keys(value: object) -> object:
     return converted
 
 
-def _dumps(value: object) -> str:
+def encode_json(value: object) -> str:
     with contextlib.suppress(TypeError):  # The encoder does not pass keys to `default`.
         return _ENCODER.encode(value)
     return _ENCODER.encode(_convert_keys(value))
@@ -101,4 +101,4 @@ def body_fields(body: object) -> dict[str, object]:
         return {"body": body}
     if isinstance(body, bytes | bytearray | memoryview):
         return {"body_base64": base64.b64encode(bytes(body)).decode()}
-    return {"body": _dumps(body), "content_type": "application/json"}
+    return {"body": encode_json(body), "content_type": "application/json"}

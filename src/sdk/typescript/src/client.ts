@@ -15,6 +15,7 @@ import { Conflict, OutcomeUnknown, TertuliaError } from "./errors.js";
 import { ConnectionPool, fetchHttp } from "./http.js";
 import { checkOptions, toCamelCase } from "./options.js";
 import type { Handler, Subscription } from "./receiver.js";
+import { generalRequest, type Method, ownRequest, type RequestOptions } from "./requests.js";
 import {
   encodeOptions,
   OutgoingMessage,
@@ -28,6 +29,7 @@ import {
   encodeSchedule,
   encodeSubscription,
   encodeTopic,
+  encodeWholeSchedule,
   IMMUTABLE_SETTINGS,
   type QueueConfig,
   type ScheduleConfig,
@@ -37,7 +39,6 @@ import {
 import { now, toMilliseconds } from "./time.js";
 import { type TracingOptions, traceSend } from "./tracing.js";
 import {
-  ATTEMPT_TIMEOUT_MS,
   Failure,
   pathSegment,
   queuePath,
@@ -139,10 +140,51 @@ export class Client {
     name: string,
     config: ScheduleConfig,
   ): Promise<void> {
-    if (typeof target !== "string") checkOptions("the target of a schedule", target, ["topic"]);
-    const parent = typeof target === "string" ? queuePath(target) : topicPath(target.topic);
-    const path = `${parent}/schedules/${pathSegment(name)}`;
-    await this.#ensure(`schedule ${name}`, path, encodeSchedule(config));
+    const path = schedulePath(target, name);
+    await this.#ensure(`schedule ${name}`, path, encodeSchedule("ensureSchedule", config));
+  }
+
+  /**
+   * Creates or changes a schedule, so that it has exactly this definition. Omitted settings return
+   * to their defaults, except that a paused schedule stays paused unless `paused` is given.
+   */
+  async updateSchedule(
+    target: string | { topic: string },
+    name: string,
+    config: ScheduleConfig,
+  ): Promise<void> {
+    const path = schedulePath(target, name);
+    const fields = encodeWholeSchedule(config);
+
+    // A declaration writes nothing if the schedule is already right.
+    const declaration = ownRequest("PUT", path, fields);
+    if (!(await this.#failsWith("config-conflict", declaration))) return;
+
+    const change = ownRequest("PATCH", path, fields);
+    const wasDeleted = await this.#failsWith("schedule-not-found", change);
+    if (wasDeleted) await this.#call(declaration);
+  }
+
+  /** Deletes a schedule of a queue or topic. Succeeds if it is already gone. */
+  async deleteSchedule(target: string | { topic: string }, name: string): Promise<void> {
+    await this.#failsWith("schedule-not-found", ownRequest("DELETE", schedulePath(target, name)));
+  }
+
+  /**
+   * Calls any route of the HTTP API, and returns its JSON response, or `undefined` without one.
+   * `path` starts with `/v1/`, and may have a query. Fields keep the API's names, in snake case.
+   *
+   * The call fails over like any other. After an attempt that may have taken effect, it throws
+   * `OutcomeUnknown` unless it is safe to repeat: a GET, a send with an `idempotencyKey`, or a PUT
+   * or PATCH that neither has `ifMatch` nor sets a webhook.
+   */
+  async request<T = unknown>(
+    method: Method,
+    path: string,
+    body?: unknown,
+    options: RequestOptions = {},
+  ): Promise<T> {
+    return (await this.#call(generalRequest(method, path, body, options))) as T;
   }
 
   /**
@@ -196,7 +238,7 @@ export class Client {
   /** Deletes a message from a queue or `topic/subscription`. Succeeds if it is already gone. */
   async cancel(queue: string, id: string): Promise<void> {
     const { path } = locate(queue);
-    await this.#call("DELETE", messagePath(path, id));
+    await this.#call(ownRequest("DELETE", messagePath(path, id)));
   }
 
   /** Changes when a delayed or retrying message becomes ready, and returns that time. */
@@ -209,11 +251,9 @@ export class Client {
     if (options.delay === undefined && options.deliverAt === undefined) {
       throw new TypeError("reschedule needs delay or deliverAt");
     }
-    const result = await this.#call(
-      "PATCH",
-      messagePath(queuePath(queue), id),
-      encodeOptions(options),
-    );
+
+    const path = messagePath(queuePath(queue), id);
+    const result = await this.#call(ownRequest("PATCH", path, encodeOptions(options), "ready_at"));
     return new Date((result as { ready_at: string }).ready_at);
   }
 
@@ -255,7 +295,7 @@ export class Client {
 
   async #ensure(subject: string, path: string, config: object): Promise<void> {
     try {
-      await this.#call("PUT", path, config);
+      await this.#call(ownRequest("PUT", path, config));
     } catch (error) {
       if (!(error instanceof Conflict && error.code === "config-conflict")) throw error;
       const { errors } = error;
@@ -265,30 +305,37 @@ export class Client {
         const detail = `${problem}; declare the current values, or use another name`;
         throw new Conflict({ ...error, detail });
       }
-      console.warn(`tertulia: ${problem} and keeps them; change them with the CLI or the console`);
+      const tools = subject.startsWith("schedule") ? "updateSchedule" : "the CLI or the console";
+      console.warn(`tertulia: ${problem} and keeps them; change them with ${tools}`);
     }
   }
 
-  async #call(method: Request<unknown>["method"], path: string, fields?: object): Promise<unknown> {
+  async #call(request: Request<unknown>): Promise<unknown> {
     if (this.#isClosed) throw closedError();
+
     const { transport, timeoutMs } = this.#context;
-    const body = fields ? JSON.stringify(fields) : "";
-    // A proxy's maintenance page can have the status 200.
-    const parse = (json: unknown) => {
-      const field = method === "PUT" ? "config" : "ready_at";
-      if (method === "DELETE" ? json === undefined : field in Object(json)) return json;
-      throw new TypeError("the response is not from the broker");
-    };
-    const request = new Retrier(transport).run(
-      { method, path, body, timeoutMs: ATTEMPT_TIMEOUT_MS, parse },
-      now() + timeoutMs,
-    );
-    this.#requests.add(request);
-    const result = await request;
-    this.#requests.delete(request);
+    const running = new Retrier(transport).run(request, now() + timeoutMs);
+    this.#requests.add(running);
+    const result = await running;
+    this.#requests.delete(running);
     if (!(result instanceof Failure)) return result;
+
     const { error, isAmbiguous } = result;
-    throw isAmbiguous && error.retryable ? new OutcomeUnknown(error) : error;
+    const mayHaveTakenEffect = isAmbiguous && request.method !== "GET";
+    // A permanent error in response to a repetition is the answer to the whole call.
+    const isAnswered = !error.retryable && request.isRepeatable !== false;
+    throw mayHaveTakenEffect && !isAnswered ? new OutcomeUnknown(error) : error;
+  }
+
+  /** Makes a call, and returns whether it failed with `code`. Throws any other error. */
+  async #failsWith(code: string, request: Request<unknown>): Promise<boolean> {
+    try {
+      await this.#call(request);
+      return false;
+    } catch (error) {
+      if (error instanceof TertuliaError && error.code === code) return true;
+      throw error;
+    }
   }
 
   async #submitAll(
@@ -348,6 +395,13 @@ function parseBatch(messages: Iterable<unknown>, rest: unknown[]): OutgoingMessa
     );
   }
   return [...messages].map((it) => (it instanceof OutgoingMessage ? it : new OutgoingMessage(it)));
+}
+
+function schedulePath(target: string | { topic: string }, name: string): string {
+  if (typeof target !== "string") checkOptions("the target of a schedule", target, ["topic"]);
+
+  const parent = typeof target === "string" ? queuePath(target) : topicPath(target.topic);
+  return `${parent}/schedules/${pathSegment(name)}`;
 }
 
 function messagePath(parent: string, id: string): string {

@@ -30,6 +30,7 @@ export {
   Retry,
 } from "./message.js";
 export type { Handler, Subscription } from "./receiver.js";
+export type { Method, RequestOptions } from "./requests.js";
 export {
   OutgoingMessage,
   type PublishOptions,

@@ -105,11 +105,15 @@ export function encodeBody(body: unknown): {
     const bytes = Buffer.from(body.buffer, body.byteOffset, body.byteLength);
     return { body_base64: bytes.toString("base64") };
   }
+  return { body: encodeJson(body), content_type: "application/json" };
+}
+
+export function encodeJson(body: unknown): string {
   const json: string | undefined = JSON.stringify(body);
   if (json === undefined) throw new TypeError("the body must be a string, bytes or a JSON value");
   // A replacer is slow, so it runs only if something may have been lost.
   if (json.includes("{}")) JSON.stringify(body, rejectOpaque);
-  return { body: json, content_type: "application/json" };
+  return json;
 }
 
 const REMEDIES: Record<string, string> = {

@@ -123,15 +123,23 @@ export function encodeSubscription(config: SubscriptionConfig): object {
   return encode({ ...config, startAt, filter: filter && encode(filter) });
 }
 
-export function encodeSchedule(config: ScheduleConfig): object {
+export function encodeSchedule(call: string, config: ScheduleConfig): Record<string, unknown> {
   const names = ["cron", "body", "timeZone", "catchUpSeconds", "paused"] as const;
-  checkOptions("ensureSchedule", config, [...names, ...MESSAGE_OPTIONS]);
+  checkOptions(call, config, [...names, ...MESSAGE_OPTIONS]);
   const { cron, body, timeZone, catchUpSeconds, paused } = config;
   const message = { ...encodeOptions(config), ...encodeBody(body) };
   return encode({ cron, timeZone, catchUpSeconds, paused, message });
 }
 
-function encode(config: object): object {
+/** Includes the broker's defaults, because an update keeps the settings that it omits. */
+export function encodeWholeSchedule(config: ScheduleConfig): object {
+  const fields = encodeSchedule("updateSchedule", config);
+  fields.time_zone ??= "UTC";
+  fields.catch_up_seconds ??= 300;
+  return fields;
+}
+
+function encode(config: object): Record<string, unknown> {
   const fields = Object.entries(config).map(([key, value]) => [toSnakeCase(key), value]);
   return Object.fromEntries(fields);
 }

@@ -28,13 +28,15 @@ const UNTRUSTED = "untrusted-certificate";
 const CERTIFICATE_ERROR = /CERT|UNABLE_TO_VERIFY/;
 
 export interface Request<T> {
-  method: "POST" | "PUT" | "PATCH" | "DELETE";
+  method: "GET" | "POST" | "PUT" | "PATCH" | "DELETE";
   path: string;
   /** JSON text. */
   body: string;
   headers?: Record<string, string>;
   /** Replaces the HTTP client of the transport. */
   http?(): Http | undefined;
+  /** Whether to make another attempt after one that may have taken effect. Default: true. */
+  isRepeatable?: boolean;
   /** The timeout of one attempt. */
   timeoutMs: number;
   /** Extracts the result from a successful response. Throws if the response is malformed. */
@@ -199,7 +201,8 @@ export class Retrier {
       if (!(result instanceof Failure)) return result;
       isAmbiguous ||= result.isAmbiguous;
       const delayMs = stop?.aborted ? Infinity : this.recordFailure(result);
-      if (hasTimeToRetry(delayMs, deadline)) {
+      const mayRepeat = !isAmbiguous || request.isRepeatable !== false;
+      if (mayRepeat && hasTimeToRetry(delayMs, deadline)) {
         onRetry?.(result.error);
         await sleep(delayMs, stop);
         if (!stop?.aborted) continue;
@@ -254,7 +257,8 @@ function parseResponse<T>(
   const retryAfterSeconds = Number(retryAfter) || 0;
   const retryAfterMs = Math.min(retryAfterSeconds * 1000, RETRY_AFTER_MAX_MS);
   try {
-    const json: unknown = status === 204 ? undefined : JSON.parse(text);
+    const isEmpty = status === 204 || (status === 202 && text === "");
+    const json: unknown = isEmpty ? undefined : JSON.parse(text);
     if (ok) return request.parse(json);
     const { code, detail, request_id: requestId, retryable, outcome, errors } = json as Problem;
     // Some gateways also respond with a code and a detail.
