@@ -24,6 +24,7 @@ A message's `action` attribute, or else the consumer's `action`, selects what th
 | block, block later | blocks the interpreter until `Adapter.unblock`, immediately or after `finish` |
 | crash | kills its process |
 | raise, reject, postpone | raises an exception, `Reject`, or `Postpone` for an hour |
+| postpone if suspect | raises `Postpone` without a delay if the message is a suspect |
 | raise with cause | raises an exception that wraps one from a deep recursion |
 | retry, retry never | raises `Retry`, only the first time or with an absurd delay |
 
@@ -143,10 +144,15 @@ class Queue:
         # The margin allows for the nodes' estimates of each other's clocks.
         time.sleep(max(0, max(expiries).timestamp() + 3 - time.time()))
 
-    def let_a_lease_expire(self):
-        """Makes the only message a suspect, as a crash would."""
-        eventually("the message is leased", lambda: self.admin.expect(200, "POST", f"{self.path}/leases", {"lease_seconds": 1})["messages"])
-        self.expect(ready=1, failure_count=1)
+    def let_leases_expire(self):
+        """Lets a lease of every message expire, as a crash would. The second time makes suspects, or the first if `max_failures` is 2."""
+        def lease_the_rest():
+            request = {"max_messages": 100, "lease_seconds": 1}
+            leased.update(item["id"] for item in self.admin.expect(200, "POST", f"{self.path}/leases", request)["messages"])
+            return len(leased) == len(messages)
+        messages, leased = self.messages(), set()
+        eventually("the messages are leased", lease_the_rest)
+        self.expect(ready=len(messages), failure_count=messages[0]["failure_count"] + 1)
 
     def force_release(self, message_id):
         """Fails the current delivery. After a 503, the retry may find that the first attempt has succeeded."""

@@ -27,6 +27,7 @@ class Exchange:
     operation: str
     headers: dict = field(repr=False)
     request: dict = field(repr=False)
+    path: str = ""
     arrived_at: float = field(default_factory=time.monotonic)
     status: int | None = None
     response_headers: dict = field(default_factory=dict, repr=False)
@@ -144,7 +145,8 @@ class Proxy:
 
     async def _respond(self, endpoint, request, upstream, writer):
         line, headers, body = request
-        exchange = Exchange(endpoint, line.split()[1].partition("?")[0].rpartition("/")[2], headers, json.loads(body or "{}"))
+        path = line.split()[1].partition("?")[0]
+        exchange = Exchange(endpoint, path.rpartition("/")[2], headers, json.loads(body or "{}"), path)
         self._exchanges.append(exchange)
 
         async def forward():

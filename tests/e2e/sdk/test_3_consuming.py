@@ -77,11 +77,16 @@ def test_11_hung_acknowledgments_do_not_delay_extensions(driver):
     queue, proxy = driver.queue(lease_seconds=SHORT_LEASE_SECONDS), driver.proxy
     gate = proxy.inject_into_acks(Gate())
     client = driver.connect().consume(queue, concurrency=REQUESTS_IN_FLIGHT_MAX + 1)
+    queue.fill(1, action="wait")
+    client.wait_for("handling")
+
+    # Once an acknowledgment has timed out, the worker no longer polls. Its retry then counts instead.
     for count in range(1, REQUESTS_IN_FLIGHT_MAX + 1):
         queue.fill(1)
-        eventually("another acknowledgment hangs", lambda: len({receipt for held in gate.held for receipt in held.acks}) >= count)
-    queue.fill(1, action="wait")
-    eventually("the lease is extended or lost", lambda: proxy.settlements("extend", "done") or client.events["cancelled"])
+        eventually("another acknowledgment hangs", lambda: len(gate.held) >= count)
+
+    extensions = len(proxy.settlements("extend", "done"))
+    eventually("the lease is extended or lost", lambda: len(proxy.settlements("extend", "done")) > extensions or client.events["cancelled"])
     assert client.events["cancelled"] == []
 
 

@@ -8,6 +8,8 @@ from .proxy import cut_after, only_if
 # Long enough for an instant handler on an overloaded machine.
 MAX_PROCESSING_SECONDS = 5
 NO_RETRY = {"backoff_min_seconds": 3600, "backoff_max_seconds": 3600}
+# One expired lease makes a suspect, because the next would dead-letter it.
+SUSPECT_AT_ONCE = {"max_failures": 2, "backoff_min_seconds": 0}
 
 
 def expect_progress(client, queue):
@@ -109,36 +111,39 @@ def test_23_hung_handler_never_overlaps_with(drivers, cause, max_failures):
     concurrently(scenario, drivers)
 
 
-@for_all_clients
-def test_24_crash_costs_its_neighbors_in_any_queue_one_failure(driver):
+@pytest.mark.parametrize("max_failures", [2, 3])
+def test_24_crash_dead_letters_no_neighbor_in_any_queue(drivers, max_failures):
     """The first worker dies while it runs every job. Later ones are killed by the crashing job, and restarted."""
-    def start(action):
-        return driver.connect().consume(set(queues), action, concurrency=16)
+    def scenario(driver):
+        def start(action):
+            return driver.connect().consume(set(queues), action, concurrency=16)
 
-    def supervise():
-        if workers[-1].process.poll() is not None:
-            workers.append(start("slow"))
-        return all(item["state"] == "dead" for queue in queues for item in queue.messages())
-    queues = [driver.queue(lease_seconds=SHORT_LEASE_SECONDS, max_failures=3, backoff_min_seconds=0) for _ in range(2)]
-    healthy = queues[0].fill(4) + queues[1].fill(3)
-    workers = [start("wait")]
-    workers[0].wait_for("handling", len(healthy))
-    crashing = queues[0].fill(1, action="crash")
-    eventually("only dead letters are left", supervise, interval=0.5)
-    assert [item["body"] for queue in queues for item in queue.messages()] == crashing
-    reruns = [event for worker in workers[1:] for event in worker.events["handling"]]
-    assert all(event["suspect"] and len(event["running"]) == 1 for event in reruns)
-    assert [event["failure_count"] for event in reruns if event["running"] != crashing] == [1] * len(healthy)
+        def supervise():
+            if workers[-1].process.poll() is not None:
+                workers.append(start("slow"))
+            return all(item["state"] == "dead" for queue in queues for item in queue.messages())
+        queues = [driver.queue(lease_seconds=SHORT_LEASE_SECONDS, max_failures=max_failures, backoff_min_seconds=0) for _ in range(2)]
+        healthy = queues[0].fill(4) + queues[1].fill(3)
+        workers = [start("wait")]
+        workers[0].wait_for("handling", len(healthy))
+        crashing = queues[0].fill(1, action="crash")
+        eventually("only dead letters are left", supervise, interval=0.5)
+
+        assert [item["body"] for queue in queues for item in queue.messages()] == crashing
+        reruns = [event for worker in workers[1:] for event in worker.events["handling"]]
+        assert all(event["suspect"] == (event["failure_count"] == max_failures - 1) for event in reruns)
+        assert all(len(event["running"]) == 1 for event in reruns if event["suspect"])
+    concurrently(scenario, drivers)
 
 
 @for_all_clients
 def test_24_suspect_runs_alone_among_all_consumers_of_a_client(driver):
-    busy, queue = driver.queue(), driver.queue(lease_seconds=SHORT_LEASE_SECONDS, backoff_min_seconds=0)
+    busy, queue = driver.queue(), driver.queue(lease_seconds=SHORT_LEASE_SECONDS, **SUSPECT_AT_ONCE)
     busy.fill(5)
     client = driver.connect().consume(busy, "wait", background=True, concurrency=2, prefetch=2)
     client.wait_for("handling", 2)
     suspects = queue.fill(1, action="block")
-    queue.let_a_lease_expire()
+    queue.let_leases_expire()
     client.consume(queue, concurrency=2)
     queue.expect(leased=1, failure_count=1)
     queue.wait_out_leases()
@@ -158,9 +163,9 @@ def test_24_suspect_runs_alone_among_all_consumers_of_a_client(driver):
 
 @for_all_clients
 def test_24_suspect_runs_although_a_proxy_cuts_every_long_poll(driver):
-    idle, queue = driver.queue(), driver.queue(backoff_min_seconds=0)
+    idle, queue = driver.queue(), driver.queue(**SUSPECT_AT_ONCE)
     queue.fill(1)
-    queue.let_a_lease_expire()
+    queue.let_leases_expire()
     driver.proxy.inject("leases", only_if(lambda exchange: exchange.request["wait_seconds"], cut_after(1.5)))
     driver.connect().consume({idle, queue}).wait_for("handling", suspect=True)
 
@@ -177,13 +182,13 @@ def test_24_message_that_failed_with_an_exception_does_not_run_alone(driver):
 
 
 @for_all_clients
-def test_24_shutdown_requeues_a_waiting_suspect(driver):
-    busy, queue = driver.queue(), driver.queue(backoff_min_seconds=0)
+def test_24_shutdown_hands_back_a_waiting_suspect(driver):
+    busy, queue = driver.queue(), driver.queue(**SUSPECT_AT_ONCE)
     bodies = busy.fill(1)
     client = driver.connect().consume(busy, "wait", background=True, grace=3600)
     client.wait_for("handling")
     queue.fill(1)
-    queue.let_a_lease_expire()
+    queue.let_leases_expire()
     client.consume(queue, grace=3600)
     queue.expect(leased=1, failure_count=1)
     client.command("stop")
@@ -257,7 +262,7 @@ def test_25_endless_block_gives_up_its_message_but_never_ends_a_host(driver):
     queue.fill(1)
     client = driver.connect().consume(queue, "block", max_processing=MAX_PROCESSING_SECONDS, grace=1)
     [event] = client.wait_for("handling")
-    driver.connect().consume(queue).wait_for("handling", suspect=True, failure_count=1)
+    driver.connect().consume(queue).wait_for("handling", failure_count=1)
     assert event["uuid"] in driver.sandbox.log(client.name)
     client.unblock()
     assert "id" in client.send(driver.queue(), "the host is still running")

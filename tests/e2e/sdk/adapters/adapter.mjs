@@ -114,6 +114,7 @@ async function handle(message, defaultAction, handler) {
     if (action === "retry" && failureCount === 0) throw new Retry(2);
     if (action === "retry never") throw new Retry(1e30);
     if (action === "postpone") throw new Postpone(3600);
+    if (action === "postpone if suspect" && suspect) throw new Postpone(0);
     if (action === "crash") process.kill(process.pid, "SIGKILL");
     if (action === "slow") await sleep(1000);
     if (action === "reject") throw new Reject("out of coffee");

@@ -188,6 +188,8 @@ def handling(message, default_action, handler):
             os.kill(os.getpid(), signal.SIGKILL)
         if action == "postpone":
             raise tertulia.Postpone(timedelta(hours=1))
+        if action == "postpone if suspect" and message.suspect:
+            raise tertulia.Postpone(0)
         if action == "retry never":
             raise tertulia.Retry(1e30)
         if action == "reject":

@@ -1,0 +1,105 @@
+"""Scenarios in which a job has finished, but the broker does not learn that in time. The job must not run again."""
+
+from .driver import SHORT_LEASE_SECONDS, eventually, for_all_clients
+from .proxy import problem
+
+JOBS = 20
+# The outages outlast it several times.
+CALL_TIMEOUT_SECONDS = 3
+
+
+def finish_during_an_outage(driver, action, concurrency):
+    """Returns a queue whose jobs have ended while their worker was cut off for longer than their leases, and the worker."""
+    queue = driver.queue(lease_seconds=SHORT_LEASE_SECONDS, backoff_min_seconds=0)
+    queue.fill(JOBS, action=action)
+    client = driver.connect(timeout=CALL_TIMEOUT_SECONDS).consume(queue, concurrency=concurrency)
+    client.wait_for("handling", JOBS)
+
+    driver.proxy.refuse(0, 1, 2)
+    client.command("finish")
+    queue.wait_out_leases()
+    queue.expect(ready=JOBS, failure_count=1)
+    driver.proxy.accept(0, 1, 2)
+    return queue, client
+
+
+@for_all_clients
+def test_jobs_that_finish_during_an_outage_run_once(driver):
+    """The worker has free slots, so a poll is being retried along with the acknowledgments."""
+    queue, client = finish_during_an_outage(driver, "hang", concurrency=2 * JOBS)
+    queue.expect_empty()
+    assert len(client.bodies()) == JOBS
+    assert client.events["error"], "the outage was not reported"
+
+    queue.fill(1)
+    client.wait_for("handling", JOBS + 1)
+    client.stop()
+
+
+@for_all_clients
+def test_full_worker_reports_an_outage_and_then_acknowledges(driver):
+    queue, client = finish_during_an_outage(driver, "hang", concurrency=JOBS)
+    queue.expect_empty()
+    client.stop()
+    assert len(client.bodies()) == JOBS
+    assert client.events["error"], "the outage was not reported"
+
+
+@for_all_clients
+def test_job_that_outlives_its_lease_runs_once_if_its_worker_receives_it_again(driver):
+    """The receipt of the first delivery is no longer valid, so the worker has to acknowledge the second."""
+    queue = driver.queue(backoff_min_seconds=0)
+    bodies = queue.fill(1, action="hang")
+    client = driver.connect().consume(queue, concurrency=2)
+    queue.force_release(client.wait_for("handling")[0]["id"])
+    client.wait_for("error", type="LeaseLost")
+
+    client.command("finish")
+    queue.expect_empty()
+    client.stop()
+    assert client.bodies() == bodies
+
+
+def stop_while_acknowledgments_fail(driver, grace):
+    queue = driver.queue()
+    queue.fill(1)
+    client = driver.connect(timeout=CALL_TIMEOUT_SECONDS).consume(queue, "wait", grace=grace)
+    client.wait_for("handling")
+
+    driver.proxy.inject_into_acks(problem(503, "overloaded"))
+    client.command("finish")
+    eventually("an acknowledgment has failed", lambda: any(exchange.acks for exchange in driver.proxy.exchanges("settlements")))
+    client.command("stop")
+    return queue, client
+
+
+@for_all_clients
+def test_shutdown_acknowledges_for_the_rest_of_its_grace_period(driver):
+    def retried_for():
+        attempts = driver.proxy.exchanges("settlements")
+        return attempts[-1].arrived_at - attempts[0].arrived_at
+    queue, client = stop_while_acknowledgments_fail(driver, grace=3600)
+    eventually("the attempts outlast the timeout", lambda: retried_for() > 3 * CALL_TIMEOUT_SECONDS or client.events["stopped"])
+
+    driver.proxy.inject("settlements", None)
+    client.expect_clean_exit()
+    queue.expect_empty()
+
+
+@for_all_clients
+def test_shutdown_keeps_its_deadline_while_acknowledgments_fail(driver):
+    queue, client = stop_while_acknowledgments_fail(driver, grace=1)
+    client.expect_clean_exit()
+    queue.expect(leased=1)
+    assert client.events["error"], "the lost acknowledgment was not reported"
+
+
+@for_all_clients
+def test_cancelled_job_is_not_said_to_come_back(driver):
+    queue = driver.queue(lease_seconds=SHORT_LEASE_SECONDS)
+    queue.fill(1)
+    client = driver.connect().consume(queue, "wait")
+    driver.connect().invoke("cancel", queue.name, client.wait_for("handling")[0]["id"])
+    client.wait_for("cancelled")
+    client.stop()
+    assert [error["text"] for error in client.events["error"] if "delivered again" in error["text"]] == []
