@@ -212,7 +212,8 @@ class Driver:
     def script(self, action, queue, host="none"):
         """Starts a worker that is not under remote control, to see how its process ends."""
         command = [*self.installation.adapter(self.language, "script"), action, queue.name, host]
-        return Script(self.sandbox, queue.name, command, environment(self.cluster))
+        self._started += 1
+        return Script(self.sandbox, f"{queue.name}-{self._started}", queue, command, environment(self.cluster))
 
     def wait_for_warning(self, client, name, setting):
         eventually(f"{client.name} warns about {setting}",
@@ -232,8 +233,9 @@ def environment(cluster):
 class Script:
     """A process that runs adapters/script.py or adapters/script.mjs."""
 
-    def __init__(self, sandbox, name, command, env):
+    def __init__(self, sandbox, name, queue, command, env):
         self._sandbox = sandbox
+        self._queue = queue
         self._name = name
         self.process = sandbox.spawn(name, command, {"HOME": str(sandbox.directory)} | env)
 
@@ -245,7 +247,7 @@ class Script:
         assert text in self.output()
 
     def finish(self):
-        (self._sandbox.directory / f"{self._name}.finish").touch()
+        (self._sandbox.directory / f"{self._queue.name}.finish").touch()
 
 
 class Adapter:

@@ -21,7 +21,7 @@ ERROR_PAGES = [
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=lambda number: number.name)
-@pytest.mark.parametrize("host", ["none", "handler"])
+@pytest.mark.parametrize("host", ["none", "handler", "standalone"])
 def test_26_signal_drains_the_worker_and_is_not_swallowed(drivers, host, number):
     """The signal goes to the process group, as it does from a terminal."""
     def scenario(driver):

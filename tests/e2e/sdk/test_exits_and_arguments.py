@@ -1,10 +1,15 @@
 """How a process exits while a handler still runs, and what the libraries make of unusual arguments."""
 
 import fcntl
+import re
+import shutil
 import signal
+import subprocess
 import textwrap
 
 import pytest
+
+from harness import ROOT
 
 from .driver import TIMEOUT_SECONDS, Queue, administrator, environment, eventually
 
@@ -15,50 +20,60 @@ PRELUDES = {
 }
 
 
+
+@pytest.fixture(params=["process", "PID 1"])
+def wrapper(request):
+    """The first process of a container ignores the signals for which it has no handler, even its own SIGKILL."""
+    if request.param == "process":
+        return []
+
+    command = ["unshare", "--map-root-user", "--pid", "--kill-child"]
+    if not shutil.which("unshare") or subprocess.run([*command, "true"], capture_output=True).returncode:
+        pytest.skip("cannot create a PID namespace")
+    return command
+
+
 @pytest.fixture
 def run(sandbox, installation, cluster):
     """Runs a program on a queue with one message, checks its exit status, and returns its output."""
-    def run(suffix, source, status=0):
+    def run(suffix, source, status=0, wrapper=()):
         queue = Queue(administrator(cluster))
         queue.fill(1)
         program = installation.directory / f"{queue.name}.{suffix}"
         program.write_text(PRELUDES[suffix] + textwrap.dedent(source))
-        process = sandbox.spawn("program", [*installation.command(program), queue.name], environment(cluster), cwd=sandbox.directory)
+        command = [*wrapper, *installation.command(program), queue.name]
+        process = sandbox.spawn("program", command, environment(cluster), cwd=sandbox.directory)
         assert process.wait(TIMEOUT_SECONDS) == status, sandbox.log("program")
         return sandbox.log("program")
     return run
 
 
-@pytest.mark.parametrize("standalone", [None, False])
-def test_python_application_catches_a_stuck_executor_job(run, standalone):
-    assert "atexit ran" in run("py", f"""
+def test_python_application_catches_a_stuck_executor_job(run):
+    assert "atexit ran" in run("py", """
         atexit.register(print, "atexit ran")
         finish = threading.Event()
         async def main():
             async with await tertulia.connect_async() as client:
-                await client.consume(queue, lambda _: asyncio.to_thread(finish.wait), max_processing=1, grace=1, standalone={standalone})
+                await client.consume(queue, lambda _: asyncio.to_thread(finish.wait), max_processing=1, grace=1)
         try:
             asyncio.run(main())
         except tertulia.HandlerStuck:
-            if {standalone is False}:
-                finish.set()
+            finish.set()
             sys.exit(7)
     """, 7)
 
 
-@pytest.mark.parametrize(("wait", "status"), [("time.sleep", 1), ("ctypes.PyDLL(None).sleep", -signal.SIGKILL)])
-def test_standalone_python_worker_leaves_no_children(run, sandbox, wait, status):
-    run("py", f"""
-        import concurrent.futures, ctypes, fcntl, multiprocessing
+def test_standalone_python_worker_leaves_no_children(run, sandbox):
+    run("py", """
+        import concurrent.futures, fcntl, multiprocessing
         multiprocessing.set_start_method("fork")
         fcntl.flock(inherited := open("lock", "w"), fcntl.LOCK_EX)
         def handle(message):
             multiprocessing.Process(target=time.sleep, args=[3600]).start()
             with concurrent.futures.ProcessPoolExecutor(1) as pool:
-                pool.submit(time.sleep, 3600)
-                {wait}(3600)
+                pool.submit(time.sleep, 3600).result()
         tertulia.connect().consume(queue, handle, max_processing=3, grace=1, standalone=True)
-    """, status)
+    """, 1)
 
     def is_unlocked():
         with open(sandbox.directory / "lock") as file:
@@ -71,6 +86,7 @@ def test_standalone_python_worker_leaves_no_children(run, sandbox, wait, status)
 
 
 @pytest.mark.parametrize(("suffix", "source"), [("py", """
+    sys.stdout = open(1, "w")  # With a buffer, which `python -u` lacks.
     async def handle(message):
         os.kill(os.getpid(), 15)
         await asyncio.to_thread(time.sleep, 3600)
@@ -79,6 +95,7 @@ def test_standalone_python_worker_leaves_no_children(run, sandbox, wait, status)
             await client.consume(queue, handle, grace=1, standalone=True)
     asyncio.run(main())
     print("cleaned up")
+    threading.Event().wait()
 """), ("mjs", """
     await client.consume(queue, async () => {
       process.kill(process.pid);
@@ -86,8 +103,81 @@ def test_standalone_python_worker_leaves_no_children(run, sandbox, wait, status)
     }, { grace: 1, standalone: true });
     console.log("cleaned up");
 """)], ids=["python", "javascript"])
-def test_standalone_worker_exits_after_the_grace_period(run, suffix, source):
-    assert "cleaned up" in run(suffix, source)
+def test_standalone_worker_exits_after_the_grace_period(run, wrapper, suffix, source):
+    assert "cleaned up" in run(suffix, source, wrapper=wrapper)
+
+
+@pytest.mark.parametrize(("suffix", "source"), [("py", """
+    try:
+        tertulia.connect().consume(queue, lambda _: time.sleep(3600), max_processing=1, grace=1, standalone=True)
+    except tertulia.HandlerStuck:
+        threading.Event().wait()
+"""), ("mjs", """
+    const hang = () => new Promise((resolve) => setTimeout(resolve, 3_600_000));
+    await client.consume(queue, hang, { maxProcessing: 1, grace: 1, standalone: true }).catch(() => {});
+""")], ids=["python", "javascript"])
+def test_standalone_worker_with_a_stuck_handler_fails_even_if_it_catches_the_error(run, suffix, source):
+    assert "a cancelled handler is still running" in run(suffix, source, 1)
+
+
+@pytest.mark.parametrize(("suffix", "source"), [("py", """
+    import ctypes
+    tertulia.connect().consume(queue, lambda _: ctypes.PyDLL(None).sleep(3600), max_processing=1, grace=1, standalone=True)
+"""), ("mjs", """
+    await client.consume(queue, () => { for (;;); }, { maxProcessing: 1, grace: 1, standalone: true });
+""")], ids=["python", "javascript"])
+def test_endless_block_ends_a_standalone_worker(run, wrapper, suffix, source):
+    run(suffix, source, 1 if wrapper else -signal.SIGKILL, wrapper)
+
+
+def test_standalone_python_worker_exits_if_an_abandoned_handler_takes_the_gil(run):
+    run("py", """
+        import ctypes
+        returned = threading.Event()
+        def handle(message):
+            os.kill(os.getpid(), 15)
+            returned.wait()
+            ctypes.PyDLL(None).sleep(3600)
+        tertulia.connect().consume(queue, handle, grace=0, standalone=True)
+        returned.set()
+        threading.Event().wait()
+    """, 1)
+
+
+@pytest.mark.parametrize(("suffix", "source"), [("py", """
+    threading.Thread(target=time.sleep, args=[3600]).start()
+    tertulia.connect().consume(queue, lambda _: os.kill(os.getpid(), 15), standalone=True)
+"""), ("mjs", """
+    setInterval(() => {}, 1000);
+    await client.consume(queue, () => process.kill(process.pid), { standalone: true });
+""")], ids=["python", "javascript"])
+def test_sigterm_ends_a_standalone_worker_that_has_background_work(run, wrapper, suffix, source):
+    run(suffix, source, wrapper=wrapper)
+
+
+@pytest.mark.parametrize(("suffix", "source"), [("py", """
+    client = tertulia.connect()
+    while True:
+        client.consume(queue, lambda _: os.kill(os.getpid(), 15))
+"""), ("mjs", """
+    for (;;) await client.consume(queue, () => process.kill(process.pid));
+""")], ids=["python", "javascript"])
+def test_sigterm_ends_a_program_that_consumes_in_a_loop(run, suffix, source):
+    run(suffix, source, -signal.SIGTERM)
+
+
+@pytest.mark.parametrize("page", ["README.md", "README.es.md", "docs/workers.md", "src/sdk/python/README.md"])
+def test_child_that_imports_a_documented_worker_does_not_consume(run, page):
+    """`multiprocessing` runs the script of its parent under this name, except after a plain fork."""
+    blocks = re.findall(r"^```python\n(.*?)^```$", (ROOT / page).read_text(), re.S | re.M)
+    workers = [block for block in blocks if re.search(r"\.consume(_batch)?\(", block) and "def test_" not in block]
+    assert workers
+
+    run("py", f"""
+        tertulia.connect = tertulia.connect_async = lambda: sys.exit("the child has connected")
+        for worker in {[block for block in workers if "import tertulia" in block]!r}:
+            exec(worker, {{"__name__": "__mp_main__"}})
+    """)
 
 
 def test_javascript_rejects_bodies_that_json_would_empty(run):

@@ -112,19 +112,20 @@ def test_webpack_bundle_keeps_its_lease_while_blocked(project, cluster):
     project.stop()
 
 
-@pytest.mark.parametrize("host", ["", "setInterval(() => {}, 1000);", "(await import('node:http')).createServer().listen(0, '127.0.0.1');"],
-                         ids=["none", "timer", "server"])
-def test_endless_block_ends_only_a_process_without_a_host(project, cluster, host):
+@pytest.mark.parametrize("standalone", [True, False])
+def test_endless_block_ends_only_a_standalone_worker(project, cluster, standalone):
     queue = Queue(administrator(cluster))
     queue.fill(1)
-    project.start(project.write("worker.mjs", host + BLOCKING_WORKER), queue.name, '{"maxProcessing": 2, "grace": 0}')
+    options = {"maxProcessing": 2, "grace": 0} | ({"standalone": True} if standalone else {})
+    project.start(project.write("worker.mjs", BLOCKING_WORKER), queue.name, json.dumps(options))
     project.wait_for("blocked for longer than maxProcessing")
-    if host:
+
+    if standalone:
+        assert project.process.wait(TIMEOUT_SECONDS) == -signal.SIGKILL
+    else:
         project.write("finish", "")
         queue.expect_empty()
         assert project.process.poll() is None
-    else:
-        assert project.process.wait(TIMEOUT_SECONDS) == -signal.SIGKILL
 
 
 def test_express_example_serves_works_and_stops(project, cluster):

@@ -161,6 +161,10 @@ def test_handlers_under_gevent_see_no_event_loop_and_are_cancelled(sandbox, scri
         tertulia.connect().consume(queue, handle, prefetch=1, grace=3600)
     """, -signal.SIGTERM, id="threaded server"),
     pytest.param("""
+        tertulia.connect().consume(queue, handle, prefetch=1, grace=3600)
+        threading.Event().wait()
+    """, -signal.SIGTERM, id="server after the worker"),
+    pytest.param("""
         async def main():
             server = await asyncio.start_server(print, "127.0.0.1")
             client = await tertulia.connect_async()
@@ -189,11 +193,26 @@ def test_asyncio_script_exits_if_blocking_code_hangs(sandbox, script, queue, han
         async def main():
             client = await tertulia.connect_async()
             await client.ensure_queue(queue)
-            await client.consume(queue, {handler}, max_processing=3, grace=3)
+            await client.consume(queue, {handler}, max_processing=3, grace=3, standalone=True)
         asyncio.run(main())
     """)
     assert process.wait(TIMEOUT_SECONDS) == status
     assert queue.messages()[0]["uuid"] in sandbox.log("script")
+
+
+def test_handler_under_gevent_is_acknowledged_after_the_client_has_closed(sandbox, script, queue):
+    process = script("""
+        signal.signal(signal.SIGTERM, lambda *_: None)
+        with tertulia.connect() as client:
+            client.consume(queue, handle, grace=0)
+        print("closed")
+        time.sleep(3600)
+    """, GEVENT)
+    process.terminate()
+    eventually("the client is closed", lambda: "closed" in sandbox.log("script"))
+
+    (sandbox.directory / "finish").touch()
+    queue.expect_empty()
 
 
 def watchdogs(process):

@@ -207,7 +207,14 @@ def handling(message, default_action, handler):
             emit("cancelled", id=message.id)
 
 
+def ignore_signal(*_):
+    """Without a handler of its own, the adapter would have only a few seconds after a SIGTERM."""
+
+
 def consume_arguments(command, handler, stop):
+    if command["signals"]:
+        signal.signal(signal.SIGTERM, ignore_signal)
+
     def on_error(error, message):
         emit("error", **describe(error), id=message and message.id)
     options = command["options"] | {"stop": None if command["signals"] else stop, "on_error": on_error}
@@ -242,7 +249,7 @@ def resources():
     for descriptor in os.listdir("/proc/self/fd"):
         with contextlib.suppress(FileNotFoundError):
             found.add(os.readlink(f"/proc/self/fd/{descriptor}"))
-    return found | {signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
+    return found | {signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)} - {ignore_signal}
 
 
 class Sync:

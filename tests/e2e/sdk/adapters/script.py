@@ -1,4 +1,4 @@
-"""A worker as a user would write it: `script.py sync|asyncio hang|raise|wait QUEUE none|handler`. See `Driver.script`."""
+"""A worker as a user would write it: `script.py sync|asyncio hang|outlast|raise|wait QUEUE none|handler|standalone`. See `Driver.script`."""
 
 import asyncio
 import contextlib
@@ -10,7 +10,8 @@ import time
 import tertulia
 
 language, action, queue, host = sys.argv[1:]
-options = {"max_processing": 1, "grace": 1} if action == "hang" else {"prefetch": 1, "grace": 3600}
+limits = {"hang": {"max_processing": 1, "grace": 1}, "outlast": {"concurrency": 3, "grace": 0}}
+options = limits.get(action, {"prefetch": 1, "grace": 3600}) | {"standalone": host == "standalone"}
 host_signals = [signal.SIGINT, signal.SIGTERM] if host == "handler" else []
 
 
@@ -18,8 +19,8 @@ def on_signal(*_):
     os.write(1, b"the host got the signal\n")
 
 
-def steps():
-    print("handling")
+def steps(message):
+    os.write(1, f"handling {message.text()} {'alone' if message.suspect else 'together'}\n".encode())
     if action == "raise":
         raise RuntimeError("out of coffee")
     while not os.path.exists(f"{queue}.finish"):
@@ -27,13 +28,16 @@ def steps():
 
 
 def handle(message):
-    for seconds in steps():
+    for seconds in steps(message):
         time.sleep(seconds)
 
 
 async def handle_async(message):
+    if action == "outlast":
+        return await asyncio.to_thread(handle, message)
+
     try:
-        for seconds in steps():
+        for seconds in steps(message):
             with contextlib.suppress(asyncio.CancelledError):
                 await asyncio.sleep(seconds)
     finally:
