@@ -3,6 +3,9 @@
 import { Batcher } from "./batcher.js";
 import { type AccessOptions, resolveAccess } from "./config.js";
 import {
+  type BatchHandlers,
+  type ConsumeBatchOptions,
+  type ConsumeMethod,
   type ConsumeOptions,
   Consumer,
   type ConsumerContext,
@@ -14,7 +17,7 @@ import {
 import { Conflict, OutcomeUnknown, TertuliaError } from "./errors.js";
 import { ConnectionPool, fetchHttp } from "./http.js";
 import { checkOptions, toCamelCase } from "./options.js";
-import type { Handler, Subscription } from "./receiver.js";
+import type { BatchHandler, Handler, Subscription } from "./receiver.js";
 import { generalRequest, type Method, ownRequest, type RequestOptions } from "./requests.js";
 import {
   encodeOptions,
@@ -265,9 +268,27 @@ export class Client {
   consume(source: string | Subscription, handler: Handler, options?: ConsumeOptions): Promise<void>;
   /** Consumes several queues or subscriptions, which share the `concurrency`. */
   consume(handlers: Handlers, options?: ConsumeOptions): Promise<void>;
-  async consume(...args: unknown[]): Promise<void> {
+  consume(...args: unknown[]): Promise<void> {
+    return this.#consume("consume", args);
+  }
+
+  /**
+   * Like `consume`, but calls `handler` with up to `size` messages of one source at a time. Returning
+   * acknowledges all of them, except those on which the handler has called `fail`.
+   */
+  consumeBatch(
+    source: string | Subscription,
+    handler: BatchHandler,
+    options?: ConsumeBatchOptions,
+  ): Promise<void>;
+  consumeBatch(handlers: BatchHandlers, options?: ConsumeBatchOptions): Promise<void>;
+  consumeBatch(...args: unknown[]): Promise<void> {
+    return this.#consume("consumeBatch", args);
+  }
+
+  async #consume(method: ConsumeMethod, args: unknown[]): Promise<void> {
     if (this.#closing) throw closedError();
-    const consumer = new Consumer(this.#context, ...parseConsume(args));
+    const consumer = new Consumer(this.#context, method, ...parseConsume(method, args));
     const finished = consumer.run().finally(() => this.#consumers.delete(consumer));
     this.#consumers.set(consumer, finished);
     await finished;

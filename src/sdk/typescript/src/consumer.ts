@@ -3,6 +3,7 @@
 import { AsyncResource } from "node:async_hooks";
 import { setMaxListeners } from "node:events";
 import { AbandonedLease } from "./abandoned.js";
+import { type Batch, collectBatches, decideOutcomes, follows } from "./batch.js";
 import { Capacity } from "./capacity.js";
 import { HandlerStuck, TertuliaError } from "./errors.js";
 import { describe, describeFailure } from "./failures.js";
@@ -11,7 +12,13 @@ import { HAND_BACK, type Lease, leaseLost, type Outcome, type Release } from "./
 import { createLivenessFile, showLiveness } from "./liveness.js";
 import { type Message, Postpone, Reject, Retry } from "./message.js";
 import { checkOptions } from "./options.js";
-import { type Handler, Receiver, type Source, type Subscription } from "./receiver.js";
+import {
+  type BatchHandler,
+  type Handler,
+  Receiver,
+  type Source,
+  type Subscription,
+} from "./receiver.js";
 import { Condition, now, Timer, toMilliseconds } from "./time.js";
 import { type TracingOptions, traceHandler } from "./tracing.js";
 import { queuePath, subscriptionPath, type Transport } from "./transport.js";
@@ -28,6 +35,10 @@ const EXIT_TIMEOUT_MS = 2_000;
 
 /** Handlers by the name of their queue, or by `topic/subscription`. */
 export type Handlers = Readonly<Record<string, Handler>>;
+export type BatchHandlers = Readonly<Record<string, BatchHandler>>;
+
+/** The method of the client that has started a consumer. */
+export type ConsumeMethod = "consume" | "consumeBatch";
 
 export interface ConsumeOptions {
   /** The maximum number of handlers that run at the same time. Default: 1. */
@@ -47,9 +58,31 @@ export interface ConsumeOptions {
   standalone?: boolean | undefined;
   /** A file that is touched every five seconds, unless the process is stuck. */
   livenessFile?: string | undefined;
+  /** Returns once no job is running and no message is ready. Default: false. */
+  untilEmpty?: boolean | undefined;
   /** Receives the errors that do not stop the consumer. Default: write to standard error. */
   onError?: ((error: unknown, message?: Message) => unknown) | undefined;
 }
+
+/** `concurrency` counts batches, and `maxProcessing` applies to each. `prefetch` counts messages. */
+export interface ConsumeBatchOptions extends ConsumeOptions {
+  /** The maximum number of messages in a batch. Default: 10. */
+  size?: number | undefined;
+  /** Seconds that the first message of a batch waits for the others. Default: 1. */
+  maxWait?: number | undefined;
+}
+
+const OPTION_NAMES = [
+  "concurrency",
+  "prefetch",
+  "maxProcessing",
+  "grace",
+  "stop",
+  "standalone",
+  "livenessFile",
+  "untilEmpty",
+  "onError",
+] as const;
 
 export interface ConsumerContext extends TracingOptions {
   transport: Transport;
@@ -60,8 +93,7 @@ export interface ConsumerContext extends TracingOptions {
 
 /** A running handler. */
 interface Run {
-  lease: Lease;
-  groupKey: string | undefined;
+  batch: Batch;
   /** Enforces `maxProcessing`, and after that, the grace period. */
   timer: Timer;
   /** `overdue`: it has timed out. `stuck`: its consumer has given up on it. */
@@ -69,12 +101,14 @@ interface Run {
   /** The outcome, if the handler no longer decides it. */
   failure?: Release;
   startedAt: number;
-  /** Holds the message if the handler has outlived its consumer. */
-  abandoned?: AbandonedLease;
+  /** Holds the messages if the handler has outlived its consumer. */
+  abandoned: Map<Lease, AbandonedLease>;
 }
 
 /** The handlers of all clients, by message. A stuck one outlives its consumer. */
 const runs = new Map<string, Run>();
+/** The same handlers, by the ordered groups of their messages. */
+const runsByGroup = new Map<string, Run>();
 /** The number of running consumers of all clients. */
 let consumerCount = 0;
 
@@ -128,39 +162,50 @@ export class Scheduler extends Condition {
 export class Consumer {
   readonly capacity: Capacity;
   readonly limits: Limits;
+  readonly untilEmpty: boolean;
+  /** Changes whenever a message is received or settled. A source is only empty as of one value. */
+  activity = 0;
   readonly #context: ConsumerContext;
   readonly #scheduler: Scheduler;
   readonly #sources: Source[];
   readonly #options: ConsumeOptions;
   readonly #concurrency: number;
+  readonly #maxWaitMs: number;
   readonly #stopping = new AbortController();
   readonly #prefetched = new Set<Lease>();
   readonly #running = new Map<Lease, Run>();
+  readonly #runs = new Set<Run>();
   /** Handlers run in the async context of `consume`, whatever has notified the scheduler. */
   readonly #scope = new AsyncResource("tertulia");
+  /** Fires when a batch that is not full has waited long enough. */
+  #batchTimer: Timer | undefined;
   #error: unknown;
   #isStopRequested = false;
   #isGraceSkipped = false;
   #signalCount = 0;
 
-  constructor(context: ConsumerContext, sources: Source[], options: ConsumeOptions = {}) {
-    checkOptions("consume", options, [
-      "concurrency",
-      "prefetch",
-      "maxProcessing",
-      "grace",
-      "stop",
-      "standalone",
-      "livenessFile",
-      "onError",
-    ]);
+  constructor(
+    context: ConsumerContext,
+    method: ConsumeMethod,
+    sources: Source[],
+    options: ConsumeBatchOptions = {},
+  ) {
+    const isBatch = method === "consumeBatch";
+    checkOptions(method, options, isBatch ? ["size", "maxWait", ...OPTION_NAMES] : OPTION_NAMES);
     const { concurrency = 1, prefetch = 0, maxProcessing = 1800, grace = 25 } = options;
+    const { size = isBatch ? 10 : 1, maxWait = 1 } = options;
+
     this.#context = context;
     this.#scheduler = context.scheduler;
     this.#sources = sources;
     this.#options = options;
+
     this.#concurrency = requireInteger("concurrency", concurrency, 1);
-    this.capacity = new Capacity(concurrency + requireInteger("prefetch", prefetch, 0), 1);
+    const slots = concurrency * requireInteger("size", size, 1);
+    this.capacity = new Capacity(slots + requireInteger("prefetch", prefetch, 0), size);
+    this.#maxWaitMs = toMilliseconds("maxWait", maxWait);
+    this.untilEmpty = requireBoolean("untilEmpty", options.untilEmpty ?? false);
+
     if (maxProcessing === 0) throw new RangeError("maxProcessing must be greater than 0");
     this.limits = {
       maxProcessingMs: toMilliseconds("maxProcessing", maxProcessing),
@@ -192,11 +237,16 @@ export class Consumer {
     this.#scheduler.consumers.add(this);
     consumerCount++;
     for (const receiver of receivers) this.#scheduler.receivers.add(receiver);
-    await Promise.all(receivers.map((it) => it.run().catch((error) => this.stop(error))));
+
+    const tasks = receivers.map((it) => it.run());
+    if (this.untilEmpty) tasks.push(this.#stopWhenEmpty(receivers));
+    await Promise.all(tasks.map((task) => task.catch((error) => this.stop(error))));
+
     const graceEndsAt = now() + this.limits.graceMs;
     await Promise.all([this.#handBackUnstarted(receivers), this.#finishHandlers()]);
     await this.#finishSettlements(receivers, graceEndsAt);
     await Promise.all(receivers.map((it) => it.close()));
+
     for (const receiver of receivers) this.#scheduler.receivers.delete(receiver);
     this.#scheduler.consumers.delete(this);
     this.#scheduler.notify();
@@ -207,6 +257,22 @@ export class Consumer {
       setTimeout(() => this.#exitIfAbandoned(), EXIT_TIMEOUT_MS).unref();
     }
     if (this.#error) throw this.#error;
+  }
+
+  async #stopWhenEmpty(receivers: Receiver[]): Promise<void> {
+    const isQuiet = () => receivers.every((receiver) => receiver.isQuiet);
+    for (;;) {
+      await this.#scheduler.wait(() => this.stopping.aborted || isQuiet());
+      if (this.stopping.aborted) return;
+
+      // Polls bring nothing from a queue that is paused or at a limit, although it is not empty.
+      const { activity } = this;
+      const results = await Promise.all(receivers.map((it) => it.hasNoReadyMessage()));
+      if (results.every(Boolean) && this.activity === activity) return this.stop();
+
+      // The next check needs new polls.
+      this.activity++;
+    }
   }
 
   #exitIfAbandoned(): void {
@@ -240,16 +306,33 @@ export class Consumer {
 
   /** Takes a new lease. If there is no room for it, hands it back and returns false. */
   accept(lease: Lease): boolean {
-    const { id, uuid, fencingToken } = lease.message;
-    const earlier = runs.get(this.#key(lease, uuid))?.lease;
-    if (earlier?.message.id === id && earlier.message.fencingToken < fencingToken) {
-      earlier.lose(leaseLost("its lease has ended"));
-    }
+    this.activity++;
+    if (lease.message.receiveCount > 1) this.#loseEarlierDeliveries(lease);
 
     const hasRoom = this.#prefetched.size + this.#running.size < this.capacity.limit;
     if (hasRoom) this.#prefetched.add(lease);
-    else this.#settle(lease, HAND_BACK);
+    else this.#handBack(lease);
     return hasRoom;
+  }
+
+  #loseEarlierDeliveries(lease: Lease): void {
+    const running = runs.get(this.#key(lease, lease.message.uuid))?.batch ?? [];
+    const waiting = [...this.#prefetched].filter((other) => other.source === lease.source);
+
+    const { id, fencingToken } = lease.message;
+    for (const other of [...running, ...waiting]) {
+      const isEarlier = other.message.id === id && other.message.fencingToken < fencingToken;
+      if (isEarlier) other.lose(leaseLost("its lease has ended"));
+    }
+  }
+
+  /** The slots that the running batches of `source` do not fill. No other message could use them. */
+  unfilledSlots(source: Source): number {
+    const size = this.capacity.batchSize;
+    if (size === 1) return 0;
+
+    const own = [...this.#runs].filter(({ batch }) => batch[0].source === source);
+    return own.reduce((sum, { batch }) => sum + size - batch.length, 0);
   }
 
   /** Reacts to the loss of a lease. A running handler keeps its time limit. */
@@ -259,22 +342,54 @@ export class Consumer {
 
   findSuspect(): Lease | undefined {
     if (this.stopping.aborted) return undefined;
-    return [...this.#prefetched].find((lease) => lease.message.suspect);
+    const waiting = [...this.#prefetched];
+    const suspect = waiting.find((lease) => lease.message.suspect);
+
+    // A suspect must not overtake its ordered group, so the earlier messages run alone first.
+    return suspect && (waiting.find((lease) => follows(suspect, lease)) ?? suspect);
   }
 
   startHandlers(): void {
-    const { suspect, receivers } = this.#scheduler;
-    for (const lease of this.#prefetched) {
-      if (this.stopping.aborted) return;
-      if (!suspect) {
-        if (this.#running.size >= this.#concurrency) return;
-        this.#tryStart(lease);
-      } else if (lease !== suspect) {
-        this.#settle(lease, HAND_BACK);
-      } else if ([...receivers].every((it) => it.holdsOnly(lease))) {
-        this.#tryStart(lease);
-      }
+    this.#batchTimer?.cancel();
+    const { suspect } = this.#scheduler;
+    if (suspect) {
+      if (!this.stopping.aborted) this.#isolate(suspect);
+      return;
     }
+
+    while (!this.stopping.aborted && this.#runs.size < this.#concurrency) {
+      const batch = this.#nextBatch();
+      if (!batch) return;
+      this.#start(batch);
+    }
+  }
+
+  /** Hands back the other messages, and starts the suspect once the client holds nothing else. */
+  #isolate(suspect: Lease): void {
+    for (const lease of this.#prefetched) if (lease !== suspect) this.#handBack(lease);
+
+    const isAlone = [...this.#scheduler.receivers].every((it) => it.holdsOnly(suspect));
+    if (this.#prefetched.has(suspect) && isAlone && this.#mayStart(suspect)) this.#start([suspect]);
+  }
+
+  /** Returns a batch that is full or has waited long enough. Otherwise, sets the timer for one. */
+  #nextBatch(): Batch | undefined {
+    const { batchSize, limit } = this.capacity;
+    const batches = collectBatches(this.#startable(), batchSize);
+    const [oldest] = batches;
+    if (!oldest) return undefined;
+
+    // If the partial batches of several sources take every slot, none of them can grow.
+    const waitMs = oldest[0].receivedAt + this.#maxWaitMs - now();
+    if (waitMs <= 0 || this.#prefetched.size >= limit) return oldest;
+
+    const full = batches.find((batch) => batch.length === batchSize);
+    if (!full) this.#batchTimer = new Timer(waitMs, () => this.#scheduler.notify());
+    return full;
+  }
+
+  *#startable(): Iterable<Lease> {
+    for (const lease of this.#prefetched) if (this.#mayStart(lease)) yield lease;
   }
 
   /** Qualifies a uuid or a group, which are unique only within one queue. */
@@ -282,58 +397,104 @@ export class Consumer {
     return `${this.#context.transport.endpoints}${source.path} ${name}`;
   }
 
-  #tryStart(lease: Lease): void {
+  /** Also settles a lease that can never start, or should not wait in this consumer. */
+  #mayStart(lease: Lease): boolean {
     const { message, orderedGroup } = lease;
     const copy = runs.get(this.#key(lease, message.uuid));
-    const groupKey = orderedGroup && this.#key(lease, orderedGroup);
-    const conflict =
-      copy ?? (groupKey && [...runs.values()].find((it) => it.groupKey === groupKey));
+    const conflict = copy ?? (orderedGroup && runsByGroup.get(this.#key(lease, orderedGroup)));
 
     if (!lease.isHeld) {
       lease.expire();
     } else if (!conflict) {
-      void this.#scope.runInAsyncScope(() => this.#process(lease, groupKey));
+      return true;
     } else if (copy?.state === "stuck") {
       const reason = "the handler of an earlier delivery is still running in this worker";
       this.#settle(lease, { outcome: "failed", reason });
-    } else if (!this.#running.has(conflict.lease)) {
+    } else if (!this.#runs.has(conflict)) {
       this.#settle(lease, { ...HAND_BACK, delaySeconds: CONFLICT_DELAY_SECONDS });
+    }
+    return false;
+  }
+
+  #start(batch: Batch): void {
+    void this.#scope.runInAsyncScope(() => this.#process(batch));
+  }
+
+  /** A handler keeps its slots and its leases until it stops, even if it has been cancelled. */
+  async #process(batch: Batch): Promise<void> {
+    const timer = new Timer(this.limits.maxProcessingMs, () => this.#timeOut(run));
+    const run: Run = { batch, timer, state: "healthy", startedAt: now(), abandoned: new Map() };
+    this.#register(run);
+
+    const thrown = await this.#callHandler(batch);
+    run.timer.cancel();
+    this.#unregister(run);
+
+    const outcomeOf = ({ message }: Lease): Outcome => {
+      const { failure, signal } = message;
+      const own =
+        failure === undefined ? thrown : this.#interpret(failure, message, signal.aborted);
+      return run.failure ?? own ?? "ack";
+    };
+    for (const [lease, outcome] of decideOutcomes(batch, outcomeOf)) {
+      void run.abandoned.get(lease)?.settle(outcome);
+      if (outcome === "ack" && lease.isLost) this.#acknowledgeRedelivery(lease);
+      this.#settle(lease, outcome);
     }
   }
 
-  /** A handler keeps its slot and its lease until it stops, even if it has been cancelled. */
-  async #process(lease: Lease, groupKey: string | undefined): Promise<void> {
-    const key = this.#key(lease, lease.message.uuid);
-    const timer = new Timer(this.limits.maxProcessingMs, () => this.#timeOut(run));
-    const run: Run = { lease, groupKey, timer, state: "healthy", startedAt: now() };
-    this.#prefetched.delete(lease);
-    this.#running.set(lease, run);
-    lease.start();
-    runs.set(key, run);
+  #register(run: Run): void {
+    this.#runs.add(run);
+    for (const lease of run.batch) {
+      this.#prefetched.delete(lease);
+      this.#running.set(lease, run);
+      runs.set(this.#key(lease, lease.message.uuid), run);
+      if (lease.orderedGroup) runsByGroup.set(this.#key(lease, lease.orderedGroup), run);
+      lease.start();
+    }
     handlerCount[0] = runs.size;
-    const outcome = await this.#callHandler(lease);
-    run.timer.cancel();
-    runs.delete(key);
-    handlerCount[0] = runs.size;
-    void run.abandoned?.settle(run.failure ?? outcome);
-    this.#settle(lease, run.failure ?? outcome);
   }
 
-  async #callHandler({ message, source }: Lease): Promise<Outcome> {
-    const { name, handler } = source;
+  #unregister(run: Run): void {
+    this.#runs.delete(run);
+    for (const lease of run.batch) {
+      runs.delete(this.#key(lease, lease.message.uuid));
+      if (lease.orderedGroup) runsByGroup.delete(this.#key(lease, lease.orderedGroup));
+    }
+    handlerCount[0] = runs.size;
+  }
+
+  /** If the handler throws, returns what that means for the messages that it has not failed. */
+  async #callHandler(batch: Batch): Promise<Outcome | undefined> {
+    const [{ source, message }] = batch;
+    const messages = batch.map((lease) => lease.message);
     try {
-      await traceHandler(this.#context, name, message, () => handler(message));
-      return "ack";
+      await traceHandler(this.#context, source.name, messages, () => source.handler(messages));
+      return undefined;
     } catch (error) {
-      if (error instanceof Postpone) return { outcome: "requeue", delaySeconds: error.delay };
-      if (error instanceof Reject) return { outcome: "poison", reason: error.message };
-      if (error instanceof Retry) {
-        return { outcome: "failed", reason: describeFailure(error), delaySeconds: error.delay };
-      }
-      // A handler that was asked to stop has not failed.
-      if (message.signal.aborted) return HAND_BACK;
-      this.report(error, message);
-      return { outcome: "failed", reason: describeFailure(error) };
+      const isCancelled = batch.some((lease) => lease.message.signal.aborted);
+      return this.#interpret(error, message, isCancelled);
+    }
+  }
+
+  /** Returns the outcome of an error, and reports it unless the handler meant it as one. */
+  #interpret(error: unknown, message: Message, isCancelled: boolean): Outcome {
+    if (error instanceof Postpone) return { outcome: "requeue", delaySeconds: error.delay };
+    if (error instanceof Reject) return { outcome: "poison", reason: error.message };
+    if (error instanceof Retry) {
+      return { outcome: "failed", reason: describeFailure(error), delaySeconds: error.delay };
+    }
+
+    // A handler that was asked to stop has not failed.
+    if (isCancelled) return HAND_BACK;
+    this.report(error, message);
+    return { outcome: "failed", reason: describeFailure(error) };
+  }
+
+  /** If the message came back while its handler ran, only the new receipt can acknowledge it. */
+  #acknowledgeRedelivery({ source, message }: Lease): void {
+    for (const lease of this.#prefetched) {
+      if (lease.source === source && lease.message.id === message.id) this.#settle(lease, "ack");
     }
   }
 
@@ -342,8 +503,8 @@ export class Consumer {
     const error = leaseLost(reason);
     run.failure = { outcome: "failed", reason };
     this.#expectStop(run);
-    run.lease.cancel(error);
-    this.report(error, run.lease.message);
+    for (const lease of run.batch) lease.cancel(error);
+    this.report(error, run.batch[0].message);
   }
 
   /** Gives a cancelled handler the grace period, and then shuts the consumer down. */
@@ -351,7 +512,8 @@ export class Consumer {
     this.#enter(run, "overdue");
     run.timer = new Timer(Math.max(this.limits.graceMs, CANCELLATION_TIMEOUT_MS), () => {
       this.#enter(run, "stuck");
-      this.stop(new HandlerStuck(run.lease.source.name, run.lease.message.uuid));
+      const [{ source, message }] = run.batch;
+      this.stop(new HandlerStuck(source.name, message.uuid));
     });
   }
 
@@ -361,9 +523,22 @@ export class Consumer {
   }
 
   #settle(lease: Lease, outcome: Outcome): void {
+    this.#close(lease, outcome);
+    if (outcome === "ack" || lease.orderedGroup === undefined) return;
+
+    // The rest of the group must not run before this message.
+    for (const other of this.#prefetched) if (follows(other, lease)) this.#handBack(other);
+  }
+
+  #handBack(lease: Lease): void {
+    this.#close(lease, HAND_BACK);
+  }
+
+  #close(lease: Lease, outcome: Outcome): void {
     this.#prefetched.delete(lease);
     this.#running.delete(lease);
     void lease.settle(outcome).then(() => {
+      this.activity++;
       this.#scheduler.endIsolation(lease);
       this.#scheduler.notify();
     });
@@ -373,11 +548,11 @@ export class Consumer {
   /** Ends the polls before it hands anything back, or they would lease the same messages. */
   async #handBackUnstarted(receivers: Receiver[]): Promise<void> {
     await Promise.all(receivers.map((it) => it.endPolls()));
-    for (const lease of this.#prefetched) this.#settle(lease, HAND_BACK);
+    for (const lease of this.#prefetched) this.#handBack(lease);
   }
 
   async #finishHandlers(): Promise<void> {
-    const isDone = () => [...this.#running.values()].every((run) => run.state === "stuck");
+    const isDone = () => [...this.#runs].every((run) => run.state === "stuck");
     await this.#scheduler.wait(() => isDone() || this.#isGraceSkipped, this.limits.graceMs);
     const reason = new DOMException("the consumer is shutting down", "AbortError");
     for (const lease of this.#running.keys()) lease.cancel(reason);
@@ -391,27 +566,30 @@ export class Consumer {
 
   /** Leaves the remaining handlers running, and has their leases extended until they end. */
   #abandonHandlers(): void {
-    const { maxProcessingMs, graceMs } = this.limits;
-    const kept = [...this.#running.values()].filter(
-      (it) => it.state !== "stuck" && it.lease.isHeld,
-    );
-    for (const run of kept) {
-      const deadline = run.startedAt + maxProcessingMs + graceMs;
-      run.abandoned = new AbandonedLease(this.#context, run.lease, this.limits, deadline);
-    }
+    const remaining = [...this.#runs];
+    for (const run of remaining) this.#abandon(run);
 
-    // For the leases that are kept, this only frees their slots.
-    for (const [lease, run] of this.#running) {
-      this.#enter(run, "stuck");
-      this.#settle(lease, run.failure ?? HAND_BACK);
-    }
-
+    const kept = remaining.filter((run) => run.abandoned.size > 0);
     if (kept.length > 0) {
       console.warn(
         `tertulia: ${kept.length} handler(s) did not stop at shutdown; if the process exits ` +
           "before they end, their messages are delivered again without a failure",
       );
     }
+  }
+
+  #abandon(run: Run): void {
+    const deadline = run.startedAt + this.limits.maxProcessingMs + this.limits.graceMs;
+    const kept = run.state === "stuck" ? [] : run.batch.filter((lease) => lease.isHeld);
+    for (const lease of kept) {
+      run.abandoned.set(lease, new AbandonedLease(this.#context, lease, this.limits, deadline));
+    }
+
+    // For the leases that are kept, this only frees their slots.
+    this.#enter(run, "stuck");
+    this.#runs.delete(run);
+    const outcomes = decideOutcomes(run.batch, () => run.failure ?? HAND_BACK);
+    for (const [lease, outcome] of outcomes) this.#settle(lease, outcome);
   }
 
   /** Settlements get the timeout of a call, or the rest of the grace period if that is longer. */
@@ -428,23 +606,31 @@ export class Consumer {
   }
 }
 
-/** Accepts the arguments of both forms of `consume`. */
-export function parseConsume([first, second, third]: unknown[]): [Source[], ConsumeOptions] {
-  if (typeof first === "string") return [[parseSource(first, second)], third as ConsumeOptions];
+/** Accepts the arguments of both forms of `consume` and `consumeBatch`. */
+export function parseConsume(
+  method: ConsumeMethod,
+  [first, second, third]: unknown[],
+): [Source[], ConsumeOptions] {
+  if (typeof first === "string") {
+    return [[parseSource(method, first, second)], third as ConsumeOptions];
+  }
+
   if (typeof second === "function") {
     checkOptions("the source", first as Subscription, ["topic", "subscription"]);
     const { topic = "", subscription = "" } = first as Subscription;
-    return [[parseSource(`${topic}/${subscription}`, second)], third as ConsumeOptions];
+    return [[parseSource(method, `${topic}/${subscription}`, second)], third as ConsumeOptions];
   }
-  const sources = Object.entries(first ?? {}).map((entry) => parseSource(...entry));
+
+  const sources = Object.entries(first ?? {}).map((entry) => parseSource(method, ...entry));
   if (sources.length > 0) return [sources, second as ConsumeOptions];
-  throw new TypeError("consume takes a queue and a handler, or an object of handlers by queue");
+  throw new TypeError(`${method} takes a queue and a handler, or an object of handlers by queue`);
 }
 
-function parseSource(name: string, handler: unknown): Source {
-  if (typeof handler !== "function")
-    throw new TypeError(`the handler of ${name} must be a function`);
-  return { name, ...locate(name), handler: handler as Handler };
+function parseSource(method: ConsumeMethod, name: string, given: unknown): Source {
+  if (typeof given !== "function") throw new TypeError(`the handler of ${name} must be a function`);
+
+  const handler: BatchHandler = (messages) => given(method === "consume" ? messages[0] : messages);
+  return { name, ...locate(name), handler };
 }
 
 /** Resolves the name of a queue, or `topic/subscription`. */

@@ -7,7 +7,7 @@
  */
 
 export { type Client, type ConnectOptions, connect } from "./client.js";
-export type { ConsumeOptions, Handlers } from "./consumer.js";
+export type { BatchHandlers, ConsumeBatchOptions, ConsumeOptions, Handlers } from "./consumer.js";
 export {
   AuthenticationError,
   Conflict,
@@ -29,7 +29,7 @@ export {
   Reject,
   Retry,
 } from "./message.js";
-export type { Handler, Subscription } from "./receiver.js";
+export type { BatchHandler, Handler, Subscription } from "./receiver.js";
 export type { Method, RequestOptions } from "./requests.js";
 export {
   OutgoingMessage,

@@ -51,6 +51,7 @@ export class Lease {
   readonly receipt: string;
   /** The message's group, if that is delivered in order. */
   readonly orderedGroup: string | undefined;
+  readonly receivedAt = now();
   readonly #owner: LeaseOwner;
   readonly #seconds: number;
   readonly #cancellation = new AbortController();
@@ -80,6 +81,10 @@ export class Lease {
   /** Also checks the clock, because timers are late after the event loop has been blocked. */
   get isHeld(): boolean {
     return this.#state === "held" && this.#remainingMs > 0;
+  }
+
+  get isLost(): boolean {
+    return this.#state === "lost";
   }
 
   /** Whether the handler has succeeded, whether or not the broker knows that yet. */

@@ -55,7 +55,7 @@ export interface DeadLetter {
   firstReceivedAt?: Date | undefined;
 }
 
-type FieldName = Exclude<keyof Message, "body" | "text" | "json">;
+type FieldName = Exclude<keyof Message, "body" | "text" | "json" | "fail" | "failure">;
 export type MessageFields = { [Name in FieldName]?: Message[Name] | undefined };
 
 /** A received message. To test a handler, build one from a body. */
@@ -98,6 +98,7 @@ export class Message {
   readonly subject: string | undefined = undefined;
   /** Aborted when the lease is lost, or when `maxProcessing` or the grace period has elapsed. */
   readonly signal: AbortSignal;
+  #failure: unknown;
 
   /** Encodes `body` as `send` does. The other fields default to those of a first delivery. */
   constructor(body: unknown, fields: MessageFields = {}) {
@@ -112,6 +113,21 @@ export class Message {
     const names = Object.keys(this).filter((name) => name !== "body") as FieldName[];
     checkOptions("Message", fields, names);
     for (const name of names) if (fields[name] !== undefined) Reflect.set(this, name, fields[name]);
+  }
+
+  /** The error that was passed to `fail`, if any. */
+  get failure(): unknown {
+    return this.#failure;
+  }
+
+  /**
+   * Fails only this message of a batch, as if its handler had thrown `error`, which may be a `Retry`,
+   * `Postpone` or `Reject`. It takes effect when the handler ends.
+   */
+  fail(error: unknown): void {
+    if (error === undefined)
+      throw new TypeError("fail needs the error that the message failed with");
+    this.#failure = error;
   }
 
   /** Decodes the body as UTF-8. Throws a `TypeError` if it is not valid UTF-8. */

@@ -22,7 +22,7 @@ import { ATTEMPT_TIMEOUT_MS, Failure, type Request, Retrier } from "./transport.
 import { Watch } from "./watchdog.js";
 
 const POLL_WAIT_SECONDS = 20;
-/** A suspect has to wait for all open polls, so they are short while more suspects are likely. */
+/** A suspect has to wait for all open polls, and so does `untilEmpty` for an empty one. */
 const SHORT_POLL_WAIT_SECONDS = 2;
 /** Also limits a batch of acknowledgments, which polls for as many messages as it settles. */
 const POLL_SIZE_MAX = 100;
@@ -43,12 +43,15 @@ export interface Subscription {
 /** Processes a message. Returning acknowledges it, and throwing counts as a failed delivery. */
 export type Handler = (message: Message) => unknown;
 
+/** Processes messages of one source. Returning acknowledges those that it has not failed. */
+export type BatchHandler = (messages: Message[]) => unknown;
+
 export interface Source {
   /** The name of the queue, or `topic/subscription`. */
   name: string;
   path: string;
   topic: string | undefined;
-  handler: Handler;
+  handler: BatchHandler;
 }
 
 /** A poll keeps its key and size across retries, so that any node returns the same messages. */
@@ -81,6 +84,8 @@ export class Receiver implements Claimant {
   #isBetweenPolls = true;
   /** Whether the last poll suggests that more messages are ready. */
   #hasBacklog = true;
+  /** The consumer's `activity` at the start of the last poll that waited and brought nothing. */
+  #quietAsOf: number | undefined;
   /** The queue's lease duration, as far as the polls have revealed it. */
   #leaseSeconds = 1;
 
@@ -108,6 +113,28 @@ export class Receiver implements Claimant {
   /** Whether every lease has been settled. */
   get isSettled(): boolean {
     return this.#leaseOwner.leases.size === 0;
+  }
+
+  /** Whether nothing has happened in the consumer since before this source's last empty poll. */
+  get isQuiet(): boolean {
+    return this.isSettled && this.#quietAsOf === this.#consumer.activity;
+  }
+
+  /** Retries through outages, and throws a permanent error. Returns false if the consumer stops. */
+  async hasNoReadyMessage(): Promise<boolean> {
+    const request: Request<boolean> = {
+      method: "GET",
+      path: this.#leaseOwner.source.path,
+      body: "",
+      timeoutMs: ATTEMPT_TIMEOUT_MS,
+      parse: (json) => (json as { stats?: { ready: number } }).stats?.ready === 0,
+    };
+
+    const report = (error: TertuliaError) => this.#consumer.report(error);
+    const retrier = new Retrier(this.#context.transport);
+    const result = await retrier.run(request, Infinity, this.#consumer.stopping, report);
+    if (result instanceof Failure && !this.#isStopping) throw result.error;
+    return result === true;
   }
 
   /** Whether a crash could harm no message other than that of `lease`. */
@@ -155,7 +182,8 @@ export class Receiver implements Claimant {
   }
 
   get usedSlots(): number {
-    let used = this.#leaseOwner.leases.size;
+    const { leases, source } = this.#leaseOwner;
+    let used = leases.size + this.#consumer.unfilledSlots(source);
     for (const { isReserved, size, acks } of this.#openPolls) {
       // The messages of a poll first replace those that it acknowledges, which are still counted.
       if (isReserved) used += Math.max(size - acks.filter((ack) => !ack.isDone).length, 0);
@@ -184,7 +212,7 @@ export class Receiver implements Claimant {
 
   /** Makes one poll that carries no acknowledgments. */
   async #receive(share: number): Promise<void> {
-    const { capacity, stopping } = this.#consumer;
+    const { activity, capacity, stopping } = this.#consumer;
     const isReserved = capacity.isShared && this.#hasBacklog;
     const size = isReserved ? share : Math.min(share, capacity.longPollSize);
     const startedAt = now();
@@ -194,12 +222,16 @@ export class Receiver implements Claimant {
     if (result instanceof Failure) {
       if (!this.#isStopping) throw result.error;
     } else if (result.length === 0 && !isReserved) {
+      // A node that is stopping answers at once, which proves nothing.
+      if (now() - startedAt >= (SHORT_POLL_WAIT_SECONDS * 1000) / 2) this.#quietAsOf = activity;
+      this.#context.scheduler.notify();
       await sleep(startedAt + EMPTY_POLL_INTERVAL_MS - now(), stopping);
     }
   }
 
   get #waitSeconds(): number {
-    return this.#context.scheduler.expectsSuspects ? SHORT_POLL_WAIT_SECONDS : POLL_WAIT_SECONDS;
+    const isShort = this.#context.scheduler.expectsSuspects || this.#consumer.untilEmpty;
+    return isShort ? SHORT_POLL_WAIT_SECONDS : POLL_WAIT_SECONDS;
   }
 
   #open(poll: Poll): void {
@@ -241,8 +273,11 @@ export class Receiver implements Claimant {
       }
 
       isAmbiguous ||= result.isAmbiguous;
-      if (signal.aborted) await scheduler.wait(() => this.#isStopping || !this.#ackFailure);
-      if (signal.aborted && !this.#isStopping) continue;
+      if (signal.aborted) {
+        this.#cancelReservation(poll);
+        await scheduler.wait(() => this.#isStopping || !this.#ackFailure);
+        if (!this.#isStopping) continue;
+      }
 
       // Shutdown repeats a poll that may have leased messages.
       if (!(this.#isStopping && isAmbiguous)) this.#openPolls.delete(poll);
@@ -288,6 +323,9 @@ export class Receiver implements Claimant {
 
     const { scheduler } = this.#context;
     const isDone = () => ![...this.#leaseOwner.leases].some((lease) => lease.hasSucceeded);
+    // The other sources no longer have to leave a share for this one.
+    scheduler.notify();
+
     for (;;) {
       await scheduler.wait(isDone, REPORT_INTERVAL_MS);
       if (isDone()) break;
@@ -337,7 +375,10 @@ export class Receiver implements Claimant {
   }
 
   #pollRequest({ key, size }: Poll, waitSeconds: number, settlements = ""): Request<Delivery[]> {
-    const rest = settlements && `,"settlements":${settlements}`;
+    const perGroup = Math.min(this.#consumer.capacity.batchSize, POLL_SIZE_MAX);
+    let rest = perGroup > 1 ? `,"max_per_group":${perGroup}` : "";
+    if (settlements) rest += `,"settlements":${settlements}`;
+
     return {
       method: "POST",
       path: `${this.#leaseOwner.source.path}/leases`,

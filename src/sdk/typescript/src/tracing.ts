@@ -6,10 +6,10 @@
  */
 
 import type {
-  Attributes,
   Context,
   ContextManager,
   Span,
+  SpanOptions,
   TextMapPropagator,
   TracerProvider,
 } from "@opentelemetry/api";
@@ -65,27 +65,51 @@ export function traceSend(
   });
 }
 
-/** Calls `run` in the trace of the message's sender. */
+/**
+ * Calls `run` in the trace of the message's sender. Several messages have no common trace, so their
+ * span starts a new one and only links to the senders.
+ */
 export function traceHandler(
   { tracer, spans }: TracingOptions,
   source: string,
-  { traceparent, uuid }: Message,
+  messages: Message[],
   run: () => unknown,
 ): unknown {
+  const only = messages.length === 1 ? messages[0] : undefined;
   const otel: Registry | undefined = Reflect.get(globalThis, REGISTRY);
-  if (tracer || !otel) return tracer && traceparent ? tracer.restore(traceparent, run) : run();
-  const root = createContext();
-  const getter = { get: Reflect.get, keys: Object.keys };
-  const parent = otel.propagation?.extract(root, { traceparent }, getter) ?? root;
+  if (tracer || !otel) {
+    return tracer && only?.traceparent ? tracer.restore(only.traceparent, run) : run();
+  }
+
+  const senders = messages.map((message) => extractContext(otel, message));
+  const parent = (only && senders[0]) ?? createContext();
+  const links = senders.flatMap((sender) => {
+    const span = sender.getValue(SPAN_KEY) as Span | undefined;
+    return span ? [{ context: span.spanContext() }] : [];
+  });
+
   const [destination = "", subscription] = source.split("/");
   const attributes = {
-    "messaging.message.id": uuid,
+    ...(only
+      ? { "messaging.message.id": only.uuid }
+      : { "messaging.batch.message_count": messages.length }),
     ...(subscription && { "messaging.destination.subscription.name": subscription }),
   };
   const provider = spans ? otel.trace : undefined;
-  return withSpan(provider, "process", destination, parent, attributes, async (context) =>
-    otel.context ? otel.context.with(context, run) : run(),
+  return withSpan(
+    provider,
+    "process",
+    destination,
+    parent,
+    { attributes, links },
+    async (context) => (otel.context ? otel.context.with(context, run) : run()),
   );
+}
+
+function extractContext(otel: Registry, { traceparent }: Message): Context {
+  const root = createContext();
+  const getter = { get: Reflect.get, keys: Object.keys };
+  return otel.propagation?.extract(root, { traceparent }, getter) ?? root;
 }
 
 /** Follows OpenTelemetry's semantic conventions for messaging. */
@@ -94,7 +118,7 @@ async function withSpan<T>(
   operation: keyof typeof SPAN_KINDS,
   destination: string,
   parent: Context,
-  extra: Attributes,
+  extra: SpanOptions,
   run: (context: Context, span?: Span) => Promise<T>,
 ): Promise<T> {
   if (!provider) return run(parent);
@@ -103,11 +127,9 @@ async function withSpan<T>(
     "messaging.operation.name": operation,
     "messaging.operation.type": operation === "process" ? "process" : "send",
     "messaging.destination.name": destination,
-    ...extra,
+    ...extra.attributes,
   };
-  const sender = operation === "process" && (parent.getValue(SPAN_KEY) as Span | undefined);
-  const links = sender ? [{ context: sender.spanContext() }] : [];
-  const options = { kind: SPAN_KINDS[operation], attributes, links };
+  const options = { kind: SPAN_KINDS[operation], attributes, links: extra.links ?? [] };
   const span = provider
     .getTracer("tertulia")
     .startSpan(`${operation} ${destination}`, options, parent);
