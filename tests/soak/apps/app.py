@@ -7,7 +7,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-import httpx
+import aiohttp
 import tertulia
 
 connection = socket.socket(socket.AF_UNIX)
@@ -22,11 +22,11 @@ def report(event, **fields):
         connection.sendall(line.encode())
 
 
-async def observed_request(self, method, url, request=httpx.AsyncClient.request, **options):
+async def observed_request(self, method, url, request=aiohttp.ClientSession.request, **options):
     started = time.monotonic()
     response = await request(self, method, url, **options)
-    if response.status_code == 200:
-        report("response", url=url, started=started, text=response.text)
+    if response.status == 200:
+        report("response", url=url, started=started, text=await response.text())
     return response
 
 
@@ -63,7 +63,7 @@ def read_commands(client):
     stop.set()
 
 
-httpx.AsyncClient.request = observed_request
+aiohttp.ClientSession.request = observed_request
 
 if __name__ == "__main__":
     with tertulia.connect() as client:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import ipaddress
 import json
 import math
@@ -14,8 +15,7 @@ from dataclasses import dataclass, field
 from functools import cache, partial
 from pathlib import Path
 from typing import TypedDict
-
-import httpx
+from urllib.parse import urlsplit
 
 from ._errors import AuthenticationError
 from ._tracing import Tracer
@@ -24,6 +24,7 @@ from ._values import Duration, check_options, seconds
 DEFAULT_ENDPOINT = "https://localhost:7420"
 # The CA files that `tertulia serve` and `tertulia dev` write to the current directory.
 LOCAL_CA_PATHS = (Path("tertulia-data/ca.pem"), Path("tertulia-dev/ca.pem"))
+DEFAULT_PORTS = {"http": 80, "https": 443}
 
 TokenSource = Callable[[], str | Awaitable[str]]
 
@@ -99,7 +100,7 @@ def resolve(endpoints: str | Sequence[str] | None, options: ConnectOptions) -> C
 
     profile = None if urls and token and pem else _read_profile(allow_http)
     # A file in the current directory must never vouch for a remote host.
-    is_local = all(_is_loopback(httpx.URL(url).host) for url in urls)
+    is_local = all(_is_loopback(urlsplit(url).hostname or "") for url in urls)
     if profile:
         urls = urls or profile.endpoints
         if is_local or not profile.loopback_only:
@@ -160,14 +161,19 @@ def check_token(value: object) -> str:
 
 
 def _parse_endpoint(text: str, allow_http: bool) -> str:
-    try:
-        url = httpx.URL(text.strip())
-        is_http_allowed = url.scheme == "http" and (allow_http or _is_loopback(url.host))
+    with contextlib.suppress(ValueError):
+        url = urlsplit(text.strip())
+        host = (url.hostname or "").encode("idna").decode()
+        is_http_allowed = url.scheme == "http" and (allow_http or _is_loopback(host))
         is_allowed = url.scheme == "https" or is_http_allowed
-        if is_allowed and url.host and url.raw_path == b"/" and not url.userinfo:
-            return f"{url.scheme}://{url.netloc.decode()}"
-    except (httpx.InvalidURL, ValueError):
-        pass
+        has_extras = url.path not in ("", "/") or url.query or "@" in url.netloc
+
+        if is_allowed and re.fullmatch(r"[\w.:%-]+", host) and not has_extras:
+            # Endpoints are compared with those of the profile, so each has only one spelling.
+            host = f"[{host}]" if ":" in host else host
+            port = "" if url.port in (None, DEFAULT_PORTS[url.scheme]) else f":{url.port}"
+            return f"{url.scheme}://{host}{port}"
+
     # The text is not quoted, because it may contain a password.
     raise ValueError(
         "invalid endpoint: expected a URL such as https://host:7420; "

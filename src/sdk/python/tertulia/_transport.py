@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import random
 import re
-import ssl
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
-
-import httpx
 
 from ._config import Config
 from ._credentials import Credentials
@@ -23,7 +21,8 @@ from ._errors import (
     error_class,
     outcome_unknown,
 )
-from ._tasks import STALL_SECONDS, cancel_all, now, wait_all
+from ._http import CertificateError, ConnectionPool, HttpResponse, NetworkError, TlsError
+from ._tasks import STALL_SECONDS, now, wait_all
 
 ATTEMPT_SECONDS = 15.0
 BACKOFF_MIN_SECONDS = 0.1
@@ -98,24 +97,18 @@ class Transport:
         self.timeout = config.timeout
         self.endpoints = config.endpoints
         self.current = random.randrange(len(self.endpoints))
-        tls = config.tls
-        if type(tls) is not ssl.SSLContext:  # gevent has replaced the class since `connect`.
-            tls = ssl.create_default_context(cadata=config.ca)
-        self._http = httpx.AsyncClient(
-            headers={"Content-Type": "application/json"},
-            verify=tls,
-            # Callers limit their own requests. A shared limit would let polls starve settlements.
-            limits=httpx.Limits(max_connections=None, keepalive_expiry=30),
-            timeout=None,
-            trust_env=False,
-        )
+        self._pool = ConnectionPool(config)
 
     async def close(self) -> None:
         self.credentials.close()
-        await self._http.aclose()
+        await self._pool.close()
 
     def _headers(self, request: Request) -> dict[str, str]:
-        headers = {"Authorization": f"Bearer {self.credentials.token}", **request.headers}
+        headers = {
+            "Authorization": f"Bearer {self.credentials.token}",
+            "Content-Type": "application/json",
+            **request.headers,
+        }
         is_consumer = request.path.endswith(("/leases", "/settlements"))
         return headers | self.worker_headers if is_consumer else headers
 
@@ -142,51 +135,25 @@ class Transport:
 
     async def exchange(self, endpoint: str, request: Request, timeout: float) -> Response:
         """Makes one attempt. Raises `OutcomeUnknown` if it may have taken effect."""
-        is_written = False
-        handshaking: Any = None
+        url = endpoint + request.path
+        headers = self._headers(request)
+        exchange = self._pool.start(request.method, url, headers, request.body, request.on_write)
 
-        async def trace(event: str, info: dict[str, Any]) -> None:
-            nonlocal is_written, handshaking
-            if event == "connection.connect_tcp.complete":
-                handshaking = info["return_value"]
-            elif event.endswith(".send_request_headers.started"):
-                handshaking = None
-                request.on_write()
-                is_written = True
-
-        task = asyncio.create_task(
-            self._http.request(
-                request.method,
-                endpoint + request.path,
-                content=request.body,
-                headers=self._headers(request),
-                extensions={"trace": trace},
-            )
-        )
         started = now()
         try:
-            await wait_all([task], timeout)
+            await wait_all([exchange.response], timeout)
             if now() - started > max(timeout, 0) + STALL_SECONDS:
-                await wait_all([task], 1)  # The response may have come while the loop was blocked.
-            if task.done():
-                return _parse(endpoint, request, task.result())
-            code, cause = "timeout", "timed out"
-        except (httpx.HTTPError, OSError) as error:
-            # A protocol error can quote the response, which may contain receipts.
-            is_safe = isinstance(error, httpx.NetworkError | OSError) and str(error)
-            code, cause = "connection-failed", str(error) if is_safe else type(error).__name__
+                # The response may have come while the loop was blocked.
+                await wait_all([exchange.response], 1)
         finally:
-            await cancel_all([task])
-            if not task.cancelled():
-                task.exception()  # Keeps asyncio from logging the error of an aborted attempt.
-            if handshaking:
-                await handshaking.aclose()  # httpx leaves the socket of a cancelled handshake open.
-        remedy = "check that the node is running and reachable"
-        if "CERTIFICATE_VERIFY_FAILED" in cause:
-            code = UNTRUSTED
-            remedy = "check the host name, and pass the cluster's CA as ca= or in TERTULIA_CA"
-        kind = OutcomeUnknown if is_written else Unavailable
-        raise kind(f"no response from {endpoint}: {cause}; {remedy}", code=code, retryable=True)
+            await exchange.close()
+
+        if exchange.response.cancelled():
+            raise _no_response(endpoint, None, exchange.is_written)
+        try:
+            return _parse(endpoint, request, exchange.response.result())
+        except NetworkError as error:
+            raise _no_response(endpoint, error, exchange.is_written) from None
 
 
 class Failover:
@@ -271,20 +238,39 @@ class Failover:
         await asyncio.sleep(min(delay, deadline - now()))
 
 
-def _parse(endpoint: str, request: Request, response: httpx.Response) -> Response:
+def _no_response(endpoint: str, cause: NetworkError | None, is_written: bool) -> TertuliaError:
+    """Describes an attempt that has failed with `cause`, or else has timed out."""
+    code = "connection-failed" if cause else "timeout"
+    if isinstance(cause, CertificateError):
+        code = UNTRUSTED
+        problem = f"the TLS certificate of {endpoint} is not trusted"
+        remedy = "check the host name, and pass the cluster's CA as ca= or in TERTULIA_CA"
+    elif isinstance(cause, TlsError):
+        problem = f"TLS with {endpoint} failed"
+        remedy = "check that this port serves HTTPS, and the TLS settings of any proxy"
+    else:
+        problem = f"no response from {endpoint}"
+        remedy = "check that the node is running and reachable"
+
+    kind = OutcomeUnknown if is_written else Unavailable
+    return kind(f"{problem}: {cause or 'timed out'}; {remedy}", code=code, retryable=True)
+
+
+def _parse(endpoint: str, request: Request, response: HttpResponse) -> Response:
     try:
-        body = response.json()
+        body = json.loads(response.content)
     except ValueError:
         body = None
-    status, request_id = response.status_code, response.headers.get("X-Request-Id")
+    status, request_id = response.status, response.headers.get("X-Request-Id")
+    is_success = 200 <= status < 300
     if request.expects == ANY_OBJECT:
         is_empty = status in (202, 204) and not response.content
-        if is_empty or (200 <= status < 300 and isinstance(body, dict)):
+        if is_empty or (is_success and isinstance(body, dict)):
             return Response([], request_id, body or {})
     elif not request.expects:
         if status == 204:
             return Response([], request_id, {})
-    elif response.is_success and isinstance(body, dict) and request.expects in body:
+    elif is_success and isinstance(body, dict) and request.expects in body:
         entries = body[request.expects]
         return Response(entries if isinstance(entries, list) else [], request_id, body)
 
@@ -300,7 +286,7 @@ def _parse(endpoint: str, request: Request, response: httpx.Response) -> Respons
         request_id = body.get("request_id", request_id)
     else:
         # A proxy responded, and it may have forwarded the request first.
-        is_ambiguous = response.is_success or response.is_server_error
+        is_ambiguous = is_success or status >= 500
         kind = error_class(status, "unknown" if is_ambiguous else None)
         code = UNEXPECTED
         detail = f"unexpected HTTP {status} response from {endpoint}; check the URL and any proxy"
