@@ -430,12 +430,7 @@ export class Consumer {
     run.timer.cancel();
     this.#unregister(run);
 
-    const outcomeOf = ({ message }: Lease): Outcome => {
-      const { failure, signal } = message;
-      const own =
-        failure === undefined ? thrown : this.#interpret(failure, message, signal.aborted);
-      return run.failure ?? own ?? "ack";
-    };
+    const outcomeOf = (lease: Lease) => run.failure ?? this.#ownOutcome(lease) ?? thrown ?? "ack";
     for (const [lease, outcome] of decideOutcomes(batch, outcomeOf)) {
       void run.abandoned.get(lease)?.settle(outcome);
       if (outcome === "ack" && lease.isLost) this.#acknowledgeRedelivery(lease);
@@ -467,14 +462,24 @@ export class Consumer {
   /** If the handler throws, returns what that means for the messages that it has not failed. */
   async #callHandler(batch: Batch): Promise<Outcome | undefined> {
     const [{ source, message }] = batch;
-    const messages = batch.map((lease) => lease.message);
+    const { name, isBatch, handler } = source;
+    const argument = isBatch ? batch.map((lease) => lease.message) : message;
+
     try {
-      await traceHandler(this.#context, source.name, messages, () => source.handler(messages));
+      await traceHandler(this.#context, name, argument, () => handler(argument));
       return undefined;
     } catch (error) {
       const isCancelled = batch.some((lease) => lease.message.signal.aborted);
       return this.#interpret(error, message, isCancelled);
     }
+  }
+
+  /** Returns the outcome of a message on which the handler has called `fail`. */
+  #ownOutcome({ message, failedBeforeCancellation }: Lease): Outcome | undefined {
+    if (message.failure === undefined) return undefined;
+
+    const isCancelled = message.signal.aborted && !failedBeforeCancellation;
+    return this.#interpret(message.failure, message, isCancelled);
   }
 
   /** Returns the outcome of an error, and reports it unless the handler meant it as one. */
@@ -626,11 +631,13 @@ export function parseConsume(
   throw new TypeError(`${method} takes a queue and a handler, or an object of handlers by queue`);
 }
 
-function parseSource(method: ConsumeMethod, name: string, given: unknown): Source {
-  if (typeof given !== "function") throw new TypeError(`the handler of ${name} must be a function`);
+function parseSource(method: ConsumeMethod, name: string, handler: unknown): Source {
+  if (typeof handler !== "function") {
+    throw new TypeError(`the handler of ${name} must be a function`);
+  }
 
-  const handler: BatchHandler = (messages) => given(method === "consume" ? messages[0] : messages);
-  return { name, ...locate(name), handler };
+  const isBatch = method === "consumeBatch";
+  return { name, ...locate(name), isBatch, handler: handler as Source["handler"] };
 }
 
 /** Resolves the name of a queue, or `topic/subscription`. */

@@ -52,6 +52,8 @@ export class Lease {
   /** The message's group, if that is delivered in order. */
   readonly orderedGroup: string | undefined;
   readonly receivedAt = now();
+  /** Whether the handler had called `fail` before it was cancelled, and so for another reason. */
+  failedBeforeCancellation = false;
   readonly #owner: LeaseOwner;
   readonly #seconds: number;
   readonly #cancellation = new AbortController();
@@ -103,6 +105,9 @@ export class Lease {
 
   /** Asks the handler to stop. */
   cancel(reason: Error): void {
+    if (this.message.signal.aborted) return;
+
+    this.failedBeforeCancellation = this.message.failure !== undefined;
     this.#cancellation.abort(reason);
   }
 

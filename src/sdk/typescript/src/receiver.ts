@@ -51,7 +51,9 @@ export interface Source {
   name: string;
   path: string;
   topic: string | undefined;
-  handler: BatchHandler;
+  /** Whether the handler takes an array. */
+  isBatch: boolean;
+  handler(argument: Message | Message[]): unknown;
 }
 
 /** A poll keeps its key and size across retries, so that any node returns the same messages. */

@@ -66,33 +66,31 @@ export function traceSend(
 }
 
 /**
- * Calls `run` in the trace of the message's sender. Several messages have no common trace, so their
- * span starts a new one and only links to the senders.
+ * Calls `run` in the trace of the sender. A batch from several senders has no such trace, so its span
+ * starts a new one and only links to them.
  */
 export function traceHandler(
   { tracer, spans }: TracingOptions,
   source: string,
-  messages: Message[],
+  argument: Message | Message[],
   run: () => unknown,
 ): unknown {
-  const only = messages.length === 1 ? messages[0] : undefined;
+  const traceparents = [...new Set([argument].flat().map((message) => message.traceparent))];
+  const common = traceparents.length === 1 ? traceparents[0] : undefined;
   const otel: Registry | undefined = Reflect.get(globalThis, REGISTRY);
-  if (tracer || !otel) {
-    return tracer && only?.traceparent ? tracer.restore(only.traceparent, run) : run();
-  }
+  if (tracer || !otel) return tracer && common ? tracer.restore(common, run) : run();
 
-  const senders = messages.map((message) => extractContext(otel, message));
-  const parent = (only && senders[0]) ?? createContext();
-  const links = senders.flatMap((sender) => {
-    const span = sender.getValue(SPAN_KEY) as Span | undefined;
-    return span ? [{ context: span.spanContext() }] : [];
+  const parent = extractContext(otel, common);
+  const links = traceparents.flatMap((traceparent) => {
+    const sender = extractContext(otel, traceparent).getValue(SPAN_KEY) as Span | undefined;
+    return sender ? [{ context: sender.spanContext() }] : [];
   });
 
   const [destination = "", subscription] = source.split("/");
   const attributes = {
-    ...(only
-      ? { "messaging.message.id": only.uuid }
-      : { "messaging.batch.message_count": messages.length }),
+    ...(Array.isArray(argument)
+      ? { "messaging.batch.message_count": argument.length }
+      : { "messaging.message.id": argument.uuid }),
     ...(subscription && { "messaging.destination.subscription.name": subscription }),
   };
   const provider = spans ? otel.trace : undefined;
@@ -106,7 +104,7 @@ export function traceHandler(
   );
 }
 
-function extractContext(otel: Registry, { traceparent }: Message): Context {
+function extractContext(otel: Registry, traceparent: string | undefined): Context {
   const root = createContext();
   const getter = { get: Reflect.get, keys: Object.keys };
   return otel.propagation?.extract(root, { traceparent }, getter) ?? root;
