@@ -16,12 +16,12 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from ._batcher import send_unchanged
-from ._errors import Postpone, Reject, Retry, TertuliaError
-from ._failures import describe_failure, to_text
+from ._errors import TertuliaError
 from ._native import new_event_loop, release_hub, start_thread
 from ._pool import DaemonPool
 from ._settler import Settler
 from ._transport import Transport
+from ._verdicts import Verdict
 from ._watchdog import Watchdog
 
 # The length of these leases, and thus how long a message waits after the process has exited. A
@@ -57,8 +57,8 @@ class AbandonedJob:
     ending: Ending
     # The end of `max_processing` and `grace`, on the clock of `time.monotonic`.
     deadline: float
-    # Why the delivery has failed, however the handler ends.
-    failure: str | None
+    # Call it once the handler has ended, or the deadline has passed.
+    verdict: Callable[[], Verdict]
 
 
 def keep_leased(jobs: list[AbandonedJob], transport: Transport) -> None:
@@ -123,21 +123,4 @@ class _Keeper:
 
         # There is no caller left to tell. The lease then expires, and the job runs again.
         with contextlib.suppress(TertuliaError):
-            await _settle(job, self._settlers[job.path])
-
-
-async def _settle(job: AbandonedJob, settler: Settler) -> None:
-    error = job.ending.error
-    if job.failure or not job.ending.is_over():
-        reason = job.failure or "the handler exceeded max_processing"
-        await settler.release(job.receipt, "failed", reason)
-    elif error is None:
-        await settler.ack(job.receipt)
-    elif isinstance(error, Reject):
-        await settler.release(job.receipt, "poison", to_text(error.reason))
-    elif isinstance(error, Retry):
-        await settler.release(job.receipt, "failed", describe_failure(error), error.delay)
-    elif isinstance(error, Postpone):
-        await settler.release(job.receipt, "requeue", delay=error.delay)
-    else:  # A handler that was asked to stop has not failed.
-        await settler.hand_back(job.receipt, 0)
+            await self._settlers[job.path].settle(job.receipt, job.verdict())

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from . import _requests
 from ._config import Config, ConnectOptions, resolve
-from ._consumer import ConsumeOptions, Consumer, Options, collect_handlers
+from ._consumer import Batching, ConsumeOptions, Consumer, Handlers, Options, collect_handlers
 from ._core import Core
 from ._general import RequestOptions, general_request
 from ._message import AsyncMessage
@@ -20,6 +20,7 @@ from ._sender import PATHS, SendOptions, SendResult, prepare, prepare_batch
 from ._signals import on_shutdown_signal
 from ._tracing import Tracing, create_tracing
 from ._transport import Source, source_path, topic_path
+from ._values import Duration
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -137,7 +138,26 @@ class AsyncClient:
         Cancelling this call shuts the consumer down without a grace period.
         """
         settings = Options(options, on_error)
-        handlers = collect_handlers(source, handler)
+        await self._consume(collect_handlers(source, handler), settings, stop)
+
+    async def consume_batch(
+        self,
+        source: Source | Mapping[Any, Callable[[list[AsyncMessage]], Awaitable[object]]],
+        handler: Callable[[list[AsyncMessage]], Awaitable[object]] | None = None,
+        size: int = 10,
+        max_wait: Duration = 1,
+        *,
+        stop: asyncio.Event | None = None,
+        on_error: Callable[[BaseException, AsyncMessage | None], object] | None = None,
+        **options: Unpack[ConsumeOptions],
+    ) -> None:
+        """Runs `handler` in a task for each batch, until shutdown. See `Client.consume_batch`."""
+        settings = Options(options, on_error, Batching(size, max_wait))
+        await self._consume(collect_handlers(source, handler), settings, stop)
+
+    async def _consume(
+        self, handlers: Handlers, settings: Options, stop: asyncio.Event | None
+    ) -> None:
         consumer = Consumer(self._core.worker, handlers, TaskRunner(self._tracing), settings)
         loop = asyncio.get_running_loop()
         with ExitStack() as stack:

@@ -12,10 +12,10 @@ import os
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
-from functools import partial
+from dataclasses import dataclass, field
+from functools import cache, partial
 from pathlib import Path
-from typing import Any, Protocol, TypedDict
+from typing import Any, NamedTuple, Protocol, TypedDict
 
 from ._abandoned import (
     HOSTED_LEASE_SECONDS,
@@ -28,13 +28,9 @@ from ._errors import (
     HandlerStuck,
     LeaseLost,
     NotFound,
-    Postpone,
-    Reject,
-    Retry,
     TertuliaError,
     logger,
 )
-from ._failures import describe_failure, to_text
 from ._message import BaseMessage
 from ._poller import Poller
 from ._receiver import Lease, Receiver
@@ -42,6 +38,7 @@ from ._settler import BACKOFF_MAX_SECONDS
 from ._tasks import cancel_all, now, wait_all
 from ._transport import Source, source_name
 from ._values import Duration, check_options, seconds
+from ._verdicts import ACK, Verdict, judge
 from ._worker import Worker
 
 # How long an interrupted handler has to stop, once its grace period is over.
@@ -64,7 +61,7 @@ Outcome = asyncio.Future[BaseException | None]
 class Runner(Protocol):
     def message(self, fields: dict[str, Any]) -> BaseMessage[Any]: ...
 
-    def start(self, lease: Lease) -> Outcome: ...
+    def start(self, leases: list[Lease]) -> Outcome: ...
 
     def notify(self, message: BaseMessage[Any]) -> None:
         """Sets `message.cancelled`."""
@@ -88,24 +85,44 @@ class ConsumeOptions(TypedDict, total=False):
     liveness_file: str | os.PathLike[str] | None
 
 
+class Batching(NamedTuple):
+    """The arguments that only `consume_batch` has."""
+
+    size: int
+    max_wait: Duration
+
+
 class Options:
-    def __init__(self, given: ConsumeOptions, on_error: ErrorCallback | None) -> None:
-        check_options(given, {*ConsumeOptions.__optional_keys__, "stop", "on_error"})
+    def __init__(
+        self,
+        given: ConsumeOptions,
+        on_error: ErrorCallback | None,
+        batching: Batching | None = None,
+    ) -> None:
+        known = {*ConsumeOptions.__optional_keys__, "stop", "on_error"}
+        check_options(given, {*known, *Batching._fields} if batching else known)
         self.concurrency = given.get("concurrency", 1)
         self.prefetch = given.get("prefetch", 0)
         self.max_processing = seconds("max_processing", given.get("max_processing", 1800))
         self.grace = seconds("grace", given.get("grace", 25))
         self.until_empty = given.get("until_empty", False)
         self.on_error = on_error
-        self.batch_size = 1
-        # The maximum number of leases, over all sources.
-        self.capacity = self.concurrency * self.batch_size + self.prefetch
         if not (self.concurrency >= 1 and self.max_processing > 0):
             raise ValueError("concurrency and max_processing must be positive")
         if not (self.prefetch >= 0 and self.grace >= 0):
             raise ValueError("prefetch and grace must not be negative")
         if inspect.iscoroutinefunction(on_error):
             raise TypeError("on_error must be a plain function, not a coroutine function")
+
+        self.is_batch = batching is not None
+        self.batch_size = batching.size if batching else 1
+        self.max_wait = seconds("max_wait", batching.max_wait) if batching else 0
+        if not (isinstance(self.batch_size, int) and self.batch_size >= 1):
+            raise ValueError("size must be a positive integer")
+        if not 0 <= self.max_wait < math.inf:
+            raise ValueError("max_wait must be a finite, non-negative number of seconds")
+        # The maximum number of leases, over all sources.
+        self.capacity = self.concurrency * self.batch_size + self.prefetch
 
         self.standalone = given.get("standalone") or False
         if not isinstance(self.standalone, bool):
@@ -166,13 +183,22 @@ def report(
 
 @dataclass(eq=False, repr=False, slots=True)
 class _Job:
+    """One call of a handler, with one message or a batch from one source."""
+
+    leases: list[Lease]
     outcome: Outcome
     # Fires at `max_processing` and then at the end of the grace period.
-    timer: asyncio.TimerHandle
+    timer: asyncio.TimerHandle = field(init=False)
     is_cancelled: bool = False
     is_stuck: bool = False
     # Why the delivery has failed, however the handler ends.
     failure: str | None = None
+
+    def judge(self, error: BaseException | None) -> list[Verdict]:
+        messages = [lease.message for lease in self.leases]
+        # A handler that gives up because it has lost one message must not fail the others.
+        is_cancelled = self.is_cancelled or any(lease.is_lost for lease in self.leases)
+        return judge(messages, error, is_cancelled=is_cancelled, failure=self.failure)
 
 
 class Consumer:
@@ -186,7 +212,9 @@ class Consumer:
         self.poller = Poller(self)
         self.received_count = 0
         self.waiting: deque[Lease] = deque()
-        self._jobs: dict[Lease, _Job] = {}
+        self._jobs: set[_Job] = set()
+        # Fires when an incomplete batch has waited for `max_wait`.
+        self._batch_timer: asyncio.TimerHandle | None = None
         self._loop = asyncio.get_running_loop()
         self.stopping: asyncio.Future[None] = self._loop.create_future()
         self._grace_over: asyncio.Future[None] = self._loop.create_future()
@@ -241,8 +269,10 @@ class Consumer:
                 error.detail += f"; {SOURCE_HINT}"
             raise error
 
-    def has_room(self) -> bool:
-        return len(self.waiting) + len(self._jobs) < self.options.capacity
+    def room(self) -> int:
+        """Returns how many more messages may wait or run."""
+        running = sum(len(job.leases) for job in self._jobs)
+        return self.options.capacity - running - len(self.waiting)
 
     def is_idle(self) -> bool:
         return not any(receiver.leases for receiver in self.receivers)
@@ -259,109 +289,171 @@ class Consumer:
         blocked_seconds = self.worker.watchdog.blocked_seconds()
         if not self.worker.watchdog.is_current:
             return
-        held_back = []
-        while self.waiting and len(self._jobs) < self.options.concurrency:
-            lease = self.waiting.popleft()
+
+        while len(self._jobs) < self.options.concurrency and (batch := self._next_batch()):
+            self._start(batch, blocked_seconds)
+
+    def _next_batch(self) -> list[Lease]:
+        """Returns the oldest batch that is due, or nothing. Without batching, its size is one."""
+        if self._batch_timer:
+            self._batch_timer.cancel()
+
+        batches = self._form_batches()
+        for batch in batches:
+            if self._is_due(batch):
+                return batch
+
+        if batches:
+            due = batches[0][0].received_at + self.options.max_wait
+            self._batch_timer = self._loop.call_at(due, self.worker.dispatch)
+        return []
+
+    def _form_batches(self) -> list[list[Lease]]:
+        """Returns the next batch of each source, the oldest first. Stops once that one is full."""
+        size = self.options.batch_size
+        batches: dict[Receiver, list[Lease]] = {}
+        refused = []
+
+        for lease in self.waiting:
             if not (blocker := self.worker.blocker(lease)):
-                self._start(lease, blocked_seconds)
-            elif not blocker.is_closed:  # It ends or is abandoned within its time limits.
-                held_back.append(lease)
-            elif blocker.message.uuid == lease.message.uuid:
-                lease.receiver.release(lease, "failed", "its previous handler is still running")
-            else:
-                lease.receiver.hand_back(lease, REQUEUE_DELAY_SECONDS)
-        self.waiting.extendleft(reversed(held_back))
+                batch = batches.setdefault(lease.receiver, [])
+                if len(batch) < size:
+                    batch.append(lease)
+                if len(next(iter(batches.values()))) == size:
+                    break
+            elif blocker.is_closed:  # Any other handler ends or is abandoned within its limits.
+                refused.append((lease, blocker))
+
+        for lease, blocker in refused:
+            self._refuse(lease, blocker)
+        return list(batches.values())
+
+    def _is_due(self, batch: list[Lease]) -> bool:
+        first = batch[0]
+        return (
+            len(batch) == self.options.batch_size
+            or first.message.suspect
+            or now() >= first.received_at + self.options.max_wait
+            # Incomplete batches of several sources may leave no room to fill any of them.
+            or self.room() <= 0
+        )
+
+    def _refuse(self, lease: Lease, abandoned: Lease) -> None:
+        """Returns a message that cannot start until an abandoned handler has ended."""
+        self.waiting.remove(lease)
+        if abandoned.message.uuid == lease.message.uuid:
+            lease.receiver.settle(lease, Verdict("failed", "its previous handler is still running"))
+        else:
+            lease.receiver.hand_back(lease, REQUEUE_DELAY_SECONDS)
+
+    def waiting_copy(self, lease: Lease) -> Lease | None:
+        """Returns another delivery of the same message that has not started."""
+        for other in self.waiting:
+            if other.receiver is lease.receiver and other.message.id == lease.message.id:
+                return other
+        return None
 
     def hand_back_waiting(self, keep: Lease | None = None) -> None:
-        for lease in self.waiting:
-            if lease is not keep:
-                lease.receiver.hand_back(lease)
-        self.waiting = deque(lease for lease in self.waiting if lease is keep)
+        self._hand_back_if(lambda lease: lease is not keep)
 
-    def _start(self, lease: Lease, blocked_seconds: float) -> None:
+    def _hand_back_group(self, failed: Lease) -> None:
+        """Keeps the waiting messages of an ordered group from overtaking one that has failed."""
+        if failed.ordered_group is not None:
+            self._hand_back_if(failed.is_ordered_with)
+
+    def _hand_back_if(self, condition: Callable[[Lease], bool]) -> None:
+        for lease in filter(condition, self.waiting):
+            lease.receiver.hand_back(lease)
+        self.waiting = deque(lease for lease in self.waiting if not lease.is_closed)
+
+    def _start(self, leases: list[Lease], blocked_seconds: float) -> None:
+        for lease in leases:
+            self.waiting.remove(lease)
+            lease.is_started = True
+            self.worker.started(lease)
+
+        job = _Job(leases, self.runner.start(leases))
         limit = self.options.max_processing
-        timer = self._loop.call_later(limit, self._time_out, lease, blocked_seconds)
-        outcome = self.runner.start(lease)
-        self._jobs[lease] = _Job(outcome, timer)
-        self.worker.started(lease)
-        outcome.add_done_callback(partial(self._on_done, lease))
+        job.timer = self._loop.call_later(limit, self._time_out, job, blocked_seconds)
+        job.outcome.add_done_callback(lambda _: self._on_done(job))
+        self._jobs.add(job)
 
-    def _on_done(self, lease: Lease, outcome: Outcome) -> None:
-        job = self._jobs.pop(lease)
+    def _on_done(self, job: _Job) -> None:
+        self._jobs.remove(job)
         job.timer.cancel()
-        self.worker.ended(lease)
-        error = error_of(outcome)
-        if not lease.is_closed:
-            self._finish(lease, job, error)
+        for lease in job.leases:
+            self.worker.ended(lease)
+
+        # `asyncio.run` cancels every task when it exits, including the handlers.
+        error = error_of(job.outcome)
+        job.is_cancelled |= isinstance(error, asyncio.CancelledError) and self.stopping.done()
+
+        if not job.leases[0].is_closed:  # Otherwise, the job has been abandoned.
+            self._finish(job, error)
         self.worker.dispatch()
 
-    def _finish(self, lease: Lease, job: _Job, error: BaseException | None) -> None:
-        """Settles a lease according to how its handler ended."""
-        release = lease.receiver.release
-        # `asyncio.run` cancels every task when it exits, including the handlers.
-        is_torn_down = isinstance(error, asyncio.CancelledError) and self.stopping.done()
-        if job.failure:
-            release(lease, "failed", job.failure)
-        elif error is None:
-            lease.receiver.ack(lease)  # The broker may accept a late ack.
-        elif isinstance(error, Reject):
-            release(lease, "poison", to_text(error.reason))
-        elif isinstance(error, Retry):
-            release(lease, "failed", describe_failure(error), error.delay)
-        elif isinstance(error, Postpone):
-            release(lease, "requeue", delay=error.delay)
-        elif job.is_cancelled or is_torn_down:
-            lease.receiver.hand_back(lease)
-        else:
-            release(lease, "failed", describe_failure(error))
-            self.report(error, lease.message)
+    def _finish(self, job: _Job, error: BaseException | None) -> None:
+        for lease, verdict in zip(job.leases, job.judge(error), strict=True):
+            lease.receiver.settle(lease, verdict)
+            if verdict is not ACK:
+                self._hand_back_group(lease)
+            elif lease.is_lost and (copy := self.waiting_copy(lease)):
+                # The job is done, but only the later delivery can still be acknowledged.
+                self.waiting.remove(copy)
+                copy.receiver.settle(copy, ACK)
+
+            if verdict.error is not None:
+                self.report(verdict.error, lease.message)
 
     def lose(self, lease: Lease, reason: str) -> None:
         if lease.is_lost or lease.is_closed:
             return
         lease.is_lost = True
-        if lease in self._jobs:
+
+        if lease.is_started:
             # The handler keeps its time limit, because an outage is not its fault.
-            self._cancel(lease)
+            self.runner.notify(lease.message)
         else:
-            self.waiting.remove(lease)
-            lease.receiver.hand_back(lease)
+            self._hand_back_if(lambda waiting: waiting is lease)
+            self._hand_back_group(lease)
         self.report_lost(lease, reason)
 
-    def _time_out(self, lease: Lease, blocked_before: float) -> None:
-        job = self._jobs[lease]
+    def _time_out(self, job: _Job, blocked_before: float) -> None:
         limit = self.options.max_processing
         if (blocked := self.worker.watchdog.blocked_seconds() - blocked_before) > 0:
             # The time is made up only once, because this handler may be the one that blocks.
-            job.timer = self._loop.call_later(min(blocked, limit), self._time_out, lease, math.inf)
+            job.timer = self._loop.call_later(min(blocked, limit), self._time_out, job, math.inf)
         elif not job.outcome.done():
             # The lease is kept until the handler stops, so that no other worker overlaps with it.
             job.failure = f"the handler exceeded max_processing ({limit:g} s)"
             # Even without a grace period, a handler needs a moment to react.
-            job.timer = self._loop.call_later(max(self.options.grace, 1), self._give_up, lease)
-            self._cancel(lease)
-            self.runner.interrupt(job.outcome)
-            self.report_lost(lease, job.failure)
+            job.timer = self._loop.call_later(max(self.options.grace, 1), self._give_up, job)
+            self._cancel(job)
+            for lease in job.leases:
+                self.report_lost(lease, job.failure)
 
-    def _cancel(self, lease: Lease) -> None:
-        self._jobs[lease].is_cancelled = True
-        self.runner.notify(lease.message)
+    def _cancel(self, job: _Job) -> None:
+        job.is_cancelled = True
+        for lease in job.leases:
+            self.runner.notify(lease.message)
+        self.runner.interrupt(job.outcome)
 
-    def _give_up(self, lease: Lease) -> None:
-        job = self._jobs[lease]
+    def _give_up(self, job: _Job) -> None:
         if job.outcome.done():
             return
         job.is_stuck = True
-        queue = source_name(lease.receiver.source)
+
+        first = job.leases[0]
+        queue = source_name(first.receiver.source)
         if not self._stuck:
             self._stuck = HandlerStuck(
-                f"the handler of message {lease.message.uuid} in {queue} did not stop when it was "
+                f"the handler of message {first.message.uuid} in {queue} did not stop when it was "
                 f"cancelled, because {job.failure}; restart the process, "
                 "and make the handler check message.cancelled or use timeouts",
                 code="handler-stuck",
             )
             self._stuck.queue = queue
-            self._stuck.uuid = lease.message.uuid
+            self._stuck.uuid = first.message.uuid
         self._begin_shutdown()
 
     async def _hand_back_unstarted(self) -> None:
@@ -386,23 +478,25 @@ class Consumer:
         await cancel_all([finished])
 
     async def _drain_handlers(self) -> None:
-        healthy = {lease: job.outcome for lease, job in self._jobs.items() if not job.is_stuck}
-        await self._wait_within_grace(healthy.values(), self.options.grace)
-        for lease, outcome in healthy.items():
-            if not outcome.done():
-                self._cancel(lease)
-                self.runner.interrupt(outcome)
-        await wait_all(healthy.values(), CANCEL_SECONDS)
+        healthy = [job for job in self._jobs if not job.is_stuck]
+        outcomes = [job.outcome for job in healthy]
+        await self._wait_within_grace(outcomes, self.options.grace)
+
+        for job in healthy:
+            if not job.outcome.done():
+                self._cancel(job)
+        await wait_all(outcomes, CANCEL_SECONDS)
+
         # The neighbors of a stuck job keep their time limits, so that they need not run twice.
         while self._stuck and not self._is_stop_requested:
-            if not (due := [it.outcome for it in self._jobs.values() if it.timer.when() > now()]):
+            if not (due := [it.outcome for it in self._jobs if it.timer.when() > now()]):
                 break
             await asyncio.wait(due, timeout=1)
 
     def _abandon_handlers(self) -> None:
         """Leaves the remaining handlers running, and has their leases extended until they end."""
-        kept = []
-        for lease, job in self._jobs.items():
+        kept: list[AbandonedJob] = []
+        for job in self._jobs:
             if job.outcome.done():
                 continue
 
@@ -410,32 +504,41 @@ class Consumer:
             self.has_abandoned_handlers = True
             force = self.options.standalone or self._stuck is not None
             ending = self.runner.abandon(job.outcome, force=force)
-            if job.is_stuck or lease.is_lost:
-                lease.receiver.release(lease, "failed", job.failure)
+            if job.is_stuck:
+                self._finish(job, None)
             else:
-                kept.append(self._keep(lease, job, ending))
+                kept += self._keep(job, ending)
 
         keep_leased(kept, self.worker.transport)
         if kept:
             logger.warning(
-                "%d handler(s) did not stop at shutdown; if the process exits before they end, "
-                "their messages are delivered again without a failure",
+                "the handlers of %d message(s) did not stop at shutdown; if the process exits "
+                "before they end, the messages are delivered again without a failure",
                 len(kept),
             )
 
-    def _keep(self, lease: Lease, job: _Job, ending: Ending) -> AbandonedJob:
-        receiver = lease.receiver
+    def _keep(self, job: _Job, ending: Ending) -> list[AbandonedJob]:
+        @cache
+        def verdicts() -> dict[Lease, Verdict]:
+            if not ending.is_over():
+                job.failure = job.failure or "the handler exceeded max_processing"
+            return dict(zip(job.leases, job.judge(ending.error), strict=True))
+
+        def verdict(lease: Lease) -> Verdict:
+            return verdicts()[lease]
+
         length = STANDALONE_LEASE_SECONDS if self.options.standalone else HOSTED_LEASE_SECONDS
-
-        # The process may exit as soon as `consume` returns, so the broker has to know by then.
-        receiver.hand_back(lease, length)
-
         remaining = job.timer.when() - now() + (0 if job.failure else self.options.grace)
         deadline = time.monotonic() + remaining
-        uuid = lease.message.uuid
-        return AbandonedJob(
-            receiver.path, lease.receipt, uuid, length, ending, deadline, job.failure
-        )
+
+        kept = []
+        for lease in job.leases:
+            # The process may exit as soon as `consume` returns, so the broker has to know by then.
+            lease.receiver.hand_back(lease, length)
+
+            address = (lease.receiver.path, lease.receipt, lease.message.uuid)
+            kept.append(AbandonedJob(*address, length, ending, deadline, partial(verdict, lease)))
+        return kept
 
     def report(self, error: BaseException, message: BaseMessage[Any] | None = None) -> None:
         report(self.options.on_error, error, message)

@@ -8,8 +8,8 @@ from __future__ import annotations
 import os
 import traceback
 
-from ._settler import REASON_CHARACTERS_MAX
-
+# The broker stores no more than this, and a huge reason would exceed the request limit.
+REASON_CHARACTERS_MAX = 1024
 # The lengths to which texts may be cut to make room for frames.
 SUMMARY_CHARACTERS_MIN = 400
 CAUSE_CHARACTERS_MIN = 160

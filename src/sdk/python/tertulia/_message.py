@@ -59,7 +59,7 @@ class BaseMessage(Generic[EventT]):
         }
         self._load(defaults | body_fields(body))
         names = {name for name in dir(self) if not name.startswith("_")}
-        check_options(fields, names - {"text", "json"})
+        check_options(fields, names - {"text", "json", "fail"})
         for name, value in fields.items():
             setattr(self, name, str(value) if isinstance(value, UUID) else value)
 
@@ -82,6 +82,7 @@ class BaseMessage(Generic[EventT]):
         self.attributes: dict[str, str] = fields["attributes"]
         self.attribute_types: dict[str, str] = fields.get("attribute_types", {})
         self.group: str | None = fields.get("group_id")
+        self._ordered_group = self.group if fields.get("ordered") else None
         self.priority: int = fields.get("priority", 0)
         self.dedup_id: str | None = fields.get("dedup_id")
         self.sender: str = fields["sender"]
@@ -95,6 +96,9 @@ class BaseMessage(Generic[EventT]):
         self.aws_trace_header: str | None = fields.get("aws_trace_header")
         self.subject: str | None = fields.get("subject")
         self.cancelled: EventT = self._new_event()
+        # The exception that was passed to `fail`.
+        self.failure: BaseException | None = None
+        self._failed_after_cancellation = False
 
     def _new_event(self) -> EventT:
         raise NotImplementedError
@@ -131,6 +135,17 @@ class BaseMessage(Generic[EventT]):
     def json(self) -> Any:
         """Parses the body as JSON."""
         return json.loads(self.body)
+
+    def fail(self, error: BaseException) -> None:
+        """Treats this message as if its handler had raised `error`, once the handler has ended.
+
+        Use it in a batch handler. `error` may also be a `Retry`, `Postpone` or `Reject`.
+        """
+        if not isinstance(error, BaseException):
+            raise TypeError('fail takes an exception, such as ValueError("no such customer")')
+
+        self.failure = error
+        self._failed_after_cancellation = self.cancelled.is_set()
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.uuid}>"

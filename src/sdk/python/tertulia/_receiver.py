@@ -10,9 +10,8 @@ import asyncio
 import math
 import random
 import secrets
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from ._batcher import Attempt, Item
@@ -21,6 +20,7 @@ from ._message import BaseMessage
 from ._settler import POLL_MESSAGES_MAX, Settler
 from ._tasks import cancel_all, now, spawn, wait_all
 from ._transport import ATTEMPT_SECONDS, Failover, Request, Response, Source, source_path
+from ._verdicts import ACK, Verdict
 
 if TYPE_CHECKING:
     from ._consumer import Consumer
@@ -31,21 +31,30 @@ RECOVERY_SECONDS = 10
 # The broker does not say which of these has happened.
 LEASE_ENDED = "the message has been cancelled or released, or its lease has expired"
 
-Settlement = Callable[[str], Awaitable[None]]
-
 
 @dataclass(eq=False, repr=False, slots=True)
 class Lease:
     receiver: Receiver
     message: BaseMessage[Any]
     receipt: str
-    # The message's group, if the source delivers it in order.
-    ordered_group: str | None
+    poll_key: str
+    received_at: float = field(default_factory=now)
+    is_started: bool = False
     is_lost: bool = False
     # Whether the lease has been settled or abandoned, so that nothing more may be sent for it.
     is_closed: bool = False
     # Whether the watchdog must leave the lease alone, because an extension would revive it.
     is_handed_back: bool = False
+
+    @property
+    def ordered_group(self) -> str | None:
+        """The message's group, if the source delivers it in order."""
+        return self.message._ordered_group
+
+    def is_ordered_with(self, other: Lease) -> bool:
+        """Returns whether one poll has leased both, as consecutive messages of an ordered group."""
+        is_same_group = self.ordered_group is not None and self.ordered_group == other.ordered_group
+        return is_same_group and self.poll_key == other.poll_key
 
 
 @dataclass(eq=False, repr=False)
@@ -280,7 +289,12 @@ class Receiver:
             poll.written_at = now()
             self.open_polls[poll.key] = poll
 
-        rest = b',"settlements":' + settlements.body if settlements else b""
+        rest = b""
+        if (batch_size := self.consumer.options.batch_size) > 1:
+            rest += b',"max_per_group":%d' % min(batch_size, POLL_MESSAGES_MAX)
+        if settlements:
+            rest += b',"settlements":' + settlements.body
+
         body = b'{"max_messages":%d,"wait_seconds":%d%b}' % (poll.size, wait_seconds, rest)
         headers = {"Idempotency-Key": poll.key}
         return Request("POST", f"{self.path}/leases", body, headers, "messages", on_write)
@@ -305,57 +319,56 @@ class Receiver:
         if not poll.acks:
             self.reserved_slots = 0
 
-        for lease in map(self._hold, entries):
+        self._admit([self._hold(fields, poll) for fields in entries])
+        self._worker.dispatch()
+
+    def _hold(self, fields: dict[str, Any], poll: _Poll) -> Lease:
+        if not isinstance(self.source, str):
+            fields.setdefault("topic", self.source[0])
+
+        lease = Lease(self, self.consumer.runner.message(fields), fields["receipt"], poll.key)
+        self.leases[lease.receipt] = lease
+        return lease
+
+    def _admit(self, leases: list[Lease]) -> None:
+        """Passes on the leases of one poll, except those whose jobs must not run here."""
+        if not leases:
+            return
+        self.consumer.count_delivery()
+        room = self.consumer.room()
+        late = _from_late_suspects(leases)
+
+        for lease in leases:
             if lease.message.id in self._finished:
                 # A poll that was already open has beaten the acknowledgment of this message.
-                self.ack(lease)
-            elif self.consumer.has_room():
+                self.settle(lease, ACK)
+            elif room > 0 and lease not in late:
+                room -= 1
                 self._worker.admit(lease)
             else:
                 self.has_backlog = True
                 self.hand_back(lease)
-        self._worker.dispatch()
-
-    def _hold(self, fields: dict[str, Any]) -> Lease:
-        if not isinstance(self.source, str):
-            fields.setdefault("topic", self.source[0])
-        message = self.consumer.runner.message(fields)
-        ordered_group = message.group if fields.get("ordered") else None
-
-        lease = Lease(self, message, fields["receipt"], ordered_group)
-        self.leases[lease.receipt] = lease
-        self.consumer.count_delivery()
-        return lease
-
-    def ack(self, lease: Lease) -> None:
-        self._finished.add(lease.message.id)
-        self._close(lease, self._settler.ack)
-
-    def release(
-        self, lease: Lease, outcome: str, reason: str | None = None, delay: int | None = None
-    ) -> None:
-        release = partial(self._settler.release, outcome=outcome, reason=reason, delay=delay)
-        self._close(lease, release)
 
     def hand_back(self, lease: Lease, delay: int = 0) -> None:
         """Returns a message to its place in the queue after `delay` seconds, without a failure."""
-        lease.is_handed_back = True
-        self._close(lease, partial(self._hand_back, delay=delay))
+        self.settle(lease, Verdict("hand back", delay=delay))
 
-    async def _hand_back(self, receipt: str, delay: int) -> None:
-        await self._worker.watchdog.stop_extending(receipt)
-        await self._settler.hand_back(receipt, delay)
-
-    def _close(self, lease: Lease, settlement: Settlement) -> None:
-        """Stops extending a lease and frees its slot, once `settlement` has ended."""
+    def settle(self, lease: Lease, verdict: Verdict) -> None:
+        """Sends a verdict in the background. The lease keeps its slot until that has ended."""
         lease.is_closed = True
-        self.closed_at = now()
-        spawn(self.settlements, self._settle(lease, settlement))
+        lease.is_handed_back = verdict.action == "hand back"
+        if verdict is ACK:
+            self._finished.add(lease.message.id)
 
-    async def _settle(self, lease: Lease, settlement: Settlement) -> None:
+        self.closed_at = now()
+        spawn(self.settlements, self._settle(lease, verdict))
+
+    async def _settle(self, lease: Lease, verdict: Verdict) -> None:
         """Tries for as long as the consumer runs, because the broker accepts a late settlement."""
         try:
-            while not await self._try_to_settle(lease, settlement):
+            if lease.is_handed_back:
+                await self._worker.watchdog.stop_extending(lease.receipt)
+            while not await self._try_to_settle(lease, verdict):
                 pass
         except asyncio.CancelledError:
             detail = "the message may be delivered again, because it was not settled by shutdown"
@@ -369,10 +382,10 @@ class Receiver:
             self.consumer.poller.wake()
             self._worker.isolate()
 
-    async def _try_to_settle(self, lease: Lease, settlement: Settlement) -> bool:
+    async def _try_to_settle(self, lease: Lease, verdict: Verdict) -> bool:
         """Retries for the client's timeout, and returns whether the result is final."""
         try:
-            await settlement(lease.receipt)
+            await self._settler.settle(lease.receipt, verdict)
         except TertuliaError as error:
             if error.code != "lease-lost":
                 self.consumer.report(error, lease.message)
@@ -401,3 +414,18 @@ class Receiver:
     async def shut_down(self) -> None:
         await cancel_all(self._polls | self._ack_polls | self.settlements)
         await self._settler.close()
+
+
+def _from_late_suspects(leases: list[Lease]) -> set[Lease]:
+    """Returns the rest of each ordered group, from a suspect that is not the group's first message.
+
+    Such a suspect cannot run alone without overtaking its predecessors, so they go first.
+    """
+    is_cut: dict[str, bool] = {}
+    late = set()
+    for lease in leases:
+        if (group := lease.ordered_group) is not None:
+            is_cut[group] = group in is_cut and (is_cut[group] or lease.message.suspect)
+            if is_cut[group]:
+                late.add(lease)
+    return late

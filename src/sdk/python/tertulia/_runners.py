@@ -7,6 +7,7 @@ import contextlib
 import contextvars
 import inspect
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
@@ -22,6 +23,18 @@ from ._tracing import Tracing
 ASYNC_HANDLER = "the handler is asynchronous; use connect_async, or pass a plain function"
 
 
+def _prepare(
+    tracing: Tracing, leases: list[Lease]
+) -> tuple[AbstractContextManager[object], object]:
+    """Returns the trace context of a job, and the argument for its handler."""
+    receiver = leases[0].receiver
+    messages = [lease.message for lease in leases]
+
+    if receiver.consumer.options.is_batch:
+        return tracing.processing_batch(receiver.source, messages), messages
+    return tracing.processing(receiver.source, messages[0]), messages[0]
+
+
 class TaskRunner:
     def __init__(self, tracing: Tracing) -> None:
         self._tracing = tracing
@@ -34,8 +47,8 @@ class TaskRunner:
     def message(self, fields: dict[str, Any]) -> AsyncMessage:
         return AsyncMessage._parse(fields)
 
-    def start(self, lease: Lease) -> Outcome:
-        return self._context.run(asyncio.create_task, self._invoke(lease))
+    def start(self, leases: list[Lease]) -> Outcome:
+        return self._context.run(asyncio.create_task, self._invoke(leases))
 
     def notify(self, message: BaseMessage[Any]) -> None:
         message.cancelled.set()
@@ -59,13 +72,13 @@ class TaskRunner:
             outcome.cancel()
         return ending
 
-    async def _invoke(self, lease: Lease) -> BaseException | None:
+    async def _invoke(self, leases: list[Lease]) -> BaseException | None:
         task = asyncio.current_task()
         work = self._work[task] = set()
         collect_work(work)
 
         try:
-            error = await self._call_handler(lease)
+            error = await self._call_handler(leases)
 
             # Cancelling `asyncio.to_thread` does not stop its thread, so the job is still running.
             if task in self._interrupted:
@@ -74,13 +87,14 @@ class TaskRunner:
         finally:
             del self._work[task]
 
-    async def _call_handler(self, lease: Lease) -> BaseException | None:
-        consumer = lease.receiver.consumer
+    async def _call_handler(self, leases: list[Lease]) -> BaseException | None:
+        consumer = leases[0].receiver.consumer
         # If handlers block one after another, this shows the watchdog that they make progress.
         consumer.worker.watchdog.blocked_seconds()
         try:
-            with self._tracing.processing(lease.receiver.source, lease.message):
-                result = lease.receiver.handler(lease.message)
+            context, argument = _prepare(self._tracing, leases)
+            with context:
+                result = leases[0].receiver.handler(argument)
                 if inspect.isawaitable(result):
                     await result
         except KeyboardInterrupt:
@@ -105,11 +119,11 @@ class ThreadRunner:
     def message(self, fields: dict[str, Any]) -> Message:
         return Message._parse(fields)
 
-    def start(self, lease: Lease) -> Outcome:
+    def start(self, leases: list[Lease]) -> Outcome:
         outcome: Outcome = asyncio.get_running_loop().create_future()
         ending = self._endings[outcome] = Ending()
         outcome.add_done_callback(self._endings.pop)
-        self._post(partial(self._submit, lease, outcome, ending))
+        self._post(partial(self._submit, leases, outcome, ending))
         return outcome
 
     def notify(self, message: BaseMessage[Any]) -> None:
@@ -122,20 +136,21 @@ class ThreadRunner:
         """There is nothing to force, because Python does not wait for daemon threads."""
         return self._endings[outcome]
 
-    def _submit(self, lease: Lease, outcome: Outcome, ending: Ending) -> None:
+    def _submit(self, leases: list[Lease], outcome: Outcome, ending: Ending) -> None:
         def finish(error: BaseException | None) -> None:
             ending.record(error)
             with contextlib.suppress(RuntimeError):  # The client is closed.
                 outcome.get_loop().call_soon_threadsafe(outcome.set_result, error)
 
         try:
-            job = self.pool.submit(self._context.copy().run, self._invoke, lease)
+            job = self.pool.submit(self._context.copy().run, self._invoke, leases)
         except RuntimeError as error:  # The process cannot start another thread.
             finish(error)
         else:
             job.add_done_callback(lambda _: finish(job.exception()))
 
-    def _invoke(self, lease: Lease) -> None:
-        with self._tracing.processing(lease.receiver.source, lease.message):
-            if inspect.isawaitable(lease.receiver.handler(lease.message)):
+    def _invoke(self, leases: list[Lease]) -> None:
+        context, argument = _prepare(self._tracing, leases)
+        with context:
+            if inspect.isawaitable(leases[0].receiver.handler(argument)):
                 raise TypeError(ASYNC_HANDLER)

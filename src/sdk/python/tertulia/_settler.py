@@ -6,14 +6,14 @@ from functools import partial
 
 from ._batcher import Batcher, Item, Send
 from ._errors import LeaseLost, OutcomeUnknown, TertuliaError
+from ._failures import REASON_CHARACTERS_MAX
 from ._transport import Transport
 from ._values import encode
+from ._verdicts import Verdict
 
 BATCH_ITEMS_MAX = 1000
 # Also limits a batch of acknowledgments, which polls for as many messages as it settles.
 POLL_MESSAGES_MAX = 100
-# The broker stores no more than this, and a huge reason would exceed the request limit.
-REASON_CHARACTERS_MAX = 1024
 # After an outage, another worker may receive a finished job until it has been settled.
 BACKOFF_MAX_SECONDS = 2
 
@@ -31,7 +31,16 @@ class Settler:
     def are_acks_failing(self) -> bool:
         return any(item.last_error for item in self._unsent_acks.values())
 
-    async def ack(self, receipt: str) -> None:
+    async def settle(self, receipt: str, verdict: Verdict) -> None:
+        """Retries for the client's timeout."""
+        if verdict.action == "ack":
+            await self._ack(receipt)
+        elif verdict.action == "hand back":
+            await self._hand_back(receipt, verdict.delay or 0)
+        else:
+            await self._release(receipt, verdict)
+
+    async def _ack(self, receipt: str) -> None:
         earlier = self._unsent_acks.get(receipt)
         item = Item(lambda: encode(receipt), last_error=earlier.last_error if earlier else None)
         self._unsent_acks[receipt] = item
@@ -45,7 +54,7 @@ class Settler:
             raise
         del self._unsent_acks[receipt]
 
-    async def hand_back(self, receipt: str, delay: int) -> None:
+    async def _hand_back(self, receipt: str, delay: int) -> None:
         """Lets the lease expire after `delay`, without a failure. The message keeps its place."""
         fields = {"receipt": receipt, "lease_seconds": delay, "fail_on_expiry": False}
 
@@ -56,15 +65,14 @@ class Settler:
             if error.code != "lease-lost":
                 raise
 
-    async def release(
-        self, receipt: str, outcome: str, reason: str | None = None, delay: int | None = None
-    ) -> None:
-        fields: dict[str, object] = {"receipt": receipt, "outcome": outcome}
-        if reason is not None:
+    async def _release(self, receipt: str, verdict: Verdict) -> None:
+        fields: dict[str, object] = {"receipt": receipt, "outcome": verdict.action}
+        if (reason := verdict.reason) is not None:
             # An exception's message can contain lone surrogates, which UTF-8 cannot encode.
             fields["reason"] = reason[:REASON_CHARACTERS_MAX].encode(errors="replace").decode()
-        if delay is not None:
-            fields["delay_seconds"] = delay
+        if verdict.delay is not None:
+            fields["delay_seconds"] = verdict.delay
+
         item = Item(lambda: encode(fields))
         try:
             await self._releases.submit(item)

@@ -13,7 +13,15 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from . import _requests
 from ._config import Config, ConnectOptions, resolve
-from ._consumer import ConsumeOptions, Consumer, Handlers, Options, collect_handlers, report
+from ._consumer import (
+    Batching,
+    ConsumeOptions,
+    Consumer,
+    Handlers,
+    Options,
+    collect_handlers,
+    report,
+)
 from ._core import Core
 from ._errors import closed_error
 from ._general import RequestOptions, general_request
@@ -26,6 +34,7 @@ from ._signals import on_shutdown_signal
 from ._threads import Runtime
 from ._tracing import Tracing, create_tracing
 from ._transport import Source, source_path, topic_path
+from ._values import Duration
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -262,12 +271,37 @@ class Client:
         from go to `on_error(error, message)`, or to the `tertulia` logger. Permanent errors are
         raised, and so is `HandlerStuck` if a cancelled handler does not stop within `grace`.
 
+        With `until_empty=True`, it also shuts down once no source has a ready message.
+
         Pass `standalone=True` if the process is only a worker. The library then ends the process
         if a handler keeps it from exiting. `liveness_file` is touched every five seconds, unless
         the process is stuck.
         """
         settings = Options(options, on_error)
-        handlers = collect_handlers(source, handler)
+        self._consume(collect_handlers(source, handler), settings, stop)
+
+    def consume_batch(
+        self,
+        source: Source | Mapping[Any, Callable[[list[Message]], object]],
+        handler: Callable[[list[Message]], object] | None = None,
+        size: int = 10,
+        max_wait: Duration = 1,
+        *,
+        stop: threading.Event | None = None,
+        on_error: Callable[[BaseException, Message | None], object] | None = None,
+        **options: Unpack[ConsumeOptions],
+    ) -> None:
+        """Like `consume`, but passes `handler` a list of up to `size` messages from one source.
+
+        A batch starts once it is full, or its first message has waited for `max_wait` seconds.
+        `concurrency` counts batches. Call `message.fail(error)` to fail a single message. The
+        others are acknowledged if the handler returns, and fail if it raises. In an ordered group,
+        the messages after a failed one are delivered again, without a failure.
+        """
+        settings = Options(options, on_error, Batching(size, max_wait))
+        self._consume(collect_handlers(source, handler), settings, stop)
+
+    def _consume(self, handlers: Handlers, settings: Options, stop: threading.Event | None) -> None:
         runner = ThreadRunner(handlers, self._tracing)
         _Consumption(self._runtime(), settings).run(handlers, runner, stop)
 

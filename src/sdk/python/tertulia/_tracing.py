@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -73,6 +73,13 @@ class Tracing:
     ) -> AbstractContextManager[object]:
         return self._restore(message.traceparent) if message.traceparent else _NO_CONTEXT
 
+    def processing_batch(
+        self, source: Source, messages: Sequence[BaseMessage[Any]]
+    ) -> AbstractContextManager[object]:
+        """A batch continues a trace only if all its messages were sent by the same call."""
+        traceparent, *others = {message.traceparent for message in messages}
+        return self._restore(traceparent) if traceparent and not others else _NO_CONTEXT
+
 
 class _Spans(Tracing):
     """Also records spans, according to OpenTelemetry's semantic conventions for messaging."""
@@ -97,20 +104,42 @@ class _Spans(Tracing):
 
     @contextmanager
     def processing(self, source: Source, message: BaseMessage[Any]) -> Iterator[None]:
-        attributes = {"operation.type": "process", "message.id": message.uuid}
+        with (
+            super().processing(source, message),
+            self._process_span(source, [message], {"message.id": message.uuid}),
+        ):
+            yield
+
+    @contextmanager
+    def processing_batch(
+        self, source: Source, messages: Sequence[BaseMessage[Any]]
+    ) -> Iterator[None]:
+        with (
+            super().processing_batch(source, messages),
+            self._process_span(source, messages, {"batch.message_count": len(messages)}),
+        ):
+            yield
+
+    def _process_span(
+        self, source: Source, messages: Sequence[BaseMessage[Any]], attributes: dict[str, object]
+    ) -> AbstractContextManager[None]:
+        attributes = attributes | {"operation.type": "process"}
         if not isinstance(source, str):
             attributes["destination.subscription.name"] = source[1]
             source = source[0]
-        with super().processing(source, message):
-            sender = self._api.get_current_span().get_span_context()
-            links = [self._api.Link(sender)] if message.traceparent else []
-            kind = self._api.SpanKind.CONSUMER
-            with self._span("process", source, attributes, kind=kind, links=links):
-                yield
+
+        senders = dict.fromkeys(message.traceparent for message in messages)
+        links = [self._link(traceparent) for traceparent in senders if traceparent]
+        kind = self._api.SpanKind.CONSUMER
+        return self._span("process", source, attributes, kind=kind, links=links)
+
+    def _link(self, traceparent: str) -> object:
+        with self._restore(traceparent):
+            return self._api.Link(self._api.get_current_span().get_span_context())
 
     @contextmanager
     def _span(
-        self, operation: str, destination: str, attributes: dict[str, str], **options: Any
+        self, operation: str, destination: str, attributes: dict[str, Any], **options: Any
     ) -> Iterator[None]:
         common = {
             "system": "tertulia",

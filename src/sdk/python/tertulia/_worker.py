@@ -79,11 +79,14 @@ class Worker:
                 receiver.consumer.lose(lease, LEASE_ENDED if cause == "lease-lost" else expired)
 
     def admit(self, lease: Lease) -> None:
-        lease.receiver.consumer.waiting.append(lease)
+        consumer = lease.receiver.consumer
         earlier = self._running.get((lease.receiver.path, lease.message.uuid))
+        if earlier is None and lease.message.receive_count > 1:
+            earlier = consumer.waiting_copy(lease)
         if earlier and earlier.message.id == lease.message.id:
             earlier.receiver.consumer.lose(earlier, "the message has been delivered again")
 
+        consumer.waiting.append(lease)
         if lease.message.suspect and not self.suspect:
             self._begin_isolation(lease)
 
