@@ -79,7 +79,7 @@ def _run(jobs: list[AbandonedJob], transport: Transport) -> None:
 
 async def _keep_all(jobs: list[AbandonedJob], original: Transport) -> None:
     transport = Transport(replace(original.config, token=original.credentials.token))
-    transport.current = original.current
+    transport.endpoints.current = original.endpoints.current
     transport.is_connected = True
 
     try:

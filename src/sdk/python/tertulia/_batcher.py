@@ -10,7 +10,7 @@ import asyncio
 import copy
 from collections import deque
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
@@ -45,6 +45,8 @@ class Item:
     # Shared by the messages of one `send_batch`: the groups in which one has to be sent again,
     # each with the code of its error.
     stopped_groups: dict[str, str] | None = None
+    # Whether a second copy does no harm, so that the item need not wait for a silent node.
+    is_repeatable: bool = True
 
     payload: bytes = b""
     deadline: float = field(init=False)
@@ -136,6 +138,7 @@ class Batcher:
         self._backlog = Backlog(items_max)
         self._results: set[asyncio.Future[dict[str, Any]]] = set()
         self._workers: set[asyncio.Task[Any]] = set()
+        # Does not include the workers that are waiting for a silent node.
         self._worker_count = 0
 
     async def submit(self, item: Item) -> dict[str, Any]:
@@ -212,7 +215,8 @@ class Batcher:
 
     async def _work(self) -> None:
         try:
-            while batch := self._backlog.take():
+            # A worker that has waited for a silent node may have been replaced.
+            while self._worker_count <= REQUESTS_MAX and (batch := self._backlog.take()):
                 await self._deliver(batch)
         finally:
             self._worker_count -= 1
@@ -252,19 +256,25 @@ class Batcher:
                 item.is_written = True
 
         body = b'{"%b":[%b]}' % (self._name, b",".join(item.payload for item in batch))
-        request = Request("POST", self._path, body, {}, "results", on_write)
+        is_repeatable = all(item.is_repeatable for item in batch)
+        request = Request("POST", self._path, body, {}, "results", on_write, is_repeatable)
+        sent = list(batch)
         deadline = max(item.deadline for item in batch)
         timeout = min(ATTEMPT_SECONDS + len(body) / UPLOAD_BYTES_PER_SECOND, deadline - now())
         try:
-            response = await self._send(batch, request, partial(failover.attempt, timeout=timeout))
+            response = await self._send(
+                batch, request, partial(self._post, batch, failover, timeout)
+            )
         except TertuliaError as error:
-            if isinstance(error, InvalidRequest) and len(batch) > 1:
+            if isinstance(error, InvalidRequest) and len(sent) > 1:
                 self._split(batch)
                 return
             for item in batch:
                 item.record(error)
         else:
-            for item, entry in zip(batch, response.entries, strict=True):
+            entries = dict(zip(sent, response.entries, strict=True))
+            for item in batch:
+                entry = entries[item]
                 if entry.get("status") not in ("stored", "duplicate", "done"):
                     item.record(entry_error(entry, response.request_id))
                 elif not item.result.done():
@@ -273,6 +283,41 @@ class Batcher:
         batch[:] = self._drop_finished(batch)
         if batch and batch[0].last_error:
             await failover.back_off(batch[0].last_error, deadline)
+
+    async def _post(
+        self, batch: list[Item], failover: Failover, timeout: float, request: Request
+    ) -> Response:
+        """Makes one attempt. If it has to wait for a silent node, it holds up as little as it can.
+
+        It then no longer counts toward `REQUESTS_MAX`, and the items that can be sent again leave
+        `batch`.
+        """
+        is_stranded = False
+
+        def on_stranded() -> None:
+            nonlocal is_stranded
+            if not is_stranded:
+                is_stranded = True
+                self._worker_count -= 1
+                self._put_back_repeatable(batch)
+                self._add_worker()
+
+        try:
+            return await failover.attempt(replace(request, on_stranded=on_stranded), timeout)
+        finally:
+            if is_stranded:
+                self._worker_count += 1
+
+    def _put_back_repeatable(self, batch: list[Item]) -> None:
+        # A group stays together, so that none of its messages overtakes one that has to wait.
+        waiting_groups = {item.group for item in batch if not item.is_repeatable} - {None}
+        leaving = [it for it in batch if it.is_repeatable and it.group not in waiting_groups]
+        for item in leaving:
+            item.is_written = False
+            item.is_ambiguous = True
+            batch.remove(item)
+
+        self._backlog.put_back(leaving)
 
     def _split(self, batch: list[Item]) -> None:
         """Halves a rejected batch, until the message that fails the whole request is alone."""

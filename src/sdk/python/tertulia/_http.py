@@ -13,7 +13,7 @@ import aiohttp
 from aiohttp.connector import Connection
 
 from ._config import Config
-from ._tasks import cancel_all
+from ._tasks import STALL_SECONDS, cancel_all, now, wait_all
 
 KEEP_ALIVE_SECONDS = 30
 _NO_TIMEOUT = aiohttp.ClientTimeout()
@@ -28,6 +28,10 @@ class HttpResponse:
 
 class NetworkError(Exception):
     """A request got no response. The text never quotes what was sent or received."""
+
+
+class TimedOut(NetworkError):
+    """The client has stopped waiting."""
 
 
 class TlsError(NetworkError):
@@ -72,7 +76,7 @@ class ConnectionPool:
 
 
 class Exchange:
-    """One request, which is sent at most once. Always `close` it."""
+    """One request, which is sent at most once. Always `wait` for it."""
 
     def __init__(
         self,
@@ -85,26 +89,37 @@ class Exchange:
     ) -> None:
         self._on_write = on_write
         self._connection: Connection | None = None
-        # Raises `NetworkError`, or the error of `on_write`.
-        self.response = asyncio.create_task(self._run(connector, method, url, headers, body))
+        self._response = asyncio.create_task(self._run(connector, method, url, headers, body))
 
     @property
     def is_written(self) -> bool:
         """Whether the server may have received any part of the request."""
         return self._connection is not None
 
+    async def wait(self, timeout: float) -> HttpResponse:
+        """Raises `NetworkError`, or the error of `on_write`. If cancelled, aborts the request."""
+        started = now()
+        try:
+            await wait_all([self._response], timeout)
+            if now() - started > max(timeout, 0) + STALL_SECONDS:
+                # The response may have come while the loop was blocked.
+                await wait_all([self._response], 1)
+        finally:
+            self.abort()
+            await cancel_all([self._response])
+            if not self._response.cancelled():
+                self._response.exception()  # Keeps asyncio from logging an error as unhandled.
+
+        if self._response.cancelled():
+            raise TimedOut("timed out")
+        return self._response.result()
+
     def abort(self) -> None:
+        """Closes the connection, unless the response is complete."""
         # An orderly close would still send what is buffered, and then wait for the server.
         if self._connection and (transport := self._connection.transport):
             transport.abort()
-        self.response.cancel()
-
-    async def close(self) -> None:
-        if not self.response.done():
-            self.abort()
-            await cancel_all([self.response])
-        if not self.response.cancelled():
-            self.response.exception()  # Keeps asyncio from logging an error that nobody needs.
+        self._response.cancel()
 
     def begin_writing(self, connection: Connection) -> None:
         self._on_write()

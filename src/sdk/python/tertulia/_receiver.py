@@ -202,8 +202,7 @@ class Receiver:
                 if not error.retryable:
                     raise
                 self._give_way()
-                self.consumer.report(error)
-                await failover.back_off(error, math.inf)
+                await failover.back_off(error, math.inf, self.consumer.report)
             else:
                 if not self._is_stale(poll, response):
                     self._accept(poll, response.entries, is_replay)
@@ -297,7 +296,10 @@ class Receiver:
 
         body = b'{"max_messages":%d,"wait_seconds":%d%b}' % (poll.size, wait_seconds, rest)
         headers = {"Idempotency-Key": poll.key}
-        return Request("POST", f"{self.path}/leases", body, headers, "messages", on_write)
+        path = f"{self.path}/leases"
+        return Request(
+            "POST", path, body, headers, "messages", on_write, is_long_poll=wait_seconds > 0
+        )
 
     def _end_poll(self, poll: _Poll) -> None:
         self.open_polls.pop(poll.key, None)

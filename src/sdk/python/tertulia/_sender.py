@@ -95,8 +95,12 @@ def prepare(body: object, options: Mapping[str, Any], traceparent: str | None) -
     # An invalid trace context is dropped, so that it cannot fail the send.
     if traceparent and TRACEPARENT.fullmatch(traceparent):
         fields["traceparent"] = traceparent
+
     return Item(
-        lambda: encode(fields | body_fields(body)), fields.get("group_id"), fields.get("dedup_id")
+        lambda: encode(fields | body_fields(body)),
+        fields.get("group_id"),
+        fields.get("dedup_id"),
+        is_repeatable="dedup_id" in fields,
     )
 
 

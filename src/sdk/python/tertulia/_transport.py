@@ -12,6 +12,7 @@ from typing import Any
 
 from ._config import Config
 from ._credentials import Credentials
+from ._endpoints import Endpoints
 from ._errors import (
     InvalidRequest,
     OutcomeUnknown,
@@ -21,8 +22,9 @@ from ._errors import (
     error_class,
     outcome_unknown,
 )
-from ._http import CertificateError, ConnectionPool, HttpResponse, NetworkError, TlsError
-from ._tasks import STALL_SECONDS, now, wait_all
+from ._http import CertificateError, ConnectionPool, HttpResponse, NetworkError, TimedOut, TlsError
+from ._silence import PROBE_TIMEOUT_SECONDS, SilenceMonitor
+from ._tasks import now
 
 ATTEMPT_SECONDS = 15.0
 BACKOFF_MIN_SECONDS = 0.1
@@ -74,8 +76,12 @@ class Request:
     expects: str | None = None
     # Called just before the first byte is written. It may raise to prevent that.
     on_write: Callable[[], None] = lambda: None
-    # Whether to make another attempt after one that may have taken effect.
+    # Whether a second copy does no harm. If not, an attempt that has been written keeps waiting
+    # for a silent node, and `Transport.call` makes no other after one that may have taken effect.
     is_repeatable: bool = True
+    # Called if it does keep waiting, after the client has moved to another node.
+    on_stranded: Callable[[], None] = lambda: None
+    is_long_poll: bool = False
 
 
 @dataclass(frozen=True, repr=False)
@@ -95,12 +101,13 @@ class Transport:
         # Whether a broker has responded, which shows that the endpoints and the CA are right.
         self.is_connected = False
         self.timeout = config.timeout
-        self.endpoints = config.endpoints
-        self.current = random.randrange(len(self.endpoints))
+        self.endpoints = Endpoints(config.endpoints)
         self._pool = ConnectionPool(config)
+        self._monitor = SilenceMonitor(self.endpoints, self._probe)
 
     async def close(self) -> None:
         self.credentials.close()
+        await self._monitor.close()
         await self._pool.close()
 
     def _headers(self, request: Request) -> dict[str, str]:
@@ -139,21 +146,28 @@ class Transport:
         headers = self._headers(request)
         exchange = self._pool.start(request.method, url, headers, request.body, request.on_write)
 
-        started = now()
-        try:
-            await wait_all([exchange.response], timeout)
-            if now() - started > max(timeout, 0) + STALL_SECONDS:
-                # The response may have come while the loop was blocked.
-                await wait_all([exchange.response], 1)
-        finally:
-            await exchange.close()
+        def on_silence() -> None:
+            if request.is_repeatable or not exchange.is_written:
+                exchange.abort()
+            else:
+                request.on_stranded()
 
-        if exchange.response.cancelled():
-            raise _no_response(endpoint, None, exchange.is_written)
+        with self._monitor.watch(endpoint, request.is_long_poll, on_silence):
+            try:
+                response = await exchange.wait(timeout)
+            except NetworkError as error:
+                self.endpoints.record_no_response(endpoint)
+                raise _no_response(endpoint, error, exchange.is_written) from None
+
+        self._monitor.record_response(endpoint)
+        return _parse(endpoint, request, response)
+
+    async def _probe(self, endpoint: str) -> bool:
         try:
-            return _parse(endpoint, request, exchange.response.result())
-        except NetworkError as error:
-            raise _no_response(endpoint, error, exchange.is_written) from None
+            await self._pool.start("GET", f"{endpoint}/livez", {}).wait(PROBE_TIMEOUT_SECONDS)
+        except NetworkError:
+            return False
+        return True
 
 
 class Failover:
@@ -164,7 +178,7 @@ class Failover:
     ) -> None:
         self._transport = transport
         self._backoff_max_seconds = backoff_max_seconds
-        self._index = transport.current
+        self._endpoint = transport.endpoints.current
         self._failures = 0
         self._misconfigured: set[str] = set()
         self._renewal_deadline: float | None = None
@@ -191,8 +205,7 @@ class Failover:
 
     async def _exchange(self, request: Request, timeout: float) -> Response:
         transport = self._transport
-        self._index = transport.current
-        endpoint = transport.endpoints[self._index]
+        endpoint = self._endpoint = transport.endpoints.current
         started = now()
         try:
             response = await transport.exchange(endpoint, request, timeout)
@@ -203,6 +216,7 @@ class Failover:
             self._classify(endpoint, error)
             raise
         transport.is_connected = True
+        transport.endpoints.record_success(endpoint)
         return response
 
     def _classify(self, endpoint: str, error: TertuliaError) -> None:
@@ -213,7 +227,7 @@ class Failover:
         if is_refused or error.code == UNTRUSTED:
             self._misconfigured.add(endpoint)
             # If no endpoint has ever worked, waiting would only hide a wrong URL or CA.
-            has_others = not self._misconfigured.issuperset(transport.endpoints)
+            has_others = not self._misconfigured.issuperset(transport.endpoints.urls)
             error.retryable = transport.is_connected or has_others
             return
         self._misconfigured.clear()
@@ -221,26 +235,40 @@ class Failover:
             self._renewal_deadline = self._renewal_deadline or now() + TOKEN_RENEWAL_SECONDS
             error.retryable = now() < self._renewal_deadline
 
-    async def back_off(self, error: TertuliaError, deadline: float) -> None:
-        """Prepares the attempt after a retryable error. Returns by `deadline`."""
-        transport = self._transport
+    async def back_off(
+        self,
+        error: TertuliaError,
+        deadline: float,
+        report: Callable[[TertuliaError], None] = lambda _: None,
+    ) -> None:
+        """Prepares the attempt after a retryable error. Returns by `deadline`.
+
+        Reports the error only if no other endpoint is left to try at once.
+        """
         self._retry_after = max(self._retry_after, error.retry_after)
-        if not isinstance(error, RateLimited):
-            # Concurrent calls that fail on the same endpoint must move on only once.
-            if transport.current == self._index:
-                transport.current = (self._index + 1) % len(transport.endpoints)
-            self._failures += 1
-            if self._failures % len(transport.endpoints):
-                return
+        if not isinstance(error, RateLimited) and self._fail_over():
+            return
+
+        report(error)
+        self._failures = 0
         delay = max(self._backoff, self._retry_after) + random.uniform(0, self._backoff)
         self._backoff = min(2 * self._backoff, self._backoff_max_seconds / 2)
         self._retry_after = 0
         await asyncio.sleep(min(delay, deadline - now()))
 
+    def _fail_over(self) -> bool:
+        """Leaves the failed endpoint, and returns whether this round has another one to try."""
+        endpoints = self._transport.endpoints
+        endpoints.leave(self._endpoint)
 
-def _no_response(endpoint: str, cause: NetworkError | None, is_written: bool) -> TertuliaError:
-    """Describes an attempt that has failed with `cause`, or else has timed out."""
-    code = "connection-failed" if cause else "timeout"
+        usable = endpoints.usable()
+        if self._endpoint in usable:
+            self._failures += 1
+        return self._failures < len(usable) or self._endpoint not in usable
+
+
+def _no_response(endpoint: str, cause: NetworkError, is_written: bool) -> TertuliaError:
+    code = "timeout" if isinstance(cause, TimedOut) else "connection-failed"
     if isinstance(cause, CertificateError):
         code = UNTRUSTED
         problem = f"the TLS certificate of {endpoint} is not trusted"
@@ -253,7 +281,7 @@ def _no_response(endpoint: str, cause: NetworkError | None, is_written: bool) ->
         remedy = "check that the node is running and reachable"
 
     kind = OutcomeUnknown if is_written else Unavailable
-    return kind(f"{problem}: {cause or 'timed out'}; {remedy}", code=code, retryable=True)
+    return kind(f"{problem}: {cause}; {remedy}", code=code, retryable=True)
 
 
 def _parse(endpoint: str, request: Request, response: HttpResponse) -> Response:

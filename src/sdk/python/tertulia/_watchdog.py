@@ -84,7 +84,8 @@ class Watchdog:
             self._blocked_seconds += elapsed
             self.is_current = False
             self.tell("sync")
-        in_use = (self._transport.current, self._transport.credentials.token)
+        endpoints = self._transport.endpoints
+        in_use = (endpoints.urls.index(endpoints.current), self._transport.credentials.token)
         if in_use != self._in_use:
             self._in_use = in_use
             self._commands.insert(0, ("use", *in_use))
@@ -157,7 +158,7 @@ class Watchdog:
         self._channel = channel
         self._in_use = None
         self._commands = [
-            ("connect", config.endpoints, config.ca, config.token_file),
+            ("connect", self._transport.endpoints.urls, config.ca, config.token_file),
             ("identify", self._transport.worker_headers),
             ("sync",),
         ]

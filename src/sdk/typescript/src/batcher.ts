@@ -38,6 +38,8 @@ export interface Operation {
    * with the code of its error.
    */
   stoppedGroups?: Map<string, string> | undefined;
+  /** Unless this is false, a second copy does no harm, so it need not wait for a silent node. */
+  isRepeatable?: boolean;
   /** The timeout of one attempt, if it is shorter than usual. */
   timeoutMs?: number;
   /** The longest pause between two rounds of attempts, if it is shorter than usual. */
@@ -164,6 +166,8 @@ export class Batcher {
   #pendingCount = 0;
   #pendingBytes = 0;
   #requestCount = 0;
+  /** How many of the requests are waiting for a silent node. */
+  #strandedCount = 0;
   #isScheduled = false;
 
   constructor(
@@ -222,7 +226,7 @@ export class Batcher {
   }
 
   #dispatch(): void {
-    while (this.#requestCount < REQUESTS_MAX && this.#backlog.hasReady) {
+    while (this.#requestCount - this.#strandedCount < REQUESTS_MAX && this.#backlog.hasReady) {
       const batch = this.#backlog.take();
       this.#requestCount++;
       void this.#run(batch).finally(() => {
@@ -240,6 +244,7 @@ export class Batcher {
       path: this.#path,
       body: `{"${this.#name}":[${jobs.map((job) => job.json).join()}]}`,
       timeoutMs: Math.min(ATTEMPT_TIMEOUT_MS, ...timeouts),
+      isRepeatable: jobs.every(isRepeatable),
       parse(json) {
         const { results } = json as { results: Entry[] };
         return jobs.map((_, index) => parseEntry(results[index] as Entry));
@@ -255,12 +260,13 @@ export class Batcher {
     while (jobs.length > 0) {
       for (const job of jobs) job.isInFlight = true;
       const deadline = Math.max(...jobs.map((job) => job.deadline));
-      const attempt: Attempt = (request) => retrier.attempt(request, deadline, signal);
-      const response = await this.#send(jobs, this.#request(jobs), attempt);
+      const sent = [...jobs];
+      const attempt: Attempt = (request) => this.#post(jobs, retrier, request, deadline);
+      const response = await this.#send(sent, this.#request(sent), attempt);
       if (signal.aborted) return;
       // One invalid message fails a whole send, so halve the batch until that one is alone.
       if (
-        jobs.length > 1 &&
+        sent.length > 1 &&
         response instanceof Failure &&
         response.error instanceof InvalidRequest
       ) {
@@ -272,7 +278,7 @@ export class Batcher {
         this.#backlog.putBack(jobs);
         return;
       }
-      const failure = applyResponse(jobs, response);
+      const failure = applyResponse(jobs, sent, response);
       const delayMs = failure ? retrier.recordFailure(failure) : 0;
       for (const job of jobs) if (!hasTimeToRetry(delayMs, job.deadline)) job.fail();
       jobs = this.#dropDone(jobs);
@@ -281,6 +287,50 @@ export class Batcher {
       await sleep(delayMs, signal);
       jobs = this.#dropDone(jobs);
     }
+  }
+
+  /**
+   * Makes one attempt. If it has to wait for a silent node, it holds up as little as it can: it no
+   * longer counts toward `REQUESTS_MAX`, and the jobs that can be sent again leave `jobs`.
+   */
+  async #post<T>(
+    jobs: Job[],
+    retrier: Retrier,
+    request: Request<T>,
+    deadline: number,
+  ): Promise<T | Failure> {
+    let isStranded = false;
+    const onStranded = () => {
+      isStranded = true;
+      this.#strandedCount++;
+      this.#putBackRepeatable(jobs);
+      this.#dispatch();
+    };
+
+    const result = await retrier.attempt(
+      { ...request, onStranded },
+      deadline,
+      this.#aborted.signal,
+    );
+    if (isStranded) this.#strandedCount--;
+    return result;
+  }
+
+  #putBackRepeatable(jobs: Job[]): void {
+    // A group stays together, so that none of its messages overtakes one that has to wait.
+    const waitingGroups = new Set(
+      jobs.filter((it) => !isRepeatable(it)).map((it) => it.operation.group),
+    );
+    waitingGroups.delete(undefined);
+
+    const leaving = jobs.filter((it) => isRepeatable(it) && !waitingGroups.has(it.operation.group));
+    for (const job of leaving) {
+      job.isInFlight = false;
+      job.isAmbiguous = true;
+      jobs.splice(jobs.indexOf(job), 1);
+    }
+
+    this.#backlog.putBack(leaving);
   }
 
   /** Returns the unfinished jobs, and makes room for those that wait behind the others. */
@@ -298,10 +348,20 @@ export class Batcher {
   }
 }
 
-/** Finishes each job that has a final result. Returns a retryable failure, if there is one. */
-function applyResponse(jobs: Job[], response: Results | Failure): Failure | undefined {
+function isRepeatable(job: Job): boolean {
+  return job.operation.isRepeatable !== false;
+}
+
+/**
+ * Finishes each job that has a final result. `sent` has all jobs of the request, in order. Returns a
+ * retryable failure, if there is one.
+ */
+function applyResponse(jobs: Job[], sent: Job[], response: Results | Failure): Failure | undefined {
   let retryable: Failure | undefined;
-  for (const [index, job] of jobs.entries()) {
+  const waiting = new Set(jobs);
+  for (const [index, job] of sent.entries()) {
+    if (!waiting.has(job)) continue;
+
     const result = response instanceof Failure ? response : (response[index] as Entry | Failure);
     job.isInFlight = false;
     if (result instanceof Failure) {

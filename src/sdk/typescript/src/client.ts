@@ -311,6 +311,7 @@ export class Client {
     this.#isClosed = true;
     const flushes = [...this.#batchers.values()].map((batcher) => batcher.flush());
     await Promise.all([...flushes, ...this.#requests]);
+    this.#context.transport.close();
     this.#pool.close();
   }
 

@@ -394,7 +394,7 @@ export class Consumer {
 
   /** Qualifies a uuid or a group, which are unique only within one queue. */
   #key({ source }: Lease, name: string): string {
-    return `${this.#context.transport.endpoints}${source.path} ${name}`;
+    return `${this.#context.transport.endpoints.urls}${source.path} ${name}`;
   }
 
   /** Also settles a lease that can never start, or should not wait in this consumer. */

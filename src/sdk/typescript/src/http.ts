@@ -2,6 +2,7 @@
 
 import { Agent as HttpAgent, request as httpRequest } from "node:http";
 import { Agent as HttpsAgent, request as httpsRequest } from "node:https";
+import type { Socket } from "node:net";
 import { createSecureContext } from "node:tls";
 
 /** Shorter than that of most servers, which might otherwise close a connection as it is reused. */
@@ -28,8 +29,18 @@ export interface NetworkError {
 }
 
 export type HttpResult = HttpResponse | NetworkError;
-/** Never rejects. */
-export type Http = (request: HttpRequest, signal: AbortSignal) => Promise<HttpResult>;
+
+export interface Progress {
+  /** Set only while it is certain that no byte of the request has been written. */
+  isConnecting: boolean;
+}
+
+/** Never rejects. If it cannot tell what it has written, it leaves `progress` alone. */
+export type Http = (
+  request: HttpRequest,
+  signal: AbortSignal,
+  progress?: Progress,
+) => Promise<HttpResult>;
 
 /** Idle connections do not keep the process alive. */
 export class ConnectionPool {
@@ -44,7 +55,7 @@ export class ConnectionPool {
     this.#https = new HttpsAgent({ ...options, ...trust });
   }
 
-  readonly send: Http = ({ url, method, headers, body }, signal) =>
+  readonly send: Http = ({ url, method, headers, body }, signal, progress) =>
     new Promise<HttpResult>((resolve, reject) => {
       const isSecure = url.startsWith("https:");
       const agent = isSecure ? this.#https : this.#http;
@@ -65,6 +76,7 @@ export class ConnectionPool {
         request.destroy();
       };
       signal.addEventListener("abort", abort);
+      if (progress) request.once("socket", (socket) => trackConnecting(socket, isSecure, progress));
       request.on("error", reject).end(body);
     }).catch(toNetworkError);
 
@@ -72,6 +84,16 @@ export class ConnectionPool {
     this.#http.destroy();
     this.#https.destroy();
   }
+}
+
+/** A new socket holds back what is written to it until its handshake is complete. */
+function trackConnecting(socket: Socket, isSecure: boolean, progress: Progress): void {
+  if (!socket.connecting) return;
+
+  progress.isConnecting = true;
+  socket.once(isSecure ? "secureConnect" : "connect", () => {
+    progress.isConnecting = false;
+  });
 }
 
 export function fetchHttp(send: typeof fetch): Http {

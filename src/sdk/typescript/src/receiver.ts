@@ -258,12 +258,12 @@ export class Receiver implements Claimant {
     let isRepeated = wasOpen;
     this.#open(poll);
 
-    const onRetry = (error: TertuliaError) => {
+    const onRetry = (error: TertuliaError, isOutage: boolean) => {
       isRepeated = true;
       this.#cancelReservation(poll);
       // Behind a proxy that cuts off long polls, the poll would otherwise never end.
       if (scheduler.suspect) Object.assign(request, this.#pollRequest(poll, 0));
-      this.#consumer.report(error);
+      if (isOutage) this.#consumer.report(error);
     };
 
     for (let isAmbiguous = wasOpen; ; isRepeated = true) {
@@ -388,6 +388,7 @@ export class Receiver implements Claimant {
       body: `{"max_messages":${size},"wait_seconds":${waitSeconds}${rest}}`,
       headers: { "idempotency-key": key },
       timeoutMs: ATTEMPT_TIMEOUT_MS + waitSeconds * 1000,
+      isLongPoll: waitSeconds > 0,
       parse(json) {
         const { messages } = json as { messages: Delivery[] };
         if (messages.every((it) => it.receipt && it.lease_remaining_ms >= 0)) return messages;

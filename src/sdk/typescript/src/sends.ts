@@ -72,7 +72,12 @@ export function sendOperation(
     options.dedupId ?? (options.idempotent ? randomBytes(16).toString("hex") : undefined);
   const fields = { ...encodeOptions(options), dedup_id: dedupId, traceparent };
   const encode = () => ({ ...fields, ...encodeBody(body) });
-  return { encode, dedupId, group: options.group ?? undefined };
+  return {
+    encode,
+    dedupId,
+    group: options.group ?? undefined,
+    isRepeatable: dedupId !== undefined,
+  };
 }
 
 export function encodeOptions(options: PublishOptions): object {

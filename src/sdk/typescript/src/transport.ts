@@ -1,6 +1,7 @@
 /** HTTP requests, failover between nodes, and backoff. */
 
 import type { Access } from "./config.js";
+import { Endpoints } from "./endpoints.js";
 import {
   AuthenticationError,
   createError,
@@ -9,7 +10,8 @@ import {
   type TertuliaError,
   Unavailable,
 } from "./errors.js";
-import type { Http, HttpResponse, NetworkError } from "./http.js";
+import type { Http, HttpRequest, HttpResponse, NetworkError, Progress } from "./http.js";
+import { SilenceMonitor } from "./silence.js";
 import { now, sleep, Timer } from "./time.js";
 
 /** How long a node has to respond, not counting the upload or the wait of a long poll. */
@@ -25,7 +27,10 @@ const RETRY_TIME_MIN_MS = 250;
 const TOKEN_RENEWAL_TIMEOUT_MS = 10_000;
 const UNEXPECTED = "unexpected-response";
 const UNTRUSTED = "untrusted-certificate";
-const CERTIFICATE_ERROR = /CERT|UNABLE_TO_VERIFY/;
+/** The codes with which OpenSSL and BoringSSL reject a certificate. */
+const CERTIFICATE_ERROR =
+  /CERT|CRL|CONSTRAINT|^UNABLE_TO_|^INVALID_(CA|PURPOSE)$|_VIOLATION$|^(PATH_LENGTH|HOSTNAME)_|^UNSPECIFIED$/;
+const TLS_ERROR = /^ERR_(SSL|TLS|OSSL|BORINGSSL)|^EPROTO$/;
 
 export interface Request<T> {
   method: "GET" | "POST" | "PUT" | "PATCH" | "DELETE";
@@ -35,8 +40,15 @@ export interface Request<T> {
   headers?: Record<string, string>;
   /** Replaces the HTTP client of the transport. */
   http?(): Http | undefined;
-  /** Whether to make another attempt after one that may have taken effect. Default: true. */
+  /**
+   * Whether a second copy does no harm, which is the default. If not, an attempt that has been
+   * written keeps waiting for a silent node, and `Retrier.run` makes no other after one that may
+   * have taken effect.
+   */
   isRepeatable?: boolean;
+  /** Called if it does keep waiting, after the client has moved to another node. */
+  onStranded?(): void;
+  isLongPoll?: boolean;
   /** The timeout of one attempt. */
   timeoutMs: number;
   /** Extracts the result from a successful response. Throws if the response is malformed. */
@@ -57,54 +69,72 @@ export class Failure {
 export class Transport {
   /** Whether a request has succeeded, which shows that the client is configured correctly. */
   hasConnected = false;
+  readonly endpoints: Endpoints;
   readonly #http: Http;
-  #current: number;
+  readonly #monitor: SilenceMonitor;
 
   constructor(
     readonly access: Access,
     http: Http,
   ) {
+    this.endpoints = new Endpoints(access.endpoints);
     this.#http = http;
-    this.#current = Math.floor(Math.random() * access.endpoints.length);
+    this.#monitor = new SilenceMonitor(this.endpoints, this.#probe.bind(this));
   }
 
-  get endpoints(): readonly string[] {
-    return this.access.endpoints;
-  }
-
-  get endpoint(): string {
-    return this.access.endpoints[this.#current] as string;
-  }
-
-  /** Moves on to the next node, unless a concurrent call has already left `failed`. */
-  failOver(failed: string): void {
-    if (this.endpoint === failed) this.#current = (this.#current + 1) % this.endpoints.length;
+  close(): void {
+    this.#monitor.close();
   }
 
   /** Sends one request to the current node. Never rejects. */
   async send<T>(request: Request<T>, deadline: number, stop?: AbortSignal): Promise<T | Failure> {
-    const { endpoint } = this;
+    const endpoint = this.endpoints.current;
     const controller = new AbortController();
+    const progress: Progress = { isConnecting: false };
+
     const abort = () => controller.abort();
     const timeoutMs = request.timeoutMs + request.body.length / UPLOAD_BYTES_PER_MS;
     const timer = new Timer(Math.min(timeoutMs, deadline - now()), abort);
     stop?.addEventListener("abort", abort);
-    const { method, body } = request;
+    const unwatch = this.#monitor.watch(endpoint, request.isLongPoll ?? false, () => {
+      if (request.isRepeatable !== false || progress.isConnecting) abort();
+      else request.onStranded?.();
+    });
+
     const http = request.http?.() ?? this.#http;
-    const headers = { ...request.headers, authorization: `Bearer ${this.access.token.value}` };
-    const isConsumer = /\/(leases|settlements|heartbeats)$/.test(request.path);
-    if (isConsumer) Object.assign(headers, this.access.workerHeaders);
-    const url = endpoint + request.path;
-    const response = await http({ url, method, headers, body }, controller.signal);
+    const response = await http(this.#address(endpoint, request), controller.signal, progress);
     timer.cancel();
     stop?.removeEventListener("abort", abort);
-    if ("status" in response) {
-      const result = parseResponse(endpoint, request, response);
-      this.hasConnected ||= !(result instanceof Failure);
-      return result;
+    unwatch();
+
+    if ("status" in response) return this.#receive(endpoint, request, response);
+    if (!stop?.aborted) this.endpoints.recordNoResponse(endpoint);
+    if (!controller.signal.aborted) return connectionFailure(endpoint, response, progress);
+    return unreachable("timeout", `${endpoint} did not respond in time`, !progress.isConnecting);
+  }
+
+  #address(endpoint: string, request: Request<unknown>): HttpRequest {
+    const { method, path, body } = request;
+    const headers = { ...request.headers, authorization: `Bearer ${this.access.token.value}` };
+    const isConsumer = /\/(leases|settlements|heartbeats)$/.test(path);
+    if (isConsumer) Object.assign(headers, this.access.workerHeaders);
+    return { url: endpoint + path, method, headers, body };
+  }
+
+  #receive<T>(endpoint: string, request: Request<T>, response: HttpResponse): T | Failure {
+    this.#monitor.recordResponse(endpoint);
+
+    const result = parseResponse(endpoint, request, response);
+    if (!(result instanceof Failure)) {
+      this.hasConnected = true;
+      this.endpoints.recordSuccess(endpoint);
     }
-    if (!controller.signal.aborted) return connectionFailure(endpoint, response);
-    return unreachable("timeout", `${endpoint} did not respond in time`, true);
+    return result;
+  }
+
+  async #probe(endpoint: string, signal: AbortSignal): Promise<boolean> {
+    const request = { url: `${endpoint}/livez`, method: "GET", headers: {}, body: "" };
+    return "status" in (await this.#http(request, signal));
   }
 }
 
@@ -132,7 +162,7 @@ export class Retrier {
     deadline: number,
     stop?: AbortSignal,
   ): Promise<T | Failure> {
-    this.#endpoint = this.#transport.endpoint;
+    this.#endpoint = this.#transport.endpoints.current;
     const { token } = this.#transport.access;
     const sentToken = token.value;
     const result = await this.#transport.send(request, deadline, stop);
@@ -163,7 +193,7 @@ export class Retrier {
     }
     this.#misconfigured.add(this.#endpoint);
     // If no endpoint has ever worked, the client is misconfigured, and waiting would only hide that.
-    const isHopeless = this.#transport.endpoints.every((url) => this.#misconfigured.has(url));
+    const isHopeless = this.#transport.endpoints.urls.every((url) => this.#misconfigured.has(url));
     if (isHopeless && !this.#mayHaveConnected) return result;
     return new Failure(new Unavailable({ ...error, retryable: true }), false, retryAfterMs);
   }
@@ -173,10 +203,8 @@ export class Retrier {
     if (!error.retryable) return Infinity;
     this.#retryAfterMs = Math.max(this.#retryAfterMs, retryAfterMs);
     // A 429 applies to the caller, so every node would return it.
-    if (error.status !== 429) {
-      this.#transport.failOver(this.#endpoint);
-      if (++this.#failuresInRound < this.#transport.endpoints.length) return 0;
-    }
+    if (error.status !== 429 && this.#failOver()) return 0;
+
     const jitterMs = (Math.random() * this.#backoffMs) / 2;
     const delayMs = Math.max(BACKOFF_MIN_MS, this.#backoffMs / 2, this.#retryAfterMs) + jitterMs;
     this.#backoffMs = Math.min(this.#backoffMs * 2, this.#backoffMaxMs);
@@ -185,15 +213,25 @@ export class Retrier {
     return delayMs;
   }
 
+  /** Leaves the failed endpoint, and returns whether this round has another one to try. */
+  #failOver(): boolean {
+    const { endpoints } = this.#transport;
+    endpoints.leave(this.#endpoint);
+
+    const { usable } = endpoints;
+    return !usable.includes(this.#endpoint) || ++this.#failuresInRound < usable.length;
+  }
+
   /**
    * Repeats a request until it succeeds, cannot be retried, runs out of time or is stopped. The
-   * failure that it returns has the last error, and is ambiguous if any attempt was.
+   * failure that it returns has the last error, and is ambiguous if any attempt was. `onRetry`
+   * also learns whether no other endpoint is left to try at once.
    */
   async run<T>(
     request: Request<T>,
     deadline: number,
     stop?: AbortSignal,
-    onRetry?: (error: TertuliaError) => void,
+    onRetry?: (error: TertuliaError, isOutage: boolean) => void,
   ): Promise<T | Failure> {
     let isAmbiguous = false;
     for (;;) {
@@ -203,7 +241,7 @@ export class Retrier {
       const delayMs = stop?.aborted ? Infinity : this.recordFailure(result);
       const mayRepeat = !isAmbiguous || request.isRepeatable !== false;
       if (mayRepeat && hasTimeToRetry(delayMs, deadline)) {
-        onRetry?.(result.error);
+        onRetry?.(result.error, delayMs > 0);
         await sleep(delayMs, stop);
         if (!stop?.aborted) continue;
       }
@@ -280,16 +318,29 @@ function parseResponse<T>(
   return new Failure(error, isAmbiguous, retryAfterMs);
 }
 
-function connectionFailure(endpoint: string, { code, syscall }: NetworkError): Failure {
+function connectionFailure(endpoint: string, error: NetworkError, progress: Progress): Failure {
+  const { code, syscall } = error;
   if (CERTIFICATE_ERROR.test(code)) {
-    const detail =
-      `the certificate of ${endpoint} is not trusted (${code}); check the host name, and set ` +
-      "the ca option or TERTULIA_CA to the path of the broker's ca.pem";
+    const remedy =
+      code === "UNSUPPORTED_CONSTRAINT_TYPE"
+        ? "this runtime does not support the name constraints of the CA, so use a newer version"
+        : "check the host name, and set the ca option or TERTULIA_CA to the path of the broker's ca.pem";
+    const detail = `the TLS certificate of ${endpoint} is not trusted (${code}); ${remedy}`;
     return new Failure(new Unavailable({ code: UNTRUSTED, detail }), false);
   }
+
   const isUnsent =
+    progress.isConnecting ||
     ["connect", "getaddrinfo"].includes(syscall ?? "") ||
     ["ECONNREFUSED", "UND_ERR_CONNECT_TIMEOUT", "bad port"].includes(code);
+  if (TLS_ERROR.test(code)) {
+    const detail =
+      `TLS with ${endpoint} failed (${code}); check that this port serves HTTPS, and the TLS ` +
+      "settings of any proxy";
+    const fields = { code: "connection-failed", detail, retryable: true };
+    return new Failure(new Unavailable(fields), !isUnsent);
+  }
+
   return unreachable("connection-failed", `connection to ${endpoint} failed (${code})`, !isUnsent);
 }
 

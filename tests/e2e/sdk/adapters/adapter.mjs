@@ -189,11 +189,12 @@ const commands = {
     pausedAt = performance.now();
     performance.now = () => pausedAt;
     globalThis.setTimeout = (callback, ms, ...rest) => {
-      const caller = new Error().stack.split("\n")[2];
+      const { stack } = new Error();
+      const caller = stack.split("\n")[2];
       if (!caller?.includes("/node_modules/tertulia/")) return realClock.setTimeout(callback, ms, ...rest);
       const placeholder = realClock.setTimeout(() => {}, 2 ** 31 - 1);
       pausedTimers.set(placeholder, { callback, dueAt: pausedAt + ms });
-      if (ms <= BACKOFF_MAX_MS) emit("sleeping");
+      if (ms <= BACKOFF_MAX_MS && !stack.includes("/silence.js")) emit("sleeping");
       return placeholder;
     };
     globalThis.clearTimeout = (timer) => {

@@ -1,0 +1,74 @@
+/** Chooses the endpoint that all requests of a client use. */
+
+import { debuglog } from "node:util";
+import { now } from "./time.js";
+
+/**
+ * For this long, a failover passes over a node that has gone silent. Its idle connections have
+ * expired by then, so no request is written to a connection that the node may have forgotten.
+ */
+const SILENT_MS = 30_000;
+
+/** `console.info` would write to standard output, which belongs to the application. */
+const log = debuglog("tertulia");
+
+export class Endpoints {
+  readonly urls: readonly string[];
+  #current: string;
+  /** The endpoint that the client was on before any failover that is still in progress. */
+  #settled: string;
+  readonly #silentUntil = new Map<string, number>();
+  /** The endpoints whose last attempt got no response. */
+  readonly #unreachable = new Set<string>();
+
+  constructor(urls: readonly string[]) {
+    this.urls = [...new Set(urls)];
+    this.#current = this.urls[Math.floor(Math.random() * this.urls.length)] as string;
+    this.#settled = this.#current;
+  }
+
+  get current(): string {
+    return this.#current;
+  }
+
+  /** The endpoints to try. Silent ones are among them only if no other responds. */
+  get usable(): readonly string[] {
+    const urls = this.urls.filter((it) => (this.#silentUntil.get(it) ?? -Infinity) < now());
+    return urls.every((it) => this.#unreachable.has(it)) ? this.urls : urls;
+  }
+
+  /** Moves on to the next endpoint, unless a concurrent call has already left this one. */
+  leave(failed: string): void {
+    if (this.#current !== failed) return;
+
+    const { urls, usable } = this;
+    const after = urls.indexOf(failed) + 1;
+    const inTurn = [...urls.slice(after), ...urls.slice(0, after)];
+    this.#current = inTurn.find((it) => usable.includes(it)) as string;
+  }
+
+  leaveSilent(silent: string, responsive: string): void {
+    this.#silentUntil.set(silent, now() + SILENT_MS);
+    if (this.#current !== silent) return;
+
+    this.#current = responsive;
+    this.recordSuccess(responsive);
+  }
+
+  recordResponse(url: string): void {
+    this.#silentUntil.delete(url);
+    this.#unreachable.delete(url);
+  }
+
+  recordNoResponse(url: string): void {
+    this.#unreachable.add(url);
+  }
+
+  /** Logs a failover once it has worked, however many calls and attempts it took. */
+  recordSuccess(url: string): void {
+    if (url !== this.#current || url === this.#settled) return;
+
+    log("switched from %s to %s", this.#settled, url);
+    this.#settled = url;
+  }
+}
