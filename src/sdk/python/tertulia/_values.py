@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterable, Mapping
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
+from typing import Any
 from uuid import UUID
 
 Duration = float | timedelta
@@ -62,8 +63,27 @@ def _to_json(value: object) -> object:
         return value.value
     if isinstance(value, Mapping):
         return dict(value)
-    if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        return dataclasses.asdict(value)
+    return _model_to_json(value)
+
+
+def _model_to_json(value: Any) -> object:
+    """Recognizes Pydantic by its attributes, so that the package need not import it.
+
+    Fields get their aliases, because those are what a model accepts when it is parsed again.
+    """
+    kind = type(value)
+    if hasattr(kind, "__pydantic_serializer__"):
+        if hasattr(kind, "model_dump"):
+            return value.model_dump(mode="json", by_alias=True)
+        return kind.__pydantic_serializer__.to_python(value, mode="json", by_alias=True)
+
+    if hasattr(kind, "__fields__") and hasattr(kind, "__config__"):  # Pydantic 1.
+        return json.loads(value.json(by_alias=True))
+
+    # `dataclasses.asdict` would copy every value, and bypass the serializers of nested models.
+    if dataclasses.is_dataclass(kind):
+        return {field.name: getattr(value, field.name) for field in dataclasses.fields(kind)}
+
     raise TypeError(f"cannot encode a {type(value).__name__} as JSON; convert it first")
 
 
