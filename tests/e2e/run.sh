@@ -30,6 +30,7 @@ install_programs() {
   if [ "$markers" != gate ]; then
     programs+=(buildah javac:default-jdk-headless php:php-cli promtool:prometheus ruby)
     [ -d /usr/share/php/GuzzleHttp ] || missing+=(php-guzzlehttp-guzzle php-mbstring)
+    compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null || command -v postgres >/dev/null || missing+=(postgresql)
     ruby -e 'require "typhoeus"' 2>/dev/null || missing+=(ruby-typhoeus)
     [ -d /usr/share/php/Symfony/Component/Messenger/Bridge/AmazonSqs ] || missing+=(php-symfony-amazon-sqs-messenger)
   fi
