@@ -20,6 +20,11 @@ def installation(packages):
 
 
 @pytest.fixture(scope="package")
+def traced_installation(packages):
+    return Installation(packages, "traced", opentelemetry=True)
+
+
+@pytest.fixture(scope="package")
 def shared_cluster(open_sandbox):
     with open_sandbox() as sandbox:
         cluster = sandbox.cluster(LOG__LEVEL="warn").start()

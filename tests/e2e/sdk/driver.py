@@ -28,6 +28,11 @@ A message's `action` attribute, or else the consumer's `action`, selects what th
 | raise with cause | raises an exception that wraps one from a deep recursion |
 | retry, retry never | raises `Retry`, only the first time or with an absurd delay |
 
+With `batch`, the consumer is `consume_batch`. Its handler reports a `batch` event, with the `ids` and `bodies` of its messages,
+the name of the `handler`, its `traceparent`, and the bodies of each `running` batch. It then performs the action of each message
+in order, and passes any exception to `message.fail`. Only a cancelled `wait` ends the handler with an exception, and so does
+`raise for batch`, once all other actions are done.
+
 A `handling` event lists the `running` handlers by `dedup_id`. If RECORD_SPANS is set, each finished span is a `span` event.
 A call with an `observed_size` sends a JSON body of about that size, and reports `encoded` when the client serializes it.
 
@@ -344,11 +349,18 @@ class Adapter:
         self.command("invoke", tag=self._calls, method=method, args=arguments, options=options, verbatim=dict(verbatim))
         return self.wait_for("returned", tag=self._calls)[0]
 
-    def consume(self, source, action="return", signals=False, background=False, **options):
+    def consume(self, source, action="return", signals=False, background=False, batch=False, **options):
         """Starts a consumer of a `Queue`, a set of them, or a topic and subscription. Only a `background` one leaves room for another."""
         sources = {"queues": [queue.name for queue in source]} if isinstance(source, set) else {"source": getattr(source, "name", source)}
-        self.command("consume", **sources, action=action, signals=signals, background=background, options=options)
+        self.command("consume", **sources, action=action, signals=signals, background=background, batch=batch, options=options)
         return self
+
+    def consume_batch(self, source, action="return", **options):
+        return self.consume(source, action, batch=True, **options)
+
+    def batches(self):
+        """Returns the bodies of each batch that the handler has received so far."""
+        return [event["bodies"] for event in list(self.events["batch"])]
 
     def bodies(self):
         """Returns the bodies that the handler has received so far, as text."""

@@ -134,8 +134,13 @@ def test_21_programs_run_as_printed(sandbox, installation, cluster, page):
         assert page.startswith("docs/") or len(source.splitlines()) <= README_WORKER_LINES_MAX
         name = f"{index}{SUFFIXES[language]}"
         queue = Queue(administrator(cluster), "pedidos" if page == "README.es.md" else "orders", lease_seconds=30)
+        backlog = queue.fill(1) if re.search("until_empty|untilEmpty", source) else []
         process = start(sandbox, installation, name, source, {})
-        if ".consume(" in source:
+        if backlog:
+            expect_exit(sandbox, name, process)
+            assert backlog[0] in sandbox.log(name)
+            queue.expect_empty()
+        elif ".consume" in source:
             stop_after_output(sandbox, name, process, queue.fill(1)[0])
             queue.expect_empty()
         else:

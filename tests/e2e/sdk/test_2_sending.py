@@ -8,7 +8,6 @@ from types import SimpleNamespace
 import pytest
 
 from .driver import concurrently, eventually, for_all_clients, ids, message
-from .packages import Installation
 from .proxy import DropResponses, Gate, hang, only_if, problem, respond, until_served
 
 REQUESTS_IN_FLIGHT_MAX = 4
@@ -202,11 +201,6 @@ def test_08_invalid_messages_fail_only_their_own_callers(driver):
     assert [(result["error"]["type"], result["error"]["code"]) for result in (oversized, invalid)] == [
         ("InvalidRequest", "too-large"), ("InvalidRequest", "validation-failed")]
     assert ids(twins) == 2 * [item["id"] for item in queue.messages() if item["body"] != "first"]
-
-
-@pytest.fixture(scope="module")
-def traced_installation(packages):
-    return Installation(packages, "traced", opentelemetry=True)
 
 
 def test_19_spans_are_optional_and_follow_the_messaging_conventions(traced_installation, drivers):

@@ -48,8 +48,8 @@ def test_32_failure_is_logged_with_the_uuid(driver):
 
 @for_all_clients
 def test_32_message_has_every_field_of_the_api(driver):
-    # The library manages the lease, and offers these fields as `body` and `group`.
-    hidden = {"receipt", "lease_expires_at", "lease_remaining_ms", "body_base64", "group_id"}
+    # The library manages the lease and the order, and offers these fields as `body` and `group`.
+    hidden = {"receipt", "lease_expires_at", "lease_remaining_ms", "body_base64", "group_id", "ordered"}
     fields = driver.admin.expect(200, "GET", "/openapi.json")["components"]["schemas"]["ReceivedMessage"]["properties"]
     queue = driver.queue()
     [body] = queue.fill(1)

@@ -28,6 +28,7 @@ CLEANUP_SECONDS = 30
 driver = socket.socket(socket.AF_UNIX)
 driver.connect(sys.argv[2])
 write_lock, running, finished = threading.Lock(), set(), threading.Event()
+running_batches = set()
 
 
 def to_json(value):
@@ -211,6 +212,31 @@ def ignore_signal(*_):
     """Without a handler of its own, the adapter would have only a few seconds after a SIGTERM."""
 
 
+@contextlib.contextmanager
+def handling_batch(messages, default_action, handler):
+    """Reports a batch. The caller handles its messages in order, each within `failing_alone`."""
+    key = tuple(messages)
+    running_batches.add(key)
+    try:
+        emit("batch", ids=[message.id for message in messages], bodies=[message.text() for message in messages], handler=handler,
+             running=[[message.text() for message in batch] for batch in list(running_batches)], traceparent=current_traceparent())
+        yield
+        if any(message.attributes.get("action", default_action) == "raise for batch" for message in messages):
+            raise RuntimeError("the batch has failed")
+    finally:
+        running_batches.remove(key)
+
+
+@contextlib.contextmanager
+def failing_alone(message):
+    try:
+        yield
+    except InterruptedError:
+        raise
+    except Exception as error:
+        message.fail(error)
+
+
 def consume_arguments(command, handler, stop):
     if command["signals"]:
         signal.signal(signal.SIGTERM, ignore_signal)
@@ -307,9 +333,15 @@ class Sync:
             with handling(message, command["action"], name) as (action, must_wait):
                 while must_wait():
                     time.sleep(POLL_SECONDS)
-        arguments, options = consume_arguments(command, handler, self.stop)
+
+        def batch_handler(messages, name=None):
+            with handling_batch(messages, command["action"], name):
+                for message in messages:
+                    with failing_alone(message):
+                        handler(message, name)
+        arguments, options = consume_arguments(command, batch_handler if command["batch"] else handler, self.stop)
         with reporting_stop():
-            self.client.consume(*arguments, **options)
+            (self.client.consume_batch if command["batch"] else self.client.consume)(*arguments, **options)
 
 
 class Caller(threading.Thread):
@@ -382,9 +414,15 @@ class Async:
                 while must_wait():
                     with contextlib.suppress(asyncio.CancelledError if action == "hang" else ()):
                         await asyncio.sleep(POLL_SECONDS)
-        arguments, options = consume_arguments(command, handler, self.stop)
+
+        async def batch_handler(messages, name=None):
+            with handling_batch(messages, command["action"], name):
+                for message in messages:
+                    with failing_alone(message):
+                        await handler(message, name)
+        arguments, options = consume_arguments(command, batch_handler if command["batch"] else handler, self.stop)
         with reporting_stop():
-            await self.client.consume(*arguments, **options)
+            await (self.client.consume_batch if command["batch"] else self.client.consume)(*arguments, **options)
 
 
 if "RECORD_SPANS" in os.environ:
