@@ -6,19 +6,19 @@
 use super::identity;
 use super::start_error::StartError;
 use super::startup::StartupState;
+use std::ops::Range;
 use tertulia_base::env::{Clock, Spawn};
 use tertulia_metadata::Layouts;
 use tertulia_protocol::time::Moment;
 use tertulia_replication::replica::Replica;
-use tertulia_replication::replica::downtime::{Downtime, detach_leases};
+use tertulia_replication::replica::downtime::detach_leases;
 use tertulia_replication::replica::eligibility::is_only_replica;
 use tertulia_store::{RowOp, Table, WriteClass};
 
 /// Row key of the [`Moment`] of an orderly stop. The next complete start deletes it.
 const STOPPED_KEY: &[u8] = b"stopped";
-/// The time allowed for the rest of startup, and for consumers to reconnect. The client libraries
-/// retry an acknowledgment about every two seconds.
-const RECONNECT_MS: u64 = 5_000;
+/// The time allowed for the rest of startup, and for consumers to reconnect.
+const RECONNECT_MS: u64 = 1_000;
 
 /// Records that the node stops serving now. Does not wait, because the disk may be stalled.
 pub(super) fn begin(replica: &Replica) {
@@ -40,25 +40,22 @@ pub(super) async fn end(
     let row = startup.store.get(Table::Node, STOPPED_KEY);
     let Some(stopped) = identity::read_optional(row) else { return Ok(()) };
 
-    let downtime = since(stopped, startup.clock.wall_ms(), startup.service_clock.now_ms());
+    let downtime_ms = since(stopped, startup.clock.wall_ms(), startup.service_clock.now_ms());
     let layout = layouts.current();
     let is_only =
         |stream| is_only_replica(&startup.catalog, &layout, startup.identity.node, stream);
-    if let Err(error) = detach_leases(&startup.store, spawn, downtime, &is_only).await {
+    if let Err(error) = detach_leases(&startup.store, spawn, downtime_ms, &is_only).await {
         tracing::warn!(%error, "failed to detach some leases; they may count as failed deliveries");
     }
 
     startup.put(vec![RowOp::Delete { table: Table::Node, key: STOPPED_KEY.into() }]).await
 }
 
-fn since(stopped: Moment, wall_ms: u64, now_ms: u64) -> Downtime {
+/// Returns the expiry times, on the service clock, of the leases that have ended since `stopped`.
+fn since(stopped: Moment, wall_ms: u64, now_ms: u64) -> Range<u64> {
     // The service clock stands still during a reboot, but the lease ends for its holder.
     let end_ms = now_ms.max(stopped.elapsed_at_ms(wall_ms.saturating_sub(stopped.wall_ms)));
-
-    Downtime {
-        expiries_ms: stopped.elapsed_at_ms(0)..end_ms.saturating_add(RECONNECT_MS),
-        reconnected_ms: now_ms.saturating_add(RECONNECT_MS),
-    }
+    stopped.elapsed_at_ms(0)..end_ms.saturating_add(RECONNECT_MS)
 }
 
 #[cfg(test)]
@@ -68,10 +65,7 @@ mod tests {
     #[test]
     fn f42_downtime_follows_the_clock_that_advanced_more() {
         let stopped = Moment::now(9_000, 100);
-        for (wall_ms, now_ms) in [(9_500, 100), (0, 600)] {
-            let expiries_ms = 100..600 + RECONNECT_MS;
-            let expected = Downtime { expiries_ms, reconnected_ms: now_ms + RECONNECT_MS };
-            assert_eq!(since(stopped, wall_ms, now_ms), expected);
-        }
+        assert_eq!(since(stopped, 9_500, 100), 100..600 + RECONNECT_MS);
+        assert_eq!(since(stopped, 0, 600), 100..600 + RECONNECT_MS);
     }
 }

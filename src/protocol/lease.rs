@@ -323,15 +323,10 @@ impl Attempt {
     }
 
     /// Detaches the lease if it was active at the start of `downtime_ms` and would count as a
-    /// failure at its end [DetachedLeasesAreNotFailures]. It then lasts at least until
-    /// `reconnected_ms`, so that its holder can settle it before another consumer takes the message.
-    /// Returns whether it was detached.
-    pub fn detach_if_ended_in(&mut self, downtime_ms: &Range<u64>, reconnected_ms: u64) -> bool {
+    /// failure at its end [DetachedLeasesAreNotFailures]. Returns whether it did.
+    pub fn detach_if_ended_in(&mut self, downtime_ms: &Range<u64>) -> bool {
         let has_ended = self.is_leased(downtime_ms.start) && self.is_lease_expired(downtime_ms.end);
-        if has_ended && let LeaseState::Leased { until_ms } = &mut self.state {
-            *until_ms = reconnected_ms.max(*until_ms);
-            self.is_detached = true;
-        }
+        self.is_detached |= has_ended;
         has_ended
     }
 

@@ -25,23 +25,8 @@ pub enum DetachError {
     Closed(#[from] StoreClosed),
 }
 
-/// The time from an orderly stop to the next start, in ms on the service clock.
-#[derive(Debug, PartialEq, Eq)]
-pub struct Downtime {
-    /// The expiry times of the leases that end before their holders can reconnect.
-    pub expiries_ms: Range<u64>,
-    /// The time until which those leases are kept.
-    pub reconnected_ms: u64,
-}
-
-impl Downtime {
-    fn detach(&self, attempt: &mut Attempt) -> bool {
-        attempt.detach_if_ended_in(&self.expiries_ms, self.reconnected_ms)
-    }
-}
-
-/// Detaches the leases that ended during `downtime`, in the streams for which `is_only_replica`
-/// holds. No stream may be loaded yet.
+/// Detaches the leases that ended during `downtime_ms` on the service clock, in the streams for
+/// which `is_only_replica` holds. No lease changes its expiry time. No stream may be loaded yet.
 ///
 /// # Errors
 /// Returns [`DetachError`] if the store cannot be read or written. Corrupt rows are left to repair.
@@ -49,7 +34,7 @@ impl Downtime {
 pub async fn detach_leases(
     store: &Store,
     spawn: &dyn Spawn,
-    downtime: Downtime,
+    downtime_ms: Range<u64>,
     is_only_replica: &(dyn Fn(Generation) -> bool + Sync),
 ) -> Result<(), DetachError> {
     for table in [Table::Grants, Table::Attempts] {
@@ -69,7 +54,7 @@ pub async fn detach_leases(
             from = Bound::Excluded(last.clone());
             let ops = rows.into_iter().filter_map(|(key, row)| {
                 let stream = Generation(*key.first_chunk()?);
-                detach_row(table, key, &row.ok()?, &downtime).filter(|_| is_only_replica(stream))
+                detach_row(table, key, &row.ok()?, &downtime_ms).filter(|_| is_only_replica(stream))
             });
             let ops: Vec<RowOp> = ops.collect();
             if !ops.is_empty() {
@@ -82,12 +67,12 @@ pub async fn detach_leases(
 }
 
 /// Returns the write that detaches the leases in a row, or `None` if none ended in the downtime.
-fn detach_row(table: Table, key: Vec<u8>, row: &Row, downtime: &Downtime) -> Option<RowOp> {
+fn detach_row(table: Table, key: Vec<u8>, row: &Row, downtime_ms: &Range<u64>) -> Option<RowOp> {
     if table == Table::Grants {
         let mut grant: GrantRow = postcard::from_bytes(&row.bytes).ok()?;
         let mut has_changed = false;
         for attempt in &mut grant.attempts {
-            has_changed |= downtime.detach(attempt);
+            has_changed |= attempt.detach_if_ended_in(downtime_ms);
         }
         return has_changed.then(|| put(table, key, &grant));
     }
@@ -95,5 +80,5 @@ fn detach_row(table: Table, key: Vec<u8>, row: &Row, downtime: &Downtime) -> Opt
         return None;
     }
     let mut attempt: Attempt = postcard::from_bytes(&row.bytes).ok()?;
-    downtime.detach(&mut attempt).then(|| put(table, key, &attempt))
+    attempt.detach_if_ended_in(downtime_ms).then(|| put(table, key, &attempt))
 }

@@ -76,7 +76,7 @@ fn f42_only_lease_that_ends_during_downtime_is_not_a_failure() {
         replica.send(1);
         replica.receive(1, duration_ms, 0);
         for grant in replica.grants.values_mut() {
-            grant.attempts[0].detach_if_ended_in(&(15..25), 0);
+            grant.attempts[0].detach_if_ended_in(&(15..25));
         }
         replica.restart(Incarnation(2), 0);
         assert!(replica.receive(1, 1, duration_ms - 1).is_empty(), "the lease ended early");
