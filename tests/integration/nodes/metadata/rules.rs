@@ -114,7 +114,8 @@ async fn r39_h48_recreated_queue_does_not_inherit_old_messages() {
     cluster.register(0, "ana").await;
     let token = cluster.log_in(0, "ana").await;
     let caller = cluster.authenticate(0, &token).await.unwrap();
-    cluster.broker(0).objects.put_queue(&caller, "q", QueueChange::default()).await.unwrap();
+    let old =
+        cluster.broker(0).objects.put_queue(&caller, "q", QueueChange::default()).await.unwrap().1;
     // Send through the node that will go offline, so that it is certain to have the message.
     cluster.send(2, &token, "q").await.unwrap();
     cluster.stop_node(2).await;
@@ -131,6 +132,8 @@ async fn r39_h48_recreated_queue_does_not_inherit_old_messages() {
     let replica = cluster.node(2).replication().coordinator.replica();
     let cell = replica.cell(new.record.generation).await.unwrap();
     assert_eq!(cell.decide(|stream| stream.count()), 0, "the new queue has the old message");
+    // The node may have dropped the old message in time, which it cannot be relied on to do.
+    assert_ne!(new.record.generation, old.record.generation, "the queues share their storage");
 
     let caller = cluster.authenticate(2, &token).await.unwrap();
     let request = ReceiveRequest { max_messages: 10, wait_seconds: 2, ..Default::default() };
