@@ -385,22 +385,37 @@ async fn report_suspect(it: Scenario) -> TestResult {
     it.send(0, QUEUE, 1).await?;
     let path = format!("{QUEUE}/leases");
     let request = json!({ "wait_seconds": 10, "lease_seconds": 3 });
-    // Each step names how its delivery ends.
-    for (end, is_suspect) in
-        [("expiry", false), ("requeue", true), ("failed", true), ("poison", false)]
-    {
-        let mut message = Value::Null;
+
+    // Each step names how its delivery ends. A hand-back is neither evidence nor an acquittal.
+    let steps = [
+        ("expiry", false),
+        ("hand-back", false),
+        ("expiry", false),
+        ("hand-back", true),
+        ("requeue", true),
+        ("failed", true),
+        ("poison", false),
+    ];
+    for (step, (end, is_suspect)) in steps.into_iter().enumerate() {
         // The first receive is forwarded, and the others repeat it.
+        let key = format!("step-{step}");
+        let mut message = Value::Null;
         for node in [it.others[0], it.others[1], it.replicas[1]] {
             let receive =
-                it.script.call(node, Method::POST, &path, Some(end), Some(request.clone()));
+                it.script.call(node, Method::POST, &path, Some(&key), Some(request.clone()));
             message = receive.await?["messages"][0].take();
-            assert_eq!(message["suspect"] == true, is_suspect, "before {end}: {message}");
+            assert_eq!(message["suspect"] == true, is_suspect, "in step {step}: {message}");
         }
-        let releases = format!("{path}/{}/releases", message["receipt"].as_str().unwrap());
-        if end != "expiry" {
+
+        let lease = format!("{path}/{}", message["receipt"].as_str().unwrap());
+        if end == "hand-back" {
+            let body = json!({ "lease_seconds": 0, "fail_on_expiry": false });
+            it.script.call(it.others[0], Method::PATCH, &lease, None, Some(body)).await?;
+        } else if end != "expiry" {
+            let releases = format!("{lease}/releases");
             it.script.post(it.others[0], &releases, json!({ "outcome": end })).await?;
         }
+
         if end == "requeue" {
             it.kill(it.replicas[0]).await;
             sleep(10 * SECOND).await;

@@ -254,43 +254,51 @@ async fn shutdown_stops_consumer() {
     assert_eq!(next(&mut consumer).await.unwrap_err(), StopReason::Stopping);
 }
 
+impl Fixture {
+    /// Runs a worker that takes all the messages it can get and then crashes. Returns how many it
+    /// held.
+    async fn crash(&self) -> usize {
+        let mut consumer = self.consume(&self.ana, FlowControl::Unsettled(10)).await;
+        next(&mut consumer).await.unwrap();
+        let held = 1 + std::iter::from_fn(|| consumer.0.deliver()).count();
+
+        consumer.close(CloseMode::Disconnected).await;
+        held
+    }
+}
+
 #[tokio::test]
 async fn r61_suspects_are_delivered_alone_and_only_the_culprit_fails() {
     let fixture = setup().await;
     fixture.send(3).await;
-    let mut consumer = fixture.consume(&fixture.ana, FlowControl::Unsettled(10)).await;
-    for _ in 0..3 {
-        next(&mut consumer).await.unwrap();
-    }
-    consumer.close(CloseMode::Disconnected).await;
+    fixture.crash().await;
+    fixture.crash().await;
     fixture.send(1).await;
+
     let mut consumer = fixture.consume(&fixture.ana, FlowControl::Unsettled(10)).await;
     let first = next(&mut consumer).await.unwrap();
-    assert_eq!((first.receive_count, first.failure_count), (2, 0));
+    assert_eq!((first.receive_count, first.failure_count), (3, 0));
     assert!(is_blocked(&mut consumer).await, "a suspect should have no neighbors");
+
     fixture.settle(&first, Action::Ack).await;
     let culprit = next(&mut consumer).await.unwrap();
     consumer.close(CloseMode::Disconnected).await;
+
     let remaining = fixture.receive(10).await;
     assert_eq!(remaining.len(), 3);
     for message in remaining {
         assert_eq!(message.failure_count, i32::from(message.id == culprit.id));
-        assert_eq!(message.is_suspect, message.receive_count > 1);
+        assert_eq!(message.is_suspect, message.receive_count > 2);
     }
 }
 
-/// Sends three messages to a worker that takes all it can get and then crashes, twice. Returns how
-/// many messages it held at each crash, and the total number of failures that were counted.
-async fn crash_twice() -> ([usize; 2], i32) {
+/// Sends three messages to a worker that crashes three times. Returns how many messages it held at
+/// each crash, and the total number of failures that were counted.
+async fn crash_three_times() -> ([usize; 3], i32) {
     let fixture = setup().await;
     fixture.send(3).await;
-    let mut held = [0; 2];
-    for count in &mut held {
-        let mut consumer = fixture.consume(&fixture.ana, FlowControl::Unsettled(10)).await;
-        next(&mut consumer).await.unwrap();
-        *count = 1 + std::iter::from_fn(|| consumer.0.deliver()).count();
-        consumer.close(CloseMode::Disconnected).await;
-    }
+    let held = [fixture.crash().await, fixture.crash().await, fixture.crash().await];
+
     let messages = fixture.receive(10).await;
     assert_eq!(messages.len(), 3);
     (held, messages.iter().map(|message| message.failure_count).sum())
@@ -299,12 +307,12 @@ async fn crash_twice() -> ([usize; 2], i32) {
 /// Also tests the rule's mutant: with the rule disabled, no crash counts as a failure, so the
 /// culprit would be redelivered forever.
 #[test]
-fn r61_second_crash_counts_as_a_failure() {
+fn r61_third_crash_counts_as_a_failure() {
     // Use a single thread, because rules are disabled per thread.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let run = || runtime.block_on(Box::pin(crash_twice()));
-    assert_eq!(run(), ([3, 1], 1));
-    assert_eq!(without(Rule::SuspectsAreDeliveredAlone, run), ([3, 3], 0));
+    let run = || runtime.block_on(Box::pin(crash_three_times()));
+    assert_eq!(run(), ([3, 3, 1], 1));
+    assert_eq!(without(Rule::SuspectsAreDeliveredAlone, run), ([3, 3, 3], 0));
 }
 
 #[tokio::test]
@@ -313,9 +321,8 @@ async fn r61_suspect_waits_for_a_long_job_instead_of_being_withdrawn() {
     fixture.send(3).await;
     let mut busy = fixture.consume(&fixture.ana, FlowControl::Credit(1)).await;
     let job = next(&mut busy).await.unwrap();
-    let mut crashing = fixture.consume(&fixture.ana, FlowControl::Unsettled(2)).await;
-    let suspects = [next(&mut crashing).await.unwrap().id, next(&mut crashing).await.unwrap().id];
-    crashing.close(CloseMode::Disconnected).await;
+    assert_eq!([fixture.crash().await, fixture.crash().await], [2, 2]);
+
     busy.handle().add_credit(1).unwrap();
     busy.0.prefetch(1, 60).await.unwrap();
     assert!(is_blocked(&mut busy).await, "the suspect should wait for the job");
@@ -327,7 +334,7 @@ async fn r61_suspect_waits_for_a_long_job_instead_of_being_withdrawn() {
     }
     fixture.settle(&job, Action::Ack).await;
     let suspect = next(&mut busy).await.unwrap();
-    assert!(suspects.contains(&suspect.id));
+    assert!(suspect.is_suspect);
     assert!(busy.0.lock().unsettled.contains_key(&lease_key(&waiting)), "it should keep its lease");
 }
 

@@ -111,16 +111,21 @@ impl Generator {
     }
 
     fn settle(&mut self, place: &str) {
-        let seconds = self.pick(&[0, 5, 30]);
+        let mut extension = json!({ "lease_seconds": self.pick(&[0, 5, 30]) });
+        self.maybe(&mut extension, "fail_on_expiry", &[false, false, true]);
+        let mut extend_item = extension.clone();
+        extend_item["receipt"] = json!("$receipt");
+
         let release = self.release();
         let batch = json!({
             "ack": ["$receipt"],
-            "extend": [{ "receipt": "$receipt", "lease_seconds": seconds }],
+            "extend": [extend_item],
             "release": [self.release_item()],
         });
+
         match self.rng.below(6) {
             0 | 1 => self.call("DELETE", place, "/leases/$receipt", Value::Null),
-            2 => self.call("PATCH", place, "/leases/$receipt", json!({ "lease_seconds": seconds })),
+            2 => self.call("PATCH", place, "/leases/$receipt", extension),
             3 => self.call("POST", place, "/leases/$receipt/releases", release),
             4 => self.call("POST", place, "/settlements", batch),
             _ => self.call("POST", place, "/leases", json!({ "settlements": batch })),
