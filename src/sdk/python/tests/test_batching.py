@@ -10,6 +10,8 @@ import pytest
 import tertulia
 
 TIMEOUT_SECONDS = 120
+# A retry does not back off until it has tried them all, which keeps the tests quick.
+ENDPOINT_COUNT = 10
 
 
 class FakeBroker:
@@ -76,13 +78,17 @@ def run(scenario, **faults):
 
     async def main():
         broker = FakeBroker(**faults)
-        server = await asyncio.start_server(broker.serve, "127.0.0.1", 0)
-        # With several endpoints, a retry does not back off until it has tried them all.
-        endpoints = 50 * [f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"]
+        async with contextlib.AsyncExitStack() as stack:
+            endpoints = []
+            for _ in range(ENDPOINT_COUNT):
+                server = await asyncio.start_server(broker.serve, "127.0.0.1", 0)
+                await stack.enter_async_context(server)
+                endpoints.append(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}")
 
-        client = await tertulia.connect_async(endpoints, token="key", timeout=TIMEOUT_SECONDS)
-        async with server, client:
+            client = await tertulia.connect_async(endpoints, token="key", timeout=TIMEOUT_SECONDS)
+            await stack.enter_async_context(client)
             await asyncio.wait_for(scenario(client, broker), TIMEOUT_SECONDS)
+
         return broker
 
     return asyncio.run(main())
