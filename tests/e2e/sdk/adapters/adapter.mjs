@@ -22,6 +22,7 @@ const stop = new AbortController();
 const finish = new AbortController();
 const finished = once(finish.signal, "abort");
 const running = new Set();
+const runningBatches = new Set();
 const realClock = { setTimeout, clearTimeout };
 const pausedTimers = new Map();
 // The timeouts of calls and attempts are longer.
@@ -91,16 +92,20 @@ function startSpan(name, { kind, attributes, links = [] }, parent) {
   });
 }
 
+function currentTrace() {
+  const carrier = { traceparent: null };
+  otel?.propagation.inject(otel.context.active(), carrier);
+  return carrier;
+}
+
 async function handle(message, defaultAction, handler) {
   const { id, contentType, attributes, group = null, priority, failureCount, signal } = message;
   const { uuid, suspect, dedupId, sender, sentAt, topic } = message;
   const action = attributes.action ?? defaultAction;
-  const carrier = { traceparent: null };
-  otel?.propagation.inject(otel.context.active(), carrier);
   running.add(message);
   try {
     emit("handling", {
-      id, content_type: contentType, attributes, group, priority, failure_count: failureCount, ...carrier,
+      id, content_type: contentType, attributes, group, priority, failure_count: failureCount, ...currentTrace(),
       attribute_types: message.attributeTypes,
       scheduled_at: message.scheduledAt?.toISOString() ?? null,
       base64: Buffer.from(message.body).toString("base64"),
@@ -130,6 +135,26 @@ async function handle(message, defaultAction, handler) {
   } finally {
     running.delete(message);
     if (signal.aborted) emit("cancelled", { id });
+  }
+}
+
+async function handleBatch(messages, defaultAction, handler) {
+  const bodies = messages.map((message) => message.text());
+  runningBatches.add(bodies);
+  try {
+    emit("batch", { ids: messages.map((message) => message.id), bodies, handler, running: [...runningBatches], ...currentTrace() });
+    for (const message of messages) {
+      await handle(message, defaultAction, handler).catch((error) => {
+        if (error === message.signal.reason) throw error;
+        message.fail(error);
+      });
+    }
+
+    if (messages.some((message) => (message.attributes.action ?? defaultAction) === "raise for batch")) {
+      throw new RangeError("the batch has failed");
+    }
+  } finally {
+    runningBatches.delete(bodies);
   }
 }
 
@@ -165,12 +190,12 @@ const commands = {
     emit("returned", { tag, ...(await result.then((value) => ({ value }), report)) });
   },
 
-  async consume({ source, queues, action, signals, options }) {
-    const handler = (name) => (message) => handle(message, action, name);
+  async consume({ source, queues, action, signals, batch, options }) {
+    const handler = (name) => (argument) => (batch ? handleBatch : handle)(argument, action, name);
     const args = queues
       ? [Object.fromEntries(queues.map((name) => [name, handler(name)]))]
       : [typeof source === "string" ? source : { topic: source[0], subscription: source[1] }, handler()];
-    const consumed = client.consume(
+    const consumed = client[batch ? "consumeBatch" : "consume"](
       ...args,
       {
         ...camelCase(options),
