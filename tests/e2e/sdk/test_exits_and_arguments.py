@@ -63,6 +63,25 @@ def test_python_application_catches_a_stuck_executor_job(run):
     """, 7)
 
 
+def test_end_of_asyncio_run_does_not_hand_back_a_job_whose_thread_still_runs(run):
+    """`asyncio.run` cancels the handler and `consume` at the same time."""
+    assert "leased: 1" in run("py", """
+        started, returned = threading.Event(), threading.Event()
+        def work():
+            started.set()
+            returned.wait()
+            with tertulia.connect() as client:
+                [message] = client.request("GET", f"/v1/queues/{queue}/messages")["items"]
+                print(f"{message['state']}: {message['receive_count']}")
+        async def main():
+            client = await tertulia.connect_async()
+            consuming = asyncio.create_task(client.consume(queue, lambda _: asyncio.to_thread(work)))
+            consuming.add_done_callback(lambda _: returned.set())
+            await asyncio.to_thread(started.wait)
+        asyncio.run(main())
+    """)
+
+
 def test_standalone_python_worker_leaves_no_children(run, sandbox):
     run("py", """
         import concurrent.futures, fcntl, multiprocessing

@@ -42,6 +42,7 @@ class TaskRunner:
         # What each running handler has passed to an executor.
         self._work: dict[object, Work] = {}
         self._interrupted: set[object] = set()
+        self._abandoned: set[object] = set()
         track_executors(asyncio.get_running_loop())
 
     def message(self, fields: dict[str, Any]) -> AsyncMessage:
@@ -59,6 +60,9 @@ class TaskRunner:
         outcome.cancel()
 
     def abandon(self, outcome: Outcome, *, force: bool) -> Ending:
+        self._abandoned.add(outcome)
+        outcome.add_done_callback(self._abandoned.discard)
+
         work = self._work.get(outcome, set())
         ending = Ending(has_work=lambda: bool(work))
         outcome.add_done_callback(lambda _: ending.record(error_of(outcome)))
@@ -79,13 +83,20 @@ class TaskRunner:
 
         try:
             error = await self._call_handler(leases)
-
-            # Cancelling `asyncio.to_thread` does not stop its thread, so the job is still running.
-            if task in self._interrupted:
-                await asyncio.gather(*map(asyncio.wrap_future, list(work)), return_exceptions=True)
+            if task in self._interrupted or isinstance(error, asyncio.CancelledError):
+                await self._wait_for_work(task, work)
             return error
         finally:
             del self._work[task]
+
+    async def _wait_for_work(self, task: object, work: Work) -> None:
+        """Cancelling `asyncio.to_thread` does not stop its thread, so the job is still running.
+
+        Further cancellations do not end the wait, unless the job has been abandoned.
+        """
+        while work and task not in self._abandoned:
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.gather(*map(asyncio.wrap_future, list(work)), return_exceptions=True)
 
     async def _call_handler(self, leases: list[Lease]) -> BaseException | None:
         consumer = leases[0].receiver.consumer
