@@ -118,11 +118,6 @@ export class Lease {
     this.#leave("closed");
   }
 
-  /** Gives up a message that the worker did not start, or stopped for its own reasons. */
-  handBack(delaySeconds?: number): Promise<void> {
-    return this.settle({ outcome: "hand-back", delaySeconds });
-  }
-
   /**
    * Acknowledges, releases or hands back the message. Only the first call has an effect, and all
    * calls resolve when it is complete. Errors are reported, not thrown.
