@@ -1,7 +1,7 @@
 """Scenarios in which a job has finished, but the broker does not learn that in time. The job must not run again."""
 
 from .driver import SHORT_LEASE_SECONDS, eventually, for_all_clients
-from .proxy import problem
+from .proxy import Gate, problem
 
 JOBS = 20
 # The outages outlast it several times.
@@ -55,6 +55,22 @@ def test_job_that_outlives_its_lease_runs_once_if_its_worker_receives_it_again(d
     client.wait_for("error", type="LeaseLost")
 
     client.command("finish")
+    queue.expect_empty()
+    client.stop()
+    assert client.bodies() == bodies
+
+
+@for_all_clients
+def test_finished_job_runs_once_if_an_open_poll_beats_its_acknowledgment(driver):
+    queue = driver.queue(backoff_min_seconds=0)
+    bodies = queue.fill(1)
+    gate = driver.proxy.inject_into_acks(Gate())
+    client = driver.connect().consume(queue, concurrency=2)
+    eventually("the acknowledgment is held", lambda: gate.held)
+
+    queue.force_release(client.wait_for("handling")[0]["id"])
+    eventually("both deliveries are being acknowledged", lambda: len({receipt for held in gate.held for receipt in held.acks}) == 2)
+    gate.open()
     queue.expect_empty()
     client.stop()
     assert client.bodies() == bodies

@@ -307,6 +307,11 @@ export class Consumer {
   /** Takes a new lease. If there is no room for it, hands it back and returns false. */
   accept(lease: Lease): boolean {
     this.activity++;
+    if (lease.repeatsFinishedJob) {
+      this.#close(lease, "ack");
+      return true;
+    }
+
     if (lease.message.receiveCount > 1) this.#loseEarlierDeliveries(lease);
 
     const hasRoom = this.#prefetched.size + this.#running.size < this.capacity.limit;

@@ -89,6 +89,17 @@ export class Lease {
     return this.#state === "lost";
   }
 
+  get isClosed(): boolean {
+    return this.#state === "closed";
+  }
+
+  /** Whether a poll that was already open has beaten the acknowledgment of this message. */
+  get repeatsFinishedJob(): boolean {
+    const { id, receiveCount } = this.message;
+    if (receiveCount === 1) return false;
+    return [...this.#owner.leases].some((other) => other.hasSucceeded && other.message.id === id);
+  }
+
   /** Whether the handler has succeeded, whether or not the broker knows that yet. */
   get hasSucceeded(): boolean {
     return this.#outcome === "ack";
