@@ -74,6 +74,19 @@ def test_concurrency_counts_batches(driver):
 
 
 @for_all_clients
+def test_incomplete_batch_that_runs_takes_a_whole_slot(driver):
+    queue = driver.queue()
+    queue.fill(1)
+    driver.connect().consume_batch(queue, "wait", size=5, max_wait=0).wait_for("batch")
+
+    bodies = queue.fill(4)
+    idle = driver.connect(driver.new_proxy()).consume_batch(queue, "wait", size=4, max_wait=FOREVER)
+    queue.expect(leased=5)
+    assert sum(len(poll.messages) for poll in driver.proxy.exchanges("leases")) == 1
+    assert sorted(idle.wait_for("batch")[0]["bodies"]) == sorted(bodies)
+
+
+@for_all_clients
 @pytest.mark.gate
 def test_each_message_of_a_batch_has_its_own_outcome(driver):
     queue = driver.queue(**NO_RETRY)

@@ -7,7 +7,7 @@ import pytest
 from harness import wait_for_value
 
 from .driver import TIMEOUT_SECONDS, concurrently, eventually, for_all_clients
-from .proxy import SETTLING_OPERATIONS, problem
+from .proxy import SETTLING_OPERATIONS, only_if, problem
 
 
 def expect_in_total(queues, **states):
@@ -107,13 +107,52 @@ def test_busy_queue_does_not_starve_one_that_was_idle(driver):
     assert len(client.bodies()) < len(backlog) // 2
 
 
+def fail(driver, queue):
+    """Makes one queue unavailable, as if its replicas were down."""
+    for operation in SETTLING_OPERATIONS:
+        driver.proxy.inject(operation, only_if(lambda exchange: queue.name in exchange.path, problem(503, "not-enough-replicas")))
+
+
 @for_all_clients
 def test_failing_queue_does_not_block_the_others(driver):
-    async def fail_one_queue(exchange, forward):
-        await (problem(503, "not-enough-replicas")(exchange, forward) if failing.name in exchange.path else forward())
     failing, healthy = driver.queue(), driver.queue()
-    driver.proxy.inject("leases", fail_one_queue)
+    fail(driver, failing)
     healthy.fill(10)
 
     driver.connect().consume({failing, healthy})
     healthy.expect_empty()
+
+
+@for_all_clients
+def test_job_that_cannot_be_acknowledged_leaves_its_slot_to_the_other_queues(driver):
+    failing, healthy = driver.queue(), driver.queue()
+    bodies = failing.fill(1)
+    client = driver.connect().consume({failing, healthy}, "wait")
+    client.wait_for("handling")
+    eventually("the polls have ended", lambda: all(poll.responded_at for poll in driver.proxy.exchanges("leases")))
+
+    fail(driver, failing)
+    client.command("finish")
+    bodies += healthy.fill(10)
+    healthy.expect_empty()
+
+    for operation in SETTLING_OPERATIONS:
+        driver.proxy.inject(operation, None)
+    failing.expect_empty()
+    client.stop()
+    assert sorted(client.bodies()) == sorted(bodies)
+
+
+@for_all_clients
+def test_failing_queue_does_not_block_a_suspect_of_another(driver):
+    """A suspect waits for open polls, but one that was refused cannot have leased anything."""
+    failing, healthy = driver.queue(), driver.queue(backoff_min_seconds=0)
+    fail(driver, failing)
+    healthy.fill(1)
+    for _ in range(2):
+        healthy.let_leases_expire()
+    healthy.fill(3)
+
+    client = driver.connect().consume({failing, healthy}, concurrency=2)
+    healthy.expect_empty()
+    client.wait_for("handling", suspect=True)

@@ -274,6 +274,14 @@ class Consumer:
         running = sum(len(job.leases) for job in self._jobs)
         return self.options.capacity - running - len(self.waiting)
 
+    def unfilled_slots(self, receiver: Receiver) -> int:
+        """Returns the slots that a source's running batches do not fill. Nothing can use them."""
+        if (size := self.options.batch_size) == 1:
+            return 0
+
+        batches = (job.leases for job in self._jobs if job.leases[0].receiver is receiver)
+        return sum(size - len(batch) for batch in batches)
+
     def is_idle(self) -> bool:
         return not any(receiver.leases for receiver in self.receivers)
 

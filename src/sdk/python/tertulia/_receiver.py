@@ -134,12 +134,17 @@ class Receiver:
 
     def slots(self) -> int:
         """Returns how much of the consumer's capacity this source takes up."""
+        unfilled = self.consumer.unfilled_slots(self)
+        if self._settler.are_acks_failing():
+            # This source is not polled meanwhile, so its finished jobs need not block the others.
+            return sum(not lease.is_closed for lease in self.leases.values()) + unfilled
+
         # If an acknowledgment ends before its poll does, the poll may still bring a message for it.
         refills = sum(
             min(sum(ack.done() for ack in poll.acks), poll.size)
             for poll in self.open_polls.values()
         )
-        return len(self.leases) + refills + self.reserved_slots
+        return len(self.leases) + unfilled + refills + self.reserved_slots
 
     def can_poll(self) -> bool:
         return not (self._is_polling or self._is_paused() or self._settler.are_acks_failing())
@@ -233,6 +238,9 @@ class Receiver:
 
     async def _send_acks(self, acks: list[Item], request: Request, attempt: Attempt) -> Response:
         """Only the first attempt is a poll, so that a failing poll cannot hold up its acks."""
+        if self._settler.are_acks_failing():
+            self._give_way()
+
         response: Response | None = None
         if acks[0].last_error is None:
             poll = self._poll_with_acks(acks, request, attempt)

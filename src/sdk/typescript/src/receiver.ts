@@ -185,7 +185,11 @@ export class Receiver implements Claimant {
 
   get usedSlots(): number {
     const { leases, source } = this.#leaseOwner;
-    let used = leases.size + this.#consumer.unfilledSlots(source);
+    const unfilled = this.#consumer.unfilledSlots(source);
+    // This source is not polled meanwhile, so its finished jobs need not block the others.
+    if (this.#ackFailure) return [...leases].filter((lease) => !lease.isClosed).length + unfilled;
+
+    let used = leases.size + unfilled;
     for (const { isReserved, size, acks } of this.#openPolls) {
       // The messages of a poll first replace those that it acknowledges, which are still counted.
       if (isReserved) used += Math.max(size - acks.filter((ack) => !ack.isDone).length, 0);
@@ -223,7 +227,7 @@ export class Receiver implements Claimant {
     const result = await this.#poll(poll, isReserved ? 0 : this.#waitSeconds);
     if (result instanceof Failure) {
       if (!this.#isStopping) throw result.error;
-    } else if (result.length === 0 && !isReserved) {
+    } else if (result?.length === 0 && !isReserved) {
       // A node that is stopping answers at once, which proves nothing.
       if (now() - startedAt >= (SHORT_POLL_WAIT_SECONDS * 1000) / 2) this.#quietAsOf = activity;
       this.#context.scheduler.notify();
@@ -250,23 +254,29 @@ export class Receiver implements Claimant {
     this.#context.scheduler.notify();
   }
 
-  /** Retries one poll until it succeeds, fails permanently or the consumer stops. */
-  async #poll(poll: Poll, waitSeconds: number): Promise<Delivery[] | Failure> {
+  /**
+   * Retries one poll until it succeeds, fails permanently or the consumer stops. Returns nothing if
+   * it gives way to a suspect, which it does if it cannot have leased anything.
+   */
+  async #poll(poll: Poll, waitSeconds: number): Promise<Delivery[] | Failure | undefined> {
     const { scheduler, transport } = this.#context;
     const request = this.#pollRequest(poll, waitSeconds);
     const wasOpen = this.#openPolls.has(poll);
     let isRepeated = wasOpen;
+    let isAmbiguous = wasOpen;
     this.#open(poll);
 
-    const onRetry = (error: TertuliaError, isOutage: boolean) => {
+    const onRetry = (error: TertuliaError, isOutage: boolean, mayHaveLeased: boolean) => {
       isRepeated = true;
+      isAmbiguous ||= mayHaveLeased;
       this.#cancelReservation(poll);
+      if (scheduler.suspect && !isAmbiguous) this.#interruptPolls();
       // Behind a proxy that cuts off long polls, the poll would otherwise never end.
       if (scheduler.suspect) Object.assign(request, this.#pollRequest(poll, 0));
       if (isOutage) this.#consumer.report(error);
     };
 
-    for (let isAmbiguous = wasOpen; ; isRepeated = true) {
+    for (; ; isRepeated = true) {
       const { signal } = this.#interruption;
       const result = await new Retrier(transport).run(request, Infinity, signal, onRetry);
       if (!(result instanceof Failure)) {
@@ -278,6 +288,7 @@ export class Receiver implements Claimant {
       if (signal.aborted) {
         this.#cancelReservation(poll);
         await scheduler.wait(() => this.#isStopping || !this.#ackFailure);
+        if (scheduler.suspect && !isAmbiguous) return this.#withdraw(poll);
         if (!this.#isStopping) continue;
       }
 
@@ -285,6 +296,12 @@ export class Receiver implements Claimant {
       if (!(this.#isStopping && isAmbiguous)) this.#openPolls.delete(poll);
       return result;
     }
+  }
+
+  #withdraw(poll: Poll): undefined {
+    this.#openPolls.delete(poll);
+    this.#hasBacklog = false;
+    this.#context.scheduler.notify();
   }
 
   #interruptPolls(): void {

@@ -225,13 +225,14 @@ export class Retrier {
   /**
    * Repeats a request until it succeeds, cannot be retried, runs out of time or is stopped. The
    * failure that it returns has the last error, and is ambiguous if any attempt was. `onRetry`
-   * also learns whether no other endpoint is left to try at once.
+   * also learns whether no other endpoint is left to try at once, and whether any attempt so far
+   * was ambiguous.
    */
   async run<T>(
     request: Request<T>,
     deadline: number,
     stop?: AbortSignal,
-    onRetry?: (error: TertuliaError, isOutage: boolean) => void,
+    onRetry?: (error: TertuliaError, isOutage: boolean, isAmbiguous: boolean) => void,
   ): Promise<T | Failure> {
     let isAmbiguous = false;
     for (;;) {
@@ -241,7 +242,7 @@ export class Retrier {
       const delayMs = stop?.aborted ? Infinity : this.recordFailure(result);
       const mayRepeat = !isAmbiguous || request.isRepeatable !== false;
       if (mayRepeat && hasTimeToRetry(delayMs, deadline)) {
-        onRetry?.(result.error, delayMs > 0);
+        onRetry?.(result.error, delayMs > 0, isAmbiguous);
         await sleep(delayMs, stop);
         if (!stop?.aborted) continue;
       }
