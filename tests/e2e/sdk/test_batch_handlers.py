@@ -106,8 +106,12 @@ def test_exception_fails_the_messages_that_are_not_marked(driver):
     """They share a group, which does not matter in a queue without ordering."""
     queue = driver.queue(**NO_RETRY)
     first, postponed, last = fill(queue, "return", "postpone", "raise for batch", group="table-4")
-    driver.connect().consume_batch(queue, size=3, max_wait=FOREVER)
+    client = driver.connect().consume_batch(queue, size=3, max_wait=FOREVER)
     expect_states(queue, {first: ("retrying", 1), postponed: ("delayed", 0), last: ("retrying", 1)})
+
+    client.stop()
+    reported = [error["id"] for error in client.events["error"] if error["text"] == "the batch has failed"]
+    assert reported == [item["id"] for item in queue.messages() if item["state"] == "retrying"]
 
 
 @for_all_clients
@@ -212,6 +216,7 @@ def test_max_processing_applies_to_the_whole_batch(driver):
     client = driver.connect().consume_batch(queue, size=3, max_wait=FOREVER, max_processing=1)
     queue.expect(retrying=3, failure_count=1)
     client.stop()
+    assert sorted(error["id"] for error in client.errors("LeaseLost")) == sorted(item["id"] for item in queue.messages())
 
 
 @for_all_clients

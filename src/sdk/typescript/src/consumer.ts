@@ -105,6 +105,12 @@ interface Run {
   abandoned: Map<Lease, AbandonedLease>;
 }
 
+interface Thrown {
+  error: unknown;
+  /** Whether the handler had been asked to stop by then. */
+  isCancelled: boolean;
+}
+
 /** The handlers of all clients, by message. A stuck one outlives its consumer. */
 const runs = new Map<string, Run>();
 /** The same handlers, by the ordered groups of their messages. */
@@ -435,7 +441,7 @@ export class Consumer {
     run.timer.cancel();
     this.#unregister(run);
 
-    const outcomeOf = (lease: Lease) => run.failure ?? this.#ownOutcome(lease) ?? thrown ?? "ack";
+    const outcomeOf = (lease: Lease) => run.failure ?? this.#outcomeOf(lease, thrown);
     for (const [lease, outcome] of decideOutcomes(batch, outcomeOf)) {
       void run.abandoned.get(lease)?.settle(outcome);
       if (outcome === "ack" && lease.isLost) this.#acknowledgeRedelivery(lease);
@@ -464,8 +470,7 @@ export class Consumer {
     handlerCount[0] = runs.size;
   }
 
-  /** If the handler throws, returns what that means for the messages that it has not failed. */
-  async #callHandler(batch: Batch): Promise<Outcome | undefined> {
+  async #callHandler(batch: Batch): Promise<Thrown | undefined> {
     const [{ source, message }] = batch;
     const { name, isBatch, handler } = source;
     const argument = isBatch ? batch.map((lease) => lease.message) : message;
@@ -474,21 +479,20 @@ export class Consumer {
       await traceHandler(this.#context, name, argument, () => handler(argument));
       return undefined;
     } catch (error) {
-      const isCancelled = batch.some((lease) => lease.message.signal.aborted);
-      return this.#interpret(error, message, isCancelled);
+      return { error, isCancelled: batch.some((lease) => lease.message.signal.aborted) };
     }
   }
 
-  /** Returns the outcome of a message on which the handler has called `fail`. */
-  #ownOutcome({ message, failedBeforeCancellation }: Lease): Outcome | undefined {
-    if (message.failure === undefined) return undefined;
+  /** What the handler has thrown applies to the messages on which it has not called `fail`. */
+  #outcomeOf({ message, failedBeforeCancellation }: Lease, thrown: Thrown | undefined): Outcome {
+    if (message.failure === undefined) return thrown ? this.#interpret(thrown, message) : "ack";
 
     const isCancelled = message.signal.aborted && !failedBeforeCancellation;
-    return this.#interpret(message.failure, message, isCancelled);
+    return this.#interpret({ error: message.failure, isCancelled }, message);
   }
 
   /** Returns the outcome of an error, and reports it unless the handler meant it as one. */
-  #interpret(error: unknown, message: Message, isCancelled: boolean): Outcome {
+  #interpret({ error, isCancelled }: Thrown, message: Message): Outcome {
     if (error instanceof Postpone) return { outcome: "requeue", delaySeconds: error.delay };
     if (error instanceof Reject) return { outcome: "poison", reason: error.message };
     if (error instanceof Retry) {
@@ -513,8 +517,10 @@ export class Consumer {
     const error = leaseLost(reason);
     run.failure = { outcome: "failed", reason };
     this.#expectStop(run);
-    for (const lease of run.batch) lease.cancel(error);
-    this.report(error, run.batch[0].message);
+    for (const lease of run.batch) {
+      lease.cancel(error);
+      this.report(error, lease.message);
+    }
   }
 
   /** Gives a cancelled handler the grace period, and then shuts the consumer down. */
