@@ -14,6 +14,8 @@ PATH = re.compile(r"/(?!/)[\w.~!$&'()*+,;=:@%/?-]*", re.ASCII)
 DOT_SEGMENT = re.compile(r"/(\.|%2e){1,2}(/|$)", re.IGNORECASE)
 # The routes that deduplicate by `Idempotency-Key`. Most others ignore it.
 SEND_ROUTES = ("/messages", "/raw-messages", "/runs")
+# A repetition would lose the secret of a new webhook, or be refused after a change of password.
+UNREPEATABLE_CHANGE = re.compile(r"/push$|^/v1/users/[^/]+$")
 
 
 class RequestOptions(TypedDict, total=False):
@@ -63,9 +65,9 @@ def _is_safe_to_repeat(method: str, route: str, options: RequestOptions) -> bool
     if method == "POST":
         return options.get("idempotency_key") is not None and route.endswith(SEND_ROUTES)
 
-    # A repetition would fail its own precondition, or lose the secret of a new webhook.
+    # A repetition would fail its own precondition.
     if method in ("PUT", "PATCH"):
-        return options.get("if_match") is None and not route.endswith("/push")
+        return options.get("if_match") is None and not UNREPEATABLE_CHANGE.search(route)
 
     # A second DELETE could delete what was created in between.
     return method == "GET"

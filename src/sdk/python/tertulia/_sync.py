@@ -179,8 +179,8 @@ class Client:
 
         The call fails over like any other. After an attempt that may have taken effect, it raises
         `OutcomeUnknown` unless it is safe to repeat: a GET, a send with an `idempotency_key`, or a
-        PUT or PATCH that neither has `if_match` nor sets a webhook. Pass `safe_to_repeat` to
-        decide for yourself.
+        PUT or PATCH that neither has `if_match` nor changes a webhook or a user. Pass
+        `safe_to_repeat` to decide for yourself.
         """
         return self._call(Core.request, general_request(method, path, body, options))
 

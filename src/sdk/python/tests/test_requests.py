@@ -63,6 +63,11 @@ def test_only_safe_requests_are_repeated(method, route, options, expected):
     assert request.is_repeatable is expected
 
 
+def test_change_of_a_user_is_not_repeated():
+    assert not general_request("PATCH", "/v1/users/ana", {"password": "secret"}, {}).is_repeatable
+    assert general_request("PUT", "/v1/users/ana/grants/orders/ben", {}, {}).is_repeatable
+
+
 @pytest.mark.parametrize("path", ["/v1/queues/a..b", "/v1/queues?prefix=../", "/v1/grants/a%2A"])
 def test_valid_path_is_unchanged(path):
     assert general_request("GET", path, None, {}).path == path

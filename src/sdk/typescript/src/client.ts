@@ -179,7 +179,7 @@ export class Client {
    *
    * The call fails over like any other. After an attempt that may have taken effect, it throws
    * `OutcomeUnknown` unless it is safe to repeat: a GET, a send with an `idempotencyKey`, or a PUT
-   * or PATCH that neither has `ifMatch` nor sets a webhook.
+   * or PATCH that neither has `ifMatch` nor changes a webhook or a user.
    */
   async request<T = unknown>(
     method: Method,

@@ -10,6 +10,8 @@ const PATH = /^\/(?!\/)[\w.~!$&'()*+,;=:@%/?-]*$/;
 const DOT_SEGMENT = /\/(\.|%2e){1,2}(\/|$)/i;
 /** The routes that deduplicate by `Idempotency-Key`. Most others ignore it. */
 const SEND_ROUTE = /\/(messages|raw-messages|runs)$/;
+/** A repetition would lose the secret of a new webhook, or be refused after a change of password. */
+const UNREPEATABLE_CHANGE = /\/push$|^\/v1\/users\/[^/]+$/;
 
 export type Method = (typeof METHODS)[number];
 
@@ -95,9 +97,9 @@ function isSafeToRepeat(method: Method, route: string, options: RequestOptions):
     // It could delete what was created in between.
     case "DELETE":
       return false;
-    // A repetition would fail its own precondition, or lose the secret of a new webhook.
+    // A repetition would fail its own precondition.
     default:
-      return options.ifMatch === undefined && !route.endsWith("/push");
+      return options.ifMatch === undefined && !UNREPEATABLE_CHANGE.test(route);
   }
 }
 

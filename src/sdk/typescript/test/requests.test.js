@@ -51,6 +51,11 @@ test("only safe requests are repeated", () => {
   }
 });
 
+test("a change of a user is not repeated", () => {
+  assert.ok(!generalRequest("PATCH", "/v1/users/ana", { password: "secret" }, {}).isRepeatable);
+  assert.ok(generalRequest("PUT", "/v1/users/ana/grants/orders/ben", {}, {}).isRepeatable);
+});
+
 test("a valid path is unchanged", () => {
   for (const path of ["/v1/queues/a..b", "/v1/queues?prefix=../", "/v1/grants/a%2A"]) {
     assert.equal(generalRequest("GET", path, undefined, {}).path, path);
