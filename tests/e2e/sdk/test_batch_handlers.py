@@ -284,7 +284,7 @@ def test_span_of_a_batch_links_to_every_sender(traced_installation, drivers):
 @for_all_clients
 def test_invalid_batch_option_is_named(driver):
     client = driver.connect()
-    for name, value in ("size", 0), ("size", 2.5), ("max_wait", -1):
+    for name, value in ("size", 0), ("size", 2.5), ("max_wait", -1), ("until_empty", "false"):
         assert driver.spell(name) in client.error_of("consume_batch", "orders", {"$reader": "unused"}, **{name: value})["text"]
     assert "size" in client.error_of("consume", "orders", {"$reader": "unused"}, size=10)["text"]
     assert driver.proxy.exchanges("leases") == []

@@ -105,7 +105,7 @@ class Options:
         self.prefetch = given.get("prefetch", 0)
         self.max_processing = seconds("max_processing", given.get("max_processing", 1800))
         self.grace = seconds("grace", given.get("grace", 25))
-        self.until_empty = given.get("until_empty", False)
+        self.until_empty = _flag("until_empty", given.get("until_empty"))
         self.on_error = on_error
         if not (self.concurrency >= 1 and self.max_processing > 0):
             raise ValueError("concurrency and max_processing must be positive")
@@ -124,12 +124,16 @@ class Options:
         # The maximum number of leases, over all sources.
         self.capacity = self.concurrency * self.batch_size + self.prefetch
 
-        self.standalone = given.get("standalone") or False
-        if not isinstance(self.standalone, bool):
-            raise TypeError("standalone must be True or False")
+        self.standalone = _flag("standalone", given.get("standalone"))
         self.liveness_file = create_liveness_file(given.get("liveness_file"))
         # For how long the interpreter may be blocked before the process is killed.
         self.kill_after = self.max_processing + self.grace if self.standalone else math.inf
+
+
+def _flag(name: str, value: object) -> bool:
+    if value and not isinstance(value, bool):
+        raise TypeError(f"{name} must be True or False")
+    return bool(value)
 
 
 def create_liveness_file(path: str | os.PathLike[str] | None) -> str | None:

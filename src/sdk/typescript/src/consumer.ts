@@ -210,6 +210,7 @@ export class Consumer {
     const slots = concurrency * requireInteger("size", size, 1);
     this.capacity = new Capacity(slots + requireInteger("prefetch", prefetch, 0), size);
     this.#maxWaitMs = toMilliseconds("maxWait", maxWait);
+    if (maxWait === Infinity) throw new RangeError("maxWait must be finite");
     this.untilEmpty = requireBoolean("untilEmpty", options.untilEmpty ?? false);
 
     if (maxProcessing === 0) throw new RangeError("maxProcessing must be greater than 0");

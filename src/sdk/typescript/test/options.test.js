@@ -1,5 +1,6 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { Consumer } from "../dist/esm/consumer.js";
 import { checkOptions, toCamelCase, toSnakeCase } from "../dist/esm/options.js";
 
 const NAMES = ["dedupId", "delay", "group"];
@@ -30,4 +31,8 @@ test("options must be an object", () => {
 test("names convert between camel case and snake case", () => {
   assert.equal(toSnakeCase("catchUpSeconds"), "catch_up_seconds");
   assert.equal(toCamelCase("catch_up_seconds"), "catchUpSeconds");
+});
+
+test("a batch cannot wait forever", () => {
+  assert.throws(() => new Consumer({}, "consumeBatch", [], { maxWait: Infinity }), /maxWait/);
 });
