@@ -43,7 +43,7 @@ class Lease:
     is_lost: bool = False
     # Whether the lease has been settled or abandoned, so that nothing more may be sent for it.
     is_closed: bool = False
-    # Whether the watchdog must leave the lease alone, because an extension would revive it.
+    # Whether the watchdog must leave the lease alone, or its expiry would count a failure again.
     is_handed_back: bool = False
 
     @property

@@ -6,7 +6,7 @@
  */
 
 import type { ConsumerContext } from "./consumer.js";
-import { encodeRelease, HAND_BACK, type Lease, type Outcome } from "./lease.js";
+import { encodeHandBack, encodeRelease, HAND_BACK, type Lease, type Outcome } from "./lease.js";
 import { now } from "./time.js";
 import { Failure, type Request, Retrier } from "./transport.js";
 import { type Limits, Watch } from "./watchdog.js";
@@ -48,7 +48,7 @@ export class AbandonedLease {
     if (this.#isSettled) return;
     this.#isSettled = true;
 
-    // An extension that arrived after a hand-back would revive the lease.
+    // An extension in flight would otherwise restart the timer.
     await this.#extension;
     clearTimeout(this.#timer);
     this.#watch.drop(this.#lease.receipt);
@@ -103,5 +103,5 @@ export class AbandonedLease {
 function encodeSettlement(receipt: string, outcome: Outcome): object {
   if (outcome === "ack") return { ack: [receipt] };
   if (outcome.outcome !== "hand-back") return { release: [encodeRelease(receipt, outcome)] };
-  return { extend: [{ receipt, lease_seconds: outcome.delaySeconds ?? 0, fail_on_expiry: false }] };
+  return { extend: [encodeHandBack(receipt, outcome)] };
 }

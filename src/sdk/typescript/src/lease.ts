@@ -147,7 +147,7 @@ export class Lease {
     const isHandBack = outcome !== "ack" && outcome.outcome === "hand-back";
     this.#outcome = outcome;
 
-    // An extension that arrived after a hand-back would revive the lease, so it has to end first.
+    // An extension that arrived after a delayed hand-back would undo it, so it has to end first.
     const extension = isHandBack && this.#extension?.isInFlight ? this.#extension : undefined;
     if (extension) this.#extension = undefined;
     if (isHandBack) this.#owner.watch.handBack(this.receipt, outcome.delaySeconds ?? 0);
@@ -182,9 +182,7 @@ export class Lease {
 
     if (outcome === "ack") return submit(acks, receipt);
     if (outcome.outcome !== "hand-back") return submit(releases, encodeRelease(receipt, outcome));
-
-    const seconds = outcome.delaySeconds ?? 0;
-    return submit(extensions, { receipt, lease_seconds: seconds, fail_on_expiry: false });
+    return submit(extensions, encodeHandBack(receipt, outcome));
   }
 
   #schedule(): void {
@@ -244,6 +242,10 @@ export class Lease {
     this.#expiryTimer?.cancel();
     this.#extension?.fail();
   }
+}
+
+export function encodeHandBack(receipt: string, { delaySeconds = 0 }: HandBack): object {
+  return { receipt, lease_seconds: delaySeconds, fail_on_expiry: false };
 }
 
 export function encodeRelease(receipt: string, { outcome, reason, delaySeconds }: Release): object {

@@ -79,7 +79,7 @@ interface Lease {
   expiresAt: number;
   /** Set once its handler has started. */
   uuid?: string;
-  /** An ordinary extension would revive the lease, and its expiry would then count a failure. */
+  /** After an ordinary extension, the lease's expiry would count a failure again. */
   handBackSeconds?: number;
 }
 
