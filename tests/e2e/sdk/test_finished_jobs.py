@@ -1,7 +1,9 @@
 """Scenarios in which a job has finished, but the broker does not learn that in time. The job must not run again."""
 
-from .driver import SHORT_LEASE_SECONDS, eventually, for_all_clients
-from .proxy import Gate, problem
+import pytest
+
+from .driver import SHORT_LEASE_SECONDS, concurrently, eventually, for_all_clients
+from .proxy import Gate, only_if, problem
 
 JOBS = 20
 # The outages outlast it several times.
@@ -45,19 +47,79 @@ def test_full_worker_reports_an_outage_and_then_acknowledges(driver):
     assert client.events["error"], "the outage was not reported"
 
 
+def receive_running_job_again(driver, **options):
+    """Returns a queue and a worker that holds a second delivery of the job that it runs."""
+    queue = driver.queue(backoff_min_seconds=0)
+    queue.fill(1, action="hang")
+    client = driver.connect().consume(queue, **options)
+
+    queue.force_release(client.wait_for("handling")[0]["id"])
+    client.wait_for("error", type="LeaseLost")
+    return queue, client
+
+
 @for_all_clients
 def test_job_that_outlives_its_lease_runs_once_if_its_worker_receives_it_again(driver):
     """The receipt of the first delivery is no longer valid, so the worker has to acknowledge the second."""
-    queue = driver.queue(backoff_min_seconds=0)
-    bodies = queue.fill(1, action="hang")
-    client = driver.connect().consume(queue, concurrency=2)
-    queue.force_release(client.wait_for("handling")[0]["id"])
-    client.wait_for("error", type="LeaseLost")
-
+    queue, client = receive_running_job_again(driver, concurrency=2)
     client.command("finish")
     queue.expect_empty()
     client.stop()
-    assert client.bodies() == bodies
+    assert len(client.bodies()) == 1
+
+
+@pytest.mark.parametrize("grace", [3600, 0], ids=["within grace", "abandoned"])
+def test_shutdown_keeps_the_second_delivery_of_a_running_job(drivers, grace):
+    def scenario(driver):
+        queue, client = receive_running_job_again(driver, prefetch=2, grace=grace)
+        [unstarted] = queue.fill(1)
+        eventually("it is prefetched", lambda: any(item["body"] == unstarted for _, item in driver.proxy.deliveries()))
+
+        client.command("stop")
+        eventually("it is handed back", lambda: driver.proxy.settlements("extend", "done"))
+        if not grace:
+            client.wait_for("stopped")
+
+        client.command("finish")
+        queue.expect(ready=1)
+    concurrently(scenario, drivers)
+
+
+@for_all_clients
+def test_suspect_does_not_displace_the_second_delivery_of_a_running_job(driver):
+    async def mark(exchange, forward):
+        await forward()
+        for item in exchange.messages:
+            item["suspect"] = item["attributes"]["action"] == "return"
+    driver.proxy.inject("leases", mark)
+    queue, client = receive_running_job_again(driver, concurrency=3)
+
+    queue.fill(1, action="return")
+    eventually("the suspect is isolated", lambda: "runs alone" in driver.sandbox.log(client.name))
+    client.command("finish")
+    queue.expect_empty()
+    client.stop()
+    assert len(client.bodies()) == 2
+
+
+@for_all_clients
+def test_full_worker_keeps_the_second_delivery_of_a_running_job(driver):
+    """Its poll was open before another queue took the last slot."""
+    queue, other = driver.queue(backoff_min_seconds=0), driver.queue()
+    queue.fill(1)
+    gate = Gate()
+    driver.proxy.inject("leases", only_if(lambda poll: queue.name in poll.path and poll.request["wait_seconds"], gate))
+    client = driver.connect().consume({queue, other}, "hang", concurrency=2)
+    eventually("the poll is open", lambda: gate.held)
+    other.fill(1)
+
+    queue.force_release(client.wait_for("handling", 2)[0]["id"])
+    gate.open()
+    client.wait_for("error", type="LeaseLost")
+    client.command("finish")
+    queue.expect_empty()
+    client.stop()
+    assert len(client.bodies()) == 2
 
 
 @for_all_clients

@@ -261,6 +261,7 @@ class Consumer:
                 self._abandon_handlers()
                 self.worker.dispatch()
                 await asyncio.sleep(0)  # Runs the callbacks of the handlers that have just ended.
+                self._hand_back_if(lambda _: True)  # Second deliveries of jobs that have failed.
                 await self._wait_for_settlements(grace_ends_at)
             finally:
                 try:
@@ -366,7 +367,7 @@ class Consumer:
         return None
 
     def hand_back_waiting(self, keep: Lease | None = None) -> None:
-        self._hand_back_if(lambda lease: lease is not keep)
+        self._hand_back_if(lambda lease: lease is not keep and not self.worker.is_running(lease))
 
     def _hand_back_group(self, failed: Lease) -> None:
         """Keeps the waiting messages of an ordered group from overtaking one that has failed."""
@@ -545,10 +546,16 @@ class Consumer:
 
         kept = []
         for lease in job.leases:
-            # The process may exit as soon as `consume` returns, so the broker has to know by then.
-            lease.receiver.hand_back(lease, length)
+            # If the message has been delivered again, only the later lease can still be extended.
+            if held := self.waiting_copy(lease):
+                self.waiting.remove(held)
+                lease.receiver.hand_back(lease)
+            held = held or lease
 
-            address = (lease.receiver.path, lease.receipt, lease.message.uuid)
+            # The process may exit as soon as `consume` returns, so the broker has to know by then.
+            held.receiver.hand_back(held, length)
+
+            address = (held.receiver.path, held.receipt, held.message.uuid)
             kept.append(AbandonedJob(*address, length, ending, deadline, partial(verdict, lease)))
         return kept
 

@@ -352,7 +352,7 @@ class Receiver:
             if lease.message.id in self._finished:
                 # A poll that was already open has beaten the acknowledgment of this message.
                 self.settle(lease, ACK)
-            elif room > 0 and lease not in late:
+            elif (room > 0 and lease not in late) or self._worker.is_running(lease):
                 room -= 1
                 self._worker.admit(lease)
             else:

@@ -90,6 +90,14 @@ class Worker:
         if lease.message.suspect and not self.suspect:
             self._begin_isolation(lease)
 
+    def is_running(self, lease: Lease) -> bool:
+        """Returns whether the lease's consumer is running an earlier delivery of its message.
+
+        The new delivery must then be kept, or another worker would run the job at the same time.
+        """
+        earlier = self._running.get((lease.receiver.path, lease.message.uuid))
+        return earlier is not None and earlier.receiver is lease.receiver and not earlier.is_closed
+
     def blocker(self, lease: Lease) -> Lease | None:
         """Returns a running copy of the message, or a running predecessor in its ordered group."""
         path = lease.receiver.path

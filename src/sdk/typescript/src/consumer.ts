@@ -251,6 +251,8 @@ export class Consumer {
 
     const graceEndsAt = now() + this.limits.graceMs;
     await Promise.all([this.#handBackUnstarted(receivers), this.#finishHandlers()]);
+    this.#abandonHandlers();
+    for (const lease of this.#prefetched) this.#handBack(lease);
     await this.#finishSettlements(receivers, graceEndsAt);
     await Promise.all(receivers.map((it) => it.close()));
 
@@ -311,7 +313,7 @@ export class Consumer {
     return () => stop.removeEventListener("abort", onAbort);
   }
 
-  /** Takes a new lease. If there is no room for it, hands it back and returns false. */
+  /** Takes a new lease. Returns false if there is no room for it, and usually hands it back then. */
   accept(lease: Lease): boolean {
     this.activity++;
     if (lease.repeatsFinishedJob) {
@@ -322,9 +324,18 @@ export class Consumer {
     if (lease.message.receiveCount > 1) this.#loseEarlierDeliveries(lease);
 
     const hasRoom = this.#prefetched.size + this.#running.size < this.capacity.limit;
-    if (hasRoom) this.#prefetched.add(lease);
+    if (hasRoom || this.#isRunning(lease)) this.#prefetched.add(lease);
     else this.#handBack(lease);
     return hasRoom;
+  }
+
+  /**
+   * Whether this consumer is running an earlier delivery of the message. The new delivery must then
+   * be kept, or another worker would run the job at the same time.
+   */
+  #isRunning(lease: Lease): boolean {
+    const earlier = runs.get(this.#key(lease, lease.message.uuid));
+    return earlier !== undefined && this.#runs.has(earlier);
   }
 
   #loseEarlierDeliveries(lease: Lease): void {
@@ -378,7 +389,7 @@ export class Consumer {
 
   /** Hands back the other messages, and starts the suspect once the client holds nothing else. */
   #isolate(suspect: Lease): void {
-    for (const lease of this.#prefetched) if (lease !== suspect) this.#handBack(lease);
+    this.#handBackWaiting(suspect);
 
     const isAlone = [...this.#scheduler.receivers].every((it) => it.holdsOnly(suspect));
     if (this.#prefetched.has(suspect) && isAlone && this.#mayStart(suspect)) this.#start([suspect]);
@@ -445,7 +456,8 @@ export class Consumer {
     const outcomeOf = (lease: Lease) => run.failure ?? this.#outcomeOf(lease, thrown);
     for (const [lease, outcome] of decideOutcomes(batch, outcomeOf)) {
       void run.abandoned.get(lease)?.settle(outcome);
-      if (outcome === "ack" && lease.isLost) this.#acknowledgeRedelivery(lease);
+      const redelivery = this.#redeliveryOf(lease);
+      if (redelivery && outcome === "ack") this.#settle(redelivery, outcome);
       this.#settle(lease, outcome);
     }
   }
@@ -506,11 +518,10 @@ export class Consumer {
     return { outcome: "failed", reason: describeFailure(error) };
   }
 
-  /** If the message came back while its handler ran, only the new receipt can acknowledge it. */
-  #acknowledgeRedelivery({ source, message }: Lease): void {
-    for (const lease of this.#prefetched) {
-      if (lease.source === source && lease.message.id === message.id) this.#settle(lease, "ack");
-    }
+  /** If the message came back while its handler ran, only the new lease can settle it. */
+  #redeliveryOf({ source, message, isLost }: Lease): Lease | undefined {
+    if (!isLost) return undefined;
+    return [...this.#prefetched].find((it) => it.source === source && it.message.id === message.id);
   }
 
   #timeOut(run: Run): void {
@@ -547,6 +558,12 @@ export class Consumer {
     for (const other of this.#prefetched) if (follows(other, lease)) this.#handBack(other);
   }
 
+  #handBackWaiting(keep?: Lease): void {
+    for (const lease of this.#prefetched) {
+      if (lease !== keep && !this.#isRunning(lease)) this.#handBack(lease);
+    }
+  }
+
   #handBack(lease: Lease): void {
     this.#close(lease, HAND_BACK);
   }
@@ -565,7 +582,7 @@ export class Consumer {
   /** Ends the polls before it hands anything back, or they would lease the same messages. */
   async #handBackUnstarted(receivers: Receiver[]): Promise<void> {
     await Promise.all(receivers.map((it) => it.endPolls()));
-    for (const lease of this.#prefetched) this.#handBack(lease);
+    this.#handBackWaiting();
   }
 
   async #finishHandlers(): Promise<void> {
@@ -578,7 +595,6 @@ export class Consumer {
       await this.#scheduler.wait(() => isDone() || this.#isStopRequested);
     }
     await this.#scheduler.wait(isDone, CANCELLATION_TIMEOUT_MS);
-    this.#abandonHandlers();
   }
 
   /** Leaves the remaining handlers running, and has their leases extended until they end. */
@@ -597,9 +613,10 @@ export class Consumer {
 
   #abandon(run: Run): void {
     const deadline = run.startedAt + this.limits.maxProcessingMs + this.limits.graceMs;
-    const kept = run.state === "stuck" ? [] : run.batch.filter((lease) => lease.isHeld);
-    for (const lease of kept) {
-      run.abandoned.set(lease, new AbandonedLease(this.#context, lease, this.limits, deadline));
+    for (const lease of run.state === "stuck" ? [] : run.batch) {
+      const held = this.#redeliveryOf(lease) ?? lease;
+      if (!held.isHeld) continue;
+      run.abandoned.set(lease, new AbandonedLease(this.#context, held, this.limits, deadline));
     }
 
     // For the leases that are kept, this only frees their slots.
