@@ -92,8 +92,8 @@ impl ClientBuilder {
 
     /// Sets how long a request may take, including retries but not long-poll time. Default: 30 s.
     ///
-    /// A node has 15 s to respond. With a shorter timeout, a request to a node that hangs fails,
-    /// and the next request goes to another node.
+    /// A slow node has 15 s to respond. One that does not even respond to a probe is left after
+    /// about 2 s if another node does, except by a request that is written and unsafe to repeat.
     pub fn timeout(self, timeout: Duration) -> Self {
         Self { retry_limit: RetryLimit::Timeout(timeout), ..self }
     }

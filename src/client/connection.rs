@@ -12,6 +12,7 @@ use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderName, HeaderValue, 
 use hyper_util::rt::TokioIo;
 use std::io;
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tertulia_base::env::{Net as _, Spawn as _, SystemNet, SystemSpawn};
 use tertulia_base::limits;
@@ -40,12 +41,14 @@ pub(crate) struct Connector {
 
 impl Connector {
     /// Sends a request once, on the `idle` connection if it is still open, or else on a new one.
-    /// Returns the connection for reuse.
+    /// Returns the connection for reuse. Dropping the future closes it, and `is_written` then tells
+    /// whether the node may have the request.
     pub(crate) async fn exchange(
         &self,
         endpoint: &Endpoint,
         mut idle: Option<Connection>,
         request: &Request<'_>,
+        is_written: &AtomicBool,
     ) -> Result<(Response, Connection), TransportError> {
         let authorization = match &self.token {
             Some(Token::Fixed(header)) => Some(header.clone()),
@@ -55,6 +58,7 @@ impl Connector {
             None => None,
         };
         let mut request = self.encode(endpoint, request, authorization)?;
+
         loop {
             let is_reused = idle.is_some();
             let mut connection = match idle.take() {
@@ -65,17 +69,40 @@ impl Connector {
                     .unwrap_or(Err(ConnectError::Timeout))
                     .map_err(TransportError::Connect)?,
             };
+
             if connection.ready().await.is_ok() {
+                is_written.store(true, Ordering::Relaxed);
                 request = match connection.try_send_request(request).await {
                     Ok(response) => return Ok((read_response(response).await?, connection)),
                     // If hyper returns the request, none of it was written.
                     Err(mut error) => error.take_message().ok_or(TransportError::Disconnected)?,
                 };
+                is_written.store(false, Ordering::Relaxed);
             }
             if !is_reused {
                 return Err(TransportError::Connect(ConnectError::Protocol));
             }
         }
+    }
+
+    /// Checks that a node responds, with any status. A probe needs no token.
+    pub(crate) async fn probe(
+        &self,
+        endpoint: &Endpoint,
+        idle: Option<Connection>,
+    ) -> Result<Connection, TransportError> {
+        let anonymous = Self { tls: self.tls.clone(), token: None, worker: None };
+        let request = Request::get("/livez");
+        let is_written = AtomicBool::new(false);
+        let exchange = |idle| anonymous.exchange(endpoint, idle, &request, &is_written);
+
+        // A healthy node may have closed the idle connection just now.
+        let is_reused = idle.is_some();
+        let (_, connection) = match exchange(idle).await {
+            Err(TransportError::Disconnected) if is_reused => exchange(None).await?,
+            result => result?,
+        };
+        Ok(connection)
     }
 
     fn encode(
@@ -113,14 +140,15 @@ impl Connector {
         let is_safe =
             |address: &SocketAddr| !endpoint.is_plain_http() || address.ip().is_loopback();
         for address in addresses.map_err(|_| ConnectError::UnknownHost)?.filter(is_safe) {
-            stream = SystemNet.connect(address).await.map_err(ConnectError::from);
+            stream = SystemNet.connect(address).await.map_err(|it| ConnectError::Io(it.kind()));
             if stream.is_ok() {
                 break;
             }
         }
         let mut stream = stream?;
         if let Some(name) = endpoint.tls_name.clone() {
-            stream = Box::new(self.tls.connect(name, stream).await?);
+            let handshake = self.tls.connect(name, stream).await;
+            stream = Box::new(handshake.map_err(|it| ConnectError::from_handshake(&it))?);
         }
         let handshake = http1::handshake(TokioIo::new(stream)).await;
         let (connection, driver) = handshake.map_err(|_| ConnectError::Protocol)?;

@@ -4,6 +4,7 @@ use crate::endpoint::Endpoint;
 use crate::response::{InvalidResponse, Problem, Response};
 use rustls::CertificateError;
 use std::borrow::Cow;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::{fmt, io};
 use tertulia_base::names::NameError;
@@ -49,6 +50,9 @@ pub enum Error {
     /// The operating system did not provide a thread or a file descriptor for a consumer.
     #[error("cannot start the consumer: {0}; check the limits on threads and open files")]
     Start(Arc<io::Error>),
+    /// The [liveness file](crate::Consumer::liveness_file) at this path could not be written.
+    #[error("cannot write the liveness file {0}: {1}; choose a path in a writable directory")]
+    LivenessFile(PathBuf, Arc<io::Error>),
 }
 
 impl Error {
@@ -61,7 +65,8 @@ impl Error {
             | Self::InvalidWorkerName(_)
             | Self::LeaseLost
             | Self::Refused(_)
-            | Self::Start(_) => false,
+            | Self::Start(_)
+            | Self::LivenessFile(..) => false,
         }
     }
 }
@@ -160,7 +165,7 @@ pub enum ConnectError {
     /// An I/O error, such as a refused connection.
     #[error("{0}")]
     Io(io::ErrorKind),
-    /// No connection was established within five seconds.
+    /// No connection was established within five seconds, or before another node responded.
     #[error("connection timed out")]
     Timeout,
     /// The certificate could not be verified against a trusted CA.
@@ -169,6 +174,9 @@ pub enum ConnectError {
     /// The certificate was issued for another hostname.
     #[error("the server's certificate does not match the hostname")]
     HostnameMismatch,
+    /// The certificate has expired, or is not valid yet.
+    #[error("the server's certificate has expired or is not valid yet")]
+    ExpiredCertificate,
     /// The TLS or HTTP handshake failed, or the new connection closed before the request was sent.
     #[error("TLS or HTTP handshake failed; check the URL's scheme and port")]
     Protocol,
@@ -177,16 +185,24 @@ pub enum ConnectError {
     NoToken,
 }
 
-impl From<io::Error> for ConnectError {
-    fn from(error: io::Error) -> Self {
+impl ConnectError {
+    /// Classifies the error of a TLS handshake.
+    pub(crate) fn from_handshake(error: &io::Error) -> Self {
+        use CertificateError::{
+            Expired, ExpiredContext, NotValidForName, NotValidForNameContext, NotValidYet,
+            NotValidYetContext,
+        };
+
+        // A server that does not speak TLS often just closes the connection.
         let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
-        match tls {
-            Some(rustls::Error::InvalidCertificate(
-                CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
-            )) => Self::HostnameMismatch,
-            Some(rustls::Error::InvalidCertificate(_)) => Self::UntrustedCertificate,
-            Some(_) => Self::Protocol,
-            None => Self::Io(error.kind()),
+        let Some(rustls::Error::InvalidCertificate(error)) = tls else { return Self::Protocol };
+
+        match error {
+            NotValidForName | NotValidForNameContext { .. } => Self::HostnameMismatch,
+            Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. } => {
+                Self::ExpiredCertificate
+            }
+            _ => Self::UntrustedCertificate,
         }
     }
 }

@@ -53,17 +53,29 @@ impl Isolation {
         self.0.send_if_modified(acquire).then(|| self.permit(PermitKind::Exclusive))
     }
 
-    /// Returns the permit for a handler, unless one still runs for the same message, or a canceled
-    /// one for the same group. Until a lease ends, the broker itself keeps a group in order.
-    pub(crate) fn try_run(&self, source: &Source, message: &Message) -> Option<Permit> {
+    /// Returns the permit for a handler, once none runs for the same message, and no canceled one for
+    /// the same ordered group. Until a lease ends, the broker itself keeps a group in order.
+    pub(crate) async fn run(&self, source: &Source, message: &Message) -> Permit {
+        let mut changes = self.0.subscribe();
+        loop {
+            if let Some(permit) = self.try_run(source, message) {
+                return permit;
+            }
+            let _ = changes.changed().await;
+        }
+    }
+
+    fn try_run(&self, source: &Source, message: &Message) -> Option<Permit> {
         let key = (source.to_string(), message.uuid().to_owned());
         let group = &message.fields().group_id;
+        let is_ordered = message.fields().ordered == Some(true);
         let blocks_group = |((source, _), other): (&(String, String), &Message)| {
             other.fields().group_id == *group && *source == key.0 && other.cancellation().is_some()
         };
+
         let is_acquired = self.0.send_if_modified(|state| {
             let is_blocked = state.running.contains_key(&key)
-                || (group.is_some() && state.running.iter().any(blocks_group));
+                || (is_ordered && state.running.iter().any(blocks_group));
             if !is_blocked {
                 state.running.insert(key.clone(), message.clone());
             }

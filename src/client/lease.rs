@@ -1,24 +1,37 @@
 //! Extends and settles the lease of one message.
 
 use crate::error::{Error, RequestError};
-use crate::message::Failure;
+use crate::message::{Failure, Outcome};
 use crate::request::{ATTEMPT_TIMEOUT, Request};
+use crate::response::Response;
 use crate::retry;
 use crate::source::Source;
 use crate::transport::Transport;
 use std::fmt;
+use std::future::pending;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::boxed;
 use tertulia_base::limits::{LEASE_SECONDS_MAX, REASON_CHARS_MAX};
 use tertulia_types::messages::ReceivedMessage;
 use tertulia_types::settlements::{
-    ReleaseRequest, SettlementRequest, SettlementResponse, SettlementResult,
+    ExtendItem, ReleaseOutcome, ReleaseRequest, SettlementRequest, SettlementResponse,
+    SettlementResult,
 };
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
-/// How long a settlement is retried, unless the lease is longer.
+/// How long [`Lease::ack`] and [`Lease::release`] retry, unless the lease is longer.
 const SETTLEMENT_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
+/// The number of responses without a definite result that counts as an outage.
+const INDEFINITE_RESULTS_MAX: u32 = 3;
+/// The codes with which the broker rejects a settlement that may succeed later.
+const TRANSIENT_CODES: [&str; 5] =
+    ["overloaded", "not-enough-replicas", "rate-limited", "quota-exceeded", "internal"];
+
+/// Is told whenever a request has failed on every node, before it is retried.
+type OnOutage<'a> = dyn Fn(Error) + Sync + 'a;
 
 /// The exclusive right to process a message. A lease that is dropped expires, which counts as a
 /// failed delivery.
@@ -29,6 +42,8 @@ pub struct Lease {
     /// The duration by which the lease is extended, in whole seconds.
     pub(crate) duration: Duration,
     expiry: Instant,
+    /// Whether an expiry after the next extension counts as a failure.
+    fails_on_expiry: bool,
 }
 
 impl fmt::Debug for Lease {
@@ -58,6 +73,7 @@ impl Lease {
             receipt: message.receipt.clone().unwrap_or_default(),
             duration: millis(seconds * 1_000).max(duration_min),
             expiry: Instant::now() + millis(remaining_ms),
+            fails_on_expiry: true,
         }
     }
 
@@ -65,23 +81,51 @@ impl Lease {
     /// has expired, so run it in a `select!` with the work. Cancel safe.
     #[boxed]
     pub async fn keep_alive(&mut self) -> Error {
-        let lease_seconds = self.duration.as_secs().try_into().unwrap_or(LEASE_SECONDS_MAX);
-        let body = SettlementRequest::extend([self.receipt.clone()], lease_seconds);
+        match self.keep_alive_until(pending()).await {
+            Ok(()) => pending().await,
+            Err(error) => error,
+        }
+    }
+
+    /// Like [`keep_alive`](Self::keep_alive), but also returns when `stop` has completed and no
+    /// extension is in flight.
+    pub(crate) async fn keep_alive_until(
+        &mut self,
+        stop: impl Future<Output = ()>,
+    ) -> Result<(), Error> {
+        let mut stop = pin!(stop);
         loop {
             let remaining = self.expiry.saturating_duration_since(Instant::now());
-            sleep(remaining.saturating_sub(self.duration * 2 / 3)).await;
-            match self.post_until(self.expiry, &body).await {
-                Ok(result) => {
-                    let remaining = result.lease_remaining_ms.map_or(self.duration, millis);
-                    self.expiry = Instant::now() + remaining;
-                }
-                Err(Error::LeaseLost) => return Error::LeaseLost,
-                Err(error) => {
+            tokio::select! {
+                biased;
+                () = &mut stop => return Ok(()),
+                () = sleep(remaining.saturating_sub(self.duration * 2 / 3)) => {}
+            }
+
+            match timeout_at(self.expiry, self.extend()).await {
+                Ok(Ok(())) => {}
+                Ok(Err(Error::LeaseLost)) => return Err(Error::LeaseLost),
+                Ok(Err(error)) => {
                     sleep_until(self.expiry).await;
-                    return error;
+                    return Err(error);
                 }
+                Err(_) => return Err(Error::Unconfirmed),
             }
         }
+    }
+
+    /// Extends the lease by `duration` from now on, and such that its expiry counts no failure.
+    pub(crate) async fn waive_expiry(&mut self, duration: Duration) -> Result<(), Error> {
+        self.duration = duration;
+        self.fails_on_expiry = false;
+        self.extend().await
+    }
+
+    async fn extend(&mut self) -> Result<(), Error> {
+        let body = self.extension(self.duration, self.fails_on_expiry);
+        let result = self.post(&body, &drop).await?;
+        self.expiry = Instant::now() + result.lease_remaining_ms.map_or(self.duration, millis);
+        Ok(())
     }
 
     /// Acknowledges the message, so that it is never delivered again. Retries for 30 s, or for the
@@ -91,7 +135,7 @@ impl Lease {
     /// After any error, such as [`Error::LeaseLost`], the message may be delivered again.
     #[boxed]
     pub async fn ack(self) -> Result<(), Error> {
-        self.settle(&SettlementRequest::ack([self.receipt.clone()])).await
+        self.settle_in_time(None).await
     }
 
     /// Gives the message up, to be retried or dead-lettered as `failure` specifies.
@@ -100,48 +144,107 @@ impl Lease {
     /// Fails like [`ack`](Self::ack).
     #[boxed]
     pub async fn release(self, failure: &Failure) -> Result<(), Error> {
+        self.settle_in_time(Some(failure)).await
+    }
+
+    async fn settle_in_time(&self, failure: Option<&Failure>) -> Result<(), Error> {
+        let settled = timeout(SETTLEMENT_TIMEOUT.max(self.duration), self.settle(failure, &drop));
+        settled.await.unwrap_or(Err(Error::Unconfirmed))
+    }
+
+    /// Acknowledges the message, or gives it up as `failure` specifies. The caller sets the deadline.
+    pub(crate) async fn settle(
+        &self,
+        failure: Option<&Failure>,
+        on_outage: &OnOutage<'_>,
+    ) -> Result<(), Error> {
+        let body = match failure {
+            None => SettlementRequest::ack([self.receipt.clone()]),
+            Some(failure) => self.release_request(failure),
+        };
+        self.post(&body, on_outage).await.map(drop)
+    }
+
+    fn release_request(&self, failure: &Failure) -> SettlementRequest {
+        let outcome = match failure.outcome {
+            Outcome::Fail => ReleaseOutcome::Failed,
+            Outcome::Reject => ReleaseOutcome::Poison,
+            Outcome::Requeue => ReleaseOutcome::Requeue,
+            Outcome::HandBack => return self.extension(failure.delay.unwrap_or_default(), false),
+        };
+
         let options = ReleaseRequest {
-            outcome: Some(failure.outcome),
+            outcome: Some(outcome),
             delay_seconds: failure.delay.map(|delay| delay.as_secs_f64()),
             // A huge error text must not push the request over the size limit.
             reason: failure.reason().map(|text| text.chars().take(REASON_CHARS_MAX).collect()),
         };
-        self.settle(&SettlementRequest::release([self.receipt.clone()], &options)).await
+        SettlementRequest::release([self.receipt.clone()], &options)
     }
 
-    async fn settle(&self, body: &SettlementRequest) -> Result<(), Error> {
-        let deadline = Instant::now() + SETTLEMENT_TIMEOUT.max(self.duration);
-        self.post_until(deadline, body).await.map(drop)
+    fn extension(&self, duration: Duration, fails_on_expiry: bool) -> SettlementRequest {
+        let seconds = duration.as_millis().div_ceil(1_000).try_into().unwrap_or(i32::MAX);
+        let item = ExtendItem {
+            receipt: self.receipt.clone(),
+            lease_seconds: seconds.min(LEASE_SECONDS_MAX),
+            fail_on_expiry: (!fails_on_expiry).then_some(false),
+        };
+        SettlementRequest { extend: Some(vec![item.into()]), ..SettlementRequest::default() }
     }
 
     /// Repeats a settlement request for this lease until it has a definite result.
-    async fn post_until(
+    async fn post(
         &self,
-        deadline: Instant,
         body: &SettlementRequest,
+        on_outage: &OnOutage<'_>,
     ) -> Result<SettlementResult, Error> {
         // Leave time to try a third node if two hang.
         let attempt_timeout = (self.duration / 4).clamp(Duration::from_secs(1), ATTEMPT_TIMEOUT);
         let request =
             Request::settle(&self.source, body).attempt_timeout(attempt_timeout).persistent(true);
+
         // A long pause would let the lease expire although the outage is over.
-        let policy = |error: &RequestError| Some(retry::backoff(error).min(self.duration / 8));
-        let repeat = async {
-            let mut failures = 0;
-            loop {
-                let response = self.transport.call(&request, &policy, None).await?;
-                let response = response.json::<SettlementResponse>().ok();
-                match response.and_then(|mut it| it.results.pop()) {
-                    Some(result) if result.is_done() => return Ok(result),
-                    Some(result) if result.is_lost() => return Err(Error::LeaseLost),
-                    Some(result) if result.status != "unknown" => {
-                        return Err(Error::Refused(result.detail.unwrap_or(result.status)));
-                    }
-                    _ => failures += 1,
-                }
-                sleep(retry::delay(failures, None)).await;
+        let delay_max = RETRY_DELAY_MAX.min(self.duration / 8);
+        let policy = |error: &RequestError| {
+            if self.transport.is_outage(error) {
+                on_outage(error.clone().into());
             }
+            Some(retry::at_most(retry::backoff(error), delay_max))
         };
-        timeout_at(deadline, repeat).await.unwrap_or(Err(Error::Unconfirmed))
+
+        let mut failures: u32 = 0;
+        loop {
+            let route = self.transport.route();
+            let response = self.transport.call(&request, &policy, None).await?;
+            if let Some(result) = definite_result(&response) {
+                return result;
+            }
+
+            // A node that is cut off from the others would give this response forever.
+            failures = failures.saturating_add(1);
+            if failures > 1 {
+                self.transport.move_on(route);
+            }
+            if failures >= INDEFINITE_RESULTS_MAX {
+                on_outage(Error::Unconfirmed);
+            }
+            sleep(retry::at_most(retry::delay(failures, None), delay_max)).await;
+        }
+    }
+}
+
+/// Returns the result of a settlement, or `None` if it has to be repeated.
+fn definite_result(response: &Response) -> Option<Result<SettlementResult, Error>> {
+    let result = response.json::<SettlementResponse>().ok()?.results.pop()?;
+    let is_transient = result.code.as_deref().is_some_and(|it| TRANSIENT_CODES.contains(&it));
+
+    if result.is_done() {
+        Some(Ok(result))
+    } else if result.is_lost() {
+        Some(Err(Error::LeaseLost))
+    } else if result.status == "unknown" || is_transient {
+        None
+    } else {
+        Some(Err(Error::Refused(result.detail.unwrap_or(result.status))))
     }
 }

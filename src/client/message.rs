@@ -11,7 +11,6 @@ use std::time::Duration;
 use tertulia_base::boxed;
 use tertulia_base::limits::REASON_CHARS_MAX;
 use tertulia_types::messages::ReceivedMessage;
-use tertulia_types::settlements::ReleaseOutcome;
 use tokio::sync::watch;
 
 /// The length to which a location or cause may be cut to make room for the error itself.
@@ -109,6 +108,15 @@ impl Message {
     }
 }
 
+/// What a [`Failure`] does with its message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    Fail,
+    Reject,
+    Requeue,
+    HandBack,
+}
+
 /// Why a message was not processed, and what should happen to it.
 ///
 /// Any error converts into a failure that is retried after the queue's backoff, so a handler can
@@ -116,7 +124,7 @@ impl Message {
 /// anyone who can browse the queue can read them.
 #[derive(Clone, Debug)]
 pub struct Failure {
-    pub(crate) outcome: ReleaseOutcome,
+    pub(crate) outcome: Outcome,
     pub(crate) delay: Option<Duration>,
     summary: String,
     details: Option<String>,
@@ -132,7 +140,7 @@ impl<E: Into<Box<dyn Error + Send + Sync>>> From<E> for Failure {
 
 impl Failure {
     pub(crate) fn new(summary: String) -> Self {
-        Self { outcome: ReleaseOutcome::Failed, delay: None, summary, details: None }
+        Self { outcome: Outcome::Fail, delay: None, summary, details: None }
     }
 
     /// Adds a location and the innermost causes. Long texts are cut, so that all parts are stored.
@@ -156,12 +164,21 @@ impl Failure {
 
     /// Dead-letters the message immediately.
     pub fn reject(reason: impl fmt::Display) -> Self {
-        Self { outcome: ReleaseOutcome::Poison, ..Self::new(format!("{reason:#}")) }
+        Self { outcome: Outcome::Reject, ..Self::new(format!("{reason:#}")) }
     }
 
-    /// Returns the message to its queue without counting a failure.
+    /// Puts the message behind the ready ones, without counting a failure.
+    ///
+    /// From a handler, this also shows that the job does no harm, so it is no longer a suspect. From
+    /// a canceled handler and without a delay, it means [`hand_back`](Self::hand_back).
     pub fn requeue() -> Self {
-        Self { outcome: ReleaseOutcome::Requeue, ..Self::new(String::new()) }
+        Self { outcome: Outcome::Requeue, ..Self::new(String::new()) }
+    }
+
+    /// Returns a message that was not started, or was given up for a reason that has nothing to do
+    /// with it. It keeps its place in the queue, and no failure is counted.
+    pub fn hand_back() -> Self {
+        Self { outcome: Outcome::HandBack, ..Self::new(String::new()) }
     }
 
     /// Delivers the message again after `delay`, instead of after the queue's backoff.
@@ -183,6 +200,6 @@ impl Failure {
     /// Returns the text to store with the message.
     pub(crate) fn reason(&self) -> Option<&str> {
         let text = self.details.as_deref().unwrap_or(&self.summary);
-        (self.outcome != ReleaseOutcome::Requeue).then_some(text)
+        matches!(self.outcome, Outcome::Fail | Outcome::Reject).then_some(text)
     }
 }

@@ -31,7 +31,8 @@ pub fn briefly(error: &RequestError) -> Option<Duration> {
 /// may be limited to one node, so the others are still retried [`briefly`].
 pub(crate) fn unless_misconfigured(error: &RequestError) -> Option<Duration> {
     let is_misconfigured = error.has_connect_error(ConnectError::UntrustedCertificate)
-        || error.has_connect_error(ConnectError::HostnameMismatch);
+        || error.has_connect_error(ConnectError::HostnameMismatch)
+        || error.has_connect_error(ConnectError::ExpiredCertificate);
     if is_misconfigured { briefly(error) } else { Some(backoff(error)) }
 }
 
@@ -47,6 +48,11 @@ pub(crate) fn delay(failures: u32, retry_after: Option<Duration>) -> Duration {
     let delay = exponential.max(retry_after.unwrap_or_default());
     // Jitter only lengthens the delay, because `Retry-After` is a minimum.
     delay + (&SystemRng as &dyn Rng).duration_below(delay / 2)
+}
+
+/// Limits a delay to `ceiling`, without losing its jitter.
+pub(crate) fn at_most(delay: Duration, ceiling: Duration) -> Duration {
+    delay.min(ceiling - (&SystemRng as &dyn Rng).duration_below(ceiling / 2))
 }
 
 #[cfg(test)]

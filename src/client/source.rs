@@ -27,6 +27,11 @@ impl Source {
         Ok(Self { text: text.to_owned(), path })
     }
 
+    /// Returns the URL path of the queue or subscription itself.
+    pub(crate) fn own_path(&self) -> &str {
+        &self.path
+    }
+
     /// Returns the URL path of a subresource, such as `leases`.
     pub fn path(&self, resource: &str) -> String {
         format!("{}/{resource}", self.path)

@@ -1,22 +1,26 @@
 //! Failover and retries. Every request of the library passes through [`Transport::call`].
 //!
 //! A *round* tries each node at most once, starting with the current one. After a failed round, a
-//! [`Policy`] decides when to start another.
+//! [`Policy`] decides when to start another. An attempt ends early if its node is
+//! [silent](crate::silence) and another node may have the request instead.
 
 use crate::connection::{Connection, Connector};
 use crate::endpoint::Endpoint;
 use crate::error::{Cause, ConnectError, RequestError, TransportError};
 use crate::request::Request;
 use crate::response::{Problem, Response};
-use crate::retry::Policy;
+use crate::retry::{self, Policy};
+use crate::silence::{Monitor, Prober};
 use crate::token::Token;
 use bytes::Bytes;
 use hyper::Method;
 use hyper::header::HeaderValue;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
+use std::future::pending;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tertulia_base::workers::WorkerIdentity;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 const IDLE_CONNECTIONS_MAX: usize = 256;
 /// How long a persistent request waits for a rejected token to be replaced.
@@ -24,19 +28,23 @@ const TOKEN_RENEWAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The indexes of a node, and of the connector that verifies it.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-struct Route {
+pub(crate) struct Route {
     endpoint: usize,
     connector: usize,
 }
 
 /// The route of new requests, and the idle connections on it.
-#[derive(Default)]
 struct Pool {
     route: Route,
+    chosen_at: Instant,
     idle: Vec<Connection>,
 }
 
 impl Pool {
+    fn new(route: Route) -> Self {
+        Self { route, chosen_at: Instant::now(), idle: Vec::new() }
+    }
+
     fn take(&mut self, route: Route) -> Option<Connection> {
         if self.route == route { self.idle.pop() } else { None }
     }
@@ -48,8 +56,7 @@ impl Pool {
     }
 
     fn switch_to(&mut self, route: Route) {
-        self.route = route;
-        self.idle.clear();
+        *self = Self::new(route);
     }
 }
 
@@ -62,17 +69,21 @@ pub(crate) struct Transport {
     /// Whether a round has a single attempt, and a 503 does not cause a failover.
     is_pinned: bool,
     pool: Mutex<Pool>,
+    monitor: Monitor,
 }
 
 impl Transport {
     pub(crate) fn new(endpoints: Vec<Endpoint>, connectors: Vec<Connector>) -> Self {
-        Self { endpoints, connectors, is_pinned: false, pool: Mutex::default() }
+        let pool = Mutex::new(Pool::new(Route::default()));
+        let monitor = Monitor::new(endpoints.clone());
+        Self { endpoints, connectors, is_pinned: false, pool, monitor }
     }
 
     /// Returns a pinned copy that starts at the endpoint at `index`, modulo their number.
     pub(crate) fn pinned(&self, index: usize) -> Self {
         let mut copy = self.without_fallbacks();
         copy.is_pinned = true;
+        copy.monitor = Monitor::new(self.endpoints.clone());
         copy.pool.get_mut().route.endpoint = index % self.endpoints.len();
         copy
     }
@@ -89,9 +100,11 @@ impl Transport {
     pub(crate) fn for_worker(&self, identity: &WorkerIdentity) -> Self {
         let identify = |it: &Connector| Connector { worker: Some(identity.clone()), ..it.clone() };
         Self {
+            endpoints: self.endpoints.clone(),
+            connectors: self.connectors.iter().map(identify).collect(),
             is_pinned: self.is_pinned,
-            pool: Mutex::new(Pool { route: self.route(), idle: Vec::new() }),
-            ..Self::new(self.endpoints.clone(), self.connectors.iter().map(identify).collect())
+            pool: Mutex::new(Pool::new(self.route())),
+            monitor: self.monitor.share(),
         }
     }
 
@@ -101,12 +114,23 @@ impl Transport {
             endpoints: self.endpoints.clone(),
             connectors: vec![self.connectors[route.connector].clone()],
             is_pinned: self.is_pinned,
-            pool: Mutex::new(Pool { route: Route { connector: 0, ..route }, idle: Vec::new() }),
+            pool: Mutex::new(Pool::new(Route { connector: 0, ..route })),
+            monitor: self.monitor.share(),
         }
     }
 
-    fn route(&self) -> Route {
-        self.pool.lock().route
+    /// Returns the pool, after moving it away from a node that has gone silent.
+    fn current_pool(&self) -> MutexGuard<'_, Pool> {
+        let mut pool = self.pool.lock();
+        let route = pool.route;
+        if let Some(endpoint) = self.monitor.replacement(route.endpoint, pool.chosen_at) {
+            pool.switch_to(Route { endpoint, ..route });
+        }
+        pool
+    }
+
+    pub(crate) fn route(&self) -> Route {
+        self.current_pool().route
     }
 
     pub(crate) fn endpoint(&self) -> &Endpoint {
@@ -115,6 +139,13 @@ impl Transport {
 
     pub(crate) fn fallbacks_used(&self) -> usize {
         self.route().connector
+    }
+
+    /// Returns whether every node has had its chance, so that an error is worth reporting.
+    pub(crate) fn is_outage(&self, error: &RequestError) -> bool {
+        // After an internal error or a proxy's page, it takes a round to try each node.
+        let has_tried_all = error.is_unavailable() || error.rounds as usize >= self.endpoints.len();
+        has_tried_all && retry::briefly(error).is_none()
     }
 
     /// Repeats a request until it succeeds, must not be retried, or `policy` or `deadline` ends it.
@@ -148,7 +179,7 @@ impl Transport {
                 };
                 // A round does not fail over after an internal error or a proxy's page.
                 if !error.is_unavailable() {
-                    self.fail_over(call.route);
+                    self.move_on(call.route);
                 }
                 sleep(delay).await;
                 rounds = rounds.saturating_add(1);
@@ -160,12 +191,13 @@ impl Transport {
     async fn round(&self, call: &mut Call<'_>) -> Result<Response, Cause> {
         let mut unreachable = Vec::new();
         let mut unavailable = None;
-        let attempts = if self.is_pinned { 1 } else { self.endpoints.len() };
-        for _ in 0..attempts {
+        let mut tried = Vec::new();
+        loop {
             let method = &call.request.method;
             let result = self.attempt(call).await;
             let may_have_been_deleted = call.is_outcome_unknown && method == Method::DELETE;
             call.is_outcome_unknown |= method != Method::GET && may_have_applied(&result);
+
             match result {
                 // A proxy may serve a maintenance page with the status 200.
                 Ok(response)
@@ -190,33 +222,86 @@ impl Transport {
                     unreachable.push((self.endpoints[call.route.endpoint].clone(), error));
                 }
             }
-            call.route = self.fail_over(call.route);
+
+            tried.push(call.route.endpoint);
+            call.route = self.fail_over(call.route, &tried, unavailable.is_some());
             if !call.may_repeat() {
                 return Err(Cause::Unreachable(unreachable));
             }
-            if call.time_left().is_zero() {
-                break;
+
+            let is_last = self.is_pinned || tried.contains(&call.route.endpoint);
+            if is_last || call.time_left().is_zero() {
+                return Err(unavailable.map_or(Cause::Unreachable(unreachable), Cause::Rejected));
             }
         }
-        Err(unavailable.map_or(Cause::Unreachable(unreachable), Cause::Rejected))
     }
 
     async fn attempt(&self, call: &Call<'_>) -> Result<Response, TransportError> {
         let Call { request, route, .. } = *call;
         let idle = self.pool.lock().take(route);
         let connector = &self.connectors[route.connector];
-        let exchange = connector.exchange(&self.endpoints[route.endpoint], idle, request);
-        let result = timeout(request.timeout().min(call.time_left()), exchange).await;
-        let (response, connection) = result.unwrap_or(Err(TransportError::Timeout))?;
+        let is_written = AtomicBool::new(false);
+        let exchange =
+            connector.exchange(&self.endpoints[route.endpoint], idle, request, &is_written);
+
+        let result = tokio::select! {
+            biased;
+            result = exchange => Some(result),
+            () = sleep(request.timeout().min(call.time_left())) => None,
+            () = self.leave_if_silent(call, &is_written) => None,
+        };
+        let (response, connection) = match result {
+            Some(result) => result?,
+            None if is_written.load(Ordering::Relaxed) => return Err(TransportError::Timeout),
+            None => return Err(TransportError::Connect(ConnectError::Timeout)),
+        };
+
+        self.monitor.record_response(route.endpoint);
         self.pool.lock().put(route, connection);
         Ok(response)
     }
 
-    /// Returns the route after `failed`. New requests take it too, unless a concurrent request has
-    /// already moved them on.
-    fn fail_over(&self, failed: Route) -> Route {
-        let next = Route { endpoint: (failed.endpoint + 1) % self.endpoints.len(), ..failed };
-        let mut pool = self.pool.lock();
+    /// Returns when an attempt should be abandoned for another node.
+    async fn leave_if_silent(&self, call: &Call<'_>, is_written: &AtomicBool) {
+        if self.is_pinned || self.endpoints.len() == 1 {
+            return pending().await;
+        }
+
+        let Call { request, route, .. } = *call;
+        let prober = RouteProber { transport: self, connector: route.connector };
+        self.monitor.wait_for_silence(route.endpoint, !request.wait.is_zero(), &prober).await;
+
+        // No other node may have this request, so its only chance is that the node wakes up.
+        if is_written.load(Ordering::Relaxed) && !request.is_idempotent {
+            pending().await
+        }
+    }
+
+    /// Sends new requests to another node, because the one on `route` responds but is of no help.
+    pub(crate) fn move_on(&self, route: Route) {
+        self.fail_over(route, &[route.endpoint], true);
+    }
+
+    /// Returns the route after `failed`, which is among the `tried` ones if the round is over. New
+    /// requests take it too, unless a concurrent request has already moved them on.
+    ///
+    /// A silent node is the last resort of a round in which no node `has_responded`.
+    fn fail_over(&self, failed: Route, tried: &[usize], has_responded: bool) -> Route {
+        let rank = |node: &usize| match (tried.contains(node), self.monitor.is_avoided(*node)) {
+            (false, false) => 0,
+            (false, true) if !has_responded => 1,
+            (true, false) => 2,
+            (true, true) => 3,
+            (false, true) => 4,
+        };
+
+        let mut pool = self.current_pool();
+        let current = pool.route.endpoint;
+        let first = if current == failed.endpoint { current + 1 } else { current };
+        let count = self.endpoints.len();
+        let endpoint = (first..first + count).map(|it| it % count).min_by_key(rank);
+
+        let next = Route { endpoint: endpoint.unwrap_or(current), ..failed };
         if pool.route == failed {
             pool.switch_to(next);
         }
@@ -251,6 +336,26 @@ impl Transport {
             pool.switch_to(Route { endpoint: 0, connector });
         }
         may_fall_back
+    }
+}
+
+/// Probes nodes with one connector. It uses the pool, so that an idle consumer makes no handshakes.
+struct RouteProber<'a> {
+    transport: &'a Transport,
+    connector: usize,
+}
+
+impl Prober for RouteProber<'_> {
+    async fn probe(&self, node: usize) -> bool {
+        let Transport { endpoints, connectors, pool, .. } = self.transport;
+        let route = Route { endpoint: node, connector: self.connector };
+        let idle = pool.lock().take(route);
+
+        let Ok(connection) = connectors[route.connector].probe(&endpoints[node], idle).await else {
+            return false;
+        };
+        pool.lock().put(route, connection);
+        true
     }
 }
 
@@ -304,6 +409,7 @@ mod tests {
     use crate::{Client, Method, Request};
     use parking_lot::Mutex;
     use std::sync::Arc;
+    use std::time::Duration;
     use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
     use tokio::net::TcpListener;
 
@@ -349,6 +455,49 @@ mod tests {
         let (client, _) = serve(vec![(429, ""), (503, ""), (403, ""), STORED]).await;
         let error = client.call(&Request::post("/")).await.unwrap_err();
         assert_eq!((error.rounds, error.is_outcome_unknown), (3, false));
+    }
+
+    /// Returns a client whose first endpoint accepts connections, but never responds.
+    fn behind_silent_node(silent: &TcpListener, healthy: &Client) -> Client {
+        let url = format!("http://{}", silent.local_addr().unwrap());
+        let endpoints = [url.parse().unwrap(), healthy.endpoint().clone()];
+        Client::builder().endpoints(endpoints).timeout(Duration::MAX).build().unwrap()
+    }
+
+    #[tokio::test]
+    async fn only_a_safe_request_is_repeated_when_its_node_is_silent() {
+        let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (healthy, keys) = serve(vec![STORED; 100]).await;
+        let client = behind_silent_node(&silent, &healthy);
+        let unsafe_request = Request::post("/").attempt_timeout(Duration::MAX);
+        let safe_request = unsafe_request.clone().idempotency_key("safe");
+        let unsafe_request = unsafe_request.idempotency_key("unsafe").idempotent(false);
+
+        let others = async {
+            client.call(&safe_request).await.unwrap();
+            assert_eq!(client.endpoint(), healthy.endpoint());
+            client.call(&Request::post("/")).await.unwrap();
+        };
+        tokio::select! {
+            biased;
+            result = client.call(&unsafe_request) => panic!("the request ended: {result:?}"),
+            () = others => {}
+        }
+        assert!(!keys.lock().contains(&"unsafe".to_owned()));
+    }
+
+    #[tokio::test]
+    async fn failover_skips_a_silent_node_while_another_responds() {
+        let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (healthy, _) = serve(vec![(503, ""); 100]).await;
+        let client = behind_silent_node(&silent, &healthy);
+        let request = Request::get("/").attempt_timeout(Duration::MAX);
+
+        for _ in 0..3 {
+            let error = client.call_with(&request, &|_| None).await.unwrap_err();
+            assert_eq!(error.response().unwrap().status, 503);
+            assert_eq!(client.endpoint(), healthy.endpoint());
+        }
     }
 
     #[tokio::test]

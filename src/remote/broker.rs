@@ -137,6 +137,11 @@ fn connection_remedy(error: &RequestError) -> &'static str {
          prints this path when it starts"
     } else if error.has_connect_error(ConnectError::HostnameMismatch) {
         "pass `--endpoint URL` with the address that the broker prints when it starts"
+    } else if error.has_connect_error(ConnectError::ExpiredCertificate) {
+        "check this machine's clock, or renew the broker's certificate"
+    } else if error.has_connect_error(ConnectError::Protocol) {
+        "pass `--endpoint URL` with the address that the broker prints when it starts, and check \
+         the TLS settings of any proxy in between"
     } else if error.has_connect_error(ConnectError::NoToken) {
         "check that the token file is readable and contains a token"
     } else {

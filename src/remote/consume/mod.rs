@@ -16,6 +16,7 @@ use child::Child;
 use clap::Args;
 use log::Log;
 use std::ffi::OsString;
+use std::path::PathBuf;
 use std::process::ExitStatus;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -32,6 +33,8 @@ const REJECT_EXIT_CODE: i32 = 65;
 const CONCURRENCY_MAX: i64 = 256;
 /// How long a command may outlive SIGKILL before the worker gives up.
 const KILL_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long the message of such a command is held back, so that the worker exits first.
+const UNKILLABLE_DELAY: Duration = Duration::from_secs(30);
 /// How long a canceled handler may run. It exceeds the time that it takes to stop a command.
 const CLEANUP_TIME: Duration = Duration::from_secs(30);
 
@@ -48,6 +51,7 @@ that prefix describe the message. TERTULIA_TOKEN and TERTULIA_PASSWORD are not p
 
 Examples:
   tertulia consume orders -- ./prepare-order.sh
+  tertulia consume orders --until-empty -- ./prepare-order.sh
   tertulia consume news/sports --concurrency 8 -- sh -c 'cat >\"$TERTULIA_MESSAGE_UUID.json\"'")]
 pub(super) struct ConsumeFlags {
     /// Queue name, or subscription as TOPIC/NAME
@@ -67,6 +71,12 @@ pub(super) struct ConsumeFlags {
     /// Name in the list of workers [default: TERTULIA_WORKER_NAME, or HOST:PID]
     #[arg(long, value_name = "NAME", value_parser = parse_worker_name)]
     worker_name: Option<String>,
+    /// Exit with 0 once all commands have finished and no message is ready
+    #[arg(long)]
+    until_empty: bool,
+    /// Update this file's modification time every 5 seconds, unless the worker is stuck
+    #[arg(long, value_name = "PATH")]
+    liveness_file: Option<PathBuf>,
     /// The program to run for each message, and its arguments
     #[arg(last = true, required = true)]
     command: Vec<OsString>,
@@ -91,7 +101,7 @@ struct Worker {
     error: OnceLock<String>,
 }
 
-/// Runs `tertulia consume` until a signal or a permanent error stops it.
+/// Runs `tertulia consume` until a signal, a permanent error or an empty queue stops it.
 pub(super) async fn consume(broker: RemoteBroker, flags: ConsumeFlags) -> Result<(), CliError> {
     let signals = StopSignals::listen().map_err(|error| CliError::new(FAILURE, error))?;
     let (log, flushed) = Log::start();
@@ -138,10 +148,18 @@ impl Worker {
         let worker = self.clone();
         let on_event = move |event| SystemSpawn.task(Box::pin(worker.clone().handle_event(event)));
         let log = self.log.clone();
+
         let mut consumer = self.broker.client.consume(&self.flags.source.to_string(), handler);
         if let Some(name) = &self.flags.worker_name {
             consumer = consumer.worker_name(name);
         }
+        if let Some(path) = &self.flags.liveness_file {
+            consumer = consumer.liveness_file(path);
+        }
+        if self.flags.until_empty {
+            consumer = consumer.until_empty();
+        }
+
         consumer
             .concurrency(self.flags.concurrency as usize)
             .max_processing(self.flags.max_processing)
@@ -160,6 +178,14 @@ impl Worker {
                 format!("{}\n  retrying", format_error(&error))
             }
             Event::PollFailed(error) => format!("{error}\n  retrying"),
+            Event::SettlementsDelayed(error) => {
+                format!("cannot settle messages: {error}\n  retrying")
+            }
+            Event::Isolating(message) => format!(
+                "{} from {} may have crashed a worker, so it runs alone; other messages wait for it",
+                about(message),
+                self.flags.source
+            ),
             Event::LeaseLost(message, error) => {
                 format!("{}: stopping the command: {}", about(message), self.explain(error).await)
             }
@@ -200,32 +226,38 @@ impl Worker {
 
     async fn run_command(self: Arc<Self>, message: Message) -> Result<(), Failure> {
         if self.stopping.is_cancelled() {
-            return Err(Failure::requeue());
+            return Err(Failure::hand_back());
         }
+
         let ConsumeFlags { command, source, max_processing, .. } = &self.flags;
         let mut child = match Child::spawn(command, source, message.fields(), &self.log) {
             Ok(child) => child,
             Err(error) => {
                 self.cannot_run(&error.to_string());
-                return Err(Failure::requeue());
+                return Err(Failure::hand_back());
             }
         };
+
         tokio::select! {
             biased;
             Ok(status) = child.wait() => return self.finish(child, status).await,
             () = message.cancelled() => child.stop().await,
         }
-        if timeout(KILL_TIMEOUT, child.wait()).await.is_err() {
+
+        let is_running = timeout(KILL_TIMEOUT, child.wait()).await.is_err();
+        if is_running {
             self.stop_with_error(format!(
                 "cannot kill the command for message {} from {source}\n  \
                  check whether it runs as another user or waits for a disk, and restart the worker",
                 message.uuid()
             ));
         }
+
         // The exit code of a command that we stop is ignored, because many programs exit with 0 on
         // SIGTERM without having finished.
         if message.cancellation() != Some(Cancellation::TimedOut) {
-            return Err(Failure::requeue());
+            let delay = if is_running { UNKILLABLE_DELAY } else { Duration::ZERO };
+            return Err(Failure::hand_back().retry_after(delay));
         }
         let cause = format!("the command exceeded --max-processing ({max_processing:?})");
         Err(Failure::from(cause.as_str()).with_details(child.reason(&cause, true)))
@@ -249,7 +281,7 @@ impl Worker {
         child.stop().await;
         // Some service managers signal every process of a service, not only the main one.
         if self.stopping.is_cancelled() && child::was_interrupted(status) {
-            return Err(Failure::requeue());
+            return Err(Failure::hand_back());
         }
         let cause = format!("the command ended with {status}");
         // Commands share our standard output. Once its reader or terminal is gone, each one that
@@ -259,7 +291,7 @@ impl Worker {
                 "standard output is closed, and {cause}\n  \
                  redirect the output to a file if the worker has to outlive its reader or terminal"
             ));
-            return Err(Failure::requeue());
+            return Err(Failure::hand_back());
         }
         let reason = child.reason(&cause, status.code().is_none());
         match status.code() {

@@ -1,6 +1,8 @@
 //! Tests the Rust client library against the real binary, including the examples in its
 //! documentation.
 
+mod interruptions;
+
 use common::eventually::eventually;
 use common::process::{Ports, Process};
 use serde_json::{Value, json};
@@ -71,6 +73,16 @@ impl Broker {
 
     async fn message(&self, id: &str) -> Value {
         self.call(Request::get(format!("/v1/queues/orders/messages/{id}"))).await
+    }
+
+    /// Waits until a message is leased, and its lease has been extended since.
+    async fn wait_for_extension(&self, id: &str) {
+        let expiry =
+            async || self.message(id).await["lease_expires_at"].as_str().map(str::to_owned);
+        eventually("the message is leased", WAIT_TIMEOUT, async || expiry().await.is_some()).await;
+
+        let before = expiry().await;
+        eventually("the lease is extended", WAIT_TIMEOUT, async || expiry().await > before).await;
     }
 
     async fn receive(&self, source: &str) -> (Message, Lease) {
@@ -211,12 +223,7 @@ async fn slow_job_keeps_its_lease_until_it_is_taken_away() {
     let mut worker = Worker::start(&broker, |it| it);
     let mut job = worker.next_job().await;
     for _ in 0..2 {
-        let before = broker.message(&id).await;
-        let is_extended = async || {
-            broker.message(&id).await["lease_expires_at"].as_str()
-                > before["lease_expires_at"].as_str()
-        };
-        eventually("the lease is extended", WAIT_TIMEOUT, is_extended).await;
+        broker.wait_for_extension(&id).await;
     }
     assert_eq!(broker.message(&id).await["receive_count"], 1);
     assert_eq!(job.message.cancellation(), None);
@@ -277,7 +284,7 @@ async fn hanging_handler_fails_after_max_processing() {
 }
 
 #[tokio::test]
-async fn shutdown_waits_for_handlers_and_requeues_the_rest() {
+async fn shutdown_waits_for_handlers_and_hands_back_the_rest() {
     let broker = Broker::start(json!({})).await;
     for body in ["finished", "canceled", "never started"] {
         broker.client.send("orders", body).await.unwrap();
@@ -301,6 +308,7 @@ async fn shutdown_waits_for_handlers_and_requeues_the_rest() {
     let messages = broker.messages().await;
     assert_eq!(messages.len(), 2);
     assert!(messages.iter().all(|it| it["state"] == "ready" && it["failure_count"] == 0));
+    assert_eq!(broker.receive("orders").await.0.id(), canceled.message.id());
 }
 
 #[tokio::test]
@@ -355,7 +363,7 @@ async fn token_function_is_called_again_after_an_error_or_a_rejection() {
 
 #[tokio::test]
 async fn suspects_run_alone_among_the_consumers_of_a_client() {
-    let broker = Broker::start(json!({ "backoff_min_seconds": 0 })).await;
+    let broker = Broker::start(json!({ "backoff_min_seconds": 0, "max_failures": 2 })).await;
     for body in ["suspect", "suspect", "suspect", "healthy", "healthy"] {
         broker.client.send("orders", body).await.unwrap();
     }
@@ -453,12 +461,11 @@ async fn group_waits_for_a_handler_that_has_lost_its_lease() {
     soon(job.message.cancelled()).await;
 
     let id = broker.client.send("orders", order).await.unwrap();
-    let is_postponed = async || broker.message(&id).await["receive_count"].as_u64() > Some(1);
-    eventually("the next message is postponed", WAIT_TIMEOUT, is_postponed).await;
+    broker.wait_for_extension(&id).await;
     assert!(worker.jobs.is_empty());
     job.result.send(Err(Failure::requeue())).unwrap();
     let next = worker.next_job().await;
-    assert_eq!(next.message.fields().failure_count, 0);
+    assert_eq!(next.message.fields().receive_count, 1);
     next.result.send(Ok(())).unwrap();
     worker.stop().await;
 }
