@@ -18,6 +18,8 @@ use tokio_util::sync::CancellationToken;
 const FINAL_SETTLEMENT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a job waits for an extension that is in flight before it hands its message back.
 const EXTENSION_WAIT_MAX: Duration = Duration::from_secs(5);
+/// Longer than the longest pause between two attempts to settle a message.
+const PAUSE_AFTER_OUTAGE: Duration = Duration::from_secs(3);
 /// The minimum wait for a handler to be dropped, which cannot happen while it blocks its thread.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The lease of a message whose handler outlives the consumer. It is long enough for the process
@@ -283,6 +285,12 @@ impl Job {
         };
 
         let settled = self.before_final_deadline(lease.settle(failure, &on_outage)).await;
+
+        // The outage has outlasted the lease, so the jobs that other workers have finished are
+        // ready again too. Let their next retry settle those before a poll takes them.
+        if token.get().is_some() && lease.has_expired() {
+            delayed_settlements.spawn(sleep(PAUSE_AFTER_OUTAGE));
+        }
         settled.unwrap_or(Err(Error::Unconfirmed))
     }
 

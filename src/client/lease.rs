@@ -114,6 +114,11 @@ impl Lease {
         }
     }
 
+    /// Returns whether the last confirmed extension has run out.
+    pub(crate) fn has_expired(&self) -> bool {
+        self.expiry <= Instant::now()
+    }
+
     /// Extends the lease by `duration` from now on, and such that its expiry counts no failure.
     pub(crate) async fn waive_expiry(&mut self, duration: Duration) -> Result<(), Error> {
         self.duration = duration;

@@ -204,7 +204,7 @@ def test_until_empty_waits_through_a_pause_and_errors(workers):
     eventually("the worker keeps checking the paused queue", lambda: len(proxy.exchanges(queue.name)) >= 2)
 
     proxy.inject(queue.name, problem(503, "overloaded"))
-    Queue(workers.admin, queue.name, paused=False)
+    workers.admin.expect(200, "PATCH", queue.path, {"paused": False})
     queue.expect_empty()
     reported = workers.log().count("retrying")
     eventually("the worker keeps failing to check", lambda: workers.log().count("retrying") >= reported + 2)
