@@ -30,8 +30,21 @@ class AsyncClient:
     """An asyncio client for use on one event loop. Create it with `connect_async`."""
 
     def __init__(self, config: Config, tracing: Tracing) -> None:
-        self._core = Core(config)
+        self._unchecked_core = Core(config)
         self._tracing = tracing
+        self._loop: asyncio.AbstractEventLoop | None = None
+
+    @property
+    def _core(self) -> Core:
+        """Refuses a second event loop, which could write a request but not read its response."""
+        loop = asyncio.get_running_loop()
+        self._loop = self._loop or loop
+        if self._loop is not loop:
+            raise RuntimeError(
+                "this client belongs to the event loop that first used it; call connect_async() "
+                "on each loop, or use connect(), whose client works anywhere"
+            )
+        return self._unchecked_core
 
     async def ensure_queue(self, name: str, *, owner: str | None = None, **config: object) -> None:
         """See `Client.ensure_queue`."""
@@ -176,7 +189,9 @@ class AsyncClient:
 
     async def close(self) -> None:
         """Stops the consumers gracefully, finishes pending sends and closes the connections."""
-        await self._core.close()
+        # Nothing runs on a closed loop, and its sockets are freed together with the client.
+        if not (self._loop and self._loop.is_closed()):
+            await self._core.close()
 
     async def __aenter__(self) -> AsyncClient:
         return self
