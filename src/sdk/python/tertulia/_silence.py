@@ -27,7 +27,6 @@ PROBE_TIMEOUT_SECONDS = 5.0
 OTHER_PROBES_MAX = 3
 # The least time that a quiet node still gets once another one has answered.
 LAST_CHANCE_SECONDS = 0.5
-TICK_SECONDS = 0.1
 
 # Returns whether the endpoint has sent any response within `PROBE_TIMEOUT_SECONDS`.
 Probe = Callable[[str], Coroutine[Any, Any, bool]]
@@ -50,6 +49,7 @@ class SilenceMonitor:
         # At most one for each endpoint. It outlives a check, so that its connection can be reused.
         self._probes: dict[str, asyncio.Task[bool]] = {}
         self._timer: asyncio.TimerHandle | None = None
+        self._timer_due = math.inf
         # The check in progress, by its endpoint. There is at most one.
         self._checks: dict[str, asyncio.Task[None]] = {}
         self._checked_at = -math.inf
@@ -63,7 +63,7 @@ class SilenceMonitor:
         watch = _Watch(endpoint, now(), quiet_seconds, on_silence)
         if len(self._endpoints.urls) > 1:
             self._watches.add(watch)
-            self._schedule_tick()
+            self._wake_by(self._probe_due(watch))
 
         try:
             yield
@@ -82,21 +82,37 @@ class SilenceMonitor:
             self._timer.cancel()
         await cancel_all([*self._checks.values(), *self._probes.values()])
 
-    def _schedule_tick(self) -> None:
-        if self._watches and not self._timer:
-            self._timer = asyncio.get_running_loop().call_later(TICK_SECONDS, self._tick)
+    def _wake_by(self, due: float) -> None:
+        """Never postpones the timer, so that a busy client does not reset it for every request."""
+        if due >= self._timer_due:
+            return
 
-    def _tick(self) -> None:
-        self._timer = None
-        self._schedule_tick()
-        if not self._watches or self._checks or now() < self._checked_at + PROBE_SECONDS:
+        if self._timer:
+            self._timer.cancel()
+        self._timer_due = due
+        self._timer = asyncio.get_running_loop().call_at(due, self._on_timer)
+
+    def _on_timer(self) -> None:
+        self._timer_due = math.inf
+        self._check_when_due()
+
+    def _on_check_ended(self, _: object) -> None:
+        self._checks.clear()
+        self._check_when_due()
+
+    def _check_when_due(self) -> None:
+        if not self._watches or self._checks:
             return
 
         watch = min(self._watches, key=self._probe_due)
-        if now() >= self._probe_due(watch):
-            self._checked_at = now()
-            check = self._checks[watch.endpoint] = asyncio.create_task(self._check(watch.endpoint))
-            check.add_done_callback(lambda _: self._checks.clear())
+        due = max(self._probe_due(watch), self._checked_at + PROBE_SECONDS)
+        if now() < due:
+            self._wake_by(due)
+            return
+
+        self._checked_at = now()
+        self._checks[watch.endpoint] = asyncio.create_task(self._check(watch.endpoint))
+        self._checks[watch.endpoint].add_done_callback(self._on_check_ended)
 
     def _probe_due(self, watch: _Watch) -> float:
         return max(watch.started, self._heard_at[watch.endpoint]) + watch.quiet_seconds

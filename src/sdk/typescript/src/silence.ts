@@ -21,7 +21,6 @@ const OTHER_PROBES_MAX = 3;
 const LAST_CHANCE_MS = 500;
 /** An event loop that is later than this counts as having been blocked. */
 const STALL_MS = 500;
-const TICK_MS = 100;
 
 /** Resolves to whether the endpoint has sent any response. Never rejects. */
 export type Probe = (endpoint: string, signal: AbortSignal) => Promise<boolean>;
@@ -44,6 +43,7 @@ export class SilenceMonitor {
   readonly #responsive = new Set<string>();
   readonly #changed = new Condition();
   #timer: Timer | undefined;
+  #timerDueAt = Infinity;
   /** Infinite while a check is in progress. */
   #nextCheckAt = -Infinity;
   #isClosed = false;
@@ -62,7 +62,7 @@ export class SilenceMonitor {
     const watch = { endpoint, startedAt: now(), quietMs, onSilence };
     if (this.#endpoints.urls.length > 1) {
       this.#watches.add(watch);
-      this.#timer ??= new Timer(TICK_MS, () => this.#tick());
+      this.#wakeBy(this.#probeDueAt(watch));
     }
 
     return () => this.#unwatch(watch);
@@ -87,22 +87,38 @@ export class SilenceMonitor {
     if (this.#watches.size > 0) return;
 
     this.#timer?.cancel();
-    this.#timer = undefined;
+    this.#timerDueAt = Infinity;
   }
 
-  #tick(): void {
-    this.#timer = new Timer(TICK_MS, () => this.#tick());
-    const startedAt = now();
-    if (startedAt < this.#nextCheckAt) return;
+  /** Never postpones the timer, so that a busy client does not reset it for every request. */
+  #wakeBy(dueAt: number): void {
+    if (dueAt >= this.#timerDueAt) return;
+
+    this.#timer?.cancel();
+    this.#timerDueAt = dueAt;
+    this.#timer = new Timer(dueAt - now(), () => {
+      this.#timerDueAt = Infinity;
+      this.#checkWhenDue();
+    });
+  }
+
+  #checkWhenDue(): void {
+    if (this.#watches.size === 0) return;
 
     const watch = [...this.#watches].reduce((first, other) =>
       this.#probeDueAt(other) < this.#probeDueAt(first) ? other : first,
     );
-    if (startedAt < this.#probeDueAt(watch)) return;
+    const dueAt = Math.max(this.#probeDueAt(watch), this.#nextCheckAt);
+    const startedAt = now();
+    if (startedAt < dueAt) {
+      this.#wakeBy(dueAt);
+      return;
+    }
 
     this.#nextCheckAt = Infinity;
     void this.#check(watch.endpoint).finally(() => {
       this.#nextCheckAt = startedAt + PROBE_MS;
+      this.#checkWhenDue();
     });
   }
 
