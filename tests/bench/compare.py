@@ -28,7 +28,7 @@ from comparison.counters import Counters
 from harness import ROOT, Sandbox, exit_on_sigterm
 
 HERE, TOOLS = Path(__file__).resolve().parent, ROOT / "target/bench"
-RABBITMQ_PACKAGE, PYTHON_PACKAGES = "rabbitmq-server=4.2", ["aio-pika==10.2.1", "httpx==0.29.0"]
+RABBITMQ_PACKAGE, PYTHON_PACKAGES = "rabbitmq-server=4.2", ["aio-pika==10.2.1", "aiohttp==3.14.5"]
 BASELINES = {report.RABBITMQ: RabbitMQ, report.RABBITMQ_TLS: RabbitMQWithTls}
 FAULTS = {"kill": signal.SIGKILL, "freeze": signal.SIGSTOP}
 FAULT_DELAY_SECONDS = 0.5

@@ -214,7 +214,7 @@ def test_binary_wheel(sandbox, artifacts, root, arch):
 def test_pytest_fixture_needs_only_pip_install(sandbox, artifacts):
     """Runs the guide's test in a virtual environment that is not activated, with an empty PATH."""
     site_packages = create_venv(sandbox.directory / "venv")
-    for name in "httpx", "pytest":
+    for name in "aiohttp", "pytest":
         link_package(site_packages, Requirement(name))
     python = sandbox.directory / "venv/bin/python"
     install = [*PIP, "--python", python, "install", "--no-index", f"--find-links={artifacts}"]
