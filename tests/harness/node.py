@@ -85,6 +85,9 @@ class Node:
         self.process.send_signal(signal.SIGSTOP)
         os.waitid(os.P_PID, self.process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
 
+    def thaw(self):
+        self.process.send_signal(signal.SIGCONT)
+
     def stop(self, timeout=STOP_TIMEOUT_SECONDS):
         """Sends SIGTERM and checks that the node exits cleanly."""
         self.process.terminate()

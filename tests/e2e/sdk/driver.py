@@ -168,6 +168,21 @@ class Queue:
         _delete(self.admin, self.path)
 
 
+def drain(admin, path, count):
+    """Receives and acknowledges `count` messages of an ordered group, and returns their bodies in order of delivery."""
+    bodies = []
+    while len(bodies) < count:
+        request, key = {"max_messages": 100, "max_per_group": 100, "wait_seconds": 5}, uuid.uuid4().hex
+        received = eventually("messages are delivered", lambda: admin.expect(
+            200, "POST", f"{path}/leases", request, headers={"idempotency-key": key})["messages"])
+        bodies += [item["body"] for item in received]
+
+        acks = {"ack": [item["receipt"] for item in received]}
+        eventually("they are acknowledged", lambda: admin.expect(200, "POST", f"{path}/settlements", acks)["failed_count"] == 0)
+
+    return bodies
+
+
 def _delete(admin, path):
     # After a 503, the retry may find that the first attempt has succeeded.
     eventually(f"{path} is deleted", lambda: admin.request("DELETE", path).status in (204, 404))

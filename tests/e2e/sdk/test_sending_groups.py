@@ -6,7 +6,7 @@ import uuid
 
 import pytest
 
-from .driver import LONG_LEASE_SECONDS, eventually, for_all_clients, ids, message
+from .driver import LONG_LEASE_SECONDS, drain, eventually, for_all_clients, ids, message
 from .proxy import DropResponses, Gate, hang, only_if, respond, until_served
 
 BATCH_MESSAGES_MAX = 100
@@ -22,21 +22,6 @@ def outgoing(body, group="table-4", **options):
 
 def bodies_of(exchange):
     return [item["body"] for item in exchange.request["messages"]]
-
-
-def drain(admin, path, count):
-    """Receives and acknowledges `count` messages of an ordered group, and returns their bodies in order of delivery."""
-    bodies = []
-    while len(bodies) < count:
-        request, key = {"max_messages": 100, "max_per_group": 100, "wait_seconds": 5}, uuid.uuid4().hex
-        received = eventually("messages are delivered", lambda: admin.expect(
-            200, "POST", f"{path}/leases", request, headers={"idempotency-key": key})["messages"])
-        bodies += [item["body"] for item in received]
-
-        acks = {"ack": [item["receipt"] for item in received]}
-        eventually("they are acknowledged", lambda: admin.expect(200, "POST", f"{path}/settlements", acks)["failed_count"] == 0)
-
-    return bodies
 
 
 def expect_one_request_at_a_time(proxy):
