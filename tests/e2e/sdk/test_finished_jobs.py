@@ -1,13 +1,20 @@
 """Scenarios in which a job has finished, but the broker does not learn that in time. The job must not run again."""
 
+from collections import Counter
+
 import pytest
 
 from .driver import SHORT_LEASE_SECONDS, concurrently, eventually, for_all_clients
-from .proxy import Gate, only_if, problem
+from .proxy import Gate, only_if, problem, until_served
 
 JOBS = 20
 # The outages outlast it several times.
 CALL_TIMEOUT_SECONDS = 3
+WORKERS = 3
+# For how long a worker does not poll after a long outage.
+RETRY_ROUND_SECONDS = 3
+
+overloaded = problem(503, "overloaded")
 
 
 def finish_during_an_outage(driver, action, concurrency):
@@ -45,6 +52,71 @@ def test_full_worker_reports_an_outage_and_then_acknowledges(driver):
     client.stop()
     assert len(client.bodies()) == JOBS
     assert client.events["error"], "the outage was not reported"
+
+
+def hold_next_acknowledgment(proxy, client):
+    """Waits until a worker's acknowledgment has been failing for longer than its lease. Holds up the next attempt, and stops the clock."""
+    def failing_for():
+        times = [exchange.arrived_at for exchange in proxy.exchanges("leases", "settlements") if exchange.acks]
+        return times[-1] - times[0] if times else 0
+    eventually("the attempts outlast the lease", lambda: failing_for() > SHORT_LEASE_SECONDS)
+
+    # An extension would revive the lease.
+    gate = Gate(until_served)
+    proxy.inject("settlements", lambda exchange, forward: (gate if exchange.acks else overloaded)(exchange, forward))
+    proxy.inject("leases", until_served)
+
+    eventually("the worker retries", lambda: gate.held)
+    client.pause_clock()
+    return gate
+
+
+@for_all_clients
+def test_first_worker_to_reconnect_leaves_the_finished_jobs_of_the_others_alone(driver):
+    queue = driver.queue(lease_seconds=SHORT_LEASE_SECONDS, backoff_min_seconds=0)
+    bodies = queue.fill(WORKERS, action="hang")
+    proxies = [driver.proxy, *(driver.new_proxy() for _ in range(WORKERS - 1))]
+    clients = [driver.connect(proxy).consume(queue, background=True) for proxy in proxies]
+    for client in clients:
+        client.wait_for("handling")
+
+    for proxy, client in zip(proxies, clients):
+        proxy.inject("leases", overloaded)
+        proxy.inject("settlements", overloaded)
+        client.command("finish")
+    eventually("all leases have expired", lambda: all(item["state"] == "ready" for item in queue.messages()))
+
+    # The workers reconnect one after the other, while no time passes for those that are done.
+    for proxy, client in zip(proxies, clients):
+        hold_next_acknowledgment(proxy, client).open()
+        eventually("the acknowledgment has a result", lambda: any(exchange.acks and exchange.results for exchange in proxy.exchanges("settlements")))
+    queue.expect_empty()
+    assert Counter(body for client in clients for body in client.bodies()) == Counter(bodies)
+
+    for proxy, client in zip(proxies, clients):
+        polls = len(proxy.exchanges("leases"))
+        eventually("the worker polls again", lambda: client.advance_clock(RETRY_ROUND_SECONDS) or len(proxy.exchanges("leases")) > polls)
+        client.close()
+
+
+@for_all_clients
+def test_worker_polls_at_once_after_a_short_failover(driver):
+    queue, proxy = driver.queue(), driver.proxy
+    queue.fill(2)
+    client = driver.connect().consume(queue, "wait", background=True)
+    client.wait_for("handling")
+
+    gate = proxy.inject_into_acks(Gate(overloaded))
+    client.command("finish")
+    eventually("the worker acknowledges", lambda: gate.held)
+
+    # Only this attempt fails, and no time passes after it.
+    client.pause_clock()
+    proxy.inject("leases", until_served)
+    proxy.inject("settlements", until_served)
+    gate.open()
+    client.wait_for("handling", 2)
+    client.close()
 
 
 def receive_running_job_again(driver, **options):
@@ -144,7 +216,7 @@ def stop_while_acknowledgments_fail(driver, grace):
     client = driver.connect(timeout=CALL_TIMEOUT_SECONDS).consume(queue, "wait", grace=grace)
     client.wait_for("handling")
 
-    driver.proxy.inject_into_acks(problem(503, "overloaded"))
+    driver.proxy.inject_into_acks(overloaded)
     client.command("finish")
     eventually("an acknowledgment has failed", lambda: any(exchange.acks for exchange in driver.proxy.exchanges("settlements")))
     client.command("stop")

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from ._batcher import Attempt, Item
 from ._errors import OutcomeUnknown, TertuliaError
 from ._message import BaseMessage
-from ._settler import POLL_MESSAGES_MAX, Settler
+from ._settler import POLL_MESSAGES_MAX, RETRY_ROUND_SECONDS, Settler
 from ._tasks import cancel_all, now, spawn, wait_all
 from ._transport import ATTEMPT_SECONDS, Failover, Request, Response, Source, source_path
 from ._verdicts import ACK, Verdict
@@ -95,7 +95,10 @@ class Receiver:
         self._lease_seconds = 1
         # The ids of the messages whose jobs have succeeded, until they are acknowledged.
         self._finished: set[str] = set()
-        self._settlement_ended = asyncio.Event()
+        self._ack_retried_at = -math.inf
+        # Set while the other workers get time to acknowledge their own jobs after an outage.
+        self._retry_round: asyncio.TimerHandle | None = None
+        self._acks_changed = asyncio.Event()
         # When the latest settlement began.
         self.closed_at = -math.inf
 
@@ -147,7 +150,7 @@ class Receiver:
         return len(self.leases) + unfilled + refills + self.reserved_slots
 
     def can_poll(self) -> bool:
-        return not (self._is_polling or self._is_paused() or self._settler.are_acks_failing())
+        return not (self._is_polling or self._is_paused() or self._are_acks_overdue())
 
     def start_poll(self, size: int, wait_seconds: int) -> None:
         """Starts a poll. One that does not wait reserves its slots."""
@@ -196,7 +199,7 @@ class Receiver:
         failover = Failover(self._transport)
         is_replay = poll.key in self.open_polls
         while is_replay or not self._is_paused():
-            await self._wait_for_failing_acks()
+            await self._wait_for_overdue_acks()
             request = self._poll_request(poll, 0 if self._is_paused() else wait_seconds)
             try:
                 response = await failover.attempt(request, ATTEMPT_SECONDS + wait_seconds)
@@ -215,12 +218,28 @@ class Receiver:
                 is_replay = True
         return False
 
-    async def _wait_for_failing_acks(self) -> None:
+    def _are_acks_overdue(self) -> bool:
         """After an outage, a poll would lease the finished jobs whose leases have expired."""
-        while self._settler.are_acks_failing():
+        return self._settler.are_acks_failing() or self._retry_round is not None
+
+    async def _wait_for_overdue_acks(self) -> None:
+        while self._are_acks_overdue():
             self._give_way()
-            self._settlement_ended.clear()
-            await self._settlement_ended.wait()
+            self._acks_changed.clear()
+            await self._acks_changed.wait()
+
+    def _start_retry_round(self) -> None:
+        """Holds back polls until the other workers have retried their acknowledgments too."""
+        if self._retry_round:
+            self._retry_round.cancel()
+
+        loop = asyncio.get_running_loop()
+        self._retry_round = loop.call_later(RETRY_ROUND_SECONDS, self._end_retry_round)
+
+    def _end_retry_round(self) -> None:
+        self._retry_round = None
+        self._acks_changed.set()
+        self.consumer.poller.wake()
 
     def _give_way(self) -> None:
         """A source that cannot be polled must neither hold up the others nor count as empty."""
@@ -245,13 +264,16 @@ class Receiver:
         if acks[0].last_error is None:
             poll = self._poll_with_acks(acks, request, attempt)
             response = await self._spawn_poll(self._ack_polls, poll)
+        else:
+            self._ack_retried_at = now()
+
         return response or await attempt(request)
 
     async def _poll_with_acks(
         self, acks: list[Item], settlements: Request, attempt: Attempt
     ) -> Response | None:
         """Returns the results of `settlements`, or None if it must be sent by itself."""
-        if self._is_paused() or self._settler.are_acks_failing():
+        if self._is_paused() or self._are_acks_overdue():
             return None
         if not (size := self.consumer.poller.slots_to_refill(self, len(acks))):
             return None
@@ -375,11 +397,17 @@ class Receiver:
 
     async def _settle(self, lease: Lease, verdict: Verdict) -> None:
         """Tries for as long as the consumer runs, because the broker accepts a late settlement."""
+        started = now()
         try:
             if lease.is_handed_back:
                 await self._worker.watchdog.stop_extending(lease.receipt)
             while not await self._try_to_settle(lease, verdict):
                 pass
+
+            # If this lease has expired in an outage, so have those of the other workers.
+            is_retried_ack = verdict is ACK and self._ack_retried_at >= started
+            if is_retried_ack and now() - started > self._lease_seconds:
+                self._start_retry_round()
         except asyncio.CancelledError:
             detail = "the message may be delivered again, because it was not settled by shutdown"
             self.consumer.report_lost(lease, detail)
@@ -388,7 +416,7 @@ class Receiver:
             self.leases.pop(lease.receipt, None)
             self._finished.discard(lease.message.id)
             self._worker.watchdog.dropped.append(lease.receipt)
-            self._settlement_ended.set()
+            self._acks_changed.set()
             self.consumer.poller.wake()
             self._worker.isolate()
 
@@ -424,6 +452,8 @@ class Receiver:
     async def shut_down(self) -> None:
         await cancel_all(self._polls | self._ack_polls | self.settlements)
         await self._settler.close()
+        if self._retry_round:
+            self._retry_round.cancel()
 
 
 def _from_late_suspects(leases: list[Lease]) -> set[Lease]:

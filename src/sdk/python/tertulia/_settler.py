@@ -16,6 +16,8 @@ BATCH_ITEMS_MAX = 1000
 POLL_MESSAGES_MAX = 100
 # After an outage, another worker may receive a finished job until it has been settled.
 BACKOFF_MAX_SECONDS = 2
+# The time within which every worker retries its settlements, with a margin for the requests.
+RETRY_ROUND_SECONDS = BACKOFF_MAX_SECONDS + 1
 
 
 class Settler:

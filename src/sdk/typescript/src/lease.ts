@@ -12,6 +12,8 @@ export const REASON_LENGTH_MAX = 1_024;
 const EXTENSION_TIMEOUT_MIN_MS = 1_000;
 /** After an outage, a settlement has to arrive before another worker receives its message. */
 const SETTLEMENT_BACKOFF_MAX_MS = 2_000;
+/** The time within which every worker retries its settlements, with a margin for the requests. */
+export const RETRY_ROUND_MS = SETTLEMENT_BACKOFF_MAX_MS + 1_000;
 
 export interface Release {
   outcome: "requeue" | "failed" | "poison";

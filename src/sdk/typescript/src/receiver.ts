@@ -15,7 +15,7 @@ import { type Attempt, Batcher, type Job, type Results } from "./batcher.js";
 import type { Claimant } from "./capacity.js";
 import type { Consumer, ConsumerContext } from "./consumer.js";
 import type { TertuliaError } from "./errors.js";
-import { Lease, type LeaseOwner } from "./lease.js";
+import { Lease, type LeaseOwner, RETRY_ROUND_MS } from "./lease.js";
 import type { Delivery, Message } from "./message.js";
 import { now, sleep } from "./time.js";
 import { ATTEMPT_TIMEOUT_MS, Failure, type Request, Retrier } from "./transport.js";
@@ -76,8 +76,8 @@ export class Receiver implements Claimant {
   /** Aborts the polls in progress. It is replaced for those that follow. */
   #interruption = createController();
   /**
-   * Set from the failure of an acknowledgment until none is pending. No poll is sent meanwhile,
-   * because it could receive the finished jobs again once their leases have expired.
+   * Set from the failure of an acknowledgment until `#suspendPolls` ends. No poll is sent
+   * meanwhile, because it could receive finished jobs again once their leases have expired.
    */
   #ackFailure: Failure | undefined;
   /** The number of polls with acknowledgments that are being sent or retried. */
@@ -315,6 +315,7 @@ export class Receiver implements Claimant {
     settlements: Request<Results>,
     attempt: Attempt,
   ): Promise<Results | Failure> {
+    const startedAt = now();
     const isRetry = acks[0]?.lastError !== undefined;
     const size = isRetry ? 0 : Math.min(this.#share(acks.length), acks.length);
     const results = await (size > 0
@@ -329,30 +330,41 @@ export class Receiver implements Claimant {
     if (failure) {
       // A single failure is common, and not worth the connection of a long poll.
       if (isRetry) this.#interruptPolls();
-      void this.#suspendPolls(failure);
+      void this.#suspendPolls(failure, startedAt);
     }
     return results;
   }
 
-  /** Holds back polls until every finished job is acknowledged, and reports a lasting failure. */
-  async #suspendPolls(failure: Failure): Promise<void> {
+  /** Holds back polls until every finished job is acknowledged. */
+  async #suspendPolls(failure: Failure, failingSince: number): Promise<void> {
     const isSuspended = this.#ackFailure !== undefined;
     this.#ackFailure = failure;
     if (isSuspended) return;
 
-    const { scheduler } = this.#context;
-    const isDone = () => ![...this.#leaseOwner.leases].some((lease) => lease.hasSucceeded);
     // The other sources no longer have to leave a share for this one.
+    const { scheduler } = this.#context;
     scheduler.notify();
+    await this.#waitForAcks();
 
-    for (;;) {
-      await scheduler.wait(isDone, REPORT_INTERVAL_MS);
-      if (isDone()) break;
-      this.#consumer.report(this.#ackFailure.error);
+    // If these leases have expired, so have those of the other workers, which must retry first.
+    if (now() - failingSince > this.#leaseSeconds * 1000) {
+      await sleep(RETRY_ROUND_MS, this.#consumer.stopping);
+      await this.#waitForAcks();
     }
 
     this.#ackFailure = undefined;
     scheduler.notify();
+  }
+
+  /** Waits until no acknowledgment is pending, and reports a lasting failure. */
+  async #waitForAcks(): Promise<void> {
+    const isDone = () => ![...this.#leaseOwner.leases].some((lease) => lease.hasSucceeded);
+
+    for (;;) {
+      await this.#context.scheduler.wait(isDone, REPORT_INTERVAL_MS);
+      if (isDone()) return;
+      this.#consumer.report(this.#ackFailure?.error);
+    }
   }
 
   async #pollWithAcks(
