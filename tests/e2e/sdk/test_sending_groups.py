@@ -7,7 +7,7 @@ import uuid
 import pytest
 
 from .driver import LONG_LEASE_SECONDS, drain, eventually, for_all_clients, ids, message
-from .proxy import DropResponses, Gate, hang, only_if, respond, until_served
+from .proxy import DropResponses, Gate, hang, only_if, problem, respond, until_served
 
 BATCH_MESSAGES_MAX = 100
 
@@ -128,6 +128,19 @@ def test_batch_that_times_out_stores_only_the_start_of_its_group(driver):
     assert [result.get("type") for result in results] == 100 * [None] + 100 * ["OutcomeUnknown"] + 50 * ["Unavailable"]
     client.close()
     assert not any("200" in bodies_of(exchange) for exchange in driver.proxy.exchanges("messages"))
+    queue.expect(ready=100)
+
+
+@for_all_clients
+def test_request_that_is_refused_for_good_leaves_no_gap_in_its_group(driver):
+    """Its messages are valid, so the caller can send them again once it has the permission."""
+    queue = driver.queue(ordering="group")
+    driver.proxy.inject("messages", only_if(lambda exchange: "100" in bodies_of(exchange), problem(403, "forbidden", retryable=False)))
+
+    error = driver.connect().error_of("send_batch", queue.name, list(map(outgoing, numbers(250))))
+
+    assert error["type"] == "PermissionDenied"
+    assert [result.get("type") for result in error["results"]] == 100 * [None] + 100 * ["PermissionDenied"] + 50 * ["Unavailable"]
     queue.expect(ready=100)
 
 

@@ -79,7 +79,8 @@ class Item:
         if self.is_written or self.is_ambiguous:
             error = outcome_unknown(error, self.dedup_id)
 
-        if error.retryable or isinstance(error, OutcomeUnknown):
+        # Only an invalid message will never be sent again.
+        if not isinstance(error, InvalidRequest):
             self.stop_group(error.code)
 
         # The items of a batch share their error, but each caller needs its own traceback.

@@ -204,9 +204,9 @@ class Client:
     def send_batch(self, queue: str, messages: Iterable[object]) -> list[SendResult]:
         """Sends bodies or `OutgoingMessage`s, and returns their results in order.
 
-        Each succeeds or fails on its own, except that a retryable failure also fails the later
-        messages of its group. The first error is raised once all have ended, and its `results`
-        hold the result or the error of every message.
+        An invalid message fails alone, and any other failure also fails the later messages of its
+        group. The first error is raised once all have ended, and its `results` hold the result
+        or the error of every message.
         """
         return self._send_batch("send", queue, messages)
 

@@ -128,8 +128,9 @@ export class Job {
     const isUnknown = this.isAmbiguous || this.isInFlight;
     this.#reject(isUnknown ? new OutcomeUnknown(error, this.operation.dedupId) : error);
 
+    // Only an invalid message will never be sent again.
     const { group, stoppedGroups } = this.operation;
-    if (group !== undefined && (isUnknown || error.retryable)) {
+    if (group !== undefined && (isUnknown || !(error instanceof InvalidRequest))) {
       stoppedGroups?.set(group, error.code);
     }
   }
