@@ -22,6 +22,7 @@ mod switches;
 
 use proc_macro2::{Delimiter, Group, TokenStream, TokenTree};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::str::FromStr as _;
 use syn::spanned::Spanned as _;
@@ -435,8 +436,9 @@ impl<'a> Source<'a> {
         let file = syn::parse_file(self.text).unwrap_or_else(|e| panic!("{}: {e}", self.path));
         let mut functions = Functions::default();
         functions.visit_file(&file);
-        functions.found.retain(|(_, line, _)| !self.scan.is_test(*line));
+        functions.found.retain(|(_, lines)| !self.scan.is_test(*lines.start()));
         self.functions = functions.found.len();
+
         for line in functions.public_unboxed {
             if !self.scan.is_test(line) {
                 let message = "every crate that awaits this function compiles it again; mark it \
@@ -444,27 +446,41 @@ impl<'a> Source<'a> {
                 self.report("public async", line, message);
             }
         }
-        if self.path.starts_with(TABLE_DIR) {
-            return;
+
+        if !self.path.starts_with(TABLE_DIR) {
+            self.check_sizes(functions.found);
         }
-        for (name, line, lines) in functions.found {
-            if lines > FUNCTION_LINES_MAX {
-                self.report(
-                    "function size",
-                    line,
-                    format!("`{name}` has {lines} lines; the limit is {FUNCTION_LINES_MAX}"),
+    }
+
+    fn check_sizes(&mut self, functions: Vec<(String, RangeInclusive<usize>)>) {
+        let code = self.production_lines();
+        for (name, lines) in functions {
+            let count = code.range(lines.clone()).count();
+            if count > FUNCTION_LINES_MAX {
+                let message = format!(
+                    "`{name}` has {count} lines of code; the limit is {FUNCTION_LINES_MAX}"
                 );
+                self.report("function size", *lines.start(), message);
             }
         }
-        let total = self.text.lines().count();
-        let lines = (1..=total).filter(|line| !self.scan.is_test(*line)).count();
-        if lines > FILE_LINES_MAX {
-            self.report(
-                "file size",
-                1,
-                format!("{lines} lines excluding tests; the limit is {FILE_LINES_MAX}"),
-            );
+
+        let count = code.len();
+        if count > FILE_LINES_MAX {
+            let message =
+                format!("{count} lines of code, excluding tests; the limit is {FILE_LINES_MAX}");
+            self.report("file size", 1, message);
         }
+    }
+
+    /// Returns the numbers of the lines that count toward the size limits. Blank lines and comments
+    /// do not, so that the limits never reward dense code.
+    fn production_lines(&self) -> BTreeSet<usize> {
+        let is_code = |text: &str| !text.is_empty() && !text.starts_with("//");
+        (1..)
+            .zip(self.text.lines())
+            .filter(|(line, text)| is_code(text.trim()) && !self.scan.is_test(*line))
+            .map(|(line, _)| line)
+            .collect()
     }
 }
 
@@ -490,11 +506,10 @@ fn module_of(path: &str) -> Vec<String> {
     module
 }
 
-/// Collects each function's name, first line and line count. The count includes the signature but
-/// not attributes or docs.
+/// Collects each function's name and lines, which include the signature but not attributes or docs.
 #[derive(Default)]
 struct Functions {
-    found: Vec<(String, usize, usize)>,
+    found: Vec<(String, RangeInclusive<usize>)>,
     /// The first line of each `pub async fn` that is neither `#[boxed]` nor `#[inline]`.
     public_unboxed: Vec<usize>,
 }
@@ -514,9 +529,8 @@ impl Functions {
     }
 
     fn add(&mut self, signature: &syn::Signature, block: &syn::Block) {
-        let first = signature.span().start().line;
-        let lines = block.span().end().line - first + 1;
-        self.found.push((signature.ident.to_string(), first, lines));
+        let lines = signature.span().start().line..=block.span().end().line;
+        self.found.push((signature.ident.to_string(), lines));
     }
 }
 
@@ -697,7 +711,8 @@ fn hash_tables_and_unknown_metrics_are_detected() {
 #[test]
 fn long_files_and_functions_are_detected() {
     let lines = |n: usize, line: &str| format!("{line}\n").repeat(n);
-    let function = |n| format!("/// Doc.\n#[inline]\nfn f() {{\n{}}}\n", lines(n, "    g();"));
+    let steps = |n| lines(n, "\n    // A comment.\n    g();");
+    let function = |n| format!("/// Doc.\n#[inline]\nfn f() {{\n{}}}\n", steps(n));
     assert_eq!(violated_rules("src/api/a.rs", &function(98)), [""; 0]);
     assert_eq!(violated_rules("src/api/a.rs", &function(99)), ["function size"]);
     assert_eq!(
@@ -709,9 +724,9 @@ fn long_files_and_functions_are_detected() {
         ["function size"]
     );
     assert_eq!(violated_rules("src/rest/spec/a.rs", &function(600)), [""; 0]);
-    let constants = |n| lines(n, "const A: u8 = 0;");
-    assert_eq!(violated_rules("src/api/a.rs", &constants(799)), [""; 0]);
-    assert_eq!(violated_rules("src/api/a.rs", &constants(800)), ["file size"]);
+    let constants = |n| lines(n, "\n/// Doc.\nconst A: u8 = 0;");
+    assert_eq!(violated_rules("src/api/a.rs", &constants(800)), [""; 0]);
+    assert_eq!(violated_rules("src/api/a.rs", &constants(801)), ["file size"]);
     let tests = format!("#[cfg(test)]\nmod tests {{\n{}{}}}\n", constants(900), function(100));
     assert_eq!(violated_rules("src/api/a.rs", &format!("{}{tests}", constants(799))), [""; 0]);
     assert_eq!(
