@@ -18,9 +18,11 @@ use signatures::SigningKeys;
 use std::net::IpAddr;
 use std::sync::Arc;
 use tertulia_base::env::{Clock, Rng};
+use tertulia_base::ids::UserId;
+use tertulia_base::names::UserName;
 use tertulia_base::{boxed, limits};
 use tertulia_metadata::{Catalog, Registers};
-use tertulia_protocol::record::{Kind, Quotas, RecordKey, User, Value};
+use tertulia_protocol::record::{Kind, Quotas, Record, RecordKey, User, Value};
 use tertulia_security::{Keys, Passwords, TokenKind};
 
 /// Checks passwords, tokens and signatures, and limits attempts to guess them.
@@ -95,6 +97,7 @@ impl Authenticator {
         if let Some(verifier) = self.token_verifier.as_deref().filter(|_| token.contains('.')) {
             return self.authenticate_token(verifier, token, origin).await;
         }
+
         let key = match tertulia_security::token_hash(token).ok_or(BrokerError::Unauthenticated)? {
             (TokenKind::Session, hash) => RecordKey::new(Kind::Session, hash),
             (TokenKind::ApiKey, hash) => RecordKey::new(Kind::ApiKey, hash),
@@ -111,40 +114,46 @@ impl Authenticator {
         let record = self.records.find(&key, BrokerError::Unauthenticated).await?;
         let now_ms = self.clock.wall_ms();
         let (user, user_name, credential) = match &record.value {
-            Value::Session(it) if !self.access.has_expired(it, now_ms) => {
-                (it.user, &it.user_name, Credential::Session { id: it.id, key })
+            Value::Session(session) if !self.access.has_expired(session, now_ms) => {
+                (session.user, &session.user_name, Credential::Session { id: session.id, key })
             }
-            Value::ApiKey(it) if it.expires_ms.is_none_or(|expiry_ms| expiry_ms > now_ms) => {
-                (it.user, &it.user_name, api_key_credential(it))
+            Value::ApiKey(api_key) if api_key.expires_ms.is_none_or(|ms| ms > now_ms) => {
+                (api_key.user, &api_key.user_name, api_key_credential(api_key))
             }
             _ => return Err(BrokerError::Unauthenticated),
         };
-        let session = record.session();
-        let check_user = || {
-            let (name, owner) =
-                self.catalog.user_by_id(user).ok_or(BrokerError::Unauthenticated)?;
-            let accepts_credential = |it: &&User| {
-                let is_valid = session.is_some_and(|cred| it.is_session_valid(cred))
-                    || record.api_key().is_some_and(|cred| it.is_api_key_valid(cred));
-                is_valid && !it.disabled
-            };
-            Ok((
-                name,
-                owner.user().filter(accepts_credential).ok_or(BrokerError::Unauthenticated)?.admin,
-            ))
-        };
+
         let keys = [RecordKey::new(Kind::User, user_name.as_str())];
-        let (name, is_admin) = self.records.look_up(&keys, check_user).await?;
-        if let Some(session) = session
+        let check = || self.check_holder(user, &record);
+        let (name, is_admin) = self.records.look_up(&keys, check).await?;
+
+        if let Some(session) = record.session()
             && session.is_address_bound
             && session.address != format_address(origin.address)
         {
             origin.audit.deny("wrong-address");
             return Err(BrokerError::Unauthenticated);
         }
+
         // A scoped API key never has administrator privileges.
         let is_scoped = matches!(&credential, Credential::ApiKey { scopes: Some(_), .. });
         Ok(Caller { user, name, is_admin: is_admin && !is_scoped, credential, origin })
+    }
+
+    /// Checks that a user is enabled and has not revoked a session or API key. Returns the user's
+    /// name, and whether it is an administrator.
+    fn check_holder(&self, user: UserId, credential: &Record) -> BrokerResult<(UserName, bool)> {
+        let (name, record) = self.catalog.user_by_id(user).ok_or(BrokerError::Unauthenticated)?;
+
+        let accepts_credential = |holder: &&User| {
+            let is_valid =
+                credential.session().is_some_and(|session| holder.is_session_valid(session))
+                    || credential.api_key().is_some_and(|key| holder.is_api_key_valid(key));
+            is_valid && !holder.disabled
+        };
+        let holder =
+            record.user().filter(accepts_credential).ok_or(BrokerError::Unauthenticated)?;
+        Ok((name, holder.admin))
     }
 }
 

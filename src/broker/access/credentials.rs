@@ -8,7 +8,7 @@ pub mod sessions;
 
 use super::Access;
 use super::authenticator::Authenticator;
-use super::user_record::{live_user, user_draft, user_key};
+use super::user_record::{live_user_with_id, user_draft, user_key};
 use super::users::Users;
 use super::work::{SUSPENSION_DETAIL, suspend_work};
 use crate::cursors::Paginator;
@@ -98,11 +98,14 @@ impl Credentials {
         limit: i32,
     ) -> BrokerResult<Page<Session>> {
         let (_, user) = self.resolve_holder(caller, username).await?;
+
         let now_ms = self.clock.wall_ms();
         let records = self.catalog.sessions_of(user.id);
         let sessions = records.iter().filter_map(|(_, record)| record.session());
-        let active =
-            sessions.filter(|it| !self.access.has_expired(it, now_ms) && user.is_session_valid(it));
+        let active = sessions.filter(|session| {
+            !self.access.has_expired(session, now_ms) && user.is_session_valid(session)
+        });
+
         let sort_key = |session: &Session| sort_key(session.created_ms, &session.id.0);
         let parts: [&[u8]; 2] = [b"sessions", &user.id.0];
         let items = active.cloned().collect();
@@ -123,12 +126,14 @@ impl Credentials {
         limit: i32,
     ) -> BrokerResult<Page<ApiKey>> {
         let (_, user) = self.resolve_holder(caller, username).await?;
+
         let now_ms = self.clock.wall_ms();
         let records = self.catalog.api_keys_of(user.id);
         let api_keys = records.iter().filter_map(|(_, record)| record.api_key());
         let active = api_keys.filter(|key| {
             key.expires_ms.is_none_or(|expiry_ms| expiry_ms > now_ms) && user.is_api_key_valid(key)
         });
+
         let sort_key = |key: &ApiKey| sort_key(key.created_ms, &key.id.0);
         let parts: [&[u8]; 2] = [b"api-keys", &user.id.0];
         let items = active.cloned().collect();
@@ -148,6 +153,7 @@ impl Credentials {
         id: &str,
     ) -> BrokerResult<()> {
         let (_, user) = self.resolve_holder(caller, username).await?;
+
         let id = SessionId::parse(id).ok_or(BrokerError::SessionNotFound)?;
         let key = RecordKey::new(Kind::Session, id.0);
         let record = self.records.find(&key, BrokerError::SessionNotFound).await?;
@@ -155,6 +161,7 @@ impl Credentials {
             caller.origin.audit.deny("not-owner");
             return Err(BrokerError::SessionNotFound);
         }
+
         self.records.revoke(&key).await?;
         caller.audit("revoke_session", "session", &id.to_string(), "");
         Ok(())
@@ -173,6 +180,7 @@ impl Credentials {
         id: &str,
     ) -> BrokerResult<()> {
         let (_, user) = self.resolve_holder(caller, username).await?;
+
         let id = ApiKeyId::parse(id).ok_or(BrokerError::ApiKeyNotFound)?;
         let key = RecordKey::new(Kind::ApiKey, id.0);
         let record = self.records.find(&key, BrokerError::ApiKeyNotFound).await?;
@@ -180,6 +188,7 @@ impl Credentials {
             caller.origin.audit.deny("not-owner");
             return Err(BrokerError::ApiKeyNotFound);
         }
+
         self.records.revoke(&key).await?;
         caller.audit("delete_api_key", "api_key", &id.to_string(), "");
         Ok(())
@@ -234,17 +243,15 @@ impl Credentials {
         raise: impl Fn(&mut User) + Send + Sync,
     ) -> BrokerResult<UserName> {
         let (name, holder) = self.resolve_holder(caller, username).await?;
+
         let rule = |latest: Option<&Arc<Record>>| {
-            let (latest, user) = live_user(latest)?;
-            // The name may have been reused in the meantime.
-            if user.id != holder.id {
-                return Err(BrokerError::UserNotFound);
-            }
+            let (latest, user) = live_user_with_id(latest, holder.id)?;
             let mut next = user.clone();
             raise(&mut next);
             Ok(Step::Write(user_draft(latest.generation, next)))
         };
         let record = self.records.update(&user_key(&name), rule).await?;
+
         if let Some(user) = record.user() {
             self.users.free_revoked_credentials(user).await;
         }
@@ -273,8 +280,10 @@ impl Credentials {
     #[boxed]
     pub async fn sweep(&self) -> BrokerResult<usize> {
         self.users.promote_first_admin().await?;
+
         let now_ms = self.clock.wall_ms();
         self.registers.collect_expired_credentials(now_ms).await;
+
         // Delay deletion in case this clock is wrong. Expired credentials are rejected anyway.
         let cutoff_ms = now_ms.saturating_sub(limits::CREDENTIAL_GC_DELAY_MS);
         let mut keys = self.catalog.expired_credentials(cutoff_ms);
@@ -286,11 +295,13 @@ impl Credentials {
     /// [UnknownIsNotDeleted].
     fn is_obsolete(&self, key: &RecordKey, now_ms: u64) -> bool {
         self.catalog.live(key).is_some_and(|record| match &record.value {
-            Value::Session(it) => {
-                self.access.has_expired(it, now_ms) || self.access.is_user_deleted(it.user)
+            Value::Session(session) => {
+                self.access.has_expired(session, now_ms)
+                    || self.access.is_user_deleted(session.user)
             }
-            Value::ApiKey(it) => {
-                it.expires_ms.is_some_and(|ms| ms <= now_ms) || self.access.is_user_deleted(it.user)
+            Value::ApiKey(api_key) => {
+                api_key.expires_ms.is_some_and(|ms| ms <= now_ms)
+                    || self.access.is_user_deleted(api_key.user)
             }
             _ => false,
         })
@@ -299,10 +310,12 @@ impl Credentials {
     /// Creates a credential's record. The key is random, so the record cannot exist yet.
     pub(crate) async fn add_credential(&self, key: &RecordKey, value: Value) -> BrokerResult<()> {
         let generation = match &value {
-            // A rotation rewraps the signing secret under the record's generation.
+            // A rotation rewraps the signing secret under the record's generation, so use the one
+            // that it was first wrapped under.
             Value::ApiKey(api_key) => Generation(api_key.id.0),
             _ => Generation::random(&*self.rng),
         };
+
         let rule = |latest: Option<&Arc<Record>>| match latest {
             Some(_) => Err(BrokerError::Internal),
             None => Ok(Step::Write(Draft {

@@ -27,12 +27,14 @@ impl Access {
         if self.catalog.user_by_id(user).is_some() || self.catalog.is_partial() {
             return false;
         }
+
         let now_ms = self.clock.boottime_ms();
         let mut missing = self.missing_users.0.lock();
         if !self.registers.is_fresh() {
             missing.clear();
             return false;
         }
+
         missing.retain(|_, since_ms| now_ms.saturating_sub(*since_ms) < MISSING_TTL_MS);
         now_ms.saturating_sub(*missing.entry(user).or_insert(now_ms)) >= MISSING_GRACE_MS
     }

@@ -95,9 +95,11 @@ impl Guess<'_> {
         if self.is_done && !is_correct {
             return Ok(());
         }
+
         let mut pending = self.limiter.pending.lock();
         self.limiter.check(&self.name, self.address)?;
         self.limiter.record(&self.name, self.address, is_correct);
+
         if let Some(guess) = pending.get_mut(&self.name).and_then(|it| it.get_mut(&self.key)) {
             guess.is_settled = true;
         }
@@ -118,10 +120,12 @@ impl Drop for Guess<'_> {
         let mut pending = self.limiter.pending.lock();
         let Some(guesses) = pending.get_mut(&self.name) else { return };
         let Some(guess) = guesses.get_mut(&self.key) else { return };
+
         if !self.is_done && !guess.is_settled {
             guess.is_settled = true;
             self.limiter.record(&self.name, self.address, false);
         }
+
         guess.requests -= 1;
         if guess.requests == 0 {
             guesses.remove(&self.key);
@@ -174,6 +178,7 @@ impl LoginLimiter {
     ) -> BrokerResult<Guess<'_>> {
         let key = (password, network_of(address));
         let mut pending = self.pending.lock();
+
         let mut from_network = 0;
         let mut passwords = BTreeSet::new();
         for ((other, network), guess) in pending.get(&name).into_iter().flatten() {
@@ -183,6 +188,7 @@ impl LoginLimiter {
             }
         }
         self.check_pending(&name, address, from_network, passwords.len())?;
+
         let is_alone = passwords.iter().all(|other| *other == password);
         let guess = pending.entry(name.clone()).or_default().entry(key).or_default();
         guess.requests += 1;
@@ -212,6 +218,7 @@ impl LoginLimiter {
             &*self.counts;
         let key = (name.clone(), network_of(address));
         let now_ms = clock.boottime_ms();
+
         failed_by_network.check_pending(&key, from_network, now_ms)?;
         failed_by_name.check_pending(name, total, now_ms).or_else(|error| {
             let is_known_network = known_networks.check(&key, now_ms).is_err()
@@ -225,10 +232,12 @@ impl LoginLimiter {
     fn has_session(&self, name: &UserName, network: IpAddr) -> bool {
         let catalog = self.registers.catalog();
         let Some(id) = catalog.user(name).and_then(|it| Some(it.user()?.id)) else { return false };
-        let sessions = catalog.sessions_of(id);
-        let mut addresses =
-            sessions.iter().filter_map(|(_, it)| it.session()?.address.parse().ok());
-        addresses.any(|address| network_of(address) == network)
+
+        catalog
+            .sessions_of(id)
+            .iter()
+            .filter_map(|(_, record)| record.session()?.address.parse().ok())
+            .any(|address| network_of(address) == network)
     }
 
     /// Counts a password check locally and reports it to the other nodes.

@@ -85,9 +85,10 @@ impl Access {
         if name != caller.name {
             self.confirm_admin(caller).await?;
         }
+
         let check = || {
-            // The caller may have been deleted since authentication, and its name reused by another
-            // user.
+            // Look the caller up by id, because it may have been deleted since authentication, and
+            // its name reused by another user.
             self.catalog.user_by_id(caller.user).ok_or(BrokerError::Unauthenticated)?;
             let record = self.catalog.user(&name).ok_or(BrokerError::UserNotFound)?;
             check_if_match(if_match, &record).map(|()| record)

@@ -40,6 +40,7 @@ impl Caller {
         if let (None, Some(notification)) = (&content.topic, &mut content.notification) {
             notification.subscription.clear();
         }
+
         if let Some(dead_letter) = &mut content.dead_letter {
             let is_subscription = dead_letter.source.contains('/');
             let kind = if is_subscription { Kind::Subscription } else { Kind::Queue };

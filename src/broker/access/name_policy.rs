@@ -84,6 +84,7 @@ impl Access {
             let unchanged = latest.filter(|_| next == current).cloned();
             Ok(unchanged.map_or_else(|| write_policy(next), Step::Keep))
         };
+
         let key = RecordKey::name_policy();
         self.records.update(&key, rule).await?;
         self.records.wait_until_propagated(&key).await

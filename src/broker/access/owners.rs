@@ -97,7 +97,7 @@ impl Access {
     /// Returns `false` if an administrator has barred the user from creating queues and topics.
     pub(crate) fn can_create(&self, user: UserId) -> bool {
         let record = self.catalog.user_by_id(user).map(|(_, record)| record);
-        !record.is_some_and(|it| it.user().is_some_and(|user| user.is_creation_denied))
+        !record.is_some_and(|record| record.user().is_some_and(|user| user.is_creation_denied))
     }
 
     /// Checks that the caller may create an object called `name`. `expected` is the owner that the
@@ -115,6 +115,7 @@ impl Access {
         if let Some(owner) = caller.bound_owner().filter(|it| *it != caller.user) {
             return Err(OwnerError::Absent { kind, owner: self.user_name(owner) }.into());
         }
+
         if !self.can_create(caller.user) {
             return Err(OwnerError::CreationDenied { user: caller.name.to_string() }.into());
         }
@@ -133,6 +134,7 @@ impl Access {
         let owner = self.user_name(object.owner());
         let taken = |remedy| OwnerError::Taken { kind: T::KIND_NAME, owner: owner.clone(), remedy };
         let is_owner = |user: &str| owner.as_deref() == Some(user);
+
         if !caller.covers_owner(object.owner()) || expected.is_some_and(|it| !is_owner(it)) {
             return Err(taken(UNEXPECTED_OWNER).into());
         }
@@ -152,6 +154,7 @@ impl Access {
     ) -> BrokerResult<()> {
         let owner = self.user_name(object.owner());
         let is_owner = |user: &str| owner.as_deref() == Some(user);
+
         let mut mapped = caller.token().into_iter().flat_map(|claims| &claims.grants);
         let is_trusted = object.owner() == caller.user
             || caller.bound_owner().is_some()
@@ -160,6 +163,7 @@ impl Access {
         if is_trusted {
             return Ok(());
         }
+
         Err(OwnerError::Taken { kind: T::KIND_NAME, owner, remedy: UNNAMED_OWNER }.into())
     }
 
@@ -193,6 +197,7 @@ impl Access {
         if is_trusted(owner) {
             return Ok(());
         }
+
         let owner = self.user_name(owner);
         Err(OwnerError::ReservedForAnother { kind, name: name.to_owned(), owner }.into())
     }

@@ -61,6 +61,7 @@ impl PasswordCache {
         mac.update(&address.to_canonical().to_string().len().to_le_bytes());
         mac.update(address.to_canonical().to_string().as_bytes());
         let client: [u8; 32] = mac.clone().finalize().into_bytes().into();
+
         mac.update(password.as_bytes());
         let mut entry: CacheEntry = mac.finalize().into_bytes().into();
         entry[..CLIENT_BYTES].copy_from_slice(&client[..CLIENT_BYTES]);

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::slice::from_ref;
 use std::sync::Arc;
 use tertulia_base::boxed;
-use tertulia_base::ids::UserId;
+use tertulia_base::ids::{ApiKeyId, UserId};
 use tertulia_base::names::QueueName;
 use tertulia_protocol::record::{ApiKey, Grantee, Kind, Permission, RecordKey, Session, User};
 
@@ -39,6 +39,13 @@ struct Principal<'a> {
     caller: Option<&'a Caller>,
 }
 
+impl Principal<'_> {
+    /// Returns the grantees whose grants apply to the user.
+    fn grantees(&self) -> [Grantee; 2] {
+        [Grantee::Everyone, Grantee::User(self.user)]
+    }
+}
+
 impl Access {
     /// Returns the principal of a request, or `None` if its user is disabled or deleted. This reads
     /// the user's current record, so a long poll can call it again to detect changes
@@ -62,10 +69,12 @@ impl Access {
         object: &T,
         wanted: &[Permission],
     ) -> bool {
-        let is_covered = |it: &Caller| it.covers(T::KIND, name) && it.covers_owner(object.owner());
+        let is_covered =
+            |caller: &Caller| caller.covers(T::KIND, name) && caller.covers_owner(object.owner());
         if !principal.caller.is_none_or(is_covered) {
             return false;
         }
+
         let scopes = principal.caller.and_then(Caller::scopes);
         let is_usable = |permission: &Permission| {
             wanted.contains(permission) && scopes.is_none_or(|scopes| scopes.contains(permission))
@@ -74,24 +83,45 @@ impl Access {
         if principal.is_admin || object.owner() == principal.user {
             return usable.next().is_some();
         }
-        let suffices =
-            |granted: &BTreeSet<Permission>| usable.clone().any(|it| granted.contains(it));
-        let grantees = [Grantee::Everyone, Grantee::User(principal.user)];
-        let mut grants = grantees.iter().filter_map(|grantee| object.grants().get(grantee));
-        if grants.any(|grant| suffices(&grant.permissions)) {
-            return true;
-        }
-        let Some((owner_name, record)) = self.catalog.user_by_id(object.owner()) else {
-            return false;
+
+        let suffices = |granted: &BTreeSet<Permission>| {
+            usable.clone().any(|permission| granted.contains(permission))
         };
+        let grantees = principal.grantees();
+        let mut grants = grantees.iter().filter_map(|grantee| object.grants().get(grantee));
+        grants.any(|grant| suffices(&grant.permissions))
+            || self.has_pattern_grant(principal, name, object.owner(), suffices)
+    }
+
+    /// Returns whether the principal has a pattern grant on `owner`'s objects that matches `name`
+    /// and whose permissions suffice. The grant may be stored, or carried by a token.
+    fn has_pattern_grant(
+        &self,
+        principal: &Principal<'_>,
+        name: &str,
+        owner: UserId,
+        suffices: impl Fn(&BTreeSet<Permission>) -> bool,
+    ) -> bool {
+        let Some((owner_name, record)) = self.catalog.user_by_id(owner) else { return false };
         let Some(owner) = record.user() else { return false };
+
+        let grantees = principal.grantees();
+        let stored = grantees
+            .iter()
+            .filter_map(|grantee| owner.pattern_grants.get(grantee))
+            .flatten()
+            .map(|(pattern, grant)| (pattern, &grant.permissions));
+
         let token = principal.caller.and_then(Caller::token);
-        let mapped = token.iter().flat_map(|claims| &claims.grants);
-        let mapped = mapped.filter(|it| it.owner == owner_name).map(|it| &it.grant);
-        let stored = grantees.iter().filter_map(|grantee| owner.pattern_grants.get(grantee));
-        let stored = stored.flatten().map(|(pattern, grant)| (pattern, &grant.permissions));
-        let mut patterns = stored.chain(mapped.map(|grant| (&grant.pattern, &grant.permissions)));
-        patterns.any(|(pattern, permissions)| pattern.matches(name) && suffices(permissions))
+        let mapped = token
+            .iter()
+            .flat_map(|claims| &claims.grants)
+            .filter(|mapped| mapped.owner == owner_name)
+            .map(|mapped| (&mapped.grant.pattern, &mapped.grant.permissions));
+
+        stored
+            .chain(mapped)
+            .any(|(pattern, permissions)| pattern.matches(name) && suffices(permissions))
     }
 
     /// Returns the caller's permissions on the queue or topic called `name`.
@@ -119,8 +149,8 @@ impl Access {
         object: &T,
         permission: Permission,
     ) -> bool {
-        self.principal(caller).is_some_and(|it| {
-            self.allows(&Principal { is_admin: false, ..it }, name, object, &[permission])
+        self.principal(caller).is_some_and(|principal| {
+            self.allows(&Principal { is_admin: false, ..principal }, name, object, &[permission])
         })
     }
 
@@ -155,7 +185,9 @@ impl Access {
     pub(crate) fn access_filter<T: Object>(&self, caller: &Caller) -> impl Fn(&str, &T) -> bool {
         let principal = self.principal(caller);
         move |name: &str, object: &T| {
-            principal.as_ref().is_some_and(|it| self.allows(it, name, object, T::PERMISSIONS))
+            principal
+                .as_ref()
+                .is_some_and(|principal| self.allows(principal, name, object, T::PERMISSIONS))
         }
     }
 
@@ -164,23 +196,8 @@ impl Access {
     pub fn is_credential_valid(&self, caller: &Caller) -> bool {
         let now_ms = self.clock.wall_ms();
         let is_valid = match &caller.credential {
-            Credential::Session { key, .. } => {
-                let record = self.catalog.live(key);
-                let session = record.as_ref().and_then(|record| record.session());
-                session.is_some_and(|session| {
-                    !self.has_expired(session, now_ms)
-                        && self.with_caller(caller, |user| user.is_session_valid(session))
-                            == Some(true)
-                })
-            }
-            Credential::ApiKey { id, .. } => {
-                let record = self.catalog.live(&RecordKey::new(Kind::ApiKey, id.0));
-                let key = record.as_ref().and_then(|record| record.api_key());
-                key.is_some_and(|key| {
-                    key.expires_ms.is_none_or(|expiry_ms| expiry_ms > now_ms)
-                        && self.with_caller(caller, |user| user.is_api_key_valid(key)) == Some(true)
-                })
-            }
+            Credential::Session { key, .. } => self.is_session_valid(caller, key, now_ms),
+            Credential::ApiKey { id, .. } => self.is_api_key_valid(caller, *id, now_ms),
             Credential::Password { version } => {
                 self.with_caller(caller, |user| user.password_version) == Some(*version)
             }
@@ -188,6 +205,24 @@ impl Access {
             Credential::Delegated => true,
         };
         is_valid && self.with_caller(caller, |_| ()).is_some()
+    }
+
+    /// Returns whether the caller's session has neither expired nor been revoked.
+    fn is_session_valid(&self, caller: &Caller, key: &RecordKey, now_ms: u64) -> bool {
+        let record = self.catalog.live(key);
+        let Some(session) = record.as_ref().and_then(|it| it.session()) else { return false };
+
+        !self.has_expired(session, now_ms)
+            && self.with_caller(caller, |user| user.is_session_valid(session)) == Some(true)
+    }
+
+    /// Returns whether the caller's API key has neither expired nor been revoked.
+    fn is_api_key_valid(&self, caller: &Caller, id: ApiKeyId, now_ms: u64) -> bool {
+        let record = self.catalog.live(&RecordKey::new(Kind::ApiKey, id.0));
+        let Some(key) = record.as_ref().and_then(|it| it.api_key()) else { return false };
+
+        key.expires_ms.is_none_or(|expiry_ms| expiry_ms > now_ms)
+            && self.with_caller(caller, |user| user.is_api_key_valid(key)) == Some(true)
     }
 
     /// Returns whether a session has expired at the wall-clock time `now_ms`.
@@ -257,9 +292,10 @@ impl Access {
         object: &T,
     ) -> BrokerResult<()> {
         self.require_covered_owner(caller, name, object)?;
-        match self.access_filter::<T>(caller)(name, object) {
-            true => Ok(()),
-            false => Err(BrokerError::Forbidden { required: T::ANY_PERMISSION }),
+        if self.access_filter::<T>(caller)(name, object) {
+            Ok(())
+        } else {
+            Err(BrokerError::Forbidden { required: T::ANY_PERMISSION })
         }
     }
 
@@ -274,6 +310,8 @@ impl Access {
         if self.principal(caller).is_some_and(|it| self.allows(&it, name, object, &[permission])) {
             return Ok(());
         }
+
+        // The request is denied. Find the most specific reason.
         require_scope(caller, permission)?;
         caller.require_name(T::KIND, name)?;
         self.require_covered_owner(caller, name, object)?;
@@ -339,9 +377,9 @@ impl Access {
 
     /// Returns whether `user` is an enabled OIDC user.
     pub(crate) fn is_oidc_user(&self, user: UserId) -> bool {
-        let found = self.catalog.user_by_id(user);
-        found
-            .is_some_and(|(_, record)| record.user().is_some_and(|it| it.is_oidc() && !it.disabled))
+        self.catalog.user_by_id(user).is_some_and(|(_, record)| {
+            record.user().is_some_and(|user| user.is_oidc() && !user.disabled)
+        })
     }
 }
 

@@ -83,10 +83,12 @@ impl Access {
     pub fn count_request(&self, caller: &Caller) -> BrokerResult<()> {
         let Some(user) = self.user_quotas(caller.user) else { return Ok(()) };
         let Some(limit) = Quota::RequestsPerSecond.limit_in(&user.quotas) else { return Ok(()) };
+
         let max_requests = u32::try_from(limit).unwrap_or(u32::MAX);
         let now_ms = self.clock.boottime_ms();
-        let result = self.request_rate.acquire_with_limit(&caller.user, max_requests, now_ms);
-        result.map_err(|_| user.exceeded_error(Quota::RequestsPerSecond, limit))
+        self.request_rate
+            .acquire_with_limit(&caller.user, max_requests, now_ms)
+            .map_err(|_| user.exceeded_error(Quota::RequestsPerSecond, limit))
     }
 
     /// Returns the number of objects that count toward a user's `queues` quota.

@@ -87,10 +87,12 @@ impl<K: Ord + Clone> Windows<K> {
         {
             self.evict_oldest();
         }
+
         if let Some((_, attempts)) = self.by_key.get_mut(key) {
             *attempts = attempts.saturating_add(1);
             return;
         }
+
         if self.by_key.len() >= RATE_LIMIT_ENTRIES_MAX {
             self.evict_oldest();
         }

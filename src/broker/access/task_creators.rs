@@ -46,6 +46,7 @@ impl Access {
             CredentialId::ApiKey(id) => keys.push(RecordKey::new(Kind::ApiKey, id.0)),
             CredentialId::Password(_) | CredentialId::Delegated => {}
         }
+
         let check = || self.task_caller(creator, origin).ok_or(BrokerError::Unauthenticated);
         self.records.look_up(&keys, check).await
     }
@@ -67,6 +68,7 @@ impl Access {
             CredentialId::Password(version) => Credential::Password { version },
             CredentialId::Delegated => Credential::Delegated,
         };
+
         let user = creator.user;
         let origin = origin.clone();
         let (name, _) = self.catalog.user_by_id(user)?;

@@ -2,7 +2,7 @@
 
 use crate::{BrokerError, BrokerResult};
 use std::sync::Arc;
-use tertulia_base::ids::Generation;
+use tertulia_base::ids::{Generation, UserId};
 use tertulia_base::names::UserName;
 use tertulia_metadata::Draft;
 use tertulia_protocol::record::{Kind, Record, RecordKey, RecordState, User, Value};
@@ -22,6 +22,18 @@ pub(crate) fn user_draft(generation: Generation, user: User) -> Draft {
 pub(crate) fn live_user(latest: Option<&Arc<Record>>) -> BrokerResult<(&Arc<Record>, &User)> {
     let latest = latest.ok_or(BrokerError::UserNotFound)?;
     Ok((latest, latest.user().ok_or(BrokerError::UserNotFound)?))
+}
+
+/// Like [`live_user`], but also fails if the name has since been reused by a user other than `id`.
+pub(super) fn live_user_with_id(
+    latest: Option<&Arc<Record>>,
+    id: UserId,
+) -> BrokerResult<(&Arc<Record>, &User)> {
+    let (latest, user) = live_user(latest)?;
+    if user.id != id {
+        return Err(BrokerError::UserNotFound);
+    }
+    Ok((latest, user))
 }
 
 /// Parses a username from the request path.

@@ -60,6 +60,18 @@ impl UserPatch {
         self.password.is_some() && !self.keep_api_keys
     }
 
+    /// Returns whether applying the patch to `user` revokes its sessions.
+    fn revokes_sessions(&self, user: &User) -> bool {
+        self.password.is_some() || (self.disabled == Some(true) && !user.disabled)
+    }
+
+    /// Returns whether the patch takes away something that `user` has already lost.
+    fn repeats_revocation(&self, user: &User) -> bool {
+        (self.disabled == Some(true) && user.disabled)
+            || (self.admin == Some(false) && !user.admin)
+            || (self.can_create == Some(false) && user.is_creation_denied)
+    }
+
     /// Returns whether the patch has a field that only an administrator may set.
     pub(crate) fn requires_admin(&self) -> bool {
         self.admin.or(self.disabled).or(self.can_create).is_some() || self.quotas.is_some()
@@ -86,6 +98,7 @@ impl UserPatch {
             (None, Some(true)) => "roles",
             _ => return Ok(()),
         };
+
         caller.reject_token("set passwords or assign the admin role")?;
         if target.is_oidc() {
             let message = "an OIDC user has no password, and its role comes from its token; \
@@ -94,6 +107,20 @@ impl UserPatch {
         }
         Ok(())
     }
+}
+
+/// An update of a user that has passed the initial checks and is ready to be written.
+struct UserUpdate<'a> {
+    caller: &'a Caller,
+    name: &'a UserName,
+    /// The id of the user who had that name during the checks.
+    id: UserId,
+    patch: &'a UserPatch,
+    if_match: Option<&'a str>,
+    /// The password version that `current_password` matched.
+    known_version: Option<u64>,
+    /// The hash of the new password.
+    password_hash: Option<String>,
 }
 
 /// The role that a user is created with.
@@ -186,6 +213,7 @@ impl Users {
             origin.audit.set_claim(None, "setup_token".to_owned());
         }
         caller.map_or(Ok(()), |caller| caller.reject_token("create users"))?;
+
         let is_admin = caller.is_some_and(|caller| self.access.is_admin(caller));
         let is_open = match self.settings.registration {
             RegistrationPolicy::Auto => origin.is_local,
@@ -197,6 +225,7 @@ impl Users {
             None if is_open || is_admin => {}
             None => return Err(BrokerError::RegistrationClosed),
         }
+
         let name = validate_new_user(name, password)?;
         let is_first = self.needs_first_admin() && (setup_token.is_some() || origin.is_local);
         self.authenticator.check_reserved_name(&name, is_admin || is_first)?;
@@ -204,6 +233,7 @@ impl Users {
             self.registration_rate
                 .acquire(&network_of(origin.address), self.clock.boottime_ms())?;
         }
+
         let is_trusted = setup_token.is_some() || origin.is_local;
         let role = if is_trusted { InitialRole::Trusted } else { InitialRole::Regular };
         origin.audit.set_object("user", name.as_str());
@@ -245,10 +275,12 @@ impl Users {
         limit: i32,
     ) -> BrokerResult<Page<Entry<User>>> {
         self.access.confirm_admin(caller).await?;
+
         let limit = page_limit(limit)?;
         let parts: [&[u8]; 2] = [b"users", prefix.as_bytes()];
         let paginator = Paginator::new(&parts);
         let after = paginator.decode_cursor(&self.keys, cursor)?;
+
         let accept_all = |_: &RecordKey, _: &Record| true;
         let prefix = prefix.as_bytes();
         let records =
@@ -257,6 +289,7 @@ impl Users {
             let name = UserName::parse(std::str::from_utf8(&key.name).ok()?).ok()?;
             user_entry(&name, record).ok()
         });
+
         let name = |entry: &Entry<User>| entry.name.clone().into_bytes();
         Ok(paginator.page(&self.keys, entries.collect(), limit, name))
     }
@@ -281,71 +314,111 @@ impl Users {
         if patch.requires_admin() {
             self.access.confirm_admin(caller).await?;
         }
+
         let (name, record) = self.access.resolve_user(caller, name, if_match).await?;
         let target = record.user().ok_or(BrokerError::UserNotFound)?;
         patch.check_oidc(caller, target)?;
-        let id = target.id;
         let known_version = self.check_password_change(caller, &name, &record, &patch).await?;
-        let password = match &patch.password {
+
+        let password_hash = match &patch.password {
             Some(password) => {
                 Some(self.authenticator.hash_password(password, caller.origin.address).await?)
             }
             None => None,
         };
-        // Only these fields can remove an administrator, so a password change needs no lock.
-        let _guard = match patch.admin.is_some() || patch.disabled.is_some() {
-            true => Some(self.admin_lock.lock().await),
-            false => None,
+
+        let update = UserUpdate {
+            caller,
+            name: &name,
+            id: target.id,
+            patch: &patch,
+            if_match,
+            known_version,
+            password_hash,
         };
-        let mut revokes_sessions = false;
+        let record = self.write_update(&update).await?;
+        user_entry(&name, record)
+    }
+
+    /// Writes an update, and completes the revocations that it implies. Returns the new record.
+    async fn write_update(&self, update: &UserUpdate<'_>) -> BrokerResult<Arc<Record>> {
+        let patch = update.patch;
+        let key = user_key(update.name);
+
+        // Only these fields can remove an administrator, so a password change needs no lock.
+        let may_remove_admin = patch.admin.is_some() || patch.disabled.is_some();
+        let _guard = if may_remove_admin { Some(self.admin_lock.lock().await) } else { None };
+
         let mut before = None;
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, user) = live_user(latest)?;
-            check_if_match(if_match, latest)?;
-            // During the slow hash, the name may have been reused or the caller demoted.
-            if user.id != id {
-                return Err(BrokerError::UserNotFound);
-            }
-            if caller.user != id {
-                self.access.require_admin(caller)?;
-            }
-            if known_version.is_some_and(|version| version != user.password_version) {
-                return Err(wrong_password());
-            }
-            let mut next = self.apply_patch(user, &patch, password.as_deref())?;
-            revokes_sessions = password.is_some() || (next.disabled && !user.disabled);
+            self.recheck_update(update, latest, user)?;
             before = Some(user.clone());
-            if next == *user {
-                return Ok(Step::Keep(Arc::clone(latest)));
-            }
-            audit_update(caller, &name, user, &patch);
-            if patch.revokes_api_keys() && caller.user != id {
-                suspend_work(&mut next);
-                caller.audit("delete_all_api_keys", "user", name.as_str(), SUSPENSION_DETAIL);
-            }
-            if revokes_sessions {
-                next.sessions_epoch += 1;
-                next.exempt_session = self.session_to_keep(caller, user).filter(|_| !next.disabled);
-            }
-            let next = User { updated_ms: self.clock.wall_ms(), ..next };
-            Ok(Step::Write(user_draft(latest.generation, next)))
+            self.update_step(update, latest, user)
         };
-        let record = self.records.update(&user_key(&name), rule).await?;
-        if let Some(before) = &before {
-            self.ensure_admin_remains(&user_key(&name), before, &record).await?;
-            // An earlier attempt may have made this revocation without reaching every node
-            // [CachedRecordsExpire].
-            if (patch.disabled == Some(true) && before.disabled)
-                || (patch.admin == Some(false) && !before.admin)
-                || (patch.can_create == Some(false) && before.is_creation_denied)
-            {
-                self.records.wait_until_propagated(&user_key(&name)).await?;
-            }
+        let record = self.records.update(&key, rule).await?;
+        let Some(before) = &before else { return Ok(record) };
+        self.ensure_admin_remains(&key, before, &record).await?;
+
+        // An earlier attempt may have made this revocation without reaching every node, so wait
+        // for them although the field has not changed [CachedRecordsExpire].
+        if patch.repeats_revocation(before) {
+            self.records.wait_until_propagated(&key).await?;
         }
-        if revokes_sessions && let Some(user) = record.user() {
+        if patch.revokes_sessions(before)
+            && let Some(user) = record.user()
+        {
             self.free_revoked_credentials(user).await;
         }
-        user_entry(&name, record)
+        Ok(record)
+    }
+
+    /// Repeats the checks of an update against the user's latest record. During the slow hash, the
+    /// name may have been reused, the caller demoted or the password changed.
+    fn recheck_update(
+        &self,
+        update: &UserUpdate<'_>,
+        latest: &Record,
+        user: &User,
+    ) -> BrokerResult<()> {
+        check_if_match(update.if_match, latest)?;
+        if user.id != update.id {
+            return Err(BrokerError::UserNotFound);
+        }
+        if update.caller.user != update.id {
+            self.access.require_admin(update.caller)?;
+        }
+        if update.known_version.is_some_and(|version| version != user.password_version) {
+            return Err(wrong_password());
+        }
+        Ok(())
+    }
+
+    /// Drafts the user's next version, with the revocations that the update implies, and audits it.
+    fn update_step(
+        &self,
+        update: &UserUpdate<'_>,
+        latest: &Arc<Record>,
+        user: &User,
+    ) -> BrokerResult<Step> {
+        let UserUpdate { caller, name, patch, .. } = *update;
+        let mut next = self.apply_patch(user, patch, update.password_hash.as_deref())?;
+        if next == *user {
+            return Ok(Step::Keep(Arc::clone(latest)));
+        }
+        audit_update(caller, name, user, patch);
+
+        if patch.revokes_api_keys() && caller.user != user.id {
+            suspend_work(&mut next);
+            caller.audit("delete_all_api_keys", "user", name.as_str(), SUSPENSION_DETAIL);
+        }
+        if patch.revokes_sessions(user) {
+            next.sessions_epoch += 1;
+            next.exempt_session = self.session_to_keep(caller, user).filter(|_| !next.disabled);
+        }
+
+        next.updated_ms = self.clock.wall_ms();
+        Ok(Step::Write(user_draft(latest.generation, next)))
     }
 
     /// Frees the records of the sessions and API keys that were revoked by an update to `user`.
@@ -392,29 +465,30 @@ impl Users {
             }
             _ => Ok(()),
         };
+
         // Check the name before the expensive hash.
         self.records
             .look_up(from_ref(&key), || require_free(self.catalog.get(&key).as_ref()))
             .await?;
         let password = self.authenticator.hash_password(password, address).await?;
+
         let rng = &*self.rng;
-        let id = UserId::random(rng);
-        let now_ms = self.clock.wall_ms();
         let quotas = match role {
             InitialRole::Admin => Quotas::default(),
             InitialRole::Regular | InitialRole::Trusted => self.settings.default_quotas,
         };
+        let user = User {
+            password,
+            password_version: 1,
+            admin: role == InitialRole::Admin,
+            is_trusted: role != InitialRole::Regular,
+            quotas,
+            ..User::new(UserId::random(rng), self.clock.wall_ms())
+        };
+
         let rule = |latest: Option<&Arc<Record>>| {
             require_free(latest)?;
-            let user = User {
-                password: password.clone(),
-                password_version: 1,
-                admin: role == InitialRole::Admin,
-                is_trusted: role != InitialRole::Regular,
-                quotas,
-                ..User::new(id, now_ms)
-            };
-            Ok(Step::Write(user_draft(Generation::random(rng), user)))
+            Ok(Step::Write(user_draft(Generation::random(rng), user.clone())))
         };
         self.records.update(&key, rule).await.map(|_| ())
     }
@@ -431,6 +505,7 @@ impl Users {
         let Some(password) = &patch.password else { return Ok(None) };
         validate_password(name.as_str(), password)
             .map_err(|violation| BrokerError::Invalid(vec![violation]))?;
+
         let user = record.user().ok_or(BrokerError::UserNotFound)?;
         if user.id != caller.user {
             return Ok(None);
@@ -462,10 +537,12 @@ impl Users {
         if let Some(hash) = hash {
             hash.clone_into(&mut next.password);
             next.password_version += 1;
-            // Anyone who knew the old password could have created an API key.
+            // Anyone who knew the old password could have created an API key, so revoke the keys
+            // by default.
             next.keys_epoch += u64::from(!patch.keep_api_keys);
         }
         next.quotas = patch.quotas.map_or(user.quotas, |change| change.apply_to(user.quotas));
+
         if !next.admin || next.disabled {
             self.require_another_admin(user)?;
         }
@@ -491,6 +568,7 @@ fn audit_update(caller: &Caller, name: &UserName, user: &User, patch: &UserPatch
     if patch.password.is_some() {
         caller.audit("set_password", "user", name.as_str(), "");
     }
+
     let format_flag =
         |key: &str, old: bool, new: Option<bool>| new.map(|new| format!("{key}={old}->{new}"));
     let flags = [
@@ -514,11 +592,11 @@ fn wrong_password() -> BrokerError {
 }
 
 pub(crate) fn validate_new_user(name: &str, password: &str) -> BrokerResult<UserName> {
-    let parsed = UserName::parse(name);
-    let parsed = parsed.map_err(|error| error.to_string()).and_then(|name| {
+    let parsed = UserName::parse(name).map_err(|error| error.to_string()).and_then(|name| {
         let reserved = "names that start with `oidc.` are reserved for OIDC users; choose another";
         if is_oidc_username(name.as_str()) { Err(reserved.to_owned()) } else { Ok(name) }
     });
+
     let name_error = parsed.clone().err().map(|it| FieldViolation::new("username", "name", it));
     let password_error = validate_password(name, password).err();
     match parsed {

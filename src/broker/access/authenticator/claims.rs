@@ -4,7 +4,7 @@ use super::Authenticator;
 use crate::{BrokerError, Credential, RequestOrigin};
 use tertulia_base::ids::{ApiKeyId, SessionId};
 use tertulia_base::names::UserName;
-use tertulia_protocol::record::{Kind, RecordKey};
+use tertulia_protocol::record::{Kind, Record, RecordKey};
 use tertulia_security::TokenKind;
 
 impl Authenticator {
@@ -35,27 +35,36 @@ impl Authenticator {
                 (Some(RecordKey::new(Kind::ApiKey, hash)), format!("api_key/{}", ApiKeyId(hash)))
             }
             None => match self.token_verifier.as_ref().and_then(|it| it.cached(token)) {
-                // A genuine OIDC token that has expired, for example.
+                // The OIDC token is genuine, though perhaps expired, so its claims can be logged.
                 Some(claims) => {
-                    let is_safe = |c: char| c.is_ascii_alphanumeric() || ".-@:/".contains(c);
-                    let subject = claims.subject.replace(|c: char| !is_safe(c), "_");
-                    origin.audit.add_parameter("subject", &subject);
+                    origin.audit.add_parameter("subject", &safe_subject(&claims.subject));
                     token_user = self.token_user(&claims);
                     (None, Credential::Token { claims }.audit_id())
                 }
                 None => (None, "bearer".to_owned()),
             },
         };
+
         let record = key.and_then(|key| self.catalog.live(&key));
-        let user = record.as_ref().and_then(|record| {
-            let session_user = record.session().map(|it| it.user_name.as_str());
-            session_user.or(record.api_key().map(|it| it.user_name.as_str()))
-        });
+        let user = record.as_deref().and_then(holder_name);
         origin.audit.set_claim(user.or(token_user.as_ref().map(UserName::as_str)), credential);
+
         origin.audit.deny_for(error);
         if let BrokerError::InvalidToken { reason } = error {
             let cause = reason.split(';').next().unwrap_or_default();
             origin.audit.set_failure_detail(format!("the token {cause}"));
         }
     }
+}
+
+/// Returns the name of the user that a session or API key belongs to.
+fn holder_name(record: &Record) -> Option<&str> {
+    let session_user = record.session().map(|it| it.user_name.as_str());
+    session_user.or(record.api_key().map(|it| it.user_name.as_str()))
+}
+
+/// Replaces the characters of a token's subject that the audit log does not accept in a name.
+fn safe_subject(subject: &str) -> String {
+    let is_safe = |c: char| c.is_ascii_alphanumeric() || ".-@:/".contains(c);
+    subject.replace(|c: char| !is_safe(c), "_")
 }

@@ -28,9 +28,13 @@ impl Authenticator {
     ) -> BrokerResult<Caller> {
         let origin = origin.into();
         self.audit_password_attempt(name, &origin);
-        let result = self.try_basic(name, password, &origin).await;
-        let caller = result.inspect_err(|error| log_failed_login(error, &origin))?;
-        // Replaces the attempt, which would otherwise be recorded.
+
+        let caller = self
+            .try_basic(name, password, &origin)
+            .await
+            .inspect_err(|error| log_failed_login(error, &origin))?;
+
+        // Name the caller in the audit trail, which would otherwise record the attempt.
         caller.audit_trail();
         Ok(caller)
     }
@@ -47,6 +51,7 @@ impl Authenticator {
         if let Some(caller) = self.cached_caller(&mut guess, password, origin)? {
             return Ok(caller);
         }
+
         // Of concurrent requests with the same password, the first counts against the address's
         // limit. The others count only if they still miss the cache after their wait.
         if guess.is_first() {
@@ -59,10 +64,12 @@ impl Authenticator {
         if !guess.is_first() {
             self.count_password_check(address)?;
         }
+
         // Hold the permit until the password is cached, so that the next request finds it there.
         let (user, _permit) = self.verify_guess(&mut guess, password, permit).await?;
         let entry = self.password_cache.entry(user.id, user.password_version, password, address);
         self.password_cache.insert(entry);
+
         count_login("ok");
         let caller = password_caller(guess.name.clone(), &user, origin);
         // Log only on a cache miss, because one line per request would flood the log.
@@ -83,13 +90,16 @@ impl Authenticator {
         let Some(user) = record.as_deref().and_then(Record::user).filter(|it| !it.disabled) else {
             return Ok(None);
         };
+
         let entry =
             self.password_cache.entry(user.id, user.password_version, password, origin.address);
         if self.password_cache.contains(&entry) {
             guess.settle(true)?;
             return Ok(Some(password_caller(guess.name.clone(), user, origin)));
         }
-        // The correct password would have been accepted by now, so the miss reveals a failure.
+
+        // If this client has another password in the cache, the miss reveals that the guess is
+        // wrong, so count the failure now.
         if self.password_cache.contains_client_of(&entry) {
             guess.settle(false)?;
         }
@@ -128,6 +138,7 @@ impl Authenticator {
             self.count_password_check(address)?;
         }
         let mut guess = guess?;
+
         let permit = self.hash_limiter.acquire(address).await.inspect_err(|_| guess.withdraw())?;
         let (user, _) = self.verify_guess(&mut guess, password, permit).await?;
         Ok((guess.name.clone(), user))
@@ -147,6 +158,7 @@ impl Authenticator {
             self.password_matches(password, None).await?;
             return Err(BrokerError::BadCredentials);
         };
+
         self.records.refresh(&[user_key(&name)]).await?;
         self.login_rate.check(&network_of(address), self.clock.boottime_ms())?;
         self.login_limiter.begin(name, address, self.password_cache.fingerprint(password))
@@ -170,21 +182,24 @@ impl Authenticator {
         if !result.inspect_err(|_| guess.withdraw())? {
             guess.settle(false)?;
             drop(permit);
-            // The local record may be stale [NotFoundRequiresQuorum]. Unknown names are queried
-            // too, for equal timing.
+
+            // The local record may be stale, so query its acceptors [NotFoundRequiresQuorum].
+            // Unknown names are queried too, for equal timing.
             self.records.confirm(&key).await?;
             if self.catalog.live(&key) == record {
                 return Err(BrokerError::BadCredentials);
             }
+
             record = self.catalog.live(&key);
             permit = self.hash_limiter.acquire(guess.address).await?;
             if !self.password_matches(password, record.as_deref()).await? {
                 return Err(BrokerError::BadCredentials);
             }
         }
+
         let user = record.as_deref().and_then(Record::user);
         let Some(user) = user.filter(|user| self.is_user_unchanged(&guess.name, user)) else {
-            // The password was correct until a moment ago.
+            // The password was correct until a moment ago, so do not count a failure.
             guess.withdraw();
             return Err(BrokerError::BadCredentials);
         };

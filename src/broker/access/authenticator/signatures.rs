@@ -89,6 +89,7 @@ impl Authenticator {
         if self.is_authentic(signature)? {
             return Ok(caller);
         }
+
         let network = network_of(caller.origin.address);
         self.invalid_signature_rate.acquire(&network, self.clock.boottime_ms())?;
         Err(BrokerError::BadCredentials)
@@ -100,10 +101,12 @@ impl Authenticator {
         if let Some(cached) = cached.filter(|cached| cached.scope == scope) {
             return Ok(cached.key.verify(string_to_sign, bytes));
         }
+
         let record = self.catalog.live(&RecordKey::new(Kind::ApiKey, id.0));
         let api_key = record.as_ref().and_then(|record| record.api_key());
         let secret = self.secret_access_key(api_key.ok_or(BrokerError::Unauthenticated)?)?;
         let key = secret.signing_key(scope);
+
         let is_valid = key.verify(string_to_sign, bytes);
         if is_valid {
             self.signing_keys.insert(id, ScopedKey { scope: scope.to_owned(), key });

@@ -24,18 +24,8 @@ impl Authenticator {
         origin: RequestOrigin,
     ) -> BrokerResult<Caller> {
         let claims = self.verify_token(verifier, token, &origin).await?;
-        let now_ms = self.clock.wall_ms();
-        if claims.expires_ms <= now_ms {
-            return Err(invalid_token("has expired; get a new one"));
-        }
-        if claims.not_before_ms > now_ms.saturating_add(NOT_BEFORE_LEEWAY_MS) {
-            return Err(invalid_token("is not valid yet; check the clocks"));
-        }
-        if !claims.is_mapped {
-            return Err(invalid_token(
-                "has no group that is listed in auth.oidc.mappings; ask an administrator for access",
-            ));
-        }
+        check_claims(&claims, self.clock.wall_ms())?;
+
         let hash = claims.subject_hash();
         let hash = &hash[..SUBJECT_HASH_BYTES];
         let ((name, user), is_created) = match self.find_subject(hash) {
@@ -43,12 +33,14 @@ impl Authenticator {
             // Boxed so that this rare path does not enlarge every request's future.
             None => Box::pin(self.create_subject(hash, &claims)).await?,
         };
+
         let is_admin = claims.is_admin;
         let caller =
             Caller { user, name, is_admin, credential: Credential::Token { claims }, origin };
         let disabled = || invalid_token("belongs to a disabled user; ask an administrator");
         let check = || self.access.with_caller(&caller, |_| ()).ok_or_else(disabled);
         self.records.look_up(&[user_key(&caller.name)], check).await?;
+
         if is_created {
             caller.audit("first_use", "user", caller.name.as_str(), "");
         }
@@ -69,6 +61,7 @@ impl Authenticator {
         if let Some(claims) = verifier.cached(token) {
             return Ok(claims);
         }
+
         let network = network_of(origin.address);
         self.invalid_token_rate.check(&network, self.clock.boottime_ms())?;
         let result = verifier.verify(token).await;
@@ -99,7 +92,8 @@ impl Authenticator {
         let name = claims.new_user_name()?;
         let subject = hash.to_vec();
         self.name_conflict_rate.check(&subject, self.clock.boottime_ms())?;
-        // Another node may know the user already, under an earlier name.
+
+        // Another node may know the user already, under an earlier name, so catch up first.
         if !self.registers.wait_for_sync(limits::PROPOSAL_TIMEOUT).await {
             return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored });
         }
@@ -136,4 +130,20 @@ impl Authenticator {
         }
         Ok(())
     }
+}
+
+/// Rejects a verified token that is not valid at `now_ms`, or to which no mapping applies.
+fn check_claims(claims: &TokenClaims, now_ms: u64) -> BrokerResult<()> {
+    if claims.expires_ms <= now_ms {
+        return Err(invalid_token("has expired; get a new one"));
+    }
+    if claims.not_before_ms > now_ms.saturating_add(NOT_BEFORE_LEEWAY_MS) {
+        return Err(invalid_token("is not valid yet; check the clocks"));
+    }
+    if !claims.is_mapped {
+        return Err(invalid_token(
+            "has no group that is listed in auth.oidc.mappings; ask an administrator for access",
+        ));
+    }
+    Ok(())
 }

@@ -50,6 +50,7 @@ impl Credentials {
         owner: Option<&str>,
     ) -> BrokerResult<(Token, ApiKey)> {
         caller.reject_token("create API keys")?;
+
         let now_ms = self.clock.wall_ms();
         check_name(name)?;
         if scopes.as_ref().is_some_and(BTreeSet::is_empty) {
@@ -72,8 +73,8 @@ impl Credentials {
         let epoch = self
             .access
             .with_caller(caller, |user| user.keys_epoch)
-            .filter(|_| self.access.is_credential_valid(caller));
-        let epoch = epoch.ok_or(BrokerError::Unauthenticated)?;
+            .filter(|_| self.access.is_credential_valid(caller))
+            .ok_or(BrokerError::Unauthenticated)?;
 
         let is_active = |(_, record): &(RecordKey, Arc<Record>)| match &record.value {
             Value::ApiKey(api_key) => {

@@ -6,7 +6,7 @@ use crate::access::authenticator::passwords::password_caller;
 use crate::audit::{AuditOutcome, log_node_action};
 use crate::{BrokerError, BrokerResult, Caller, Credential, RequestOrigin};
 use tertulia_base::boxed;
-use tertulia_base::ids::SessionId;
+use tertulia_base::ids::{SessionId, UserId};
 use tertulia_base::limits::{SESSION_SECONDS_MAX, SESSIONS_PER_USER_MAX};
 use tertulia_protocol::record::{Kind, RecordKey, Session, SessionInit, Value};
 use tertulia_security::{Token, TokenKind};
@@ -65,6 +65,7 @@ impl Credentials {
     ) -> BrokerResult<NewSession> {
         let ttl_ms = session_ttl_ms(options.ttl_seconds)?;
         let (name, user) = self.authenticator.check_password(name, password, &origin).await?;
+
         let (token, hash) = tertulia_security::generate_token(TokenKind::Session, &*self.rng);
         let now_ms = self.clock.wall_ms();
         let session = SessionInit {
@@ -127,35 +128,41 @@ impl Credentials {
     /// `Overloaded`, `NotEnoughReplicas`.
     #[boxed]
     pub async fn revoke_excess_sessions(&self) -> BrokerResult<usize> {
-        let mut excess = Vec::new();
         let now_ms = self.clock.wall_ms();
+        let mut excess = Vec::new();
         for user in self.over_limit_users.take() {
-            let mut sessions = self.catalog.sessions_of(user);
-            // Revoke invalid and future-dated sessions first. A future-dated session comes from a
-            // clock that was ahead, and would otherwise outlive every new session.
-            let owner = self.catalog.user_by_id(user);
-            let is_valid = |session: &Session| {
-                owner
-                    .as_ref()
-                    .and_then(|it| it.1.user())
-                    .is_none_or(|user| user.is_session_valid(session))
-            };
-            sessions.sort_by_key(|(_, record)| {
-                record.session().is_none_or(|it| {
-                    it.created_ms <= now_ms && !self.access.has_expired(it, now_ms) && is_valid(it)
-                })
-            });
-            let count = sessions.len().saturating_sub(SESSIONS_PER_USER_MAX);
-            excess.extend(sessions.into_iter().take(count).map(|(key, _)| key));
+            excess.extend(self.excess_sessions(user, now_ms));
         }
-        let ids = excess.iter().filter_map(|key| Some(self.catalog.live(key)?.session()?.id));
-        let ids: Vec<_> = ids.collect();
+
+        // Freeing a record erases its session, so read the ids for the audit log first.
+        let ids: Vec<_> =
+            excess.iter().filter_map(|key| Some(self.catalog.live(key)?.session()?.id)).collect();
         let result = self.records.free_all(excess).await;
+
         let outcome = if result.is_ok() { AuditOutcome::Ok } else { AuditOutcome::Unknown };
         for id in ids {
             log_node_action("revoke_excess_session", "session", &id.to_string(), outcome, "");
         }
         result
+    }
+
+    /// Returns the keys of the sessions to revoke so that a user is within the limit.
+    fn excess_sessions(&self, user: UserId, now_ms: u64) -> Vec<RecordKey> {
+        let mut sessions = self.catalog.sessions_of(user);
+        let found = self.catalog.user_by_id(user);
+        let owner = found.as_ref().and_then(|(_, record)| record.user());
+
+        // Revoke invalid and future-dated sessions first. A future-dated session comes from a
+        // clock that was ahead, and would otherwise outlive every new session.
+        let is_worth_keeping = |session: &Session| {
+            session.created_ms <= now_ms
+                && !self.access.has_expired(session, now_ms)
+                && owner.is_none_or(|owner| owner.is_session_valid(session))
+        };
+        sessions.sort_by_key(|(_, record)| record.session().is_none_or(is_worth_keeping));
+
+        let count = sessions.len().saturating_sub(SESSIONS_PER_USER_MAX);
+        sessions.into_iter().take(count).map(|(key, _)| key).collect()
     }
 }
 

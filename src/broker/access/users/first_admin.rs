@@ -34,7 +34,9 @@ impl Users {
         if !self.keys.is_setup_token(token) {
             return Err(BrokerError::SetupTokenRejected);
         }
-        // A node that has just joined or was offline may not know about the administrators yet.
+
+        // A node that has just joined or was offline may not know about the administrators yet, so
+        // let it catch up first.
         if !self.registers.wait_until_fresh(PROPOSAL_TIMEOUT).await {
             return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored });
         }
@@ -74,6 +76,7 @@ impl Users {
     pub async fn ensure_admin(&self, name: &str, password: &str) -> BrokerResult<()> {
         let name = UserName::parse(name)
             .map_err(|e| BrokerError::invalid("username", "name", e.to_string()))?;
+
         let marker_key = RecordKey::new(Kind::FirstAdmin, name.as_str());
         if self.catalog.get(&marker_key).is_none() {
             self.records.confirm(&marker_key).await?;
@@ -81,6 +84,7 @@ impl Users {
         if self.catalog.get(&marker_key).is_some() {
             return Ok(());
         }
+
         if self.catalog.user(&name).is_none() {
             validate_new_user(name.as_str(), password)?;
             match self.create_user(&name, password, InitialRole::Admin, INTERNAL_ADDRESS).await {
@@ -89,6 +93,7 @@ impl Users {
                 Err(error) => return Err(error),
             }
         }
+
         // Anyone could have registered this name, so require the configured password before
         // promoting the user.
         let record = self.catalog.user(&name).ok_or(BrokerError::UserNotFound)?;
@@ -102,6 +107,7 @@ impl Users {
         if self.promote_to_admin(&name).await? {
             audit_first_admin(name.as_str(), "configured administrator");
         }
+
         let rule = |latest: Option<&Arc<Record>>| {
             let generation = Generation::random(&*self.rng);
             let value = Value::FirstAdmin(user.id);
@@ -124,6 +130,7 @@ impl Users {
             self.track_missing_admin(false);
             return Ok(());
         }
+
         let _guard = self.admin_lock.lock().await;
         let lacks_admin = self.lacks_admin();
         let missing_ms = self.track_missing_admin(lacks_admin);
@@ -131,21 +138,14 @@ impl Users {
             return Ok(());
         };
         let is_overdue = missing_ms >= MISSING_GRACE_MS;
-        let rng = &*self.rng;
+
         let mut is_first_choice = false;
         let rule = |latest: Option<&Arc<Record>>| {
             is_first_choice = latest.is_none();
-            if let Some(latest) = latest
-                && let Value::FirstAdmin(first) = &latest.value
-                && (!is_overdue || self.catalog.user_by_id(*first).is_some())
-            {
-                return Ok(Step::Keep(Arc::clone(latest)));
-            }
-            let generation = latest.map_or_else(|| Generation::random(rng), |it| it.generation);
-            let value = Value::FirstAdmin(candidate);
-            Ok(Step::Write(Draft { generation, state: RecordState::Live, value }))
+            Ok(self.choose_first_admin(latest, candidate, is_overdue))
         };
         let first = self.records.update(&RecordKey::new(Kind::FirstAdmin, ""), rule).await?;
+
         if (is_first_choice || is_overdue)
             && let Value::FirstAdmin(first) = first.value
             && let Some((name, _)) = self.catalog.user_by_id(first)
@@ -154,6 +154,26 @@ impl Users {
             audit_first_admin(name.as_str(), "first user of the cluster");
         }
         Ok(())
+    }
+
+    /// Chooses `candidate`, unless there is an earlier choice. That is replaced only if its user no
+    /// longer exists and the promotion `is_overdue`.
+    fn choose_first_admin(
+        &self,
+        latest: Option<&Arc<Record>>,
+        candidate: UserId,
+        is_overdue: bool,
+    ) -> Step {
+        if let Some(latest) = latest
+            && let Value::FirstAdmin(first) = &latest.value
+            && (!is_overdue || self.catalog.user_by_id(*first).is_some())
+        {
+            return Step::Keep(Arc::clone(latest));
+        }
+
+        let generation = latest.map_or_else(|| Generation::random(&*self.rng), |it| it.generation);
+        let value = Value::FirstAdmin(candidate);
+        Step::Write(Draft { generation, state: RecordState::Live, value })
     }
 
     /// Returns whether users exist, but the cluster still needs its first administrator.
@@ -188,15 +208,21 @@ impl Users {
             if user.admin {
                 return Ok(Step::Keep(Arc::clone(latest)));
             }
-            let mut next = User { admin: true, updated_ms: self.clock.wall_ms(), ..user.clone() };
-            // The first administrator runs a restore, which the default quotas must not affect.
-            if next.quotas == self.settings.default_quotas {
-                next.quotas = Quotas::default();
-            }
-            Ok(Step::Write(user_draft(latest.generation, next)))
+            Ok(Step::Write(user_draft(latest.generation, self.promoted(user))))
         };
         self.records.update(&user_key(name), rule).await?;
         Ok(is_promoted)
+    }
+
+    /// Returns `user` as the first administrator.
+    fn promoted(&self, user: &User) -> User {
+        let mut next = User { admin: true, updated_ms: self.clock.wall_ms(), ..user.clone() };
+
+        // The first administrator runs a restore, so lift the default quotas, which could block it.
+        if next.quotas == self.settings.default_quotas {
+            next.quotas = Quotas::default();
+        }
+        next
     }
 }
 

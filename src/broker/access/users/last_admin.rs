@@ -1,7 +1,7 @@
 //! Ensures that the cluster never loses its last administrator.
 
 use super::Users;
-use crate::access::user_record::{live_user, user_draft, user_key};
+use crate::access::user_record::{live_user_with_id, user_draft, user_key};
 use crate::records::Step;
 use crate::{BrokerError, BrokerResult, Outcome};
 use std::sync::Arc;
@@ -41,12 +41,13 @@ impl Users {
         if !is_enabled_admin(before) || is_still_admin {
             return Ok(());
         }
+
         let mut is_uncertain = false;
         for name in self.catalog.admins() {
             let admin_key = user_key(&name);
             if self.records.confirm(&admin_key).await.is_err() {
-                // This record's acceptors are unreachable, but those of another administrator may
-                // respond.
+                // This record's acceptors are unreachable. Try the next administrator, whose
+                // acceptors may respond.
                 is_uncertain = true;
                 continue;
             }
@@ -58,6 +59,7 @@ impl Users {
         if is_uncertain {
             return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown });
         }
+
         self.restore_user(key, before, updated).await?;
         tracing::warn!(
             "rolled back a change to a user because concurrent changes left the cluster with no administrator"
@@ -74,26 +76,33 @@ impl Users {
     ) -> BrokerResult<()> {
         let rule = |latest: Option<&Arc<Record>>| match latest {
             Some(latest) if latest.version == updated.version => {
-                let generation = match latest.state {
-                    RecordState::Free => Generation::random(&*self.rng),
-                    _ => latest.generation,
-                };
-                // Nodes cache passwords by version, so a version must never be reused.
-                let current = latest.user().unwrap_or(before);
-                let mut user = User {
-                    password_version: current.password_version.max(before.password_version) + 1,
-                    sessions_epoch: current.sessions_epoch.max(before.sessions_epoch),
-                    keys_epoch: current.keys_epoch.max(before.keys_epoch),
-                    ..before.clone()
-                };
-                user.work_epoch = current.work_epoch;
-                Ok(Step::Write(user_draft(generation, user)))
+                Ok(Step::Write(self.restored_draft(latest, before)))
             }
             // Another request has changed the user in the meantime. Keep that change.
             Some(latest) => Ok(Step::Keep(Arc::clone(latest))),
             None => Err(BrokerError::UserNotFound),
         };
         self.records.update(key, rule).await.map(drop)
+    }
+
+    /// Drafts the version after `latest` that restores `before`. Revoked credentials stay revoked,
+    /// and suspended work stays suspended.
+    fn restored_draft(&self, latest: &Record, before: &User) -> Draft {
+        let generation = match latest.state {
+            RecordState::Free => Generation::random(&*self.rng),
+            _ => latest.generation,
+        };
+
+        let current = latest.user().unwrap_or(before);
+        let user = User {
+            // Nodes cache passwords by version, so a version must never be reused.
+            password_version: current.password_version.max(before.password_version) + 1,
+            sessions_epoch: current.sessions_epoch.max(before.sessions_epoch),
+            keys_epoch: current.keys_epoch.max(before.keys_epoch),
+            work_epoch: current.work_epoch,
+            ..before.clone()
+        };
+        user_draft(generation, user)
     }
 
     /// Replaces a user's record with the result of `next_draft`, provided that another
@@ -105,18 +114,17 @@ impl Users {
         next_draft: impl Fn(&Record, &User) -> BrokerResult<Draft> + Sync,
     ) -> BrokerResult<(User, Arc<Record>)> {
         let _guard = self.admin_lock.lock().await;
+
         let mut before = None;
         let rule = |latest: Option<&Arc<Record>>| {
-            let (latest, user) = live_user(latest)?;
-            if user.id != id {
-                return Err(BrokerError::UserNotFound);
-            }
+            let (latest, user) = live_user_with_id(latest, id)?;
             let next_draft = next_draft(latest, user)?;
             self.require_another_admin(user)?;
             before = Some(user.clone());
             Ok(Step::Write(next_draft))
         };
         let updated = self.records.update(key, rule).await?;
+
         let before = before.ok_or(BrokerError::Internal)?;
         self.ensure_admin_remains(key, &before, &updated).await?;
         Ok((before, updated))
