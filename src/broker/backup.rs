@@ -98,9 +98,10 @@ impl Backups {
 
     /// Waits until the catalog has every record that was decided before the call.
     async fn sync_catalog(&self) -> BrokerResult<()> {
-        match self.registers.wait_for_sync(PROPOSAL_TIMEOUT).await {
-            true => Ok(()),
-            false => Err(BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored }),
+        if self.registers.wait_for_sync(PROPOSAL_TIMEOUT).await {
+            Ok(())
+        } else {
+            Err(BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored })
         }
     }
 
@@ -111,8 +112,9 @@ impl Backups {
         cursor: Option<&str>,
     ) -> BrokerResult<Option<Vec<u8>>> {
         let message = "cursor was not issued for this list; omit it to start from the first page";
-        let decoded = paginator.decode_cursor(&self.keys, cursor);
-        decoded.map_err(|_| BrokerError::invalid("cursor", "cursor", message))
+        paginator
+            .decode_cursor(&self.keys, cursor)
+            .map_err(|_| BrokerError::invalid("cursor", "cursor", message))
     }
 
     fn unwrap_key(&self, generation: Generation, wrapped: &[u8]) -> BrokerResult<DataKey> {

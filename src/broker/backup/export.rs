@@ -67,32 +67,18 @@ impl Backups {
         if with_credentials {
             caller.reject_token("export credentials")?;
         }
+
         let parts: [&[u8]; 1] = [b"definitions"];
         let paginator = Paginator::new(&parts);
         let after = self.decode_cursor(paginator, cursor)?;
         if after.is_none() || !self.registers.is_fresh() {
             self.sync_catalog().await?;
         }
-        let (first, mut after) = after.as_deref().and_then(<[u8]>::split_first).unzip();
+
         let mut export = Export { backups: self, with_credentials, page: Definitions::default() };
-        let mut room = PAGE_RECORDS_MAX;
-        let mut next = None;
-        let mut bytes = 0;
-        'page: for (index, kind) in (0u8..).zip(KINDS).skip(first.map_or(0, |it| usize::from(*it)))
-        {
-            let records =
-                self.catalog.page_in_any_state(kind, b"", after.take(), room, &|_, it| exists(it));
-            for (key, record) in records {
-                export.add(&key, &record)?;
-                room -= 1;
-                bytes += memory_charge(record.state, &record.value).map_or(0, |(_, bytes)| bytes);
-                if room == 0 || bytes >= PAGE_BYTES_MAX {
-                    let position = [[index].as_slice(), key.name.as_slice()].concat();
-                    next = Some(paginator.encode_cursor(&self.keys, &position));
-                    break 'page;
-                }
-            }
-        }
+        let last = export.fill(after.as_deref())?;
+        let next = last.map(|position| paginator.encode_cursor(&self.keys, &position));
+
         caller.audit("export_definitions", "cluster", "definitions", &detail);
         Ok((export.page, next))
     }
@@ -104,6 +90,31 @@ impl Backups {
 }
 
 impl Export<'_> {
+    /// Adds the records that follow the position `after`. If they fill the page, returns the
+    /// position of the last one: its index in [`KINDS`], followed by its name.
+    fn fill(&mut self, after: Option<&[u8]>) -> BrokerResult<Option<Vec<u8>>> {
+        let catalog = &self.backups.catalog;
+        let (first_kind, mut after) = after.and_then(<[u8]>::split_first).unzip();
+        let first_kind = first_kind.map_or(0, |index| usize::from(*index));
+
+        let mut room = PAGE_RECORDS_MAX;
+        let mut bytes = 0;
+        for (index, kind) in (0u8..).zip(KINDS).skip(first_kind) {
+            let records =
+                catalog.page_in_any_state(kind, b"", after.take(), room, &|_, it| exists(it));
+            for (key, record) in records {
+                self.add(&key, &record)?;
+
+                room -= 1;
+                bytes += memory_charge(record.state, &record.value).map_or(0, |(_, bytes)| bytes);
+                if room == 0 || bytes >= PAGE_BYTES_MAX {
+                    return Ok(Some([[index].as_slice(), key.name.as_slice()].concat()));
+                }
+            }
+        }
+        Ok(None)
+    }
+
     /// Adds a record, unless it is about to be deleted along with its user, queue or topic.
     fn add(&mut self, key: &RecordKey, record: &Record) -> BrokerResult<()> {
         match &record.value {
@@ -167,6 +178,7 @@ impl Export<'_> {
             work_epoch: _,
             unknown: _,
         } = user;
+
         for (grantee, grants) in pattern_grants {
             let Some(grantee) = self.grantee_name(*grantee) else { continue };
             self.page.pattern_grants.extend(grants.iter().map(|(pattern, grant)| {
@@ -176,6 +188,7 @@ impl Export<'_> {
                 exported::PatternGrant { owner, pattern, grantee, permissions: granted(grant) }
             }));
         }
+
         self.page.users.push(exported::User {
             name,
             admin: Some(*admin),
@@ -216,11 +229,14 @@ impl Export<'_> {
             owner,
             unknown: _,
         } = key;
-        let is_valid = |record: &Record| record.user().is_some_and(|it| it.is_api_key_valid(key));
+
+        let is_valid =
+            |record: &Record| record.user().is_some_and(|user| user.is_api_key_valid(key));
         let holder = self.backups.catalog.user_by_id(*user);
         let Some((user, _)) = holder.filter(|(_, it)| self.with_credentials && is_valid(it)) else {
             return Ok(());
         };
+
         let secret = self.backups.unwrap_key(Generation(id.0), signing_secret)?;
         let to_limits = |NameLimits { queues, topics }| exported::NameLimits { queues, topics };
         self.page.api_keys.push(exported::ApiKey {
@@ -261,6 +277,7 @@ impl Export<'_> {
             created_ms: _,
             updated_ms: _,
         } = queue;
+
         self.page.queues.push(exported::Queue {
             name,
             owner: self.user_name(*owner),
@@ -286,6 +303,7 @@ impl Export<'_> {
             created_ms: _,
             updated_ms: _,
         } = topic;
+
         self.page.topics.push(exported::Topic {
             name,
             owner: self.user_name(*owner),
@@ -313,12 +331,14 @@ impl Export<'_> {
             approval,
             unknown: _,
         } = subscription;
+
         let has_target = deliver_to.iter().all(|it| self.stream(it.generation).is_some());
         let (Some(topic), Some(owner), true) =
             (self.stream(*topic), self.user_name(*owner), has_target)
         else {
             return Ok(());
         };
+
         let (start, start_at_ms) = match start {
             Start::New => (Some("new"), None),
             Start::Earliest => (Some("earliest"), None),
@@ -327,6 +347,7 @@ impl Export<'_> {
         let (topic_name, name) = key.split_once('/').unwrap_or_default();
         let routing_key = routing_key.clone();
         let attributes = attributes.clone();
+
         self.page.subscriptions.push(exported::Subscription {
             topic: topic_name.to_owned(),
             name: name.to_owned(),
@@ -352,6 +373,7 @@ impl Export<'_> {
         approval: Approval,
     ) -> BrokerResult<Option<exported::Webhook>> {
         let Some(webhook) = webhook.filter(|_| self.with_credentials) else { return Ok(None) };
+
         let Webhook {
             max_in_flight,
             timeout_seconds,
@@ -363,12 +385,14 @@ impl Export<'_> {
         } = webhook;
         let Endpoint { url, secret, authorization, ack_on_202 } =
             Endpoint::decrypt(&self.backups.data_key(stream)?, webhook)?;
+
         let (creator, api_key) = match credential {
             CredentialId::Delegated => (self.user_name(*user), None),
             CredentialId::ApiKey(id) => (self.user_name(*user), Some(id.to_string())),
             // Only move tasks have these.
             CredentialId::Session(_) | CredentialId::Password(_) => (None, None),
         };
+
         Ok(Some(exported::Webhook {
             url,
             secret: secret.to_text().as_str().to_owned(),
@@ -397,10 +421,12 @@ impl Export<'_> {
             approval: _,
             unknown: _,
         } = schedule;
+
         let Some(stream) = self.stream(*stream) else { return Ok(()) };
         let data_key = self.backups.data_key(&stream)?;
         let ScheduledMessage { content, delay_seconds, ttl_seconds } =
             ScheduledMessage::decrypt(&data_key, id, message)?;
+
         let name_if = |kind| (parent.kind == kind).then(|| record_name(parent));
         self.page.schedules.push(exported::Schedule {
             name: key.split_once('/').unwrap_or_default().1.to_owned(),

@@ -99,6 +99,7 @@ fn in_order(definitions: &Definitions) -> [Vec<&dyn Definition>; 8] {
     fn erase<T: Definition>(items: &[T]) -> Vec<&dyn Definition> {
         items.iter().map(|it| it as &dyn Definition).collect()
     }
+
     let Definitions {
         users,
         reservations,
@@ -121,6 +122,19 @@ fn in_order(definitions: &Definitions) -> [Vec<&dyn Definition>; 8] {
     ]
 }
 
+/// Returns the keys of the users, queues and topics that the definitions declare.
+fn declared_keys(definitions: &Definitions) -> BTreeSet<RecordKey> {
+    let users = definitions.users.iter().map(|it| (Kind::User, &it.name));
+    let queues = definitions.queues.iter().map(|it| (Kind::Queue, &it.name));
+    let topics = definitions.topics.iter().map(|it| (Kind::Topic, &it.name));
+
+    users
+        .chain(queues)
+        .chain(topics)
+        .map(|(kind, name)| RecordKey::new(kind, name.as_str()))
+        .collect()
+}
+
 impl Backups {
     /// Creates and updates what `definitions` describes. Deletes nothing. No quota applies.
     ///
@@ -137,56 +151,31 @@ impl Backups {
         self.access.confirm_admin(caller).await?;
         caller.reject_token("import definitions")?;
         self.access.refresh_name_policy().await?;
-        let ImportOptions { is_dry_run, is_restore } = options;
-        let now_ms = self.clock.wall_ms();
-        let new_import = |declared: BTreeSet<RecordKey>| Import {
+
+        let mut import = Import {
             backups: self,
             caller,
-            now_ms,
+            now_ms: self.clock.wall_ms(),
             request: definitions,
-            is_restore,
-            declared,
+            is_restore: options.is_restore,
+            declared: declared_keys(definitions),
         };
-        let users = definitions.users.iter().map(|it| (Kind::User, &it.name));
-        let queues = definitions.queues.iter().map(|it| (Kind::Queue, &it.name));
-        let topics = definitions.topics.iter().map(|it| (Kind::Topic, &it.name));
-        let declared = users.chain(queues).chain(topics);
-        let keys = declared.map(|(kind, name)| RecordKey::new(kind, name.as_str()));
-        let validation = new_import(keys.collect());
-        if validation.validate(definitions).is_err() {
-            // This node may have missed a recent change [NotFoundRequiresQuorum].
+        if import.validate().is_err() {
+            // This node may have missed a recent change, so catch up and validate again
+            // [NotFoundRequiresQuorum].
             self.sync_catalog().await?;
-            validation.validate(definitions)?;
+            import.validate()?;
         }
-        if is_dry_run {
+        if options.is_dry_run {
             caller.audit("validate_definitions", "cluster", "definitions", "");
             return Ok(());
         }
-        let import = new_import(BTreeSet::new());
-        let mut unpropagated = BTreeSet::new();
-        for kind in in_order(definitions) {
-            let mut writes = Vec::new();
-            for definition in kind {
-                writes.push(import.write(definition));
-            }
-            // Concurrent writes share commits.
-            let written = join_all(writes).await.into_iter().collect::<BrokerResult<Vec<_>>>()?;
-            for batch in written.chunks(CONCURRENT_ACTIVATIONS_MAX) {
-                let activations =
-                    batch.iter().map(|it| self.lifecycle.ensure_active(&it.key, it.record.clone()));
-                for result in join_all(activations).await {
-                    result?;
-                }
-            }
-            unpropagated
-                .extend(written.into_iter().filter(|it| it.must_propagate).map(|it| it.key));
-        }
-        // While a node is offline, each wait takes seconds, so all of them must overlap.
-        let mut waits = Vec::new();
-        for key in &unpropagated {
-            waits.push(self.records.wait_until_propagated(key));
-        }
-        join_all(waits).await.into_iter().collect::<BrokerResult<()>>()?;
+
+        // From here on, whatever a definition refers to must have been written before it.
+        import.declared.clear();
+        let unpropagated = import.write_all().await?;
+        self.wait_until_all_propagated(&unpropagated).await?;
+
         // The caller comes last, so that its new quotas cannot affect the other updates.
         let mut users: Vec<&User> = definitions.users.iter().collect();
         users.sort_by_key(|it| it.name == caller.name.as_str());
@@ -196,10 +185,21 @@ impl Backups {
         Ok(())
     }
 
+    /// Waits until no node can act on an earlier version of any of these records.
+    async fn wait_until_all_propagated(&self, keys: &BTreeSet<RecordKey>) -> BrokerResult<()> {
+        // While a node is offline, each wait takes seconds, so all of them must overlap.
+        let mut waits = Vec::new();
+        for key in keys {
+            waits.push(self.records.wait_until_propagated(key));
+        }
+        join_all(waits).await.into_iter().collect()
+    }
+
     /// Updates a user like any other request does, because that may revoke its credentials.
     async fn update_user(&self, caller: &Caller, definition: &User) -> BrokerResult<()> {
         let record = self.catalog.live(&RecordKey::new(Kind::User, definition.name.as_str()));
         let Some(user) = record.as_ref().and_then(|it| it.user()) else { return Ok(()) };
+
         let quotas = quota_change(definition);
         let patch = UserPatch {
             admin: definition.admin.filter(|it| *it != user.admin),
@@ -211,6 +211,7 @@ impl Backups {
         if !patch.requires_admin() {
             return Ok(());
         }
+
         match self.users.update_user(caller, &definition.name, patch, None).await {
             Err(BrokerError::UserNotFound) => Err(CHANGED_CONCURRENTLY),
             result => result.map(drop),
@@ -224,9 +225,9 @@ pub(super) fn quota_change(user: &User) -> QuotaChange {
 }
 
 impl Import<'_> {
-    fn validate(&self, definitions: &Definitions) -> BrokerResult<()> {
+    fn validate(&self) -> BrokerResult<()> {
         let mut violations = Vec::new();
-        for definition in in_order(definitions).into_iter().flatten() {
+        for definition in in_order(self.request).into_iter().flatten() {
             let step = |key| self.step(definition, self.backups.catalog.get(&key).as_ref());
             match definition.key(self).and_then(step).map_err(|it| describe(definition, it)) {
                 Ok(_) => {}
@@ -234,10 +235,12 @@ impl Import<'_> {
                 Err(error) => return Err(error),
             }
         }
+
         violations.truncate(VIOLATIONS_MAX);
         if violations.is_empty() { Ok(()) } else { Err(BrokerError::Invalid(violations)) }
     }
 
+    /// Returns the step that makes a record match its definition.
     fn step(
         &self,
         definition: &dyn Definition,
@@ -255,24 +258,21 @@ impl Import<'_> {
             }
             latest => latest.filter(|it| it.state == RecordState::Live),
         };
-        let generation = live.map(|it| it.generation).or_else(|| definition.generation());
-        let generation = generation.unwrap_or_else(|| Generation::random(&*self.backups.rng));
+
+        let generation = live
+            .map(|it| it.generation)
+            .or_else(|| definition.generation())
+            .unwrap_or_else(|| Generation::random(&*self.backups.rng));
         let mut value = definition.value(self, generation, live.map(|it| &it.value))?;
         self.backups.access.carry_over_approvals(live.map(|it| &it.value), &mut value);
         if let Some(kind) = definition.suspended_work() {
             self.suspend(&mut value, kind)?;
         }
+
         if let Some(record) = live.filter(|it| it.value == value) {
             return Ok(Step::Keep(Arc::clone(record)));
         }
-        match &mut value {
-            Value::User(it) => it.updated_ms = self.now_ms,
-            Value::Queue(it) => it.updated_ms = self.now_ms,
-            Value::Topic(it) => it.updated_ms = self.now_ms,
-            Value::Subscription(it) => it.updated_ms = self.now_ms,
-            Value::Schedule(it) => it.updated_ms = self.now_ms,
-            _ => {}
-        }
+        set_updated_ms(&mut value, self.now_ms);
         Ok(Step::Write(Draft { generation, state: RecordState::Live, value }))
     }
 
@@ -286,41 +286,69 @@ impl Import<'_> {
         Ok(())
     }
 
+    /// Writes all definitions, one kind after another, and activates the subscriptions. Returns the
+    /// keys of the records that must propagate before the import succeeds.
+    async fn write_all(&self) -> BrokerResult<BTreeSet<RecordKey>> {
+        let lifecycle = &self.backups.lifecycle;
+        let mut unpropagated = BTreeSet::new();
+        for kind in in_order(self.request) {
+            // Write concurrently, so that the records share commits.
+            let mut writes = Vec::new();
+            for definition in kind {
+                writes.push(self.write(definition));
+            }
+            let written = join_all(writes).await.into_iter().collect::<BrokerResult<Vec<_>>>()?;
+
+            for batch in written.chunks(CONCURRENT_ACTIVATIONS_MAX) {
+                let activations =
+                    batch.iter().map(|it| lifecycle.ensure_active(&it.key, it.record.clone()));
+                for result in join_all(activations).await {
+                    result?;
+                }
+            }
+
+            unpropagated
+                .extend(written.into_iter().filter(|it| it.must_propagate).map(|it| it.key));
+        }
+        Ok(unpropagated)
+    }
+
     /// Writes a record, and applies it to this node as the request that normally writes it would.
     async fn write(&self, definition: &dyn Definition) -> BrokerResult<Written> {
         let Backups { records, lifecycle, objects, .. } = self.backups;
-        let key = definition.key(self).map_err(|it| describe(definition, it))?;
+        let name_definition = |error| describe(definition, error);
+        let key = definition.key(self).map_err(name_definition)?;
+
         let mut is_update = false;
         let rule = |latest: Option<&Arc<Record>>| {
-            let step = self.step(definition, latest).map_err(|it| describe(definition, it))?;
-            is_update = latest.is_some_and(|it| it.state == RecordState::Live);
+            let step = self.step(definition, latest).map_err(name_definition)?;
+            is_update = latest.is_some_and(|record| record.state == RecordState::Live);
             if let Step::Write(_) = step {
-                let (kind, name) = definition.label();
-                let event = if is_update { "import_update" } else { "import_create" };
-                // A restore is exempt from the owner rules.
-                let detail = if self.is_restore { "restore=true" } else { "" };
-                self.caller.audit(event, kind, &name, detail);
+                self.audit_write(definition, is_update);
             }
             Ok(step)
         };
         let record = records.import(&key, rule).await?;
+
         lifecycle.apply_keep_setting(&record).await?;
+        if is_update && let Some((stream, reader)) = reader_of(&record) {
+            objects.wake_consumers(stream, reader).await;
+        }
+
         let has_work = record.schedule().is_some()
             || record.webhook().is_some()
             || record.value.work(WorkKind::Link).is_some();
         let must_propagate = key.kind == Kind::NamePolicy || (is_update && has_work);
-        let generation = record.generation;
-        let reader = match &record.value {
-            Value::Queue(_) => Some((generation, SubscriptionId::QUEUE)),
-            Value::Subscription(it) => {
-                Some((it.topic, SubscriptionId::from_generation(generation)))
-            }
-            _ => None,
-        };
-        if let Some((stream, reader)) = reader.filter(|_| is_update) {
-            objects.wake_consumers(stream, reader).await;
-        }
         Ok(Written { key, record, must_propagate })
+    }
+
+    fn audit_write(&self, definition: &dyn Definition, is_update: bool) {
+        let (kind, name) = definition.label();
+        let event = if is_update { "import_update" } else { "import_create" };
+
+        // A restore is exempt from the owner rules, so the audit log must show that it was one.
+        let detail = if self.is_restore { "restore=true" } else { "" };
+        self.caller.audit(event, kind, &name, detail);
     }
 
     /// Returns a live record, or `None` for one that the request will create.
@@ -352,15 +380,40 @@ impl Import<'_> {
     }
 }
 
+/// Sets the modification time of a value, if it has one.
+fn set_updated_ms(value: &mut Value, now_ms: u64) {
+    match value {
+        Value::User(user) => user.updated_ms = now_ms,
+        Value::Queue(queue) => queue.updated_ms = now_ms,
+        Value::Topic(topic) => topic.updated_ms = now_ms,
+        Value::Subscription(subscription) => subscription.updated_ms = now_ms,
+        Value::Schedule(schedule) => schedule.updated_ms = now_ms,
+        _ => {}
+    }
+}
+
+/// Returns the stream and the reader from which the consumers of a queue or subscription receive.
+fn reader_of(record: &Record) -> Option<(Generation, SubscriptionId)> {
+    match &record.value {
+        Value::Queue(_) => Some((record.generation, SubscriptionId::QUEUE)),
+        Value::Subscription(subscription) => {
+            Some((subscription.topic, SubscriptionId::from_generation(record.generation)))
+        }
+        _ => None,
+    }
+}
+
 /// Makes a validation error name its definition.
 fn describe(definition: &dyn Definition, error: BrokerError) -> BrokerError {
     let BrokerError::Invalid(violations) = error else { return error };
     let (kind, name) = definition.label();
     let name = safe_name(&name);
+
     let describe = |FieldViolation { field, message, code }| {
-        let message = match field.is_empty() || field.starts_with("path.") {
-            true => format!("{kind} `{name}`: {message}"),
-            false => format!("{kind} `{name}`: {field}: {message}"),
+        let message = if field.is_empty() || field.starts_with("path.") {
+            format!("{kind} `{name}`: {message}")
+        } else {
+            format!("{kind} `{name}`: {field}: {message}")
         };
         FieldViolation::new("definitions", code, message)
     };

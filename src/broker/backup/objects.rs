@@ -23,8 +23,8 @@ use tertulia_protocol::backup::definitions::{
 use tertulia_protocol::backup::messages::check_times;
 use tertulia_protocol::record::{
     CredentialId, DeletionState, Filter, Grant, Grantee, Kind, MoveTasks, Permission, Phase, Queue,
-    QueueInit, RecordKey, ScheduleInit, Start, SubscriptionInit, Target, TaskCreator, Topic,
-    TopicInit, Value, Webhook, WebhookInit, WorkKind,
+    QueueInit, RecordKey, ScheduleInit, Start, Subscription, SubscriptionInit, Target, TaskCreator,
+    Topic, TopicInit, Value, Webhook, WebhookInit, WorkKind,
 };
 use tertulia_protocol::settings::{self, Change};
 use tertulia_security::{DataKey, WebhookSecret};
@@ -34,9 +34,10 @@ pub(super) fn check_range<T: TryInto<u64>>(
     value: T,
     range: RangeInclusive<u64>,
 ) -> BrokerResult<()> {
-    match value.try_into().is_ok_and(|value| range.contains(&value)) {
-        true => Ok(()),
-        false => Err(invalid(format!("{what} must be from {} to {}", range.start(), range.end()))),
+    if value.try_into().is_ok_and(|value| range.contains(&value)) {
+        Ok(())
+    } else {
+        Err(invalid(format!("{what} must be from {} to {}", range.start(), range.end())))
     }
 }
 
@@ -68,6 +69,7 @@ fn parse_settings<C: Change>(settings: &Settings) -> BrokerResult<C> {
             Setting::Boolean(value) => settings::Value::Boolean(value),
             Setting::Text(value) => settings::Value::Text(value),
         };
+
         let Some(setting) = C::SETTINGS.iter().find(|it| it.name == name) else {
             return Err(invalid(unknown_setting::<C>(name)));
         };
@@ -77,6 +79,7 @@ fn parse_settings<C: Change>(settings: &Settings) -> BrokerResult<C> {
             )));
         }
     }
+
     change.validate()?;
     Ok(change)
 }
@@ -136,6 +139,7 @@ impl Import<'_> {
             let grantee = self.grantee(name).map_err(in_grant)?;
             self.set_grant(object.grants_mut(), grantee, name, permissions);
         }
+
         let count = object.grants().len();
         check_range("the number of grants", count, 0..=limits::GRANTS_PER_OBJECT_MAX as u64)?;
         Ok(object.into_value())
@@ -168,41 +172,33 @@ impl Import<'_> {
             api_key,
             suspended: _,
         } = definition.clone();
-        let url_chars = url.chars().count();
-        check_range("the length of `url`", url_chars, 1..=limits::WEBHOOK_URL_CHARS_MAX as u64)?;
-        check_range("`max_in_flight`", max_in_flight, 1..=limits::WEBHOOK_IN_FLIGHT_MAX as u64)?;
-        let timeouts = 1..=limits::WEBHOOK_TIMEOUT_SECONDS_MAX as u64;
-        check_range("`timeout_seconds`", timeout_seconds, timeouts)?;
+
+        check_webhook_limits(&url, max_in_flight, timeout_seconds)?;
         let secret = WebhookSecret::parse(&secret).ok_or_else(|| {
             invalid("`secret` must be `whsec_` followed by 24 to 64 bytes in base64")
         })?;
-        let credential = match api_key {
-            Some(id) => CredentialId::ApiKey(parse_api_key_id(&id)?),
-            None => CredentialId::Delegated,
-        };
-        let creator = match creator {
-            Some(user_name) => {
-                Some(TaskCreator { user: self.former_user_id(&user_name)?, user_name, credential })
-            }
-            None if credential == CredentialId::Delegated => None,
-            None => return Err(invalid("`api_key` requires `creator`; add the key's user")),
-        };
+        let creator = self.webhook_creator(creator, api_key.as_deref())?;
+
         let previous = current.as_deref().map(|it| Endpoint::decrypt(key, it)).transpose()?;
         let authorization =
             Endpoint::next_authorization(previous.as_ref(), &url, authorization.map(Into::into));
         let endpoint = Endpoint { url, secret, authorization, ack_on_202 };
-        let rng = &*self.backups.rng;
-        if let Some(it) = &current
-            && (it.max_in_flight, it.timeout_seconds) == (max_in_flight, timeout_seconds)
-            && creator.as_ref().is_none_or(|creator| it.creator == *creator)
+
+        // Encrypting the same endpoint again would change the record, so keep an equal webhook.
+        if let Some(webhook) = &current
+            && (webhook.max_in_flight, webhook.timeout_seconds) == (max_in_flight, timeout_seconds)
+            && creator.as_ref().is_none_or(|creator| webhook.creator == *creator)
             && previous.as_ref() == Some(&endpoint)
         {
             return Ok(current);
         }
+
         let creator = creator.unwrap_or_else(|| self.caller.to_webhook_creator());
         if current.as_ref().is_none_or(|it| it.creator.user != creator.user) {
             self.check_attachment(creator.user, kind, name)?;
         }
+
+        let rng = &*self.backups.rng;
         let revision = Generation::random(rng);
         let updated_ms = self.now_ms;
         let endpoint = endpoint.encrypt(key, revision, rng);
@@ -210,6 +206,64 @@ impl Import<'_> {
             WebhookInit { revision, endpoint, max_in_flight, timeout_seconds, creator, updated_ms };
         Ok(Some(Box::new(webhook.replacing(current.as_deref()))))
     }
+
+    /// Resolves the `creator` and `api_key` of a webhook. Returns `None` if it names neither.
+    fn webhook_creator(
+        &self,
+        user_name: Option<String>,
+        api_key: Option<&str>,
+    ) -> BrokerResult<Option<TaskCreator>> {
+        let credential = match api_key {
+            Some(id) => CredentialId::ApiKey(parse_api_key_id(id)?),
+            None => CredentialId::Delegated,
+        };
+
+        match user_name {
+            Some(user_name) => Ok(Some(TaskCreator {
+                user: self.former_user_id(&user_name)?,
+                user_name,
+                credential,
+            })),
+            None if credential == CredentialId::Delegated => Ok(None),
+            None => Err(invalid("`api_key` requires `creator`; add the key's user")),
+        }
+    }
+
+    /// Returns a subscription to the topic `topic` that has no webhook and is not active yet.
+    fn new_subscription(
+        &self,
+        definition: &exported::Subscription,
+        topic: Generation,
+        change: SubscriptionChange,
+    ) -> BrokerResult<Subscription> {
+        let to_target = |name: &String| {
+            let (generation, _) = self.stream(Kind::Queue, name)?;
+            BrokerResult::Ok(Target { name: name.clone(), generation })
+        };
+
+        let subscription = SubscriptionInit {
+            topic,
+            owner: self.owner(definition.owner.as_deref(), None)?,
+            config: change.delivery.create()?,
+            filter: change.filter.unwrap_or_default(),
+            start: change.start.unwrap_or(Start::New),
+            deliver_to: definition.deliver_to.as_ref().map(to_target).transpose()?,
+            phase: Phase::Starting,
+            renewals: 0,
+            created_ms: self.now_ms,
+            updated_ms: self.now_ms,
+            webhook: None,
+        };
+        Ok(subscription.build())
+    }
+}
+
+fn check_webhook_limits(url: &str, max_in_flight: u32, timeout_seconds: u32) -> BrokerResult<()> {
+    let url_chars = url.chars().count();
+    check_range("the length of `url`", url_chars, 1..=limits::WEBHOOK_URL_CHARS_MAX as u64)?;
+    check_range("`max_in_flight`", max_in_flight, 1..=limits::WEBHOOK_IN_FLIGHT_MAX as u64)?;
+    let timeouts = 1..=limits::WEBHOOK_TIMEOUT_SECONDS_MAX as u64;
+    check_range("`timeout_seconds`", timeout_seconds, timeouts)
 }
 
 pub(super) fn parse_api_key_id(text: &str) -> BrokerResult<ApiKeyId> {
@@ -237,6 +291,7 @@ impl Definition for exported::Queue {
     ) -> BrokerResult<Value> {
         let current = current.and_then(Queue::from_value);
         let owner = import.object_owner(&self.name, self.owner.as_deref(), current)?;
+
         let change = parse_settings::<QueueChange>(&self.settings)?;
         let config = to_config(&change, current.map(|it| &it.config))?;
         config.check_policy(&self.name)?;
@@ -244,6 +299,7 @@ impl Definition for exported::Queue {
         if config.dead_letter_queue.as_ref() == Some(&self.name) {
             return Err(invalid("a queue cannot be its own dead-letter queue; choose another"));
         }
+
         let mut queue = current.cloned().unwrap_or_else(|| {
             QueueInit {
                 owner,
@@ -264,6 +320,7 @@ impl Definition for exported::Queue {
         queue = queue.with_config(config, import.now_ms);
         queue.tags.extend(self.tags.clone());
         tags::validate(&queue.tags).map_err(|error| in_field("tags", error))?;
+
         let key = import.backups.unwrap_key(id, &queue.data_key)?;
         queue.webhook = import.webhook(
             self.webhook.as_ref(),
@@ -295,6 +352,7 @@ impl Definition for exported::Topic {
         let owner = import.object_owner(&self.name, self.owner.as_deref(), current)?;
         let change = parse_settings::<TopicChange>(&self.settings)?;
         let config = to_config(&change, current.map(|it| &it.config))?;
+
         let mut topic = current.cloned().unwrap_or_else(|| {
             TopicInit {
                 owner,
@@ -310,6 +368,7 @@ impl Definition for exported::Topic {
         });
         topic.tags.extend(self.tags.clone());
         tags::validate(&topic.tags).map_err(|error| in_field("tags", error))?;
+
         let is_switched = (config.keep_seconds > 0) != (topic.config.keep_seconds > 0);
         let keep_epoch = topic.keep_epoch + u64::from(is_switched);
         import.with_grants(Topic { config, keep_epoch, ..topic }, &self.grants)
@@ -326,6 +385,7 @@ fn subscription_change(subscription: &exported::Subscription) -> BrokerResult<Su
             return Err(invalid("`start` must be new or earliest, and excludes `start_at_ms`"));
         }
     };
+
     let to_filter =
         |exported::Filter { routing_key, attributes }| Filter { routing_key, attributes };
     let change = SubscriptionChange {
@@ -361,34 +421,21 @@ impl Definition for exported::Subscription {
     ) -> BrokerResult<Value> {
         let change = subscription_change(self)?;
         let (topic, key) = import.stream(Kind::Topic, &self.topic)?;
-        let to_target = |name: &String| {
-            let (generation, _) = import.stream(Kind::Queue, name)?;
-            BrokerResult::Ok(Target { name: name.clone(), generation })
-        };
+
         let mut subscription = match current {
-            Some(Value::Subscription(it)) if it.topic == topic => {
-                import.owner(self.owner.as_deref(), Some(it.owner))?;
-                change.check_immutable(it)?;
-                change.check_idle(it.deliver_to.is_some())?;
-                it.clone().with_config(change.delivery.update(&it.config)?, import.now_ms)
+            Some(Value::Subscription(existing)) if existing.topic == topic => {
+                import.owner(self.owner.as_deref(), Some(existing.owner))?;
+                change.check_immutable(existing)?;
+                change.check_idle(existing.deliver_to.is_some())?;
+                existing
+                    .clone()
+                    .with_config(change.delivery.update(&existing.config)?, import.now_ms)
             }
-            // It belongs to an earlier topic, and is about to be deleted.
+            // It belongs to an earlier topic and is about to be deleted, so have the client retry.
             Some(_) => return Err(CHANGED_CONCURRENTLY),
-            None => SubscriptionInit {
-                topic,
-                owner: import.owner(self.owner.as_deref(), None)?,
-                config: change.delivery.create()?,
-                filter: change.filter.unwrap_or_default(),
-                start: change.start.unwrap_or(Start::New),
-                deliver_to: self.deliver_to.as_ref().map(to_target).transpose()?,
-                phase: Phase::Starting,
-                renewals: 0,
-                created_ms: import.now_ms,
-                updated_ms: import.now_ms,
-                webhook: None,
-            }
-            .build(),
+            None => import.new_subscription(self, topic, change)?,
         };
+
         subscription.config.check_link_settings(subscription.deliver_to.is_some())?;
         if subscription.deliver_to.is_some() && self.webhook.is_some() {
             return Err(invalid("`webhook` cannot be combined with `deliver_to`; remove one"));
@@ -399,6 +446,7 @@ impl Definition for exported::Subscription {
                 import.check_attachment(subscription.owner, Kind::Queue, queue)?;
             }
         }
+
         subscription.webhook = import.webhook(
             self.webhook.as_ref(),
             Kind::Topic,
@@ -435,12 +483,14 @@ fn schedule_message(schedule: &exported::Schedule) -> BrokerResult<ScheduledMess
     if let Some((field, _)) = reserved.into_iter().find(|(_, is_set)| *is_set) {
         return Err(invalid(format!("a schedule cannot set `message.{field}`; remove it")));
     }
+
     let content = message.clone().parse().map_err(invalid)?;
     let sizes = 0..=limits::SCHEDULE_MESSAGE_BYTES_MAX as u64;
     check_range("the size of the message", content.size(), sizes)?;
     let longest = limits::DELAY_SECONDS_MAX as u64;
     check_range("`delay_seconds`", schedule.delay_seconds.unwrap_or(0), 0..=longest)?;
     check_range("`ttl_seconds`", schedule.ttl_seconds.unwrap_or(1), 1..=longest)?;
+
     Ok(ScheduledMessage {
         content,
         delay_seconds: schedule.delay_seconds,
@@ -480,9 +530,10 @@ impl Definition for exported::Schedule {
             paused: self.paused,
             message: Some(message.clone()),
         };
+
         let encrypt = || message.encrypt(&key, id, &*import.backups.rng);
         let mut schedule = match current {
-            Some(Value::Schedule(it)) => it.clone(),
+            Some(Value::Schedule(existing)) => existing.clone(),
             _ => ScheduleInit {
                 parent: RecordKey::new(kind, parent),
                 stream,
@@ -496,6 +547,7 @@ impl Definition for exported::Schedule {
             }
             .build(),
         };
+
         let timing = change.update(&schedule.timing)?;
         let catch_ups = limits::CATCH_UP_SECONDS_MIN.into()..=limits::CATCH_UP_SECONDS_MAX.into();
         check_range("`catch_up_seconds`", timing.catch_up_seconds, catch_ups)?;
@@ -503,9 +555,12 @@ impl Definition for exported::Schedule {
             schedule.timing = timing;
             schedule.active_since_ms = import.now_ms;
         }
+
+        // Encrypting the same message again would change the record, so compare the plain text.
         if ScheduledMessage::decrypt(&key, id, &schedule.message)? != message {
             schedule.message = encrypt();
         }
+
         if let Some(name) = &self.sender {
             schedule.sender = import.former_user_id(name)?;
             schedule.sender_name = name.clone();

@@ -32,6 +32,7 @@ impl Definition for exported::Reservation {
     ) -> BrokerResult<Value> {
         let pattern = NamePattern::parse(&self.pattern).map_err(|it| invalid(it.to_string()))?;
         let prefix = parse_prefix(&pattern)?;
+
         let mut policy = to_policy(current);
         let holder = policy.reservations.get(prefix).map(|it| it.id);
         let is_deleted = |user| import.backups.catalog.user_by_id(user).is_none();
@@ -73,8 +74,8 @@ impl Import<'_> {
         object: &T,
         owner: Option<&str>,
     ) -> BrokerResult<()> {
-        let result = self.backups.access.check_declaration(self.caller, name, object, owner);
-        result.map_err(|mut error| {
+        let access = &self.backups.access;
+        access.check_declaration(self.caller, name, object, owner).map_err(|mut error| {
             if let BrokerError::Owner(OwnerError::Taken { remedy, .. }) = &mut error {
                 *remedy = "set `owner` if you trust that user, or delete it first";
             }
@@ -91,6 +92,7 @@ impl Import<'_> {
                 "user `{owner}` may not create queues or topics; change `owner`, set the user's `can_create`, or import with the `restore` option"
             )));
         }
+
         match self.reservation(T::KIND, name) {
             Some((prefix, holder)) if holder != owner => {
                 let holder = describe_user(Some(holder.as_str()).filter(|it| !it.is_empty()));
@@ -124,11 +126,13 @@ impl Import<'_> {
             let (prefix, holder) = find_reservation(policy, kind, name)?;
             Some((prefix.clone(), access.user_name(holder.id).unwrap_or_default()))
         });
+
         let rank = |prefix: &str| precedence(prefix, kind, name);
-        let requested = self.request.reservations.iter().filter_map(|it| {
-            let prefix = it.pattern.strip_suffix('*')?;
-            rank(prefix).map(|_| (prefix.to_owned(), it.owner.clone()))
+        let requested = self.request.reservations.iter().filter_map(|reservation| {
+            let prefix = reservation.pattern.strip_suffix('*')?;
+            rank(prefix).map(|_| (prefix.to_owned(), reservation.owner.clone()))
         });
+
         stored.into_iter().chain(requested).max_by_key(|(prefix, _)| rank(prefix.as_str()))
     }
 }

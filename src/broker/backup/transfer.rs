@@ -63,6 +63,13 @@ fn first_position(wall_ms: u64) -> Position {
     (Hlc { wall_ms, logical: 0, node: NodeId(0) }, MIN_DOT)
 }
 
+/// Returns the node in the dots of a restore's messages. No real node has this id, so no link
+/// derives the same dots.
+fn restore_node(restore_id: &str) -> NodeId {
+    let hash = sha256(restore_id.as_bytes());
+    NodeId(hash[..8].iter().fold(0, |id, byte| (id << 8) | u64::from(*byte)))
+}
+
 impl Backups {
     /// Returns a page of the unsettled and kept messages of a queue or topic, without changing
     /// them. Together, the pages contain every message that was stored before the first call and
@@ -82,6 +89,7 @@ impl Backups {
         let target = self.resolve(caller, name).await?;
         let object = target.address.to_string();
         caller.audit("export_messages", target.address.kind(), &object, "");
+
         let parts: [&[u8]; 3] = [b"backup", target.address.kind().as_bytes(), object.as_bytes()];
         let paginator = Paginator::new(&parts);
         let latest_ms = || self.clock.wall_ms() + 2 * HLC_SKEW_MS_MAX;
@@ -103,11 +111,13 @@ impl Backups {
         // The page is in memory already, and users who fill the pool must not fail a backup.
         let mut memory = account.empty_reservation();
         memory.set(2 * bytes);
+
         let names = self.reader_names(&target, &page.items).await?;
         let convert = |item| to_messages(target.stream.generation, &names, item);
         let mut messages: Vec<Message> =
             run_cpu_bound(bytes, || page.items.into_iter().flat_map(convert).collect());
         messages.retain(|it| moved_since_ms.is_none() || it.moved_id.is_some());
+
         let next = page.next.map(|mut next| {
             // Skip what was sent since the first page, or fast senders could prevent the export from
             // ending. Timestamps in the future remain, because they predate a step of the clock.
@@ -117,9 +127,13 @@ impl Backups {
             let cursor = postcard::to_stdvec(&(Some(next), until_ms));
             paginator.encode_cursor(&self.keys, &cursor.expect("a position is always serializable"))
         });
+
         let record = &target.record;
-        let owner = record.queue().map(|it| it.owner).or(record.topic().map(|it| it.owner));
-        let owner = owner.and_then(|id| self.access.user_name(id));
+        let owner = record
+            .queue()
+            .map(|it| it.owner)
+            .or(record.topic().map(|it| it.owner))
+            .and_then(|id| self.access.user_name(id));
         Ok(MessagePage { messages, next, owner, bytes, memory: Arc::new(memory) })
     }
 
@@ -141,10 +155,9 @@ impl Backups {
         let detail = format!("messages={}", messages.len());
         let object = target.address.to_string();
         caller.audit("import_messages", target.address.kind(), &object, &detail);
+
         let (set_version, subscriptions) = self.confirm_readers(&target, &messages).await?;
-        // No node has this id, so no link derives the same dots.
-        let hash = sha256(restore_id.as_bytes());
-        let node = NodeId(hash[..8].iter().fold(0, |id, byte| (id << 8) | u64::from(*byte)));
+        let node = restore_node(restore_id);
         let mut restored = Vec::with_capacity(messages.len());
         for (index, message) in (0u64..).zip(messages) {
             let source = message.content.dead_letter.as_ref().map(|it| it.source.as_str());
@@ -152,15 +165,18 @@ impl Backups {
             let incarnation = Incarnation(1);
             let seq = first_index + index + 1;
             let dot = Dot::Derived { link, hop: 0, node, incarnation, seq };
+
             let message = self.to_restored(&target, &subscriptions, dot, message);
             let field = || format!("messages[{index}]");
             restored.push(message.map_err(|it| BrokerError::invalid(&field(), "invalid", it))?);
         }
-        // They are replicated in a single frame.
+
+        // The messages are replicated in a single frame, so reject more than fit in one.
         if restored.iter().map(|it| it.content.memory_size()).sum::<usize>() > BODY_BYTES_HARD_MAX {
             let message = format!("they exceed {BODY_BYTES_HARD_MAX} bytes; send fewer at a time");
             return Err(BrokerError::invalid("messages", "invalid", message));
         }
+
         let result = self.message_backup.restore(&target.stream, set_version, &restored).await;
         self.errors.translate_result(&target.address, result).await
     }
@@ -176,13 +192,15 @@ impl Backups {
             Ok(page) => return Ok(page),
             Err(error) => error,
         };
-        // The messages were deleted during the request. A retry could fail the same way, for as long
-        // as the owner keeps recreating the name.
+
+        // If the name was recreated, the messages were deleted during the request, so end the
+        // export. A retry could fail the same way, for as long as the owner keeps recreating it.
         if self.resolve(caller, name).await?.record.generation != target.record.generation {
             return Ok(ExportPage { items: Vec::new(), next: None });
         }
+
         match self.errors.translate_error(&target.address, error).await {
-            // The deletion may be canceled. A retry finds out.
+            // The deletion may yet be canceled, so have the client retry to find out.
             BrokerError::QueueNotFound | BrokerError::TopicNotFound => Err(CHANGED_CONCURRENTLY),
             error => Err(error),
         }
@@ -191,6 +209,7 @@ impl Backups {
     /// Finds a queue or topic by its latest record.
     async fn resolve(&self, caller: &Caller, name: ParentName<'_>) -> BrokerResult<Target> {
         self.access.confirm_admin(caller).await?;
+
         let (key, address, not_found) = match name {
             ParentName::Queue(name) => {
                 (Queue::key(name)?, QueueName::parse(name).map(Address::Queue), Queue::NOT_FOUND)
@@ -199,9 +218,11 @@ impl Backups {
                 (Topic::key(name)?, TopicName::parse(name).map(Address::Topic), Topic::NOT_FOUND)
             }
         };
+
         self.records.confirm(&key).await?;
         let record =
             self.catalog.get(&key).filter(|it| exists(it)).ok_or_else(|| not_found.clone())?;
+
         let stream = match &record.value {
             Value::Queue(queue) => self.lookup.stream_ref(&record, queue)?,
             Value::Topic(topic) => self.lookup.stream_ref(&record, topic)?,
@@ -243,11 +264,12 @@ impl Backups {
             self.subscriptions(target).into_iter().map(|(name, id)| (id, name)).collect()
         };
         let names = read();
+
         let is_known = |state: &ReaderState| {
             matches!(state.reader, SubscriptionId::QUEUE | SubscriptionId::HISTORY)
                 || names.contains_key(&state.reader)
         };
-        if items.iter().all(|it| it.readers.iter().all(is_known)) {
+        if items.iter().all(|item| item.readers.iter().all(is_known)) {
             return Ok(names);
         }
         self.sync_catalog().await.map(|()| read())
@@ -262,15 +284,19 @@ impl Backups {
         if target.record.topic().is_none() {
             return Ok((0, Subscriptions::new()));
         }
+
         let key = subscription_set_key(target.record.generation);
         self.records.confirm(&key).await?;
+
         let mut subscriptions = self.subscriptions(target);
-        let is_known =
-            |it: &Delivery| it.subscription.iter().all(|it| subscriptions.contains_key(it));
-        if !messages.iter().all(|it| it.deliveries.iter().all(is_known)) {
+        let is_known = |delivery: &Delivery| {
+            delivery.subscription.iter().all(|name| subscriptions.contains_key(name))
+        };
+        if !messages.iter().all(|message| message.deliveries.iter().all(is_known)) {
             self.sync_catalog().await?;
             subscriptions = self.subscriptions(target);
         }
+
         let record = self.catalog.get(&key);
         let Some(Value::SubscriptionSet(set)) = record.as_ref().map(|it| &it.value) else {
             return Ok((0, Subscriptions::new()));
@@ -312,11 +338,13 @@ impl Backups {
             moved_id: _,
         } = message;
         check_times([Some(wall_ms), Some(sent_at_ms), queued_at_ms, due_at_ms, expires_at_ms])?;
+
         let queue = target.record.queue();
         let mut readers = BTreeMap::new();
         let implicit =
             queue.map(|_| SubscriptionId::QUEUE).or(kept.then_some(SubscriptionId::HISTORY));
         readers.extend(implicit.map(|id| (id, ReaderState::new(id))));
+
         for delivery in deliveries {
             let reader = match &delivery.subscription {
                 Some(name) => subscriptions.get(name).copied(),
@@ -324,7 +352,8 @@ impl Backups {
             };
             let reader = reader.ok_or("a delivery names no subscription that exists; create it")?;
             let mut state = to_reader_state(reader, delivery)?;
-            // Only an expiry dead-letters a message with this reason.
+
+            // Only an expiry dead-letters a message with this reason, so let it expire again.
             if state.dead_reason == Some(DeadLetterReason::Expired)
                 && queue.is_some_and(|it| it.config.dead_letter_expired)
             {
@@ -333,6 +362,7 @@ impl Backups {
             }
             readers.insert(reader, state);
         }
+
         let user = self.catalog.live(&RecordKey::new(Kind::User, sender.as_str()));
         let id = user.and_then(|it| Some(it.user()?.id)).unwrap_or(UserId([0; 16]));
         Ok(RestoredMessage {
@@ -354,20 +384,31 @@ fn truncate(page: &mut ExportPage, bytes_max: usize) {
     if page.items.len() <= 1 {
         return;
     }
+
     let mut bytes = 0;
-    let overflow = page.items.iter().position(|ExportedMessage { content, readers, .. }| {
-        let errors = readers.iter().map(|it| &it.last_error);
-        let errors = errors.chain(content.dead_letter.iter().map(|it| &it.last_error));
-        let reasons = errors.flatten().filter_map(|it| it.reason.as_ref());
-        bytes += content.memory_size();
-        bytes += content.attributes.values().map(|it| escape_bytes(it)).sum::<usize>();
-        bytes += reasons.map(|it| it.0.len() + escape_bytes(&it.0)).sum::<usize>();
+    let overflow = page.items.iter().position(|item| {
+        bytes += json_size(item);
         bytes > bytes_max
     });
     if let Some(count) = overflow {
         page.items.truncate(count.max(1));
         page.next = page.items.last().map(|it| (it.header.hlc, it.header.dot));
     }
+}
+
+/// Estimates the size of a message as JSON, including its failure reasons and escapes.
+fn json_size(ExportedMessage { content, readers, .. }: &ExportedMessage) -> usize {
+    let attribute_escapes: usize = content.attributes.values().map(|it| escape_bytes(it)).sum();
+    let reason_bytes: usize = readers
+        .iter()
+        .map(|reader| &reader.last_error)
+        .chain(content.dead_letter.iter().map(|dead_letter| &dead_letter.last_error))
+        .flatten()
+        .filter_map(|error| error.reason.as_ref())
+        .map(|reason| reason.0.len() + escape_bytes(&reason.0))
+        .sum();
+
+    content.memory_size() + attribute_escapes + reason_bytes
 }
 
 fn to_reader_state(reader: SubscriptionId, delivery: Delivery) -> Parsed<ReaderState> {
@@ -387,7 +428,8 @@ fn to_reader_state(reader: SubscriptionId, delivery: Delivery) -> Parsed<ReaderS
 /// Removes what an unfinished purge is going to delete, so that a restore does not bring it back.
 fn omit_purged(page: &mut ExportPage, boundaries: &BTreeMap<SubscriptionId, u64>) {
     for ExportedMessage { header, readers, .. } in &mut page.items {
-        readers.retain(|it| boundaries.get(&it.reader).is_none_or(|min| header.purges >= *min));
+        readers
+            .retain(|state| boundaries.get(&state.reader).is_none_or(|min| header.purges >= *min));
     }
     page.items.retain(|item| !item.readers.is_empty());
 }
@@ -420,6 +462,7 @@ fn to_messages(
         set_version: _,
         matched: _,
     } = header;
+
     let moved_id = (dot.key().is_some() && content.first_id.is_some()).then(|| dot.to_string());
     content.first_id = Some(content.uuid(stream, dot));
     let mut message = Message {
@@ -432,6 +475,7 @@ fn to_messages(
         moved_id,
         ..Message::default()
     };
+
     let (exempt, others): (Vec<_>, Vec<_>) =
         readers.into_iter().partition(|it| ttl_ms > 0 && it.was_dead_lettered);
     let mut messages = Vec::new();
@@ -468,6 +512,7 @@ fn with_readers(
             dead_reason: dead_reason.map(|it| reason_name(it).to_owned()),
             last_error: last_error.map(Into::into),
         };
+
         if reader == SubscriptionId::QUEUE {
             // A backoff or a reschedule replaces the sender's delay.
             is_in_queue = true;
@@ -478,5 +523,6 @@ fn with_readers(
             message.deliveries.push(delivery);
         }
     }
+
     (is_in_queue || message.kept || !message.deliveries.is_empty()).then_some(message)
 }

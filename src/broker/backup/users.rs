@@ -23,22 +23,86 @@ use zeroize::Zeroizing;
 /// The maximum length of an API key's name, in characters.
 const TEXT_CHARS_MAX: usize = 256;
 
-/// Returns whether `text` is a scrypt hash in PHC format whose cost a login accepts: at most 512 MiB
-/// and four passes.
-fn is_usable_hash(text: &str) -> bool {
-    let check = || {
+/// The cost and the sizes of a scrypt hash.
+struct ScryptShape {
+    memory_bytes: u64,
+    passes: u32,
+    salt_bytes: usize,
+    hash_bytes: usize,
+}
+
+impl ScryptShape {
+    /// Parses a hash in PHC format.
+    fn parse(text: &str) -> Option<Self> {
         let (cost_log2, rest) = text.strip_prefix("$scrypt$ln=")?.split_once(",r=")?;
         let (block_size, rest) = rest.split_once(",p=")?;
         let (passes, rest) = rest.split_once('$')?;
         let (salt, hash) = rest.split_once('$')?;
-        let number = |it: &str| it.parse::<u32>().ok().filter(|_| !it.starts_with(['0', '+']));
-        let length = |it: &str| STANDARD_NO_PAD.decode(it).ok().map(|bytes| bytes.len());
+
+        let number =
+            |digits: &str| digits.parse::<u32>().ok().filter(|_| !digits.starts_with(['0', '+']));
+        let length = |base64: &str| STANDARD_NO_PAD.decode(base64).ok().map(|bytes| bytes.len());
         let blocks = 1u64.checked_shl(number(cost_log2)?)?;
-        let memory = blocks.checked_mul(128 * u64::from(number(block_size)?))?;
-        let is_complete = (8..=48).contains(&length(salt)?) && (10..=64).contains(&length(hash)?);
-        Some(is_complete && memory <= 512 << 20 && number(passes)? <= 4)
-    };
-    check() == Some(true)
+        Some(Self {
+            memory_bytes: blocks.checked_mul(128 * u64::from(number(block_size)?))?,
+            passes: number(passes)?,
+            salt_bytes: length(salt)?,
+            hash_bytes: length(hash)?,
+        })
+    }
+}
+
+/// Returns whether `text` is a scrypt hash in PHC format whose cost a login accepts: at most 512 MiB
+/// and four passes.
+fn is_usable_hash(text: &str) -> bool {
+    let Some(shape) = ScryptShape::parse(text) else { return false };
+
+    let is_complete = (8..=48).contains(&shape.salt_bytes) && (10..=64).contains(&shape.hash_bytes);
+    is_complete && shape.memory_bytes <= 512 << 20 && shape.passes <= 4
+}
+
+impl Import<'_> {
+    /// Validates the definition of a user, whether or not that user exists.
+    fn check_user(&self, definition: &exported::User) -> BrokerResult<()> {
+        for quota in quota_change(definition).0.into_iter().flatten() {
+            check_range("a quota", quota, 0..=limits::QUOTA_MAX as u64)?;
+        }
+
+        let password_hash = definition.password_hash.as_deref();
+        let is_admin = definition.admin == Some(true);
+        if is_oidc_username(&definition.name) && (is_admin || password_hash.is_some()) {
+            return Err(invalid("an OIDC user has no password, and its role comes from its token"));
+        }
+        if password_hash.is_some_and(|it| it != NO_PASSWORD && !is_usable_hash(it)) {
+            return Err(invalid(
+                "`password_hash` is not a usable scrypt hash; copy it from an export, or omit it",
+            ));
+        }
+
+        // Protecting the caller also ensures that an administrator who can log in remains.
+        let loses_access = definition.admin == Some(false) || definition.disabled == Some(true);
+        if loses_access && definition.name == self.caller.name.as_str() {
+            return Err(invalid(
+                "an import cannot demote or disable the user who runs it; run it as another \
+                 administrator",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Returns the subject hash of a new OIDC user, which no other user may have.
+    fn unused_subject(
+        &self,
+        definition: &exported::User,
+    ) -> BrokerResult<[u8; SUBJECT_HASH_BYTES]> {
+        let text = definition.oidc_subject.as_deref().unwrap_or_default();
+        let subject = parse_hex::<SUBJECT_HASH_BYTES>("oidc_subject", text).map_err(invalid)?;
+
+        if let Some((other, _)) = self.backups.catalog.user_by_id_prefix(&subject) {
+            return Err(invalid(format!("user `{other}` has the same subject; delete that user")));
+        }
+        Ok(subject)
+    }
 }
 
 impl Definition for exported::User {
@@ -57,51 +121,25 @@ impl Definition for exported::User {
         _: Generation,
         current: Option<&Value>,
     ) -> BrokerResult<Value> {
-        for quota in quota_change(self).0.into_iter().flatten() {
-            check_range("a quota", quota, 0..=limits::QUOTA_MAX as u64)?;
-        }
-        let is_oidc = is_oidc_username(&self.name);
-        let is_admin = self.admin == Some(true);
-        if is_oidc && (is_admin || self.password_hash.is_some()) {
-            return Err(invalid("an OIDC user has no password, and its role comes from its token"));
-        }
-        if self.password_hash.as_deref().is_some_and(|it| it != NO_PASSWORD && !is_usable_hash(it))
-        {
-            return Err(invalid(
-                "`password_hash` is not a usable scrypt hash; copy it from an export, or omit it",
-            ));
-        }
-        // This also ensures that an administrator who can log in remains.
-        let loses_access = self.admin == Some(false) || self.disabled == Some(true);
-        if loses_access && self.name == import.caller.name.as_str() {
-            return Err(invalid(
-                "an import cannot demote or disable the user who runs it; run it as another \
-                 administrator",
-            ));
-        }
+        import.check_user(self)?;
         if let Some(current) = current {
             return Ok(current.clone());
         }
+
         let mut user = User::new(UserId::random(&*import.backups.rng), import.now_ms);
         user.is_creation_denied = self.can_create == Some(false);
-        if is_oidc {
-            let subject = self.oidc_subject.as_deref().unwrap_or_default();
-            let subject =
-                parse_hex::<SUBJECT_HASH_BYTES>("oidc_subject", subject).map_err(invalid)?;
-            if let Some((other, _)) = import.backups.catalog.user_by_id_prefix(&subject) {
-                return Err(invalid(format!(
-                    "user `{other}` has the same subject; delete that user"
-                )));
-            }
+        if is_oidc_username(&self.name) {
+            let subject = import.unused_subject(self)?;
             user.id.0[..SUBJECT_HASH_BYTES].copy_from_slice(&subject);
         } else {
             self.password_hash.as_deref().unwrap_or(NO_PASSWORD).clone_into(&mut user.password);
             user.password_version = 1;
         }
+
         // A backup specifies all quotas, so a restore gets none of the defaults.
         let quotas = quota_change(self).apply_to(import.backups.default_quotas);
         Ok(Value::User(User {
-            admin: is_admin,
+            admin: self.admin == Some(true),
             disabled: self.disabled == Some(true),
             quotas,
             ..user
@@ -129,10 +167,12 @@ impl Definition for exported::PatternGrant {
             _ if import.user_id(&self.owner)? == NO_USER => User::new(NO_USER, import.now_ms),
             _ => return Err(CHANGED_CONCURRENTLY),
         };
+
         let pattern = NamePattern::parse(&self.pattern).map_err(|it| invalid(it.to_string()))?;
         let permissions = parse_permissions(&self.permissions, &Permission::ALL)?;
         let grants = owner.pattern_grants.entry(import.grantee(&self.grantee)?).or_default();
         import.set_grant(grants, pattern, &self.grantee, permissions);
+
         let count: usize = owner.pattern_grants.values().map(BTreeMap::len).sum();
         let counts = 0..=limits::PATTERN_GRANTS_PER_USER_MAX as u64;
         check_range("the number of the owner's pattern grants", count, counts)?;
@@ -163,14 +203,17 @@ impl Definition for exported::ApiKey {
         if let Some(current) = current {
             return Ok(current.clone());
         }
+
         let backups = import.backups;
         let user = import.user_id(&self.user)?;
         let epoch =
             backups.catalog.user_by_id(user).and_then(|(_, it)| Some(it.user()?.keys_epoch));
+
         check_range("the length of `name`", self.name.chars().count(), 1..=TEXT_CHARS_MAX as u64)?;
         check_times([Some(self.created_at_ms), self.expires_at_ms]).map_err(invalid)?;
         let secret = parse_hex("signing_secret", &self.signing_secret).map_err(invalid)?;
         let secret = DataKey::from_bytes(Zeroizing::new(secret));
+
         let to_scopes = |names| parse_permissions(names, &Permission::ALL);
         let to_limits = |exported::NameLimits { queues, topics }| NameLimits { queues, topics };
         let owner = self.owner.as_deref().map(|name| import.owner_ref(name)).transpose()?;
