@@ -107,6 +107,22 @@ pub enum NodeRole {
     NonMember,
 }
 
+impl NodeRole {
+    fn of(node: NodeId, layout: &Layout) -> Self {
+        // A joining node uses its own id as its placement id, whereas a learner inherits one.
+        let has_own_placement_id =
+            layout.target_members().get(&node).is_some_and(|member| member.node == node);
+
+        match (layout.is_member(node), layout.is_target_member(node)) {
+            (true, false) => Self::Draining,
+            (true, true) => Self::Member,
+            (false, true) if has_own_placement_id => Self::Joining,
+            (false, true) => Self::Learner,
+            (false, false) => Self::NonMember,
+        }
+    }
+}
+
 /// Whether a node appears to be alive. This is only a hint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NodeLiveness {
@@ -116,6 +132,22 @@ pub enum NodeLiveness {
     Suspect,
     /// Neither gossip nor RPC reaches the node.
     Dead,
+}
+
+impl NodeLiveness {
+    /// Combines the verdicts of the two failure detectors.
+    fn of(role: NodeRole, is_gossip_up: bool, is_rpc_up: bool) -> Self {
+        // Only members receive RPCs, so a non-member's liveness comes from gossip alone.
+        if role == NodeRole::NonMember {
+            return if is_gossip_up { Self::Alive } else { Self::Dead };
+        }
+
+        match (is_gossip_up, is_rpc_up) {
+            (true, true) => Self::Alive,
+            (false, false) => Self::Dead,
+            _ => Self::Suspect,
+        }
+    }
 }
 
 /// Reports on the cluster's members, and requests and executes layout changes.
@@ -205,11 +237,13 @@ impl ClusterControl {
                 && !self.coordinator.is_up(to.node);
             is_down || from.issues.contains(&HealthIssue::Unreachable(to.node))
         };
-        let links = running().flat_map(|from| running().map(move |to| (from, to)));
-        let links = links.filter(|(from, to)| is_broken(from, to));
+        let links = running()
+            .flat_map(|from| running().map(move |to| (from, to)))
+            .filter(|(from, to)| is_broken(from, to));
+
         let label = |node| {
-            let member = members.iter().find(|it| it.node == node);
-            node_label(node, member.map_or("", |it| &it.address))
+            let member = members.iter().find(|member| member.node == node);
+            node_label(node, member.map_or("", |member| &member.address))
         };
         describe_links(links.map(|(from, to)| (from.node, to.node)), label)
     }
@@ -227,11 +261,13 @@ impl ClusterControl {
     pub async fn state(&self) -> ClusterState {
         let deps = &self.cluster;
         let replica_counts = self.replica_status.streams_by_member().await;
-        let mut gossip = deps.members.borrow().clone();
+
         // After a recovery, nodes of both the original and the recovered cluster may run at the
-        // same addresses. Clients must not be directed to the other cluster.
+        // same addresses. Omit those of the other cluster, so that clients are not directed to it.
+        let mut gossip = deps.members.borrow().clone();
         let initial_id = deps.initial_layout.id();
         gossip.retain(|_, member| member.layout.is_none_or(|id| id == initial_id));
+
         let active = self.coordinator.layouts().current();
         let mut nodes = active.layout.participants();
         nodes.extend(gossip.keys());
@@ -241,28 +277,8 @@ impl ClusterControl {
             // Omit unreachable non-members.
             .filter(|node| node.role != NodeRole::NonMember || node.liveness != NodeLiveness::Dead)
             .collect();
-        let mut problems: Vec<String> = members.iter().filter_map(node_problem).collect();
-        problems.extend(self.link_problems(&members));
-        for member in members.iter().filter(|member| member.liveness != NodeLiveness::Dead) {
-            let issues = [describe_issues(&member.issues), health_problems(member.health)].concat();
-            let name = node_label(member.node, &member.address);
-            if member.liveness == NodeLiveness::Suspect && self.coordinator.is_up(member.node) {
-                problems.push(format!(
-                    "{name} responds over TCP, but no gossip arrives from it; if this persists, check that \
-                     firewalls allow UDP on the cluster port in both directions"
-                ));
-            }
-            problems.extend(issues.iter().map(|problem| format!("{name}: {problem}")));
-            if member.health.replicas_pending > 0 {
-                let pending = member.health.replicas_pending;
-                problems.push(format!(
-                    "{name} is still copying its replicas of queues and topics ({pending} remaining)"
-                ));
-            }
-        }
-        if !self.registers.knows_layout() {
-            problems.push("this node cannot reach enough members; check the network and start any offline nodes".to_owned());
-        }
+
+        let problems = self.cluster_problems(&members);
         let format_level = self.coordinator.replica().store().format().current();
         ClusterState {
             cluster_id: format!("{:016x}", deps.initial_layout.id().hash),
@@ -277,6 +293,44 @@ impl ClusterControl {
         }
     }
 
+    /// Describes the problems of all nodes and of the links between them.
+    fn cluster_problems(&self, members: &[NodeState]) -> Vec<String> {
+        let mut problems: Vec<String> = members.iter().filter_map(node_problem).collect();
+        problems.extend(self.link_problems(members));
+        for member in members.iter().filter(|member| member.liveness != NodeLiveness::Dead) {
+            problems.extend(self.running_node_problems(member));
+        }
+
+        if !self.registers.knows_layout() {
+            problems.push("this node cannot reach enough members; check the network and start any offline nodes".to_owned());
+        }
+        problems
+    }
+
+    /// Describes the gossip, health and copying problems of a node that is running.
+    fn running_node_problems(&self, member: &NodeState) -> Vec<String> {
+        let name = node_label(member.node, &member.address);
+        let mut problems = Vec::new();
+
+        if member.liveness == NodeLiveness::Suspect && self.coordinator.is_up(member.node) {
+            problems.push(format!(
+                "{name} responds over TCP, but no gossip arrives from it; if this persists, check that \
+                 firewalls allow UDP on the cluster port in both directions"
+            ));
+        }
+
+        let issues = [describe_issues(&member.issues), health_problems(member.health)].concat();
+        problems.extend(issues.iter().map(|problem| format!("{name}: {problem}")));
+
+        let pending = member.health.replicas_pending;
+        if pending > 0 {
+            problems.push(format!(
+                "{name} is still copying its replicas of queues and topics ({pending} remaining)"
+            ));
+        }
+        problems
+    }
+
     fn node_state(
         &self,
         node: NodeId,
@@ -287,26 +341,12 @@ impl ClusterControl {
         let deps = &self.cluster;
         let is_local = node == deps.node;
         let gossiped: Option<&Member> = gossip.get(&node);
-        // A joining node uses its own id as its placement id, whereas a learner inherits one.
-        let has_own_placement_id =
-            layout.target_members().get(&node).is_some_and(|member| member.node == node);
-        let role = match (layout.is_member(node), layout.is_target_member(node)) {
-            (true, false) => NodeRole::Draining,
-            (true, true) => NodeRole::Member,
-            (false, true) if has_own_placement_id => NodeRole::Joining,
-            (false, true) => NodeRole::Learner,
-            (false, false) => NodeRole::NonMember,
-        };
-        let is_member = role != NodeRole::NonMember;
+
+        let role = NodeRole::of(node, layout);
         let is_rpc_up = is_local || self.coordinator.is_up(node);
         let is_gossip_up = is_local || gossiped.is_some_and(|member| member.is_alive);
-        // Only members receive RPCs, so a non-member's liveness comes from gossip alone.
-        let liveness = match (is_gossip_up, is_rpc_up || !is_member) {
-            (true, true) => NodeLiveness::Alive,
-            (false, true) if !is_member => NodeLiveness::Dead,
-            (false, false) => NodeLiveness::Dead,
-            _ => NodeLiveness::Suspect,
-        };
+        let liveness = NodeLiveness::of(role, is_gossip_up, is_rpc_up);
+
         let if_local = |text: &str| if is_local { text.to_owned() } else { String::new() };
         let replica_count = replica_counts.get(&node).copied().unwrap_or(0);
         let lag = self.replica_status.lag_of(node);
@@ -332,9 +372,10 @@ impl ClusterControl {
                 || if_local(env!("CARGO_PKG_VERSION")),
                 |member| member.version.clone(),
             ),
-            format_level_max: match is_local {
-                true => Some(self.coordinator.replica().store().format().report().max),
-                false => gossiped.and_then(|member| member.format_level_max),
+            format_level_max: if is_local {
+                Some(self.coordinator.replica().store().format().report().max)
+            } else {
+                gossiped.and_then(|member| member.format_level_max)
             },
             replica_count,
             lag,
@@ -344,13 +385,15 @@ impl ClusterControl {
                 .filter(|old| layout.is_member(*old)),
             issues: self.issues_of(node),
             usage,
-            secrets: match is_local {
-                true => deps.secrets.borrow().clone(),
-                false => gossiped.map(|member| member.secrets.clone()).unwrap_or_default(),
+            secrets: if is_local {
+                deps.secrets.borrow().clone()
+            } else {
+                gossiped.map(|member| member.secrets.clone()).unwrap_or_default()
             },
-            health: match is_local {
-                true => self.coordinator.health(),
-                false => gossiped.map(|member| member.health).unwrap_or_default(),
+            health: if is_local {
+                self.coordinator.health()
+            } else {
+                gossiped.map(|member| member.health).unwrap_or_default()
             },
         }
     }
@@ -360,6 +403,7 @@ impl ClusterControl {
 pub fn health_problems(health: Health) -> Vec<String> {
     let Health { is_disk_full, corrupt_streams, corrupt_messages, .. } = health;
     let clock = clock_problem(health.clock_offset_seconds);
+
     let disk = match (is_disk_full, health.is_disk_low) {
         (true, _) => Some("the disk is full, so sends are rejected; free up or add disk space"),
         (false, true) => {
@@ -367,6 +411,7 @@ pub fn health_problems(health: Health) -> Vec<String> {
         }
         (false, false) => None,
     };
+
     let streams = match corrupt_streams {
         0 => None,
         1 => {
@@ -386,6 +431,7 @@ pub fn health_problems(health: Health) -> Vec<String> {
         "the node has found corrupt metadata that is not repaired yet; check its log and its disk"
             .to_owned()
     });
+
     let panic = health.has_recent_panic.then(|| {
         format!(
             "a task or request has panicked in the last {} minutes; see the node's log and its \
@@ -399,6 +445,7 @@ pub fn health_problems(health: Health) -> Vec<String> {
          finish a pending upgrade of the format level"
             .to_owned()
     });
+
     let losses = losses::summarize(health);
     [disk.map(str::to_owned), memory, losses, metadata, streams, messages, clock, panic]
         .into_iter()
@@ -426,13 +473,6 @@ fn node_label(node: NodeId, address: &str) -> String {
 /// Describes a node's membership, liveness or lag problem, if it has one.
 fn node_problem(state: &NodeState) -> Option<String> {
     let node = node_label(state.node, &state.address);
-    let lag = match state.lag.streams {
-        0 => String::new(),
-        streams => {
-            let seconds = state.lag.oldest.as_secs();
-            format!("may be behind on {streams} of its queues or topics (for up to {seconds} s)")
-        }
-    };
     if state.is_former_member {
         return Some(format!("{node} has left the cluster and is no longer needed; stop it"));
     }
@@ -448,6 +488,14 @@ fn node_problem(state: &NodeState) -> Option<String> {
             ),
         });
     }
+
+    let lag = match state.lag.streams {
+        0 => String::new(),
+        streams => {
+            let seconds = state.lag.oldest.as_secs();
+            format!("may be behind on {streams} of its queues or topics (for up to {seconds} s)")
+        }
+    };
     match (state.liveness, lag.as_str()) {
         (_, _) if state.role == NodeRole::NonMember => Some(format!(
             "{node} is not a member and stores no replicas; add it with `tertulia cluster join {0}`, or \

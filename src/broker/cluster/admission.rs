@@ -67,24 +67,28 @@ impl ClusterControl {
             let reason = "the node at that address is not a member itself";
             return Err(AdmissionError::Unavailable(reason.to_owned()));
         }
-        // Members learn the new node's address and zone through gossip.
+
+        // Members learn the new node's address and zone through gossip, so wait until it arrives.
         let mut gossip = self.cluster.members.clone();
-        let is_alive = |members: &Members| members.get(&node).is_some_and(|it| it.is_alive);
+        let is_alive = |members: &Members| members.get(&node).is_some_and(|member| member.is_alive);
         if tokio::time::timeout(DISCOVERY_TIMEOUT, gossip.wait_for(is_alive)).await.is_err() {
             return Err(AdmissionError::NoGossip);
         }
+
         let confirmed = self.registers.confirm(&RecordKey::layout()).await;
         let active = layouts.current();
         if active.layout.former_members.contains(&node) {
             return Err(AdmissionError::Removed);
         }
-        // A `Join` command would cancel the node's drain.
+        // Do nothing for a participant, because a `Join` command would cancel its drain.
         if active.layout.is_participant(node) {
             return Ok(());
         }
+
         // Check this even without a quorum, because the missing member may be the reason for that.
         self.check_former_self(&active.layout, node, predecessors)?;
         confirmed.map_err(|error| AdmissionError::Unavailable(error.to_string()))?;
+
         let command = LayoutCommand::Join { node, weight: 1, zone: None };
         self.request_change(command).await.map_err(AdmissionError::Unavailable)?;
         tracing::info!(%node, "accepted a node's request to join the cluster");
@@ -101,12 +105,14 @@ impl ClusterControl {
     ) -> Result<(), AdmissionError> {
         let staying = || layout.target_members().values().map(|member| member.node);
         let same_address = staying().find(|node| predecessors.contains(node));
+
         // Either failure detector is enough: a false alarm only delays the join.
         let is_suspect = |node: &NodeId| {
             let is_gossip_up =
-                self.cluster.members.borrow().get(node).is_some_and(|it| it.is_alive);
+                self.cluster.members.borrow().get(node).is_some_and(|member| member.is_alive);
             !is_gossip_up || !self.coordinator.is_up(*node)
         };
+
         match same_address.or_else(|| staying().find(is_suspect)) {
             None => Ok(()),
             Some(old) if !layout.is_member(old) => Err(AdmissionError::JoinAbandoned { old }),

@@ -61,6 +61,7 @@ impl ClusterControl {
     async fn exclude_offline_members(&self, tracker: &mut OfflineTracker) -> Option<String> {
         let active = self.coordinator.layouts().current();
         let layout = &active.layout;
+
         // Check the target layout, because a member that was rejoining may have gone offline
         // again.
         let is_excluded = |node| {
@@ -68,10 +69,10 @@ impl ClusterControl {
         };
         let mut offline: Vec<NodeId> = layout.member_ids().collect();
         offline.retain(|node| !is_excluded(*node) && self.is_offline(*node));
-        let mut error = match layout.change.is_none() {
-            true => self.update_zone(&active).await.err(),
-            false => None,
-        };
+
+        let mut error =
+            if layout.change.is_none() { self.update_zone(&active).await.err() } else { None };
+
         for node in tracker.update(offline, Instant::now()) {
             match self.request_change(LayoutCommand::Exclude(node)).await {
                 Ok(()) => {
@@ -107,6 +108,7 @@ impl ClusterControl {
         if !zone_changed {
             return Ok(());
         }
+
         // This change also moves other nodes' replicas, so wait until all members are online.
         if !active.layout.member_ids().all(|node| self.coordinator.is_up(node)) {
             return Ok(());
@@ -122,6 +124,7 @@ impl ClusterControl {
             let node = command.node().to_string();
             log_node_action("change_layout", "node", &node, outcome, &request.audit_detail());
         }
+
         result.map(|_| ()).map_err(|error| {
             format!(
                 "layout change {:?} for node {} failed: {error}",

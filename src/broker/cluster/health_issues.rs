@@ -45,11 +45,13 @@ pub(super) fn describe_issues(issues: &BTreeSet<HealthIssue>) -> Vec<String> {
             )
         })
     };
+
     let gossip = issues.contains(&HealthIssue::NoGossip).then(|| {
         "the other members respond over TCP, but no gossip arrives from them; check that firewalls \
          allow UDP on the cluster port in both directions"
             .to_owned()
     });
+
     let congested = issues.iter().filter_map(|issue| match issue {
         HealthIssue::Congested(peer) => Some(format!(
             "the link to {peer} is congested, and a round trip takes more than {} s; check the \
@@ -58,6 +60,7 @@ pub(super) fn describe_issues(issues: &BTreeSet<HealthIssue>) -> Vec<String> {
         )),
         _ => None,
     });
+
     disk.into_iter().chain(gossip).chain(congested).collect()
 }
 
@@ -71,23 +74,31 @@ pub(super) fn describe_links(
     links.for_each(|(from, to)| targets.entry(from).or_default().push(to));
     let mut sources: BTreeMap<Vec<NodeId>, Vec<NodeId>> = BTreeMap::new();
     targets.into_iter().for_each(|(from, to)| sources.entry(to).or_default().push(from));
-    let list = |nodes: &[NodeId]| nodes.iter().map(|it| label(*it)).collect::<Vec<_>>().join(", ");
+
+    let list =
+        |nodes: &[NodeId]| nodes.iter().map(|node| label(*node)).collect::<Vec<_>>().join(", ");
     let describe = |(to, from): (Vec<NodeId>, Vec<NodeId>)| {
-        let remedy = match (&from[..], &to[..]) {
-            ([from], [_, _, ..]) => {
-                format!("check that firewalls allow outgoing connections from {from}")
-            }
-            ([_, _, ..], [to]) => format!(
-                "check that {to} is running, and that firewalls allow incoming connections to its \
-                 cluster port"
-            ),
-            _ => "check that the nodes are running, and that firewalls allow connections to the \
-                  cluster port in this direction"
-                .to_owned(),
-        };
+        let remedy = link_remedy(&from, &to);
         format!("{} cannot reach {} over TCP; {remedy}", list(&from), list(&to))
     };
     sources.into_iter().map(describe).collect()
+}
+
+/// Returns the remedy for the broken links from each of `from` to each of `to`. If they all have
+/// one node in common, it points to that node.
+fn link_remedy(from: &[NodeId], to: &[NodeId]) -> String {
+    match (from, to) {
+        ([from], [_, _, ..]) => {
+            format!("check that firewalls allow outgoing connections from {from}")
+        }
+        ([_, _, ..], [to]) => format!(
+            "check that {to} is running, and that firewalls allow incoming connections to its \
+             cluster port"
+        ),
+        _ => "check that the nodes are running, and that firewalls allow connections to the \
+              cluster port in this direction"
+            .to_owned(),
+    }
 }
 
 #[cfg(test)]

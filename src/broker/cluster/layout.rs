@@ -105,9 +105,8 @@ impl ClusterControl {
     pub async fn layout(&self, caller: &Caller) -> BrokerResult<LayoutState> {
         self.access.confirm_admin(caller).await?;
         let active = self.coordinator.layouts().current();
-        let change = active.layout.change.as_ref();
 
-        let change = change.map(|change| {
+        let change = active.layout.change.as_ref().map(|change| {
             self.change_state(&active.layout, &active.placement, change, change.command)
         });
         Ok(LayoutState { layout: active.layout.clone(), change })
@@ -129,6 +128,7 @@ impl ClusterControl {
         caller.origin.audit.set_object("node", &node);
         caller.audit_attempt(&request.audit_detail());
         self.access.confirm_admin(caller).await?;
+
         let result = self.submit_change(request).await;
         if change_outcome(&result).is_some() {
             caller.audit("change_layout", "node", &node, &request.audit_detail());
@@ -160,21 +160,14 @@ impl ClusterControl {
         let ChangeRequest { command, accept_loss, is_dry_run } = request;
         let key = RecordKey::layout();
         self.registers.confirm(&key).await.map_err(|error| map_layout_error(&error))?;
+
         // Read the record version before the layout, so that any later layout change causes a
         // conflict.
         let version = self.catalog.get(&key).map_or(0, |record| record.version);
         let active = self.coordinator.layouts().current();
+
         let command = self.with_zone(command);
-        // `accept_loss` covers the named node, and also data that it shared only with other
-        // unreachable leaving members. If one of those members is the sole holder of some data,
-        // accepting that loss requires a separate command for that member.
-        let is_redundant = |node| self.at_risk(&active.placement, &[node].into()).is_empty();
-        let is_expendable = |node| !self.coordinator.is_up(node) && is_redundant(node);
-        let is_lost = |node| accept_loss && (node == command.node() || is_expendable(node));
-        let next = active
-            .layout
-            .apply(command, is_lost)
-            .map_err(|error| map_invalid_change(command, error))?;
+        let next = self.next_layout(&active, command, accept_loss)?;
         let placement = Placement::new(&next);
         let state = match &next.change {
             Some(change) => self.change_state(&next, &placement, change, command),
@@ -183,15 +176,17 @@ impl ClusterControl {
         if next.version == active.layout.version {
             return Ok(Some((state, false)));
         }
+
         self.check_nodes(&active.layout, command).await?;
         if self.with_zone(command) != command {
-            // The new node's zone has only just become known.
+            // The new node's zone has only just become known, so start over with it.
             return Ok(None);
         }
         self.check_data_loss(&active, &next, &placement, command)?;
         if is_dry_run {
             return Ok(Some((state, false)));
         }
+
         let draft = Draft {
             generation: LAYOUT_GENERATION,
             state: RecordState::Live,
@@ -202,6 +197,23 @@ impl ClusterControl {
             Err(ChangeError::Conflict(_)) => Ok(None),
             Err(error) => Err(map_layout_error(&error)),
         }
+    }
+
+    /// Returns the layout that results from applying a command to the active one.
+    fn next_layout(
+        &self,
+        active: &ActiveLayout,
+        command: LayoutCommand,
+        accept_loss: bool,
+    ) -> BrokerResult<Layout> {
+        // `accept_loss` covers the named node, and also data that it shared only with other
+        // unreachable leaving members. If one of those members is the sole holder of some data,
+        // accepting that loss requires a separate command for that member.
+        let is_redundant = |node| self.at_risk(&active.placement, &[node].into()).is_empty();
+        let is_expendable = |node| !self.coordinator.is_up(node) && is_redundant(node);
+        let is_lost = |node| accept_loss && (node == command.node() || is_expendable(node));
+
+        active.layout.apply(command, is_lost).map_err(|error| map_invalid_change(command, error))
     }
 
     /// Returns the command with the new node's zone filled in, if that node has announced one.
@@ -228,6 +240,7 @@ impl ClusterControl {
         command: LayoutCommand,
     ) -> BrokerResult<()> {
         let Some(change) = &next.change else { return Ok(()) };
+
         let is_offline = |node: &NodeId| !self.coordinator.is_up(*node);
         let at_risk_without = |lost_nodes: BTreeSet<NodeId>| self.at_risk(placement, &lost_nodes);
         let mut at_risk = at_risk_without(next.leaving_nodes().filter(is_offline).collect());
@@ -239,6 +252,7 @@ impl ClusterControl {
         if !at_risk.is_empty() {
             return Err(BrokerError::WouldLoseData(AtRisk::new(at_risk.into_iter().collect())));
         }
+
         let is_excluded = |node: &NodeId| next.may_rejoin(*node);
         if command.kind() == ChangeKind::Exclude
             && !self.at_risk(placement, &next.member_ids().filter(is_excluded).collect()).is_empty()
@@ -255,25 +269,18 @@ impl ClusterControl {
         if lost_nodes.is_empty() {
             return BTreeSet::new();
         }
-        let is_at_risk = |(stream, factor): &(Generation, usize)| {
-            let old_view = placement.view_of(*stream, *factor).old_set_only();
-            let remaining =
-                old_view.replicas().into_iter().filter(|node| !lost_nodes.contains(node)).collect();
-            !is_read_quorum(&old_view, &remaining)
-        };
-        let streams = self.catalog.replication_factors().into_iter().filter(is_at_risk);
-        let to_path = |(stream, _)| self.stream_path(stream);
-        let mut at_risk: BTreeSet<String> = streams.filter_map(to_path).collect();
-        let lacks_quorum = |view: View| {
-            let acceptors = view.old_set_only();
-            let remaining = acceptors
-                .replicas()
-                .into_iter()
-                .filter(|node| !lost_nodes.contains(node))
-                .collect();
-            !is_read_quorum(&acceptors, &remaining)
-        };
-        if placement.acceptors().any(lacks_quorum) {
+
+        let mut at_risk: BTreeSet<String> = self
+            .catalog
+            .replication_factors()
+            .into_iter()
+            .filter(|(stream, factor)| {
+                lacks_read_quorum(&placement.view_of(*stream, *factor), lost_nodes)
+            })
+            .filter_map(|(stream, _)| self.stream_path(stream))
+            .collect();
+
+        if placement.acceptors().any(|view| lacks_read_quorum(&view, lost_nodes)) {
             at_risk.insert("metadata".to_owned());
         }
         at_risk
@@ -301,15 +308,23 @@ impl ClusterControl {
                 "the node is reachable and would rejoin immediately; stop it before excluding it";
             return Err(BrokerError::invalid("node", "node-reachable", message));
         }
-        let new_node = command.joining_node().filter(|node| !layout.is_participant(*node));
-        let Some(node_id) = new_node else { return Ok(()) };
+
+        match command.joining_node().filter(|node| !layout.is_participant(*node)) {
+            Some(node) => self.discover_new_node(node, new_node_field(command)).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Waits until gossip reports a new node as alive, and checks that it does not belong to another
+    /// cluster. An error refers to `field` of the request.
+    async fn discover_new_node(&self, node: NodeId, field: &str) -> BrokerResult<()> {
         let mut gossip = self.cluster.members.clone();
-        let is_alive = |members: &Members| members.get(&node_id).is_some_and(|it| it.is_alive);
+        let is_alive = |members: &Members| members.get(&node).is_some_and(|member| member.is_alive);
         let discovered = tokio::time::timeout(DISCOVERY_TIMEOUT, gossip.wait_for(is_alive)).await;
-        let field = new_node_field(command);
+
         let initial_id = self.cluster.initial_layout.id();
         let is_foreign = |members: &Members| {
-            members.get(&node_id).and_then(|it| it.layout).is_some_and(|id| id != initial_id)
+            members.get(&node).and_then(|member| member.layout).is_some_and(|id| id != initial_id)
         };
         match discovered {
             Ok(Ok(members)) if is_foreign(&members) => Err(BrokerError::invalid(
@@ -357,54 +372,82 @@ impl ClusterControl {
         change: &LayoutTransition,
         command: LayoutCommand,
     ) -> ChangeState {
-        let copiers = placement.copiers();
-        let is_up = |node: &NodeId| self.coordinator.is_up(*node);
         let is_departing =
             |node: &NodeId| !layout.is_target_member(*node) || layout.may_rejoin(*node);
         let departing: BTreeSet<NodeId> = layout.member_ids().filter(is_departing).collect();
-        let participants =
-            layout.participants().into_iter().filter(|node| !departing.contains(node));
-        let waiting_for = participants.filter_map(|node| match is_up(&node) {
-            false => Some(format!("node {node} is unreachable")),
-            true if copiers.contains(&node) && !change.copied.contains(&node) => {
-                let data = match change.phase {
-                    ChangePhase::Copy => "its new replicas",
-                    ChangePhase::Joint => "recent changes",
-                };
-                let remaining = match self.replicas_pending(node) {
-                    0 => String::new(),
-                    1 => ": 1 queue or topic remaining".to_owned(),
-                    remaining => format!(": {remaining} queues and topics remaining"),
-                };
-                Some(format!("node {node} is copying {data}{remaining}"))
-            }
-            true => None,
-        });
+
         let blockers = self.members_blocking_change(layout, placement).into_iter().map(|node| {
             format!(
                 "node {node} is unreachable and may store data that the other replicas lack; restart it, or \
                  remove it with accept_loss"
             )
         });
-        let is_moving = |view: &View| {
-            view.sets().len() > 1 || view.replicas().iter().any(|node| view.must_copy(*node))
-        };
-        let moving: Vec<_> = placement.views(ACCEPTORS).filter(is_moving).collect();
-        let is_copied = |view: &&tertulia_protocol::layout::view::View| {
-            let mut copiers = view.replicas().into_iter().filter(|node| view.must_copy(*node));
-            change.phase == ChangePhase::Joint || copiers.all(|node| change.copied.contains(&node))
-        };
+        let copiers = placement.copiers();
+        let unfinished = layout
+            .participants()
+            .into_iter()
+            .filter(|node| !departing.contains(node))
+            .filter_map(|node| self.describe_wait(node, change, &copiers));
+
         ChangeState {
             version: layout.version,
             phase: Some(change.phase),
             joining: layout.joining_nodes().collect(),
             leaving: layout.leaving_nodes().collect(),
-            slots: (moving.iter().filter(is_copied).count(), moving.len()),
-            waiting_for: blockers.chain(waiting_for).collect(),
+            slots: slot_progress(placement, change),
+            waiting_for: blockers.chain(unfinished).collect(),
             at_risk: AtRisk::new(self.at_risk(placement, &departing).into_iter().collect()),
             ..completed_state(layout, command)
         }
     }
+
+    /// Describes why a change waits for a node that stays in the cluster, if it does.
+    fn describe_wait(
+        &self,
+        node: NodeId,
+        change: &LayoutTransition,
+        copiers: &BTreeSet<NodeId>,
+    ) -> Option<String> {
+        if !self.coordinator.is_up(node) {
+            return Some(format!("node {node} is unreachable"));
+        }
+        if !copiers.contains(&node) || change.copied.contains(&node) {
+            return None;
+        }
+
+        let data = match change.phase {
+            ChangePhase::Copy => "its new replicas",
+            ChangePhase::Joint => "recent changes",
+        };
+        let remaining = match self.replicas_pending(node) {
+            0 => String::new(),
+            1 => ": 1 queue or topic remaining".to_owned(),
+            remaining => format!(": {remaining} queues and topics remaining"),
+        };
+        Some(format!("node {node} is copying {data}{remaining}"))
+    }
+}
+
+/// Returns whether the old replicas in a view have no read quorum without `lost_nodes`.
+fn lacks_read_quorum(view: &View, lost_nodes: &BTreeSet<NodeId>) -> bool {
+    let old_view = view.old_set_only();
+    let remaining =
+        old_view.replicas().into_iter().filter(|node| !lost_nodes.contains(node)).collect();
+    !is_read_quorum(&old_view, &remaining)
+}
+
+/// Returns the number of fully copied placement slots, and the number of slots whose replicas change.
+fn slot_progress(placement: &Placement, change: &LayoutTransition) -> (usize, usize) {
+    let is_moving = |view: &View| {
+        view.sets().len() > 1 || view.replicas().iter().any(|node| view.must_copy(*node))
+    };
+    let moving: Vec<_> = placement.views(ACCEPTORS).filter(is_moving).collect();
+
+    let is_copied = |view: &&View| {
+        let mut copiers = view.replicas().into_iter().filter(|node| view.must_copy(*node));
+        change.phase == ChangePhase::Joint || copiers.all(|node| change.copied.contains(&node))
+    };
+    (moving.iter().filter(is_copied).count(), moving.len())
 }
 
 /// Returns the state of a command that has completed.

@@ -15,7 +15,7 @@ use tertulia_base::limits::{
 use tertulia_base::tasks::{Step, Task, TaskRunner, Wake};
 use tertulia_metadata::layouts::ActiveLayout;
 use tertulia_metadata::{ChangeError, Draft};
-use tertulia_protocol::layout::changes::ChangePhase;
+use tertulia_protocol::layout::changes::{ChangePhase, LayoutTransition};
 use tertulia_protocol::layout::versions::Layout;
 use tertulia_protocol::record::{RecordKey, RecordState, Value};
 use tertulia_replication::quorum::coordinator::StreamRef;
@@ -38,11 +38,14 @@ impl Task for LayoutChanges {
         let active = self.cluster.coordinator.layouts().current();
         let version = active.layout.version;
         let is_retry = std::mem::replace(&mut self.version, version) == version;
+
         let Err(reason) = self.cluster.reconcile(&active).await else {
             return Step::next(Wake::EVENT);
         };
+
         tracing::info!(reason, version, "postponed layout change; will retry");
-        // Under load, the first attempt usually finds requests of the old layout in flight.
+        // Under load, the first attempt usually finds requests of the old layout in flight, so
+        // report an error only once a retry has failed.
         Step::next(RETRY).backlog(1).error(is_retry.then_some(reason))
     }
 
@@ -71,40 +74,69 @@ impl ClusterControl {
             self.drop_unassigned_data(active).await?;
             return self.update_zone(active).await;
         };
+
         if !active.is_rejoin_cleanup_done {
-            let rejoin_version =
-                active.layout.member(self.cluster.node).map_or(0, |member| member.rejoining_since);
-            self.drop_unassigned_data(active).await?;
-            let marked = self.registers.mark_rejoin_cleanup_done(layouts, rejoin_version).await;
-            marked.map_err(|error| error.to_string())?;
+            self.clean_up_before_rejoin(active).await?;
+
             // From now on, this node votes on the replicas that it regains, so it must not drop any
             // more data. Continue with the updated layout state, which records that the cleanup is
             // done.
             let active = layouts.current();
-            return match active.layout.version == version {
-                true => Box::pin(self.reconcile(&active)).await,
-                false => Ok(()),
-            };
+            if active.layout.version != version {
+                return Ok(());
+            }
+            return Box::pin(self.reconcile(&active)).await;
         }
+
         if active.layout.may_rejoin(self.cluster.node) {
-            // Another member considered this node offline, but it still has all its data.
+            // Another member considered this node offline. It still has all its data, so cancel
+            // the exclusion.
             return self.rejoin(active).await;
         }
+
         if !active.placement.copiers().contains(&self.cluster.node) {
             return Ok(());
         }
         if !layouts.has_copied(version) {
-            if !active.is_change_cleanup_done {
-                self.drop_unassigned_data(active).await?;
-                let marked =
-                    self.registers.mark_change_cleanup_done(layouts, change.start_version).await;
-                marked.map_err(|error| error.to_string())?;
-            }
-            self.copy_replicas(active, change.phase).await?;
-            let marked = self.registers.mark_copied(layouts, version).await;
-            marked.map_err(|error| error.to_string())?;
+            self.copy_for_change(active, change).await?;
         }
         self.report_copy_complete(version).await
+    }
+
+    /// Drops the replicas that went stale while this node was excluded, and records that locally.
+    async fn clean_up_before_rejoin(&self, active: &ActiveLayout) -> Result<(), String> {
+        let rejoin_version =
+            active.layout.member(self.cluster.node).map_or(0, |member| member.rejoining_since);
+        self.drop_unassigned_data(active).await?;
+
+        let layouts = self.coordinator.layouts();
+        self.registers
+            .mark_rejoin_cleanup_done(layouts, rejoin_version)
+            .await
+            .map_err(|error| error.to_string())
+    }
+
+    /// Copies what the current phase of a change assigns to this node, and records that locally.
+    /// Once per change, it first drops what is left from earlier layouts.
+    async fn copy_for_change(
+        &self,
+        active: &ActiveLayout,
+        change: &LayoutTransition,
+    ) -> Result<(), String> {
+        let layouts = self.coordinator.layouts();
+        if !active.is_change_cleanup_done {
+            self.drop_unassigned_data(active).await?;
+            self.registers
+                .mark_change_cleanup_done(layouts, change.start_version)
+                .await
+                .map_err(|error| error.to_string())?;
+        }
+
+        self.copy_replicas(active, change.phase).await?;
+        self.registers
+            .mark_copied(layouts, active.layout.version)
+            .await
+            .map_err(|error| error.to_string())
     }
 
     /// Drops data that is assigned to other nodes, once no in-flight operation needs it.
@@ -116,11 +148,13 @@ impl ClusterControl {
         for key in self.catalog.corrupt_keys().iter().filter(is_missing) {
             self.registers.confirm(key).await.map_err(|error| error.to_string())?;
         }
+
         if !self.coordinator.layouts().has_finished_old_requests() {
             return Err(
                 "operations that started under an earlier layout are still in flight".to_owned()
             );
         }
+
         let streams = self.repairer.drop_moved_streams(active).await?;
         self.registers.remove_stale_votes().await.map_err(|error| error.to_string())?;
         tracing::debug!(
@@ -135,14 +169,9 @@ impl ClusterControl {
     /// decided data is missed.
     async fn copy_replicas(&self, active: &ActiveLayout, phase: ChangePhase) -> Result<(), String> {
         let local = self.cluster.node;
-        let mut responding = BTreeSet::new();
-        for node in active.layout.member_ids() {
-            // This node already has its own votes.
-            if node == local || self.registers.copy_votes_from(node, active.id).await.is_ok() {
-                responding.insert(node);
-            }
-        }
+        let responding = self.copy_votes(active).await;
         let started_at = Instant::now();
+
         // This node must know every queue's record, or it would skip that queue. Responses from the
         // acceptors are not enough, because a member may have accepted a record without learning
         // that it was decided. The replicas must therefore respond too: any replica that has a
@@ -161,11 +190,13 @@ impl ClusterControl {
                     .to_owned(),
             );
         }
+
         // Verify cached pages separately, because reading a stream back skips them
         // [HandoffRequiresReadQuorum].
         if !is_joining && !self.repairer.verify_cached_pages(None).await {
             return Err("this node's local store is corrupt; check its log and its disk".to_owned());
         }
+
         let is_copied = self.copy_assigned_streams(&responding).await;
         self.coordinator.replica().corruption().set_replicas_pending(0);
         if !is_copied {
@@ -173,6 +204,7 @@ impl ClusterControl {
                 "failed to copy a queue or topic: too few of its replicas are reachable, or it is being repaired".to_owned()
             );
         }
+
         if phase == ChangePhase::Joint {
             // The new replicas may soon decide without the old ones. A node that still uses an
             // older layout stops trusting its records after `REVOCATION_TIMEOUT` without contact,
@@ -182,13 +214,22 @@ impl ClusterControl {
         Ok(())
     }
 
+    /// Copies the votes on records from every member. Returns the members whose votes this node now
+    /// has, which may include itself.
+    async fn copy_votes(&self, active: &ActiveLayout) -> BTreeSet<NodeId> {
+        let mut responding = BTreeSet::new();
+        for node in active.layout.member_ids() {
+            let is_local = node == self.cluster.node;
+            if is_local || self.registers.copy_votes_from(node, active.id).await.is_ok() {
+                responding.insert(node);
+            }
+        }
+        responding
+    }
+
     /// Copies all streams assigned to this node, and reports how many remain as it goes. Returns
     /// whether all were copied.
     async fn copy_assigned_streams(&self, responding: &BTreeSet<NodeId>) -> bool {
-        let has_to_copy = |stream: &Generation| {
-            let stream = self.coordinator.find_stream(*stream);
-            stream.is_some_and(|it| it.view.must_copy(self.cluster.node))
-        };
         let mut remaining = self.catalog.streams();
         let lacks_secret = |stream: &Generation| {
             self.coordinator.find_stream(*stream).is_none() && self.coordinator.has_record(*stream)
@@ -200,7 +241,12 @@ impl ClusterControl {
             );
             return false;
         }
-        remaining.retain(has_to_copy);
+
+        remaining.retain(|generation| {
+            self.coordinator
+                .find_stream(*generation)
+                .is_some_and(|stream| stream.view.must_copy(self.cluster.node))
+        });
         while !remaining.is_empty() {
             self.coordinator.replica().corruption().set_replicas_pending(remaining.len());
             let tail = remaining.split_off(remaining.len().min(HANDOFF_IDLE_STREAMS_MAX));
@@ -217,25 +263,32 @@ impl ClusterControl {
     /// many streams in one request.
     async fn copy_streams(&self, streams: &[Generation], responding: &BTreeSet<NodeId>) -> bool {
         let local = self.cluster.node;
-        let streams = streams.iter().filter_map(|stream| self.coordinator.find_stream(*stream));
-        let streams: Vec<StreamRef> = streams.filter(|it| it.view.must_copy(local)).collect();
+        let streams: Vec<StreamRef> = streams
+            .iter()
+            .filter_map(|stream| self.coordinator.find_stream(*stream))
+            .filter(|stream| stream.view.must_copy(local))
+            .collect();
+
         let mut peer_copies: BTreeMap<Generation, BTreeMap<NodeId, SourceCompleteness>> =
             BTreeMap::new();
         for node in responding.iter().copied() {
-            let shared = streams.iter().filter(|stream| stream.view.old_set_only().contains(node));
-            let shared: Vec<Generation> = shared.map(|stream| stream.generation).collect();
-            let copied = match node == local {
+            let shared: Vec<Generation> = streams
+                .iter()
+                .filter(|stream| stream.view.old_set_only().contains(node))
+                .map(|stream| stream.generation)
+                .collect();
+            let copied = if node == local {
                 // This node already has its own data.
-                true => shared,
+                shared
+            } else {
                 // If this request fails, the replica is queried again for each stream.
-                false => {
-                    self.repairer.take_over_idle_streams(shared, node).await.unwrap_or_default()
-                }
+                self.repairer.take_over_idle_streams(shared, node).await.unwrap_or_default()
             };
             for stream in copied {
                 peer_copies.entry(stream).or_default().insert(node, SourceCompleteness::Complete);
             }
         }
+
         let copied = stream::iter(streams)
             .map(|stream| {
                 let peer_copies = peer_copies.remove(&stream.generation).unwrap_or_default();
@@ -257,6 +310,7 @@ impl ClusterControl {
         let pending: Vec<NodeId> =
             stream.view.old_set_only().replicas().into_iter().filter(is_pending).collect();
         let is_idle = pending.is_empty();
+
         // If this node keeps its replica while others leave, it verifies its data first. Copying
         // from the peers then repairs any corrupt messages that were found
         // [HandoffRequiresReadQuorum].
@@ -267,6 +321,7 @@ impl ClusterControl {
             tracing::info!(?error, stream = %stream.generation, "failed to verify the local replica of a queue or topic");
             return self.coordinator.find_stream(stream.generation).is_none();
         }
+
         for node in pending {
             match self.repairer.take_over(&stream.with_new_deadline(), node).await {
                 Ok(copy) => drop(copies.insert(node, copy)),
@@ -276,6 +331,7 @@ impl ClusterControl {
                 }
             }
         }
+
         let is_copied = self.repairer.is_fully_copied(&stream, &copies)
             && !self.needs_repair(&stream, &copies)
             && (is_idle || self.are_peers_intact(&stream, responding).await);
@@ -306,12 +362,14 @@ impl ClusterControl {
             .iter()
             .filter(|node| responding.contains(node))
             .partition(|node| new.contains(node));
+
         // Verify only in the first phase, because the second just adds what was written during the
         // first.
         let is_first_phase = view.deciding_sets().len() == 1;
         if !is_first_phase || !view.is_new(self.cluster.node) || leaving.is_empty() {
             return true;
         }
+
         let checks =
             staying.iter().map(|node| self.repairer.verify_on_peer(stream.generation, *node));
         join_all(checks).await.into_iter().all(|is_intact| is_intact == Ok(true))
@@ -344,8 +402,10 @@ impl ClusterControl {
             self.registers.confirm(&key).await.map_err(|error| error.to_string())?;
             let Some(record) = self.catalog.get(&key) else { break };
             let Value::Layout(layout) = &record.value else { break };
+
             let next = Some(layout).filter(|layout| layout.version == version).and_then(&update);
             let Some(next) = next else { return Ok(()) };
+
             let draft = Draft {
                 generation: LAYOUT_GENERATION,
                 state: RecordState::Live,

@@ -38,6 +38,7 @@ impl ClusterControl {
     #[boxed]
     pub async fn clear_losses(&self, caller: &Caller) -> BrokerResult<()> {
         self.access.confirm_admin(caller).await?;
+
         let mut calls = Vec::new();
         for NodeState { node, health, .. } in self.state().await.members {
             if health.loss_reports > 0 {
@@ -46,6 +47,7 @@ impl ClusterControl {
                 calls.push(self.reporter.clear_loss_reports(node));
             }
         }
+
         if join_all(calls).await.contains(&false) {
             return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown });
         }
@@ -77,6 +79,7 @@ fn describe(report: &LossReport) -> String {
         let count = loss.acknowledgments;
         parts.push(format!("acknowledged messages may be delivered again (at most {count})"));
     }
+
     let remarks = [
         (loss.has_lost_delivery_state, "leased, dead or just purged messages may be ready again"),
         (loss.has_lost_dedup_keys, "retries of earlier sends may not be deduplicated"),

@@ -36,13 +36,16 @@ impl ClusterControl {
     #[boxed]
     pub async fn stop_impact(&self, caller: &Caller, node: NodeId) -> BrokerResult<StopImpact> {
         self.access.confirm_admin(caller).await?;
+
         let mut others = self.coordinator.layouts().current().layout.participants();
         if !others.remove(&node) && !self.is_known_non_member(node) {
             return Err(BrokerError::NodeNotFound { node });
         }
+
         let reports = self.reporter.node_reports(&others).await;
         let active = self.coordinator.layouts().current();
         let remaining = Remaining { stopped: node, layout: active.id, reports };
+
         let label = |node: NodeId| {
             let gossip = self.cluster.members.borrow();
             node_label(node, gossip.get(&node).map_or("", |member| member.http.as_str()))
@@ -67,6 +70,7 @@ impl ClusterControl {
                 names.extend(self.stream_path(stream));
             }
         }
+
         if placement.acceptors().any(|view| remaining.lacks_quorum(view, None)) {
             names.push("metadata".to_owned());
         }
@@ -93,10 +97,13 @@ impl Remaining {
         if !view.contains(self.stopped) {
             return false;
         }
-        // A change in progress may enter its joint phase at any moment.
+
+        // A change in progress may enter its joint phase at any moment, so require a quorum of
+        // both the old and the new replicas.
         let view = view.decided_by_all();
         let mut voters = view.replicas();
         voters.retain(|node| self.can_vote(*node, &view, stream));
+
         !voters.iter().any(|&node| {
             let is_connected =
                 |other: &NodeId| !self.is_cut(node, *other) && !self.is_cut(*other, node);
@@ -127,10 +134,14 @@ impl Remaining {
 
     fn can_vote(&self, node: NodeId, view: &View, stream: Option<Generation>) -> bool {
         let Ok(report) = self.voter(node) else { return false };
+
         // Records may use the reserved disk space, but messages may not.
         let can_store = |stream: Generation| {
             !report.is_disk_full
-                && report.unavailable_streams.as_ref().is_some_and(|it| !it.contains(&stream))
+                && report
+                    .unavailable_streams
+                    .as_ref()
+                    .is_some_and(|streams| !streams.contains(&stream))
         };
         (report.is_change_cleanup_done || !view.is_new(node))
             && (report.is_rejoin_cleanup_done || !view.is_rejoining(node))
@@ -155,9 +166,11 @@ impl Remaining {
                 Ok(_) => None,
             };
             problems.extend(problem.map(|problem| format!("{} {problem}", label(node))));
+
             let targets = self.reports.keys().filter(|to| self.is_cut(node, **to));
             links.extend(targets.map(|to| (node, *to)));
         }
+
         problems.extend(describe_links(links.into_iter(), label));
         problems
     }

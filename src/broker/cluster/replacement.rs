@@ -10,6 +10,7 @@ use std::sync::Arc;
 use tertulia_base::ids::NodeId;
 use tertulia_base::tasks::{Step, TaskRunner};
 use tertulia_protocol::layout::changes::LayoutCommand;
+use tertulia_protocol::layout::versions::Layout;
 
 impl ClusterControl {
     /// Starts the task that requests the replacement of members that have set aside a corrupt store.
@@ -44,29 +45,31 @@ impl ClusterControl {
         if !layout.is_member(self.cluster.node) {
             return Vec::new();
         }
+
         let gossip = self.cluster.members.borrow().clone();
-        let candidates = gossip
+        gossip
             .into_iter()
-            .filter(|(_, member)| member.is_alive && member.layout == Some(initial_id));
-        let is_pending = |(old, new): &(NodeId, NodeId)| {
-            // An operator may have removed the member or chosen a different replacement.
-            let placement_id = layout
-                .members
-                .iter()
-                .find(|(_, member)| member.node == *old)
-                .map(|(placement_id, _)| placement_id);
-            let successor =
-                placement_id.and_then(|placement_id| layout.target_members().get(placement_id));
-            !layout.is_participant(*new)
-                && !layout.former_members.contains(new)
-                // If the old member is still running, it must not be replaced: the new node was
-                // merely started from a copy of its data directory.
-                && self.is_offline(*old)
-                && successor.is_some_and(|member| self.is_offline(member.node))
-        };
-        candidates
+            .filter(|(_, member)| member.is_alive && member.layout == Some(initial_id))
             .filter_map(|(new, member)| Some((member.replaces?, new)))
-            .filter(is_pending)
+            .filter(|(old, new)| self.should_replace(layout, *old, *new))
             .collect()
+    }
+
+    /// Returns whether `new` should still replace the member `old`, as it has announced.
+    fn should_replace(&self, layout: &Layout, old: NodeId, new: NodeId) -> bool {
+        // An operator may have removed the member or chosen a different replacement, so check who
+        // is to take its place.
+        let successor = layout
+            .members
+            .iter()
+            .find(|(_, member)| member.node == old)
+            .and_then(|(placement_id, _)| layout.target_members().get(placement_id));
+
+        !layout.is_participant(new)
+            && !layout.former_members.contains(&new)
+            // If the old member is still running, it must not be replaced: the new node was
+            // merely started from a copy of its data directory.
+            && self.is_offline(old)
+            && successor.is_some_and(|member| self.is_offline(member.node))
     }
 }

@@ -2,7 +2,7 @@
 //! keys themselves do not change, so messages, deduplication keys and groups are unaffected.
 
 use super::ClusterControl;
-use super::rotation::Rotation;
+use super::rotation::{NodeSecrets, Rotation};
 use crate::audit::{AuditOutcome, log_node_action};
 use futures_util::future::join_all;
 use std::sync::Arc;
@@ -33,6 +33,7 @@ impl Task for Rewrap {
         if Rotation::from_reports(&self.cluster.secret_reports()).is_none() {
             return Step::next(Wake::EVENT);
         }
+
         let result = self.cluster.rewrap_batch().await;
         let pause =
             Duration::from_millis(if result == Ok(true) { PAUSE_MS } else { IDLE_PAUSE_MS });
@@ -62,12 +63,14 @@ impl ClusterControl {
     async fn rewrap_batch(&self) -> Result<bool, String> {
         let first = self.keys.id();
         let reports = self.secret_reports();
-        // A member that is offline may lack the secret, and one that has another secret first would
-        // keep creating records with it [RewrapRequiresAllMembers].
-        let is_unanimous = reports
-            .iter()
-            .all(|(_, report)| report.as_ref().is_some_and(|it| it.ids.first() == Some(&first)));
+
+        // Rewrap only once every node has the same secret first. A member that is offline may lack
+        // it, and one with another first would keep using that [RewrapRequiresAllMembers].
+        let is_unanimous = reports.iter().all(|(_, report)| {
+            report.as_ref().is_some_and(|report| report.ids.first() == Some(&first))
+        });
         let may_rewrap = is_unanimous || !rule_on(Rule::RewrapRequiresAllMembers);
+
         let mut records = self.catalog.with_wrapped_key(|record| self.needs_old_secret(record));
         if may_rewrap && records.is_empty() {
             return self.complete_old_changes().await.map_err(|error| error.to_string());
@@ -76,20 +79,12 @@ impl ClusterControl {
         if !may_rewrap {
             return Ok(false);
         }
-        // Each record is left to one node, unless that node may lack the old secret. A non-member
-        // is not told about changes, so it must update its own copies. Not every node has a copy of
-        // an expired API key [RecordTombstonesAreCollected], so that cannot be left to another node
-        // either.
-        let ids = self.keys.ids();
-        let is_member = self.coordinator.layouts().current().layout.is_member(self.cluster.node);
-        if is_member && reports.iter().flat_map(|(_, report)| report).all(|it| it.ids == ids) {
-            records.retain(|(key, record)| {
-                self.registers.is_cleanup_owner(key) || self.is_expired_key(record, 0)
-            });
-        }
+
+        self.retain_own_share(&mut records, &reports);
         if records.is_empty() {
             return Ok(false);
         }
+
         // Start at a random record, so that records that keep failing do not block the others.
         let start = self.rng.below(records.len() as u64) as usize;
         records.rotate_left(start);
@@ -97,10 +92,31 @@ impl ClusterControl {
         let changes: Vec<_> =
             records.iter().map(|(key, record)| self.rewrap(key, record)).collect();
         let result = join_all(changes).await.into_iter().collect::<Result<(), String>>();
+
         let outcome = if result.is_ok() { AuditOutcome::Ok } else { AuditOutcome::Unknown };
         let detail = format!("records={}", records.len());
         log_node_action("rewrap_keys", "secret", &first.to_string(), outcome, &detail);
         result.map(|()| true)
+    }
+
+    /// Removes the records that another node is going to rewrap.
+    ///
+    /// Each record is left to one node, unless that node may lack the old secret. A non-member is
+    /// not told about changes, so it must update its own copies. Not every node has a copy of an
+    /// expired API key [RecordTombstonesAreCollected], so that cannot be left to another node
+    /// either.
+    fn retain_own_share(
+        &self,
+        records: &mut Vec<(RecordKey, Arc<Record>)>,
+        reports: &[NodeSecrets],
+    ) {
+        let ids = self.keys.ids();
+        let is_member = self.coordinator.layouts().current().layout.is_member(self.cluster.node);
+        if is_member && reports.iter().flat_map(|(_, report)| report).all(|it| it.ids == ids) {
+            records.retain(|(key, record)| {
+                self.registers.is_cleanup_owner(key) || self.is_expired_key(record, 0)
+            });
+        }
     }
 
     fn needs_old_secret(&self, record: &Record) -> bool {
@@ -121,6 +137,7 @@ impl ClusterControl {
             Some(api_key) => format!("API key {}", api_key.id),
             None => String::from_utf8_lossy(&key.name).into_owned(),
         };
+
         let result = if self.is_expired_key(record, CREDENTIAL_GC_DELAY_MS) {
             // The key is due for deletion. If this node missed that, its acceptors have forgotten it.
             self.registers.remove_record(key).await
@@ -134,9 +151,10 @@ impl ClusterControl {
             let draft = Draft { generation, state, value };
             self.registers.change(key.clone(), version, draft).await.map(|_| ())
         } else {
-            // The deletion frees the record or makes it live again.
+            // The deletion frees the record or makes it live again, so only check for its result.
             self.registers.confirm(key).await
         };
+
         match result {
             Ok(()) | Err(ChangeError::Conflict(_) | ChangeError::Superseded) => Ok(()),
             Err(error) => Err(format!("cannot rewrap {name}: {error}")),
@@ -146,7 +164,7 @@ impl ClusterControl {
     /// Completes the interrupted changes that could bring back a key wrapped with an old secret
     /// [UndecidedVotesNeedTheirSecret]. Returns whether there were any.
     async fn complete_old_changes(&self) -> Result<bool, ChangeError> {
-        // A layout change copies undecided records between nodes.
+        // A layout change copies undecided records between nodes, so count them only after it.
         if self.coordinator.layouts().current().layout.change.is_some() {
             self.report_old_records(0, false);
             return Ok(false);
@@ -154,6 +172,7 @@ impl ClusterControl {
         if self.cluster.secrets.borrow().is_complete {
             return Ok(false);
         }
+
         let mut records = self.registers.undecided(&Kind::WITH_WRAPPED_KEY).await?;
         // Read the catalog again, because a record may have been decided in the meantime.
         let decided = self.catalog.with_wrapped_key(|record| self.needs_old_secret(record)).len();
@@ -161,6 +180,7 @@ impl ClusterControl {
         records.retain(|(_, record)| counts_votes && self.needs_old_secret(record));
         let count = decided + records.len();
         self.report_old_records(count, count == 0);
+
         for (key, _) in records.into_iter().take(BATCH_MAX) {
             self.registers.complete_change(&key).await?;
         }

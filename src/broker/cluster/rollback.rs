@@ -28,11 +28,13 @@ impl Task for Rollback {
         let active = layouts.current();
         let version = active.layout.version;
         let is_same_version = std::mem::replace(&mut self.version, version) == version;
+
         let is_joint =
             active.layout.change.as_ref().is_some_and(|it| it.phase == ChangePhase::Joint);
         if !is_joint || !layouts.is_voting_member() {
             return Step::next(Wake::EVENT);
         }
+
         let is_blocked = self.cluster.change_blocks_quorum(&active);
         let was_blocked = std::mem::replace(&mut self.was_blocked, is_blocked) && is_same_version;
         // Add jitter, because only one member needs to roll back.
@@ -40,6 +42,7 @@ impl Task for Rollback {
         if !is_blocked || !was_blocked {
             return step;
         }
+
         let result = self.cluster.update_layout(version, |layout| layout.roll_back()).await;
         if result.is_ok() {
             tracing::warn!(
@@ -74,8 +77,9 @@ impl ClusterControl {
         if up_nodes.len() == active.layout.participants().len() {
             return false;
         }
-        let factors = self.catalog.replication_factors().into_iter().map(|(_, factor)| factor);
-        let factors: BTreeSet<usize> = factors.collect();
+
+        let factors: BTreeSet<usize> =
+            self.catalog.replication_factors().into_iter().map(|(_, factor)| factor).collect();
         let stream_views = factors.into_iter().flat_map(|factor| active.placement.views(factor));
         let is_view_blocked =
             |view: View| !is_quorum(&view, &up_nodes) && is_quorum(&view.old_set_only(), &up_nodes);

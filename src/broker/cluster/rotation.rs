@@ -4,7 +4,7 @@
 use super::{ClusterControl, node_label};
 use std::collections::BTreeSet;
 use tertulia_base::ids::NodeId;
-use tertulia_net::membership::SecretReport;
+use tertulia_net::membership::{Members, SecretReport};
 use tertulia_security::SecretId;
 
 /// A node's label and its current report, or `None` if it is unreachable.
@@ -46,53 +46,76 @@ impl Rotation {
         if ids.len() <= 1 && old_records == 0 {
             return None;
         }
+
         let switched = reports().find(|it| it.has_switched);
         let first = *switched.or_else(|| reports().next())?.ids.first()?;
-        let others: Vec<String> =
-            ids.iter().filter(|id| **id != first).map(ToString::to_string).collect();
-        let others = others.join(" and ");
-        let (phase, next_step) = if let Some(nodes) = labels(nodes, Option::is_none) {
-            let step = format!(
-                "wait for {nodes} to respond before you change any secret. A member must list the \
-                 first secret of every other node. If one is lost, remove or replace it"
-            );
-            (RotationPhase::Waiting, step)
-        } else if let Some(nodes) = select(nodes, |it| it.ids.first() != Some(&first)) {
-            let step = format!(
-                "restart {nodes}, one at a time, with secret {first} first and {others} after it"
-            );
-            (RotationPhase::Switching, step)
-        } else if let Some(nodes) = select(nodes, |it| it.old_records > 0 || !it.is_complete) {
-            let step = format!(
-                "keep all secrets listed, and wait until the records on {nodes} have been checked \
-                 and rewrapped with secret {first}"
-            );
-            (RotationPhase::Rewrapping, step)
-        } else if switched.is_some() {
-            let nodes = select(nodes, |it| it.ids.len() > 1)?;
-            let step = format!(
-                "it is safe to remove secret {others}: restart {nodes}, one at a time, with only \
-                 secret {first}"
-            );
-            (RotationPhase::Removing, step)
-        } else {
-            let (phase, step) = match select(nodes, |it| it.ids.len() < ids.len()) {
-                Some(nodes) => (
-                    RotationPhase::Adding,
-                    format!("restart {nodes}, one at a time, with secret {others} after {first}"),
-                ),
-                None => (
-                    RotationPhase::Added,
-                    format!(
-                        "give clients the new ca.pem, then restart the nodes, one at a time, with \
-                         secret {others} first and {first} after it"
-                    ),
-                ),
-            };
-            (phase, format!("{step}. To keep {first} instead, remove {others}; no record needs it"))
-        };
+        let (phase, next_step) = next_step(nodes, &ids, first, switched.is_some())?;
         Some(Self { phase, old_records, next_step })
     }
+}
+
+/// Returns the phase of a rotation, and what the operator should do next. `ids` are the secrets that
+/// any node lists, and `first` is the one that all nodes should list first for now.
+fn next_step(
+    nodes: &[NodeSecrets],
+    ids: &BTreeSet<SecretId>,
+    first: SecretId,
+    has_switched: bool,
+) -> Option<(RotationPhase, String)> {
+    let others = ids
+        .iter()
+        .filter(|id| **id != first)
+        .map(ToString::to_string)
+        .collect::<Vec<_>>()
+        .join(" and ");
+
+    if let Some(nodes) = labels(nodes, Option::is_none) {
+        let step = format!(
+            "wait for {nodes} to respond before you change any secret. A member must list the \
+             first secret of every other node. If one is lost, remove or replace it"
+        );
+        return Some((RotationPhase::Waiting, step));
+    }
+
+    if let Some(nodes) = select(nodes, |it| it.ids.first() != Some(&first)) {
+        let step = format!(
+            "restart {nodes}, one at a time, with secret {first} first and {others} after it"
+        );
+        return Some((RotationPhase::Switching, step));
+    }
+
+    if let Some(nodes) = select(nodes, |it| it.old_records > 0 || !it.is_complete) {
+        let step = format!(
+            "keep all secrets listed, and wait until the records on {nodes} have been checked \
+             and rewrapped with secret {first}"
+        );
+        return Some((RotationPhase::Rewrapping, step));
+    }
+
+    if has_switched {
+        let nodes = select(nodes, |it| it.ids.len() > 1)?;
+        let step = format!(
+            "it is safe to remove secret {others}: restart {nodes}, one at a time, with only \
+             secret {first}"
+        );
+        return Some((RotationPhase::Removing, step));
+    }
+
+    // No node has switched yet, so the operator may still abandon the rotation.
+    let (phase, step) = match select(nodes, |it| it.ids.len() < ids.len()) {
+        Some(nodes) => (
+            RotationPhase::Adding,
+            format!("restart {nodes}, one at a time, with secret {others} after {first}"),
+        ),
+        None => (
+            RotationPhase::Added,
+            format!(
+                "give clients the new ca.pem, then restart the nodes, one at a time, with \
+                 secret {others} first and {first} after it"
+            ),
+        ),
+    };
+    Some((phase, format!("{step}. To keep {first} instead, remove {others}; no record needs it")))
 }
 
 /// Lists the nodes that match `filter`, or returns `None` if there are none.
@@ -107,6 +130,14 @@ fn select(nodes: &[NodeSecrets], filter: impl Fn(&SecretReport) -> bool) -> Opti
     labels(nodes, |report| report.as_ref().is_some_and(&filter))
 }
 
+/// Returns what another node has gossiped about its secrets, if that is current.
+fn gossiped_secrets(node: NodeId, gossip: &Members) -> NodeSecrets {
+    let member = gossip.get(&node);
+    let current = member.filter(|it| it.is_alive && !it.secrets.ids.is_empty());
+    let address = member.map_or("", |it| it.http.as_str());
+    (node_label(node, address), current.map(|it| it.secrets.clone()))
+}
+
 impl ClusterControl {
     /// Returns the reports of all members, including offline and excluded ones, and of the running
     /// non-members, which also create and store records.
@@ -114,18 +145,18 @@ impl ClusterControl {
         let deps = &self.cluster;
         let mut nodes = self.coordinator.layouts().current().layout.participants();
         let local = deps.secrets.borrow().clone();
+
         let initial_id = deps.initial_layout.id();
         let gossip = deps.members.borrow();
         let running = gossip.iter().filter(|(_, it)| it.is_alive && it.layout == Some(initial_id));
         nodes.extend(running.map(|(node, _)| *node).chain([deps.node]));
+
         let report_of = |node: NodeId| {
             if node == deps.node {
-                return (node_label(node, &deps.address), Some(local.clone()));
+                (node_label(node, &deps.address), Some(local.clone()))
+            } else {
+                gossiped_secrets(node, &gossip)
             }
-            let member = gossip.get(&node);
-            let current = member.filter(|it| it.is_alive && !it.secrets.ids.is_empty());
-            let address = member.map_or("", |it| it.http.as_str());
-            (node_label(node, address), current.map(|it| it.secrets.clone()))
         };
         nodes.into_iter().map(report_of).collect()
     }

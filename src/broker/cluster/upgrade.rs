@@ -5,7 +5,7 @@ use super::{ClusterControl, NodeLiveness, NodeRole, NodeState, node_label};
 use crate::error::Outcome;
 use crate::{BrokerError, BrokerResult, Caller};
 use tertulia_base::boxed;
-use tertulia_base::format::FormatLevel;
+use tertulia_base::format::{FormatLevel, FormatReport};
 use tertulia_base::ids::NodeId;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::record::RecordKey;
@@ -45,6 +45,7 @@ impl ClusterControl {
     pub async fn upgrade(&self, caller: &Caller) -> BrokerResult<Upgrade> {
         self.access.confirm_admin(caller).await?;
         self.registers.confirm(&RecordKey::layout()).await.map_err(|it| map_layout_error(&it))?;
+
         let members = self.coordinator.layouts().current().layout.participants();
         // This node has to support the level too, even if it is not a member.
         let nodes = members.iter().copied().chain([self.cluster.node]).collect();
@@ -54,27 +55,43 @@ impl ClusterControl {
         let previous = format.current();
         let level =
             members.iter().filter_map(|node| Some(reports.get(node)?.max)).fold(previous, Ord::max);
-        let blocker = |node: &NodeId| {
-            let reason = match reports.get(node) {
-                Some(report) if report.max >= level => return None,
-                Some(_) => format!("needs Tertulia {level} or later"),
-                None if !rule_on(Rule::UpgradeRequiresAllMembers) => return None,
-                None => "is unreachable, so start it, or remove it if it is lost".to_owned(),
-            };
-            let gossip = self.cluster.members.borrow();
-            let label = node_label(*node, gossip.get(node).map_or("", |it| &it.http));
-            Some(format!("node {label} {reason}"))
-        };
-        let blockers: Vec<String> = nodes.iter().filter_map(blocker).collect();
+
+        let blockers: Vec<String> = nodes
+            .iter()
+            .filter_map(|node| self.upgrade_blocker(*node, reports.get(node), level))
+            .collect();
         if !blockers.is_empty() {
             return Err(BrokerError::UpgradeBlocked { level: previous, blockers });
         }
+
         format.raise(level).expect("this node has reported that it supports the level");
         caller.audit("upgrade_cluster", "format_level", &level.to_string(), "");
-        // These calls carry the new level, and a node persists its level before it responds.
+
+        // Query the nodes again to spread the new level. These calls carry it, and a node persists
+        // its level before it responds.
         if self.reporter.format_reports(&nodes).await.len() < nodes.len() {
             return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown });
         }
         Ok(Upgrade { previous, level })
+    }
+
+    /// Describes why a node prevents an upgrade to `level`, if it does. `report` is `None` if the
+    /// node did not respond.
+    fn upgrade_blocker(
+        &self,
+        node: NodeId,
+        report: Option<&FormatReport>,
+        level: FormatLevel,
+    ) -> Option<String> {
+        let reason = match report {
+            Some(report) if report.max >= level => return None,
+            Some(_) => format!("needs Tertulia {level} or later"),
+            None if !rule_on(Rule::UpgradeRequiresAllMembers) => return None,
+            None => "is unreachable, so start it, or remove it if it is lost".to_owned(),
+        };
+
+        let gossip = self.cluster.members.borrow();
+        let label = node_label(node, gossip.get(&node).map_or("", |it| &it.http));
+        Some(format!("node {label} {reason}"))
     }
 }
