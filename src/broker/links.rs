@@ -18,6 +18,7 @@ use blocked::{BlockCause, Blockage, Blockages, BlockedLinks, LinkKey};
 use futures_util::future::{FutureExt as _, join_all};
 use sha2::{Digest as _, Sha256};
 use std::sync::Arc;
+use std::time::Duration;
 use suspended::SuspendedLinks;
 use tertulia_base::boxed;
 use tertulia_base::env::{Clock, Rng};
@@ -70,8 +71,10 @@ impl DeadLetterRoute {
             }
             _ => return None,
         };
-        // The queue may have been recreated by another owner.
-        let has_same_owner = |it: &Arc<Record>| it.queue().is_some_and(|it| it.owner == owner);
+
+        // The queue may have been recreated by another owner, who must not get these messages.
+        let has_same_owner =
+            |target: &Arc<Record>| target.queue().is_some_and(|queue| queue.owner == owner);
         let target = catalog.queue(&name).filter(has_same_owner)?;
         let link = dead_letter_link(stream, reader, target.generation);
         Some(Self { link, target })
@@ -97,6 +100,31 @@ struct TargetLimits {
     is_draining: bool,
     total_bytes: u64,
     message_bytes: u64,
+}
+
+/// The space that a link's target has for the next batch.
+#[derive(Clone, Copy)]
+struct TargetRoom {
+    /// What the target holds, or `None` if it was not measured.
+    load: Option<Load>,
+    bytes: u64,
+    has_disk_space: bool,
+}
+
+impl TargetLimits {
+    /// Fails if the target would reject a message of `size` bytes for lack of space.
+    fn check_room(&self, room: TargetRoom, size: u64) -> Result<(), ReplicaError> {
+        // An oversized message takes no space in the queue, because it is dead-lettered.
+        if room.load.is_some_and(|it| !it.is_starved()) && size <= self.message_bytes {
+            if size > room.bytes {
+                return Err(ReplicaError::Full);
+            }
+            if !room.has_disk_space {
+                return Err(ReplicaError::DiskFull);
+            }
+        }
+        Ok(())
+    }
 }
 
 /// Forwards messages from subscriptions into queues, and dead letters to dead-letter queues.
@@ -133,6 +161,7 @@ impl Links {
             .operations
             .link_status
             .set_link_probe(Box::new(move |stream| probe.report(stream)));
+
         Self {
             records: records.clone(),
             access: access.clone(),
@@ -165,6 +194,7 @@ impl Links {
         let subscription = record.subscription()?;
         let target = subscription.deliver_to.as_ref()?;
         let (topic_name, _) = key_name(key).split_once('/')?;
+
         if subscription.phase != Phase::Active || subscription.config.paused {
             return None;
         }
@@ -172,6 +202,7 @@ impl Links {
             self.record_suspension(key, record.generation, topic_record.generation, reason);
             return None;
         }
+
         let queue_record = self.catalog.stream_record(target.generation)?;
         let queue = Queue::from_value(&queue_record.value)
             .filter(|_| queue_record.state == RecordState::Live)?;
@@ -191,14 +222,16 @@ impl Links {
         subscriptions.iter().filter_map(to_link).collect()
     }
 
-    /// Returns whether a link may still move messages or dead letters. This node may have missed the
-    /// lockout of its owner, or a change of policy [CachedRecordsExpire].
+    /// Returns whether a link may still move messages or dead letters. Refreshes the records first
+    /// if this node may have missed the lockout of its owner, or a change of policy
+    /// [CachedRecordsExpire].
     async fn is_approved(&self, link: &Link) -> bool {
         if let Provenance::DeadLetter(source) = &link.provenance
             && !self.confirm_redrive_policy(source, link.target.generation).await
         {
             return false;
         }
+
         let found = self.catalog.subscription_by_generation(Generation(link.reader.0));
         let Some((key, record)) = found else { return true };
         let Some(work) = record.value.work(WorkKind::Link) else { return true };
@@ -212,6 +245,7 @@ impl Links {
         if self.records.refresh(&[key]).await.is_err() {
             return false;
         }
+
         let record = self.catalog.stream_record(target);
         let queue = record.as_ref().and_then(|it| it.queue());
         queue.is_some_and(|it| it.config.allows_dead_letters_of(source))
@@ -224,10 +258,12 @@ impl Links {
         let Some(target) = record.subscription().and_then(|it| it.deliver_to.as_ref()) else {
             return false;
         };
+
         let keys = [key, RecordKey::new(Kind::Queue, target.name.as_str())];
         if self.records.refresh(&keys).await.is_err() {
             return false;
         }
+
         let queue = self.catalog.stream_record(target.generation);
         queue.as_ref().and_then(|it| it.queue()).is_none_or(|it| it.config.allows_topic(topic))
     }
@@ -253,6 +289,7 @@ impl Links {
                 return;
             }
         }
+
         let Some(source) = links.first().map(|link| &link.source) else { return };
         let mut ids: Vec<MessageId> = Vec::new();
         let mut has_remaining = false;
@@ -266,12 +303,14 @@ impl Links {
         let Ok(positions) = self.browser.positions_of(source, &ids).await else {
             return;
         };
+
         let pace_until = pace_until.filter(|_| links.len() * positions.len() >= LARGE_WRITE_ROWS);
         let forwards = links
             .iter()
             .map(|link| (link, self.forward_batch(link, positions.clone(), pace_until)));
         let results = self.run_moves(forwards.collect()).await;
         has_remaining |= results.iter().any(|(_, result)| !matches!(result, Ok(Some(_))));
+
         // On an ordered link, a message may be blocked by an older message in its group, so always
         // schedule a follow-up run.
         has_remaining |= links.iter().any(|link| {
@@ -296,7 +335,8 @@ impl Links {
             }
             None => None,
         };
-        // The link may have been suspended during the wait.
+
+        // The link may have been suspended during the wait, so check it again.
         if turn.is_some() && !self.is_approved(link).await {
             return Ok(None);
         }
@@ -319,10 +359,21 @@ impl Links {
         if let Some(topic) = record.topic() {
             blocked.extend(self.forward_pending_messages(record, topic).await);
         }
-        let generation = source.generation;
+
+        let stream = source.generation;
+        self.log_persistent_blockages(stream, &blocked);
+        let causes = blocked.values().map(|it| it.cause).collect();
+        if let Some(delay) = self.blocked_links.replace(stream, blocked) {
+            self.schedule_retry(stream, delay);
+        }
+        causes
+    }
+
+    /// Logs the blockages that have become persistent since the stream's previous run.
+    fn log_persistent_blockages(&self, stream: Generation, blocked: &Blockages) {
         for (key, blockage) in blocked.iter().filter(|(_, it)| it.is_persistent()) {
-            if !self.blocked_links.get(generation, *key).is_some_and(|it| it.is_persistent()) {
-                let source = settings::reader_name(&self.catalog, generation, key.reader);
+            if !self.blocked_links.get(stream, *key).is_some_and(|it| it.is_persistent()) {
+                let source = settings::reader_name(&self.catalog, stream, key.reader);
                 let reason = blockage.cause.describe(*key);
                 tracing::warn!(
                     source,
@@ -331,16 +382,16 @@ impl Links {
                 );
             }
         }
-        let causes = blocked.values().map(|it| it.cause).collect();
-        if let Some(delay) = self.blocked_links.replace(generation, blocked) {
-            let jitter = self.rng.duration_below(delay / 4);
-            let queue = self.coordinator.replica().maintenance_queue().clone();
-            self.coordinator.replica().spawn().task(Box::pin(async move {
-                tokio::time::sleep(delay + jitter).await;
-                queue.push(generation);
-            }));
-        }
-        causes
+    }
+
+    /// Queues a stream for maintenance after `delay`, plus up to a quarter of that as jitter.
+    fn schedule_retry(&self, stream: Generation, delay: Duration) {
+        let jitter = self.rng.duration_below(delay / 4);
+        let queue = self.coordinator.replica().maintenance_queue().clone();
+        self.coordinator.replica().spawn().task(Box::pin(async move {
+            tokio::time::sleep(delay + jitter).await;
+            queue.push(stream);
+        }));
     }
 
     /// Returns the links of a queue or topic that cannot move their messages. The caller must
@@ -369,15 +420,17 @@ impl Links {
         if let Some(blockage) = self.blockage(link) {
             return blockage.cause.is_limit();
         }
+
         let has_limit = self.target_limits(link).total_bytes < u64::MAX
             || self.usage.owner_storage_quotas(&link.target).is_some();
         let oldest_due_ms = || {
             let cell = self.coordinator.replica().loaded_cell(link.source.generation)?;
             let depth = cell.decide(|state| state.depth(link.reader));
-            // Messages may also be old because they wait for a delayed one in their group.
+            // Ignore the age if messages wait for a delayed one in their group, which explains it.
             depth.oldest_due_ms.filter(|_| depth.blocked == 0)
         };
-        // Only the dispatcher tracks blockages.
+
+        // Only the dispatcher tracks blockages, so another replica infers one from an old backlog.
         has_limit
             && !self.coordinator.is_dispatcher(&link.source)
             && oldest_due_ms().is_some_and(|ms| ms + BLOCKED_AGE_MS < self.clock.wall_ms())
@@ -415,6 +468,7 @@ impl Links {
                 None => concurrent_moves.push(future),
             }
         }
+
         let mut results = join_all(concurrent_moves).await;
         for future in sequential_moves {
             results.push(future.await);
@@ -442,61 +496,70 @@ impl Links {
         let mut backlog = LinkBacklog::open(&self.link_mover, link).await?;
         let limits = self.target_limits(link);
         let was_blocked = blockage.is_some();
+
         let mut result = Ok(());
         let mut stalled_batches = 0;
         for _ in 0..BATCHES_PER_RUN {
             if stalled_batches == STALLED_BATCHES_MAX || self.stopping.is_cancelled() {
                 return result;
             }
+
             let load = if was_blocked { self.target_load(link).await } else { None };
-            let room_bytes = limits.total_bytes.saturating_sub(load.map_or(0, |it| it.bytes));
-            let has_disk_space = self.coordinator.has_space_for(&link.target);
-            let may_overdraw =
-                !has_disk_space || self.usage.owner_storage_quotas(&link.target).is_some();
-            let bytes_max =
-                if may_overdraw { OVERDRAFT_BYTES_MAX } else { RECEIVE_BYTES_MAX as u64 };
-            let positions = backlog.next_batch(bytes_max.min(room_bytes)).await?;
+            let room = TargetRoom {
+                load,
+                bytes: limits.total_bytes.saturating_sub(load.map_or(0, |it| it.bytes)),
+                has_disk_space: self.coordinator.has_space_for(&link.target),
+            };
+            let positions = backlog.next_batch(self.batch_bytes_max(link, room)).await?;
             let Some(first) = positions.first() else { return result };
+
             if !self.is_approved(link).await {
                 return result;
             }
-            // The replicas do not reject the batch if the record has changed since it was sealed.
+            // The replicas do not reject the batch if the record has changed since it was sealed,
+            // so reject it here.
             if limits.is_draining {
                 return Err(ReplicaError::Sealed.into());
             }
             // An attempt reads its messages and leases dead letters, so skip one that would fail.
-            // An oversized message takes no space in the queue, because it is dead-lettered.
-            let size = backlog.size_of(*first);
-            if load.is_some_and(|it| !it.is_starved()) && size <= limits.message_bytes {
-                if size > room_bytes {
-                    return Err(ReplicaError::Full.into());
-                }
-                if !has_disk_space {
-                    return Err(ReplicaError::DiskFull.into());
-                }
-            }
-            let forward = async || {
-                let link = link.with_new_deadline();
-                let future = self.link_mover.forward_leftovers(&link, positions.clone());
-                self.usage.move_within_quotas(&link, future).await?.ok_or(BlockCause::Quota)
-            };
-            let mut moved = forward().await?;
+            limits.check_room(room, backlog.size_of(*first))?;
+
+            let mut moved = self.move_batch(link, &positions).await?;
             if moved > 0 {
                 *blockage = None;
                 // Retry a partly moved batch once before continuing with later messages.
                 if moved < positions.len() {
-                    moved += forward().await?;
+                    moved += self.move_batch(link, &positions).await?;
                 }
             }
-            // Messages that a majority has settled may stay pending on this replica until its next
-            // repair.
+
+            // Report the messages that were left behind. Those that a majority has settled may stay
+            // pending on this replica until its next repair.
             if moved < positions.len() && backlog.has_any_of(&positions) {
                 result = Err(BlockCause::Skipped);
             }
             stalled_batches = if moved == 0 { stalled_batches + 1 } else { 0 };
         }
+
+        // Yield to other streams, and continue in a later run.
         self.coordinator.replica().maintenance_queue().push_published(link.source.generation);
         result
+    }
+
+    /// Returns the size limit of a link's next batch. It is smaller if the batch may overdraw the
+    /// target's disk or its owner's quota.
+    fn batch_bytes_max(&self, link: &Link, room: TargetRoom) -> u64 {
+        let may_overdraw =
+            !room.has_disk_space || self.usage.owner_storage_quotas(&link.target).is_some();
+        let bytes_max = if may_overdraw { OVERDRAFT_BYTES_MAX } else { RECEIVE_BYTES_MAX as u64 };
+        bytes_max.min(room.bytes)
+    }
+
+    /// Makes one attempt to move a batch of a link's backlog. Returns how many messages moved.
+    async fn move_batch(&self, link: &Link, positions: &[Position]) -> Result<usize, BlockCause> {
+        let link = link.with_new_deadline();
+        let forward = self.link_mover.forward_leftovers(&link, positions.to_vec());
+        self.usage.move_within_quotas(&link, forward).await?.ok_or(BlockCause::Quota)
     }
 
     async fn target_load(&self, link: &Link) -> Option<Load> {
@@ -509,6 +572,7 @@ impl Links {
         let record = self.catalog.stream_record(link.target.generation);
         let queue = record.as_ref().and_then(|it| it.queue());
         let config = queue.map(|it| &it.config);
+
         let total_bytes = config.map(|it| it.max_bytes.unsigned_abs()).filter(|bytes| *bytes > 0);
         let policy = link.ingress().policy();
         let message_bytes = config.map(|it| policy.message_bytes_max(it.max_message_bytes) as u64);
@@ -529,13 +593,14 @@ impl Links {
             Some(_) => self.catalog.forwarding_subscriptions_of(record.generation),
             None => self.catalog.stream_by_generation(record.generation).into_iter().collect(),
         };
+
         readers.retain(|(_, reader)| {
             // A creator who lost the subscribe permission must not get messages as dead letters
             // either.
             DeadLetterRoute::target_name(reader).is_some()
-                && record.topic().zip(reader.subscription()).is_none_or(|(topic, it)| {
+                && record.topic().zip(reader.subscription()).is_none_or(|(topic, subscription)| {
                     let name = key_name(key);
-                    self.access.user_has(it.owner, name, topic, Permission::Subscribe)
+                    self.access.user_has(subscription.owner, name, topic, Permission::Subscribe)
                 })
         });
         readers
@@ -553,8 +618,12 @@ impl Links {
             _ => SubscriptionId::QUEUE,
         };
         let link_key = LinkKey { reader, moves_dead_letters: true };
+
         let is_allowed = |route: &DeadLetterRoute| {
-            route.target.queue().is_some_and(|it| it.config.allows_dead_letters_of(key_name(key)))
+            route
+                .target
+                .queue()
+                .is_some_and(|queue| queue.config.allows_dead_letters_of(key_name(key)))
         };
         let Some(route) = DeadLetterRoute::of(&self.catalog, record).filter(is_allowed) else {
             let cell = self.coordinator.replica().cell(source.generation).await.ok()?;
@@ -563,6 +632,7 @@ impl Links {
             return has_dead_letters
                 .then(|| (link_key, Blockage::new(BlockCause::NoTarget, previous)));
         };
+
         let link = Link {
             id: route.link,
             source: source.clone(),

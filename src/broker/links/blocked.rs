@@ -54,6 +54,7 @@ impl BlockCause {
         let queue =
             if key.moves_dead_letters { "the dead-letter queue" } else { "the target queue" };
         let consume = "consume or delete that queue's messages, including delayed and dead ones";
+
         match self {
             Self::Quota => format!(
                 "the owner of {queue} has reached a message or byte quota; {consume}, or raise the \
@@ -170,6 +171,7 @@ impl BlockedLinks {
         let mut streams = self.0.lock();
         let previous = streams.remove(&stream);
         let delay = links.values().map(Blockage::retry_delay).min()?;
+
         let now = Instant::now();
         let pending = previous.map(|it| it.retry_at).filter(|at| now < *at && *at <= now + delay);
         streams.insert(stream, BlockedStream { links, retry_at: pending.unwrap_or(now + delay) });

@@ -51,7 +51,7 @@ impl Links {
         let reason = || {
             let (key, record) = self.catalog.subscription_by_generation(subscription)?;
             let is_live = record.state == RecordState::Live;
-            let value = record.subscription().filter(|it| is_live && !it.config.paused)?;
+            let value = record.subscription().filter(|sub| is_live && !sub.config.paused)?;
             let (topic, _) = key_name(&key).split_once('/')?;
             self.lookup.suspension_reason_by_name(topic, value)
         };
