@@ -60,6 +60,45 @@ struct State {
     failure_detail: String,
 }
 
+impl State {
+    /// Returns the outcome to log, which also reflects a denial that the response did not reveal.
+    fn logged_outcome(&self) -> AuditOutcome {
+        match (self.outcome, self.denial) {
+            (AuditOutcome::Ok, Some(_)) => AuditOutcome::Partial,
+            (outcome @ AuditOutcome::Unknown, _) | (outcome, None) => outcome,
+            (_, Some(_)) => AuditOutcome::Denied,
+        }
+    }
+
+    /// Formats the detail of a record that has this object and logged outcome.
+    fn detail(&self, object: &str, outcome: AuditOutcome) -> String {
+        let mut details: Vec<_> =
+            self.parameters.iter().map(|(key, name)| format!("{key}={name}")).collect();
+        details.extend(self.is_admin_read.then(|| ADMIN_READ.to_owned()));
+        details.extend(self.changes.iter().map(|it| it.describe(object)));
+        if outcome != AuditOutcome::Ok && !self.failure_detail.is_empty() {
+            details.push(self.failure_detail.clone());
+        }
+        details.join("; ")
+    }
+
+    /// Returns the class of a record that has this logged outcome.
+    fn class(&self, outcome: AuditOutcome) -> AuditClass {
+        let may_have_run = matches!(self.outcome, AuditOutcome::Ok | AuditOutcome::Unknown);
+        let is_change = !self.changes.is_empty()
+            || (self.is_always_recorded && self.is_authenticated && may_have_run);
+        let is_denied = matches!(outcome, AuditOutcome::Denied | AuditOutcome::Partial);
+
+        if is_change {
+            AuditClass::Change
+        } else if self.is_admin_read && !is_denied {
+            AuditClass::AdminRead
+        } else {
+            AuditClass::Repeatable
+        }
+    }
+}
+
 /// A change that a request made or attempted.
 #[derive(Debug)]
 struct ChangeEntry {
@@ -76,7 +115,9 @@ impl Drop for AuditGuard {
     fn drop(&mut self) {
         let mut state = self.0.state();
         state.guards -= 1;
-        // A request without credentials is how some clients ask for an authentication challenge.
+
+        // Do not record a request without credentials, because that is how some clients ask for an
+        // authentication challenge.
         let is_challenge = state.identity.is_none() && state.reason == "unauthenticated";
         if state.guards == 0 && self.0.is_relevant(&state) && !is_challenge {
             let (record, class) = self.0.summarize(&state);
@@ -210,6 +251,8 @@ impl AuditTrail {
             state.changes.push(entry);
             return;
         }
+
+        // The request is over, so the change needs a record of its own.
         let record = self.record(&state, AuditOutcome::Ok);
         drop(state);
         let detail = entry.describe(&entry.object);
@@ -257,36 +300,17 @@ impl AuditTrail {
 
     /// Returns the record of a finished request.
     fn summarize(&self, state: &State) -> (AuditRecord, AuditClass) {
-        let outcome = match (state.outcome, state.denial) {
-            (AuditOutcome::Ok, Some(_)) => AuditOutcome::Partial,
-            (outcome @ AuditOutcome::Unknown, _) | (outcome, None) => outcome,
-            (_, Some(_)) => AuditOutcome::Denied,
-        };
-        let object = state.object.as_ref().or(state.changes.last().map(|it| &it.object));
-        let object = object.map_or(NONE, String::as_str);
-        let mut details: Vec<_> =
-            state.parameters.iter().map(|(key, name)| format!("{key}={name}")).collect();
-        details.extend(state.is_admin_read.then(|| ADMIN_READ.to_owned()));
-        details.extend(state.changes.iter().map(|it| it.describe(object)));
-        if outcome != AuditOutcome::Ok && !state.failure_detail.is_empty() {
-            details.push(state.failure_detail.clone());
-        }
+        let outcome = state.logged_outcome();
+        let last_changed = state.changes.last().map(|it| &it.object);
+        let object = state.object.as_ref().or(last_changed).map_or(NONE, String::as_str);
+
         let record = AuditRecord {
             object: object.to_owned(),
             reason: state.denial.unwrap_or(&state.reason).to_owned(),
-            detail: details.join("; "),
+            detail: state.detail(object, outcome),
             ..self.record(state, outcome)
         };
-        let may_have_run = matches!(state.outcome, AuditOutcome::Ok | AuditOutcome::Unknown);
-        let is_change = !state.changes.is_empty()
-            || (state.is_always_recorded && state.is_authenticated && may_have_run);
-        let is_denied = matches!(outcome, AuditOutcome::Denied | AuditOutcome::Partial);
-        let class = match is_change {
-            true => AuditClass::Change,
-            false if state.is_admin_read && !is_denied => AuditClass::AdminRead,
-            false => AuditClass::Repeatable,
-        };
-        (record, class)
+        (record, state.class(outcome))
     }
 }
 
@@ -390,9 +414,9 @@ pub(crate) fn format_update<T: Config>(change: &impl Change<Config = T>, config:
 
 /// Formats the settings that `change` specifies, as `name=value`.
 pub(crate) fn format_settings(change: &impl Change) -> String {
-    let given = change.values().into_iter().map(|(it, value)| {
-        let value = format_value(it, &value);
-        format!("{}={}", it.name, if value.is_empty() { "" } else { safe_name(&value) })
+    let given = change.values().into_iter().map(|(setting, value)| {
+        let value = format_value(setting, &value);
+        format!("{}={}", setting.name, if value.is_empty() { "" } else { safe_name(&value) })
     });
     given.collect::<Vec<_>>().join(" ")
 }

@@ -81,6 +81,7 @@ impl Lockouts {
         if account.id == caller.user {
             return Err(BrokerError::SelfLockout);
         }
+
         let draft = |latest: &Record, user: &User| {
             self.access.require_admin(caller)?;
             BrokerResult::Ok(user_draft(latest.generation, self.locked_out(user.clone())))
@@ -89,6 +90,7 @@ impl Lockouts {
         let (_, record) = self.users.demote_or_remove_user(&key, account.id, draft).await?;
         let (_, user) = live_user(Some(&record))?;
         caller.audit("lock_out", "user", account.name.as_str(), SUSPENSION_DETAIL);
+
         self.users.free_revoked_credentials(user).await;
         self.sync_catalog(Outcome::Unknown).await?;
         Ok(Lockout {
@@ -98,12 +100,13 @@ impl Lockouts {
     }
 
     fn locked_out(&self, mut user: User) -> User {
-        // Nothing else revokes an OIDC token.
+        // Disable the user as well, because nothing else revokes an OIDC token.
         user.disabled = true;
         if !user.is_oidc() {
             NO_PASSWORD.clone_into(&mut user.password);
             user.password_version += 1;
         }
+
         user.sessions_epoch += 1;
         user.exempt_session = None;
         user.keys_epoch += 1;
@@ -115,8 +118,8 @@ impl Lockouts {
     async fn resolve_account(&self, caller: &Caller, username: &str) -> BrokerResult<Account> {
         self.access.confirm_admin(caller).await?;
         let (name, record) = self.access.resolve_user(caller, username, None).await?;
-        let id = live_user(Some(&record))?.1.id;
-        Ok(Account { id, name })
+        let (_, user) = live_user(Some(&record))?;
+        Ok(Account { id: user.id, name })
     }
 
     /// Ensures that a list includes what was created through other nodes before its first page.

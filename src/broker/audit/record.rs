@@ -93,7 +93,8 @@ impl AuditRecord {
         let [object, user, credential, request_id, detail] =
             [&self.object, &self.user, &self.credential, &self.request_id, &self.detail]
                 .map(|text| sanitize(text));
-        // An event's name must be a constant.
+
+        // An event's name must be a constant, so each class needs its own expansion of the macro.
         macro_rules! log_as {
             ($class:expr) => {
                 tracing::event!(
@@ -115,6 +116,7 @@ impl AuditRecord {
                 )
             };
         }
+
         match class {
             AuditClass::Change => log_as!(AuditClass::Change),
             AuditClass::AdminRead => log_as!(AuditClass::AdminRead),

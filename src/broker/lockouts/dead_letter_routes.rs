@@ -7,7 +7,7 @@ use super::work::resource_name;
 use super::{Account, Lockouts, WorkItem};
 use crate::links::DeadLetterRoute;
 use crate::object::key_name;
-use tertulia_protocol::record::{Kind, Permission, Record, RecordKey, Value};
+use tertulia_protocol::record::{Kind, Permission, Record, RecordKey, User, Value};
 
 /// The kind of a route in the list of a user's work.
 pub(super) const ROUTE_KIND: &str = "dead_letter_route";
@@ -17,32 +17,32 @@ impl Lockouts {
     pub(super) fn dead_letter_routes(&self, account: &Account) -> Vec<WorkItem> {
         let found = self.catalog.user_by_id(account.id);
         let Some(user) = found.as_ref().and_then(|(_, it)| it.user()) else { return Vec::new() };
-        // The permissions in an OIDC token are not stored, so its user may have set any route.
-        let may_set_any = user.admin || user.is_oidc();
-        let describe = |key: &RecordKey, record: &Record| {
-            let name = key_name(key);
-            let updated_ms = match &record.value {
-                Value::Queue(it)
-                    if may_set_any || self.access.holds(user, name, it, Permission::Manage) =>
-                {
-                    it.updated_ms
-                }
-                Value::Subscription(it) if may_set_any || it.owner == user.id => it.updated_ms,
-                _ => return None,
-            };
-            Some(WorkItem {
-                kind: ROUTE_KIND,
-                resource: format!("{}/dead-letter-queue", resource_name(key)),
-                target: DeadLetterRoute::target_name(record).map(str::to_owned),
-                is_suspended: false,
-                updated_ms,
-            })
-        };
+
         let has_route = |_: &RecordKey, it: &Record| DeadLetterRoute::target_name(it).is_some();
         [Kind::Queue, Kind::Subscription]
             .into_iter()
             .flat_map(|kind| self.catalog.page(kind, b"", None, usize::MAX, &has_route))
-            .filter_map(|(key, record)| describe(&key, &record))
+            .filter_map(|(key, record)| self.describe_route(user, &key, &record))
             .collect()
+    }
+
+    /// Describes the route of a queue or subscription, unless the user cannot have set it.
+    fn describe_route(&self, user: &User, key: &RecordKey, record: &Record) -> Option<WorkItem> {
+        // The permissions in an OIDC token are not stored, so its user may have set any route.
+        let may_set_any = user.admin || user.is_oidc();
+        let can_manage = |queue| self.access.holds(user, key_name(key), queue, Permission::Manage);
+        let updated_ms = match &record.value {
+            Value::Queue(queue) if may_set_any || can_manage(queue) => queue.updated_ms,
+            Value::Subscription(sub) if may_set_any || sub.owner == user.id => sub.updated_ms,
+            _ => return None,
+        };
+
+        Some(WorkItem {
+            kind: ROUTE_KIND,
+            resource: format!("{}/dead-letter-queue", resource_name(key)),
+            target: DeadLetterRoute::target_name(record).map(str::to_owned),
+            is_suspended: false,
+            updated_ms,
+        })
     }
 }

@@ -50,6 +50,7 @@ impl<'a> StoredGrant<'a> {
             }
             _ => return Vec::new(),
         };
+
         let name = key_name(key);
         grants.iter().map(|(&grantee, grant)| Self { kind, name, owner, grantee, grant }).collect()
     }
@@ -100,6 +101,7 @@ impl Lockouts {
         let parts: [&[u8]; 2] = [b"related-grants", &account.id.0];
         let paginator = Paginator::new(&parts);
         let after = paginator.decode_cursor(&self.keys, cursor)?.unwrap_or_default();
+
         let found = run_cpu_bound(usize::MAX, || self.find_grants(account, &after, limit + 1));
         let page = paginator.page(&self.keys, found, limit, |(key, _)| key.clone());
         Ok(Page { items: page.items.into_iter().map(|(_, it)| it).collect(), next: page.next })
@@ -115,6 +117,7 @@ impl Lockouts {
         let records = [Kind::User, Kind::Queue, Kind::Topic]
             .into_iter()
             .flat_map(|kind| self.catalog.page(kind, b"", None, usize::MAX, &|_, _| true));
+
         let mut found = BTreeMap::new();
         for (key, record) in records {
             for stored in StoredGrant::all_in(&key, &record) {

@@ -43,6 +43,7 @@ impl StoredItem {
         if record.state != RecordState::Live || record.value.work(kind)?.user != account.id {
             return None;
         }
+
         let resource = match kind {
             WorkKind::Link => resource_name(&key),
             WorkKind::Webhook => format!("{}/push", resource_name(&key)),
@@ -56,6 +57,12 @@ impl StoredItem {
             }
         };
         Some(Self { kind, resource, key, record })
+    }
+
+    /// Returns this item as it is in the latest version of its record, if it is still there.
+    fn reread(&self, account: &Account, latest: Option<&Arc<Record>>) -> Option<Self> {
+        Self::of(account, self.kind, self.key.clone(), latest?.clone())
+            .filter(|item| item.resource == self.resource)
     }
 
     /// Returns the creator of a webhook that stops with its API key.
@@ -120,16 +127,16 @@ impl Lockouts {
             let is_route = routes.iter().any(|it| it.resource == resource);
             return is_route.then_some(()).ok_or(BrokerError::WorkNotFound);
         };
-        // A key that this node does not know yet must not be taken for a revoked one.
+
+        // Confirm the API key, so that one that this node does not know yet is not taken for a
+        // revoked one.
         if let Some(CredentialId::ApiKey(id)) = found.key_holder().map(|it| it.credential) {
             self.records.confirm(&RecordKey::new(Kind::ApiKey, id.0)).await?;
         }
+
         let rule = |latest: Option<&Arc<Record>>| {
             self.access.require_admin(caller)?;
-            let item = latest
-                .and_then(|it| StoredItem::of(&account, found.kind, found.key.clone(), it.clone()));
-            let item =
-                item.filter(|it| it.resource == resource).ok_or(BrokerError::WorkNotFound)?;
+            let item = found.reread(&account, latest).ok_or(BrokerError::WorkNotFound)?;
             self.resume_step(caller, &account, item)
         };
         let related = [user_key(&account.name)];
@@ -148,6 +155,7 @@ impl Lockouts {
         if !self.awaits_review(caller, &item) {
             return Ok(Step::Keep(item.record));
         }
+
         let mut value = item.record.value.clone();
         value.set_approval(item.kind, Approval::Epoch(user.work_epoch));
         if let Some(creator) = creator_mut(&mut value, item.kind)
@@ -155,6 +163,7 @@ impl Lockouts {
         {
             creator.credential = CredentialId::Delegated;
         }
+
         let detail = format!("resource={}", item.resource);
         caller.audit("resume_work", "user", account.name.as_str(), &detail);
         Ok(Step::Write(Draft {
@@ -191,7 +200,9 @@ impl Lockouts {
         if let Some(item) = find() {
             return Ok(Some(item));
         }
-        // It may have been created through another node [NotFoundRequiresQuorum].
+
+        // It may have been created through another node, so catch up and look again
+        // [NotFoundRequiresQuorum].
         self.sync_catalog(Outcome::NotStored).await?;
         Ok(find())
     }
@@ -209,6 +220,7 @@ impl Lockouts {
             key.extend_from_slice(item.resource.as_bytes());
             key
         };
+
         let mut items = self.dead_letter_routes(account);
         items.extend(self.items_of(account).iter().filter_map(|it| self.describe(caller, it)));
         Paginator::new(&parts).sort_and_page(&self.keys, items, cursor, limit, sort_key)
@@ -231,6 +243,7 @@ impl Lockouts {
                 (task.to.as_ref().map(|it| it.name.clone()), task.started_ms)
             }
         };
+
         let is_suspended = self.awaits_review(caller, item);
         let resource = item.resource.clone();
         Some(WorkItem { kind: item.kind.as_str(), resource, target, is_suspended, updated_ms })
