@@ -25,6 +25,7 @@ pub fn etag(record: &Record) -> String {
         (_, Some(topic)) => topic.purges,
         _ => record.subscription().map_or(0, |subscription| subscription.renewals),
     };
+
     let hash = Sha256::new()
         .chain_update(record.generation.0)
         .chain_update(record.version.wrapping_sub(hidden_writes).to_le_bytes())

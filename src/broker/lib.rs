@@ -189,6 +189,7 @@ impl Broker {
         let users = Arc::new(Users::new(deps, &records, &access, &authenticator));
         let credentials =
             Arc::new(Credentials::new(deps, &records, &access, &authenticator, &users));
+
         let lookup = Arc::new(Lookup::new(deps, &records, &access));
         let lifecycle = Arc::new(SubscriptionLifecycle::new(deps, &records, &lookup));
         let deletions = Arc::new(Deletions::new(deps, &records, &access, &lookup, &lifecycle));
@@ -202,6 +203,7 @@ impl Broker {
         let reservations = Reservations::new(deps, &records, &access);
         let ownership =
             Arc::new(Ownership::new(deps, &records, &access, &users, &lifecycle, &deletions));
+
         let usage = Arc::new(UsageTracker::new(deps, &access));
         let links = Arc::new(Links::new(deps, &records, &access, &lookup, &usage));
         let sources = Arc::new(Sources::new(deps, &records, &access, &lookup, &lifecycle, &idle));
@@ -213,12 +215,14 @@ impl Broker {
         let settler = Arc::new(Settler::new(
             deps, &records, &access, &deletions, &sources, &receiver, &consumers,
         ));
+
         let browsing = Arc::new(Browsing::new(deps, &records, &sources));
         let searches = Searches::new(deps, &records, &sources, &browsing);
         let moves = Arc::new(Moves::new(deps, &records, &deletions, &sources));
         let message_admin =
             Arc::new(MessageAdmin::new(deps, &records, &deletions, &sources, &settler));
         let message_stats = Arc::new(MessageStats::new(deps, &records, &access, &lookup, &links));
+
         let maintainer = Arc::new(Maintainer::new(deps, &lookup, &links));
         let move_tasks =
             Arc::new(MoveTasks::new(deps, &records, &access, &lookup, &sources, &moves));
@@ -227,6 +231,7 @@ impl Broker {
         let webhooks = Arc::new(Webhooks::new(
             deps, &records, &access, &lookup, &sources, &consumers, &settler,
         ));
+
         let backups = Backups::new(deps, &records, &access, &users, &lookup, &lifecycle, &objects);
         let cluster = Arc::new(ClusterControl::new(deps, &access));
         let stats = Arc::new(StatsCollector::new(
@@ -238,6 +243,7 @@ impl Broker {
             &message_stats,
             &cluster,
         ));
+
         Self {
             purges: Arc::new(Purges::new(deps, &records, &access, &lookup, &deletions, &sources)),
             lockouts: Lockouts::new(deps, &records, &access, &users, &lookup),

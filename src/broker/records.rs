@@ -46,6 +46,17 @@ enum MemoryLimit {
     Total,
 }
 
+/// What an update has confirmed with the acceptors so far. It confirms each at most once.
+#[derive(Default)]
+struct Confirmed {
+    /// The record that is being updated.
+    record: bool,
+    /// The other records that the rule reads.
+    related: bool,
+    /// The records of their owners, which hold the pattern grants.
+    owners: bool,
+}
+
 /// The result of applying a rule to a record's latest version.
 // A step is short-lived and never stored, so boxing the large variant would save nothing.
 #[allow(clippy::large_enum_variant)]
@@ -98,6 +109,7 @@ impl Records {
         if let Ok(value) = check() {
             return Ok(value);
         }
+
         self.confirm_all(keys).await?;
         match check() {
             Err(error) if is_denial(&error) => self.confirm_owners(keys).boxed().await?,
@@ -159,7 +171,8 @@ impl Records {
         for key in keys {
             self.confirm(key).await?;
         }
-        // A newer record may have an owner whose record has not been refreshed yet.
+
+        // A newer version may have another owner, so refresh the owners' pattern grants again.
         self.refresh_pattern_grants(keys).await
     }
 
@@ -246,6 +259,7 @@ impl Records {
             }
             Ok(step)
         };
+
         let record = self.update_audited(caller, key, related, tracked_rule).await?;
         Ok((drafted == Some(record.generation), record))
     }
@@ -262,10 +276,12 @@ impl Records {
         if is_live(self.catalog.get(key).as_ref()) {
             self.refresh(from_ref(key)).await?;
         }
+
         // With `dyn`, the retry loop is compiled once instead of once per rule.
         self.run_update(audit, limit, key, related, &mut rule).boxed().await
     }
 
+    /// Applies `rule` and writes the result, until a write wins or the rule's verdict is final.
     async fn run_update(
         &self,
         audit: Option<&AuditTrail>,
@@ -274,16 +290,19 @@ impl Records {
         related: &[RecordKey],
         rule: &mut dyn ChangeRule,
     ) -> BrokerResult<Arc<Record>> {
-        let mut superseded: Option<(ChangeError, Generation)> = None;
         let initial = self.catalog.get(key);
         let noted = audit.map_or(0, AuditTrail::change_count);
-        let mut is_confirmed = false;
+        let mut confirmed = Confirmed::default();
+        // The error and the generation of the last attempt that may have succeeded.
+        let mut superseded: Option<(ChangeError, Generation)> = None;
         let mut guard = None;
-        let mut unconfirmed_keys = related;
-        let mut are_owners_confirmed = false;
+
         for _ in 0..ATTEMPTS_MAX {
-            // Once an attempt may have succeeded, no later error may claim that nothing was stored.
+            // Once an attempt may have succeeded, no later error may claim that nothing was stored,
+            // and what the rule has noted stays in the audit record.
             let unknown_outcome = superseded.as_ref().map(|(error, _)| map_change_error(error));
+            let revocable_audit = audit.filter(|_| superseded.is_none());
+
             let latest = self.catalog.get(key);
             let base = if rule_on(Rule::UpdatesUseLatestVersion) { &latest } else { &initial };
             let next = match (rule(base.as_ref()), &superseded) {
@@ -294,21 +313,26 @@ impl Records {
                 {
                     return Err(map_change_error(error));
                 }
-                (Ok(Step::Keep(_)), _) | (Err(_), None) if !is_confirmed => {
-                    let result = self.confirm_all(from_ref(key)).await;
-                    result.map_err(|error| unknown_outcome.unwrap_or(error))?;
-                    is_confirmed = true;
+
+                // The rule may have seen stale records, so confirm them and apply it again.
+                (Ok(Step::Keep(_)), _) | (Err(_), None) if !confirmed.record => {
+                    self.confirm_all(from_ref(key))
+                        .await
+                        .map_err(|error| unknown_outcome.unwrap_or(error))?;
+                    confirmed.record = true;
                     continue;
                 }
-                (Err(_), None) if !unconfirmed_keys.is_empty() => {
-                    self.confirm_all(std::mem::take(&mut unconfirmed_keys)).await?;
+                (Err(_), None) if !related.is_empty() && !confirmed.related => {
+                    self.confirm_all(related).await?;
+                    confirmed.related = true;
                     continue;
                 }
-                (Err(error), None) if is_denial(&error) && !are_owners_confirmed => {
+                (Err(error), None) if is_denial(&error) && !confirmed.owners => {
                     self.confirm_owners(&[from_ref(key), related].concat()).await?;
-                    are_owners_confirmed = true;
+                    confirmed.owners = true;
                     continue;
                 }
+
                 (Ok(Step::Keep(record)), _) => return Ok(record),
                 // An earlier attempt may have created the record, which was then deleted. Do not
                 // recreate it.
@@ -319,19 +343,21 @@ impl Records {
                 (Err(error), None) => return Err(error),
                 (Err(_), Some((error, _))) => return Err(map_change_error(error)),
             };
+
             if !self.fits_in_memory(latest.as_deref(), &next, limit) {
                 metrics::counter!("tertulia_memory_budget_rejections_total").increment(1);
-                audit.filter(|_| superseded.is_none()).inspect(|it| it.truncate_changes(noted));
+                revocable_audit.inspect(|trail| trail.truncate_changes(noted));
                 return Err(unknown_outcome.unwrap_or(OVER_BUDGET));
             }
+
             let version = latest.map_or(0, |record| record.version);
             let generation = next.generation;
             match self.registers.change(key.clone(), version, next).await {
                 Ok(record) => return Ok(record),
                 Err(ChangeError::Conflict(_)) => {
-                    audit.filter(|_| superseded.is_none()).inspect(|it| it.truncate_changes(noted));
+                    revocable_audit.inspect(|trail| trail.truncate_changes(noted));
                     if guard.is_none() {
-                        is_confirmed = true;
+                        confirmed.record = true;
                         guard = Some(self.conflict_locks.lock(key).await);
                     }
                 }
@@ -343,6 +369,7 @@ impl Records {
                 }
             }
         }
+
         Err(superseded.map_or(CONTENDED, |(error, _)| map_change_error(&error)))
     }
 
@@ -350,14 +377,17 @@ impl Records {
     /// one can decide for the others.
     fn fits_in_memory(&self, latest: Option<&Record>, next: &Draft, limit: MemoryLimit) -> bool {
         let Some((user, after)) = memory_charge(next.state, &next.value) else { return true };
-        let before = latest.and_then(|it| memory_charge(it.state, &it.value)).map_or(0, |it| it.1);
-        // Users must be able to log in and to replace a leaked key. Both are limited in number,
-        // but their tombstones are not.
+        let before =
+            latest.and_then(|it| memory_charge(it.state, &it.value)).map_or(0, |(_, bytes)| bytes);
+
+        // Exempt credentials, so that users can log in and replace a leaked key. They are limited
+        // in number, but their tombstones are not, so the exemption ends at too many of those.
         let is_exempt = matches!(next.value, Value::Session(_) | Value::ApiKey(_))
             && self.catalog.count_deleted_credentials(user) < DELETED_CREDENTIALS_EXEMPT_MAX;
         if after <= before || is_exempt {
             return true;
         }
+
         match limit {
             MemoryLimit::Share => self.budget.allows_record_growth(user, after - before),
             MemoryLimit::Total => after - before <= self.budget.free_record_bytes(),
@@ -382,10 +412,7 @@ impl Records {
     /// accepts the credential, because the earlier revocation may not have reached all nodes yet
     /// [CachedRecordsExpire].
     pub(crate) async fn revoke(&self, key: &RecordKey) -> BrokerResult<()> {
-        match self.free(key).await? {
-            true => Ok(()),
-            false => self.wait_until_propagated(key).await,
-        }
+        if self.free(key).await? { Ok(()) } else { self.wait_until_propagated(key).await }
     }
 
     /// Waits until no other node can act on a version of the record that is older than this node's.

@@ -19,18 +19,21 @@ impl ResourceNames {
     /// Names the resources that the caller's credential covers, and counts the others. The caller's
     /// user must be allowed to know of all of them.
     pub(crate) fn new(caller: &Caller, keys: &[RecordKey]) -> Self {
-        let describe = |key: &RecordKey| {
-            let name = key_name(key);
-            let (label, is_covered) = match name.split_once('/') {
-                Some((topic, _)) => ("subscription", caller.covers(Kind::Topic, topic)),
-                None if key.kind == Kind::Topic => ("topic", caller.covers(Kind::Topic, name)),
-                None => ("queue", caller.covers(Kind::Queue, name)),
-            };
-            is_covered.then(|| format!("{label} `{name}`"))
-        };
-        let names: Vec<String> = keys.iter().filter_map(describe).take(NAMES_MAX).collect();
+        let names: Vec<String> =
+            keys.iter().filter_map(|key| describe(caller, key)).take(NAMES_MAX).collect();
         Self { unnamed_count: keys.len() - names.len(), names }
     }
+}
+
+/// Names a resource, or returns `None` if the caller's credential does not cover it.
+fn describe(caller: &Caller, key: &RecordKey) -> Option<String> {
+    let name = key_name(key);
+    let (label, is_covered) = match name.split_once('/') {
+        Some((topic, _)) => ("subscription", caller.covers(Kind::Topic, topic)),
+        None if key.kind == Kind::Topic => ("topic", caller.covers(Kind::Topic, name)),
+        None => ("queue", caller.covers(Kind::Queue, name)),
+    };
+    is_covered.then(|| format!("{label} `{name}`"))
 }
 
 impl fmt::Display for ResourceNames {

@@ -57,6 +57,7 @@ impl Run {
         } else {
             SubscriptionId::from_generation(source)
         };
+
         let boundary =
             if rule_on(Rule::PurgesKeepTheirBoundary) { stored.boundary } else { u64::MAX };
         let purge = Purge::resume(reader, boundary);
