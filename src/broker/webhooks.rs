@@ -98,6 +98,66 @@ impl Parent {
     }
 }
 
+/// A request to set a webhook, with what the queue or subscription had when the request arrived.
+struct WebhookChange<'a> {
+    request: &'a WebhookRequest,
+    creator: &'a TaskCreator,
+    /// The generation of the queue or subscription.
+    generation: Generation,
+    previous: Option<Endpoint>,
+    /// The requested secret, or a generated one in case there is none to keep.
+    new_secret: WebhookSecret,
+}
+
+impl<'a> WebhookChange<'a> {
+    fn new(
+        request: &'a WebhookRequest,
+        creator: &'a TaskCreator,
+        parent: &Parent,
+        rng: &dyn Rng,
+    ) -> BrokerResult<Self> {
+        let secret = request.parse_secret()?;
+        let previous = parent.endpoint()?;
+        let new_secret = secret.unwrap_or_else(|| WebhookSecret::generate(rng));
+        Ok(Self { request, creator, generation: parent.record.generation, previous, new_secret })
+    }
+
+    fn has_new_url(&self) -> bool {
+        !self.keeps_url_of(self.previous.as_ref())
+    }
+
+    fn keeps_url_of(&self, current: Option<&Endpoint>) -> bool {
+        current.is_some_and(|it| it.url == self.request.url)
+    }
+
+    /// Returns the endpoint that replaces `current`, which supplies what the request omits.
+    fn endpoint(&self, current: Option<&Endpoint>) -> Endpoint {
+        let WebhookRequest { url, secret, authorization, ack_on_202, .. } = self.request;
+        let kept_secret = current.filter(|_| secret.is_none()).map(|it| &it.secret);
+        Endpoint {
+            url: url.clone(),
+            secret: kept_secret.unwrap_or(&self.new_secret).clone(),
+            authorization: Endpoint::next_authorization(current, url, authorization.clone()),
+            ack_on_202: *ack_on_202,
+        }
+    }
+
+    /// Returns whether a webhook already has the creator and the settings outside its endpoint.
+    fn matches(&self, webhook: &Webhook) -> bool {
+        webhook.max_in_flight == self.request.max_in_flight
+            && webhook.timeout_seconds == self.request.timeout_seconds
+            && webhook.creator == *self.creator
+    }
+
+    /// Returns the stored secret if this request created the webhook. A secret that existed before
+    /// the request is never shown.
+    fn secret_to_show(&self, stored: &Endpoint) -> Option<Zeroizing<String>> {
+        let is_new = stored.secret == self.new_secret
+            && (self.previous.is_none() || self.request.secret.is_none());
+        is_new.then(|| stored.secret.to_text())
+    }
+}
+
 /// Manages webhooks, and calls those whose queue or topic this node dispatches.
 pub struct Webhooks {
     records: Arc<Records>,
@@ -167,77 +227,86 @@ impl Webhooks {
     ) -> BrokerResult<WebhookInfo> {
         let detail = request.audit_detail();
         caller.audit_attempt(&detail);
+
         let keys = source.keys()?;
         let creator = caller.to_webhook_creator();
         let authorize = || self.authorize_new_webhook(caller, source, &creator);
         let parent = self.records.look_up(&keys, authorize).await?;
         let client = self.client.as_deref().ok_or(BrokerError::WebhooksDisabled)?;
+        self.check_name_policy(caller, source, &parent).await?;
 
-        if parent.record.webhook().is_none_or(|it| it.creator.user != caller.user) {
-            let (kind, name) = source.object();
-            self.access.refresh_name_policy().await?;
-            self.access.check_attachment(caller, kind, name).inspect_err(count_rejection)?;
+        // Only a new URL has to prove that it wants our requests.
+        let change = WebhookChange::new(request, &creator, &parent, &*self.rng)?;
+        if change.has_new_url() {
+            self.challenge(client, caller, &change.endpoint(change.previous.as_ref())).await?;
         }
 
-        let secret = request.parse_secret()?;
-        let previous = parent.endpoint()?;
-        let new_secret = secret.clone().unwrap_or_else(|| WebhookSecret::generate(&*self.rng));
-        let to_endpoint = |current: Option<&Endpoint>| {
-            let kept = current.filter(|_| secret.is_none()).map(|it| &it.secret);
-            Endpoint {
-                url: request.url.clone(),
-                secret: kept.unwrap_or(&new_secret).clone(),
-                authorization: Endpoint::next_authorization(
-                    current,
-                    &request.url,
-                    request.authorization.clone(),
-                ),
-                ack_on_202: request.ack_on_202,
-            }
-        };
-        let proposed = to_endpoint(previous.as_ref());
-        let is_verified =
-            |current: Option<&Endpoint>| current.is_some_and(|it| it.url == request.url);
-        let is_challenged = !is_verified(previous.as_ref());
-        if is_challenged {
-            self.challenge(client, caller, &proposed).await?;
-        }
+        // The new webhook may inherit a suspension, so fetch any that this node has missed.
         if let Some(webhook) = parent.record.webhook() {
             self.access.refresh_user(webhook.creator.user).await?;
         }
-        let generation = parent.record.generation;
-        let rule = |_: Option<&Arc<Record>>| {
-            let parent = authorize()?;
-            let current = parent.endpoint()?;
-            let is_recreated = parent.record.generation != generation;
-            if is_recreated || !(is_challenged || is_verified(current.as_ref())) {
-                return Err(CHANGED_DURING_CHALLENGE);
-            }
-            let endpoint = to_endpoint(current.as_ref());
-            let is_same = |it: &Webhook| request.matches(it) && it.creator == creator;
-            if current.as_ref() == Some(&endpoint) && parent.record.webhook().is_some_and(is_same) {
-                return Ok(Step::Keep(parent.record));
-            }
-            // A suspension applies to the URL, so a webhook with another one is new work.
-            let replaced = parent.record.value.work(WorkKind::Webhook);
-            let replaced = replaced.filter(|_| is_verified(current.as_ref()));
-            let approval = self.access.approve(caller, replaced)?;
-            parent.audit(caller, "set_webhook", &detail);
-            Ok(parent
-                .write(Some(self.new_webhook(&parent, request, &endpoint, &creator)), approval))
-        };
+
+        // The challenge takes time, so the rule authorizes the caller again.
+        let rule =
+            |_: Option<&Arc<Record>>| self.apply_change(caller, authorize()?, &change, &detail);
         let guard = self.access.lock_creations(caller).await;
         let record = self.records.update_audited(caller, &parent.key, &keys, rule).await?;
         drop(guard);
         self.records.wait_until_propagated(&parent.key).await?;
 
         let parent = Parent { record, ..parent };
-        // A secret that existed before this request is never shown.
-        let is_new =
-            |it: &Endpoint| it.secret == new_secret && (previous.is_none() || secret.is_none());
-        let secret = parent.endpoint()?.filter(is_new).map(|it| it.secret.to_text());
+        let secret = parent.endpoint()?.and_then(|it| change.secret_to_show(&it));
         let info = WebhookInfo { secret, ..self.describe_webhook(source, &parent)? };
         Ok(self.with_last_outcome(&parent.record, info).await)
+    }
+
+    /// Checks the name policy, unless the caller replaces its own webhook.
+    async fn check_name_policy(
+        &self,
+        caller: &Caller,
+        source: Source<'_>,
+        parent: &Parent,
+    ) -> BrokerResult<()> {
+        if parent.record.webhook().is_some_and(|it| it.creator.user == caller.user) {
+            return Ok(());
+        }
+
+        let (kind, name) = source.object();
+        self.access.refresh_name_policy().await?;
+        self.access.check_attachment(caller, kind, name).inspect_err(count_rejection)
+    }
+
+    /// Returns the step that applies a change to the latest version of its queue or subscription.
+    fn apply_change(
+        &self,
+        caller: &Caller,
+        parent: Parent,
+        change: &WebhookChange<'_>,
+        audit_detail: &str,
+    ) -> BrokerResult<Step> {
+        // A URL is stored only if it has just answered the challenge, or is still the current one.
+        let current = parent.endpoint()?;
+        let keeps_url = change.keeps_url_of(current.as_ref());
+        let is_verified = change.has_new_url() || keeps_url;
+        let is_recreated = parent.record.generation != change.generation;
+        if is_recreated || !is_verified {
+            return Err(CHANGED_DURING_CHALLENGE);
+        }
+
+        let endpoint = change.endpoint(current.as_ref());
+        if current.as_ref() == Some(&endpoint)
+            && parent.record.webhook().is_some_and(|it| change.matches(it))
+        {
+            return Ok(Step::Keep(parent.record));
+        }
+
+        // A suspension applies to the URL, so a webhook with another one is new work.
+        let replaced = parent.record.value.work(WorkKind::Webhook).filter(|_| keeps_url);
+        let approval = self.access.approve(caller, replaced)?;
+
+        parent.audit(caller, "set_webhook", audit_detail);
+        let webhook = self.new_webhook(&parent, change.request, &endpoint, change.creator);
+        Ok(parent.write(Some(webhook), approval))
     }
 
     /// Returns a webhook, without its secret.
@@ -268,6 +337,7 @@ impl Webhooks {
     pub async fn delete_webhook(&self, caller: &Caller, source: Source<'_>) -> BrokerResult<()> {
         let keys = source.keys()?;
         let key = self.records.look_up(&keys, || self.managed_source(caller, source)).await?.key;
+
         let rule = |_: Option<&Arc<Record>>| {
             let parent = self.managed_source(caller, source)?;
             parent.record.webhook().ok_or(BrokerError::WebhookNotFound)?;
@@ -275,7 +345,9 @@ impl Webhooks {
             Ok(parent.write(None, Approval::default()))
         };
         let result = self.records.update_audited(caller, &key, &keys, rule).await;
-        // An earlier request may have deleted the webhook without reaching its dispatcher.
+
+        // An earlier request may have deleted the webhook without reaching its dispatcher, so also
+        // wait if it is already gone.
         if matches!(result, Ok(_) | Err(BrokerError::WebhookNotFound)) {
             self.records.wait_until_propagated(&key).await?;
         }
@@ -286,6 +358,7 @@ impl Webhooks {
     fn managed_source(&self, caller: &Caller, source: Source<'_>) -> BrokerResult<Parent> {
         let (kind, name) = source.object();
         caller.require_name(kind, name)?;
+
         let (key, record, stream, is_paused) = match source {
             Source::Queue(_) => {
                 let key = RecordKey::new(kind, name);
@@ -295,12 +368,12 @@ impl Webhooks {
                 (key, record.clone(), self.lookup.stream_ref(record, queue)?, queue.config.paused)
             }
             Source::Subscription { topic, name } => {
-                let it =
+                let found =
                     self.lookup.local_subscription(caller, &subscription_keys(topic, name)?)?;
-                self.lookup.require_creator(caller, topic, &it.record)?;
-                let (_, value) = require_live::<Topic>(Some(&it.topic))?;
-                let is_paused = it.record.subscription().is_some_and(|it| it.config.paused);
-                (it.key, it.record, self.lookup.stream_ref(&it.topic, value)?, is_paused)
+                self.lookup.require_creator(caller, topic, &found.record)?;
+                let (_, value) = require_live::<Topic>(Some(&found.topic))?;
+                let is_paused = found.record.subscription().is_some_and(|it| it.config.paused);
+                (found.key, found.record, self.lookup.stream_ref(&found.topic, value)?, is_paused)
             }
         };
         Ok(Parent { key, record, data_key: stream.key, is_paused })
@@ -310,9 +383,11 @@ impl Webhooks {
     fn receivable_source(&self, caller: &Caller, source: Source<'_>) -> BrokerResult<Parent> {
         let parent = self.managed_source(caller, source)?;
         let (_, name) = source.object();
+
         if let Some(queue) = parent.record.queue() {
             self.access.require(caller, name, queue, Permission::Receive)?;
         }
+
         if let Some(subscription) = parent.record.subscription() {
             if subscription.deliver_to.is_some() {
                 return Err(BrokerError::DeliversToQueue);
@@ -348,15 +423,20 @@ impl Webhooks {
         creator: &TaskCreator,
     ) -> BrokerResult<Parent> {
         let parent = self.receivable_source(caller, source)?;
-        // No token is available when a message is delivered.
+
+        // No token is available when a message is delivered, so the user's stored permissions must
+        // suffice.
         if caller.token().is_some() && self.webhook_caller(source, creator).is_err() {
             let action =
                 "authorize a webhook unless the owner has also granted the permissions to its user";
             return Err(BrokerError::TokenNotAllowed { action });
         }
-        let is_own =
-            |record: &Record| record.webhook().is_some_and(|it| it.creator.user == caller.user);
-        let count = || self.catalog.webhook_sources().iter().filter(|it| is_own(&it.1)).count();
+
+        let is_own = |record: &Record| {
+            record.webhook().is_some_and(|webhook| webhook.creator.user == caller.user)
+        };
+        let count =
+            || self.catalog.webhook_sources().iter().filter(|(_, record)| is_own(record)).count();
         if !is_own(&parent.record) && count() >= limits::WEBHOOKS_PER_USER_MAX {
             let resource = "webhooks per user";
             return Err(BrokerError::QuotaExceeded {
@@ -429,6 +509,7 @@ impl Webhooks {
                 "webhooks are disabled; the operator must set `webhooks.enabled` on every node",
             );
         }
+
         self.webhook_caller(source, &webhook.creator).map_err(|error| match (error, source) {
             (BrokerError::Unauthenticated, _) => {
                 "the user or API key that set the webhook is no longer valid; set the webhook again"
@@ -461,11 +542,6 @@ impl WebhookRequest {
         self.secret.as_ref().map(parse).transpose()
     }
 
-    fn matches(&self, webhook: &Webhook) -> bool {
-        (webhook.max_in_flight, webhook.timeout_seconds)
-            == (self.max_in_flight, self.timeout_seconds)
-    }
-
     /// Formats the request for the audit log. Only the host of the URL is safe to log.
     fn audit_detail(&self) -> String {
         let rest = self.url.split_once("://").map_or("", |(_, rest)| rest);
@@ -473,6 +549,7 @@ impl WebhookRequest {
         let is_host_char = |c: char| c.is_ascii_alphanumeric() || ".-_:[]".contains(c);
         let is_safe = authority.len() <= 260 && authority.chars().all(is_host_char);
         let host = if is_safe { authority } else { "-" };
+
         let Self { max_in_flight, timeout_seconds, .. } = self;
         let secret = if self.secret.is_some() { " set_secret" } else { "" };
         let authorization = match &self.authorization {

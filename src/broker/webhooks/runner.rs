@@ -89,6 +89,7 @@ impl Task for Supervisor {
         let Self { webhooks, takeover, states, error } = self;
         let all = webhooks.catalog.webhook_sources();
         let sources = takeover.select(all.clone(), |(_, record)| stream_of(record));
+
         let mut previous = std::mem::take(states);
         for (key, record) in &sources {
             let Some(webhook) = record.webhook() else { continue };
@@ -101,16 +102,14 @@ impl Task for Supervisor {
                 states.insert(webhook.revision, state);
             }
         }
+        // This stops the runs of the revisions that are gone, or that another node now runs.
         drop(previous);
+
         for (key, record) in &all {
             webhooks.note_existing(key, record);
         }
-        let kinds = states.keys().filter_map(|revision| webhooks.outcomes.local_kind(*revision));
-        let failing = kinds.filter(|kind| *kind == OutcomeKind::Failed).count();
-        metrics::gauge!("tertulia_webhooks_failing").set(failing as f64);
-        let suspended = states.values().filter(|it| matches!(it, State::Suspended(_))).count();
-        metrics::gauge!("tertulia_webhooks").set((states.len() - suspended) as f64);
-        metrics::gauge!("tertulia_webhooks_suspended").set(suspended as f64);
+        webhooks.update_gauges(states);
+
         let error = error.send_replace(None);
         if takeover.is_idle() {
             return Step::next(Wake::EVENT);
@@ -135,6 +134,16 @@ impl Webhooks {
         });
     }
 
+    fn update_gauges(&self, states: &BTreeMap<Generation, State>) {
+        let kinds = states.keys().filter_map(|revision| self.outcomes.local_kind(*revision));
+        let failing = kinds.filter(|kind| *kind == OutcomeKind::Failed).count();
+        metrics::gauge!("tertulia_webhooks_failing").set(failing as f64);
+
+        let suspended = states.values().filter(|it| matches!(it, State::Suspended(_))).count();
+        metrics::gauge!("tertulia_webhooks").set((states.len() - suspended) as f64);
+        metrics::gauge!("tertulia_webhooks_suspended").set(suspended as f64);
+    }
+
     /// Starts, keeps or suspends a webhook.
     fn reconcile(
         self: &Arc<Self>,
@@ -157,6 +166,7 @@ impl Webhooks {
                 return State::Suspended(reason);
             }
         };
+
         let stop = self.stopping.child_token();
         if let Some(client) = self.client.clone() {
             let run = Run {
@@ -180,8 +190,8 @@ impl Webhooks {
 impl Run {
     async fn run(self) {
         let _restart = self.stop.clone().drop_guard();
-        let result = self.webhooks.tasks.isolate(TASK, self.generation, Box::pin(self.consume()));
-        if let Ok(Err(error)) = result.await {
+        let work = Box::pin(self.consume());
+        if let Ok(Err(error)) = self.webhooks.tasks.isolate(TASK, self.generation, work).await {
             tracing::warn!(source = key_name(&self.key), %error, "failed to start a webhook; will retry");
             self.error.send_replace(Some(format!("failed to start a webhook: {error}")));
         }
@@ -192,6 +202,7 @@ impl Run {
         let source = self.source.as_source();
         let info = webhooks.sources.authorize_consumer(&self.caller, source).await?;
         let endpoint = Endpoint::decrypt(&info.stream.key, &self.webhook)?;
+
         let lease_seconds = (self.webhook.timeout_seconds + LEASE_MARGIN_SECONDS).cast_signed();
         let options = ConsumerOptions {
             source: self.source.clone(),
@@ -199,6 +210,7 @@ impl Run {
             flow_control: FlowControl::Credit(self.webhook.max_in_flight as usize),
         };
         let mut consumer = webhooks.consumers.consume(self.caller.clone(), options).await?;
+
         let handle = consumer.handle();
         let next = |consumer| self.next(consumer, info.delivery.lease_seconds);
         let deliver = |message| self.deliver(&handle, &endpoint, message);
@@ -221,6 +233,7 @@ impl Run {
             Some(message) => consumer.withdraw(&message),
             None => {}
         }
+
         consumer.handle().cancel();
         self.stop.cancel();
         None
@@ -231,10 +244,11 @@ impl Run {
     fn is_current(&self, lease_seconds: i32) -> bool {
         let webhooks = &self.webhooks;
         let is_unchanged = |record: Arc<Record>| {
-            let queue = record.queue().map(|it| it.config.lease_seconds);
-            let setting = queue.or(record.subscription().map(|it| it.config.lease_seconds));
+            let queue = record.queue().map(|queue| queue.config.lease_seconds);
+            let subscription =
+                record.subscription().map(|subscription| subscription.config.lease_seconds);
             record.webhook() == Some(&self.webhook)
-                && setting == Some(lease_seconds)
+                && queue.or(subscription) == Some(lease_seconds)
                 && !webhooks.access.has_suspended(&record, WorkKind::Webhook)
         };
         !rule_on(Rule::WebhooksUseCurrentRecord)
@@ -251,7 +265,7 @@ impl Run {
                 drop(permit);
                 let pause_exponent = self.count(&outcome);
                 self.settle(&receipt, outcome).await;
-                // The endpoint extends the lease of a message that it has accepted.
+                // The endpoint extends the lease of an accepted message, so stop renewing it.
                 consumer.forget(&receipt);
                 pause_exponent
             }
@@ -261,24 +275,25 @@ impl Run {
                 Some(3)
             }
         };
+
         // Without a pause, an endpoint that is down would fail the whole backlog at full speed.
         if let Some(exponent) = pause_exponent {
             self.stop.run_until_cancelled(self.pause(exponent)).await;
         }
-        // The credit never exceeds `max_in_flight`, which is below its limit.
+
+        // This cannot fail: the credit never exceeds `max_in_flight`, which is below its limit.
         let _ = consumer.add_credit(1);
     }
 
     async fn call(&self, endpoint: &Endpoint, message: ReceivedMessage) -> CallOutcome {
-        // Two subscriptions may deliver the same message to one endpoint.
+        // Two subscriptions may deliver the same message to one endpoint, so the id covers both the
+        // source and the message.
         let hash = sha256(&[self.generation.0, message.uuid].concat());
         let id = format!("msg_{}", base16ct::lower::encode_string(&hash[..16]));
         let timeout = Duration::from_secs(self.webhook.timeout_seconds.into());
-        match self
-            .client
-            .deliver(Call { endpoint, user: self.caller.user, id, timeout }, message)
-            .await
-        {
+        let call = Call { endpoint, user: self.caller.user, id, timeout };
+
+        match self.client.deliver(call, message).await {
             CallOutcome::Accepted if endpoint.ack_on_202 => CallOutcome::Processed,
             outcome => outcome,
         }
@@ -293,9 +308,11 @@ impl Run {
             CallOutcome::RetryAfter(_) => (OutcomeKind::Deferred, Some("the endpoint is busy")),
             CallOutcome::Failed(reason) => (OutcomeKind::Failed, Some(reason.as_str())),
         };
+
         count_request(kind.name());
         let last = LastOutcome::new(kind, self.webhooks.clock.wall_ms(), reason);
         self.webhooks.outcomes.record(&self.key, self.webhook.revision, last);
+
         let Some(reason) = reason else {
             self.failures.store(0, Ordering::Relaxed);
             return None;
@@ -326,6 +343,7 @@ impl Run {
             }
         };
         let settlement = Settlement { receipt: receipt.to_owned(), action, reason };
+
         for attempt in 0..SETTLE_ATTEMPTS {
             let source = self.source.as_source();
             let result =
@@ -338,6 +356,7 @@ impl Run {
                 _ => return,
             }
         }
+
         let error = "failed to record a webhook's response: too few replicas accepted it";
         self.error.send_replace(Some(error.to_owned()));
     }
