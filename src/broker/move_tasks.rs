@@ -99,16 +99,17 @@ impl MoveTasks {
         if let Some(to) = to {
             caller.audit_attempt(&format!("to={}", crate::audit::safe_name(to)));
         }
+
         let source = self.moves.resolve_move_source(caller, from).await?;
         let mut target = None;
         if let Some(name) = to {
-            let generation =
-                self.moves.resolve_route(caller, from, name).await?.to.stream.generation;
-            target = Some(Target { name: name.to_owned(), generation });
+            let route = self.moves.resolve_route(caller, from, name).await?;
+            target = Some(Target { name: name.to_owned(), generation: route.to.stream.generation });
         }
         let creator = caller.to_task_creator()?;
-        let query = self.counter.stats(&source.stream, source.reader);
-        let stats = self.errors.translate_result(&source.address, query.await).await?.stats;
+
+        let counted = self.counter.stats(&source.stream, source.reader).await;
+        let stats = self.errors.translate_result(&source.address, counted).await?.stats;
         let task = MoveTaskInit {
             id: MoveTaskId::random(&*self.rng),
             to: target,
@@ -121,27 +122,40 @@ impl MoveTasks {
             skipped: 0,
         }
         .build();
-        let add = |queue: &mut Queue| {
-            self.access.require(caller, from, &*queue, Permission::Manage)?;
-            let tasks = &mut queue.move_tasks;
-            // An earlier attempt of this update may have succeeded.
-            if tasks.recent.iter().any(|it| it.id == task.id) {
-                return Ok(());
-            }
-            if tasks.running().is_some() {
-                return Err(BrokerError::MoveTaskRunning);
-            }
-            tasks.recent.insert(0, task.clone());
-            tasks.recent.truncate(HISTORY_MAX);
-            queue.move_task_approval = self.access.approve(caller, None)?;
-            Ok(())
-        };
+
         let to = to.map_or_else(String::new, |to| format!(" to={to}"));
         let detail = format!("task={}{to}", task.id);
         caller.audit_attempt(&detail);
+
+        let add = |queue: &mut Queue| self.add_task(caller, from, queue, &task);
         self.update_move_tasks(&Queue::key(from)?, add).await?;
         caller.audit("start_move_task", "queue", from, &detail);
         Ok(task)
+    }
+
+    /// Adds a task to the recent ones of its queue, unless another one is running.
+    fn add_task(
+        &self,
+        caller: &Caller,
+        name: &str,
+        queue: &mut Queue,
+        task: &MoveTask,
+    ) -> BrokerResult<()> {
+        self.access.require(caller, name, &*queue, Permission::Manage)?;
+
+        // An earlier attempt of this update may have succeeded, which leaves nothing to do.
+        let tasks = &mut queue.move_tasks;
+        if tasks.recent.iter().any(|it| it.id == task.id) {
+            return Ok(());
+        }
+        if tasks.running().is_some() {
+            return Err(BrokerError::MoveTaskRunning);
+        }
+
+        tasks.recent.insert(0, task.clone());
+        tasks.recent.truncate(HISTORY_MAX);
+        queue.move_task_approval = self.access.approve(caller, None)?;
+        Ok(())
     }
 
     /// Returns a queue's most recent tasks, newest first.
@@ -155,10 +169,12 @@ impl MoveTasks {
         queue: &str,
     ) -> BrokerResult<Vec<MoveTask>> {
         self.sources.resolve_source(caller, Source::Queue(queue), Permission::Manage).await?;
-        // The task may have been started through another node.
+
+        // The task may have been started through another node, so fetch the latest record.
         self.records.confirm(&Queue::key(queue)?).await?;
         let entry = self.lookup.get_object::<Queue>(caller, queue).await?;
         self.access.require(caller, queue, &entry.value, Permission::Manage)?;
+
         let mut tasks = entry.value.move_tasks.recent;
         if self.access.has_suspended(&entry.record, WorkKind::MoveTask)
             && let Some(task) = tasks.first_mut()
@@ -183,6 +199,7 @@ impl MoveTasks {
     ) -> BrokerResult<MoveTask> {
         self.sources.resolve_source(caller, Source::Queue(queue), Permission::Manage).await?;
         let id = MoveTaskId::parse(id).ok_or(BrokerError::MoveTaskNotFound)?;
+
         let cancel = |value: &mut Queue| {
             self.access.require(caller, queue, &*value, Permission::Manage)?;
             let task = find_task(value, id)?;
@@ -191,9 +208,11 @@ impl MoveTasks {
             }
             Ok(())
         };
+
         let key = Queue::key(queue)?;
         let mut value = self.update_move_tasks(&key, cancel).await?;
         caller.audit("cancel_move_task", "queue", queue, "");
+
         self.records.wait_until_propagated(&key).await?;
         Ok(redact(caller, find_task(&mut value, id)?.clone()))
     }
@@ -205,13 +224,15 @@ impl MoveTasks {
     #[boxed]
     pub async fn is_dead_letter_queue(&self, caller: &Caller, queue: &str) -> BrokerResult<bool> {
         let owner = self.moves.resolve_move_source(caller, queue).await?.owner;
+
         let is_target = || {
             let queues = self.catalog.queues_of(owner).into_iter().map(|it| it.1);
             let subscriptions = self.catalog.subscriptions_owned_by(owner);
             let mut sources = queues.chain(subscriptions.into_iter().map(|it| it.1));
             sources.any(|record| DeadLetterRoute::target_name(&record) == Some(queue))
         };
-        // The setting may have been changed through another node.
+
+        // The setting may have been changed through another node, so sync before answering no.
         let timeout = tertulia_base::limits::PROPOSAL_TIMEOUT;
         Ok(is_target() || (self.registers.wait_for_sync(timeout).await && is_target()))
     }
@@ -223,22 +244,28 @@ impl MoveTasks {
         key: &RecordKey,
         change: impl Fn(&mut Queue) -> BrokerResult<()> + Send + Sync,
     ) -> BrokerResult<Queue> {
-        let rule = |latest: Option<&Arc<Record>>| {
-            let latest = latest.ok_or(BrokerError::QueueNotFound)?;
-            let queue = latest.queue().ok_or(BrokerError::QueueNotFound)?;
-            let mut next = queue.clone();
-            change(&mut next)?;
-            if next.move_tasks == queue.move_tasks {
-                return Ok(Step::Keep(Arc::clone(latest)));
-            }
-            next.move_tasks.writes += 1;
-            let generation = latest.generation;
-            let value = Value::Queue(next);
-            Ok(Step::Write(Draft { generation, state: RecordState::Live, value }))
-        };
-        let record = self.records.update(key, rule).await?;
+        let record = self.records.update(key, |latest| change_tasks(latest, &change)).await?;
         record.queue().cloned().ok_or(BrokerError::QueueNotFound)
     }
+}
+
+/// Returns the step that applies `change` to the latest version of a queue.
+fn change_tasks(
+    latest: Option<&Arc<Record>>,
+    change: impl Fn(&mut Queue) -> BrokerResult<()>,
+) -> BrokerResult<Step> {
+    let latest = latest.ok_or(BrokerError::QueueNotFound)?;
+    let queue = latest.queue().ok_or(BrokerError::QueueNotFound)?;
+
+    let mut next = queue.clone();
+    change(&mut next)?;
+    if next.move_tasks == queue.move_tasks {
+        return Ok(Step::Keep(Arc::clone(latest)));
+    }
+
+    next.move_tasks.writes += 1;
+    let value = Value::Queue(next);
+    Ok(Step::Write(Draft { generation: latest.generation, state: RecordState::Live, value }))
 }
 
 fn find_task(queue: &mut Queue, id: MoveTaskId) -> BrokerResult<&mut MoveTask> {

@@ -87,9 +87,10 @@ impl Parent {
 
     /// Checks a message against the current settings.
     fn check_message(&self, message: &ScheduledMessage) -> BrokerResult<()> {
-        let limit = usize::try_from(self.target.config.max_message_bytes).unwrap_or(0);
         let size = message.content.size();
-        let limit = limit.min(SCHEDULE_MESSAGE_BYTES_MAX);
+        let limit = usize::try_from(self.target.config.max_message_bytes)
+            .unwrap_or(0)
+            .min(SCHEDULE_MESSAGE_BYTES_MAX);
         if size > limit {
             let text = format!(
                 "the body, attributes and content type total {size} bytes, but the limit is \
@@ -97,9 +98,11 @@ impl Parent {
             );
             return Err(BrokerError::invalid("message", "size", text));
         }
-        let rename = |it: FieldViolation| FieldViolation {
-            field: it.field.replace("messages[0]", "message"),
-            ..it
+
+        // The check is written for a batch, so its field names are changed to this request's.
+        let rename = |violation: FieldViolation| FieldViolation {
+            field: violation.field.replace("messages[0]", "message"),
+            ..violation
         };
         match check_delays_and_ttls(&[OutgoingMessage::from(message.clone())], &self.target, 0) {
             Err(BrokerError::Invalid(all)) => {
@@ -176,32 +179,45 @@ impl Schedules {
         caller.audit_attempt(&change.audit_detail());
         let parent = self.resolve_parent(caller, parent, true).await?;
         let key = parent.schedule_key(name)?;
-        let parent_name = key_name(&parent.key);
-        let rule = |latest: Option<&Arc<Record>>| {
-            let existing = live_schedule(latest);
-            if !existing.as_ref().is_ok_and(|(_, it)| it.sender == caller.user) {
-                self.access.check_attachment(caller, parent.key.kind, parent_name)?;
-            }
-            let Ok((latest, schedule)) = existing else {
-                let draft = self.new_schedule_draft(caller, &parent, change)?;
-                parent.audit(caller, "create_schedule", &change.audit_detail());
-                return Ok(Step::Write(draft));
-            };
-            let timing = change.update(&schedule.timing)?;
-            let message = parent.decrypt(latest)?;
-            let is_message_different = change.message.as_ref().is_some_and(|it| *it != message);
-            match change::differences(&timing, &schedule.timing, is_message_different) {
-                differences if differences.is_empty() => Ok(Step::Keep(Arc::clone(latest))),
-                differences => Err(BrokerError::ConfigConflict(differences)),
-            }
-        };
+
+        let rule =
+            |latest: Option<&Arc<Record>>| self.declare_step(caller, &parent, change, latest);
         let related = [RecordKey::name_policy()];
         let guard = self.access.lock_creations(caller).await;
         let result = self.records.declare(caller, &key, &related, rule).await;
         drop(guard);
         let (is_created, record) = result.inspect_err(count_rejection)?;
+
         let info = self.describe_schedule(caller, &parent, name, record)?;
         Ok((is_created, self.with_last_outcome(info).await))
+    }
+
+    /// Returns the step that creates a schedule, or that keeps an existing one if it matches.
+    fn declare_step(
+        &self,
+        caller: &Caller,
+        parent: &Parent,
+        change: &ScheduleChange,
+        latest: Option<&Arc<Record>>,
+    ) -> BrokerResult<Step> {
+        let existing = live_schedule(latest);
+        if !existing.as_ref().is_ok_and(|(_, it)| it.sender == caller.user) {
+            self.access.check_attachment(caller, parent.key.kind, key_name(&parent.key))?;
+        }
+
+        let Ok((latest, schedule)) = existing else {
+            let draft = self.new_schedule_draft(caller, parent, change)?;
+            parent.audit(caller, "create_schedule", &change.audit_detail());
+            return Ok(Step::Write(draft));
+        };
+
+        let timing = change.update(&schedule.timing)?;
+        let message = parent.decrypt(latest)?;
+        let is_message_different = change.message.as_ref().is_some_and(|it| *it != message);
+        match change::differences(&timing, &schedule.timing, is_message_different) {
+            differences if differences.is_empty() => Ok(Step::Keep(Arc::clone(latest))),
+            differences => Err(BrokerError::ConfigConflict(differences)),
+        }
     }
 
     /// Returns a schedule.
@@ -261,35 +277,46 @@ impl Schedules {
         let mut parent = self.resolve_parent(caller, parent, true).await?;
         let key = parent.schedule_key(name)?;
         let record = self.records.find(&key, BrokerError::ScheduleNotFound).await?;
-        let work = live_schedule(Some(&record))?.1.work();
-        self.access.refresh_user(work.user).await?;
-        if self.access.is_suspended(work) {
-            let message = format!("the schedule is suspended, because {AWAITS_REVIEW}");
-            return Err(BrokerError::invalid("path.schedule", "conflict", message));
-        }
-        // Disabling a user stops its work without suspending it.
-        let sender = self.catalog.user_by_id(work.user);
-        if sender.is_some_and(|(_, it)| it.user().is_some_and(|user| user.disabled)) {
-            let message = "the schedule's sender is disabled; ask an administrator to review it";
-            return Err(BrokerError::invalid("path.schedule", "conflict", message));
-        }
+        let (_, schedule) = live_schedule(Some(&record))?;
+
+        self.check_sender_is_active(schedule).await?;
         if parent.is_draining() {
             return Err(BrokerError::Draining);
         }
         let message = parent.decrypt(&record)?;
         parent.check_message(&message)?;
-        // Every run has the same body, which must not make it a duplicate.
+
+        // Every run has the same body, so turn off deduplication by content.
         parent.target.content_dedup = false;
         let Parent { record, target, .. } = &parent;
         let status = self
             .producer
             .send_authorized(caller, record, target, message.into(), idempotency_key)
             .await?;
+
         if let SendStatus::Stored { id, .. } = &status {
             parent.audit(caller, "run_schedule", &format!("message={id}"));
             metrics::counter!("tertulia_schedule_runs_total").increment(1);
         }
         Ok(status)
+    }
+
+    /// Fails if a schedule awaits review or its sender is disabled.
+    async fn check_sender_is_active(&self, schedule: &Schedule) -> BrokerResult<()> {
+        let work = schedule.work();
+        self.access.refresh_user(work.user).await?;
+        if self.access.is_suspended(work) {
+            let message = format!("the schedule is suspended, because {AWAITS_REVIEW}");
+            return Err(BrokerError::invalid("path.schedule", "conflict", message));
+        }
+
+        // Disabling a user stops its work without suspending it, so that needs its own check.
+        let sender = self.catalog.user_by_id(work.user);
+        if sender.is_some_and(|(_, record)| record.user().is_some_and(|user| user.disabled)) {
+            let message = "the schedule's sender is disabled; ask an administrator to review it";
+            return Err(BrokerError::invalid("path.schedule", "conflict", message));
+        }
+        Ok(())
     }
 
     /// Changes a schedule. Unless the change only pauses or resumes it, the caller becomes its
@@ -310,45 +337,66 @@ impl Schedules {
         caller.audit_attempt(&change.audit_detail());
         let parent = self.resolve_parent(caller, parent, change.redefines()).await?;
         let key = parent.schedule_key(name)?;
+
+        // A new sender may inherit a suspension, so fetch any that this node has missed.
         if let Some(sender) = self.catalog.live(&key).and_then(|it| Some(it.schedule()?.sender)) {
             self.access.refresh_user(sender).await?;
         }
+
         let rule = |latest: Option<&Arc<Record>>| {
-            let (latest, current) = live_schedule(latest)?;
-            check_if_match(if_match, latest)?;
-            let mut next = current.clone();
-            let generation = latest.generation;
-            let now_ms = self.clock.wall_ms();
-            next.timing = change.update(&current.timing)?;
-            if next.timing != current.timing {
-                next.active_since_ms = now_ms;
-            }
-            let approval = self.access.approve(caller, Some(current.work()))?;
-            if change.redefines() && current.sender != caller.user {
-                self.check_new_sender(caller, &parent)?;
-                next.sender = caller.user;
-                next.approval = approval;
-                next.sender_name = caller.name.to_string();
-            }
-            if let Some(message) = &change.message
-                && parent.decrypt(latest).as_ref() != Ok(message)
-            {
-                parent.check_message(message)?;
-                next.message = message.encrypt(&parent.target.stream.key, generation, &*self.rng);
-            }
-            if next == *current {
-                return Ok(Step::Keep(Arc::clone(latest)));
-            }
-            parent.audit(caller, "update_schedule", &change.audit_detail());
-            let value = Value::Schedule(Schedule { updated_ms: now_ms, ..next });
-            Ok(Step::Write(Draft { generation, state: RecordState::Live, value }))
+            self.update_step(caller, &parent, change, if_match, latest)
         };
         let guard = self.access.lock_creations(caller).await;
         let record = self.records.update_audited(caller, &key, &[], rule).await?;
         drop(guard);
         self.records.wait_until_propagated(&key).await?;
+
         let info = self.describe_schedule(caller, &parent, name, record)?;
         Ok(self.with_last_outcome(info).await)
+    }
+
+    /// Returns the step that applies a change to the latest version of a schedule.
+    fn update_step(
+        &self,
+        caller: &Caller,
+        parent: &Parent,
+        change: &ScheduleChange,
+        if_match: Option<&str>,
+        latest: Option<&Arc<Record>>,
+    ) -> BrokerResult<Step> {
+        let (latest, current) = live_schedule(latest)?;
+        check_if_match(if_match, latest)?;
+        let mut next = current.clone();
+        let generation = latest.generation;
+        let now_ms = self.clock.wall_ms();
+
+        // A new timing applies from now on, so that it does not catch up on earlier ticks.
+        next.timing = change.update(&current.timing)?;
+        if next.timing != current.timing {
+            next.active_since_ms = now_ms;
+        }
+
+        let approval = self.access.approve(caller, Some(current.work()))?;
+        if change.redefines() && current.sender != caller.user {
+            self.check_new_sender(caller, parent)?;
+            next.sender = caller.user;
+            next.approval = approval;
+            next.sender_name = caller.name.to_string();
+        }
+
+        if let Some(message) = &change.message
+            && parent.decrypt(latest).as_ref() != Ok(message)
+        {
+            parent.check_message(message)?;
+            next.message = message.encrypt(&parent.target.stream.key, generation, &*self.rng);
+        }
+
+        if next == *current {
+            return Ok(Step::Keep(Arc::clone(latest)));
+        }
+        parent.audit(caller, "update_schedule", &change.audit_detail());
+        let value = Value::Schedule(Schedule { updated_ms: now_ms, ..next });
+        Ok(Step::Write(Draft { generation, state: RecordState::Live, value }))
     }
 
     /// Deletes a schedule. Once this returns, no later tick is sent.
@@ -365,6 +413,7 @@ impl Schedules {
     ) -> BrokerResult<()> {
         let parent = self.resolve_parent(caller, parent, false).await?;
         let key = parent.schedule_key(name)?;
+
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, _) = live_schedule(latest)?;
             check_if_match(if_match, latest).map(|()| Step::Write(free_draft(latest)))
@@ -373,7 +422,9 @@ impl Schedules {
         if result.is_ok() {
             parent.audit(caller, "delete_schedule", "");
         }
-        // An earlier request may have deleted the schedule without reaching its dispatcher.
+
+        // An earlier request may have deleted the schedule without reaching its dispatcher, so
+        // also wait if it is already gone.
         if matches!(result, Ok(_) | Err(BrokerError::ScheduleNotFound)) {
             self.records.wait_until_propagated(&key).await?;
         }
@@ -403,6 +454,7 @@ impl Schedules {
         let not_found =
             || if key.kind == Kind::Topic { Topic::NOT_FOUND } else { Queue::NOT_FOUND };
         let record = self.catalog.live(key).ok_or_else(not_found)?;
+
         let name = key_name(key);
         let target = match &record.value {
             Value::Queue(queue) => {
@@ -445,12 +497,13 @@ impl Schedules {
 
     /// Checks that the caller may become the sender of one more schedule.
     fn check_new_sender(&self, caller: &Caller, parent: &Parent) -> BrokerResult<()> {
-        // No token is available at a tick.
+        // No token is available at a tick, so the user's stored permissions must suffice.
         if caller.token().is_some() && !self.may_be_sender(caller.user, parent) {
             let action = "authorize a schedule unless the owner has also granted the permissions \
                           to its user";
             return Err(BrokerError::TokenNotAllowed { action });
         }
+
         if self.catalog.count_schedules_sent_by(caller.user) >= SCHEDULES_PER_USER_MAX {
             let resource = "schedules per user";
             return Err(BrokerError::QuotaExceeded { resource, limit: SCHEDULES_PER_USER_MAX });
@@ -467,6 +520,7 @@ impl Schedules {
         let now_ms = self.clock.wall_ms();
         let (timing, message) = change.create()?;
         parent.check_message(message)?;
+
         if parent.is_draining() {
             return Err(BrokerError::Draining);
         }
@@ -477,6 +531,7 @@ impl Schedules {
             return Err(BrokerError::QuotaExceeded { resource, limit: SCHEDULES_PER_STREAM_MAX });
         }
         self.check_new_sender(caller, parent)?;
+
         let generation = Generation::random(&*self.rng);
         let schedule = Schedule {
             approval: self.access.approve(caller, None)?,
@@ -506,6 +561,7 @@ impl Schedules {
         if self.access.is_suspended(schedule.work()) {
             return Some(AWAITS_REVIEW.to_owned());
         }
+
         if !self.may_be_sender(schedule.sender, parent) {
             let permission = crate::access::permissions::permission_name(send_permission(parent));
             return Some(format!(
@@ -513,9 +569,11 @@ impl Schedules {
                  access, or set `cron` again to become the sender"
             ));
         }
+
         if parent.is_draining() {
             return Some("the queue is draining and accepts no new messages".to_owned());
         }
+
         let Err(BrokerError::Invalid(violations)) = parent.check_message(message) else {
             return None;
         };

@@ -78,6 +78,7 @@ impl Run {
             AuditTrail::new("run_move_task", false, address, task.id.to_string().as_str().into());
         audit.set_claim(Some(&task.creator.user_name), "-".to_owned());
         let origin = RequestOrigin { address, audit, is_local: false, worker: None };
+
         Self {
             key,
             task,
@@ -106,7 +107,10 @@ impl Run {
     fn cut_off(&self, page: &mut BrowsePage) {
         let MoveTask { total, moved, started_ms, .. } = self.task;
         let mut numbered = page.items.iter().zip(moved + self.pass.skipped..);
-        let end = numbered.position(|(it, n)| n >= total && it.position.0.wall_ms >= started_ms);
+        let end = numbered.position(|(item, number)| {
+            let (sent, _) = item.position;
+            number >= total && sent.wall_ms >= started_ms
+        });
         if let Some(end) = end {
             page.items.truncate(end);
             page.next = None;
@@ -119,6 +123,33 @@ impl Run {
         self.pass.skips.has_leased
             && self.waiting_since.get_or_insert_with(Instant::now).elapsed() < LEASE_WAIT
             && rule_on(Rule::MoveTasksWaitForLeases)
+    }
+
+    /// Copies the progress to the stored task. A task that has already ended keeps its state.
+    fn write_progress(&self, queue: &mut Queue) -> BrokerResult<()> {
+        let stored = find_task(queue, self.task.id)?;
+        stored.moved = stored.moved.max(self.task.moved);
+        if stored.state == MoveTaskState::Running {
+            stored.state = self.task.state.clone();
+            stored.skipped = self.task.skipped;
+        }
+        Ok(())
+    }
+
+    /// Reports a failure, and adds the messages moved since `initial_count` to the audit record.
+    fn report_end(&self, initial_count: u64) {
+        let queue = record_name(&self.key);
+        let count = self.task.moved - initial_count;
+
+        if let MoveTaskState::Failed(reason) = &self.task.state {
+            tracing::warn!(%queue, task = %self.task.id, %reason, "move task failed");
+            metrics::counter!("tertulia_move_tasks_failed_total").increment(1);
+            self.origin.audit.set_outcome(AuditOutcome::Failed, "task-failed");
+        }
+
+        self.origin.audit.add_change("move", "queue", &queue, &format!("messages={count}"));
+        // The first outcome is final, so `Ok` does not replace a failure.
+        self.origin.audit.set_outcome(AuditOutcome::Ok, "");
     }
 }
 
@@ -143,6 +174,7 @@ impl Task for Supervisor {
         let queues = self.move_tasks.catalog.moving_queues();
         let queues = self.takeover.select(queues, |(_, record)| record.generation);
         let is_idle = self.takeover.is_idle() && self.runs.is_empty();
+
         for (key, record) in queues {
             let Some(task) = running_task(&record) else { continue };
             if self.runs.contains_key(&task.id)
@@ -150,6 +182,7 @@ impl Task for Supervisor {
             {
                 continue;
             }
+
             let run = Run::new(key, task.clone());
             self.runs.insert(task.id, run.error.subscribe());
             let move_tasks = self.move_tasks.clone();
@@ -160,6 +193,7 @@ impl Task for Supervisor {
             };
             self.move_tasks.tasks.spawn(OnStop::Finish, job.boxed());
         }
+
         let wake = if is_idle { Wake::EVENT } else { Wake::event_or(TAKEOVER_INTERVAL) };
         let error = self.runs.values().find_map(|error| error.borrow().clone());
         Step::next(wake).backlog(self.runs.len()).error(error)
@@ -187,7 +221,7 @@ impl MoveTasks {
             return false;
         }
         self.catalog.live(&run.key).is_some_and(|record| {
-            running_task(&record).is_some_and(|it| it.id == run.task.id)
+            running_task(&record).is_some_and(|task| task.id == run.task.id)
                 && self.lookup.dispatches(record.generation)
         })
     }
@@ -196,7 +230,7 @@ impl MoveTasks {
     fn was_suspended(&self, run: &Run) -> bool {
         self.catalog.live(&run.key).is_some_and(|record| {
             self.access.has_suspended(&record, WorkKind::MoveTask)
-                || running_task(&record).is_some_and(|it| it.creator != run.task.creator)
+                || running_task(&record).is_some_and(|task| task.creator != run.task.creator)
         })
     }
 
@@ -208,7 +242,9 @@ impl MoveTasks {
     async fn run_move_task(&self, mut run: Run, permits: &Semaphore) {
         let _audit = run.origin.audit.guard();
         let initial_count = run.task.moved;
-        let mut saved = (run.task.moved, Instant::now());
+        let mut saved_count = run.task.moved;
+        let mut saved_at = Instant::now();
+
         // Also wait before the first batch, or a takeover would exceed the rate limit.
         let mut due = Instant::now() + run.pace(run.batch_size() as u64);
         loop {
@@ -217,6 +253,7 @@ impl MoveTasks {
             if !self.should_continue(&run) {
                 break;
             }
+
             match self.advance(&mut run).await {
                 ControlFlow::Continue(next) => due = next,
                 ControlFlow::Break(state) => {
@@ -225,43 +262,37 @@ impl MoveTasks {
                 }
             }
             drop(permit);
-            if run.task.moved > saved.0 && saved.1.elapsed() >= SAVE_INTERVAL {
-                let count = self.save(&run).await.map_or(saved.0, |()| run.task.moved);
-                saved = (count, Instant::now());
+
+            if run.task.moved > saved_count && saved_at.elapsed() >= SAVE_INTERVAL {
+                if self.save(&run).await.is_ok() {
+                    saved_count = run.task.moved;
+                }
+                saved_at = Instant::now();
             }
         }
+
         let has_ended = run.task.state != MoveTaskState::Running;
+        if has_ended || run.task.moved != saved_count {
+            self.save_with_retries(&run).await;
+        }
+        run.report_end(initial_count);
+    }
+
+    /// Makes up to [`SAVE_ATTEMPTS`] attempts to save a task, but gives up if this node stops.
+    async fn save_with_retries(&self, run: &Run) {
         for _ in 0..SAVE_ATTEMPTS {
-            if (!has_ended && run.task.moved == saved.0) || self.save(&run).await.is_ok() {
-                break;
+            if self.save(run).await.is_ok() {
+                return;
             }
             if self.stopping.run_until_cancelled(sleep(self.retry_delay())).await.is_none() {
-                break;
+                return;
             }
         }
-        let queue = record_name(&run.key);
-        let count = run.task.moved - initial_count;
-        if let MoveTaskState::Failed(reason) = &run.task.state {
-            tracing::warn!(%queue, task = %run.task.id, %reason, "move task failed");
-            metrics::counter!("tertulia_move_tasks_failed_total").increment(1);
-            run.origin.audit.set_outcome(AuditOutcome::Failed, "task-failed");
-        }
-        run.origin.audit.add_change("move", "queue", &queue, &format!("messages={count}"));
-        run.origin.audit.set_outcome(AuditOutcome::Ok, "");
     }
 
     /// Stores a task's count and state. The count only rises, so repeating this is harmless.
     async fn save(&self, run: &Run) -> BrokerResult<()> {
-        let change = |queue: &mut Queue| {
-            let task = find_task(queue, run.task.id)?;
-            task.moved = task.moved.max(run.task.moved);
-            if task.state == MoveTaskState::Running {
-                task.state = run.task.state.clone();
-                task.skipped = run.task.skipped;
-            }
-            Ok(())
-        };
-        match self.update_move_tasks(&run.key, change).await {
+        match self.update_move_tasks(&run.key, |queue| run.write_progress(queue)).await {
             Ok(_) | Err(BrokerError::QueueNotFound | BrokerError::MoveTaskNotFound) => Ok(()),
             Err(error) => Err(error),
         }
@@ -272,6 +303,7 @@ impl MoveTasks {
         let started_at = Instant::now();
         let mut report = RedriveReport::default();
         let result = self.move_next_batch(run, &mut report).boxed().await;
+
         let moved = report.moved.unsigned_abs();
         run.task.moved += moved;
         run.pass.skipped += report.skipped.unsigned_abs();
@@ -281,9 +313,10 @@ impl MoveTasks {
             metrics::counter!("tertulia_move_task_messages_total").increment(moved);
         }
         run.error.send_replace(result.as_ref().err().map(ToString::to_string));
+
         let due = started_at + run.pace(moved);
         match result {
-            // The batch may have been cut short, which says nothing about the task.
+            // The batch may have been cut short, so its result must not end the task.
             _ if self.stopping.is_cancelled() || self.was_suspended(run) => {}
             Ok(false) if run.pass.skips.groups.len() > SKIPPED_GROUPS_MAX => {
                 return ControlFlow::Break(MoveTaskState::Failed(format!(
@@ -298,7 +331,7 @@ impl MoveTasks {
                 return ControlFlow::Break(MoveTaskState::Completed);
             }
             Err(error) => {
-                // The failed batch may have left leases behind.
+                // The failed batch may have left leases behind, so the wait for them starts over.
                 run.waiting_since = None;
                 if let Some(reason) = self.failure_reason(run, &error) {
                     run.origin.audit.deny_for(&error);
@@ -306,6 +339,8 @@ impl MoveTasks {
                 }
             }
         }
+
+        // Start a new pass after a pause.
         run.pass = Pass::default();
         ControlFlow::Continue(due.max(Instant::now() + self.retry_delay()))
     }
@@ -320,6 +355,7 @@ impl MoveTasks {
         caller.audit_trail();
         let queue = record_name(&run.key);
         let from = self.moves.resolve_move_source(&caller, &queue).await?;
+
         let options = BrowseOptions {
             state: None,
             only_dead_letters: false,
@@ -327,9 +363,11 @@ impl MoveTasks {
             limit: run.batch_size(),
             bytes_max: self.memory.page_bytes_max(),
         };
-        let query = self.browser.browse(&from.stream, from.reader, options, from.retention_ms);
-        let mut page = self.errors.translate_result(&from.address, query.await).await?;
+        let browsed =
+            self.browser.browse(&from.stream, from.reader, options, from.retention_ms).await;
+        let mut page = self.errors.translate_result(&from.address, browsed).await?;
         run.cut_off(&mut page);
+
         let mut route = None;
         if let Some(to) = &run.task.to {
             let resolved = self.moves.resolve_route(&caller, &queue, &to.name).await?;
@@ -338,10 +376,12 @@ impl MoveTasks {
             }
             route = Some(resolved);
         }
-        // Authorization has refreshed the queue's record, which may now contain a cancellation.
+
+        // Authorization has refreshed the queue's record, so look for a cancellation again.
         if !self.should_continue(run) {
             return Ok(false);
         }
+
         let items = page.items.as_slice();
         let skips = &mut run.pass.skips;
         if let Some(route) = &route {
@@ -351,6 +391,7 @@ impl MoveTasks {
                 reserve_memory(&self.memory, &caller, items.iter().map(|it| &it.content))?;
             self.moves.move_to_origin(&caller, &from, items, usize::MAX, skips, report).await?;
         }
+
         run.pass.after = page.next;
         Ok(page.next.is_none())
     }
@@ -358,13 +399,15 @@ impl MoveTasks {
     /// Returns why an error ends the task, or `None` if the task retries.
     fn failure_reason(&self, run: &mut Run, error: &BrokerError) -> Option<String> {
         let to = run.task.to.as_ref();
+        // `None` for a redrive, and `Some(None)` if the destination no longer exists.
         let to_state = to.map(|to| Some(self.catalog.stream_by_generation(to.generation)?.1.state));
+
         let reason = match (error, to_state) {
             (BrokerError::Unauthenticated, _) => {
                 "the credential that started the task has expired or been revoked, or its user is \
                  disabled"
             }
-            // A queue that is only sealed may become live again.
+            // A queue that is only sealed may become live again, so the task retries in that case.
             (BrokerError::Invalid(_) | BrokerError::QueueNotFound, Some(None)) => {
                 "the destination queue was deleted"
             }

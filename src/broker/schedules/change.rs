@@ -97,6 +97,7 @@ impl ScheduleChange {
             catch_up_seconds: self.catch_up_seconds.unwrap_or(current.catch_up_seconds),
             paused: self.paused.unwrap_or(current.paused),
         };
+
         if !Timetable::parse(&timing)?.has_ticks() {
             let message = "the expression never matches; check the day and the month";
             return Err(BrokerError::invalid("cron", "range", message));
@@ -106,9 +107,10 @@ impl ScheduleChange {
 
     /// Formats the timing for the audit log. The message is confidential.
     pub(super) fn audit_detail(&self) -> String {
-        // The text is not validated yet, and must not be able to imitate another field.
+        // The text is not validated yet, so replace whatever could imitate another field.
         let is_unsafe = |it: char| !it.is_ascii_alphanumeric() && !"*/,-+#?@".contains(it);
         let safe = |text: &String| text.replace(is_unsafe, "_");
+
         let fields = [
             ("cron", self.cron.as_ref().map(safe)),
             ("time_zone", self.time_zone.as_ref().map(safe)),
@@ -127,14 +129,15 @@ pub(super) fn differences(
     actual: &Timing,
     is_message_different: bool,
 ) -> Vec<Difference> {
-    let fields = |it: &Timing| {
+    let fields = |timing: &Timing| {
         [
-            ("cron", it.cron.clone()),
-            ("time_zone", it.time_zone.clone()),
-            ("catch_up_seconds", it.catch_up_seconds.to_string()),
-            ("paused", it.paused.to_string()),
+            ("cron", timing.cron.clone()),
+            ("time_zone", timing.time_zone.clone()),
+            ("catch_up_seconds", timing.catch_up_seconds.to_string()),
+            ("paused", timing.paused.to_string()),
         ]
     };
+
     let timing = fields(requested).into_iter().zip(fields(actual)).filter(|(a, b)| a != b);
     let message = is_message_different
         .then(|| (("message", "this message".into()), ("message", "a different one".into())));

@@ -40,6 +40,7 @@ impl Schedules {
         ticked.retain(|it| !has_never_ticked(&it.entry.value, now_ms));
         let Some(stream) = ticked.first().map(|it| it.entry.value.stream) else { return };
         let ids: Vec<_> = ticked.iter().map(|it| it.entry.record.generation).collect();
+
         let mut outcomes = self.outcomes.collect(stream, &ids).await.unwrap_or_default();
         for info in ticked {
             let reported = outcomes.remove(&info.entry.record.generation);

@@ -80,9 +80,11 @@ impl Timer {
             self.period = timetable.latest(now_ms).unwrap_or(0)..timetable.next(now_ms)?;
             self.version = record.version;
         }
+
         let catch_up_ms = u64::from(schedule.timing.catch_up_seconds) * 1_000;
         let at_ms = self.period.start;
         let tick = Tick { at_ms, deadline_ms: self.period.end.min(at_ms + catch_up_ms) };
+
         let is_covered_by = |ms: u64| (at_ms..now_ms + CLOCK_CORRECTION_MS).contains(&ms);
         let is_past = is_covered_by(self.done_ms) || is_covered_by(schedule.active_since_ms);
         (now_ms < tick.deadline_ms && !is_past).then_some(tick)
@@ -168,9 +170,12 @@ impl Task for TickTask {
             schedules.find_due_ticks(runner, &streams);
             let pause = Duration::from_millis(1_000 - schedules.clock.wall_ms() % 1_000);
             *scan_at = (!takeover.is_idle()).then(|| Instant::now() + pause);
-            runner.error =
-                runner.timers.values().find_map(|it| Some(it.failure.as_ref()?.error.clone()));
+            runner.error = runner
+                .timers
+                .values()
+                .find_map(|timer| Some(timer.failure.as_ref()?.error.clone()));
         }
+
         while sends.len() < STREAMS_MAX
             && let Some((stream, ticks)) = runner.waiting.pop_front()
         {
@@ -179,6 +184,7 @@ impl Task for TickTask {
                 schedules.tasks.spawn_to_completion(async move { sender.send_ticks(ticks).await });
             sends.push(results.map(move |results| (stream, results.unwrap_or_default())).boxed());
         }
+
         let wake = scan_at.map_or(Wake::EVENT, |at| Wake::event_or(at - Instant::now()));
         Step::next(wake).backlog(runner.busy.len()).error(runner.error.as_ref())
     }
@@ -210,13 +216,14 @@ impl Schedules {
 
     /// Starts to run a schedule on this node.
     fn take_over(&self, key: &RecordKey, record: &Record, now_ms: u64) -> Timer {
-        let is_first = record.schedule().is_some_and(|it| {
-            now_ms < it.created_ms + NEW_SCHEDULE_MS || has_never_ticked(it, now_ms)
+        let is_first = record.schedule().is_some_and(|schedule| {
+            now_ms < schedule.created_ms + NEW_SCHEDULE_MS || has_never_ticked(schedule, now_ms)
         });
         if is_first {
             self.outcomes.record(key, record.generation, LastOutcome::NOT_RUN);
             return Timer::default();
         }
+
         self.outcomes.record(key, record.generation, LastOutcome::after_failover(now_ms));
         Timer { takeover_ms: now_ms, ..Timer::default() }
     }
@@ -227,6 +234,7 @@ impl Schedules {
         let mut previous = std::mem::take(&mut runner.timers);
         let mut unpaused = 0_u32;
         let mut failing = 0_u32;
+
         for stream in streams {
             let mut ticks = Vec::new();
             let is_busy = runner.busy.contains(stream);
@@ -240,35 +248,51 @@ impl Schedules {
                     timer.failure = None;
                     continue;
                 }
+
                 let last = self.outcomes.local_kind(record.generation);
                 unpaused += 1;
                 failing +=
                     u32::from(matches!(last, Some(OutcomeKind::Failed | OutcomeKind::Skipped)));
-                if is_busy {
-                    continue;
-                }
-                let due =
-                    self.tasks.isolate_sync(TASK, record.generation, || timer.due(&record, now_ms));
-                let Ok(due) = due else {
-                    *timer = Timer::default();
-                    continue;
-                };
-                if let Some(failure) = timer.failure.take_if(|it| Some(it.tick) != due) {
-                    report_skipped(&key, &record, &failure.error);
-                    let outcome = timer.unsent(OutcomeKind::Skipped, failure.tick, &failure.error);
-                    self.outcomes.record(&key, record.generation, outcome);
-                }
-                if timer.failure.as_ref().is_none_or(|it| it.retry_at <= Instant::now()) {
-                    ticks.extend(due.map(|tick| DueTick { key, record, tick }));
+
+                if !is_busy && let Some(tick) = self.poll_timer(timer, &key, &record, now_ms) {
+                    ticks.push(DueTick { key, record, tick });
                 }
             }
+
             if !ticks.is_empty() {
                 runner.busy.insert(*stream);
                 runner.waiting.push_back((*stream, ticks));
             }
         }
+
         metrics::gauge!("tertulia_schedules").set(f64::from(unpaused));
         metrics::gauge!("tertulia_schedules_failing").set(f64::from(failing));
+    }
+
+    /// Returns the tick to attempt now, if there is one. Reports a failing tick as skipped once it
+    /// is no longer due.
+    fn poll_timer(
+        &self,
+        timer: &mut Timer,
+        key: &RecordKey,
+        record: &Record,
+        now_ms: u64,
+    ) -> Option<Tick> {
+        let due = self.tasks.isolate_sync(TASK, record.generation, || timer.due(record, now_ms));
+        let Ok(due) = due else {
+            // The panic may have left the timer inconsistent, so start a new one.
+            *timer = Timer::default();
+            return None;
+        };
+
+        if let Some(failure) = timer.failure.take_if(|it| Some(it.tick) != due) {
+            report_skipped(key, record, &failure.error);
+            let outcome = timer.unsent(OutcomeKind::Skipped, failure.tick, &failure.error);
+            self.outcomes.record(key, record.generation, outcome);
+        }
+
+        let is_backing_off = timer.failure.as_ref().is_some_and(|it| it.retry_at > Instant::now());
+        if is_backing_off { None } else { due }
     }
 
     fn record_attempts(&self, runner: &mut Runner, results: Vec<(DueTick, Attempt)>) {
@@ -285,6 +309,7 @@ impl Schedules {
                 Attempt::Failed(error) => {
                     let outcome = timer.unsent(OutcomeKind::Failed, tick, &error);
                     self.outcomes.record(&key, record.generation, outcome);
+
                     let count = timer.failure.as_ref().map_or(0, |it| it.count);
                     let retry_at = Instant::now() + BACKOFF.after(count).next_delay(&*self.rng);
                     timer.failure = Some(Failure { tick, count: count + 1, retry_at, error });
@@ -308,6 +333,7 @@ impl Schedules {
         if self.clock.wall_ms() >= due.tick.deadline_ms {
             return Err(BrokerError::Overloaded { reason: "earlier ticks took too long to send" });
         }
+
         let (_, schedule) = live_schedule(Some(&due.record))?;
         let user = RecordKey::new(Kind::User, schedule.sender_name.as_str());
         self.records.refresh(&[due.key.clone(), schedule.parent.clone(), user]).await?;
@@ -316,6 +342,7 @@ impl Schedules {
         if !is_current || parent.target.stream.generation != schedule.stream {
             return Ok(Attempt::Outdated);
         }
+
         let message = parent.decrypt(&due.record)?;
         match self.schedule_suspension(&parent, schedule, &message) {
             Some(reason) => Ok(Attempt::Failed(reason)),
@@ -337,16 +364,18 @@ impl Schedules {
         let dedup = Dedup::Tick(DedupWindow { key, from_ms, until_ms });
         let messages = vec![NewMessage {
             dedup: rule_on(Rule::TicksAreDeduplicated).then_some(dedup),
-            // The message may have been changed since an earlier attempt.
+            // The tick is a duplicate even if its message has changed since an earlier attempt.
             ignores_mismatch: true,
             ..self.producer.to_new_message(schedule.sender, &parent.target, message.into(), None, 0)
         }];
+
         self.usage.charge_owner(parent.target.owner, &messages).await?;
         let sender = Sender { id: schedule.sender, name: schedule.sender_name.as_str().into() };
         let outcomes = self.sends.send(&parent.target.stream, &sender, messages, false).await;
         if let Some(topic) = parent.record.topic() {
             self.links.forward_published_messages(&parent.record, topic, &outcomes, None).await;
         }
+
         match outcomes.first() {
             Some(&StoreOutcome::Done { is_duplicate, .. }) => Ok(Attempt::Stored { is_duplicate }),
             Some(&StoreOutcome::NotStored(error)) => {

@@ -47,7 +47,7 @@ impl Timetable {
         let minute = (0..60).find(|it| pattern.minute_match(*it) == Ok(true)).unwrap_or(0);
         let days = successors(Some(date(2000, 1, 1)), |day| day.tomorrow().ok());
         let mut times =
-            days.take(CALENDAR_CYCLE_DAYS).map(|it| it.at(hour as i8, minute as i8, 0, 0));
+            days.take(CALENDAR_CYCLE_DAYS).map(|day| day.at(hour as i8, minute as i8, 0, 0));
         times.any(|time| self.cron.is_time_matching(&time) == Ok(true))
     }
 
@@ -67,6 +67,7 @@ impl Timetable {
         if self.follows_real_time() {
             return to_ms(self.cron.find_previous_occurrence(&now, true).ok()?.timestamp());
         }
+
         // While local times repeat, later ones have already had their first occurrence.
         let ambiguous = self.zone.to_ambiguous_timestamp(now.datetime());
         let repeated = ambiguous.later().ok()?.duration_since(ambiguous.earlier().ok()?);
@@ -104,11 +105,13 @@ fn parse_cron(text: &str) -> BrokerResult<Cron> {
     let invalid = |message: String| BrokerError::invalid("cron", "pattern", message);
     // `sloppy_ranges` allows `5/15` for `5-59/15`, as most cron libraries do.
     let parser = CronParser::builder().sloppy_ranges(true).build();
+
+    // The parser would also accept fields for seconds and years, so count the fields first.
     let fields: Vec<&str> = text.split_whitespace().collect();
-    // The parser would also accept fields for seconds and years.
     if fields.len() != 5 && !matches!(fields[..], [name] if name.starts_with('@')) {
         return Err(invalid(CRON_HINT.to_owned()));
     }
+
     let cron = parser.parse(text).ok();
     for (index, (field, (name, values, step_max))) in fields.iter().zip(CRON_FIELDS).enumerate() {
         // The parser's errors do not name the field, so parse it on its own.
@@ -119,6 +122,7 @@ fn parse_cron(text: &str) -> BrokerResult<Cron> {
                 "the {name} field is invalid; use {values}, `*`, an ascending range, a list or a step"
             )));
         }
+
         let mut steps = field.split(',').filter_map(|it| it.split_once('/')?.1.parse::<u32>().ok());
         if steps.any(|step| step > step_max) {
             return Err(invalid(format!(
@@ -127,6 +131,7 @@ fn parse_cron(text: &str) -> BrokerResult<Cron> {
             )));
         }
     }
+
     cron.ok_or_else(|| invalid(CRON_HINT.to_owned()))
 }
 
