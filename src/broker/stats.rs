@@ -32,7 +32,9 @@ use tertulia_base::limits::OPERATION_TIMEOUT;
 use tertulia_base::shares::{FairPermit, FairPool, HolderLocks};
 use tertulia_base::tasks::{Step, Task, TaskRunner, Wake};
 use tertulia_metadata::Catalog;
-use tertulia_replication::operations::admin::cluster_stats::{ClusterStats, STATS_TASK};
+use tertulia_replication::operations::admin::cluster_stats::{
+    ClusterStats, ReaderStats, STATS_TASK,
+};
 use tertulia_replication::operations::send::Sends;
 use tertulia_replication::quorum::coordinator::Coordinator;
 use tertulia_security::Keys;
@@ -185,6 +187,7 @@ impl Task for Polling {
             let is_repeat = self.silent.is_some();
             self.silent = collector.poll_members(round_ms).await.map(|node| (node, is_repeat));
         }
+
         let silent = self.silent.filter(|(_, is_repeat)| *is_repeat);
         let error = silent.map(|(node, _)| format!("member {node} did not report its stats"));
         let wait_ms = (round_ms + ROUND_MS).saturating_sub(collector.uptime_ms());
@@ -240,37 +243,43 @@ impl StatsCollector {
     /// respond, if there is one.
     async fn poll_members(self: &Arc<Self>, round_ms: u64) -> Option<NodeId> {
         let now_ms = self.uptime_ms();
-        let collector = self.clone();
         let responses = self.cluster_stats.collect().await;
         let active = self.coordinator.layouts().current();
         let silent =
             active.layout.member_ids().find(|id| responses.iter().all(|(node, _)| node != id));
-        let merge = move || {
-            let peers = collector.coordinator.layouts().peers();
-            let local_node = collector.coordinator.replica().node();
-            let mut stats = collector.lock_stats();
-            stats.round_ms = round_ms;
-            stats.table = None;
-            let step = stats.step();
-            for (node, reader_stats) in &responses {
-                stats.history.record(*node, reader_stats, step, now_ms);
-            }
-            stats.history.retain_nodes(|node| node == local_node || peers.contains(&node));
-            stats
-                .history
-                .trim(step, |generation| collector.lookup.reader_record(generation).is_some());
-            collector.message_stats.failure_rates.set(stats.failure_rates());
-            let failing = stats.history.series.values().filter(|it| it.is_failing(step)).count();
-            metrics::gauge!("tertulia_queues_failing").set(failing as f64);
-            let backlogged = backlogs::backlogged(&stats.history);
-            drop(stats);
-            let sources = backlogs::link_sources(&collector.catalog, backlogged);
-            collector.sends.suspend_send_ids(sources);
-            collector.access.report_suspended_work();
-        };
-        blocking(&**self.coordinator.replica().spawn(), merge).await;
+
+        let collector = self.clone();
+        let record = move || collector.record_round(&responses, round_ms, now_ms);
+        blocking(&**self.coordinator.replica().spawn(), record).await;
+
         self.rounds.send_replace(Arc::default());
         silent
+    }
+
+    /// Adds the responses of a round to the history, and updates what is derived from it.
+    fn record_round(&self, responses: &[(NodeId, Vec<ReaderStats>)], round_ms: u64, now_ms: u64) {
+        let peers = self.coordinator.layouts().peers();
+        let local_node = self.coordinator.replica().node();
+
+        let mut stats = self.lock_stats();
+        stats.round_ms = round_ms;
+        stats.table = None;
+        let step = stats.step();
+        for (node, reader_stats) in responses {
+            stats.history.record(*node, reader_stats, step, now_ms);
+        }
+        stats.history.retain_nodes(|node| node == local_node || peers.contains(&node));
+        stats.history.trim(step, |generation| self.lookup.reader_record(generation).is_some());
+
+        self.message_stats.failure_rates.set(stats.failure_rates());
+        let failing = stats.history.series.values().filter(|it| it.is_failing(step)).count();
+        metrics::gauge!("tertulia_queues_failing").set(failing as f64);
+        let backlogged = backlogs::backlogged(&stats.history);
+        drop(stats);
+
+        let sources = backlogs::link_sources(&self.catalog, backlogged);
+        self.sends.suspend_send_ids(sources);
+        self.access.report_suspended_work();
     }
 
     /// Returns one sample per completed step, oldest first, covering the last hour or the node's
@@ -298,17 +307,25 @@ impl StatsCollector {
                 Some(visible.map(|(_, record)| record.generation).collect())
             }
         };
-        let build_samples = move |collector: &Self, caller: &Caller| {
+
+        let query = move |collector: &Self, caller: &Caller| {
             let generations = generations.or_else(|| collector.visible_generations(caller));
-            let started_ms = collector.clock.wall_ms().saturating_sub(collector.uptime_ms());
-            let stats = collector.lock_stats();
-            let last_step = stats.round_ms / STEP_MS;
-            let steps = (last_step + 1).saturating_sub(STEPS)..=last_step;
-            let sums = history::sums(stats.series(generations.as_deref()), steps.clone());
-            let sample = |(step, sum)| Sample::from_sum(sum, STEP_MS, started_ms + step * STEP_MS);
-            steps.zip(&sums).map(sample).collect()
+            collector.build_samples(generations.as_deref())
         };
-        self.run_query(caller, build_samples).await
+        self.run_query(caller, query).await
+    }
+
+    /// Returns one sample per completed step for the given series, or for all if `None`.
+    fn build_samples(&self, generations: Option<&[Generation]>) -> Vec<Sample> {
+        let started_ms = self.clock.wall_ms().saturating_sub(self.uptime_ms());
+
+        let stats = self.lock_stats();
+        let last_step = stats.round_ms / STEP_MS;
+        let steps = (last_step + 1).saturating_sub(STEPS)..=last_step;
+        let sums = history::sums(stats.series(generations), steps.clone());
+
+        let sample = |(step, sum)| Sample::from_sum(sum, STEP_MS, started_ms + step * STEP_MS);
+        steps.zip(&sums).map(sample).collect()
     }
 
     /// Starts watching the totals of all queues and subscriptions visible to the caller.
@@ -333,6 +350,7 @@ impl StatsCollector {
         query: impl FnOnce(&Self, &Caller) -> T + Send + 'static,
     ) -> BrokerResult<T> {
         self.has_recent_query.store(true, Relaxed);
+
         let acquire = async {
             let user_permit = self.user_locks.get(caller.user).lock_owned().await;
             Some((user_permit, self.query_semaphore.clone().acquire_owned().await.ok()?))
@@ -342,6 +360,7 @@ impl StatsCollector {
                 reason: "too many stats requests are queued on this node; retry later",
             });
         };
+
         let collector = self.clone();
         let caller = caller.clone();
         let work = move || {
@@ -389,8 +408,10 @@ impl Watcher {
         if collector.stopping.run_until_cancelled(round).await.is_none() {
             return Ok(None);
         }
+
         let validity = collector.access.revalidate(&self.caller).await;
         validity.inspect_err(|it| self.caller.audit_trail().log_denial("reauthorize", None, it))?;
+
         let totals = |collector: &StatsCollector, caller: &Caller| {
             let generations = collector.visible_generations(caller);
             let stats = collector.lock_stats();

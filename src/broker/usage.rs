@@ -98,6 +98,17 @@ impl Meter {
         self.total = self.total.plus(amount);
         self.added_since_count = self.added_since_count.plus(amount);
     }
+
+    /// Stores the result of a count. The longer it took, the later the next one may start.
+    fn finish_count(&mut self, counted: Amount, started_at: Instant) {
+        self.total = counted.plus(self.added_since_count);
+        self.is_counting = false;
+
+        let now = Instant::now();
+        let cooldown = 10 * started_at.elapsed();
+        self.earliest_recount = Some(now + cooldown);
+        self.valid_until = Some(now + USAGE_CACHE_TTL.max(cooldown));
+    }
 }
 
 /// Updates a meter without waking the tasks that wait for a count to finish.
@@ -157,6 +168,7 @@ impl UsageTracker {
             messages: messages.len() as u64,
             bytes: messages.iter().map(|it| it.content.memory_size() as u64).sum(),
         };
+
         let mut result = Ok(());
         // Boxed because few sends reach this point, but all would pay for the size of this future.
         update_silently(&*Box::pin(self.meter_for_amount(&owner, amount)).await, |meter| {
@@ -194,12 +206,14 @@ impl UsageTracker {
         let meter = self.meter_for_amount(&owner, Amount::SMALLEST).await;
         let is_full = check_quotas(&owner, meter.borrow().total.plus(Amount::SMALLEST)).is_err();
         let overdrafts = meter.borrow().overdrafts.clone();
+
         let _lock = match link.ingress().policy().quotas {
             AtLimit::Reject if is_full => return Ok(None),
             AtLimit::Overdraw if is_full => {
                 let Ok(mut overdrafts) = overdrafts.try_lock() else { return Ok(None) };
                 if !overdrafts.contains_key(&queue.generation) {
-                    overdrafts.retain(|it, _| self.catalog.stream_record(*it).is_some());
+                    overdrafts
+                        .retain(|generation, _| self.catalog.stream_record(*generation).is_some());
                 }
                 let stats = self.counter.stats(queue, SubscriptionId::QUEUE).await?.stats;
                 let overdraft = overdrafts.entry(queue.generation).or_default();
@@ -213,9 +227,12 @@ impl UsageTracker {
                 None
             }
         };
+
+        // A transfer does not report its size, so the growth of the queue is charged.
         let before = self.counter.totals(queue).await?;
         let moved = forward.await?;
         let bytes = self.counter.totals(queue).await.map_or(before.bytes, |it| it.bytes);
+
         update_silently(&meter, |meter| {
             meter.add(Amount {
                 messages: (moved.count - moved.filtered) as u64,
@@ -261,6 +278,7 @@ impl UsageTracker {
         if is_due {
             self.spawn_recount(user, meter.clone());
         }
+
         let mut receiver = meter.subscribe();
         let is_usable = |it: &Meter| !it.is_counting || (!is_due && it.valid_until.is_some());
         let _ = tokio::time::timeout(USAGE_CACHE_TTL, receiver.wait_for(is_usable)).await;
@@ -273,35 +291,35 @@ impl UsageTracker {
         let queues = self.catalog.queues_of(user).into_iter().map(|(_, it)| it.generation);
         let topics = self.catalog.topics_of(user).into_iter().map(|(_, it)| it.generation);
         let streams: Vec<_> = queues.chain(topics).collect();
+
         let coordinator = self.coordinator.clone();
         let counter = self.counter.clone();
-        let count_stream = move |generation| {
-            let stream = coordinator.find_stream(generation);
-            let counter = counter.clone();
-            let tasks = coordinator.replica().tasks().clone();
-            async move {
-                let totals =
-                    tasks.isolate(tasks::OTHER, generation, counter.totals(&stream?)).await;
-                totals.ok()?.ok().map(|it| Amount { messages: it.messages, bytes: it.bytes })
-            }
-        };
         self.coordinator.replica().spawn().task(Box::pin(async move {
             let started_at = Instant::now();
-            let mut counts =
-                stream::iter(streams).map(count_stream).buffer_unordered(COUNT_CONCURRENCY);
+            let mut counts = stream::iter(streams)
+                .map(|generation| count_stream(&coordinator, &counter, generation))
+                .buffer_unordered(COUNT_CONCURRENCY);
+
             let mut total = Amount::default();
             while let Some(count) = counts.next().await {
                 total = total.plus(count.unwrap_or_default());
             }
-            meter.send_modify(|meter| {
-                meter.total = total.plus(meter.added_since_count);
-                let now = Instant::now();
-                let cooldown = 10 * started_at.elapsed();
-                meter.earliest_recount = Some(now + cooldown);
-                meter.valid_until = Some(now + USAGE_CACHE_TTL.max(cooldown));
-                meter.is_counting = false;
-            });
+            meter.send_modify(|meter| meter.finish_count(total, started_at));
         }));
+    }
+}
+
+/// Counts the messages and bytes of a queue or topic. Returns `None` if that fails.
+fn count_stream<'a>(
+    coordinator: &'a Coordinator,
+    counter: &'a MessageCounter,
+    generation: Generation,
+) -> impl Future<Output = Option<Amount>> + 'a {
+    let stream = coordinator.find_stream(generation);
+    let tasks = coordinator.replica().tasks();
+    async move {
+        let totals = tasks.isolate(tasks::OTHER, generation, counter.totals(&stream?)).await;
+        totals.ok()?.ok().map(|it| Amount { messages: it.messages, bytes: it.bytes })
     }
 }
 

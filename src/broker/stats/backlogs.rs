@@ -30,8 +30,10 @@ pub(super) fn link_sources(
     while let Some(target) = targets.pop() {
         let Some((key, record)) = catalog.stream_by_generation(target) else { continue };
         let Some(queue) = record.queue() else { continue };
+
         let links = catalog.links_into(target);
         sources.extend(links.iter().filter_map(|(_, it)| Some(it.subscription()?.topic)));
+
         let by_name = by_owner
             .entry(queue.owner)
             .or_insert_with(|| dead_letter_sources(catalog, queue.owner));
@@ -53,6 +55,7 @@ fn dead_letter_sources(catalog: &Catalog, owner: UserId) -> BTreeMap<String, Vec
         let subscription = record.subscription()?;
         Some((subscription.config.dead_letter_queue.clone()?, subscription.topic))
     });
+
     let mut sources = BTreeMap::<_, Vec<_>>::new();
     for (name, source) in queues.chain(topics) {
         sources.entry(name).or_default().push(source);

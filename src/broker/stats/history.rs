@@ -129,6 +129,7 @@ impl Series {
         if level == previous && added == 0 && failed == 0 {
             return;
         }
+
         let removed = (previous.total() + added).saturating_sub(level.total());
         let flow = Flow { added: added as f64, removed: removed as f64, failed: failed as f64 };
         let point = Point { first: step, last: step, sum: Sum { level, flow } };
@@ -169,6 +170,7 @@ impl Series {
         let (Some(oldest), Some(newest)) = (self.points.first(), self.points.last()) else {
             return;
         };
+
         let mut points = self.points.iter().peekable();
         let mut level = Level::default();
         let skipped_steps = oldest.first.saturating_sub(first) as usize;
@@ -205,6 +207,7 @@ pub(super) fn sums<'a>(
 ) -> Vec<Sum> {
     let first = *steps.start();
     let mut sums = vec![Sum::default(); steps.count()];
+
     // For each step, the total level of the series whose last point is in the previous step.
     let mut final_levels = sums.clone();
     for item in series {
@@ -214,6 +217,7 @@ pub(super) fn sums<'a>(
             sum.add(&Sum { level: item.level(), ..Sum::default() });
         }
     }
+
     let mut carried_level = Sum::default();
     for (sum, final_level) in sums.iter_mut().zip(&final_levels) {
         carried_level.add(final_level);
@@ -243,20 +247,23 @@ impl StatsHistory {
         let counters = |it: &ReaderStats| [it.arrivals, it.dispatched_failures];
         let current = reader_stats.iter().map(|it| (it.generation, counters(it)));
         let previous = self.counters.insert(node, current.filter(|it| it.1 != [0; 2]).collect());
+
         for stats in reader_stats {
             let after = counters(stats);
-            let before = previous
-                .as_ref()
-                .map_or(after, |it| it.get(&stats.generation).copied().unwrap_or_default());
-            // A counter that decreased was reset.
+            let before = previous.as_ref().map_or(after, |by_generation| {
+                by_generation.get(&stats.generation).copied().unwrap_or_default()
+            });
+            // A counter that decreased was reset, so its whole value is the increase.
             let increase =
                 |i: usize| after[i].checked_sub(before[i]).unwrap_or(after[i]).min(COUNT_MAX);
+
             let depth = &stats.depth;
             let level = Level {
                 messages: depth.messages.map(|count| count.min(COUNT_MAX / 8)),
                 bytes: depth.bytes.min(COUNT_MAX),
                 oldest_due_ms: depth.oldest_due_ms,
             };
+
             let series = self.series.entry(stats.generation).or_default();
             series.record(step, level, increase(0), increase(1));
             series.consumers_waiting = stats.waiting.min(COUNT_MAX);
@@ -282,6 +289,7 @@ impl StatsHistory {
             let has_recent_points = expired_count < series.points.len();
             series.points.drain(..expired_count.saturating_sub(1));
             series.points.shrink_to(series.points.len() * 3 / 2);
+
             if exists(*generation) {
                 return true;
             }
@@ -289,6 +297,7 @@ impl StatsHistory {
             series.record(step, Level::default(), 0, 0);
             is_retained
         });
+
         let mut block_steps = 1;
         while self.point_count() > POINTS_MAX && block_steps < STEPS {
             block_steps *= 2;

@@ -99,6 +99,18 @@ impl ResourceStats {
         };
         (!number, self.name.as_bytes())
     }
+
+    /// Encodes the sort key. [`select_page`] decodes it.
+    fn cursor(&self, sort: StatsSort) -> Vec<u8> {
+        let (number, name) = self.sort_key(sort);
+        [&number.to_be_bytes(), name].concat()
+    }
+
+    /// Returns whether the name contains `search`, ignoring case.
+    fn name_contains(&self, search: &str) -> bool {
+        let equals_search = |part: &[u8]| part.eq_ignore_ascii_case(search.as_bytes());
+        search.is_empty() || self.name.as_bytes().windows(search.len()).any(equals_search)
+    }
 }
 
 /// A page of the stats table.
@@ -153,29 +165,18 @@ impl StatsCollector {
         let parts: [&[u8]; 3] = [b"backlogs", &options, search.as_bytes()];
         let paginator = Paginator::new(&parts);
         let after = paginator.decode_cursor(&self.keys, query.cursor.as_deref())?;
+
         let mut stats = self.lock_stats();
         let table = self.cached_table(&mut stats, caller, query.kind);
         let round_ms = stats.round_ms;
         let uptime_ms = self.uptime_ms();
         drop(stats);
-        let equals_search = |part: &[u8]| part.eq_ignore_ascii_case(search.as_bytes());
-        let matches_search = |row: &&ResourceStats| {
-            search.is_empty() || row.name.as_bytes().windows(search.len()).any(equals_search)
-        };
-        let mut rows: Vec<&ResourceStats> = table.rows.iter().filter(matches_search).collect();
+
+        let mut rows: Vec<&ResourceStats> =
+            table.rows.iter().filter(|row| row.name_contains(&search)).collect();
         let total = rows.len();
-        if let Some((number, name)) = after.as_ref().and_then(|after| after.split_first_chunk()) {
-            rows.retain(|row| row.sort_key(query.sort) > (u64::from_be_bytes(*number), name));
-        }
-        // Select one extra row to detect whether another page follows.
-        let compare = |a: &&ResourceStats, b: &&ResourceStats| {
-            a.sort_key(query.sort).cmp(&b.sort_key(query.sort))
-        };
-        if rows.len() > limit {
-            rows.select_nth_unstable_by(limit, compare);
-            rows.truncate(limit + 1);
-        }
-        rows.sort_unstable_by(compare);
+        select_page(&mut rows, query.sort, after.as_deref(), limit);
+
         let at_ms = self.clock.wall_ms();
         let cache_age_ms = uptime_ms.saturating_sub(table.built_ms);
         let with_current_age = |row: &ResourceStats| ResourceStats {
@@ -183,15 +184,8 @@ impl StatsCollector {
             stats_age_ms: row.stats_age_ms.map(|ms| ms + cache_age_ms),
             ..row.clone()
         };
-        let page = paginator.page(
-            &self.keys,
-            rows.into_iter().map(with_current_age).collect(),
-            limit,
-            |row| {
-                let (number, name) = row.sort_key(query.sort);
-                [&number.to_be_bytes(), name].concat()
-            },
-        );
+        let rows = rows.into_iter().map(with_current_age).collect();
+        let page = paginator.page(&self.keys, rows, limit, |row| row.cursor(query.sort));
         Ok(StatsPage { page, total, stats_age_ms: uptime_ms.saturating_sub(round_ms) })
     }
 
@@ -209,6 +203,7 @@ impl StatsCollector {
         if let Some(table) = stats.table.take().filter(|table| table.cache_key == cache_key) {
             return stats.table.insert(table).clone();
         }
+
         let routes = self.dead_letter_routes();
         let built_ms = self.uptime_ms();
         let mut rows: Vec<ResourceStats> = Vec::new();
@@ -218,6 +213,7 @@ impl StatsCollector {
         for row in &mut rows {
             row.in_dead_letter_queue.take_if(|(name, _)| !caller.covers(Kind::Queue, name));
         }
+
         stats.table.insert(Arc::new(StatsTable { cache_key, built_ms, rows })).clone()
     }
 
@@ -254,6 +250,7 @@ impl StatsCollector {
         if kind == Some(ResourceKind::Queue) {
             return;
         }
+
         let has_permission = self.access.access_filter::<Topic>(caller);
         for (key, topic) in self.catalog.page(Kind::Topic, b"", None, usize::MAX, &|_, _| true) {
             // A subscription is visible to its creator even without a permission on the topic.
@@ -284,6 +281,26 @@ impl StatsCollector {
     }
 }
 
+/// Reduces `rows` to the first `limit` after the cursor, in order. One extra row is kept, to detect
+/// whether another page follows.
+fn select_page(
+    rows: &mut Vec<&ResourceStats>,
+    sort: StatsSort,
+    after: Option<&[u8]>,
+    limit: usize,
+) {
+    if let Some((number, name)) = after.and_then(|after| after.split_first_chunk()) {
+        rows.retain(|row| row.sort_key(sort) > (u64::from_be_bytes(*number), name));
+    }
+
+    let compare = |a: &&ResourceStats, b: &&ResourceStats| a.sort_key(sort).cmp(&b.sort_key(sort));
+    if rows.len() > limit {
+        rows.select_nth_unstable_by(limit, compare);
+        rows.truncate(limit + 1);
+    }
+    rows.sort_unstable_by(compare);
+}
+
 /// Builds the row for a record at the given node uptime. The sample's timestamp is set later, when
 /// a page is built.
 fn build_row(
@@ -300,6 +317,7 @@ fn build_row(
         Value::Subscription(it) => (ResourceKind::Subscription, it.owner, it.config.paused),
         _ => return None,
     };
+
     let mut consumers_waiting = 0;
     let mut blocked = 0;
     let mut replicas_behind = 0;
@@ -311,11 +329,13 @@ fn build_row(
         max_age_ms = max_age_ms.max(Some(uptime_ms.saturating_sub(series.updated_ms)));
     });
     let sample = stats.current_sample(series, 0);
+
     let in_dead_letter_queue = routes.by_source.get(&record.generation).and_then(|route| {
         let target = stats.history.series.get(&route.target.generation);
         let count = target.map_or(0, |series| route.count_in(&series.dead_letters_by_link));
         Some((DeadLetterRoute::target_name(record)?.to_owned(), count))
     });
+
     Some(ResourceStats {
         kind,
         name: record_name(key),
