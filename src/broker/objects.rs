@@ -56,6 +56,14 @@ struct Declaration<'a> {
     settings: &'a str,
 }
 
+impl Declaration<'_> {
+    /// Returns the other records that the declaration reads.
+    fn related_keys(&self, caller: &Caller) -> Vec<RecordKey> {
+        let common = [user_key(&caller.name), RecordKey::name_policy()];
+        self.related.iter().cloned().chain(common).collect()
+    }
+}
+
 /// Creates, lists and updates queues and topics.
 pub struct Objects {
     records: Arc<Records>,
@@ -107,52 +115,72 @@ impl Objects {
         compare: impl Fn(&T) -> BrokerResult<Vec<Difference>> + Sync,
         draft: impl Fn(Option<&Arc<Record>>) -> BrokerResult<Draft> + Sync,
     ) -> BrokerResult<(bool, Entry<T>)> {
-        let Declaration { key, owner, related, settings } = declaration;
-        let owner = owner.map(|it| if it == "me" { caller.name.as_str() } else { it });
-        let related = [related, Some(user_key(&caller.name)), Some(RecordKey::name_policy())];
-        let related: Vec<RecordKey> = related.into_iter().flatten().collect();
+        let key = declaration.key;
         let name = key_name(key);
         caller.require_name(T::KIND, name)?;
-        let rule = |latest: Option<&Arc<Record>>| {
-            if latest.is_none_or(|latest| latest.state == RecordState::Free) {
-                self.access.check_creation::<T>(caller, name, owner)?;
-                let draft = draft(latest)?;
-                let event = if T::KIND == Kind::Topic { "create_topic" } else { "create_queue" };
-                caller.audit(event, T::KIND_NAME, &record_name(key), settings);
-                return Ok(Step::Write(draft));
-            }
-            idle::require_not_expiring(latest)?;
-            // An object that is being deleted keeps its name until its record is freed.
-            let (latest, object) = require_live::<T>(latest)
-                .map_err(|_| BrokerError::AlreadyExists { kind: T::KIND_NAME })?;
-            self.access.check_declaration(caller, name, object, owner)?;
-            match compare(object)? {
-                differences if differences.is_empty() => Ok(Step::Keep(Arc::clone(latest))),
-                differences => Err(caller.config_conflict(differences)),
-            }
-        };
 
+        let related = declaration.related_keys(caller);
+        let rule = |latest: Option<&Arc<Record>>| {
+            self.declare_step(caller, &declaration, &compare, &draft, latest)
+        };
         let savepoint = Savepoint::now();
-        let guard = match self.access.has_queue_quota(caller.user) {
-            true => Some(self.access.lock_creations(caller).await),
-            false => None,
+        let guard = if self.access.has_queue_quota(caller.user) {
+            Some(self.access.lock_creations(caller).await)
+        } else {
+            None
         };
         let result = self.records.declare(caller, key, &related, rule).await;
         drop(guard);
         let (is_created, record) = result.inspect_err(count_rejection)?;
 
         if is_created && self.catalog.user_by_id(caller.user).is_none() {
-            // The owner was deleted concurrently, and that deletion missed the new object.
+            // The owner was deleted concurrently, and that deletion missed the new object, so
+            // delete it here.
             self.deletions.delete_owned_object::<T>(key, &record).await?;
             savepoint.mark_rolled_back();
             return Err(BrokerError::Unauthenticated);
         }
+
         if is_created {
             self.undo_if_reserved::<T>(caller, name, &record, savepoint).await?;
         } else {
             self.idle.record_declaration(key, &record).await?;
         }
         Ok((is_created, to_entry(key, record)?))
+    }
+
+    /// Returns the step that creates an object, or that keeps an existing one if it matches.
+    fn declare_step<T: Object>(
+        &self,
+        caller: &Caller,
+        declaration: &Declaration<'_>,
+        compare: impl Fn(&T) -> BrokerResult<Vec<Difference>>,
+        draft: impl Fn(Option<&Arc<Record>>) -> BrokerResult<Draft>,
+        latest: Option<&Arc<Record>>,
+    ) -> BrokerResult<Step> {
+        let Declaration { key, owner, settings, .. } = *declaration;
+        let owner = owner.map(|it| if it == "me" { caller.name.as_str() } else { it });
+        let name = key_name(key);
+
+        if latest.is_none_or(|latest| latest.state == RecordState::Free) {
+            self.access.check_creation::<T>(caller, name, owner)?;
+            let draft = draft(latest)?;
+            let event = if T::KIND == Kind::Topic { "create_topic" } else { "create_queue" };
+            caller.audit(event, T::KIND_NAME, &record_name(key), settings);
+            return Ok(Step::Write(draft));
+        }
+
+        idle::require_not_expiring(latest)?;
+        // An object that is being deleted keeps its name until its record is freed, so it is
+        // reported as existing.
+        let (latest, object) = require_live::<T>(latest)
+            .map_err(|_| BrokerError::AlreadyExists { kind: T::KIND_NAME })?;
+        self.access.check_declaration(caller, name, object, owner)?;
+
+        match compare(object)? {
+            differences if differences.is_empty() => Ok(Step::Keep(Arc::clone(latest))),
+            differences => Err(caller.config_conflict(differences)),
+        }
     }
 
     /// Deletes a new object if its name was reserved for another user during its creation, because
@@ -168,6 +196,7 @@ impl Objects {
         let Err(error) = self.access.check_reservation(caller.user, T::KIND, name) else {
             return Ok(());
         };
+
         let version = etag(record);
         let policy = MessagePolicy::IfEmpty;
         match self.deletions.delete_object::<T>(caller, name, policy, Some(&version)).await {
@@ -196,6 +225,7 @@ impl Objects {
             Some(owner) => Some(self.resolve_owner(caller, owner)?),
             None => None,
         };
+
         // The cursor is bound to whether an owner was given, and to the owner's id because `me`
         // depends on the caller.
         let filter = owner_id.flatten().map_or([0; 16], |id| id.0);
@@ -204,6 +234,7 @@ impl Objects {
             [list_name.as_bytes(), &[u8::from(owner.is_some())], &filter, prefix.as_bytes()];
         let paginator = Paginator::new(&parts);
         let after = paginator.decode_cursor(&self.keys, cursor)?;
+
         let entries = match owner_id {
             None => self.list_visible_objects::<T>(caller, prefix, after.as_deref(), limit + 1),
             Some(Some(id)) => {
@@ -219,15 +250,17 @@ impl Objects {
         if owner == "me" {
             return Ok(Some(caller.user));
         }
+
         let name = parse_user_name(owner).map_err(|error| match error {
             BrokerError::Invalid(violations) => BrokerError::Invalid(
                 violations
                     .into_iter()
-                    .map(|it| FieldViolation { field: "query.owner".into(), ..it })
+                    .map(|violation| FieldViolation { field: "query.owner".into(), ..violation })
                     .collect(),
             ),
             other => other,
         })?;
+
         Ok(self.catalog.user(&name).and_then(|record| record.user().map(|user| user.id)))
     }
 

@@ -155,6 +155,7 @@ impl Deletions {
             self.access.require_owner(caller, name, object)?;
             check_if_match(if_match, record)
         };
+
         for _ in 0..ATTEMPTS_MAX {
             let (key, record) = self.lookup.find_object(caller, name, authorize).await?;
             let object = T::from_value(&record.value).ok_or(T::NOT_FOUND)?.clone();
@@ -172,7 +173,7 @@ impl Deletions {
                 Err(BrokerError::NotEmpty) => {
                     // If the deletion had started, it has been canceled.
                     savepoint.mark_rolled_back();
-                    // The cause may be a link that was created concurrently.
+                    // The cause may be a link that was created concurrently, so try to name it.
                     self.reject_known_links(caller, &record).await?;
                     return Err(BrokerError::NotEmpty);
                 }
@@ -195,9 +196,11 @@ impl Deletions {
             MessagePolicy::Drain => "drain",
             MessagePolicy::IfEmpty => "if_empty",
         };
+
         let mut dependents = self.catalog.subscriptions_of(record.generation);
         dependents.extend(self.catalog.links_into(record.generation));
         dependents.retain(|(_, it)| it.state == RecordState::Live);
+
         let listed = dependents.iter().take(AUDITED_SUBSCRIPTIONS_MAX);
         let names = listed.map(|(key, _)| record_name(key)).collect::<Vec<_>>().join(",");
         match dependents.len() {
@@ -229,6 +232,7 @@ impl Deletions {
                 if is_draining { DeletionState::Discard } else { DeletionState::IfEmpty }
             }
         };
+
         self.seal_and_delete(key, record, object, deletion).await?;
         Ok(DeletionOutcome::Deleted)
     }
@@ -279,6 +283,7 @@ impl Deletions {
         self.records.confirm(key).await?;
         let record = self.catalog.get(key).filter(|record| record.state == RecordState::Sealed);
         let Some(record) = record else { return Ok(()) };
+
         let result = match key.kind {
             Kind::Queue => self.complete_deletion::<Queue>(key, &record).await,
             Kind::Topic => self.complete_deletion::<Topic>(key, &record).await,
@@ -309,6 +314,7 @@ impl Deletions {
         sealed: &Arc<Record>,
     ) -> BrokerResult<()> {
         let result = self.complete_deletion::<T>(key, sealed).await.map_err(to_unknown_outcome);
+
         let is_deleted = async || {
             let is_gone = |latest: Arc<Record>| {
                 latest.generation != sealed.generation || latest.state == RecordState::Free
@@ -330,14 +336,17 @@ impl Deletions {
         if object.deletion() == DeletionState::Drain {
             return Ok(DeletionOutcome::Draining);
         }
+
         let value = object.clone().with_deletion(DeletionState::Drain).into_value();
         let updated = self.write_record(key, record, RecordState::Live, value).await?;
         self.seal_data::<T>(key, &updated, SealScope::Sends).await?;
+
         if self.has_links_after_sync(&updated).await? {
             self.cancel_deletion(key, &updated, object).await.map_err(to_unknown_outcome)?;
             // Canceling returns an error unless another request has deleted the queue.
             return Ok(DeletionOutcome::Deleted);
         }
+
         self.deletion_signal.notify_one();
         Ok(DeletionOutcome::Draining)
     }
@@ -350,36 +359,16 @@ impl Deletions {
     ) -> BrokerResult<()> {
         let Some(object) = T::from_value(&sealed.value) else { return Ok(()) };
         if object.deletion() == DeletionState::IfEmpty {
-            // Seal and count in one call, so that each replica in the majority closes the stream
-            // before counting.
-            let seal = build_seal(key, sealed, SealScope::All);
-            match self.require_empty(sealed, object, Some(seal)).await {
-                Err(BrokerError::NotEmpty) => {
-                    return self.cancel_deletion(key, sealed, object.clone()).await;
-                }
-                other => other?,
-            }
-            if self.has_links_after_sync(sealed).await? {
-                return self.cancel_deletion(key, sealed, object.clone()).await;
-            }
-            // Commit the decision before deleting any subscription. Another node that counts
-            // concurrently may find a message, in which case the object and all its subscriptions
-            // must survive.
-            let value = object.clone().with_deletion(DeletionState::Discard).into_value();
-            return match self.write_next_step(key, sealed, RecordState::Sealed, value).await {
-                Ok(discarding) => Box::pin(self.complete_deletion::<T>(key, &discarding)).await,
-                Err(BrokerError::PreconditionFailed) => {
-                    self.resume_from_latest::<T>(key, sealed).await
-                }
-                Err(error) => Err(error),
-            };
+            return self.decide_if_empty(key, sealed, object).await;
         }
+
         self.seal_data::<T>(key, sealed, SealScope::All).await?;
         self.lifecycle.delete_dependents(sealed.generation).await?;
         self.delete_schedules(sealed.generation).await?;
         if T::KIND == Kind::Topic {
             self.lifecycle.free_subscription_set(sealed.generation).await?;
         }
+
         // Schedule the drop before freeing the name, so that the deletion task removes the data
         // even if another node frees the name or this request is canceled.
         self.pending_drops.lock().insert(sealed.generation);
@@ -388,6 +377,38 @@ impl Deletions {
         match result {
             Err(BrokerError::PreconditionFailed) => self.resume_from_latest::<T>(key, sealed).await,
             other => other.map(|_| ()),
+        }
+    }
+
+    /// Cancels an `IfEmpty` deletion if the object has a message or a link. Otherwise turns it into
+    /// a `Discard` deletion, and completes that.
+    async fn decide_if_empty<T: Object>(
+        &self,
+        key: &RecordKey,
+        sealed: &Record,
+        object: &T,
+    ) -> BrokerResult<()> {
+        // Seal and count in one call, so that each replica in the majority closes the stream before
+        // counting.
+        let seal = build_seal(key, sealed, SealScope::All);
+        match self.require_empty(sealed, object, Some(seal)).await {
+            Err(BrokerError::NotEmpty) => {
+                return self.cancel_deletion(key, sealed, object.clone()).await;
+            }
+            other => other?,
+        }
+        if self.has_links_after_sync(sealed).await? {
+            return self.cancel_deletion(key, sealed, object.clone()).await;
+        }
+
+        // Commit the decision before deleting any subscription. Another node that counts
+        // concurrently may find a message, in which case the object and all its subscriptions must
+        // survive.
+        let value = object.clone().with_deletion(DeletionState::Discard).into_value();
+        match self.write_next_step(key, sealed, RecordState::Sealed, value).await {
+            Ok(discarding) => Box::pin(self.complete_deletion::<T>(key, &discarding)).await,
+            Err(BrokerError::PreconditionFailed) => self.resume_from_latest::<T>(key, sealed).await,
+            Err(error) => Err(error),
         }
     }
 

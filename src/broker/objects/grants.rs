@@ -174,9 +174,11 @@ impl Grants {
         let authorize = |_: &Record, object: &T| self.access.require_owner(caller, name, object);
         let (_, record) = self.lookup.find_object(caller, name, authorize).await?;
         let (_, object) = require_live::<T>(Some(&record))?;
+
         let active = object.grants().iter().filter(|(grantee, _)| self.grantee_exists(**grantee));
         let mut grants: Vec<_> =
             active.map(|(_, grant)| ListedGrant { pattern: None, grant: grant.clone() }).collect();
+
         let owner = self.catalog.user_by_id(object.owner());
         let owner = owner.as_ref().and_then(|(_, record)| record.user());
         for mut listed in owner.into_iter().flat_map(|owner| self.listed_pattern_grants(owner)) {
@@ -186,6 +188,7 @@ impl Grants {
                 grants.push(listed);
             }
         }
+
         self.paginate_grants(record.generation, grants, cursor, limit)
     }
 
@@ -216,6 +219,7 @@ impl Grants {
     ) -> BrokerResult<Grant> {
         let requested = format_permissions(&permissions.iter().copied().collect());
         caller.audit_attempt(&format!("permissions={requested}"));
+
         let key = covered_key::<T>(caller, name)?;
         let permissions = validate_permissions(permissions, T::PERMISSIONS, T::KIND_NAME)?;
         let grantee_name = parse_grantee_name(caller, username)?;
@@ -225,34 +229,44 @@ impl Grants {
             granted_ms: self.clock.wall_ms(),
             grantee_name,
         };
-        let rule = |latest: Option<&Arc<Record>>| {
-            let (latest, object) = require_live::<T>(latest)?;
-            self.access.require_owner(caller, name, object)?;
-            // An API key can grant only the permissions in its scopes.
-            grant
-                .permissions
-                .iter()
-                .try_for_each(|permission| require_scope(caller, *permission))?;
-            let grantee = self.resolve_grantee(&grant.grantee_name)?;
-            reject_self_grant(caller, object.owner(), &grant.grantee_name)?;
-            let mut next = self.without_stale_grants(object);
-            next.grants_mut().insert(grantee, grant.clone());
-            if next.grants().len() > GRANTS_PER_OBJECT_MAX {
-                let limit = GRANTS_PER_OBJECT_MAX;
-                return Err(BrokerError::QuotaExceeded {
-                    resource: "grants per queue or topic",
-                    limit,
-                });
-            }
-            let old = object.grants().get(&grantee).map(|it| format_permissions(&it.permissions));
-            let detail = format!("permissions={}->{requested}", old.unwrap_or_default());
-            caller.audit("grant", T::KIND_NAME, &record_name(&key), &detail);
-            Ok(Step::Write(next_version_draft(latest, next, self.clock.wall_ms())))
-        };
-        self.records
-            .update_audited(caller, &key, grantee_key(&grant.grantee_name).as_slice(), rule)
-            .await?;
+
+        let rule =
+            |latest: Option<&Arc<Record>>| self.grant_step::<T>(caller, name, &grant, latest);
+        let related = grantee_key(&grant.grantee_name);
+        self.records.update_audited(caller, &key, related.as_slice(), rule).await?;
         Ok(grant)
+    }
+
+    /// Returns the step that adds a grant to the latest version of an object.
+    fn grant_step<T: Object>(
+        &self,
+        caller: &Caller,
+        name: &str,
+        grant: &Grant,
+        latest: Option<&Arc<Record>>,
+    ) -> BrokerResult<Step> {
+        let (latest, object) = require_live::<T>(latest)?;
+        self.access.require_owner(caller, name, object)?;
+        // An API key can grant only the permissions in its scopes.
+        grant.permissions.iter().try_for_each(|permission| require_scope(caller, *permission))?;
+        let grantee = self.resolve_grantee(&grant.grantee_name)?;
+        reject_self_grant(caller, object.owner(), &grant.grantee_name)?;
+
+        let mut next = self.without_stale_grants(object);
+        next.grants_mut().insert(grantee, grant.clone());
+        if next.grants().len() > GRANTS_PER_OBJECT_MAX {
+            let limit = GRANTS_PER_OBJECT_MAX;
+            return Err(BrokerError::QuotaExceeded {
+                resource: "grants per queue or topic",
+                limit,
+            });
+        }
+
+        let old = object.grants().get(&grantee).map(|it| format_permissions(&it.permissions));
+        let new = format_permissions(&grant.permissions);
+        let detail = format!("permissions={}->{new}", old.unwrap_or_default());
+        caller.audit("grant", T::KIND_NAME, name, &detail);
+        Ok(Step::Write(next_version_draft(latest, next, self.clock.wall_ms())))
     }
 
     async fn delete_grant_on<T: Object>(
@@ -263,28 +277,43 @@ impl Grants {
     ) -> BrokerResult<()> {
         let key = covered_key::<T>(caller, name)?;
         let username = parse_grantee_name(caller, username)?;
+
         let mut had_grant = false;
         let rule = |latest: Option<&Arc<Record>>| {
-            let (latest, object) = require_live::<T>(latest)?;
-            self.access.require_owner(caller, name, object)?;
-            let grantee = self.resolve_grantee(&username)?;
-            if !object.grants().contains_key(&grantee) {
-                had_grant = false;
-                return Ok(Step::Keep(Arc::clone(latest)));
-            }
-            let mut next = self.without_stale_grants(object);
-            next.grants_mut().remove(&grantee);
-            had_grant = true;
-            Ok(Step::Write(next_version_draft(latest, next, self.clock.wall_ms())))
+            let step = self.revoke_step::<T>(caller, name, &username, latest)?;
+            had_grant = matches!(step, Step::Write(_));
+            Ok(step)
         };
         self.records.update_with_related(&key, grantee_key(&username).as_slice(), rule).await?;
+
         if !had_grant {
             // Another request may have just deleted the grant. Wait until no node still honors it
             // [CachedRecordsExpire].
             return self.records.wait_until_propagated(&key).await;
         }
+
         caller.audit("revoke", T::KIND_NAME, &record_name(&key), "");
         Ok(())
+    }
+
+    /// Returns the step that removes a grant from the latest version of an object, if it has one.
+    fn revoke_step<T: Object>(
+        &self,
+        caller: &Caller,
+        name: &str,
+        username: &str,
+        latest: Option<&Arc<Record>>,
+    ) -> BrokerResult<Step> {
+        let (latest, object) = require_live::<T>(latest)?;
+        self.access.require_owner(caller, name, object)?;
+        let grantee = self.resolve_grantee(username)?;
+        if !object.grants().contains_key(&grantee) {
+            return Ok(Step::Keep(Arc::clone(latest)));
+        }
+
+        let mut next = self.without_stale_grants(object);
+        next.grants_mut().remove(&grantee);
+        Ok(Step::Write(next_version_draft(latest, next, self.clock.wall_ms())))
     }
 
     fn resolve_grantee(&self, name: &str) -> BrokerResult<Grantee> {
@@ -334,6 +363,7 @@ pub(super) fn validate_permissions(
         }
         validated.insert(permission);
     }
+
     if validated.is_empty() {
         let message = "the grant has no permissions; add at least one, or delete the grant";
         return Err(BrokerError::invalid("permissions", "length", message));

@@ -110,6 +110,7 @@ impl IdleExpiry {
         if !self.needs_renewal(key) {
             return Ok(());
         }
+
         // Boxed to keep the futures of receives and settlements small.
         let renewal = crate::effects::untracked(self.renew(key)).boxed();
         match tokio::time::timeout(OPERATION_TIMEOUT, renewal).await {
@@ -158,6 +159,7 @@ impl IdleExpiry {
         if !self.needs_renewal(key) {
             return Ok(());
         }
+
         // Any version after the confirmed one is decided after `started_ms`, so it does not matter
         // which node writes it.
         let started_ms = self.clock.boottime_ms();
@@ -169,6 +171,7 @@ impl IdleExpiry {
             None => Err(CHANGED_CONCURRENTLY),
         };
         let record = self.records.update(key, rule).await?;
+
         self.renewals.started_ms().insert(record.generation, started_ms);
         metrics::counter!("tertulia_idle_renewals_total").increment(1);
         Ok(())

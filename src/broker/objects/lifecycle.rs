@@ -83,22 +83,7 @@ impl SubscriptionLifecycle {
         key: &RecordKey,
         record: &Record,
     ) -> BrokerResult<()> {
-        let generation = record.generation;
-        let rule = |latest: Option<&Arc<Record>>| {
-            let latest = latest.filter(|it| it.generation == generation);
-            let latest = latest.ok_or(BrokerError::SubscriptionNotFound)?;
-            match latest.subscription() {
-                Some(live) if record.subscription().is_some_and(|it| it.owner != live.owner) => {
-                    Err(BrokerError::SubscriptionNotFound)
-                }
-                Some(live) => Ok(Step::Write(subscription_draft(
-                    generation,
-                    RecordState::Sealed,
-                    live.clone(),
-                ))),
-                None => Ok(Step::Keep(Arc::clone(latest))),
-            }
-        };
+        let rule = |latest: Option<&Arc<Record>>| seal_unless_transferred(record, latest);
         match self.records.update(key, rule).await {
             Ok(sealed) => self.finish_subscription_removal(key, &sealed).await,
             Err(BrokerError::SubscriptionNotFound) => Ok(()),
@@ -123,6 +108,7 @@ impl SubscriptionLifecycle {
             Ok(()) => self.records.update(key, rule).await,
             Err(error) => Err(error),
         };
+
         if result.is_err() {
             // A concurrent deletion may have tried to remove the subscription from the subscription
             // set before it was added. If the subscription is gone, remove it from the set now.
@@ -141,10 +127,12 @@ impl SubscriptionLifecycle {
         sealed: &Arc<Record>,
     ) -> BrokerResult<()> {
         self.detach_reader(key, sealed).await?;
+
+        let is_still_sealed = |latest: &Record| {
+            latest.generation == sealed.generation && latest.state == RecordState::Sealed
+        };
         let rule = |latest: Option<&Arc<Record>>| match latest {
-            Some(it) if it.generation == sealed.generation && it.state == RecordState::Sealed => {
-                Ok(Step::Write(free_draft(it)))
-            }
+            Some(latest) if is_still_sealed(latest) => Ok(Step::Write(free_draft(latest))),
             _ => Ok(Step::Keep(Arc::clone(sealed))),
         };
         self.records.update(key, rule).await.map(|_| ())
@@ -164,12 +152,14 @@ impl SubscriptionLifecycle {
             let stream = self.catalog.stream_by_generation(generation);
             stream.is_some_and(|(_, record)| record.state == RecordState::Live)
         };
+
         let target = subscription.deliver_to.as_ref();
         if let Some(target) = target {
-            // A deletion that must keep messages relies on this read to be current.
+            // A deletion that must keep messages relies on this read to be current, so confirm it.
             let queue_key = RecordKey::new(Kind::Queue, &*target.name);
             self.records.confirm(&queue_key).await?;
         }
+
         let queue = target.and_then(|it| self.catalog.stream_record(it.generation));
         let deletion = queue.and_then(|it| Some(it.queue()?.deletion));
         let error = if self.catalog.user_by_id(subscription.owner).is_none() {
@@ -190,6 +180,20 @@ impl SubscriptionLifecycle {
     }
 }
 
+/// Returns the step that seals a subscription, if it still has the generation and the owner of
+/// `observed`.
+fn seal_unless_transferred(observed: &Record, latest: Option<&Arc<Record>>) -> BrokerResult<Step> {
+    let latest = latest
+        .filter(|it| it.generation == observed.generation)
+        .ok_or(BrokerError::SubscriptionNotFound)?;
+    let Some(live) = latest.subscription() else { return Ok(Step::Keep(Arc::clone(latest))) };
+
+    if observed.subscription().is_some_and(|it| it.owner != live.owner) {
+        return Err(BrokerError::SubscriptionNotFound);
+    }
+    Ok(Step::Write(subscription_draft(latest.generation, RecordState::Sealed, live.clone())))
+}
+
 pub(super) fn subscription_draft(
     generation: Generation,
     state: RecordState,
@@ -204,7 +208,7 @@ pub(super) fn live_subscription(
     latest: Option<&Arc<Record>>,
     generation: Generation,
 ) -> BrokerResult<(&Arc<Record>, &Subscription)> {
-    let latest = latest.filter(|it| it.generation == generation);
-    let latest = latest.ok_or(BrokerError::SubscriptionNotFound)?;
+    let latest =
+        latest.filter(|it| it.generation == generation).ok_or(BrokerError::SubscriptionNotFound)?;
     Ok((latest, latest.subscription().ok_or(BrokerError::SubscriptionNotFound)?))
 }

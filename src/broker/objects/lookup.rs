@@ -148,9 +148,10 @@ impl Lookup {
             return BrokerError::TopicNotFound;
         };
         let is_unconfirmed = self.records.confirm(&key).await.is_err();
-        match is_unconfirmed || self.catalog.live(&key).is_some_and(|it| it.generation == topic) {
-            true => CHANGED_CONCURRENTLY,
-            false => BrokerError::TopicNotFound,
+        if is_unconfirmed || self.catalog.live(&key).is_some_and(|it| it.generation == topic) {
+            CHANGED_CONCURRENTLY
+        } else {
+            BrokerError::TopicNotFound
         }
     }
 
@@ -164,8 +165,8 @@ impl Lookup {
     /// Returns whether this node is the dispatcher of a live queue or topic.
     pub(crate) fn dispatches(&self, stream: Generation) -> bool {
         let stream = self.catalog.stream_record(stream).and_then(|it| self.live_stream(&it));
-        stream.is_some_and(|it| {
-            self.coordinator.is_replica(&it) && self.coordinator.is_dispatcher(&it)
+        stream.is_some_and(|stream| {
+            self.coordinator.is_replica(&stream) && self.coordinator.is_dispatcher(&stream)
         })
     }
 }

@@ -100,8 +100,9 @@ impl Ownership {
         if_match: Option<&str>,
     ) -> BrokerResult<()> {
         caller.audit_attempt(&policy.audit_detail());
-        if self.access.resolve_user(caller, name, if_match).await?.0 == caller.name {
-            // The next request would recreate the user without its quotas.
+        let (resolved_name, _) = self.access.resolve_user(caller, name, if_match).await?;
+        if resolved_name == caller.name {
+            // The next request would recreate the user without its quotas, so reject a token.
             caller.reject_token("delete its own user")?;
         }
 
@@ -109,7 +110,7 @@ impl Ownership {
         if !self.registers.wait_for_sync(PROPOSAL_TIMEOUT).await {
             return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored });
         }
-        // The sync may have changed the user or the caller's role.
+        // The sync may have changed the user or the caller's role, so resolve the user again.
         let (name, record) = self.access.resolve_user(caller, name, if_match).await?;
         let key = user_key(&name);
         let user = record.user().ok_or(BrokerError::UserNotFound)?;
@@ -160,9 +161,11 @@ impl Ownership {
 
         // Once its objects are deleted or transferred, the user is deleted regardless of later
         // changes.
-        let remove = |latest: &Record, _: &User| match has_objects {
-            true => Ok(free_draft(latest)),
-            false => check_request(latest).map(|()| free_draft(latest)),
+        let remove = |latest: &Record, _: &User| {
+            if !has_objects {
+                check_request(latest)?;
+            }
+            Ok(free_draft(latest))
         };
         let (previous, removed) =
             self.users.demote_or_remove_user(&key, user.id, remove).await.map_err(map_error)?;
@@ -177,25 +180,12 @@ impl Ownership {
 
     /// Stores the suspension in a user's suspended schedules, which can outlive the user's record.
     async fn withhold_suspended_schedules(&self, user: UserId) -> BrokerResult<()> {
-        let must_withhold = |record: &Record| {
-            record.value.work(WorkKind::Schedule).is_some_and(|it| {
-                it.user == user && it.approval != Approval::Withheld && self.access.is_suspended(it)
-            })
-        };
         for (key, record) in self.access.work_records(WorkKind::Schedule) {
-            if !must_withhold(&record) {
+            if !self.must_withhold(user, &record) {
                 continue;
             }
-            let rule = |latest: Option<&Arc<Record>>| {
-                let latest = latest.ok_or(BrokerError::ScheduleNotFound)?;
-                if latest.state != RecordState::Live || !must_withhold(latest) {
-                    return Ok(Step::Keep(Arc::clone(latest)));
-                }
-                let mut value = latest.value.clone();
-                value.set_approval(WorkKind::Schedule, Approval::Withheld);
-                let generation = latest.generation;
-                Ok(Step::Write(Draft { generation, state: RecordState::Live, value }))
-            };
+
+            let rule = |latest: Option<&Arc<Record>>| self.withhold_step(user, latest);
             match self.records.update(&key, rule).await {
                 Ok(_) => self.records.wait_until_propagated(&key).await?,
                 Err(BrokerError::ScheduleNotFound) => {}
@@ -203,6 +193,27 @@ impl Ownership {
             }
         }
         Ok(())
+    }
+
+    /// Returns whether a schedule of `user` is suspended, but its record does not say so.
+    fn must_withhold(&self, user: UserId, record: &Record) -> bool {
+        record.value.work(WorkKind::Schedule).is_some_and(|work| {
+            work.user == user
+                && work.approval != Approval::Withheld
+                && self.access.is_suspended(work)
+        })
+    }
+
+    /// Returns the step that stores the suspension in the latest version of a schedule.
+    fn withhold_step(&self, user: UserId, latest: Option<&Arc<Record>>) -> BrokerResult<Step> {
+        let latest = latest.ok_or(BrokerError::ScheduleNotFound)?;
+        if latest.state != RecordState::Live || !self.must_withhold(user, latest) {
+            return Ok(Step::Keep(Arc::clone(latest)));
+        }
+
+        let mut value = latest.value.clone();
+        value.set_approval(WorkKind::Schedule, Approval::Withheld);
+        Ok(Step::Write(Draft { generation: latest.generation, state: RecordState::Live, value }))
     }
 
     /// Adds the objects that are about to be deleted or transferred to the audit record.
@@ -220,6 +231,7 @@ impl Ownership {
         };
         let objects: Vec<_> = self.owned_keys(id).iter().map(describe).collect();
         let list = format!("total={} objects={}", objects.len(), objects.join(","));
+
         let (event, detail) = match policy {
             OwnershipPolicy::Transfer(to) => ("transfer_owned", format!("to={to} {list}")),
             _ => ("delete_owned", list),
@@ -243,12 +255,14 @@ impl Ownership {
         let Err(error) = self.dispose_of_objects(caller, user.id, policy).await else {
             return Ok(());
         };
+
         let result = self.users.restore_user(key, user, updated).await;
         // The restore fails if another user has taken the name. The objects then have no owner, and
         // only administrators can manage them.
-        match result.is_ok() && self.catalog.user_by_id(user.id).is_some() {
-            true => Err(to_unknown_outcome(error)),
-            false => Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown }),
+        if result.is_ok() && self.catalog.user_by_id(user.id).is_some() {
+            Err(to_unknown_outcome(error))
+        } else {
+            Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown })
         }
     }
 
@@ -301,6 +315,7 @@ impl Ownership {
                 }
                 continue;
             }
+
             let owned = self.owned_keys(user);
             if owned.contains(&key) {
                 return Ok(owned);

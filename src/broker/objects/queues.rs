@@ -84,30 +84,44 @@ impl Objects {
         let details = [format_settings(change), tags::format_keys("tags", declaration.tags.keys())];
         let settings = details.join(" ").trim().to_owned();
         caller.audit_attempt(&settings);
+
         let name = parse_queue_name(name)?;
         require_scope(caller, Permission::Manage)?;
         change.validate()?;
         tags::validate(&declaration.tags)?;
         let dead_letter_queue = change.dead_letter_queue.as_deref();
         caller.require_target_name(dead_letter_queue)?;
+
         let compare = |queue: &Queue| match queue.deletion {
             DeletionState::NotRequested => Ok(declaration.differences(queue)),
             _ => Err(BrokerError::Draining),
         };
         let draft = |previous: Option<&Arc<Record>>| {
-            self.check_dead_letter_queue(&name, caller.user, dead_letter_queue)?;
-            self.require_dead_letter_access(caller, name.as_str(), dead_letter_queue)?;
-            if dead_letter_queue.is_some_and(|name| !name.is_empty()) {
-                // Otherwise a key could read a queue by recreating it with a dead-letter queue.
-                require_scope(caller, Permission::Receive)?;
-            }
+            self.check_initial_dead_letter_queue(caller, &name, dead_letter_queue)?;
             self.new_queue_draft(caller, name.as_str(), &declaration, previous)
         };
+
         let key = queue_key(&name);
         let related = optional_queue_key(dead_letter_queue);
         let owner = declaration.owner.as_deref();
         let common = Declaration { key: &key, owner, related, settings: &settings };
         self.put_object(caller, common, compare, draft).await
+    }
+
+    /// Checks that the caller may create a queue with this dead-letter queue.
+    fn check_initial_dead_letter_queue(
+        &self,
+        caller: &Caller,
+        name: &QueueName,
+        dead_letter_queue: Option<&str>,
+    ) -> BrokerResult<()> {
+        self.check_dead_letter_queue(name, caller.user, dead_letter_queue)?;
+        self.require_dead_letter_access(caller, name.as_str(), dead_letter_queue)?;
+        if dead_letter_queue.is_some_and(|name| !name.is_empty()) {
+            // Otherwise a key could read a queue by recreating it with a dead-letter queue.
+            require_scope(caller, Permission::Receive)?;
+        }
+        Ok(())
     }
 
     /// Returns a queue if the caller has any permission on it.
@@ -165,9 +179,11 @@ impl Objects {
     ) -> BrokerResult<Page<String>> {
         let limit = page_limit(limit)?;
         let owner = self.get_queue(caller, name).await?.value.owner;
+
         let parts: [&[u8]; 2] = [b"dead_letter_sources", name.as_bytes()];
         let paginator = Paginator::new(&parts);
         let after = paginator.decode_cursor(&self.keys, cursor)?.unwrap_or_default();
+
         let has_permission = self.access.access_filter::<Queue>(caller);
         let is_listed = |source: &str, queue: &Queue| {
             queue.config.dead_letter_queue.as_deref() == Some(name)
@@ -201,46 +217,64 @@ impl Objects {
         caller.require_name(Kind::Queue, name.as_str())?;
         change.validate()?;
         caller.require_target_name(change.dead_letter_queue.as_deref())?;
+
         let key = queue_key(&name);
         let related = optional_queue_key(change.dead_letter_queue.as_deref());
         let mut is_changed = false;
         let rule = |latest: Option<&Arc<Record>>| {
-            let (latest, queue) = require_live::<Queue>(latest)?;
-            self.access.require(caller, name.as_str(), queue, Permission::Manage)?;
-            check_if_match(if_match, latest)?;
-            let config = change.update(&queue.config)?;
-            config.check_policy(name.as_str())?;
-            if config.idle_seconds != queue.config.idle_seconds {
-                self.access.require_owner(caller, name.as_str(), queue)?;
-            }
-            self.check_dead_letter_queue(&name, queue.owner, change.dead_letter_queue.as_deref())?;
-            if config.dead_letter_queue != queue.config.dead_letter_queue {
-                let target = config.dead_letter_queue.as_deref();
-                self.require_dead_letter_access(caller, name.as_str(), target)?;
-            }
-            if affects_dead_letters(&queue.config, &config) {
-                self.access.require(caller, name.as_str(), queue, Permission::Receive)?;
-            }
-            is_changed = config != queue.config;
-            if !is_changed {
-                return Ok(Step::Keep(Arc::clone(latest)));
-            }
-            let now_ms = self.clock.wall_ms();
-            let draft =
-                next_version_draft(latest, queue.clone().with_config(config, now_ms), now_ms);
-            let detail = format_update(&change, &queue.config);
-            caller.audit("update_queue", "queue", name.as_str(), &detail);
-            Ok(Step::Write(draft))
+            let step = self.update_queue_step(caller, &name, &change, if_match, latest)?;
+            is_changed = matches!(step, Step::Write(_));
+            Ok(step)
         };
         let record = self.records.update_audited(caller, &key, related.as_slice(), rule).await?;
+
         let policies = [&change.policy, &change.redrive_allow_policy];
         if is_changed {
             self.wake_consumers(record.generation, SubscriptionId::QUEUE).await;
         } else if policies.into_iter().flatten().any(|it| !it.is_empty()) {
-            // This may be the retry of a request that has not reached all nodes.
+            // This may be the retry of a request that has not reached all nodes, so wait for them.
             self.records.wait_until_propagated(&key).await?;
         }
         to_entry(&key, record)
+    }
+
+    /// Returns the step that applies a change to the latest version of a queue.
+    fn update_queue_step(
+        &self,
+        caller: &Caller,
+        name: &QueueName,
+        change: &QueueChange,
+        if_match: Option<&str>,
+        latest: Option<&Arc<Record>>,
+    ) -> BrokerResult<Step> {
+        let (latest, queue) = require_live::<Queue>(latest)?;
+        self.access.require(caller, name.as_str(), queue, Permission::Manage)?;
+        check_if_match(if_match, latest)?;
+
+        let config = change.update(&queue.config)?;
+        config.check_policy(name.as_str())?;
+
+        // Some settings can delete the queue or move its messages, so they need more than `manage`.
+        if config.idle_seconds != queue.config.idle_seconds {
+            self.access.require_owner(caller, name.as_str(), queue)?;
+        }
+        self.check_dead_letter_queue(name, queue.owner, change.dead_letter_queue.as_deref())?;
+        if config.dead_letter_queue != queue.config.dead_letter_queue {
+            let target = config.dead_letter_queue.as_deref();
+            self.require_dead_letter_access(caller, name.as_str(), target)?;
+        }
+        if affects_dead_letters(&queue.config, &config) {
+            self.access.require(caller, name.as_str(), queue, Permission::Receive)?;
+        }
+
+        if config == queue.config {
+            return Ok(Step::Keep(Arc::clone(latest)));
+        }
+        let now_ms = self.clock.wall_ms();
+        let draft = next_version_draft(latest, queue.clone().with_config(config, now_ms), now_ms);
+        let detail = format_update(change, &queue.config);
+        caller.audit("update_queue", "queue", name.as_str(), &detail);
+        Ok(Step::Write(draft))
     }
 
     /// Checks that `target` can be the dead-letter queue of `source`: both must have the same
@@ -254,6 +288,7 @@ impl Objects {
         let Some(target) = target.filter(|name| !name.is_empty()) else { return Ok(()) };
         let reject =
             |message: String| Err(BrokerError::invalid("dead_letter_queue", "invalid", message));
+
         let mut next = Some(target.to_owned());
         for hop in 0..=LINK_HOPS_MAX {
             let Some(name) = next else { return Ok(()) };
@@ -263,6 +298,7 @@ impl Objects {
                      choose a different dead-letter queue"
                 ));
             }
+
             let record = QueueName::parse(&name).ok().and_then(|name| self.catalog.queue(&name));
             let queue = record.as_ref().and_then(|record| record.queue());
             if hop == 0 && queue.is_none_or(|queue| queue.owner != owner) {
@@ -273,6 +309,7 @@ impl Objects {
             }
             next = queue.and_then(|queue| queue.config.dead_letter_queue.clone());
         }
+
         reject(format!(
             "the chain of dead-letter queues from `{target}` exceeds the limit of {LINK_HOPS_MAX} \
              queues; shorten it or choose a different queue"
@@ -291,6 +328,7 @@ impl Objects {
         let Some(name) = dead_letter_queue else { return Ok(()) };
         let record = QueueName::parse(name).ok().and_then(|name| self.catalog.queue(&name));
         let Some(queue) = record.as_ref().and_then(|record| record.queue()) else { return Ok(()) };
+
         self.access.require(caller, name, queue, Permission::Send)?;
         if queue.config.allows_dead_letters_of(source) {
             return Ok(());
@@ -328,6 +366,7 @@ impl Objects {
         }
         self.access.check_queue_quota(caller.user, 1)?;
         let config = declaration.config(name)?;
+
         let rng = &*self.rng;
         let generation = match previous {
             Some(previous) if !rule_on(Rule::DataIsKeyedByGeneration) => previous.generation,
@@ -368,12 +407,15 @@ fn affects_dead_letters(before: &QueueConfig, after: &QueueConfig) -> bool {
     harmless.fifo_throughput_limit = after.fifo_throughput_limit;
     harmless.policy = after.policy.clone();
     harmless.redrive_allow_policy = after.redrive_allow_policy.clone();
-    // These hold messages back, possibly until they expire.
+
+    // These hold messages back, possibly until they expire, so they are harmless only if expired
+    // messages are not dead-lettered.
     if !after.dead_letter_expired {
         harmless.paused = after.paused;
         harmless.max_in_flight = after.max_in_flight;
         harmless.delay_seconds = after.delay_seconds;
     }
+
     after.dead_letter_queue.is_some() && *after != harmless
 }
 

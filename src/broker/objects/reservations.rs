@@ -73,17 +73,21 @@ impl Reservations {
     ) -> BrokerResult<Reservation> {
         let detail = format!("owner={}", safe_name(owner));
         caller.audit_attempt(&detail);
+
         self.access.confirm_admin(caller).await?;
         let prefix = parse_prefix(pattern)?;
         let owner = self.access.find_owner(owner).await?;
         if owner.id == caller.user {
             caller.reject_token("reserve names for its own user")?;
         }
+
         let deleted = self.deleted_holder(prefix).await?;
         let change = |policy: &mut NamePolicy| reserve(policy, prefix, &owner, deleted);
         self.access.change_name_policy(change).await?;
         caller.audit("reserve", "pattern", pattern.as_str(), &detail);
-        // A conflicting object may have just been created through another node.
+
+        // A conflicting object may have just been created through another node, so sync before
+        // listing the conflicts.
         if !self.registers.wait_for_sync(PROPOSAL_TIMEOUT).await {
             return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown });
         }
@@ -120,14 +124,18 @@ impl Reservations {
     ) -> BrokerResult<Page<Reservation>> {
         self.access.confirm_admin(caller).await?;
         self.access.refresh_name_policy().await?;
+
         let limit = page_limit(limit)?;
         let parts: [&[u8]; 1] = [b"reservations"];
         let paginator = Paginator::new(&parts);
         let after = paginator.decode_cursor(&self.keys, cursor)?;
+
         let items: Vec<Reservation> = self.access.with_name_policy(|policy| {
             let all = policy.reservations.iter();
             let rest = all.filter(|(prefix, _)| Some(prefix.as_bytes()) > after.as_deref());
-            rest.take(limit + 1).map(|(prefix, it)| self.describe(policy, prefix, it.id)).collect()
+            rest.take(limit + 1)
+                .map(|(prefix, owner)| self.describe(policy, prefix, owner.id))
+                .collect()
         });
         Ok(paginator.page(&self.keys, items, limit, |it| it.prefix.clone().into_bytes()))
     }
@@ -158,16 +166,19 @@ impl Reservations {
         let owner_of = |record: &Record| T::from_value(&record.value).map(T::owner);
         let is_conflict = |key: &RecordKey, record: &Record| {
             let reservation = find_reservation(policy, T::KIND, key_name(key));
-            reservation
-                .is_some_and(|(it, owner)| it == prefix && Some(owner.id) != owner_of(record))
+            reservation.is_some_and(|(reserved, owner)| {
+                reserved == prefix && Some(owner.id) != owner_of(record)
+            })
         };
         let find = |start: &str| {
             self.catalog.page(T::KIND, start.as_bytes(), None, usize::MAX, &is_conflict)
         };
+
         let mut records = find(prefix);
         records.extend(find(&format!("{EXCHANGE_PREFIX}{prefix}")));
-        records.sort_by(|a, b| a.0.name.cmp(&b.0.name));
-        records.dedup_by(|a, b| a.0.name == b.0.name);
+        records.sort_by(|(a, _), (b, _)| a.name.cmp(&b.name));
+        records.dedup_by(|(a, _), (b, _)| a.name == b.name);
+
         let conflicts = records.iter().map(|(key, record)| Conflict {
             kind: T::KIND_NAME,
             name: record_name(key),

@@ -42,6 +42,18 @@ mod links;
 
 pub use change::SubscriptionChange;
 
+/// A request for a subscription that should exist.
+struct Declaration<'a> {
+    topic_key: &'a RecordKey,
+    key: &'a RecordKey,
+    /// The settings that a new subscription gets.
+    change: &'a SubscriptionChange,
+    /// The settings that an existing subscription must have.
+    expected: &'a SubscriptionChange,
+    /// The generation that held the name before the topic's record was confirmed.
+    observed: Option<Generation>,
+}
+
 /// Creates, lists, updates and deletes subscriptions.
 pub struct Subscriptions {
     records: Arc<Records>,
@@ -120,44 +132,14 @@ impl Subscriptions {
         // A subscription from another generation of the topic might hold this name. That
         // subscription can be replaced only if its generation is older, so read it first and then
         // check that the topic record is current.
-        let generation_in_use =
-            |it: &Arc<Record>| (it.state != RecordState::Free).then_some(it.generation);
         let observed = self.catalog.get(&key).as_ref().and_then(generation_in_use);
         if observed.is_some() {
             self.records.confirm(&topic_key).await?;
         }
 
-        let rule = |latest: Option<&Arc<Record>>| {
-            let topic_record = self.catalog.live(&topic_key);
-            let (topic_record, value) = require_live::<Topic>(topic_record.as_ref())?;
-            self.access.require_covered_owner(caller, topic, value)?;
-            match latest.filter(|latest| belongs_to_topic(latest, topic_record)) {
-                Some(latest) => {
-                    idle::require_not_expiring(Some(latest))?;
-                    self.compare_subscription(caller, topic, value, latest, expected)?;
-                    Ok(Step::Keep(Arc::clone(latest)))
-                }
-                None if latest
-                    .and_then(generation_in_use)
-                    .is_some_and(|it| Some(it) != observed) =>
-                {
-                    Err(CHANGED_CONCURRENTLY)
-                }
-                None => {
-                    let draft =
-                        self.new_subscription_draft(caller, topic_record, topic, value, change)?;
-                    let target = change.delivery.dead_letter_queue.as_deref();
-                    self.objects.require_dead_letter_access(caller, key_name(&key), target)?;
-                    self.access.check_attachment(caller, Kind::Topic, topic)?;
-                    self.check_link(caller, change)?;
-                    let name = record_name(&key);
-                    let detail = change.audit_detail();
-                    caller.audit("create_subscription", "subscription", &name, &detail);
-                    Ok(Step::Write(draft))
-                }
-            }
-        };
-
+        let declaration =
+            Declaration { topic_key: &topic_key, key: &key, change, expected, observed };
+        let rule = |latest: Option<&Arc<Record>>| self.declare_step(caller, &declaration, latest);
         let savepoint = Savepoint::now();
         let guard = self.lock_subscription_limits(caller, &topic_key).await;
         let result = self.records.declare(caller, &key, &related, rule).await;
@@ -172,6 +154,41 @@ impl Subscriptions {
 
         let record = self.activate_declared(&key, record, savepoint).await?;
         Ok((is_created, subscription_entry(name, record)?))
+    }
+
+    /// Returns the step that creates a subscription, or that keeps an existing one if it matches.
+    fn declare_step(
+        &self,
+        caller: &Caller,
+        declaration: &Declaration<'_>,
+        latest: Option<&Arc<Record>>,
+    ) -> BrokerResult<Step> {
+        let Declaration { topic_key, key, change, expected, observed } = *declaration;
+        let topic_name = key_name(topic_key);
+        let topic_record = self.catalog.live(topic_key);
+        let (topic_record, topic) = require_live::<Topic>(topic_record.as_ref())?;
+        self.access.require_covered_owner(caller, topic_name, topic)?;
+
+        if let Some(latest) = latest.filter(|latest| belongs_to_topic(latest, topic_record)) {
+            idle::require_not_expiring(Some(latest))?;
+            self.compare_subscription(caller, topic_name, topic, latest, expected)?;
+            return Ok(Step::Keep(Arc::clone(latest)));
+        }
+
+        // Only the observed subscription is known to be of an older topic, so no other is replaced.
+        if latest.and_then(generation_in_use).is_some_and(|it| Some(it) != observed) {
+            return Err(CHANGED_CONCURRENTLY);
+        }
+
+        let draft = self.new_subscription_draft(caller, topic_record, topic_name, topic, change)?;
+        let target = change.delivery.dead_letter_queue.as_deref();
+        self.objects.require_dead_letter_access(caller, key_name(key), target)?;
+        self.access.check_attachment(caller, Kind::Topic, topic_name)?;
+        self.check_link(caller, change)?;
+
+        let detail = change.audit_detail();
+        caller.audit("create_subscription", "subscription", &record_name(key), &detail);
+        Ok(Step::Write(draft))
     }
 
     /// Activates a subscription that a request has created or found. `savepoint` precedes that.
@@ -189,7 +206,8 @@ impl Subscriptions {
 
         // A topic takes its subscriptions with it once its deletion can no longer be canceled.
         let may_survive = |(_, record): (RecordKey, Arc<Record>)| {
-            Topic::from_value(&record.value).is_some_and(|it| it.deletion != DeletionState::Discard)
+            Topic::from_value(&record.value)
+                .is_some_and(|topic| topic.deletion != DeletionState::Discard)
         };
         let stream = topic.and_then(|generation| self.catalog.stream_by_generation(generation));
         let is_not_found =
@@ -245,9 +263,11 @@ impl Subscriptions {
         let limit = page_limit(limit)?;
         let (_, topic_record) =
             self.lookup.find_object::<Topic>(caller, topic, |_, _| Ok(())).await?;
+
         let parts: [&[u8]; 2] = [b"subscriptions", &topic_record.generation.0];
         let paginator = Paginator::new(&parts);
         let after = paginator.decode_cursor(&self.keys, cursor)?;
+
         let mut entries = Vec::new();
         for (key, record) in self.lookup.visible_subscriptions(caller, &topic_record) {
             let name = record_name(&key).split_off(topic.len() + 1);
@@ -258,6 +278,7 @@ impl Subscriptions {
                 break;
             }
         }
+
         let sort_key = |entry: &Entry<Subscription>| entry.name.clone().into_bytes();
         Ok(paginator.page(&self.keys, entries, limit, sort_key))
     }
@@ -279,6 +300,7 @@ impl Subscriptions {
     ) -> BrokerResult<Entry<Subscription>> {
         caller.audit_attempt(&change.audit_detail());
         change.validate_for(caller)?;
+
         let authorize = |resolved: &ResolvedSubscription| {
             self.lookup.require_creator(caller, topic, &resolved.record)?;
             check_if_match(if_match, &resolved.record)
@@ -286,47 +308,65 @@ impl Subscriptions {
         let resolved = self.lookup.find_subscription(caller, topic, name, authorize).await?;
         let generation =
             self.lifecycle.ensure_active(&resolved.key, resolved.record).await?.generation;
+
         let mut is_changed = false;
         let rule = |latest: Option<&Arc<Record>>| {
-            let (latest, subscription) = live_subscription(latest, generation)?;
+            let (latest, current) = live_subscription(latest, generation)?;
             self.lookup.require_creator(caller, topic, latest)?;
             check_if_match(if_match, latest)?;
-            change.check_immutable(subscription)?;
-            change.check_idle(subscription.deliver_to.is_some())?;
-            let config = change.delivery.update(&subscription.config)?;
-            config.check_link_settings(subscription.deliver_to.is_some())?;
-            is_changed = config != subscription.config;
-            if !is_changed {
-                return Ok(Step::Keep(Arc::clone(latest)));
-            }
-            if config.dead_letter_queue != subscription.config.dead_letter_queue {
-                let target = config.dead_letter_queue.as_deref();
-                self.require_dead_letter_queue(subscription.owner, target)?;
-                self.objects.require_dead_letter_access(caller, key_name(&resolved.key), target)?;
-            }
-            let updated_ms = self.clock.wall_ms();
-            let next =
-                Subscription { updated_ms, ..subscription.clone() }.with_config(config, updated_ms);
-            if next.config.dead_letter_queue != subscription.config.dead_letter_queue {
-                self.lookup.require_stored_grants(topic, &next)?;
-            }
-            let draft = subscription_draft(latest.generation, RecordState::Live, next);
-            let detail = format_update(&change.delivery, &subscription.config);
-            let name = record_name(&resolved.key);
-            caller.audit("update_subscription", "subscription", &name, &detail);
-            Ok(Step::Write(draft))
+            let step = self.update_step(caller, topic, &resolved.key, change, latest, current)?;
+            is_changed = matches!(step, Step::Write(_));
+            Ok(step)
         };
         let related = optional_queue_key(change.delivery.dead_letter_queue.as_deref());
         let record =
             self.records.update_audited(caller, &resolved.key, related.as_slice(), rule).await?;
+
         if is_changed {
             let reader = SubscriptionId::from_generation(record.generation);
             self.objects.wake_consumers(resolved.topic.generation, reader).await;
         } else if change.delivery.filter_policy.is_some() {
-            // This may be the retry of a request that has not reached all nodes.
+            // This may be the retry of a request that has not reached all nodes, so wait for them.
             self.records.wait_until_propagated(&resolved.key).await?;
         }
         subscription_entry(name, record)
+    }
+
+    /// Returns the step that applies a change to `subscription`, which is the value of `latest`.
+    fn update_step(
+        &self,
+        caller: &Caller,
+        topic: &str,
+        key: &RecordKey,
+        change: &SubscriptionChange,
+        latest: &Arc<Record>,
+        subscription: &Subscription,
+    ) -> BrokerResult<Step> {
+        let is_link = subscription.deliver_to.is_some();
+        change.check_immutable(subscription)?;
+        change.check_idle(is_link)?;
+        let config = change.delivery.update(&subscription.config)?;
+        config.check_link_settings(is_link)?;
+        if config == subscription.config {
+            return Ok(Step::Keep(Arc::clone(latest)));
+        }
+
+        if config.dead_letter_queue != subscription.config.dead_letter_queue {
+            let target = config.dead_letter_queue.as_deref();
+            self.require_dead_letter_queue(subscription.owner, target)?;
+            self.objects.require_dead_letter_access(caller, key_name(key), target)?;
+        }
+
+        let updated_ms = self.clock.wall_ms();
+        let next =
+            Subscription { updated_ms, ..subscription.clone() }.with_config(config, updated_ms);
+        if next.config.dead_letter_queue != subscription.config.dead_letter_queue {
+            self.lookup.require_stored_grants(topic, &next)?;
+        }
+
+        let detail = format_update(&change.delivery, &subscription.config);
+        caller.audit("update_subscription", "subscription", &record_name(key), &detail);
+        Ok(Step::Write(subscription_draft(latest.generation, RecordState::Live, next)))
     }
 
     /// Deletes a subscription and drops its unsettled messages. Other subscriptions are not
@@ -349,17 +389,16 @@ impl Subscriptions {
             check_if_match(if_match, &resolved.record)
         };
         let resolved = self.lookup.find_subscription(caller, topic, name, authorize).await?;
+
         let generation = resolved.record.generation;
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, subscription) = live_subscription(latest, generation)?;
             check_if_match(if_match, latest)?;
-            Ok(Step::Write(subscription_draft(
-                generation,
-                RecordState::Sealed,
-                subscription.clone(),
-            )))
+            let draft = subscription_draft(generation, RecordState::Sealed, subscription.clone());
+            Ok(Step::Write(draft))
         };
         let sealed = self.records.update(&resolved.key, rule).await?;
+
         self.lifecycle.finish_subscription_removal(&resolved.key, &sealed).await?;
         caller.audit("delete_subscription", "subscription", &record_name(&resolved.key), "");
         Ok(())
@@ -385,8 +424,9 @@ impl Subscriptions {
         latest: &Record,
         change: &SubscriptionChange,
     ) -> BrokerResult<()> {
-        let is_own =
-            |it: &&Subscription| self.access.may_act_for(caller, Kind::Topic, topic_name, it.owner);
+        let is_own = |subscription: &&Subscription| {
+            self.access.may_act_for(caller, Kind::Topic, topic_name, subscription.owner)
+        };
         let Some(subscription) = latest.subscription().filter(is_own) else {
             self.access.require(caller, topic_name, topic, Permission::Subscribe)?;
             return Err(BrokerError::AlreadyExists { kind: "subscription" });
@@ -410,10 +450,12 @@ impl Subscriptions {
             Some(name) => Some(self.resolve_target(caller, name)?),
             None => None,
         };
+
         let config = change.delivery.create()?;
         config.check_link_settings(deliver_to.is_some())?;
         self.require_dead_letter_queue(caller.user, config.dead_letter_queue.as_deref())?;
         self.check_subscription_limits(caller, topic_record.generation, topic)?;
+
         let now_ms = self.clock.wall_ms();
         check_start(change.start, topic, now_ms)?;
         let mut subscription = SubscriptionInit {
@@ -433,6 +475,7 @@ impl Subscriptions {
         if subscription.deliver_to.is_some() {
             subscription.approval = self.access.approve(caller, None)?;
         }
+
         self.lookup.require_stored_grants(topic_name, &subscription)?;
         Ok(subscription_draft(Generation::random(&*self.rng), RecordState::Live, subscription))
     }
@@ -489,6 +532,7 @@ impl Subscriptions {
         if self.catalog.count_subscriptions_owned_by(caller.user) >= SUBSCRIPTIONS_PER_USER_MAX {
             return exceeded("subscriptions per user", SUBSCRIPTIONS_PER_USER_MAX);
         }
+
         if topic.owner != caller.user {
             let all = self.catalog.subscriptions_of(generation);
             let live = all.iter().filter_map(|(_, record)| record.subscription());
@@ -497,6 +541,7 @@ impl Subscriptions {
                 return exceeded("subscriptions per user to this topic", own);
             }
         }
+
         self.access.check_queue_quota(caller.user, 1)
     }
 
@@ -512,6 +557,11 @@ impl Subscriptions {
         }
         Some(self.access.lock_creations(caller).await)
     }
+}
+
+/// Returns the generation of a record, unless its name is free.
+fn generation_in_use(record: &Arc<Record>) -> Option<Generation> {
+    (record.state != RecordState::Free).then_some(record.generation)
 }
 
 fn subscription_entry(name: &str, record: Arc<Record>) -> BrokerResult<Entry<Subscription>> {

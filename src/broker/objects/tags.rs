@@ -24,6 +24,22 @@ pub struct TagChange {
     pub remove: Vec<String>,
 }
 
+impl TagChange {
+    fn apply(&self, current: &Tags) -> Tags {
+        let mut tags = current.clone();
+        for removed in &self.remove {
+            tags.remove(removed);
+        }
+        tags.extend(self.set.clone());
+        tags
+    }
+
+    fn audit_detail(&self) -> String {
+        let details = [format_keys("set", self.set.keys()), format_keys("remove", &self.remove)];
+        details.join(" ").trim().to_owned()
+    }
+}
+
 impl Objects {
     /// Sets and removes tags. The change applies to the latest version of the queue, so concurrent
     /// changes to different keys all take effect.
@@ -65,31 +81,39 @@ impl Objects {
         change: TagChange,
         if_match: Option<&str>,
     ) -> BrokerResult<Entry<T>> {
-        let details =
-            [format_keys("set", change.set.keys()), format_keys("remove", &change.remove)];
-        let detail = details.join(" ");
-        caller.audit_attempt(detail.trim());
+        caller.audit_attempt(&change.audit_detail());
+
         let key = covered_key::<T>(caller, name)?;
         validate(&change.set)?;
+
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, object) = require_live::<T>(latest)?;
             self.access.require(caller, name, object, Permission::Manage)?;
             check_if_match(if_match, latest)?;
-            let mut tags = object.tags().clone();
-            for removed in &change.remove {
-                tags.remove(removed);
-            }
-            tags.extend(change.set.clone());
-            if tags == *object.tags() {
-                return Ok(Step::Keep(Arc::clone(latest)));
-            }
-            validate(&tags)?;
-            let next = object.clone().with_tags(tags);
-            let draft = next_version_draft(latest, next, self.clock.wall_ms());
-            caller.audit("update_tags", T::KIND_NAME, name, detail.trim());
-            Ok(Step::Write(draft))
+            self.update_tags_step(caller, name, &change, latest, object)
         };
         to_entry(&key, self.records.update_audited(caller, &key, &[], rule).await?)
+    }
+
+    /// Returns the step that applies a change to `object`, which is the value of `latest`.
+    fn update_tags_step<T: Object>(
+        &self,
+        caller: &Caller,
+        name: &str,
+        change: &TagChange,
+        latest: &Arc<Record>,
+        object: &T,
+    ) -> BrokerResult<Step> {
+        let tags = change.apply(object.tags());
+        if tags == *object.tags() {
+            return Ok(Step::Keep(Arc::clone(latest)));
+        }
+        validate(&tags)?;
+
+        let next = object.clone().with_tags(tags);
+        let draft = next_version_draft(latest, next, self.clock.wall_ms());
+        caller.audit("update_tags", T::KIND_NAME, name, &change.audit_detail());
+        Ok(Step::Write(draft))
     }
 }
 
@@ -111,6 +135,7 @@ pub(crate) fn validate(tags: &Tags) -> BrokerResult<()> {
         );
         return reject("length", message);
     }
+
     // SQS responses may be XML, which cannot represent the last two characters either.
     let is_forbidden = |it: char| it.is_control() || matches!(it, '\u{fffe}' | '\u{ffff}');
     for (key, value) in tags {

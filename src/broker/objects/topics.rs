@@ -78,20 +78,24 @@ impl Objects {
         let details = [format_settings(change), tags::format_keys("tags", declaration.tags.keys())];
         let mut settings = details.join(" ").trim().to_owned();
         caller.audit_attempt(&settings);
+
         public_permissions.iter().try_for_each(|permission| require_scope(caller, *permission))?;
         let key = Topic::key(name)?;
         require_scope(caller, Permission::Manage)?;
         change.validate()?;
         tags::validate(&declaration.tags)?;
-        let compare = |topic: &Topic| Ok(declaration.differences(topic));
+
         if !public_permissions.is_empty() {
             let permissions = format_permissions(&public_permissions.iter().copied().collect());
             settings = format!("everyone={permissions} {settings}");
         }
+
+        let compare = |topic: &Topic| Ok(declaration.differences(topic));
         let draft = |_: Option<&Arc<Record>>| self.new_topic_draft(caller, &declaration);
         let owner = declaration.owner.as_deref();
         let common = Declaration { key: &key, owner, related: None, settings: settings.trim_end() };
         let (is_created, entry) = self.put_object(caller, common, compare, draft).await?;
+
         self.lifecycle.apply_keep_setting(&entry.record).await?;
         Ok((is_created, entry))
     }
@@ -152,32 +156,51 @@ impl Objects {
         caller.audit_attempt(&format_settings(&change));
         let key = covered_key::<Topic>(caller, name)?;
         change.validate()?;
+
         let is_discarding = change.keep_seconds.is_some() && self.is_discarding_history(&key).await;
         let rule = |latest: Option<&Arc<Record>>| {
-            let (latest, topic) = require_live::<Topic>(latest)?;
-            self.access.require(caller, name, topic, Permission::Manage)?;
-            check_if_match(if_match, latest)?;
-            let config = change.update(&topic.config)?;
-            if config == topic.config {
-                return Ok(Step::Keep(Arc::clone(latest)));
-            }
-            let is_switched = (config.keep_seconds > 0) != (topic.config.keep_seconds > 0);
-            if is_switched && is_discarding && config.keep_seconds > 0 {
-                let reason = "the topic is still discarding the messages that it kept; retry later";
-                return Err(BrokerError::Overloaded { reason });
-            }
-            let keep_epoch = topic.keep_epoch + u64::from(is_switched);
-            let next = Topic { config, keep_epoch, ..topic.clone() };
-            let draft = next_version_draft(latest, next, self.clock.wall_ms());
-            caller.audit("update_topic", "topic", name, &format_update(&change, &topic.config));
-            Ok(Step::Write(draft))
+            self.update_topic_step(caller, name, &change, if_match, is_discarding, latest)
         };
         let record = self.records.update_audited(caller, &key, &[], rule).await?;
+
         // Also if nothing changed, because this may be the retry of an interrupted request.
         if change.keep_seconds.is_some() {
             self.lifecycle.apply_keep_setting(&record).await?;
         }
         to_entry(&key, record)
+    }
+
+    /// Returns the step that applies a change to the latest version of a topic.
+    fn update_topic_step(
+        &self,
+        caller: &Caller,
+        name: &str,
+        change: &TopicChange,
+        if_match: Option<&str>,
+        is_discarding: bool,
+        latest: Option<&Arc<Record>>,
+    ) -> BrokerResult<Step> {
+        let (latest, topic) = require_live::<Topic>(latest)?;
+        self.access.require(caller, name, topic, Permission::Manage)?;
+        check_if_match(if_match, latest)?;
+
+        let config = change.update(&topic.config)?;
+        if config == topic.config {
+            return Ok(Step::Keep(Arc::clone(latest)));
+        }
+
+        // Starting or ceasing to keep messages begins a new epoch.
+        let is_switched = (config.keep_seconds > 0) != (topic.config.keep_seconds > 0);
+        if is_switched && is_discarding && config.keep_seconds > 0 {
+            let reason = "the topic is still discarding the messages that it kept; retry later";
+            return Err(BrokerError::Overloaded { reason });
+        }
+        let keep_epoch = topic.keep_epoch + u64::from(is_switched);
+
+        let next = Topic { config, keep_epoch, ..topic.clone() };
+        let draft = next_version_draft(latest, next, self.clock.wall_ms());
+        caller.audit("update_topic", "topic", name, &format_update(change, &topic.config));
+        Ok(Step::Write(draft))
     }
 
     /// Returns whether a topic has stopped keeping messages, but has not discarded all of them yet.
@@ -211,6 +234,7 @@ impl Objects {
             });
         }
         self.access.check_queue_quota(caller.user, 1)?;
+
         let rng = &*self.rng;
         let generation = Generation::random(rng);
         let now_ms = self.clock.wall_ms();
@@ -220,6 +244,7 @@ impl Objects {
             granted_ms: now_ms,
             grantee_name: "*".to_owned(),
         });
+
         let config = change.with_defaults(defaults).create()?;
         let topic = Topic {
             tags: tags.clone(),

@@ -18,7 +18,8 @@ impl Deletions {
         queue: &Record,
     ) -> BrokerResult<()> {
         for key in self.live_links(queue) {
-            // The link may have been deleted through another node [NotFoundRequiresQuorum].
+            // The link may have been deleted through another node, so confirm it first
+            // [NotFoundRequiresQuorum].
             self.records.confirm(&key).await?;
             let links = self.live_links(queue);
             if links.contains(&key) {

@@ -34,6 +34,7 @@ impl Task for DeletionTask {
         if !std::mem::replace(&mut self.has_scanned, true) {
             deletions.find_pending_drops().await;
         }
+
         let error = deletions.finish_deletions().await;
         let backlog =
             deletions.catalog.sealed_records().len() + deletions.pending_drops.lock().len();
@@ -78,17 +79,10 @@ impl Deletions {
 
     /// Completes as many pending deletions as possible. Returns the last error, if any.
     pub(crate) async fn finish_deletions(&self) -> Option<String> {
-        let mut last_error = None;
-        for (key, record) in self.catalog.sealed_records() {
-            if let Err(error) =
-                self.isolated(record.generation, Box::pin(self.finish_deletion(&key))).await
-            {
-                tracing::warn!(kind = ?key.kind, name = record_name(&key), ?error, "failed to complete deletion; will retry");
-                last_error = Some(error.to_string());
-            }
-        }
+        let mut last_error = self.finish_sealed_records().await;
         last_error = self.reconcile_subscriptions().await.or(last_error);
         last_error = self.reconcile_histories().await.or(last_error);
+
         if let Err(error) = self.delete_orphaned_schedules().await {
             tracing::warn!(
                 ?error,
@@ -96,11 +90,30 @@ impl Deletions {
             );
             last_error = Some(error.to_string());
         }
+
+        last_error = self.delete_drained_queues().await.or(last_error);
+        self.drop_deleted_streams().await.or(last_error)
+    }
+
+    /// Completes the deletion of every sealed record. Returns the last error, if any.
+    async fn finish_sealed_records(&self) -> Option<String> {
+        let mut last_error = None;
+        for (key, record) in self.catalog.sealed_records() {
+            let work = Box::pin(self.finish_deletion(&key));
+            if let Err(error) = self.isolated(record.generation, work).await {
+                tracing::warn!(kind = ?key.kind, name = record_name(&key), ?error, "failed to complete deletion; will retry");
+                last_error = Some(error.to_string());
+            }
+        }
+        last_error
+    }
+
+    /// Deletes the draining queues that are empty. Returns the last error, if any.
+    async fn delete_drained_queues(&self) -> Option<String> {
+        let mut last_error = None;
         for (key, record) in self.draining_queues() {
-            if let Err(error) = self
-                .isolated(record.generation, Box::pin(self.delete_if_drained(&key, &record)))
-                .await
-            {
+            let work = Box::pin(self.delete_if_drained(&key, &record));
+            if let Err(error) = self.isolated(record.generation, work).await {
                 tracing::warn!(
                     queue = record_name(&key),
                     ?error,
@@ -109,18 +122,26 @@ impl Deletions {
                 last_error = Some(error.to_string());
             }
         }
-        // Other nodes may have freed names whose data is still stored on this node.
+        last_error
+    }
+
+    /// Removes the rows of deleted streams from this node's disk. Returns the last error, if any.
+    async fn drop_deleted_streams(&self) -> Option<String> {
+        // Other nodes may have freed names whose data is still stored on this node, so add those.
         let deleted_streams = self.catalog.take_deleted_streams();
         self.pending_drops.lock().extend(deleted_streams);
+
         // Work on a copy, so that a panic loses no entry.
         let to_drop = self.pending_drops.lock().clone();
         let tasks = self.coordinator.replica().tasks();
+
+        let mut last_error = None;
         for generation in to_drop {
             match self.catalog.stream_by_generation(generation) {
                 // The name is not free yet, and data may be dropped only once it is. Try again in a
                 // later run.
                 Some((_, record)) if record.state == RecordState::Sealed => continue,
-                // The deletion was canceled, so the object is live again.
+                // The deletion was canceled, so the object is live again and keeps its data.
                 Some(_) => {}
                 None => {
                     match tasks.isolate(TASK, generation, self.repairer.drop_rows(generation)).await
@@ -146,7 +167,9 @@ impl Deletions {
     async fn is_deletion_confirmed(&self, key: &RecordKey, stream: Generation) -> bool {
         let is_gone = || {
             let latest = self.catalog.get(key);
-            latest.is_some_and(|it| it.state == RecordState::Free || it.generation != stream)
+            latest.is_some_and(|record| {
+                record.state == RecordState::Free || record.generation != stream
+            })
         };
         is_gone() && self.registers.confirm(key).await.is_ok() && is_gone()
     }
@@ -160,6 +183,7 @@ impl Deletions {
     async fn delete_orphaned_schedules(&self) -> BrokerResult<()> {
         let mut streams = self.catalog.scheduled_streams();
         streams.retain(|stream| self.catalog.stream_record(*stream).is_none());
+
         for stream in streams {
             let schedules = self.catalog.schedules_of(stream);
             let deletion = async {
@@ -176,12 +200,16 @@ impl Deletions {
     }
 
     fn draining_queues(&self) -> Vec<(RecordKey, Arc<Record>)> {
-        let is_draining = |_: &RecordKey, record: &Record| matches!(&record.value, Value::Queue(q) if q.deletion == DeletionState::Drain);
+        let is_draining = |_: &RecordKey, record: &Record| {
+            let Value::Queue(queue) = &record.value else { return false };
+            queue.deletion == DeletionState::Drain
+        };
         self.catalog.page(Kind::Queue, b"", None, usize::MAX, &is_draining)
     }
 
     async fn delete_if_drained(&self, key: &RecordKey, record: &Arc<Record>) -> BrokerResult<()> {
         let Value::Queue(queue) = &record.value else { return Ok(()) };
+
         // Seal again, because a node may have crashed between writing the record and sealing the
         // data.
         let seal = build_seal(key, record, SealScope::Sends);
@@ -192,17 +220,20 @@ impl Deletions {
         if self.has_links_after_sync(record).await? {
             return self.cancel_linked_drain(key, record).await;
         }
+
         tracing::info!(queue = record_name(key), "started deleting drained queue");
         self.seal_and_delete(key, record, queue.clone(), DeletionState::Discard).await
     }
 
     /// Cancels a drain whose request did not get to check for links, so that they deliver again.
     async fn cancel_linked_drain(&self, key: &RecordKey, record: &Record) -> BrokerResult<()> {
-        // A link that is still starting normally notices the drain and removes itself.
+        // A link that is still starting normally notices the drain and removes itself, so only
+        // active links count.
         let links = self.catalog.links_into(record.generation);
         let is_active = |link: &Record| link.state == RecordState::Live && !link.is_starting();
         let has_active_link = links.iter().any(|(_, link)| is_active(link));
         let Some(queue) = record.queue().filter(|_| has_active_link) else { return Ok(()) };
+
         tracing::warn!(
             queue = record_name(key),
             "canceling the drain of a queue because subscriptions deliver to it; delete them and drain it again"
@@ -230,6 +261,7 @@ impl Deletions {
                     return;
                 }
             };
+
             let Some((last, _)) = streams.last() else { return };
             after = Some(*last);
             let mut pending = self.pending_drops.lock();
@@ -255,20 +287,23 @@ impl Deletions {
     /// queue was deleted. A missing owner is no reason to discard messages, and may only mean that
     /// this node has not learned of a transfer. Returns the last error, if any.
     async fn reconcile_subscriptions(&self) -> Option<String> {
+        let activation_error = self.activate_starting_subscriptions().await;
+        self.remove_orphaned_subscriptions().await.or(activation_error)
+    }
+
+    /// Activates the subscriptions that are still `Starting`. Returns the last error, if any.
+    async fn activate_starting_subscriptions(&self) -> Option<String> {
         let mut last_error = None;
         for (key, record) in self.catalog.starting_subscriptions() {
-            let topic = record.subscription().map(|it| self.catalog.stream_by_generation(it.topic));
-            // If the topic is being deleted, the subscription is deleted with it.
-            let is_topic_live =
-                topic.flatten().is_some_and(|(_, it)| it.state == RecordState::Live);
-            if is_topic_live
-                && let Err(error) = self
-                    .isolated(
-                        record.generation,
-                        Box::pin(self.lifecycle.activate_subscription(&key, &record)),
-                    )
-                    .await
-            {
+            // If the topic is being deleted, the subscription is deleted with it, so skip it.
+            let topic =
+                record.subscription().and_then(|it| self.catalog.stream_by_generation(it.topic));
+            if topic.is_none_or(|(_, it)| it.state != RecordState::Live) {
+                continue;
+            }
+
+            let work = Box::pin(self.lifecycle.activate_subscription(&key, &record));
+            if let Err(error) = self.isolated(record.generation, work).await {
                 tracing::warn!(
                     subscription = record_name(&key),
                     ?error,
@@ -277,6 +312,12 @@ impl Deletions {
                 last_error = Some(error.to_string());
             }
         }
+        last_error
+    }
+
+    /// Deletes the subscriptions whose topic or target queue was deleted. Stops after a batch with
+    /// an error, and returns that error.
+    async fn remove_orphaned_subscriptions(&self) -> Option<String> {
         for batch in self.catalog.orphaned_subscriptions().chunks(DELETE_BATCH_SIZE) {
             let removals = batch.iter().map(|(key, record)| {
                 self.isolated(record.generation, Box::pin(self.remove_if_orphaned(key, record)))
@@ -289,7 +330,7 @@ impl Deletions {
                 return Some(error.to_string());
             }
         }
-        last_error
+        None
     }
 
     /// Deletes a subscription if its topic or target queue was deleted.
@@ -298,8 +339,11 @@ impl Deletions {
         let name = record_name(key);
         let topic = name.split_once('/').map_or("", |(topic, _)| topic);
         let topic = (RecordKey::new(Kind::Topic, topic), subscription.topic);
-        let target = subscription.deliver_to.as_ref();
-        let target = target.map(|it| (RecordKey::new(Kind::Queue, &*it.name), it.generation));
+        let target = subscription
+            .deliver_to
+            .as_ref()
+            .map(|it| (RecordKey::new(Kind::Queue, &*it.name), it.generation));
+
         for (parent, generation) in [Some(topic), target].into_iter().flatten() {
             if self.is_deletion_confirmed(&parent, generation).await {
                 return self.lifecycle.remove_subscription(key, record).await;
@@ -314,27 +358,30 @@ impl Deletions {
         let epoch = |record: &Record| record.topic().map_or(0, |topic| topic.keep_epoch);
         let has_kept = |_: &RecordKey, record: &Record| epoch(record) > 0;
         for (key, record) in self.catalog.page(Kind::Topic, b"", None, usize::MAX, &has_kept) {
-            let set = self.catalog.get(&subscription_set_key(record.generation));
-            let decided = match set.as_ref().map(|it| &it.value) {
-                Some(Value::SubscriptionSet(set)) => set.keep_epoch,
-                _ => 0,
-            };
-            // A set may be decided and yet not active. Any use of the topic loads a replica.
-            let active =
-                self.subscription_sets.loaded_keep_epoch(record.generation).unwrap_or(decided);
-            if active < epoch(&record)
-                && let Err(error) = self
-                    .isolated(
-                        record.generation,
-                        Box::pin(self.lifecycle.apply_keep_setting(&record)),
-                    )
-                    .await
-            {
+            if self.active_keep_epoch(record.generation) >= epoch(&record) {
+                continue;
+            }
+
+            let work = Box::pin(self.lifecycle.apply_keep_setting(&record));
+            if let Err(error) = self.isolated(record.generation, work).await {
                 let topic = record_name(&key);
                 tracing::warn!(topic, ?error, "failed to apply `keep_seconds`; will retry");
                 last_error = Some(error.to_string());
             }
         }
         last_error
+    }
+
+    /// Returns the keep epoch of a topic's active subscription set, as far as this node knows.
+    fn active_keep_epoch(&self, topic: Generation) -> u64 {
+        let set = self.catalog.get(&subscription_set_key(topic));
+        let decided = match set.as_ref().map(|it| &it.value) {
+            Some(Value::SubscriptionSet(set)) => set.keep_epoch,
+            _ => 0,
+        };
+
+        // A set may be decided and yet not active, so prefer the replica's epoch. Any use of the
+        // topic loads a replica.
+        self.subscription_sets.loaded_keep_epoch(topic).unwrap_or(decided)
     }
 }

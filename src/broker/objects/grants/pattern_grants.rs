@@ -67,13 +67,17 @@ impl Grants {
         let name = grant.grantee_name.clone();
         let requested = grant.permissions.clone();
         caller.audit_attempt(&format!("permissions={}", format_permissions(&requested)));
+
         let (_, record) = self.resolve_grantor(caller, owner).await?;
-        reject_self_grant(caller, live_user(Some(&record))?.1.id, &name)?;
+        let (_, user) = live_user(Some(&record))?;
+        reject_self_grant(caller, user.id, &name)?;
+
         let change = |old: Option<&Grant>| {
             grant.permissions = merge_permissions(old, requested.clone(), kind);
             Some(grant.clone())
         };
         let owner = self.set_pattern_grant(caller, owner, pattern, &name, change).await?;
+
         let detail = format!("permissions={}", format_permissions(&grant.permissions));
         caller.audit("grant", "user", owner.as_str(), &detail);
         Ok(ListedGrant { pattern: Some(pattern.clone()), grant })
@@ -101,6 +105,7 @@ impl Grants {
                 .map(|old| Grant { permissions: kept.clone(), ..old.clone() })
         };
         let owner = self.set_pattern_grant(caller, owner, pattern, &grantee, change).await?;
+
         let detail = (!kept.is_empty()).then(|| format!("kept={}", format_permissions(&kept)));
         caller.audit("revoke", "user", owner.as_str(), &detail.unwrap_or_default());
         Ok(())
@@ -139,41 +144,60 @@ impl Grants {
         mut change: impl FnMut(Option<&Grant>) -> Option<Grant> + Send,
     ) -> BrokerResult<UserName> {
         let (owner, _) = self.resolve_grantor(caller, owner).await?;
+
         let mut is_changed = false;
         let rule = |latest: Option<&Arc<Record>>| {
-            let (latest, user) = live_user(latest)?;
-            // The name may belong to another user by now.
-            if user.id != caller.user {
-                self.access.require_admin(caller)?;
-            }
-            let grantee = self.resolve_grantee(grantee_name)?;
-            let mut pattern_grants = user.pattern_grants.clone();
-            let grants = pattern_grants.entry(grantee).or_default();
-            let old = grants.remove(pattern);
-            let new = change(old.as_ref());
-            is_changed = new != old;
-            grants.extend(new.map(|grant| (pattern.clone(), grant)));
-            if !is_changed {
-                return Ok(Step::Keep(Arc::clone(latest)));
-            }
-            pattern_grants.retain(|to, grants| !grants.is_empty() && !self.is_grantee_deleted(*to));
-            let limit = PATTERN_GRANTS_PER_USER_MAX;
-            if pattern_grants.values().map(BTreeMap::len).sum::<usize>() > limit {
-                let resource = "pattern grants per owner";
-                return Err(BrokerError::QuotaExceeded { resource, limit });
-            }
-            let next = User { pattern_grants, updated_ms: self.clock.wall_ms(), ..user.clone() };
-            Ok(Step::Write(user_draft(latest.generation, next)))
+            let step =
+                self.pattern_grant_step(caller, pattern, grantee_name, &mut change, latest)?;
+            is_changed = matches!(step, Step::Write(_));
+            Ok(step)
         };
         let key = user_key(&owner);
         let related = grantee_key(grantee_name);
         self.records.update_with_related(&key, related.as_slice(), rule).await?;
+
         if !is_changed {
             // Another request may have just made the same change. Wait until no node still honors
             // the previous grant [CachedRecordsExpire].
             self.records.wait_until_propagated(&key).await?;
         }
         Ok(owner)
+    }
+
+    /// Returns the step that applies `change` to a pattern grant in the owner's latest record.
+    fn pattern_grant_step(
+        &self,
+        caller: &Caller,
+        pattern: &NamePattern,
+        grantee_name: &str,
+        change: impl FnOnce(Option<&Grant>) -> Option<Grant>,
+        latest: Option<&Arc<Record>>,
+    ) -> BrokerResult<Step> {
+        // The name may belong to another user by now, so authorize the caller again.
+        let (latest, user) = live_user(latest)?;
+        if user.id != caller.user {
+            self.access.require_admin(caller)?;
+        }
+
+        let grantee = self.resolve_grantee(grantee_name)?;
+        let mut pattern_grants = user.pattern_grants.clone();
+        let grants = pattern_grants.entry(grantee).or_default();
+        let old = grants.remove(pattern);
+        let new = change(old.as_ref());
+        if new == old {
+            return Ok(Step::Keep(Arc::clone(latest)));
+        }
+        grants.extend(new.map(|grant| (pattern.clone(), grant)));
+
+        pattern_grants.retain(|to, grants| !grants.is_empty() && !self.is_grantee_deleted(*to));
+        let limit = PATTERN_GRANTS_PER_USER_MAX;
+        if pattern_grants.values().map(BTreeMap::len).sum::<usize>() > limit {
+            let resource = "pattern grants per owner";
+            return Err(BrokerError::QuotaExceeded { resource, limit });
+        }
+
+        let next = User { pattern_grants, updated_ms: self.clock.wall_ms(), ..user.clone() };
+        Ok(Step::Write(user_draft(latest.generation, next)))
     }
 }
 

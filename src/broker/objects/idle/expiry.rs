@@ -64,10 +64,11 @@ struct ExpiryTask {
 
 impl Task for ExpiryTask {
     async fn step(&mut self) -> Step {
-        // The consumers of a stopping node cannot use their queues.
+        // The consumers of a stopping node cannot use their queues, so it stops expiring them.
         if self.idle.stopping.is_cancelled() {
             return Step::DONE;
         }
+
         let due = self.idle.advance_timers(&mut self.timers);
         let error = self.idle.expire_due(&mut self.timers, &due).await;
         let is_timing = !self.timers.by_generation.is_empty();
@@ -97,14 +98,16 @@ impl IdleExpiry {
         // Read after the records, so that a timer does not start before its version was decided.
         let now_ms = self.clock.boottime_ms();
         let elapsed_ms = now_ms.saturating_sub(std::mem::replace(&mut timers.scanned_ms, now_ms));
-        // Without a majority, consumers cannot renew a record [IdleTimeRequiresMajority].
+        // Without a majority, consumers cannot renew a record, so that time does not count
+        // [IdleTimeRequiresMajority].
         let counts = self.registers.is_fresh() || !rule_on(Rule::IdleTimeRequiresMajority);
         let step_ms = if counts { elapsed_ms.min(SCAN_STEP_MS_MAX) } else { 0 };
+
         let mut previous = std::mem::take(&mut timers.by_generation);
         sources.retain(|(key, record)| {
             let timer = match previous.remove(&record.generation) {
-                Some(it) if it.version == record.version && !is_paused(record) => {
-                    Timer { remaining_ms: it.remaining_ms.saturating_sub(step_ms), ..it }
+                Some(timer) if timer.version == record.version && !is_paused(record) => {
+                    Timer { remaining_ms: timer.remaining_ms.saturating_sub(step_ms), ..timer }
                 }
                 _ => Timer::start(record),
             };
@@ -112,6 +115,7 @@ impl IdleExpiry {
             timers.by_generation.insert(record.generation, timer);
             is_due
         });
+
         self.renewals.started_ms().retain(|it, _| timers.by_generation.contains_key(it));
         sources.truncate(EXPIRIES_PER_SCAN_MAX);
         sources
@@ -129,6 +133,7 @@ impl IdleExpiry {
         if !self.registers.wait_for_sync(PROPOSAL_TIMEOUT).await {
             return Some(NO_MAJORITY);
         }
+
         let needed = self.needed_queues(due);
         let due_now = due.iter().map(|(key, record)| {
             let is_needed = needed.contains(&record.generation);
@@ -137,6 +142,8 @@ impl IdleExpiry {
             self.coordinator.replica().tasks().isolate(TASK, record.generation, expire).boxed()
         });
         let results = join_all(due_now.collect::<Vec<_>>()).await;
+
+        // Restart each timer, in case its record remains. After a failure, retry sooner.
         let mut last_error = None;
         for ((key, record), result) in due.iter().zip(results) {
             let mut timer = Timer::start(record);
@@ -161,13 +168,16 @@ impl IdleExpiry {
             needed.insert(record.generation);
             needed.extend(target.map(|it| it.generation));
         }
+
         let owners = due.iter().filter_map(|(_, record)| Some(record.queue()?.owner));
         for owner in owners.collect::<BTreeSet<_>>() {
             let queues = self.catalog.queues_of(owner).into_iter().map(|(_, record)| record);
             let subscriptions = self.catalog.subscriptions_owned_by(owner).into_iter();
             let sources = queues.chain(subscriptions.map(|(_, record)| record));
-            let targets = sources.filter_map(|it| self.catalog.live(&dead_letter_queue_key(&it)?));
-            let is_own = |it: &Arc<Record>| it.queue().is_some_and(|queue| queue.owner == owner);
+            let targets =
+                sources.filter_map(|source| self.catalog.live(&dead_letter_queue_key(&source)?));
+            let is_own =
+                |target: &Arc<Record>| target.queue().is_some_and(|queue| queue.owner == owner);
             needed.extend(targets.filter(is_own).map(|it| it.generation));
         }
         needed
@@ -184,25 +194,29 @@ impl IdleExpiry {
             (stream, SubscriptionId::from_generation(record.generation))
         };
         let Some(stream) = stream else { return Ok(()) };
+
         let has_leases = self.leases.has_leases(&stream, reader).await.ok_or(NO_MAJORITY)?;
         if has_leases && rule_on(Rule::LeasesBlockIdleExpiry) {
             return Ok(());
         }
+
         let draft = Draft { generation: record.generation, state: RecordState::Sealed, value };
         let is_live =
-            || self.catalog.live(key).is_some_and(|it| it.generation == record.generation);
+            || self.catalog.live(key).is_some_and(|latest| latest.generation == record.generation);
         match self.registers.change(key.clone(), record.version, draft).await {
             Ok(_) => report(key, record, AuditOutcome::Ok),
             Err(ChangeError::Conflict(_)) => return Ok(()),
             Err(ChangeError::Superseded) if is_live() => return Ok(()),
             Err(error) => {
-                // The record's next proposer may complete the deletion without reporting it.
+                // The record's next proposer may complete the deletion without reporting it, so
+                // report it now with an unknown outcome.
                 if matches!(error, ChangeError::Unknown | ChangeError::Superseded) {
                     report(key, record, AuditOutcome::Unknown);
                 }
                 return Err(map_change_error(&error));
             }
         }
+
         self.deletions.finish_deletion(key).await
     }
 }

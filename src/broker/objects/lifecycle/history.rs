@@ -40,23 +40,30 @@ impl SubscriptionLifecycle {
     /// `NotEnoughReplicas` with an unknown outcome, because the change will be completed.
     pub(crate) async fn apply_keep_setting(&self, record: &Record) -> BrokerResult<()> {
         let Some(topic) = record.topic().filter(|it| it.keep_epoch > 0) else { return Ok(()) };
-        let change = |set: &mut SubscriptionSet| {
-            if set.keep_epoch >= topic.keep_epoch && rule_on(Rule::KeepEpochsOnlyIncrease) {
-                return false;
-            }
-            set.keep_epoch = topic.keep_epoch;
-            match topic.config.keep_seconds {
-                0 => set.filters.remove(&SubscriptionId::HISTORY),
-                _ => set.filters.insert(SubscriptionId::HISTORY, ReaderFilter::All),
-            };
-            true
-        };
-        let unknown = || BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown };
         let stream = self.lookup.stream_ref(record, topic)?;
-        let set = self.update_subscription_set(record.generation, change).await;
-        let set = set.map_err(|_| unknown())?;
+
+        let unknown = || BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown };
+        let set = self
+            .update_subscription_set(record.generation, |set| follow_keep_setting(set, topic))
+            .await
+            .map_err(|_| unknown())?;
         self.subscription_sets.activate_subscriptions(&stream, &set).await.map_err(|_| unknown())
     }
+}
+
+/// Adds or removes the history reader as `topic` specifies, unless the set has already reached the
+/// topic's epoch. Returns whether the set changed.
+fn follow_keep_setting(set: &mut SubscriptionSet, topic: &Topic) -> bool {
+    if set.keep_epoch >= topic.keep_epoch && rule_on(Rule::KeepEpochsOnlyIncrease) {
+        return false;
+    }
+
+    set.keep_epoch = topic.keep_epoch;
+    match topic.config.keep_seconds {
+        0 => set.filters.remove(&SubscriptionId::HISTORY),
+        _ => set.filters.insert(SubscriptionId::HISTORY, ReaderFilter::All),
+    };
+    true
 }
 
 #[cfg(test)]

@@ -45,29 +45,36 @@ impl SubscriptionLifecycle {
         let Value::Subscription(value) = &starting.value else { return Ok(()) };
         let (_, stream) = self.lookup.topic_stream(starting).ok_or(BrokerError::TopicNotFound)?;
         let id = SubscriptionId::from_generation(starting.generation);
+
         let needs_backfill = self.add_to_subscription_set(&stream, key, id, value).await?;
-        if value.start != Start::New {
-            // Another node may have finished the backfill but failed to activate the new
-            // subscription set on all replicas. Assume that there is a backlog unless this call
-            // finds otherwise.
-            let mut has_backlog = true;
-            if needs_backfill {
-                let replay_from_ms = if let Start::At(ms) = value.start { Some(ms) } else { None };
-                let backfill =
-                    Backfill { reader: id, filter: value.filter.clone(), replay_from_ms };
-                has_backlog = match self.subscription_sets.backfill_reader(&stream, &backfill).await
-                {
-                    // A new replica is behind until it has copied the topic.
-                    Err(op::ReplicaError::Overloaded | op::ReplicaError::Behind) => {
-                        return Err(STILL_BACKFILLING);
-                    }
-                    Err(op::ReplicaError::MemoryLimit) => return Err(BACKFILL_LACKS_MEMORY),
-                    result => self.lookup.map_topic_error(value.topic, result).await?,
-                };
-            }
-            self.finish_backfill(value.topic, &stream, id, has_backlog).await?;
+        if value.start == Start::New {
+            return Ok(());
         }
-        Ok(())
+
+        // Another node may have finished the backfill but failed to activate the new subscription
+        // set on all replicas. Assume that there is a backlog unless this call finds otherwise.
+        let has_backlog =
+            if needs_backfill { self.backfill(&stream, id, value).await? } else { true };
+        self.finish_backfill(value.topic, &stream, id, has_backlog).await
+    }
+
+    /// Gives a subscription the stored messages that its start selects. Returns whether there were
+    /// any.
+    async fn backfill(
+        &self,
+        stream: &StreamRef,
+        id: SubscriptionId,
+        subscription: &Subscription,
+    ) -> BrokerResult<bool> {
+        let replay_from_ms = if let Start::At(ms) = subscription.start { Some(ms) } else { None };
+        let backfill = Backfill { reader: id, filter: subscription.filter.clone(), replay_from_ms };
+
+        match self.subscription_sets.backfill_reader(stream, &backfill).await {
+            // A new replica is behind until it has copied the topic, so the client should retry.
+            Err(op::ReplicaError::Overloaded | op::ReplicaError::Behind) => Err(STILL_BACKFILLING),
+            Err(op::ReplicaError::MemoryLimit) => Err(BACKFILL_LACKS_MEMORY),
+            result => self.lookup.map_topic_error(subscription.topic, result).await,
+        }
     }
 
     /// Removes a subscription that is being deleted from its topic's subscription set. Does nothing
@@ -79,6 +86,7 @@ impl SubscriptionLifecycle {
         if self.catalog.stream_record(value.topic).is_none() {
             self.records.confirm(&topic_key).await?;
         }
+
         if let Some((_, stream)) = self.lookup.topic_stream(sealed) {
             let id = SubscriptionId::from_generation(sealed.generation);
             match self.remove_from_subscription_set(value.topic, &stream, id).await {
@@ -86,6 +94,7 @@ impl SubscriptionLifecycle {
                 result => return result,
             }
         }
+
         // An `IfEmpty` deletion of the topic may still be canceled. Until that is decided, the
         // subscription stays sealed and the deletion task retries.
         let record = self.catalog.stream_by_generation(value.topic);
@@ -140,9 +149,10 @@ impl SubscriptionLifecycle {
         has_backlog: bool,
     ) -> BrokerResult<()> {
         let set = self.update_subscription_set(topic, |set| set.backfilling.remove(&id)).await?;
-        let result = match has_backlog {
-            true => self.subscription_sets.activate_subscriptions_on_all(stream, &set).await,
-            false => self.subscription_sets.activate_subscriptions(stream, &set).await,
+        let result = if has_backlog {
+            self.subscription_sets.activate_subscriptions_on_all(stream, &set).await
+        } else {
+            self.subscription_sets.activate_subscriptions(stream, &set).await
         };
         self.lookup.map_topic_error(topic, result).await
     }
@@ -171,38 +181,47 @@ impl SubscriptionLifecycle {
         topic: Generation,
         change: impl Fn(&mut SubscriptionSet) -> bool + Send + Sync,
     ) -> BrokerResult<SubscriptionSet> {
-        let rule = |latest: Option<&Arc<Record>>| {
-            let mut set = match latest.map(|latest| &latest.value) {
-                Some(Value::SubscriptionSet(set)) => set.clone(),
-                // The register was freed with its topic.
-                Some(_) => return Err(BrokerError::TopicNotFound),
-                // The register was freed with its topic, and its tombstone was garbage-collected
-                // [RecordTombstonesAreCollected].
-                None if self.catalog.stream_record(topic).is_none() => {
-                    return Err(BrokerError::TopicNotFound);
-                }
-                None => SubscriptionSet::default(),
-            };
-            if !change(&mut set)
-                && let Some(latest) = latest
-            {
-                return Ok(Step::Keep(Arc::clone(latest)));
-            }
-            let has_history = set.filters.contains_key(&SubscriptionId::HISTORY);
-            if set.filters.len() - usize::from(has_history) > SUBSCRIPTIONS_PER_TOPIC_MAX {
-                let limit = SUBSCRIPTIONS_PER_TOPIC_MAX;
-                return Err(BrokerError::QuotaExceeded {
-                    resource: "subscriptions per topic",
-                    limit,
-                });
-            }
-            set.version += 1;
-            let value = Value::SubscriptionSet(set);
-            Ok(Step::Write(Draft { generation: topic, state: RecordState::Live, value }))
-        };
+        let rule =
+            |latest: Option<&Arc<Record>>| self.subscription_set_step(topic, &change, latest);
         let record = self.records.update(&subscription_set_key(topic), rule).await?;
         let Value::SubscriptionSet(set) = &record.value else { return Err(BrokerError::Internal) };
         Ok(set.clone())
+    }
+
+    /// Returns the step that applies `change` to the latest version of a subscription set.
+    fn subscription_set_step(
+        &self,
+        topic: Generation,
+        change: impl Fn(&mut SubscriptionSet) -> bool,
+        latest: Option<&Arc<Record>>,
+    ) -> BrokerResult<Step> {
+        let mut set = match latest.map(|latest| &latest.value) {
+            Some(Value::SubscriptionSet(set)) => set.clone(),
+            // The register was freed with its topic.
+            Some(_) => return Err(BrokerError::TopicNotFound),
+            // The register was freed with its topic, and its tombstone was garbage-collected
+            // [RecordTombstonesAreCollected].
+            None if self.catalog.stream_record(topic).is_none() => {
+                return Err(BrokerError::TopicNotFound);
+            }
+            None => SubscriptionSet::default(),
+        };
+
+        if !change(&mut set)
+            && let Some(latest) = latest
+        {
+            return Ok(Step::Keep(Arc::clone(latest)));
+        }
+
+        let has_history = set.filters.contains_key(&SubscriptionId::HISTORY);
+        if set.filters.len() - usize::from(has_history) > SUBSCRIPTIONS_PER_TOPIC_MAX {
+            let limit = SUBSCRIPTIONS_PER_TOPIC_MAX;
+            return Err(BrokerError::QuotaExceeded { resource: "subscriptions per topic", limit });
+        }
+
+        set.version += 1;
+        let value = Value::SubscriptionSet(set);
+        Ok(Step::Write(Draft { generation: topic, state: RecordState::Live, value }))
     }
 
     /// Frees the register that holds a deleted topic's subscription set.

@@ -62,8 +62,10 @@ impl Lookup {
     ) -> BrokerResult<ResolvedSubscription> {
         let keys = subscription_keys(topic, name)?;
         caller.require_name(Kind::Topic, topic)?;
-        let check =
-            || self.local_subscription(caller, &keys).and_then(|it| authorize(&it).map(|()| it));
+        let check = || {
+            self.local_subscription(caller, &keys)
+                .and_then(|resolved| authorize(&resolved).map(|()| resolved))
+        };
         self.records.look_up(&keys, check).await
     }
 
@@ -78,6 +80,7 @@ impl Lookup {
         let topic = self.catalog.live(topic).ok_or(BrokerError::TopicNotFound)?;
         let value = topic.topic().ok_or(BrokerError::TopicNotFound)?;
         self.access.require_covered_owner(caller, name, value)?;
+
         let record = self.catalog.live(key).filter(|it| belongs_to_topic(it, &topic));
         let owner = record.as_ref().and_then(|it| Some(it.subscription()?.owner));
         let has_access =
@@ -86,6 +89,7 @@ impl Lookup {
             require_scope(caller, Permission::Subscribe)?;
             return Err(BrokerError::NotOwner { kind: "subscription" });
         }
+
         let record = record.ok_or(BrokerError::SubscriptionNotFound)?;
         Ok(ResolvedSubscription { topic, key: key.clone(), record })
     }
@@ -99,8 +103,9 @@ impl Lookup {
         let subscriptions = self.catalog.subscriptions_of(topic.generation).into_iter();
         subscriptions
             .map(|(key, record)| ResolvedSubscription { topic: topic.clone(), key, record })
-            .filter(|it| {
-                it.record.state == RecordState::Live && self.require_visible(caller, it).is_ok()
+            .filter(|resolved| {
+                resolved.record.state == RecordState::Live
+                    && self.require_visible(caller, resolved).is_ok()
             })
             .map(|it| (it.key, it.record))
             .collect()

@@ -22,18 +22,21 @@ impl Lookup {
         if subscription.link_work().is_some_and(|work| self.access.is_suspended(work)) {
             return Some(AWAITS_REVIEW);
         }
+
         let moves_messages =
             subscription.deliver_to.is_some() || subscription.config.dead_letter_queue.is_some();
         if !moves_messages && self.access.is_oidc_user(subscription.owner) {
             // The creator's permissions depend on the token, so each request checks them instead.
             return None;
         }
+
         if !self.access.user_has(subscription.owner, topic_name, topic, Permission::Subscribe) {
             return Some(
                 "the subscription's creator lacks the `subscribe` permission on the topic; \
                  grant it, or re-enable the user if they are disabled",
             );
         }
+
         let target = subscription.deliver_to.as_ref()?;
         let Some(record) = self.catalog.stream_record(target.generation) else {
             return Some(
@@ -47,6 +50,7 @@ impl Lookup {
                  recreate the subscription with another queue",
             );
         };
+
         if !self.access.user_has(subscription.owner, &target.name, queue, Permission::Send) {
             return Some(
                 "the subscription's creator lacks the `send` permission on the target queue; \

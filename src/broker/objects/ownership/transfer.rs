@@ -46,6 +46,7 @@ impl Ownership {
             let total = current + keys.iter().filter(|key| key.kind == kind).count();
             if total > limit { Err(BrokerError::QuotaExceeded { resource, limit }) } else { Ok(()) }
         };
+
         let queues = self.catalog.count_queues_of(new_owner);
         check(Kind::Queue, queues, "queues", limits::QUEUES_PER_USER_MAX)?;
         let topics = self.catalog.count_topics_of(new_owner);
@@ -59,6 +60,7 @@ impl Ownership {
         )?;
         let schedules = self.catalog.count_schedules_sent_by(new_owner);
         check(Kind::Schedule, schedules, "schedules per user", limits::SCHEDULES_PER_USER_MAX)?;
+
         self.access.check_queue_quota(new_owner, keys.len())
     }
 
@@ -71,6 +73,7 @@ impl Ownership {
         to: UserId,
     ) -> BrokerResult<()> {
         self.check_transferred_names(caller, from, to)?;
+
         let suspended = self.suspended_by_transfer(from, to);
         if !suspended.is_empty() {
             return Err(BrokerError::InUse {
@@ -80,8 +83,9 @@ impl Ownership {
                          queue to the user who will own each of them",
             });
         }
+
         // A task is tied to the credential that started it, and needs both of its queues to have
-        // the same owner throughout.
+        // the same owner throughout, so a running one prevents the transfer.
         let mut moving = self.catalog.moving_queues();
         moving.retain(|(_, record)| record.queue().is_some_and(|queue| queue.owner == from));
         let moving: Vec<RecordKey> = moving.into_iter().map(|(key, _)| key).collect();
@@ -110,10 +114,11 @@ impl Ownership {
                 remedy: "set its `can_create`, or choose another user",
             });
         }
+
         keys.retain(|key| {
             self.access
                 .reserved_for(key.kind, key_name(key))
-                .is_some_and(|it| it != from && it != to)
+                .is_some_and(|holder| holder != from && holder != to)
         });
         if keys.is_empty() {
             return Ok(());
@@ -126,14 +131,14 @@ impl Ownership {
     }
 
     async fn transfer_reservations(&self, from: UserId, to: UserRef) -> BrokerResult<()> {
-        if self
-            .access
-            .with_name_policy(|policy| policy.reservations.values().all(|it| it.id != from))
-        {
+        let has_none =
+            |policy: &NamePolicy| policy.reservations.values().all(|owner| owner.id != from);
+        if self.access.with_name_policy(has_none) {
             return Ok(());
         }
+
         let change = |policy: &mut NamePolicy| {
-            for owner in policy.reservations.values_mut().filter(|it| it.id == from) {
+            for owner in policy.reservations.values_mut().filter(|owner| owner.id == from) {
                 owner.clone_from(&to);
             }
             Ok(())
@@ -149,6 +154,7 @@ impl Ownership {
             affected.extend(self.catalog.subscriptions_of(stream));
             affected.extend(self.catalog.links_into(stream));
         }
+
         affected.retain(|_, record| {
             let Some(subscription) = record.subscription() else { return false };
             let user = subscription.owner;
@@ -160,7 +166,10 @@ impl Ownership {
                 Permission::Subscribe,
                 from,
                 to,
-            ) || subscription.deliver_to.as_ref().is_some_and(|it| lacks_send(it.generation))
+            ) || subscription
+                .deliver_to
+                .as_ref()
+                .is_some_and(|target| lacks_send(target.generation))
         });
         affected.into_keys().collect()
     }
@@ -194,7 +203,9 @@ impl Ownership {
     fn keys_to_transfer(&self, user: UserId) -> Vec<RecordKey> {
         let streams = self.owned_streams(user).into_iter();
         let schedules = streams.flat_map(|stream| self.catalog.schedules_of(stream));
-        let own = schedules.filter(|(_, it)| it.schedule().is_some_and(|it| it.sender == user));
+        let own = schedules.filter(|(_, record)| {
+            record.schedule().is_some_and(|schedule| schedule.sender == user)
+        });
         own.map(|(key, _)| key).chain(self.owned_keys(user)).collect()
     }
 
@@ -206,10 +217,12 @@ impl Ownership {
     ) -> BrokerResult<()> {
         let successor = UserRef { id: new_owner, name: new_owner_name.to_string() };
         self.transfer_reservations(from, successor).await?;
+
         for key in self.keys_to_transfer(from) {
             self.transfer(&key, from, new_owner).await?;
+
             // The new owner may have been deleted concurrently by a request that missed this
-            // object.
+            // object. In that case, give the object back.
             self.records.confirm(&user_key(new_owner_name)).await?;
             if self.catalog.user_by_id(new_owner).is_none() {
                 self.transfer(&key, new_owner, from).await?;
@@ -226,32 +239,38 @@ impl Ownership {
         from: UserId,
         to: UserId,
     ) -> BrokerResult<()> {
-        let rule = |latest: Option<&Arc<Record>>| {
-            let latest = latest.ok_or(CHANGED_CONCURRENTLY)?;
-            let keep = || Ok(Step::Keep(Arc::clone(latest)));
-            let mut value = latest.value.clone();
-            let (owner, updated_ms) = match &mut value {
-                Value::Queue(it) => (&mut it.owner, &mut it.updated_ms),
-                Value::Topic(it) => (&mut it.owner, &mut it.updated_ms),
-                Value::Subscription(it) => (&mut it.owner, &mut it.updated_ms),
-                Value::Schedule(it) => {
-                    it.sender_name = self.access.user_name(to).unwrap_or_default();
-                    (&mut it.sender, &mut it.updated_ms)
-                }
-                _ => return keep(),
-            };
-            if latest.state != RecordState::Live || *owner != from {
-                return keep();
-            }
-            *owner = to;
-            *updated_ms = self.clock.wall_ms();
-            self.access.carry_over_approvals(Some(&latest.value), &mut value);
-            Ok(Step::Write(Draft {
-                generation: latest.generation,
-                state: RecordState::Live,
-                value,
-            }))
-        };
+        let rule = |latest: Option<&Arc<Record>>| self.transfer_step(from, to, latest);
         self.records.update(key, rule).await.map(drop)
+    }
+
+    /// Returns the step that gives the latest version of a record its new owner or sender.
+    fn transfer_step(
+        &self,
+        from: UserId,
+        to: UserId,
+        latest: Option<&Arc<Record>>,
+    ) -> BrokerResult<Step> {
+        let latest = latest.ok_or(CHANGED_CONCURRENTLY)?;
+        let keep = || Ok(Step::Keep(Arc::clone(latest)));
+
+        let mut value = latest.value.clone();
+        let (owner, updated_ms) = match &mut value {
+            Value::Queue(it) => (&mut it.owner, &mut it.updated_ms),
+            Value::Topic(it) => (&mut it.owner, &mut it.updated_ms),
+            Value::Subscription(it) => (&mut it.owner, &mut it.updated_ms),
+            Value::Schedule(schedule) => {
+                schedule.sender_name = self.access.user_name(to).unwrap_or_default();
+                (&mut schedule.sender, &mut schedule.updated_ms)
+            }
+            _ => return keep(),
+        };
+        if latest.state != RecordState::Live || *owner != from {
+            return keep();
+        }
+
+        *owner = to;
+        *updated_ms = self.clock.wall_ms();
+        self.access.carry_over_approvals(Some(&latest.value), &mut value);
+        Ok(Step::Write(Draft { generation: latest.generation, state: RecordState::Live, value }))
     }
 }

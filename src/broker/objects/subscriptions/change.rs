@@ -23,8 +23,11 @@ impl SubscriptionChange {
     /// Formats the target, the start and the settings of a new subscription for the audit log.
     pub(super) fn audit_detail(&self) -> String {
         let target = self.deliver_to.as_deref().map(|it| format!("deliver_to={} ", safe_name(it)));
-        let start = self.start.filter(|it| *it != Start::New);
-        let start = start.map(|it| format!("start={} ", format_start(it))).unwrap_or_default();
+        let start = self
+            .start
+            .filter(|it| *it != Start::New)
+            .map(|it| format!("start={} ", format_start(it)))
+            .unwrap_or_default();
         (target.unwrap_or_default() + &start + &format_settings(&self.delivery))
             .trim_end()
             .to_owned()
@@ -40,6 +43,7 @@ impl SubscriptionChange {
     pub(crate) fn validate(&self) -> BrokerResult<()> {
         self.delivery.validate()?;
         self.check_idle(self.deliver_to.is_some())?;
+
         let mut violations = Vec::new();
         if let Some(Err(error)) = self.filter.as_ref().map(Filter::check) {
             violations.push(FieldViolation::new(

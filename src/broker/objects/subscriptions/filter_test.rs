@@ -40,6 +40,7 @@ impl Subscriptions {
             let field = format!("filter.{}", error.field());
             return Err(BrokerError::invalid(&field, "filter", error.to_string()));
         }
+
         let is_match = |filter: &Filter| {
             let matcher = Matcher::new([filter]);
             let key = test.routing_key.as_deref();
@@ -50,16 +51,16 @@ impl Subscriptions {
             attribute_types: test.attribute_types.clone(),
             ..Content::new(Body::Binary(test.body.clone().into()))
         };
-        let mut names = Vec::new();
+
+        let entry = self.lookup.get_object::<Topic>(caller, topic).await?;
+
         // Compile one filter at a time, because a thousand large filters together would use tens of
         // megabytes.
-        for (key, record) in self.lookup.visible_subscriptions(
-            caller,
-            &self.lookup.get_object::<Topic>(caller, topic).await?.record,
-        ) {
-            if record
-                .subscription()
-                .is_some_and(|it| is_match(&it.filter) && it.config.accepts(&content) == Ok(true))
+        let mut names = Vec::new();
+        for (key, record) in self.lookup.visible_subscriptions(caller, &entry.record) {
+            if let Some(subscription) = record.subscription()
+                && is_match(&subscription.filter)
+                && subscription.config.accepts(&content) == Ok(true)
             {
                 names.push(record_name(&key).split_off(topic.len() + 1));
             }

@@ -27,10 +27,12 @@ impl Subscriptions {
     ) -> BrokerResult<()> {
         caller.audit_attempt(&change.audit_detail());
         change.validate_for(caller)?;
+
         let [_, key] = subscription_keys(topic, name)?;
         if let Some(queue_key) = optional_queue_key(change.deliver_to.as_deref()) {
             crate::effects::untracked(self.remove_obsolete_link(&key, &queue_key)).await?;
         }
+
         let mut initial = SubscriptionChange { delivery: defaults, ..change.clone() };
         for (setting, value) in change.delivery.values() {
             initial.delivery.set(setting.tag, value);
@@ -51,6 +53,7 @@ impl Subscriptions {
         self.records.confirm(queue_key).await?;
         let queue = self.catalog.live(queue_key).ok_or(BrokerError::QueueNotFound)?;
         let Some(record) = record else { return Ok(()) };
+
         let target = record.subscription().and_then(|it| it.deliver_to.as_ref());
         let is_recreated = target
             .is_some_and(|it| it.name == key_name(queue_key) && it.generation != queue.generation);
@@ -77,18 +80,23 @@ impl Subscriptions {
         if let Some(topic) = topic {
             self.lookup.find_object::<Topic>(caller, topic, |_, _| Ok(())).await?;
         }
+
         let prefix = topic.map(|topic| format!("{topic}/")).unwrap_or_default().into_bytes();
         let parts: [&[u8]; 2] = [b"links", &prefix];
         let paginator = Paginator::new(&parts);
         let after = paginator.decode_cursor(&self.keys, cursor)?;
+
         let is_listed = |key: &RecordKey, record: &Record| {
             let resolved = is_link(record).then(|| self.resolve_locally(key)).flatten();
-            resolved.is_some_and(|it| self.lookup.require_visible(caller, &it).is_ok())
+            resolved.is_some_and(|resolved| self.lookup.require_visible(caller, &resolved).is_ok())
         };
         let records =
             self.catalog.page(Kind::Subscription, &prefix, after.as_deref(), limit + 1, &is_listed);
-        let entries = records.into_iter().map(|(key, it)| subscription_entry(key_name(&key), it));
-        let entries = entries.collect::<BrokerResult<Vec<_>>>()?;
+
+        let entries = records
+            .into_iter()
+            .map(|(key, record)| subscription_entry(key_name(&key), record))
+            .collect::<BrokerResult<Vec<_>>>()?;
         let sort_key = |entry: &Entry<Subscription>| entry.name.clone().into_bytes();
         Ok(paginator.page(&self.keys, entries, limit, sort_key))
     }

@@ -22,7 +22,9 @@ impl Objects {
         declaration: TopicDeclaration,
     ) -> BrokerResult<()> {
         let is_limited = match self.get_topic(caller, name).await {
-            Ok(it) => self.access.require(caller, name, &it.value, Permission::Manage).is_err(),
+            Ok(entry) => {
+                self.access.require(caller, name, &entry.value, Permission::Manage).is_err()
+            }
             Err(
                 error @ (BrokerError::NotEnoughReplicas { .. } | BrokerError::Overloaded { .. }),
             ) => {
