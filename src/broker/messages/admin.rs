@@ -99,24 +99,34 @@ impl MessageAdmin {
             .resolve_message(caller, Source::Queue(queue), Permission::Manage, id)
             .await?;
         let SourceInfo { stream, reader, address, retention_ms, .. } = &info;
+
         for _ in 0..RESCHEDULE_ATTEMPTS {
-            let lookup = self.browser.find(stream, *reader, parsed_id, *retention_ms);
-            let snapshot = self.errors.translate_result(address, lookup.await).await?;
-            let snapshot = snapshot.ok_or(BrokerError::MessageNotFound)?;
+            let found = self.browser.find(stream, *reader, parsed_id, *retention_ms).await;
+            let snapshot = self
+                .errors
+                .translate_result(address, found)
+                .await?
+                .ok_or(BrokerError::MessageNotFound)?;
+
             let was_received = snapshot.receive_count > 0;
             // If a never-received message is leased, another request is rescheduling or moving it.
+            // It may still be delayed, so it is not rejected here.
             let is_busy = snapshot.state == MessageState::Leased && !was_received;
             if snapshot.due_in_ms.is_none() && !is_busy {
                 return Err(BrokerError::NotDelayed);
             }
+
             let now_ms = self.clock.wall_ms();
             let delay_ms = new_delay_ms(&snapshot, due, now_ms)?;
             if delay_ms > 0 {
                 self.sources.authorize_delay(caller, Source::Queue(queue)).await?;
             }
-            let request =
-                self.mover.reschedule(stream, snapshot.position, now_ms, delay_ms, was_received);
-            match self.errors.translate_result(address, request.await).await? {
+
+            let result = self
+                .mover
+                .reschedule(stream, snapshot.position, now_ms, delay_ms, was_received)
+                .await;
+            match self.errors.translate_result(address, result).await? {
                 moves::RescheduleOutcome::Done => {
                     caller.audit("reschedule", "queue", queue, "");
                     return Ok(RescheduledMessage {
@@ -128,6 +138,7 @@ impl MessageAdmin {
                 moves::RescheduleOutcome::Unknown => return Err(UNKNOWN_OUTCOME),
                 moves::RescheduleOutcome::Busy => {}
             }
+
             tokio::time::sleep(self.rng.duration_below(RESCHEDULE_BACKOFF_MAX)).await;
         }
         Err(BrokerError::Overloaded {
@@ -159,6 +170,7 @@ impl MessageAdmin {
                 return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown });
             }
         }
+
         caller.audit("delete_message", info.address.kind(), &info.address.to_string(), "");
         self.deletions.notify_if_drained(info.stream.generation);
         Ok(())
@@ -178,6 +190,7 @@ impl MessageAdmin {
         selection: Selection,
     ) -> BrokerResult<RedriveReport> {
         let mut info = self.sources.resolve_source(caller, source, Permission::Manage).await?;
+
         let (dots, max) = match &selection {
             Selection::Oldest(max) => {
                 (None, usize::try_from(*max).unwrap_or(0).clamp(1, REDRIVE_BATCH_MAX))
@@ -195,9 +208,11 @@ impl MessageAdmin {
                 (Some(dots), ids.len())
             }
         };
+
         let now_ms = self.clock.wall_ms();
-        let request = self.retrier.retry(&info.stream, info.reader, dots, max, now_ms);
-        let result = self.errors.translate_result(&info.address, request.await).await?;
+        let result = self.retrier.retry(&info.stream, info.reader, dots, max, now_ms).await;
+        let result = self.errors.translate_result(&info.address, result).await?;
+
         let skipped = match selection {
             Selection::Oldest(_) => result.skipped,
             Selection::Ids(_) => (max as u64).saturating_sub(result.retried + result.remaining),
@@ -208,6 +223,7 @@ impl MessageAdmin {
             skipped: saturating_i64(skipped),
         };
         report.finalize(Ok(()))?;
+
         let detail = format!("messages={}", report.moved);
         caller.audit("retry", info.address.kind(), &info.address.to_string(), &detail);
         Ok(report)
@@ -235,46 +251,36 @@ impl MessageAdmin {
         };
         let (info, parsed_id) =
             self.sources.resolve_message(caller, source, Permission::Manage, id).await?;
-        // A failure can move the message to the dead-letter queue, where the caller may read it.
+
+        // A failure can move the message to the dead-letter queue, where the caller may read it, so
+        // it also requires `receive`.
         if outcome != ReleaseOutcome::Requeue && info.delivery.dead_letter_queue.is_some() {
             self.sources.resolve_source(caller, source, Permission::Receive).await?;
         }
         if delay_seconds.is_some_and(|seconds| seconds > 0) {
             self.sources.authorize_delay(caller, source).await?;
         }
-        let stream = &info.stream;
-        let reader = info.reader;
+
         let address = &info.address;
-        let leases = match self.leases.active_leases(stream, reader, parsed_id.dot()).await {
-            Ok(leases) => leases,
-            Err(Some(error)) => return Err(self.errors.translate_error(address, error).await),
-            Err(None) => {
-                return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored });
-            }
-        };
-        for Attempt { position, requester, counter, receive_count, failure_count, .. } in leases {
-            let receipt = Receipt {
-                generation: stream.generation,
-                reader,
-                address: fingerprint(address),
-                position,
-                requester,
-                counter,
-                receive_count,
-                failure_count,
-                // Treat the lease as expired, so that a majority is queried before any write
-                // [AckRequiresCurrentLease].
-                expires_ms: 0,
-                started_ms: None,
+        let leases =
+            match self.leases.active_leases(&info.stream, info.reader, parsed_id.dot()).await {
+                Ok(leases) => leases,
+                Err(Some(error)) => return Err(self.errors.translate_error(address, error).await),
+                Err(None) => {
+                    return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored });
+                }
             };
-            let settlement =
-                Settlement { receipt: receipt.encrypt(&self.receipts), ..release.clone() };
-            match self
+
+        // Try each reported lease until one turns out to be the current one.
+        for lease in leases {
+            let receipt = reconstruct_receipt(&info, &lease).encrypt(&self.receipts);
+            let settlement = Settlement { receipt, ..release.clone() };
+            let mut statuses = self
                 .settler
                 .settle_with_permission(Permission::Manage, caller, source, vec![settlement])
-                .await?
-                .pop()
-            {
+                .await?;
+
+            match statuses.pop() {
                 Some(SettleStatus::Done { .. }) => {
                     let detail = format!("failed={}", outcome != ReleaseOutcome::Requeue);
                     caller.audit("force_release", address.kind(), &address.to_string(), &detail);
@@ -291,12 +297,31 @@ impl MessageAdmin {
     }
 }
 
+/// Builds the receipt that the holder of a lease has.
+fn reconstruct_receipt(info: &SourceInfo, lease: &Attempt) -> Receipt {
+    Receipt {
+        generation: info.stream.generation,
+        reader: info.reader,
+        address: fingerprint(&info.address),
+        position: lease.position,
+        requester: lease.requester,
+        counter: lease.counter,
+        receive_count: lease.receive_count,
+        failure_count: lease.failure_count,
+        // Treat the lease as expired, so that a majority is queried before any write
+        // [AckRequiresCurrentLease].
+        expires_ms: 0,
+        started_ms: None,
+    }
+}
+
 fn new_delay_ms(snapshot: &MessageSnapshot, due: Due, now_ms: u64) -> BrokerResult<u64> {
     let (field, delay_ms) = match due {
         Due::At(at_ms) => ("deliver_at", at_ms.saturating_sub(now_ms)),
         Due::After(seconds) => ("delay_seconds", u64::try_from(seconds).unwrap_or(0) * 1_000),
         Due::Default => ("delay_seconds", 0),
     };
+
     if snapshot.was_dead_lettered && delay_ms > 0 {
         let message = "a redriven message cannot be postponed; \
                        set delay_seconds to 0 to deliver it now";
@@ -305,6 +330,7 @@ fn new_delay_ms(snapshot: &MessageSnapshot, due: Due, now_ms: u64) -> BrokerResu
     if delay_ms > DELAY_MS_MAX {
         return Err(BrokerError::invalid(field, "range", DELAY_TOO_LONG));
     }
+
     let ttl_ms = snapshot.expires_in_ms.max(1);
     if snapshot.header.ttl_ms > 0 && ttl_ms <= delay_ms {
         let message = format!(

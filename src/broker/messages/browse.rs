@@ -92,10 +92,12 @@ impl Browsing {
     ) -> BrokerResult<Page<BrowsedMessage>> {
         let info = self.sources.resolve_source(caller, source, Permission::Browse).await?;
         let limit = page_limit(limit)?;
+
         let state_name: &[u8] = state.map_or(b"", |state| state.as_str().as_bytes());
         let parts: [&[u8]; 4] =
             [b"messages", &info.stream.generation.0, &info.reader.0, state_name];
         let paginator = Paginator::new(&parts);
+
         // A cursor that does not decode to a position comes from another version and is ignored.
         let decode = |bytes: Vec<u8>| postcard::from_bytes::<Position>(&bytes).ok();
         let options = BrowseOptions {
@@ -105,8 +107,10 @@ impl Browsing {
             limit,
             bytes_max: self.memory.page_bytes_max(),
         };
-        let query = self.browser.browse(&info.stream, info.reader, options, info.retention_ms);
-        let page = self.errors.translate_result(&info.address, query.await).await?;
+        let browsed =
+            self.browser.browse(&info.stream, info.reader, options, info.retention_ms).await;
+        let page = self.errors.translate_result(&info.address, browsed).await?;
+
         let memory = reserve_memory(
             &self.memory,
             caller,
@@ -116,6 +120,7 @@ impl Browsing {
             .items
             .into_iter()
             .filter_map(|snapshot| self.to_browsed_message(caller, &info, snapshot, &memory));
+
         let encode = |position: Position| {
             postcard::to_stdvec(&position).expect("a position is always serializable")
         };
@@ -136,14 +141,15 @@ impl Browsing {
     ) -> BrokerResult<BrowsedMessage> {
         let (info, id) =
             self.sources.resolve_message(caller, source, Permission::Browse, id).await?;
-        let lookup = self.browser.find(&info.stream, info.reader, id, info.retention_ms);
-        let snapshot = self.errors.translate_result(&info.address, lookup.await).await?;
+        let found = self.browser.find(&info.stream, info.reader, id, info.retention_ms).await;
+        let snapshot = self.errors.translate_result(&info.address, found).await?;
         let memory = reserve_memory(
             &self.memory,
             caller,
             snapshot.iter().map(|snapshot| &snapshot.content),
         )?;
         let mut snapshot = snapshot.ok_or(BrokerError::MessageNotFound)?;
+
         let mut first_received_ms = None;
         // If the other replicas do not respond, the message is returned with what one of them knows.
         if snapshot.receive_count > 0
@@ -154,6 +160,7 @@ impl Browsing {
             first_received_ms = history.first_received_ms;
             snapshot.last_error = history.last_error.or(snapshot.last_error);
         }
+
         let message = self.to_browsed_message(caller, &info, snapshot, &memory);
         let mut message = message.ok_or(BrokerError::MessageNotFound)?;
         message.first_received_ms = message.first_received_ms.or(first_received_ms);
@@ -173,6 +180,7 @@ impl Browsing {
         caller.redact_content(&mut snapshot.content);
         let explanation = explain(&snapshot, info);
         let wall_ms = self.clock.wall_ms();
+
         let local_dead_letter = snapshot.dead_letter.map(|record| {
             info.dead_letter_info(record, snapshot.last_error.clone(), &snapshot.content)
         });
@@ -183,6 +191,7 @@ impl Browsing {
         let last_error =
             snapshot.last_error.or_else(|| content.dead_letter.as_ref()?.last_error.clone());
         let delay_ms = Some(snapshot.header.delay_ms).filter(|ms| *ms > 0);
+
         Some(BrowsedMessage {
             id: MessageId::from_position(snapshot.position).to_text(info.stream.generation),
             uuid: content.uuid(info.stream.generation, snapshot.position.1),
@@ -210,6 +219,7 @@ fn explain(snapshot: &MessageSnapshot, source: &SourceInfo) -> String {
         1 => "1 failure".to_owned(),
         count => format!("{count} failures"),
     };
+
     match snapshot.state {
         MessageState::Leased => {
             let duration = format_duration(snapshot.lease_expires_in_ms.unwrap_or(0));
@@ -241,9 +251,10 @@ fn explain(snapshot: &MessageSnapshot, source: &SourceInfo) -> String {
                     format!("dead-lettered after {failures}")
                 }
             };
-            match source.is_link {
-                true => format!("{cause}; redrive it or delete it"),
-                false => format!("{cause}; redrive it, receive it with from=dead, or delete it"),
+            if source.is_link {
+                format!("{cause}; redrive it or delete it")
+            } else {
+                format!("{cause}; redrive it, receive it with from=dead, or delete it")
             }
         }
         MessageState::Ready | MessageState::Blocked

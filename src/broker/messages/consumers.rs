@@ -16,7 +16,7 @@
 
 use super::receipts::Receipt;
 use super::receive::{ReceiveMode, ReceiveRequest, ReceivedMessage, Receiver};
-use super::sources::{SourceName, Sources};
+use super::sources::{SourceInfo, SourceName, Sources};
 use super::{account, saturating_i32};
 use crate::objects::deletions::Deletions;
 use crate::objects::idle::IdleExpiry;
@@ -251,6 +251,7 @@ impl Consumers {
     ) -> BrokerResult<Consumer> {
         let ConsumerOptions { source, lease_seconds, flow_control } = options;
         self.sources.authorize_consumer(&caller, source.as_source()).await?;
+
         let credit = match flow_control {
             FlowControl::Credit(credit) => credit,
             FlowControl::Unsettled(_) => 0,
@@ -268,6 +269,7 @@ impl Consumers {
             wake_renewal: Arc::default(),
             stop_token: CancellationToken::new(),
         });
+
         self.open_consumers.insert(&consumer);
         let weak = Arc::downgrade(&consumer);
         consumer.spawn(Box::pin(renewal::run(weak.clone(), consumer.wake_renewal.clone())));
@@ -347,12 +349,14 @@ impl ConsumerState {
         if self.caller.origin.worker.is_none() {
             return;
         }
+
         let Consumers { sources, clock, .. } = &*self.consumers;
         let source = self.source.as_source();
         let Ok(info) = sources.authorize_locally(&self.caller, source, Permission::Receive) else {
             return;
         };
         let Some(worker) = sources.worker(&self.caller, &info) else { return };
+
         let now_ms = self.now_ms();
         let wall_ms = clock.wall_ms();
         let to_job = |lease: &PushedLease| {
@@ -422,6 +426,7 @@ impl ConsumerState {
             .receiver
             .receive_in_mode(caller, source, request, ReceiveMode::Push, &mut || {})
             .await?;
+
         let now_ms = self.now_ms();
         let prefetched = messages.into_iter().filter_map(|message| {
             let receipt = Receipt::decrypt(&self.consumers.receipts, message.receipt.as_deref()?)?;
@@ -438,6 +443,37 @@ impl ConsumerState {
         Ok(())
     }
 
+    /// Waits until a delivery may be possible: prefetches up to `capacity` messages, or waits for
+    /// capacity. Backs off after a transient error, which is also what a missing `info` means.
+    async fn wait_for_messages(
+        &self,
+        info: Option<&SourceInfo>,
+        capacity: usize,
+        backoff: &mut Backoff,
+    ) -> BrokerResult<()> {
+        let Some(info) = info else {
+            tokio::time::sleep(backoff.next_without_jitter()).await;
+            return Ok(());
+        };
+
+        let lease_seconds = info.lease_seconds(self.lease_seconds);
+        if capacity == 0 {
+            self.wait_for_capacity(lease_seconds).await;
+            return Ok(());
+        }
+
+        match self.prefetch(capacity, lease_seconds).await {
+            Err(error) if is_transient(&error) => {
+                tokio::time::sleep(backoff.next_without_jitter()).await;
+                Ok(())
+            }
+            result => {
+                backoff.reset();
+                result
+            }
+        }
+    }
+
     /// Takes the next prefetched message and tracks it as unsettled.
     fn deliver(self: &Arc<Self>) -> Option<ReceivedMessage> {
         let now_ms = self.now_ms();
@@ -446,12 +482,14 @@ impl ConsumerState {
             && let Some(entry) = state.prefetched.pop_front()
         {
             let PrefetchedMessage { mut message, receipt, leased_at_ms, expires_at_ms, .. } = entry;
-            // The lease expired, so another consumer may have the message by now.
+            // The lease expired, so another consumer may have the message by now. Skip it.
             if expires_at_ms <= now_ms {
                 continue;
             }
+
             message.lease_remaining_ms = Some(saturating_i32(expires_at_ms - now_ms));
             state.credit = state.credit.saturating_sub(1);
+
             let key = lease_key(&receipt);
             self.consumers.lease_holders.lock().insert(key, Arc::downgrade(self));
             let lease_ms = expires_at_ms - leased_at_ms;
@@ -460,6 +498,7 @@ impl ConsumerState {
                 key,
                 PushedLease { receipt, lease_ms, expires_at_ms, pushed_at_ms: now_ms, is_suspect },
             );
+
             self.wake_renewal.notify_one();
             metrics::counter!("tertulia_messages_pushed_total").increment(1);
             return Some(message);
@@ -484,6 +523,7 @@ impl Consumer {
                 shared.wait_until_drained().await;
                 return Err(reason);
             }
+
             let caller = &shared.caller;
             let source = shared.source.as_source();
             let info = match shared.consumers.sources.authorize_consumer(caller, source).await {
@@ -491,36 +531,18 @@ impl Consumer {
                 Err(error) if is_transient(&error) => None,
                 result => Some(result.map_err(|error| shared.reject(error))?),
             };
+
             // While the source is paused or suspended, prefetched messages are released once they
             // are stale.
             let is_active = info.as_ref().is_some_and(|info| !info.is_paused);
             if is_active && let Some(message) = shared.deliver() {
                 return Ok(message);
             }
+
             // A prefetched message that waits for its turn must not also wait for a long poll.
             let is_waiting = is_active && !shared.lock().prefetched.is_empty();
             let capacity = if is_waiting { 0 } else { shared.capacity() };
-            let wait = async {
-                let Some(info) = &info else {
-                    tokio::time::sleep(backoff.next_without_jitter()).await;
-                    return Ok(());
-                };
-                let lease_seconds = info.lease_seconds(shared.lease_seconds);
-                if capacity == 0 {
-                    shared.wait_for_capacity(lease_seconds).await;
-                    return Ok(());
-                }
-                match shared.prefetch(capacity, lease_seconds).await {
-                    Err(error) if is_transient(&error) => {
-                        tokio::time::sleep(backoff.next_without_jitter()).await;
-                        Ok(())
-                    }
-                    result => {
-                        backoff.reset();
-                        result
-                    }
-                }
-            };
+            let wait = shared.wait_for_messages(info.as_ref(), capacity, &mut backoff);
             tokio::select! {
                 result = wait => result.map_err(|error| shared.reject(error))?,
                 () = shared.stop_token.cancelled() => {}

@@ -60,6 +60,7 @@ impl MaintenanceTask {
             self.failures.remove(&generation);
             return has_remaining;
         }
+
         let failure = self
             .failures
             .entry(generation)
@@ -85,6 +86,7 @@ impl Task for MaintenanceTask {
             self.failures.keys().for_each(|generation| queue.push(*generation));
             self.cursor = self.maintainer.scan_for_expired_messages(self.cursor.take()).await;
         }
+
         let mut has_remaining = false;
         for generation in queue.take() {
             if self.maintainer.stopping.is_cancelled() {
@@ -92,6 +94,7 @@ impl Task for MaintenanceTask {
             }
             has_remaining |= self.maintain(generation).await;
         }
+
         let backoff = Duration::from_millis(if has_remaining { BACKOFF_MS } else { 0 });
         let wake =
             Wake::event_or(self.scan_at - Instant::now()).not_before(backoff).jitter(backoff);
@@ -155,13 +158,15 @@ impl Maintainer {
         let has_published =
             self.coordinator.replica().maintenance_queue().take_published(generation);
         let found = self.catalog.stream_by_generation(generation);
-        let stream = found.as_ref().and_then(|(_, record)| self.lookup.live_stream(record));
-        let stream = stream.filter(|it| it.view.contains(self.coordinator.replica().node()));
+        let stream = found
+            .as_ref()
+            .and_then(|(_, record)| self.lookup.live_stream(record))
+            .filter(|it| it.view.contains(self.coordinator.replica().node()));
         let Some(((key, record), stream)) = found.zip(stream) else {
             self.links.forget_blocked(generation);
             return Ok(false);
         };
-        let mut has_remaining = false;
+
         let to_error = |error| {
             tracing::debug!(%error, stream = %generation, "replica rejected a maintenance request");
             BrokerError::Overloaded {
@@ -171,12 +176,15 @@ impl Maintainer {
         };
         let cell = self.coordinator.replica().cell(generation).await.map_err(to_error)?;
         let now_ms = self.coordinator.replica().service_clock().now_ms();
+
+        let mut has_remaining = false;
         for reader in cell.decide(|state| state.readers_to_maintain(now_ms)) {
             let report = self
                 .expiry
                 .maintain(&stream.with_new_deadline(), reader)
                 .await
                 .map_err(to_error)?;
+
             has_remaining |= report.has_remaining;
             if report.dead_lettered > 0 {
                 metrics::counter!("tertulia_messages_dead_lettered_total")
@@ -195,6 +203,7 @@ impl Maintainer {
             let has_failed = |it: &BlockCause| !it.is_limit() && *it != BlockCause::NoTarget;
             return Ok(has_remaining || causes.iter().any(has_failed));
         }
+
         self.links.forget_blocked(generation);
         if let Some(topic) = record.topic()
             && has_published
@@ -216,10 +225,12 @@ impl Maintainer {
             Some((kind, after)) => (kind, Some(after)),
             None => (Kind::Queue, None),
         };
+
         let filter = |_: &RecordKey, _: &Record| true;
         let page = self.catalog.page(kind, b"", after.as_deref(), STREAMS_PER_SCAN, &filter);
         let last = page.last().map(|(key, _)| key.name.to_vec());
         let is_last_page = page.len() < STREAMS_PER_SCAN;
+
         for (_, record) in page {
             if self.stopping.is_cancelled() {
                 break;
@@ -227,6 +238,7 @@ impl Maintainer {
             _ = self.tasks.isolate(TASK, record.generation, self.scan_stream(&record)).await;
         }
         self.expiry.log_expiries();
+
         match (is_last_page, kind) {
             (false, _) => last.map(|last| (kind, last)),
             (true, Kind::Queue) => Some((Kind::Topic, Vec::new())),
@@ -239,6 +251,7 @@ impl Maintainer {
         if self.links.has_links(record) {
             self.coordinator.replica().maintenance_queue().push(record.generation);
         }
+
         match &record.value {
             Value::Queue(queue) => {
                 let retention_ms = settings::queue_rules(queue).retention_ms;

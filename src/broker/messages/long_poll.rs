@@ -54,8 +54,9 @@ impl<'a> LongPoll<'a> {
         let delay = PROBE_DELAY_MAX.min(wait / 2);
         // A retry must find the leases of the first attempt well before they expire.
         let urgent_probe_delay = URGENT_PROBE_DELAY.min(delay).min(lease / 8);
-        // A replica of a busy queue may just have missed a message.
+        // A replica of a busy queue may just have missed a message, so its probe comes early.
         let is_urgent = request.is_some() || !listener.is_idle();
+
         Self {
             listener,
             request,
@@ -78,15 +79,17 @@ impl<'a> LongPoll<'a> {
             Next::Check if is_paused => Readiness::Empty,
             Next::Check => self.listener.readiness(),
         };
+
         if readiness.needs_receive() {
             self.next = Next::Attempt;
             self.seen_at = Some(Instant::now());
             return true;
         }
+
         self.listener.set_woken(false);
         let delay = match readiness {
             _ if !self.is_confirmed => self.first_probe_delay,
-            // This replica may have missed the end of a lease.
+            // This replica may have missed the end of a lease, so probe for that.
             Readiness::Limited => self.urgent_probe_delay,
             _ => return false,
         };
@@ -117,6 +120,7 @@ impl<'a> LongPoll<'a> {
                 probe.await
             }));
         }
+
         self.next = Next::Wait;
         self.next = tokio::select! {
             biased;

@@ -160,6 +160,7 @@ impl Moves {
     ) -> BrokerResult<RedriveReport> {
         caller.audit_attempt(&format!("to={}", crate::audit::safe_name(to)));
         let route = &self.resolve_route(caller, from, to).await?;
+
         let mut report = RedriveReport::default();
         let result = match selection {
             Selection::Oldest(max) => {
@@ -168,6 +169,7 @@ impl Moves {
             }
             Selection::Ids(ids) => self.move_by_ids(caller, from, route, &ids, &mut report).await,
         };
+
         report.finalize(result)?;
         caller.audit("move", "queue", from, &format!("to={to} messages={}", report.moved));
         Ok(report)
@@ -197,6 +199,7 @@ impl Moves {
             BrokerError::invalid("to", code, message)
         };
         let missing_target = || invalid_target(TARGET_NOT_FOUND, "does not exist");
+
         let from = self.resolve_move_source(caller, from).await?;
         let to =
             match self.sources.resolve_source(caller, Source::Queue(to), Permission::Send).await {
@@ -206,6 +209,7 @@ impl Moves {
         let record = self.catalog.stream_by_generation(to.stream.generation);
         let queue =
             record.as_ref().and_then(|(_, record)| record.queue()).ok_or_else(missing_target)?;
+
         if to.owner != from.owner {
             return Err(invalid_target("invalid", "has a different owner"));
         }
@@ -215,6 +219,7 @@ impl Moves {
         if queue.deletion != DeletionState::NotRequested {
             return Err(BrokerError::Draining);
         }
+
         let message_bytes_max =
             Ingress::Move.policy().message_bytes_max(queue.config.max_message_bytes);
         Ok(Route { from, to, message_bytes_max })
@@ -227,9 +232,10 @@ impl Moves {
         max: usize,
         report: &mut RedriveReport,
     ) -> BrokerResult<()> {
-        // Reserve half of the time for the last page and the response.
         let from = route.from.clone();
+        // Reserve half of the time for the last page and the response.
         let deadline = Instant::now() + OPERATION_TIMEOUT / 2;
+
         let mut after = None;
         let mut skips = Skips::default();
         while (report.moved as usize) < max && Instant::now() < deadline {
@@ -241,14 +247,17 @@ impl Moves {
                 limit,
                 bytes_max: self.memory.page_bytes_max(),
             };
-            let query = self.browser.browse(&from.stream, from.reader, options, from.retention_ms);
-            let page = self.errors.translate_result(&from.address, query.await).await?;
+            let browsed =
+                self.browser.browse(&from.stream, from.reader, options, from.retention_ms).await;
+            let page = self.errors.translate_result(&from.address, browsed).await?;
             self.move_snapshots(caller, route, &page.items, &mut skips, report).await?;
+
             after = page.next;
             if after.is_none() {
                 return Ok(());
             }
         }
+
         if report.moved == 0 {
             return Err(BrokerError::Overloaded {
                 reason: "the move timed out without finding a movable message: the oldest are leased, \
@@ -257,8 +266,9 @@ impl Moves {
                          target's limits, or select other messages with message_ids",
             });
         }
-        let stats_query = self.counter.stats(&from.stream, from.reader);
-        let stats = self.errors.translate_result(&from.address, stats_query.await).await?.stats;
+
+        let counted = self.counter.stats(&from.stream, from.reader).await;
+        let stats = self.errors.translate_result(&from.address, counted).await?.stats;
         let total = saturating_i64(stats.depth.total());
         // Only a call that reaches the end of the queue may report 0. Do not subtract the skipped
         // messages: those that were acknowledged meanwhile are already missing from the total.
@@ -283,8 +293,9 @@ impl Moves {
             if from.stream.generation != route.from.stream.generation {
                 return Err(BrokerError::MessageNotFound);
             }
-            let lookup = self.browser.find(&from.stream, from.reader, id, from.retention_ms);
-            match self.errors.translate_result(&from.address, lookup.await).await? {
+
+            let found = self.browser.find(&from.stream, from.reader, id, from.retention_ms).await;
+            match self.errors.translate_result(&from.address, found).await? {
                 Some(snapshot) => {
                     self.move_snapshots(caller, route, &[snapshot], &mut skips, report).await?
                 }
@@ -329,12 +340,13 @@ impl Moves {
                 MessageId::At(position) => Some(position),
                 // A keyed id does not contain the position, so look it up.
                 MessageId::Keyed(_) => {
-                    let lookup = self.browser.locate_anywhere(&from.stream, from.reader, id);
-                    self.errors.translate_result(&from.address, lookup.await).await?
+                    let found = self.browser.locate_anywhere(&from.stream, from.reader, id).await;
+                    self.errors.translate_result(&from.address, found).await?
                 }
             };
             positions.push((position, text));
         }
+
         positions.sort();
         Ok(positions.into_iter().map(|(_, text)| text).collect())
     }
@@ -362,6 +374,7 @@ impl Moves {
                 skips.groups.extend(snapshot.content.group.clone());
                 continue;
             };
+
             let sender =
                 Sender { id: snapshot.header.sender, name: snapshot.header.sender_name.clone() };
             moves.push(Move {

@@ -111,9 +111,16 @@ impl ReceiveRequest {
         }
     }
 
+    /// Returns the requester id that the idempotency key determines, if there is a key.
+    fn requester_id(&self, caller: &Caller, info: &SourceInfo) -> Option<RequesterId> {
+        let key = self.key.as_deref()?;
+        let stream = info.stream.generation;
+        Some(idempotent_requester_id(stream, info.reader, caller, key, self.from_dead))
+    }
+
     pub(super) fn check_auto_ack(&self) -> BrokerResult<()> {
         if self.auto_ack && self.key.is_some() {
-            // Settled messages cannot be redelivered on a retry.
+            // Settled messages cannot be redelivered on a retry, so a key would be of no use.
             let message = "an Idempotency-Key cannot be combined with auto_ack; remove one of them";
             return Err(BrokerError::invalid("header.Idempotency-Key", "conflict", message));
         }
@@ -241,43 +248,43 @@ impl Receiver {
         metrics::counter!("tertulia_receives_total").increment(1);
         let wait = Duration::from_secs(u64::try_from(request.wait_seconds).unwrap_or(0));
         let until = Instant::now() + wait;
+
         let mut info = self.sources.authorize_consumer(caller, source).await?;
         request.check_auto_ack()?;
         let _worker = self.sources.worker(caller, &info).map(WorkerHandle::keep_open);
+
         if wait.is_zero() {
-            let no_acks = &mut CarriedAcks::default();
-            let batch = self.try_lease(caller, &info, &request, mode, no_acks).await?;
-            if batch.deliveries.is_empty() {
-                return Ok(Vec::new());
-            }
-            let handover = request.handover(&info, mode);
-            return self.deliver(caller, source, &info, batch, handover, request.added_bytes).await;
+            return self.receive_once(caller, source, &info, &request, mode).await;
         }
+
         let side = if request.from_dead { Side::Dead } else { Side::Ready };
         let mut permit = None;
         // Starts over whenever the source is recreated or its replicas change.
         loop {
             let listen = self.listeners.listen(&info.stream, info.reader, side).await;
             let listener = self.errors.translate_result(&info.address, listen).await?;
-            let id = request.key.as_deref().map(|key| {
-                let stream = info.stream.generation;
-                idempotent_requester_id(stream, info.reader, caller, key, request.from_dead)
-            });
+            let id = request.requester_id(caller, &info);
+
+            // If an attempt is likely to find nothing, take the permit to wait now.
             if permit.is_none() && (listener.is_idle() || listener.is_likely_empty(id)) {
                 permit = self.wait_permits.try_acquire(caller.user);
             }
-            // Either this receive or a recent one has already found nothing.
+            // With a permit, either this receive or a recent one has already found nothing, so a
+            // probe replaces the first attempt.
             let expects_nothing = permit.is_some();
             let lease_seconds = info.lease_seconds(request.lease_seconds).unsigned_abs();
             let lease = Duration::from_secs(lease_seconds.into());
             let remaining = until.saturating_duration_since(Instant::now());
             let mut poll = LongPoll::new(&listener, id, remaining, lease, expects_nothing);
+
             let has_waited =
                 !expects_nothing && self.delay_first_attempt(&request, &listener).await;
             // A paused source may have resumed before the listener existed, so resolve it again.
             let mut cached = (!info.is_paused && !has_waited)
                 .then(|| SourceInfo { stream: info.stream.with_new_deadline(), ..info });
+
             info = loop {
+                // Register for a notification before the attempt, so that none is missed.
                 let mut wakeup = std::pin::pin!(listener.signal().notified());
                 wakeup.as_mut().enable();
                 let info = match cached.take() {
@@ -287,6 +294,7 @@ impl Receiver {
                 if listener.is_stale(&info.stream, info.reader) {
                     break self.sources.recheck_consumer(caller, source)?;
                 }
+
                 if poll.needs_attempt(info.is_paused && !request.from_dead) {
                     let no_acks = &mut CarriedAcks::default();
                     let batch = match self.try_lease(caller, &info, &request, mode, no_acks).await {
@@ -304,6 +312,7 @@ impl Receiver {
                     }
                     poll.record_empty(&info.stream);
                 }
+
                 if self.stopping.is_cancelled() {
                     return Ok(Vec::new());
                 }
@@ -326,6 +335,25 @@ impl Receiver {
                 }
             };
         }
+    }
+
+    /// Makes a single attempt, for a receive that does not wait.
+    async fn receive_once(
+        &self,
+        caller: &Caller,
+        source: Source<'_>,
+        info: &SourceInfo,
+        request: &ReceiveRequest,
+        mode: ReceiveMode,
+    ) -> BrokerResult<Vec<ReceivedMessage>> {
+        let no_acks = &mut CarriedAcks::default();
+        let batch = self.try_lease(caller, info, request, mode, no_acks).await?;
+        if batch.deliveries.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        let handover = request.handover(info, mode);
+        self.deliver(caller, source, info, batch, handover, request.added_bytes).await
     }
 
     /// Waits until the end of a long poll, and keeps its source from expiring meanwhile.
@@ -355,6 +383,7 @@ impl Receiver {
         if request.key.is_some() || !listener.is_locally_empty() {
             return false;
         }
+
         let Ok(_permit) = self.delay_permits.try_acquire() else { return false };
         let _ = tokio::time::timeout(limits::FIRST_POLL_DELAY, wakeup).await;
         true
@@ -368,37 +397,8 @@ impl Receiver {
         mode: ReceiveMode,
         acks: &mut CarriedAcks,
     ) -> BrokerResult<LeasedBatch> {
-        let seconds = info.lease_seconds(request.lease_seconds);
-        let bytes_max = match mode {
-            ReceiveMode::Pull => self.memory.page_bytes_max(),
-            ReceiveMode::Push => limits::PREFETCH_BYTES_MAX,
-        };
-        // A caller that lost its permission gets no messages, not even those it has leased. A
-        // paused source still serves idempotent retries and dead letters.
-        let is_forbidden = self.sources.require_not_suspended(caller, info).is_err();
-        let key = request.key.as_deref().filter(|_| !is_forbidden);
-        let is_blocked = is_forbidden || (info.is_paused && !request.from_dead);
-        let max = if is_blocked { 0 } else { usize::try_from(request.max_messages).unwrap_or(1) };
-        let is_ordered = info.delivery.ordering == Ordering::Group && !request.from_dead;
-        let max_per_group =
-            if is_ordered { request.max_per_group.min(request.max_messages) } else { 1 };
-        let stream = info.stream.generation;
-        let reader = info.reader;
-        let options = ReceiveOptions {
-            reader,
-            holder: caller.name.as_str().into(),
-            requester: key
-                .map(|key| idempotent_requester_id(stream, reader, caller, key, request.from_dead)),
-            from_dead: request.from_dead,
-            max,
-            max_per_group: usize::try_from(max_per_group).unwrap_or(1).max(1),
-            bytes_max,
-            duration_ms: u64::try_from(seconds).unwrap_or(0) * 1_000,
-            in_flight_max: usize::try_from(info.delivery.max_in_flight).unwrap_or(1),
-            retention_ms: info.retention_ms,
-        };
-        let batch = self.receives.receive(&info.stream, &options, acks).await;
-        Err(match batch {
+        let options = self.receive_options(caller, info, request, mode);
+        Err(match self.receives.receive(&info.stream, &options, acks).await {
             Ok(batch) => return Ok(batch),
             Err(ReceiveError::Rejected(error)) => {
                 self.errors.translate_error(&info.address, error).await
@@ -409,6 +409,44 @@ impl Receiver {
             }
             Err(ReceiveError::Contended) => CONTENDED,
         })
+    }
+
+    /// Translates a request into what the replicas are asked for.
+    fn receive_options(
+        &self,
+        caller: &Caller,
+        info: &SourceInfo,
+        request: &ReceiveRequest,
+        mode: ReceiveMode,
+    ) -> ReceiveOptions {
+        let seconds = info.lease_seconds(request.lease_seconds);
+        let bytes_max = match mode {
+            ReceiveMode::Pull => self.memory.page_bytes_max(),
+            ReceiveMode::Push => limits::PREFETCH_BYTES_MAX,
+        };
+
+        // A caller that lost its permission gets no messages, not even those it has leased. A
+        // paused source still serves idempotent retries and dead letters.
+        let is_forbidden = self.sources.require_not_suspended(caller, info).is_err();
+        let is_blocked = is_forbidden || (info.is_paused && !request.from_dead);
+        let max = if is_blocked { 0 } else { usize::try_from(request.max_messages).unwrap_or(1) };
+
+        let is_ordered = info.delivery.ordering == Ordering::Group && !request.from_dead;
+        let max_per_group =
+            if is_ordered { request.max_per_group.min(request.max_messages) } else { 1 };
+
+        ReceiveOptions {
+            reader: info.reader,
+            holder: caller.name.as_str().into(),
+            requester: if is_forbidden { None } else { request.requester_id(caller, info) },
+            from_dead: request.from_dead,
+            max,
+            max_per_group: usize::try_from(max_per_group).unwrap_or(1).max(1),
+            bytes_max,
+            duration_ms: u64::try_from(seconds).unwrap_or(0) * 1_000,
+            in_flight_max: usize::try_from(info.delivery.max_in_flight).unwrap_or(1),
+            retention_ms: info.retention_ms,
+        }
     }
 
     pub(super) async fn deliver(
@@ -434,38 +472,21 @@ impl Receiver {
                       retry the receive, or increase lease_seconds",
             });
         }
+
         // Reserve memory before settling, so that an error still releases the leases.
         let memory =
             reserve_bytes(&self.memory, caller, self.fit_to_page(&mut batch, added_bytes))?;
-        let recheck = || {
-            let info = self.sources.recheck_consumer(caller, source);
-            info.and_then(|it| self.sources.require_not_suspended(caller, &it))
-        };
+
         if handover == Handover::Expire {
             batch.expire().await;
             crate::effects::record_write();
-            recheck()?;
+            self.recheck_access(caller, source)?;
         }
         let auto_ack = handover == Handover::Ack;
         if auto_ack {
-            let ack = |delivery: &Delivery| delivery.lease.to_settle_item(SettleAction::Ack);
-            let items = batch.deliveries.iter().map(ack).collect();
-            let request = self.settlements.settle(&info.stream, info.reader, items, false);
-            let outcomes = request.await;
-            // Omit messages that no majority settled, because another consumer may receive them
-            // [AutoAckRequiresMajority].
-            batch.retain_settled(&outcomes);
-            if batch.deliveries.is_empty() {
-                return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown });
-            }
-            let access = recheck();
-            self.deletions.notify_if_drained(info.stream.generation);
-            // A caller that lost its permission meanwhile gets no messages. They are already
-            // settled, so report an unknown outcome: a rejection would imply that nothing changed.
-            if access.is_err() {
-                return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown });
-            }
+            self.ack_batch(caller, source, info, &mut batch).await?;
         }
+
         let deliveries = batch.into_deliveries();
         let count = deliveries.len() as u64;
         metrics::counter!("tertulia_messages_received_total").increment(count);
@@ -474,12 +495,45 @@ impl Receiver {
             Handover::Lease => self.record_jobs(caller, info, &deliveries),
             Handover::Ack | Handover::Expire => None,
         };
+
         let to_message = |mut delivery: Delivery| {
             caller.redact_content(&mut delivery.content);
             let message = self.to_received_message(info, delivery, auto_ack, started_ms);
             ReceivedMessage { memory: memory.clone(), ..message }
         };
         Ok(deliveries.into_iter().map(to_message).collect())
+    }
+
+    /// Acks the messages of a batch for `auto_ack`, and keeps only those that may be returned.
+    async fn ack_batch(
+        &self,
+        caller: &Caller,
+        source: Source<'_>,
+        info: &SourceInfo,
+        batch: &mut LeasedBatch,
+    ) -> BrokerResult<()> {
+        let ack = |delivery: &Delivery| delivery.lease.to_settle_item(SettleAction::Ack);
+        let items = batch.deliveries.iter().map(ack).collect();
+        let outcomes = self.settlements.settle(&info.stream, info.reader, items, false).await;
+
+        // Omit messages that no majority settled, because another consumer may receive them
+        // [AutoAckRequiresMajority].
+        batch.retain_settled(&outcomes);
+        if batch.deliveries.is_empty() {
+            return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown });
+        }
+
+        // A caller that lost its permission meanwhile gets no messages. They are already settled,
+        // so report an unknown outcome: a rejection would imply that nothing changed.
+        let access = self.recheck_access(caller, source);
+        self.deletions.notify_if_drained(info.stream.generation);
+        access.map_err(|_| BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown })
+    }
+
+    /// Checks with this node's records that the caller may still get messages.
+    fn recheck_access(&self, caller: &Caller, source: Source<'_>) -> BrokerResult<()> {
+        let info = self.sources.recheck_consumer(caller, source)?;
+        self.sources.require_not_suspended(caller, &info)
     }
 
     /// Returns the size of a batch in bytes. Shortens one that grows beyond a page, because it might
@@ -507,8 +561,10 @@ impl Receiver {
     ) -> Option<u64> {
         let worker = self.sources.worker(caller, info)?;
         let started_ms = self.clock.wall_ms();
-        let to_job =
-            |it: &Delivery| Job { lease: it.lease.to_settle_item(SettleAction::Ack), started_ms };
+        let to_job = |delivery: &Delivery| Job {
+            lease: delivery.lease.to_settle_item(SettleAction::Ack),
+            started_ms,
+        };
         let jobs: Vec<Job> = deliveries.iter().map(to_job).collect();
         worker.record(Activity::Received(&jobs));
         Some(started_ms)

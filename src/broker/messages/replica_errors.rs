@@ -85,7 +85,7 @@ impl ErrorTranslator {
                     resource: "deduplication keys per owner, which rises with the byte quota,",
                     limit,
                 },
-                // The owner or its quotas have changed since the replica applied them.
+                // The owner or its quotas have changed since the replica applied them, so retry.
                 None => CHANGED_CONCURRENTLY,
             },
             op::ReplicaError::MemoryLimit => BrokerError::Overloaded {
@@ -96,7 +96,7 @@ impl ErrorTranslator {
             op::ReplicaError::StaleSubscriptions => BrokerError::Overloaded {
                 reason: "the topic's subscriptions kept changing during the request; retry later",
             },
-            // A replica that was offline may not have the subscription yet.
+            // A replica that was offline may not have the subscription yet, so the client retries.
             op::ReplicaError::NoReader if self.has_subscription(address) => CHANGED_CONCURRENTLY,
             op::ReplicaError::NoReader => BrokerError::SubscriptionNotFound,
             op::ReplicaError::Behind => BrokerError::Overloaded {
@@ -163,7 +163,7 @@ impl ErrorTranslator {
                 {
                     return CHANGED_CONCURRENTLY;
                 }
-                match self.catalog.queue(name).and_then(|r| r.queue().map(|q| q.deletion)) {
+                match self.catalog.queue(name).and_then(|record| Some(record.queue()?.deletion)) {
                     Some(DeletionState::Drain) => return BrokerError::Draining,
                     deletion_state => deletion_state.is_some(),
                 }
@@ -179,6 +179,7 @@ impl ErrorTranslator {
                     || self.has_subscription(address)
             }
         };
+
         match address {
             _ if exists => CHANGED_CONCURRENTLY,
             Address::Queue(_) => BrokerError::QueueNotFound,

@@ -59,14 +59,18 @@ impl Search {
     fn to_query(&self, streams: [Generation; 2]) -> SearchQuery {
         let text_for = |field| self.field.is_none_or(|it| it == field).then_some(self.text.trim());
         let parse_uuid = |text: &str| {
-            let digits = Some(text.replace('-', "")).filter(|it| it.len() == 32)?;
+            let digits = Some(text.replace('-', "")).filter(|digits| digits.len() == 32)?;
             u128::from_str_radix(&digits, 16).ok().map(u128::to_be_bytes)
         };
         let parse_id = |text: &str| {
-            streams.into_iter().find_map(|it| Some(MessageId::parse(text, it)?.dot().uuid(it)))
+            streams
+                .into_iter()
+                .find_map(|stream| Some(MessageId::parse(text, stream)?.dot().uuid(stream)))
         };
-        let uuid = text_for(SearchField::Uuid).and_then(parse_uuid);
-        let uuid = uuid.or_else(|| text_for(SearchField::Id).and_then(parse_id));
+
+        let uuid = text_for(SearchField::Uuid)
+            .and_then(parse_uuid)
+            .or_else(|| text_for(SearchField::Id).and_then(parse_id));
         SearchQuery { text: self.text.clone(), field: self.field, uuid }
     }
 }
@@ -138,12 +142,13 @@ impl SearchCursor {
     ) {
         report.scanned = self.scanned;
         report.total = self.scanned;
-        // Later rounds mostly revisit messages that were counted before.
+        // Later rounds mostly revisit messages that were counted before, so only the first counts.
         if self.round == 0 {
             let scanned = page.progress.scanned;
             report.scanned += scanned;
             report.total += if page.is_last { scanned } else { scanned.max(page.total) };
         }
+
         self.progress = (!page.is_last).then_some((checksum, page.progress));
         if page.is_last {
             self.scanned = report.scanned;
@@ -157,6 +162,7 @@ impl SearchCursor {
         self.phase_starts_ms = [self.phase_starts_ms[1], self.phase_starts_ms[2], now_ms];
         let is_unchanged = self.versions[0] == Some(version);
         self.versions = [self.versions[1], Some(version)];
+
         if is_unchanged && is_recent {
             self.phase = SearchPhase::Done;
         } else if self.phase == SearchPhase::Source {
@@ -214,16 +220,19 @@ impl Searches {
         search: &Search,
     ) -> BrokerResult<SearchReport> {
         if search.cursor.is_none() {
-            // This node may have missed that the source was recreated, or got a dead-letter queue.
+            // This node may have missed that the source was recreated, or got a dead-letter queue,
+            // so a new search fetches its records.
             self.records.confirm_all(&source.keys()?).await?;
         }
         let info = self.sources.resolve_source(caller, source, Permission::Browse).await?;
         let limit = page_limit(search.limit)?;
+
         let field = [search.field.map_or(u8::MAX, |it| it as u8)];
         let parts: [&[u8]; 5] =
             [b"search", &info.stream.generation.0, &info.reader.0, &field, search.text.as_bytes()];
         let paginator = Paginator::new(&parts);
         let mut cursor = self.open_cursor(paginator, search.cursor.as_deref())?;
+
         let mut report =
             SearchReport { scanned: cursor.scanned, total: cursor.scanned, ..Default::default() };
         let started_at = Instant::now();
@@ -234,13 +243,15 @@ impl Searches {
                 // Return the matches. The next request repeats the step that failed.
                 Err(_) => break,
             }
-            // A response holds at most one memory reservation.
+
+            // A response holds at most one memory reservation, so the page ends once it has one.
             let is_full = report.matches.len() >= limit
                 || report.matches.iter().any(|(_, message)| message.memory.is_some());
             if is_full || cursor.progress.is_some() || started_at.elapsed() >= PAGE_DURATION {
                 break;
             }
         }
+
         report.gaps = cursor.gaps;
         if cursor.phase != SearchPhase::Done {
             let bytes = postcard::to_stdvec(&cursor).expect("a cursor is always serializable");
@@ -283,6 +294,7 @@ impl Searches {
             cursor.phase = SearchPhase::Done;
             return Ok(());
         };
+
         let checksum = crc32c::crc32c(&target.stream.generation.0);
         let moved_since_ms = cursor.started_ms.saturating_sub(REDRIVE_MARGIN_MS);
         let options = SearchOptions {
@@ -290,7 +302,10 @@ impl Searches {
             query: search.to_query([source.stream.generation, target.stream.generation]),
             moved_since_ms: (cursor.round > 0).then_some(moved_since_ms),
             previous_version: cursor.versions[0],
-            progress: cursor.progress.filter(|it| it.0 == checksum).map(|it| it.1),
+            progress: cursor
+                .progress
+                .filter(|(saved, _)| *saved == checksum)
+                .map(|(_, progress)| progress),
             limit: page_limit(search.limit)? - report.matches.len(),
             retention_ms: target.retention_ms,
         };
@@ -298,9 +313,11 @@ impl Searches {
             Err(ReplicaError::Overloaded) => return Err(UNAVAILABLE),
             result => self.errors.translate_result(&target.address, result).await?,
         };
+
         let contents = page.hits.iter().map(|it| &it.snapshot.content);
         let memory = reserve_memory(&self.memory, caller, contents)?;
         cursor.advance(checksum, &page, self.clock.wall_ms(), report);
+
         for SearchHit { snapshot, first_received_ms } in page.hits {
             let message = self.browsing.to_browsed_message(caller, &target, snapshot, &memory);
             let Some(mut message) = message else { continue };

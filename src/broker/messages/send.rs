@@ -214,9 +214,11 @@ impl Producer {
     ) -> BrokerResult<Vec<SendResult>> {
         let target = self.authorize_send(caller, queue).await?;
         let (accepted, validations) = self.prepare_batch(caller, &target, messages, key)?;
+
         self.usage.charge_owner(target.owner, &accepted).await?;
         let outcomes = self.replicate(caller, &target, accepted, durability).await;
         let results = self.build_send_results(&target, outcomes, validations, key).await;
+
         let count =
             results.iter().filter(|r| matches!(r.status, SendStatus::Stored { .. })).count();
         metrics::counter!("tertulia_messages_sent_total").increment(count as u64);
@@ -233,20 +235,22 @@ impl Producer {
         key: Option<&str>,
     ) -> BrokerResult<SendStatus> {
         let (accepted, validations) = self.prepare_batch(caller, target, vec![message], key)?;
+
         self.usage.charge_owner(target.owner, &accepted).await?;
         let outcomes = self.replicate(caller, target, accepted, Durability::Quorum).await;
         if let Some(topic) = record.topic() {
             self.links.forward_published_messages(record, topic, &outcomes, None).await;
         }
+
         let mut results = self.build_send_results(target, outcomes, validations, key).await;
         results.pop().map(|it| it.status).ok_or(BrokerError::Internal)
     }
 
     /// Looks up a queue that the caller may send to.
     async fn authorize_send(&self, caller: &Caller, name: &str) -> BrokerResult<SendTarget> {
-        let authorize = |_: &Record, it: &Queue| {
-            self.access.require(caller, name, it, Permission::Send)?;
-            if it.deletion == DeletionState::Drain { Err(BrokerError::Draining) } else { Ok(()) }
+        let authorize = |_: &Record, queue: &Queue| {
+            self.access.require(caller, name, queue, Permission::Send)?;
+            if queue.deletion == DeletionState::Drain { Err(BrokerError::Draining) } else { Ok(()) }
         };
         let (_, record) = self.lookup.find_object(caller, name, authorize).await?;
         let queue = record.queue().ok_or(BrokerError::QueueNotFound)?;
@@ -268,6 +272,7 @@ impl Producer {
         check_delays_and_ttls(&messages, target, self.clock.wall_ms())?;
         messages.iter_mut().for_each(|message| target.apply_dedup_settings(message));
         check_unique_dedup_ids(&messages)?;
+
         let limit = target.config.max_message_bytes;
         let max = Ingress::Send.policy().message_bytes_max(limit);
         let mut accepted = Vec::with_capacity(messages.len());
@@ -301,6 +306,7 @@ impl Producer {
             Due::At(at_ms) => at_ms.saturating_sub(self.clock.wall_ms()),
         };
         let ttl_ms = message.ttl_seconds.map_or(0, ms);
+
         let send_key = match (&message.dedup_id, key) {
             // A message's own `dedup_id` takes precedence over the request's key.
             (Some(id), _) => Some(match target.dedup_scope {
@@ -311,6 +317,7 @@ impl Producer {
             (None, Some(key)) => Some(SendKey::Item(key, index)),
             (None, None) => None,
         };
+
         let dedup_key =
             send_key.map(|key| DedupKey::new(target.stream.generation, target.purges, sender, key));
         NewMessage {
@@ -349,47 +356,65 @@ impl Producer {
         validations: Vec<Validation>,
         key: Option<&str>,
     ) -> Vec<SendResult> {
-        let is_sealed =
-            |it: &StoreOutcome| matches!(it, StoreOutcome::NotStored(op::ReplicaError::Sealed));
+        let is_sealed = |outcome: &StoreOutcome| {
+            matches!(outcome, StoreOutcome::NotStored(op::ReplicaError::Sealed))
+        };
         let translate =
             self.errors.for_request(&target.address, outcomes.iter().any(is_sealed)).await;
+
         let mut outcomes = outcomes.into_iter();
         let to_status = |validation: Validation| match validation {
             Validation::Rejected(error) => SendStatus::Failed(error),
-            Validation::Accepted { dedup_id } => match outcomes.next() {
-                Some(StoreOutcome::Done { id, hlc, copies, is_duplicate, .. }) => {
-                    SendStatus::Stored {
-                        id: id.to_text(target.stream.generation),
-                        uuid: id.dot().uuid(target.stream.generation),
-                        sequence_number: hlc.sequence_number(),
-                        replicas: i32::try_from(copies).unwrap_or(i32::MAX),
-                        is_duplicate,
-                    }
-                }
-                Some(StoreOutcome::NotStored(op::ReplicaError::ContentConflict)) => {
-                    let key = dedup_id.or_else(|| key.map(str::to_owned));
-                    SendStatus::Failed(BrokerError::IdempotencyMismatch { key })
-                }
-                Some(StoreOutcome::NotStored(error)) => SendStatus::Failed(translate(error)),
-                Some(StoreOutcome::Unknown) | None => {
-                    SendStatus::Unknown(UNKNOWN_OUTCOME_MESSAGE.to_owned())
-                }
-            },
+            Validation::Accepted { dedup_id } => {
+                send_status(target, outcomes.next(), dedup_id, key, &translate)
+            }
         };
         let results: Vec<SendResult> =
             validations.into_iter().map(to_status).map(|status| SendResult { status }).collect();
-        let has_status =
-            |predicate: fn(&SendStatus) -> bool| results.iter().any(|r| predicate(&r.status));
-        let counter = if has_status(|status| matches!(status, SendStatus::Stored { .. })) {
-            metrics::counter!("tertulia_sends_total", "outcome" => "stored")
-        } else if has_status(|status| matches!(status, SendStatus::Unknown(_))) {
-            metrics::counter!("tertulia_sends_total", "outcome" => "unknown")
-        } else {
-            metrics::counter!("tertulia_sends_total", "outcome" => "failed")
-        };
-        counter.increment(1);
+
+        count_send(&results);
         results
     }
+}
+
+/// Returns the status of a message that passed validation. A mismatch names the message's
+/// `dedup_id`, or else the request's idempotency `key`.
+fn send_status(
+    target: &SendTarget,
+    outcome: Option<StoreOutcome>,
+    dedup_id: Option<String>,
+    key: Option<&str>,
+    translate: impl Fn(op::ReplicaError) -> BrokerError,
+) -> SendStatus {
+    match outcome {
+        Some(StoreOutcome::Done { id, hlc, copies, is_duplicate, .. }) => SendStatus::Stored {
+            id: id.to_text(target.stream.generation),
+            uuid: id.dot().uuid(target.stream.generation),
+            sequence_number: hlc.sequence_number(),
+            replicas: i32::try_from(copies).unwrap_or(i32::MAX),
+            is_duplicate,
+        },
+        Some(StoreOutcome::NotStored(op::ReplicaError::ContentConflict)) => {
+            let key = dedup_id.or_else(|| key.map(str::to_owned));
+            SendStatus::Failed(BrokerError::IdempotencyMismatch { key })
+        }
+        Some(StoreOutcome::NotStored(error)) => SendStatus::Failed(translate(error)),
+        Some(StoreOutcome::Unknown) | None => {
+            SendStatus::Unknown(UNKNOWN_OUTCOME_MESSAGE.to_owned())
+        }
+    }
+}
+
+/// Counts a request by the best outcome among its messages.
+fn count_send(results: &[SendResult]) {
+    let counter = if results.iter().any(|it| matches!(it.status, SendStatus::Stored { .. })) {
+        metrics::counter!("tertulia_sends_total", "outcome" => "stored")
+    } else if results.iter().any(|it| matches!(it.status, SendStatus::Unknown(_))) {
+        metrics::counter!("tertulia_sends_total", "outcome" => "unknown")
+    } else {
+        metrics::counter!("tertulia_sends_total", "outcome" => "failed")
+    };
+    counter.increment(1);
 }
 
 fn check_batch(count: usize) -> BrokerResult<()> {
@@ -433,6 +458,7 @@ pub(crate) fn check_delays_and_ttls(
 ) -> BrokerResult<()> {
     let retention_seconds = target.config.retention_seconds;
     let ms = |seconds: i32| u64::try_from(seconds).unwrap_or(0) * 1_000;
+
     let mut violations = Vec::new();
     for (index, message) in messages.iter().enumerate() {
         let due_in_ms = match message.due {
@@ -440,6 +466,7 @@ pub(crate) fn check_delays_and_ttls(
             Due::After(seconds) => ms(seconds),
             Due::At(at_ms) => at_ms.saturating_sub(now_ms),
         };
+
         if due_in_ms > DELAY_MS_MAX {
             let name =
                 if matches!(message.due, Due::At(_)) { "deliver_at" } else { "delay_seconds" };
@@ -458,6 +485,7 @@ pub(crate) fn check_delays_and_ttls(
             );
             violations.push(FieldViolation { field, message, code: "range" });
         }
+
         if message.ttl_seconds.is_some_and(|ttl| due_in_ms > 0 && ms(ttl) <= due_in_ms) {
             let field = format!("messages[{index}].ttl_seconds");
             let due_in = due_in_ms.div_ceil(1_000);
@@ -468,6 +496,7 @@ pub(crate) fn check_delays_and_ttls(
             violations.push(FieldViolation { field, message, code: "range" });
         }
     }
+
     if violations.is_empty() { Ok(()) } else { Err(BrokerError::Invalid(violations)) }
 }
 

@@ -258,6 +258,7 @@ impl Settler {
         let mut pending =
             self.prepare_settlements(Permission::Receive, caller, source, extensions).await?;
         self.run_settlements(&mut pending).await;
+
         let PendingSettlements { info, receipts, results, .. } = &mut pending;
         for (receipt, result) in receipts.iter().zip(results) {
             let (Ok(receipt), Some(SettleOutcome::Unknown)) = (receipt, *result) else { continue };
@@ -268,6 +269,7 @@ impl Settler {
                 Err(_) => break,
             }
         }
+
         Ok(self.finish_settlements(pending).await)
     }
 
@@ -292,8 +294,10 @@ impl Settler {
         request.check_auto_ack()?;
         let permission = Permission::Receive;
         let mut pending = self.prepare_settlements(permission, caller, source, settlements).await?;
+
         let is_ack = |(_, item): &(usize, SettleItem)| item.action == SettleAction::Ack;
-        // While a replica is unreachable, a separate round can catch up and try again.
+        // While a replica is unreachable, a separate round can catch up and try again, so the acks
+        // get one.
         let can_share_round = pending.late.is_empty()
             && pending.on_time.iter().all(is_ack)
             && !self.coordinator.is_missing_a_replica(&pending.info.stream);
@@ -307,9 +311,11 @@ impl Settler {
                     Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown }),
                 ));
             }
+
             let request = ReceiveRequest { wait_seconds: 0, ..request };
             return Ok((statuses, self.receiver.receive(caller, source, request, || ()).await));
         }
+
         metrics::counter!("tertulia_receives_total").increment(1);
         let (indexes, items): (PerMessage<_>, Vec<_>) = pending.on_time.drain(..).unzip();
         let info = pending.info.clone();
@@ -318,6 +324,7 @@ impl Settler {
             self.receiver.try_lease(caller, &info, &request, ReceiveMode::Pull, &mut acks).await;
         pending.record(indexes, acks.into_outcomes());
         let statuses = self.finish_settlements(pending).await;
+
         let received = match leased {
             Ok(batch) if batch.deliveries.is_empty() => Ok(Vec::new()),
             Ok(batch) => {
@@ -341,8 +348,12 @@ impl Settler {
     ) -> BrokerResult<PendingSettlements> {
         let mut info = self.sources.resolve_for_use(caller, source, permission).await?;
         check_batch(&settlements)?;
+
+        // A receipt may seem stale only because this node has missed that the source was recreated,
+        // so confirm its records before reporting a lost lease.
         let mut receipts = self.check_receipts(&info, &settlements);
-        let is_stale = |it: &Result<Receipt, SettleStatus>| matches!(it, Err(SettleStatus::Lost));
+        let is_stale =
+            |receipt: &Result<Receipt, SettleStatus>| matches!(receipt, Err(SettleStatus::Lost));
         if receipts.iter().any(is_stale) {
             match self.records.confirm_all(&source.keys()?).await {
                 Ok(()) => {
@@ -351,14 +362,17 @@ impl Settler {
                 }
                 // The acceptors are unreachable, so the outcome for stale receipts is unknown. The
                 // other receipts are still settled.
-                Err(_) => receipts.iter_mut().filter(|it| is_stale(it)).for_each(|it| {
-                    *it = Err(SettleStatus::Unknown);
-                }),
+                Err(_) => {
+                    for receipt in receipts.iter_mut().filter(|it| is_stale(it)) {
+                        *receipt = Err(SettleStatus::Unknown);
+                    }
+                }
             }
         }
         if receipts.iter().any(|it| matches!(it, Err(SettleStatus::Invalid))) {
             caller.origin.audit.deny_for(&BrokerError::InvalidReceipt);
         }
+
         let started_ms = self.clock.boottime_ms();
         let now_ms = self.clock.wall_ms();
         let mut on_time = Vec::with_capacity(receipts.len());
@@ -370,6 +384,7 @@ impl Settler {
                 batch.push((i, item));
             }
         }
+
         let results = PerMessage::from_elem(None, settlements.len());
         let worker =
             self.sources.worker(caller, &info).filter(|_| permission == Permission::Receive);
@@ -393,9 +408,8 @@ impl Settler {
             let (indexes, items): (PerMessage<_>, Vec<_>) = batch.into_iter().unzip();
             let stream = &pending.info.stream;
             let reader = pending.info.reader;
-            let request =
-                self.settlements.settle_with_reasons(stream, reader, items, is_late, reasons);
-            let outcomes = request.await;
+            let outcomes =
+                self.settlements.settle_with_reasons(stream, reader, items, is_late, reasons).await;
             pending.record(indexes, outcomes);
         }
     }
@@ -405,31 +419,46 @@ impl Settler {
         self.update_jobs(&pending);
         let PendingSettlements { info, settlements, receipts, results, started_ms, .. } = pending;
         self.deletions.notify_if_drained(info.stream.generation);
+
         let has_sealed = results.contains(&Some(SettleOutcome::Rejected(op::ReplicaError::Sealed)));
         let translate = self.errors.for_request(&info.address, has_sealed).await;
         let elapsed_ms = self.clock.boottime_ms().saturating_sub(started_ms);
+
         let to_status = |(i, receipt): (usize, Result<Receipt, SettleStatus>)| match receipt {
             Err(status) => status,
             Ok(receipt) => {
-                let action = settlements[i].action;
                 let outcome = results[i].unwrap_or(SettleOutcome::Unknown);
-                count_settlement(action, outcome);
-                self.consumers.notify_consumer(&receipt, action.extension_ms(), outcome);
-                match outcome {
-                    SettleOutcome::Done => self.success_status(&receipt, action, elapsed_ms),
-                    SettleOutcome::Lost => SettleStatus::Lost,
-                    SettleOutcome::Unknown => SettleStatus::Unknown,
-                    SettleOutcome::Rejected(error) => SettleStatus::Rejected(translate(error)),
-                }
+                self.finish_one(&receipt, settlements[i].action, outcome, elapsed_ms, &translate)
             }
         };
         receipts.into_iter().enumerate().map(to_status).collect()
+    }
+
+    /// Passes one outcome on to its consumer and the metrics, and returns its status.
+    fn finish_one(
+        &self,
+        receipt: &Receipt,
+        action: Action,
+        outcome: SettleOutcome,
+        elapsed_ms: u64,
+        translate: impl Fn(op::ReplicaError) -> BrokerError,
+    ) -> SettleStatus {
+        count_settlement(action, outcome);
+        self.consumers.notify_consumer(receipt, action.extension_ms(), outcome);
+
+        match outcome {
+            SettleOutcome::Done => self.success_status(receipt, action, elapsed_ms),
+            SettleOutcome::Lost => SettleStatus::Lost,
+            SettleOutcome::Unknown => SettleStatus::Unknown,
+            SettleOutcome::Rejected(error) => SettleStatus::Rejected(translate(error)),
+        }
     }
 
     /// Records which jobs of a named worker have ended, and which are still running.
     fn update_jobs(&self, pending: &PendingSettlements) {
         let Some(worker) = &pending.worker else { return };
         let now_ms = self.clock.wall_ms();
+
         let mut running = Vec::new();
         let mut ended = Vec::new();
         for (i, Settlement { receipt: text, action, .. }) in pending.settlements.iter().enumerate()
@@ -450,6 +479,7 @@ impl Settler {
                 _ => {}
             }
         }
+
         if !running.is_empty() {
             worker.record(Activity::Running(&running));
         }
@@ -464,15 +494,11 @@ impl Settler {
         items: &[(usize, SettleItem)],
     ) -> Reasons {
         let encrypt = |(i, item): &(usize, SettleItem)| {
-            let reason = settlements[*i].reason.as_ref().filter(|reason| !reason.0.is_empty())?;
-            let SettleAction::Release { outcome, .. } = item.action else { return None };
-            let dot = item.position.1;
-
-            (outcome != ReleaseOutcome::Requeue).then(|| {
-                let ciphertext =
-                    self.settlements.encrypt_reason(&info.stream, info.reader, dot, reason);
-                ((dot, item.counter), ciphertext)
-            })
+            let reason = failure_reason(&settlements[*i], item)?;
+            let (_, dot) = item.position;
+            let ciphertext =
+                self.settlements.encrypt_reason(&info.stream, info.reader, dot, reason);
+            Some(((dot, item.counter), ciphertext))
         };
         items.iter().filter_map(encrypt).collect()
     }
@@ -543,12 +569,14 @@ impl Settler {
         let source = Source::Queue(queue);
         let mut pending =
             self.prepare_settlements(Permission::Receive, caller, source, acks).await?;
+
         if pending.info.delivery.ordering != Ordering::Group {
             // A removal ignores leases, so it cannot be late.
             pending.on_time.append(&mut pending.late);
             pending.on_time.iter_mut().for_each(|(_, item)| item.action = SettleAction::Remove);
         }
         self.run_settlements(&mut pending).await;
+
         let PendingSettlements { info, receipts, results, .. } = &mut pending;
         for (receipt, result) in receipts.iter_mut().zip(results) {
             match (receipt, result) {
@@ -563,6 +591,7 @@ impl Settler {
                 _ => {}
             }
         }
+
         Ok(self.finish_settlements(pending).await)
     }
 
@@ -604,6 +633,7 @@ impl Settler {
         if let Ok(source) = self.find_source_locally(&receipt) {
             return Ok(source);
         }
+
         // The acceptors are queried by name, and a receipt contains no name. Sync with all members
         // instead, and then look again [NotFoundRequiresQuorum].
         if !self.registers.wait_for_sync(PROPOSAL_TIMEOUT).await {
@@ -618,12 +648,20 @@ impl Settler {
             let (key, _) = entry.ok_or(BrokerError::QueueNotFound)?;
             return Ok(SourceName::Queue(record_name(&key)));
         }
+
         let entry = self.catalog.subscription_by_generation(Generation(receipt.reader.0));
         let full_name = entry.map(|(key, _)| record_name(&key));
         let names = full_name.as_deref().and_then(|name| name.split_once('/'));
         let (topic, name) = names.ok_or(BrokerError::SubscriptionNotFound)?;
         Ok(SourceName::Subscription { topic: topic.to_owned(), name: name.to_owned() })
     }
+}
+
+/// Returns the reason to store with an item, if it is a release that counts as a failure.
+fn failure_reason<'a>(settlement: &'a Settlement, item: &SettleItem) -> Option<&'a Reason> {
+    let reason = settlement.reason.as_ref().filter(|reason| !reason.0.is_empty())?;
+    let SettleAction::Release { outcome, .. } = item.action else { return None };
+    (outcome != ReleaseOutcome::Requeue).then_some(reason)
 }
 
 fn to_settle_item(receipt: &Receipt, action: Action) -> SettleItem {
@@ -668,6 +706,7 @@ fn count_settlement(action: Action, outcome: SettleOutcome) {
         return metrics::counter!("tertulia_settlements_total", "action" => "ack", "outcome" => "done")
             .increment(1);
     }
+
     let action = match action {
         Action::Ack => "ack",
         Action::Extend { .. } | Action::Detach { .. } => "extend",
@@ -679,6 +718,7 @@ fn count_settlement(action: Action, outcome: SettleOutcome) {
         SettleOutcome::Rejected(_) => "rejected",
         SettleOutcome::Unknown => "unknown",
     };
+
     metrics::counter!("tertulia_settlements_total", "action" => action, "outcome" => outcome)
         .increment(1);
 }

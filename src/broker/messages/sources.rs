@@ -235,7 +235,9 @@ impl Sources {
     ) -> BrokerResult<SourceInfo> {
         let resolve = || self.resolve_locally(caller, source, permission);
         let info = self.records.look_up(&source.keys()?, resolve).await?;
-        // A starting subscription is still gaining messages, which a purge or a listing would miss.
+
+        // A starting subscription is still gaining messages, which a purge or a listing would miss,
+        // so finish starting it.
         let key = source.record_key();
         match self.catalog.live(&key).filter(|it| it.is_starting()) {
             Some(record) => self.lifecycle.ensure_active(&key, record).boxed().await.and(resolve()),
@@ -277,8 +279,9 @@ impl Sources {
         if info.delivery.idle_seconds == 0 {
             return Ok(info);
         }
+
+        // The source may have expired before the use was recorded, so resolve it again.
         self.idle.record_use(&source.record_key()).await?;
-        // The source may have expired first.
         self.records.look_up(&keys, &resolve).await
     }
 
@@ -310,6 +313,7 @@ impl Sources {
                 self.resolve_subscription(caller, topic, name)?
             }
         };
+
         if info.is_link && permission == Permission::Receive {
             return Err(BrokerError::DeliversToQueue);
         }
@@ -354,12 +358,12 @@ impl Sources {
         caller: &Caller,
         info: &SourceInfo,
     ) -> BrokerResult<()> {
-        match info.is_suspended && !self.access.is_admin(caller) {
-            true => {
-                Err(BrokerError::Forbidden { required: permission_name(Permission::Subscribe) })
-            }
-            false => Ok(()),
+        if info.is_suspended && !self.access.is_admin(caller) {
+            return Err(BrokerError::Forbidden {
+                required: permission_name(Permission::Subscribe),
+            });
         }
+        Ok(())
     }
 
     /// Resolves a subscription. Subscriptions have no grants, so the caller must be the creator or
@@ -375,12 +379,14 @@ impl Sources {
         self.lookup.require_creator(caller, topic, &entry.record)?;
         let record = &entry.topic;
         let value = record.topic().ok_or(BrokerError::TopicNotFound)?;
+
         // A subscription delivers nothing while it is suspended or not yet in the topic's
         // subscription set.
         let is_active = subscription.phase == Phase::Active;
         let is_suspended = self.lookup.suspension_reason(topic, value, subscription).is_some()
             || (caller.token().is_some()
                 && self.access.require(caller, topic, value, Permission::Subscribe).is_err());
+
         let config = &subscription.config;
         Ok(SourceInfo {
             stream: self.lookup.stream_ref(record, value)?,
@@ -406,6 +412,7 @@ impl Sources {
         let record = self.catalog.queue(&name).ok_or(BrokerError::QueueNotFound)?;
         let queue = record.queue().ok_or(BrokerError::QueueNotFound)?;
         self.access.require(caller, name.as_str(), queue, permission)?;
+
         Ok(SourceInfo {
             stream: self.lookup.stream_ref(&record, queue)?,
             address: Address::Queue(name),

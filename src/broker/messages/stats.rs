@@ -137,8 +137,8 @@ impl MessageStats {
     #[boxed]
     pub async fn queue_stats(&self, entry: &Entry<Queue>) -> BrokerResult<QueueStats> {
         let stream = self.lookup.stream_ref(&entry.record, &entry.value)?;
-        let query = self.reader_stats(&entry.record, &stream, SubscriptionId::QUEUE);
-        match (query.await, QueueName::parse(&entry.name)) {
+        let result = self.reader_stats(&entry.record, &stream, SubscriptionId::QUEUE).await;
+        match (result, QueueName::parse(&entry.name)) {
             (Ok(stats), _) => Ok(stats),
             (Err(error), Ok(name)) => {
                 Err(self.errors.translate_error(&Address::Queue(name), error).await)
@@ -218,6 +218,7 @@ impl MessageStats {
             self.count_in_dead_letter_queue(record).boxed(),
         );
         let QuorumStats { stats, is_estimate } = quorum_stats?;
+
         let [ready, leased, delayed, retrying, dead] = stats.depth.messages.map(saturating_i64);
         let state = |node| self.replica_status.sync_state(node, stream.generation);
         let replicas = stream.view.replicas();

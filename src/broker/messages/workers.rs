@@ -87,13 +87,17 @@ impl VisibleReport<'_> {
     }
 
     fn into_source(self, now_ms: u64) -> WorkerSource {
-        let listed = self.report.jobs.iter().take(WORKER_JOBS_LISTED_MAX);
-        let jobs = listed.map(|(started_ms, id)| RunningJob {
-            message_id: id.to_text(self.key.stream),
-            started_ms: *started_ms,
-            age_ms: now_ms.saturating_sub(*started_ms),
-        });
-        let jobs = jobs.collect();
+        let jobs = self
+            .report
+            .jobs
+            .iter()
+            .take(WORKER_JOBS_LISTED_MAX)
+            .map(|(started_ms, id)| RunningJob {
+                message_id: id.to_text(self.key.stream),
+                started_ms: *started_ms,
+                age_ms: now_ms.saturating_sub(*started_ms),
+            })
+            .collect();
         WorkerSource { name: self.source, running_count: self.report.jobs.len(), jobs }
     }
 }
@@ -158,17 +162,24 @@ impl Workers {
             Some(it) => Some(self.sources.resolve_source(caller, it, Permission::Browse).await?),
             None => None,
         };
+
         let snapshot = self.registry.snapshot().await;
         let mut workers = self.visible_workers(caller, &snapshot);
         let has_overflowed = workers.iter().flatten().any(|it| it.report.has_overflowed);
         if let Some(info) = &info {
-            workers.retain(|reports| reports.iter().any(|it| it.is_about(info)));
+            workers.retain(|reports| reports.iter().any(|report| report.is_about(info)));
         }
+
         let scope = info.map(|it| it.address.to_string()).unwrap_or_default();
         let parts = [b"workers".as_slice(), scope.as_bytes()];
-        let Page { items, next } =
-            Paginator::new(&parts)
-                .sort_and_page(&self.keys, workers, cursor, limit, |it| sort_key(it[0].key))?;
+        let Page { items, next } = Paginator::new(&parts).sort_and_page(
+            &self.keys,
+            workers,
+            cursor,
+            limit,
+            |reports| sort_key(reports[0].key),
+        )?;
+
         let now_ms = self.clock.wall_ms();
         let items = items.into_iter().map(|reports| to_worker(reports, now_ms)).collect();
         let is_complete = snapshot.is_complete && !has_overflowed;
@@ -193,8 +204,10 @@ impl Workers {
                 workers.entry((key.user, &key.identity)).or_default().push(report);
             }
         }
+
         for reports in workers.values_mut() {
-            // A running worker has stopped consuming the sources about which it is silent.
+            // A running worker has stopped consuming the sources about which it is silent, so omit
+            // them unless it has jobs there.
             if reports.iter().any(VisibleReport::is_online) {
                 reports.retain(|it| it.is_online() || it.has_jobs());
             }
@@ -211,7 +224,8 @@ impl Workers {
             None => Source::Queue(&full_name),
         };
         let info = self.sources.authorize_locally(caller, source, Permission::Browse).ok()?;
-        // The name may have been reused.
+
+        // The name may have been reused, so compare the generations.
         let current =
             if info.is_queue() { info.stream.generation } else { Generation(info.reader.0) };
         (current == generation).then_some(full_name)
@@ -238,6 +252,7 @@ fn to_worker(mut reports: Vec<VisibleReport<'_>>, now_ms: u64) -> Worker {
     } else {
         WorkerStatus::Busy
     };
+
     Worker {
         user: reports[0].key.user,
         identity: reports[0].key.identity.clone(),

@@ -35,10 +35,12 @@ impl ConsumerState {
 
     /// Returns the settlement that gives up a message that was never delivered.
     fn withdrawal(&self, message: PrefetchedMessage) -> (Receipt, SettleAction) {
-        match message.is_renewed && self.consumers.stopping.is_cancelled() {
-            // A renewed lease cannot be withdrawn, and a requeue would cost the message its turn.
-            true => (message.receipt, SettleAction::Detach { duration_ms: 0 }),
-            false => message.into_release(),
+        if message.is_renewed && self.consumers.stopping.is_cancelled() {
+            // A renewed lease cannot be withdrawn, and a requeue would cost the message its turn,
+            // so detach it.
+            (message.receipt, SettleAction::Detach { duration_ms: 0 })
+        } else {
+            message.into_release()
         }
     }
 
@@ -60,6 +62,7 @@ impl ConsumerState {
     pub(super) fn close(&self, mode: CloseMode) -> oneshot::Receiver<()> {
         self.stop(StopReason::Cancelled);
         let now_ms = self.refresh_leases();
+
         let (prefetched, unsettled, is_excused) = {
             let mut state = self.lock();
             let is_excused = state.departure.is_some()
@@ -68,6 +71,7 @@ impl ConsumerState {
             (prefetched, std::mem::take(&mut state.unsettled), is_excused)
         };
         self.forget(unsettled.keys().copied());
+
         let active: Vec<PushedLease> =
             unsettled.into_values().filter(|lease| lease.expires_at_ms > now_ms).collect();
         let release = |outcome| SettleAction::Release { outcome, delay_ms: None };
@@ -79,6 +83,7 @@ impl ConsumerState {
             _ if active.len() == 1 => release(ReleaseOutcome::Disconnected),
             CloseMode::Disconnected => SettleAction::Interrupt,
         };
+
         let releases = active.iter().map(|lease| (lease.receipt, action(lease)));
         let withdrawals = prefetched.into_iter().map(|it| self.withdrawal(it));
         self.release(releases.chain(withdrawals).collect())
@@ -88,6 +93,7 @@ impl ConsumerState {
     /// returned channel resolves when the task finishes.
     pub(super) fn release(&self, leases: Vec<(Receipt, SettleAction)>) -> oneshot::Receiver<()> {
         let (sender, receiver) = oneshot::channel();
+
         let mut readers: BTreeMap<(Generation, SubscriptionId), Vec<SettleItem>> = BTreeMap::new();
         for (receipt, action) in leases {
             readers
@@ -99,6 +105,7 @@ impl ConsumerState {
             let _ = sender.send(());
             return receiver;
         }
+
         let consumers = self.consumers.clone();
         self.consumers.spawn_consumer_task(async move {
             for ((generation, reader), items) in readers {
@@ -127,6 +134,7 @@ impl Consumers {
             if record.state != RecordState::Live {
                 return;
             }
+
             if let Some(stream) = self.lookup.live_stream(&record) {
                 let outcomes = self.settlements.settle(&stream, reader, items.clone(), false).await;
                 self.deletions.notify_if_drained(generation);
@@ -139,6 +147,7 @@ impl Consumers {
                 let mut retry_flags = outcomes.iter().map(should_retry);
                 items.retain(|_| retry_flags.next().unwrap_or(false));
             }
+
             if items.is_empty() {
                 return;
             }

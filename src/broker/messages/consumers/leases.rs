@@ -46,6 +46,17 @@ impl Handle {
     }
 }
 
+impl PushedLease {
+    /// Returns whether a lease that has expired here was extended through another node, given the
+    /// time that it has left on the local replica.
+    fn was_extended_elsewhere(&self, remaining_ms: u64, now_ms: u64) -> bool {
+        // A lease lasts slightly longer on the replicas than for its holder, so that much is not an
+        // extension [ReplicasAddLeaseMargin].
+        let margin_ms = replica_lease_ms(self.lease_ms) - self.lease_ms + 1_000;
+        self.expires_at_ms <= now_ms && remaining_ms > margin_ms
+    }
+}
+
 impl ConsumerState {
     /// Records that a lease was extended and expires `lease_ms` from now.
     pub(super) fn record_extension(&self, key: &LeaseKey, lease_ms: u64) {
@@ -64,6 +75,7 @@ impl ConsumerState {
         let source =
             |(_, lease): &(LeaseKey, PushedLease)| (lease.receipt.generation, lease.receipt.reader);
         let now_ms = self.now_ms();
+
         let mut inactive = Vec::new();
         for batch in leases.chunk_by(|a, b| source(a) == source(b)) {
             let items: Vec<SettleItem> = batch
@@ -72,21 +84,18 @@ impl ConsumerState {
                 .collect();
             let (stream, reader) = source(&batch[0]);
             let remaining = self.consumers.leases.remaining_lease_ms(stream, reader, &items);
+
             for ((key, lease), remaining_ms) in batch.iter().zip(remaining) {
-                // A lease lasts slightly longer on the replicas than for its holder
-                // [ReplicasAddLeaseMargin].
-                let margin_ms = replica_lease_ms(lease.lease_ms) - lease.lease_ms + 1_000;
                 match remaining_ms {
                     Some(0) => inactive.push(*key),
-                    Some(remaining_ms)
-                        if lease.expires_at_ms <= now_ms && remaining_ms > margin_ms =>
-                    {
+                    Some(remaining_ms) if lease.was_extended_elsewhere(remaining_ms, now_ms) => {
                         self.record_extension(key, remaining_ms);
                     }
                     _ => {}
                 }
             }
         }
+
         self.forget_settled_elsewhere(inactive);
         now_ms
     }
@@ -114,12 +123,14 @@ impl ConsumerState {
         let lease = Duration::from_secs(u64::try_from(lease_seconds).unwrap_or(1));
         let interval_max = (lease / 8).clamp(POLL_INTERVAL_MIN, CONSUMER_CHECK_INTERVAL);
         let mut backoff = Backoff::new(POLL_INTERVAL_MIN, interval_max);
+
         let poll_locally = async {
             loop {
                 tokio::time::sleep(backoff.next_without_jitter()).await;
                 self.withdraw_stale(self.refresh_leases());
             }
         };
+
         let is_remote_poll_useful =
             matches!(self.flow_control, FlowControl::Unsettled(_)) || self.lock().is_isolating();
         tokio::select! {
@@ -140,6 +151,7 @@ impl ConsumerState {
                 delay = PROBE_INTERVAL;
             }
         }
+
         let mut backoff = REMOTE_POLL_BACKOFF;
         loop {
             tokio::time::sleep(backoff.next_without_jitter()).await;
@@ -165,7 +177,7 @@ impl ConsumerState {
         let generation = self.lock().unsettled.values().next()?.receipt.generation;
         coordinator
             .find_stream(generation)
-            .filter(|it| !it.view.contains(coordinator.replica().node()))
+            .filter(|stream| !stream.view.contains(coordinator.replica().node()))
     }
 
     /// Returns leases that have ended, if this node has no replica to check. Stops at the first active
@@ -177,6 +189,7 @@ impl ConsumerState {
         let Some(stream) = self.remote_stream().filter(|_| !receipts.is_empty()) else {
             return inactive;
         };
+
         let start = self.consumers.rng.u64() as usize % receipts.len();
         receipts.rotate_left(start);
         for receipt in receipts {
@@ -189,7 +202,7 @@ impl ConsumerState {
                 .leases
                 .active_leases(&stream, receipt.reader, lease.position.1)
                 .await;
-            if !active.is_ok_and(|active| active.iter().all(|it| !it.matches(&lease))) {
+            if !active.is_ok_and(|active| active.iter().all(|attempt| !attempt.matches(&lease))) {
                 break;
             }
             inactive.push(lease_key(&receipt));
@@ -216,6 +229,7 @@ impl ConsumerState {
     /// the source from expiring.
     pub(super) fn maintain(&self) {
         let now_ms = self.refresh_leases();
+
         let expired: Vec<LeaseKey> = {
             let state = self.lock();
             let overdue = state.unsettled.iter().filter(|(_, lease)| lease.expires_at_ms <= now_ms);
@@ -225,11 +239,12 @@ impl ConsumerState {
             self.forget(expired);
         }
         self.withdraw_stale(now_ms);
+
         if let Err(error) =
             self.consumers.sources.recheck_consumer(&self.caller, self.source.as_source())
         {
             self.stop(StopReason::Rejected(error));
-            // The transport cannot be relied on to close, because the client may not be reading.
+            // Close here instead of in the transport, because the client may not be reading.
             drop(self.close(CloseMode::Requeue));
         } else {
             self.consumers.idle.record_use_in_background(self.source.as_source().record_key());

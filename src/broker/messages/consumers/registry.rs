@@ -53,6 +53,7 @@ impl OpenConsumers {
         if names.is_some_and(|names| !names.covers(kind, name)) {
             return false;
         }
+
         consumer.lock().departure = Some(Departure::Draining);
         Handle(consumer).unsubscribe();
         true
@@ -83,6 +84,7 @@ impl Consumers {
         if require_scope(caller, Permission::Subscribe).is_err() {
             require_scope(caller, Permission::Receive)?;
         }
+
         let (node, number) = parse_id(id).ok_or(BrokerError::ConsumerNotFound)?;
         match self
             .consumer_router
@@ -115,6 +117,7 @@ impl Consumers {
             consumer.stop(StopReason::Stopping);
             drop(consumer.close(CloseMode::Disconnected));
         }
+
         registry.tasks.close();
         if tokio::time::timeout(DETACH_TIMEOUT, registry.tasks.wait()).await.is_err() {
             tracing::warn!("failed to detach some leases; they may count as failed deliveries");

@@ -24,6 +24,7 @@ pub(super) async fn run(consumer: Weak<ConsumerState>, wake: Arc<Notify>) {
             wake.notified().await;
             continue;
         };
+
         let interval = Duration::from_millis(shortest_ms / 8)
             .clamp(CHECK_INTERVAL_MIN, CONSUMER_CHECK_INTERVAL);
         tokio::time::sleep(interval).await;
@@ -66,11 +67,13 @@ impl ConsumerState {
         if !self.lock().unsettled.values().any(|lease| lease.expires_within(2, now_ms)) {
             return;
         }
+
         // Nothing is renewed for a caller that lost its permission. If the permission cannot be
         // confirmed, the next check retries.
         let result =
             self.consumers.sources.authorize_consumer(&self.caller, self.source.as_source()).await;
         let Some(info) = result.ok().filter(|info| !info.is_suspended) else { return };
+
         let started_ms = self.refresh_leases();
         let to_renewal = |(key, lease): (&LeaseKey, &PushedLease)| {
             let duration_ms = lease.renewal_ms(&info, started_ms)?;
@@ -81,11 +84,12 @@ impl ConsumerState {
             ))
         };
         let renewals: Vec<_> = self.lock().unsettled.iter().filter_map(to_renewal).collect();
+
         for batch in renewals.chunks(SETTLEMENT_BATCH_MAX) {
             let items = batch.iter().map(|(_, _, item)| *item).collect();
-            let request =
-                self.consumers.settlements.settle(&info.stream, info.reader, items, false);
-            for ((key, expires_at_ms, _), outcome) in batch.iter().zip(request.await) {
+            let outcomes =
+                self.consumers.settlements.settle(&info.stream, info.reader, items, false).await;
+            for ((key, expires_at_ms, _), outcome) in batch.iter().zip(outcomes) {
                 match outcome {
                     SettleOutcome::Done => self.record_renewal(key, *expires_at_ms),
                     SettleOutcome::Lost => self.forget_settled_elsewhere(vec![*key]),
@@ -103,14 +107,17 @@ impl ConsumerState {
         let is_due = |state: &DeliveryState| {
             let next = state.prefetched.front().filter(|next| next.message.is_suspect);
             state.is_isolating()
-                && next.is_some_and(|it| started_ms >= it.leased_at_ms + it.age_ms_max() / 4)
+                && next.is_some_and(|next| started_ms >= next.leased_at_ms + next.age_ms_max() / 4)
         };
         if !is_due(&self.lock()) {
             return;
         }
+
         let result =
             self.consumers.sources.authorize_consumer(&self.caller, self.source.as_source()).await;
         let Some(info) = result.ok().filter(|info| !info.is_paused) else { return };
+
+        // Mark the lease before the request, because it cannot be withdrawn from then on.
         let (receipt, duration_ms) = {
             let mut state = self.lock();
             let next = state.prefetched.front_mut().filter(|next| next.message.is_suspect);
@@ -121,9 +128,12 @@ impl ConsumerState {
         if (receipt.generation, receipt.reader) != (info.stream.generation, info.reader) {
             return;
         }
+
         let items = vec![receipt.to_settle_item(SettleAction::Renew { duration_ms })];
         let outcomes =
             self.consumers.settlements.settle(&info.stream, info.reader, items, false).await;
+
+        // The buffer may have changed meanwhile, so check that the suspect is still next.
         if outcomes == [SettleOutcome::Done]
             && let Some(next) = self.lock().prefetched.front_mut()
             && lease_key(&next.receipt) == lease_key(&receipt)

@@ -30,6 +30,7 @@ impl Moves {
         selection: Selection,
     ) -> BrokerResult<RedriveReport> {
         let info = self.sources.resolve_source(caller, source, Permission::Manage).await?;
+
         let mut report = RedriveReport::default();
         let result = match selection {
             Selection::Oldest(max) => {
@@ -38,6 +39,7 @@ impl Moves {
             }
             Selection::Ids(ids) => self.redrive_by_ids(caller, source, &ids, &mut report).await,
         };
+
         report.finalize(result)?;
         self.wake_link(&info);
         let detail = format!("messages={}", report.moved);
@@ -56,23 +58,26 @@ impl Moves {
         // this queue then goes straight back to its origin, and is not redriven twice.
         let scan_result = self.move_oldest_to_origin(caller, from, max, report).await;
         let moves_left = max.saturating_sub(report.moved as usize);
+
         // Even with no moves left, only a majority can confirm that nothing remains
         // [RedrivesRequireMajority].
         if scan_result.is_ok() {
-            let request = self.redriver.redrive(&from.stream, from.reader, moves_left);
-            let in_place = self.errors.translate_result(&from.address, request.await).await?;
-            // The dead letters that remain include those whose redrive has an unknown outcome.
+            let result = self.redriver.redrive(&from.stream, from.reader, moves_left).await;
+            let in_place = self.errors.translate_result(&from.address, result).await?;
+            // The dead letters that remain include those whose redrive has an unknown outcome, so
+            // they count as a possible write.
             if in_place.moved > 0 || in_place.remaining > 0 {
                 effects::record_write();
             }
             report.moved += saturating_i64(in_place.moved);
             report.remaining = saturating_i64(in_place.remaining);
         }
+
         if scan_result != Ok(true) {
-            let stats_query = self.counter.stats(&from.stream, from.reader);
-            let stats = self.errors.translate_result(&from.address, stats_query.await).await?;
+            let counted = self.counter.stats(&from.stream, from.reader).await;
+            let stats = self.errors.translate_result(&from.address, counted).await?.stats;
             // Do not subtract the skipped messages, which may have been acknowledged meanwhile.
-            report.remaining = saturating_i64(stats.stats.depth.total().max(1));
+            report.remaining = saturating_i64(stats.depth.total().max(1));
         }
         scan_result.map(drop)
     }
@@ -97,8 +102,9 @@ impl Moves {
         };
         let mut skips = Skips::default();
         while from.is_queue() {
-            let query = self.browser.browse(&from.stream, from.reader, options, from.retention_ms);
-            let mut page = self.errors.translate_result(&from.address, query.await).await?;
+            let browsed =
+                self.browser.browse(&from.stream, from.reader, options, from.retention_ms).await;
+            let mut page = self.errors.translate_result(&from.address, browsed).await?;
 
             page.items.retain(|snapshot| snapshot.content.dead_letter.is_some());
             let _memory = reserve_memory(
@@ -128,47 +134,54 @@ impl Moves {
         for id in self.sort_oldest_first(caller, source, ids).await? {
             let (from, id) =
                 self.sources.resolve_message(caller, source, Permission::Manage, id).await?;
-            let lookup = self.browser.find(&from.stream, from.reader, id, from.retention_ms);
+            let found = self.browser.find(&from.stream, from.reader, id, from.retention_ms).await;
 
-            match self.errors.translate_result(&from.address, lookup.await).await? {
+            match self.errors.translate_result(&from.address, found).await? {
                 Some(snapshot) if snapshot.content.dead_letter.is_some() && from.is_queue() => {
                     self.move_to_origin(caller, &from, &[snapshot], usize::MAX, &mut skips, report)
                         .await?;
                 }
-                // An earlier attempt may have redriven the message on only one replica
-                // [RedrivesRequireMajority].
+                // An earlier attempt may have redriven the message on only one replica, so this
+                // includes one that no longer looks dead [RedrivesRequireMajority].
                 Some(snapshot) if snapshot.was_dead_lettered => {
-                    let group = snapshot.content.group;
-                    let is_dead = snapshot.dead_letter.is_some();
-                    let is_blocked = group.as_ref().is_some_and(|it| skips.groups.contains(it));
-                    let outcome = match snapshot.state != MessageState::Leased && !is_blocked {
-                        true => {
-                            self.redriver
-                                .redrive_at(&from.stream, from.reader, snapshot.position, is_dead)
-                                .await
-                        }
-                        false => SettleOutcome::Lost,
-                    };
-
-                    if outcome == SettleOutcome::Unknown {
-                        effects::record_write();
-                    }
-                    match outcome {
-                        SettleOutcome::Done => report.moved += 1,
-                        SettleOutcome::Lost => report.skipped += 1,
-                        SettleOutcome::Rejected(_) | SettleOutcome::Unknown => {
-                            report.remaining += 1
-                        }
-                    }
-
-                    let is_redriven = outcome == SettleOutcome::Done
-                        || (outcome == SettleOutcome::Lost && !is_dead);
-                    skips.groups.extend(group.filter(|_| !is_redriven));
+                    self.redrive_in_place(&from, snapshot, &mut skips, report).await;
                 }
                 _ => report.skipped += 1,
             }
         }
         Ok(())
+    }
+
+    /// Makes one dead letter ready again in its own source, and counts it in `report`. If it stays
+    /// dead, its group is added to `skips`.
+    async fn redrive_in_place(
+        &self,
+        from: &SourceInfo,
+        snapshot: MessageSnapshot,
+        skips: &mut Skips,
+        report: &mut RedriveReport,
+    ) {
+        let group = snapshot.content.group;
+        let is_dead = snapshot.dead_letter.is_some();
+        let is_blocked = group.as_ref().is_some_and(|it| skips.groups.contains(it));
+        let outcome = if snapshot.state != MessageState::Leased && !is_blocked {
+            self.redriver.redrive_at(&from.stream, from.reader, snapshot.position, is_dead).await
+        } else {
+            SettleOutcome::Lost
+        };
+
+        if outcome == SettleOutcome::Unknown {
+            effects::record_write();
+        }
+        match outcome {
+            SettleOutcome::Done => report.moved += 1,
+            SettleOutcome::Lost => report.skipped += 1,
+            SettleOutcome::Rejected(_) | SettleOutcome::Unknown => report.remaining += 1,
+        }
+
+        let is_redriven =
+            outcome == SettleOutcome::Done || (outcome == SettleOutcome::Lost && !is_dead);
+        skips.groups.extend(group.filter(|_| !is_redriven));
     }
 
     /// Moves messages from a dead-letter queue back to their origins until `report.moved` reaches
@@ -182,25 +195,18 @@ impl Moves {
         skips: &mut Skips,
         report: &mut RedriveReport,
     ) -> BrokerResult<bool> {
-        // As with a move, the caller could read the messages in their destination.
+        // As with a move, the caller could read the messages in their destination, so it needs
+        // `receive`.
         if !messages.is_empty() {
             let name = from.address.to_string();
             self.sources.resolve_source(caller, Source::Queue(&name), Permission::Receive).await?;
         }
-        let mut origins: BTreeMap<&str, Option<SourceInfo>> = BTreeMap::new();
-        for dead_letter in
-            messages.iter().filter_map(|snapshot| snapshot.content.dead_letter.as_ref())
-        {
-            if !origins.contains_key(dead_letter.source.as_str()) {
-                origins.insert(
-                    &dead_letter.source,
-                    self.resolve_origin(caller, from, &dead_letter.source).await?,
-                );
-            }
-        }
+
+        let origins = self.resolve_origins(caller, from, messages).await?;
         let origin_for = |snapshot: &MessageSnapshot| {
             origins[snapshot.content.dead_letter.as_ref()?.source.as_str()].as_ref()
         };
+
         // A skipped message (such as one leased by another redrive) does not count toward `max`, so
         // more than one batch may be needed.
         loop {
@@ -214,6 +220,7 @@ impl Moves {
             if end == 0 {
                 return Ok(messages.is_empty());
             }
+
             let (batch, rest) = messages.split_at(end);
             let mut moves = Vec::new();
             for snapshot in batch {
@@ -224,15 +231,31 @@ impl Moves {
                     continue;
                 };
                 let only_subscription = (!to.is_queue()).then_some(to.reader);
-                moves.push((
-                    snapshot,
-                    to,
-                    Some(NewMessage { only_subscription, ..copy_for_move(from, snapshot, to) }),
-                ));
+                let copy = NewMessage { only_subscription, ..copy_for_move(from, snapshot, to) };
+                moves.push((snapshot, to, Some(copy)));
             }
+
             self.move_batch(from, moves, Ingress::Redrive, skips, report).await?;
             messages = rest;
         }
+    }
+
+    /// Resolves each distinct origin of the dead letters among `messages`, by name.
+    async fn resolve_origins<'a>(
+        &self,
+        caller: &Caller,
+        from: &SourceInfo,
+        messages: &'a [MessageSnapshot],
+    ) -> BrokerResult<BTreeMap<&'a str, Option<SourceInfo>>> {
+        let mut origins = BTreeMap::new();
+        for snapshot in messages {
+            let Some(dead_letter) = &snapshot.content.dead_letter else { continue };
+            let name = dead_letter.source.as_str();
+            if !origins.contains_key(name) {
+                origins.insert(name, self.resolve_origin(caller, from, name).await?);
+            }
+        }
+        Ok(origins)
     }
 
     /// Resolves the origin of a message in the dead-letter queue `from`. Returns `None` if the
@@ -260,9 +283,10 @@ impl Moves {
                 return Ok(None);
             }
         };
+
         let record = self.catalog.stream_by_generation(origin.stream.generation);
-        let is_draining = record.is_some_and(|(_, it)| {
-            it.queue().is_some_and(|queue| queue.deletion != DeletionState::NotRequested)
+        let is_draining = record.is_some_and(|(_, record)| {
+            record.queue().is_some_and(|queue| queue.deletion != DeletionState::NotRequested)
         });
         Ok((origin.owner == from.owner && !origin.is_suspended && !is_draining).then_some(origin))
     }

@@ -42,10 +42,12 @@ impl MessageStats {
         let due_ms = locally_dispatched().filter_map(|stats| stats.depth.oldest_due_ms).min();
         let oldest = age_seconds(due_ms, self.clock.wall_ms());
         metrics::gauge!("tertulia_oldest_message_age_seconds").set(oldest as f64);
+
         let kept = self.cluster_stats.dispatched_kept();
         metrics::gauge!("tertulia_kept_messages").set(kept.messages as f64);
         metrics::gauge!("tertulia_kept_bytes").set(kept.bytes as f64);
         metrics::gauge!("tertulia_links_blocked").set(self.links.count_blocked() as f64);
+
         // Not limited to dispatched streams, because the dispatcher may be the one that is behind.
         let under_replicated = self.replica_status.under_replicated_count();
         metrics::gauge!("tertulia_queues_under_replicated").set(under_replicated as f64);
@@ -62,19 +64,23 @@ impl MessageStats {
             }
             _ => false,
         };
-        let to_depth = |stats: &ReaderStats| {
-            let (key, record) = self.lookup.reader_record(stats.generation)?;
-            is_visible(key_name(&key), &record).then(|| Depth {
-                name: record_name(&key),
-                messages: stats.depth.messages,
-                bytes: stats.depth.bytes,
-                oldest_age_seconds: age_seconds(stats.depth.oldest_due_ms, self.clock.wall_ms()),
-                failures: stats.failures,
-                replicas_behind: stats.replicas_behind,
-            })
-        };
+
         let readers = self.cluster_stats.loaded_reader_stats();
-        let mut depths = readers.iter().filter_map(to_depth);
+        let mut depths = readers.iter().filter_map(|stats| {
+            let (key, record) = self.lookup.reader_record(stats.generation)?;
+            is_visible(key_name(&key), &record).then(|| self.to_depth(record_name(&key), stats))
+        });
         (depths.by_ref().take(METRICS_QUEUES_MAX).collect(), depths.count())
+    }
+
+    fn to_depth(&self, name: String, stats: &ReaderStats) -> Depth {
+        Depth {
+            name,
+            messages: stats.depth.messages,
+            bytes: stats.depth.bytes,
+            oldest_age_seconds: age_seconds(stats.depth.oldest_due_ms, self.clock.wall_ms()),
+            failures: stats.failures,
+            replicas_behind: stats.replicas_behind,
+        }
     }
 }
