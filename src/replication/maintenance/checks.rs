@@ -87,32 +87,40 @@ struct RepairStarter {
     has_started: bool,
 }
 
+impl RepairStarter {
+    /// Starts the tasks that a voter runs once, whatever its peers are.
+    fn start_node_tasks(&self) {
+        let StreamChecks { replica, repairer, .. } = &*self.checks;
+        let tasks = replica.tasks();
+
+        // Pending comparisons do not survive a restart, so compare all streams. Streams assigned
+        // to this node later are copied, and any other differences show up in the slot digests.
+        for generation in replica.catalog().streams() {
+            replica.repair_queue().mark_changed(generation);
+        }
+
+        repairer.clone().start_corruption_repair(tasks);
+        tasks.start_fn(CHECKS_TASK, NEXT_ROUND, self.checks.clone(), StreamChecks::check_streams);
+        let replica = replica.clone();
+        tasks.start(WAKEUP_TASK, move || ConsumerWakeup {
+            replica: replica.clone(),
+            changes: replica.catalog().watch_changes(),
+        });
+    }
+}
+
 impl Task for RepairStarter {
     async fn step(&mut self) -> Step {
         let StreamChecks { coordinator, replica, repairer, .. } = &*self.checks;
         let layouts = coordinator.layouts();
         let tasks = replica.tasks();
         self.version = layouts.current().layout.version;
+
         if !self.has_started && layouts.is_voter() {
             self.has_started = true;
-            // Pending comparisons do not survive a restart, so compare all streams. Streams assigned
-            // to this node later are copied, and any other differences show up in the slot digests.
-            for generation in replica.catalog().streams() {
-                replica.repair_queue().mark_changed(generation);
-            }
-            repairer.clone().start_corruption_repair(tasks);
-            tasks.start_fn(
-                CHECKS_TASK,
-                NEXT_ROUND,
-                self.checks.clone(),
-                StreamChecks::check_streams,
-            );
-            let replica = replica.clone();
-            tasks.start(WAKEUP_TASK, move || ConsumerWakeup {
-                replica: replica.clone(),
-                changes: replica.catalog().watch_changes(),
-            });
+            self.start_node_tasks();
         }
+
         if self.has_started {
             // Each peer has its own tasks, so a slow or unreachable peer does not delay the rest.
             for peer in layouts.peers() {
@@ -120,6 +128,7 @@ impl Task for RepairStarter {
                 repairer.clone().start_lag_probes(tasks, peer);
             }
         }
+
         Step::next(Wake::EVENT)
     }
 

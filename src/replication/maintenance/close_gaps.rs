@@ -69,6 +69,7 @@ impl ContextCompactor {
         if cell.decide(|stream| stream.count_retirable_incarnations()) < PAST_INCARNATIONS_MAX {
             return false;
         }
+
         let Some(stream) = self.coordinator.find_stream(cell.generation) else { return false };
         let are_all_up =
             || stream.view.replicas().into_iter().all(|node| self.coordinator.is_up(node));
@@ -78,6 +79,7 @@ impl ContextCompactor {
         {
             return false;
         }
+
         let _ = self.prune_incarnations(&stream).await;
         true
     }
@@ -138,25 +140,29 @@ impl ContextCompactor {
         if !self.coordinator.is_replica(&link.source) {
             return None;
         }
+
         // Read this first, or a message that arrives after the reports would appear to be settled.
         let cell = self.replica.cell(stream).await.ok()?;
         let seen = cell.decide(|state| state.seen_sequences());
+
         let progress =
             self.repairer.query_all(&link.source, requests::Progress { stream, reader }).await;
         let reports = progress
             .require_all()?
             .into_iter()
-            .map(|(node, it)| (node, SourceReport::from_progress(&it)))
+            .map(|(node, progress)| (node, SourceReport::from_progress(&progress)))
             .collect();
         let mut open = self.close_settled_gaps(link, reports, &seen).await?;
+
         if open > OPEN_GAPS_MAX {
             // The progress ends at the first pending message, which may be delayed, leased or dead
-            // for days.
+            // for days. Ask for full reports, which also cover the messages behind it.
             let request = requests::SourceReport { stream, reader };
             let responses = self.repairer.query_all(&link.source, request).await;
             let reports = responses.require_all()?.into_iter().collect();
             open = self.close_settled_gaps(link, reports, &seen).await?;
         }
+
         cell.compaction.record_open_gaps(link.id, open);
         Some(())
     }
@@ -171,9 +177,11 @@ impl ContextCompactor {
     ) -> Option<usize> {
         let mut source = SourceState::new(link.id, &reports);
         source.add_unseen(seen);
+
         // Query the target after the source, so that all messages forwarded earlier have arrived.
         let request = requests::Gaps { stream: link.target.generation, limits: source.limits() };
         let responses = self.repairer.query_all(&link.target, request).await.require_all()?;
+
         let required =
             if rule_on(Rule::ClosingGapsRequiresAllReplicas) { responses.len() } else { 1 };
         let mut unseen: Option<DotSet> = None;
@@ -181,6 +189,7 @@ impl ContextCompactor {
             unseen = Some(unseen.map_or(gaps.clone(), |unseen| unseen.intersection(&gaps)));
         }
         let unseen = unseen?;
+
         let mut closed = source.closable(&unseen);
         let open = unseen.interval_count() - closed.interval_count();
         // An incarnation that sent nothing over this link needs no entry.
@@ -189,6 +198,7 @@ impl ContextCompactor {
                 closed.remove_origin(origin);
             }
         }
+
         self.mark_seen(&link.target, closed).await;
         Some(open)
     }

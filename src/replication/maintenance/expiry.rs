@@ -82,10 +82,12 @@ impl Expiry {
         let replica = &self.replica;
         let cell = replica.cell(stream.generation).await?;
         let mut report = MaintenanceReport::default();
+
         self.sweep_purged_rows(&cell, stream, reader).await?;
         if cell.decide(|state| state.is_draining(reader)) {
             return Ok(report);
         }
+
         // Only the dispatcher does this. Concurrent requests from several replicas would split the
         // votes.
         while matches!(self.coordinator.route_to_dispatcher(stream), Route::Local) {
@@ -93,16 +95,15 @@ impl Expiry {
                 cell.schedule_maintenance();
                 break;
             }
+
             let stream = &stream.with_new_deadline();
             let rules = settings::reader_rules(replica.catalog(), stream.generation, reader);
-            let dead_lettered = match rules.dead_letter_on_receive {
-                true => 0,
-                false => {
-                    self.internal_leases
-                        .dead_letter_exhausted_messages(&cell, stream, reader)
-                        .await?
-                }
+            let dead_lettered = if rules.dead_letter_on_receive {
+                0
+            } else {
+                self.internal_leases.dead_letter_exhausted_messages(&cell, stream, reader).await?
             };
+
             let due = replica.decide(&cell, reader, |state, _| {
                 state.due_for_maintenance(reader, BATCH_MESSAGES)
             });
@@ -111,6 +112,7 @@ impl Expiry {
                 .await?;
             report.dead_lettered += dead_lettered;
             report.expired += expired;
+
             // Messages that could not be leased are retried in the next pass if they are still due.
             if dead_lettered + expired == 0 {
                 report.has_remaining = !due.is_empty();
@@ -140,11 +142,13 @@ impl Expiry {
         if matches!(self.coordinator.route_to_dispatcher(stream), Route::Remote(_)) {
             return Ok(0);
         }
+
         let replica = &self.replica;
         let cell = replica.cell(stream.generation).await?;
         if !replica.decide(&cell, reader, |state, _| state.has_expirable_messages(reader)) {
             return Ok(0);
         }
+
         let started_ms = replica.service_clock().now_ms();
         let mut expired = 0;
         let mut is_new_page = false;
@@ -157,13 +161,7 @@ impl Expiry {
             match step {
                 RetentionStep::Done => return Ok(expired),
                 RetentionStep::Read(after) => {
-                    let page = self
-                        .disk_reader
-                        .scan_positions(stream, reader, after, BATCH_MESSAGES)
-                        .await;
-                    let positions = page.as_ref().map_or(&[][..], |(positions, _)| positions);
-                    cell.decide(|state| state.advance_retention_scan(reader, positions));
-                    if page?.0.is_empty() {
+                    if !self.advance_retention_scan(stream, &cell, reader, after).await? {
                         return Ok(expired);
                     }
                     is_new_page = true;
@@ -172,6 +170,7 @@ impl Expiry {
                     let (found, oldest_ms) = self
                         .find_expired_messages(stream, &cell, &positions, reader, retention_ms)
                         .await?;
+
                     // One unexpired message does not end the scan, because a link's copy entered
                     // later than those around it. It takes a page without any expired message.
                     if std::mem::take(&mut is_new_page)
@@ -180,6 +179,7 @@ impl Expiry {
                     {
                         cell.decide(|state| state.pause_retention_scan(reader, until_ms));
                     }
+
                     if !found.is_empty() {
                         match self.expire(&cell, stream, reader, found).await? {
                             0 => has_failed = true,
@@ -189,12 +189,28 @@ impl Expiry {
                 }
             }
         }
+
         // Without any success, wait for the next periodic scan.
         if expired > 0 || !has_failed {
             cell.unfinished_scans.lock().insert(reader, retention_ms);
             cell.schedule_maintenance();
         }
         Ok(expired)
+    }
+
+    /// Passes the positions that follow `after` to a reader's retention scan, or an empty page if
+    /// the read fails. Returns whether there were any.
+    async fn advance_retention_scan(
+        &self,
+        stream: &StreamRef,
+        cell: &StreamCell,
+        reader: SubscriptionId,
+        after: Option<Position>,
+    ) -> Result<bool, ReplicaError> {
+        let page = self.disk_reader.scan_positions(stream, reader, after, BATCH_MESSAGES).await;
+        let positions = page.as_ref().map_or(&[][..], |(positions, _)| positions);
+        cell.decide(|state| state.advance_retention_scan(reader, positions));
+        page.map(|(positions, _)| !positions.is_empty())
     }
 
     /// Continues the calls of [`Self::expire_head`] that have yielded to other streams.
@@ -229,6 +245,7 @@ impl Expiry {
         if payloads.is_empty() && !positions.is_empty() {
             return Err(ReplicaError::Overloaded);
         }
+
         let mut expired = Vec::new();
         let mut aged_at_ms = Vec::new();
         for (position, payload) in positions.iter().zip(payloads) {
@@ -247,6 +264,7 @@ impl Expiry {
                 state.schedule_retention_check(reader, *position, check_ms);
             });
         }
+
         Ok((expired, aged_at_ms.into_iter().min()))
     }
 
@@ -260,12 +278,13 @@ impl Expiry {
         mut positions: Vec<Position>,
     ) -> Result<u64, ReplicaError> {
         let name = || settings::reader_name(self.replica.catalog(), stream.generation, reader);
+
         let mut dead_lettered =
             self.dead_letter_if_exhausted(cell, stream, reader, &mut positions).await?;
         if settings::should_dead_letter_expired(self.replica.catalog(), stream.generation, reader) {
             let live = cell.decide(|state| {
                 let is_live = |at: &mut Position| {
-                    state.attempt(reader, at.1).is_none_or(|it| it.dead_letter.is_none())
+                    state.attempt(reader, at.1).is_none_or(|attempt| attempt.dead_letter.is_none())
                 };
                 positions.extract_if(.., is_live).collect()
             });
@@ -278,12 +297,14 @@ impl Expiry {
             self.expiry_log.record(name, Expired { dropped: 0, dead_lettered: count });
         }
         metrics::counter!("tertulia_messages_dead_lettered_total").increment(dead_lettered);
+
         let leases =
             self.internal_leases.lease_internal(stream, reader, positions, Purpose::Expire).await?;
         let outcomes = self.settlements.settle(stream, reader, leases, false).await;
         let count =
             outcomes.iter().filter(|outcome| **outcome == SettleOutcome::Done).count() as u64;
-        // Every kept message expires in the end, and no consumer misses it.
+
+        // Every kept message expires in the end, and no consumer misses it, so do not report those.
         if reader != SubscriptionId::HISTORY {
             // A majority has agreed on the expiry, so repair completes an unconfirmed settlement.
             let unknown = outcomes.iter().filter(|it| **it == SettleOutcome::Unknown).count();
@@ -291,6 +312,7 @@ impl Expiry {
             metrics::counter!("tertulia_messages_expired_total").increment(dropped);
             self.expiry_log.record(name, Expired { dropped, dead_lettered: 0 });
         }
+
         Ok(dead_lettered + count)
     }
 
@@ -328,6 +350,7 @@ impl Expiry {
         // A topic stores each message once for all readers, under `SubscriptionId::QUEUE`.
         let first = self.first_position(stream.generation, SubscriptionId::QUEUE).await?;
         let Some((hlc, _)) = first else { return Ok(Vec::new()) };
+
         // A restored message has an old timestamp, but may expire after those behind it.
         let is_old = self.is_head_expired(stream, SubscriptionId::QUEUE, retention_ms).await?
             || hlc.wall_ms.saturating_add(retention_ms) <= self.replica.now().wall_ms;
@@ -336,6 +359,7 @@ impl Expiry {
             let all = self.replica.catalog().subscriptions_of(stream.generation).into_iter();
             return Ok(all.map(|(_, it)| SubscriptionId::from_generation(it.generation)).collect());
         };
+
         if !is_old {
             return Ok(Vec::new());
         }
@@ -372,6 +396,7 @@ impl Expiry {
             if !cell.decide(|state| state.needs_sweep(reader)) {
                 return Ok(());
             }
+
             let admit = || replica.admit(WriteClass::Reserve, 4 * BATCH_MESSAGES * ROW_BYTES);
             let ticket = if cell.decide(|state| state.is_draining(reader)) {
                 let admission = admit()?;
@@ -391,8 +416,10 @@ impl Expiry {
                     replica.submit(admission, cell.generation, state, changes)
                 })
             };
+
             ticket.await.map_err(|_| ReplicaError::Stopping)?;
         }
+
         cell.schedule_maintenance();
         Ok(())
     }
@@ -419,11 +446,13 @@ impl Expiry {
             Some(MessageRow::Corrupt) => return Ok(true),
             Some(MessageRow::Absent) | None => return Ok(false),
         };
+
         // Load the stream if memory allows, so that a client does not have to wait for it later.
         // Metrics also cover only loaded streams.
         if self.replica.loaded.has_capacity() && self.coordinator.is_replica(stream) {
             _ = self.replica.cell(generation).await;
         }
+
         let ttl_ms = Some(message.envelope.header.ttl_ms).filter(|ms| *ms > 0);
         let age_ms = message.age_ms(self.replica.service_clock().now_ms());
         Ok(age_ms >= retention_ms.min(ttl_ms.unwrap_or(u64::MAX)))

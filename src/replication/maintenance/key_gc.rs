@@ -17,6 +17,7 @@ use tertulia_base::ids::{Generation, SubscriptionId};
 use tertulia_base::limits::{DEDUP_KEY_GC_INTERVAL, OPERATION_TIMEOUT};
 use tertulia_base::tasks::{Step, TaskRunner, Wake};
 use tertulia_protocol::crdt::dot::{Dot, KeyedId};
+use tertulia_protocol::message::envelope::Original;
 use tertulia_store::WriteClass;
 
 const TASK: &str = "dedup_key_gc";
@@ -50,9 +51,12 @@ impl KeyGc {
     /// Starts the task that forgets expired keyed messages.
     pub fn start_key_gc(self: Arc<Self>, tasks: &Arc<TaskRunner>) {
         const NEXT: Wake = Wake::after(DEDUP_KEY_GC_INTERVAL);
-        tasks.start_fn(TASK, NEXT, self, |it| async move {
-            let failed =
-                if it.coordinator.layouts().is_voter() { it.gc_dedup_keys().await } else { 0 };
+        tasks.start_fn(TASK, NEXT, self, |collector| async move {
+            let failed = if collector.coordinator.layouts().is_voter() {
+                collector.gc_dedup_keys().await
+            } else {
+                0
+            };
             let error = "failed to remove expired keys: a replica is offline or overloaded";
             Step::next(NEXT).backlog(failed).transient_error((failed > 0).then_some(error))
         });
@@ -84,10 +88,12 @@ impl KeyGc {
             });
             let Some(last) = page.last().filter(|it| Some(**it) != after) else { break };
             after = Some(*last);
+
             let ids: Vec<KeyedId> = page.iter().map(|(_, id)| *id).collect();
             if self.forget_expired_keys(stream, cell, &ids).await.is_none() {
                 return false;
             }
+
             if page.len() < KEYS_PER_REQUEST {
                 break;
             }
@@ -104,16 +110,12 @@ impl KeyGc {
         // Skip an unresponsive source until the next round, so that it does not delay the other
         // sources.
         let mut unresponsive = BTreeSet::new();
+
         loop {
             let (copies, next) =
                 replica.with_state(cell, |state, now_ms| state.copies_to_check(after, now_ms));
-            let mut sources: BTreeMap<_, Vec<(KeyedId, Dot)>> = BTreeMap::new();
-            for (id, original) in copies {
-                sources
-                    .entry((original.stream, original.reader))
-                    .or_default()
-                    .push((id, original.dot));
-            }
+            let sources = group_by_source(copies);
+
             unanswered_pages += usize::from(!sources.is_empty());
             for ((source, reader), copies) in sources {
                 for chunk in copies.chunks(KEYS_PER_REQUEST) {
@@ -124,6 +126,7 @@ impl KeyGc {
                         unresponsive.insert(source);
                         break;
                     };
+
                     unanswered_pages = 0;
                     let expired = replica.with_state(cell, |state, now_ms| {
                         state.record_original_checks(&reports, now_ms)
@@ -135,6 +138,7 @@ impl KeyGc {
                     }
                 }
             }
+
             after = next;
             if after.is_none() || unanswered_pages == UNANSWERED_PAGES_MAX {
                 *cell.copies_cursor.lock() = after;
@@ -194,8 +198,10 @@ impl KeyGc {
         let windows = replica.with_state(cell, |state, _| state.dedup_windows(ids));
         let request = requests::CanForget { stream: stream.generation, windows: windows.clone() };
         let are_expired = self.confirm_on_all(stream, request, windows.len()).await?;
+
         let expired = windows.into_iter().zip(are_expired).filter(|(_, is_expired)| *is_expired);
         let ids: Vec<KeyedId> = expired.map(|((id, _), _)| id).collect();
+
         let admission = replica.admit(WriteClass::Reserve, ids.len() * ROW_BYTES).ok()?;
         let ticket = replica.with_state(cell, |state, now_ms| {
             let changes = state.retire_keys(&ids, now_ms);
@@ -204,4 +210,16 @@ impl KeyGc {
         // Wait for the commit, so that garbage collection does not outpace the disk.
         ticket.await.ok().map(|_| ())
     }
+}
+
+/// Groups forwarded messages by the stream and reader that they came from. Each has the dot of its
+/// original.
+fn group_by_source(
+    copies: Vec<(KeyedId, Arc<Original>)>,
+) -> BTreeMap<(Generation, SubscriptionId), Vec<(KeyedId, Dot)>> {
+    let mut sources: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for (id, original) in copies {
+        sources.entry((original.stream, original.reader)).or_default().push((id, original.dot));
+    }
+    sources
 }

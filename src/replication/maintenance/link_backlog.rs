@@ -40,6 +40,7 @@ impl<'a> LinkBacklog<'a> {
     pub async fn next_batch(&mut self, bytes_max: u64) -> Result<Vec<Position>, ReplicaError> {
         let LinkMover { replica, disk_reader, .. } = self.links;
         let reader = self.link.reader;
+
         if self.link.ingress() == Ingress::DeadLetter {
             return Ok(replica.decide(&self.cell, reader, |state, _| {
                 let mut batch = state.dead_positions(reader, self.last_dead, TRANSFER_MESSAGES_MAX);
@@ -48,6 +49,7 @@ impl<'a> LinkBacklog<'a> {
                 batch
             }));
         }
+
         loop {
             let batch = replica.decide(&self.cell, reader, |state, now_ms| {
                 self.picked.retain(|(_, dot)| state.is_pending(reader, *dot));
@@ -60,7 +62,8 @@ impl<'a> LinkBacklog<'a> {
                 batch
             });
             self.picked.extend(&batch);
-            if !batch.is_empty() || self.cell.decide(|it| it.refill_after(reader)).is_none() {
+
+            if !batch.is_empty() || self.cell.decide(|state| state.refill_after(reader)).is_none() {
                 return Ok(batch);
             }
             disk_reader.refill(&self.cell, &self.link.source, reader).await?;

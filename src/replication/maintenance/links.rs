@@ -30,12 +30,13 @@ use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_protocol::failure::LastError;
 use tertulia_protocol::lease::Attempt;
 use tertulia_protocol::message::envelope::{
-    Content, Envelope, GroupHash, Header, Notification, Original, Reason,
+    Content, Envelope, GroupHash, Header, Notification, Original, Reason, StoredMessage,
 };
 use tertulia_protocol::op::{
     Purpose, Reasons, ReleaseOutcome, ReplicaError, SettleAction, SettleItem,
 };
 use tertulia_protocol::policy::TooExpensive;
+use tertulia_protocol::settings::SubscriptionConfig;
 use tertulia_protocol::stream::{MessageState, Position, Stream};
 use tertulia_security::encryption::{copy_mac, group_hash};
 use tokio::time::Instant;
@@ -67,6 +68,34 @@ struct CopySource {
     order_hlc: Option<Hlc>,
     attempt: Option<Attempt>,
     last_error: Option<LastError>,
+}
+
+/// What a link does with a message that it has decrypted.
+enum Disposition {
+    Copy,
+    /// The message does not match the subscription's filter policy.
+    Filter,
+    /// The target can never accept the message.
+    Reject(Reason),
+}
+
+impl Disposition {
+    /// Checks a message against the subscription's policy, if any, and the target's size limit.
+    fn of(content: &Content, settings: Option<&SubscriptionConfig>, bytes_max: usize) -> Self {
+        match settings.map_or(Ok(true), |it| it.accepts(content)) {
+            Ok(false) => Self::Filter,
+            Err(TooExpensive) => {
+                let remedy = "simplify the policy and redrive the message, or delete the message";
+                Self::Reject(Reason(format!("{TooExpensive}; {remedy}")))
+            }
+            Ok(true) if content.size() > bytes_max => Self::Reject(Reason(format!(
+                "the message has {} bytes, but the target queue's max_message_bytes is \
+                 {bytes_max}; raise it and redrive the message, or delete the message",
+                content.size()
+            ))),
+            Ok(true) => Self::Copy,
+        }
+    }
 }
 
 /// Returns the timestamp of a copy. Unless it must keep its place in the order, the copy of a
@@ -281,21 +310,27 @@ impl LinkMover {
     ) -> Result<Vec<CopySource>, ReplicaError> {
         let reader = link.reader;
         let moves_dead_letters = link.ingress() == Ingress::DeadLetter;
+
         // Sync before forwarding ordered messages, because this replica may have missed an older
         // message of the same group [OldestInGroupFirst].
         let is_ordered = !moves_dead_letters
-            && self.replica.decide(cell, reader, |it, _| it.needs_group_order(reader, positions));
+            && self
+                .replica
+                .decide(cell, reader, |state, _| state.needs_group_order(reader, positions));
         if is_ordered && !self.repairer.sync_with_quorum(&link.source, Instant::now()).await {
             return Err(ReplicaError::Behind);
         }
+
         // Read in one step, so that a concurrent repair cannot change only some of the timestamps.
         Ok(self.replica.decide(cell, reader, |state, now_ms| {
             let is_dead =
                 |at: &Position| state.message_state(reader, *at, now_ms) == MessageState::Dead;
-            let movable = match moves_dead_letters {
-                true => positions.iter().copied().filter(is_dead).collect(),
-                false => state.select_forwardable(reader, positions, now_ms),
+            let movable = if moves_dead_letters {
+                positions.iter().copied().filter(is_dead).collect()
+            } else {
+                state.select_forwardable(reader, positions, now_ms)
             };
+
             let describe = |position: Position| CopySource {
                 position,
                 order_hlc: order_of_copy(state, position.1),
@@ -320,68 +355,54 @@ impl LinkMover {
         let Some(queue) = target.as_ref().and_then(|it| it.queue()) else {
             return batch;
         };
+
         // Read for each batch, because the settings may have changed since the link was built.
         let found = self.replica.catalog().subscription_by_generation(Generation(link.reader.0));
         let subscription = found.as_ref().and_then(|(_, record)| record.subscription());
         let is_delivery = link.ingress() == Ingress::Link && link.reader != SubscriptionId::QUEUE;
         let settings = subscription.filter(|_| is_delivery).map(|it| &it.config);
         if is_delivery && settings.is_none() {
-            // Without the record, it is unknown which messages the queue should get.
+            // Without the record, it is unknown which messages the queue should get, so copy none.
             return batch;
         }
-        let notifier = found.as_ref().filter(|_| settings.is_some_and(|it| it.envelope));
-        let notifier =
-            notifier.and_then(|(key, _)| str::from_utf8(&key.name).ok()?.rsplit('/').next());
+
+        let notifier = found
+            .as_ref()
+            .filter(|_| settings.is_some_and(|config| config.envelope))
+            .and_then(|(key, _)| str::from_utf8(&key.name).ok()?.rsplit('/').next());
         let policy = link.ingress().policy();
         let bytes_max = policy.message_bytes_max(queue.config.max_message_bytes);
         let delay_ms = policy.default_delay_ms(queue.config.delay_seconds);
+
         let mut has_loop = false;
         for (source, payload) in read {
             let position = source.position;
             let group =
                 cell.decide(|state| state.delivery_meta(position.1).and_then(|meta| meta.group));
             let is_blocked = group.is_some_and(|group| blocked_groups.contains(&group));
-            let decrypted = match payload {
-                Payload::Found(message) if !is_blocked => {
-                    Some(link.source.decrypt(&message.envelope).map(|content| (content, message)))
-                }
-                Payload::Missing => Some(None),
-                Payload::Found(_) | Payload::Skipped => None,
-            };
+
             let count = batch.copies.len();
-            let is_accepted = match (settings, &decrypted) {
-                (Some(settings), Some(Some((content, _)))) => settings.accepts(content),
-                _ => Ok(true),
-            };
-            match decrypted {
-                _ if is_accepted == Ok(false) => {
-                    batch.filtered.push(position);
-                    continue;
+            if let Some((content, message)) =
+                self.decrypt_original(link, cell, position, payload, is_blocked)
+            {
+                match Disposition::of(&content, settings, bytes_max) {
+                    Disposition::Filter => {
+                        batch.filtered.push(position);
+                        continue;
+                    }
+                    Disposition::Reject(reason) => {
+                        batch.rejected.insert(position, reason);
+                    }
+                    Disposition::Copy => {
+                        let header = &message.envelope.header;
+                        let copy =
+                            self.build_copy(link, source, header, content, delay_ms, notifier);
+                        batch.copies.extend(copy);
+                        has_loop |= batch.copies.len() == count;
+                    }
                 }
-                _ if is_accepted == Err(TooExpensive) => {
-                    let remedy =
-                        "simplify the policy and redrive the message, or delete the message";
-                    batch.rejected.insert(position, Reason(format!("{TooExpensive}; {remedy}")));
-                }
-                Some(Some((content, _))) if content.size() > bytes_max => {
-                    let reason = format!(
-                        "the message has {} bytes, but the target queue's max_message_bytes is \
-                         {bytes_max}; raise it and redrive the message, or delete the message",
-                        content.size()
-                    );
-                    batch.rejected.insert(position, Reason(reason));
-                }
-                Some(Some((content, message))) => {
-                    let header = &message.envelope.header;
-                    let copy = self.build_copy(link, source, header, content, delay_ms, notifier);
-                    batch.copies.extend(copy);
-                    has_loop |= batch.copies.len() == count;
-                }
-                // This link may be the message's only reader. Unless the corruption is recorded
-                // here, it would never be repaired.
-                Some(None) => self.replica.mark_message_corrupt(cell, position),
-                None => {}
             }
+
             if batch.copies.len() == count
                 && cell.decide(|state| {
                     state.needs_group_order(link.reader, &[position])
@@ -391,11 +412,38 @@ impl LinkMover {
                 blocked_groups.extend(group);
             }
         }
+
         if has_loop {
             let stream = link.source.generation;
             tracing::warn!(%stream, limit = LINK_HOPS_MAX, "skipped messages that exceeded the link hop limit; check for a forwarding loop");
         }
         batch
+    }
+
+    /// Decrypts a message that is to be copied. Returns `None` if it was not read, is corrupt, or
+    /// is in a blocked group.
+    fn decrypt_original(
+        &self,
+        link: &Link,
+        cell: &StreamCell,
+        position: Position,
+        payload: Payload,
+        is_blocked: bool,
+    ) -> Option<(Content, StoredMessage)> {
+        let decrypted = match payload {
+            Payload::Found(message) if !is_blocked => {
+                link.source.decrypt(&message.envelope).map(|content| (content, message))
+            }
+            Payload::Missing => None,
+            Payload::Found(_) | Payload::Skipped => return None,
+        };
+
+        // This link may be the message's only reader. Unless the corruption is recorded here, it
+        // would never be repaired.
+        if decrypted.is_none() {
+            self.replica.mark_message_corrupt(cell, position);
+        }
+        decrypted
     }
 
     /// Settles messages without copying them. Fails unless all are settled, because one that stays
@@ -404,10 +452,12 @@ impl LinkMover {
         if positions.is_empty() {
             return Ok(());
         }
+
         let items = positions.iter().map(|at| unleased_item(*at, SettleAction::Remove)).collect();
         let outcomes = self.settlements.settle(&link.source, link.reader, items, false).await;
         let count = outcomes.iter().filter(|it| **it == SettleOutcome::Done).count();
         metrics::counter!("tertulia_messages_filtered_total").increment(count as u64);
+
         match outcomes.into_iter().find(|it| *it != SettleOutcome::Done) {
             Some(SettleOutcome::Rejected(error)) => Err(error),
             Some(_) => Err(ReplicaError::Overloaded),
@@ -426,12 +476,15 @@ impl LinkMover {
         if rejected.is_empty() {
             return Ok(0);
         }
-        // The publish and the maintenance task may both have read the message.
+
+        // The publish and the maintenance task may both have read the message, so take turns and
+        // skip what the other has dead-lettered.
         let _lock = cell.dead_letter_lock.lock().await;
         self.replica.decide(cell, *reader, |state, now_ms| {
             rejected
                 .retain(|at, _| state.message_state(*reader, *at, now_ms) != MessageState::Dead);
         });
+
         let positions = rejected.keys().copied().collect();
         let mut leases =
             self.internal_leases.lease_internal(source, *reader, positions, Purpose::Move).await?;
@@ -444,9 +497,10 @@ impl LinkMover {
             let encrypted = self.settlements.encrypt_reason(source, *reader, dot, reason);
             reasons.insert((dot, lease.counter), encrypted);
         }
+
         let outcomes =
-            self.settlements.settle_with_reasons(source, *reader, leases, false, reasons);
-        let count = outcomes.await.iter().filter(|it| **it == SettleOutcome::Done).count();
+            self.settlements.settle_with_reasons(source, *reader, leases, false, reasons).await;
+        let count = outcomes.iter().filter(|it| **it == SettleOutcome::Done).count();
         metrics::counter!("tertulia_messages_dead_lettered_total").increment(count as u64);
         Ok(count)
     }
@@ -495,6 +549,7 @@ impl LinkMover {
             };
             return Ok(copies.iter().map(remove).collect());
         }
+
         let positions = copies.iter().map(|copy| copy.position).collect();
         let leases = self
             .internal_leases
@@ -502,6 +557,7 @@ impl LinkMover {
             .await?;
         let leases: BTreeMap<Dot, SettleItem> =
             leases.into_iter().map(|ack| (ack.position.1, ack)).collect();
+
         copies.retain(|copy| leases.contains_key(&copy.position.1));
         Ok(leases)
     }
@@ -509,16 +565,18 @@ impl LinkMover {
     /// Stores as many copies in the target as fit, in order. A full queue rejects an entire batch,
     /// so a rejected batch is retried in smaller pieces.
     async fn store_copies(&self, link: &Link, copies: &[LinkCopy]) -> Vec<StoreOutcome> {
-        let is_rejected = |it: &StoreOutcome| {
+        let is_rejected = |outcome: &StoreOutcome| {
             use ReplicaError::{DiskFull, Full, TooManyKeys};
-            matches!(it, StoreOutcome::NotStored(DiskFull | Full | TooManyKeys))
+            matches!(outcome, StoreOutcome::NotStored(DiskFull | Full | TooManyKeys))
         };
+
         let mut results = Vec::with_capacity(copies.len());
         let mut batch_size = copies.len();
         while results.len() < copies.len() {
             let rest = &copies[results.len()..];
             let batch = &rest[..batch_size.min(rest.len())];
             let outcomes = self.store_copy_batch(link, batch).await;
+
             if outcomes.iter().all(|it| matches!(it, StoreOutcome::Done { .. })) {
                 results.extend(outcomes);
             } else if !outcomes.iter().all(is_rejected) {

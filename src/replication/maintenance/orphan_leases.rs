@@ -53,9 +53,9 @@ impl OrphanLeases {
     pub fn start_grant_checks(self: Arc<Self>, tasks: &Arc<TaskRunner>) {
         let this = self.clone();
         tasks.start(RELEASES_TASK, move || ReleaseCheck(this.clone()));
-        tasks.start_fn(TASK, Wake::after(GRANT_CHECK_AGE / 2), self, |it| async move {
-            let is_voter = it.coordinator.layouts().is_voter();
-            let undecided = if is_voter { it.check_grants(GRANT_CHECK_AGE).await } else { 0 };
+        tasks.start_fn(TASK, Wake::after(GRANT_CHECK_AGE / 2), self, |checker| async move {
+            let is_voter = checker.coordinator.layouts().is_voter();
+            let undecided = if is_voter { checker.check_grants(GRANT_CHECK_AGE).await } else { 0 };
             let error = (undecided > 0).then_some("failed to check leases: a replica is offline");
             Step::next(Wake::after(GRANT_CHECK_AGE / 2)).backlog(undecided).error(error)
         });
@@ -91,6 +91,7 @@ impl OrphanLeases {
         let before_ms = now_ms.saturating_sub(age_ms);
         let old_grants =
             cell.decide(|state| state.unchecked_grants(before_ms, now_ms, GRANTS_PER_BATCH));
+
         let readers: BTreeSet<SubscriptionId> =
             old_grants.iter().map(|grant| grant.reader).collect();
         let mut undecided = 0;
@@ -123,6 +124,8 @@ impl OrphanLeases {
         }
     }
 
+    /// Drops the grants whose ballots the other replicas reject. Returns how many stay undecided
+    /// because a replica is offline.
     async fn check_ballots(
         &self,
         stream: &StreamRef,
@@ -135,20 +138,8 @@ impl OrphanLeases {
         let request = Arc::new(Request::RejectBallots(stream.header(), reader, ballots.clone()));
         let peers: Vec<NodeId> =
             stream.view.replicas().into_iter().filter(|node| *node != local_node).collect();
-        let query = |node: NodeId| {
-            let peer = self.coordinator.peers().get(node);
-            let request = request.clone();
-            async move { Some((node, peer?.call(request, RESPONSE_TIMEOUT).await.ok()?.response)) }
-        };
-        let parse = |response: Option<(NodeId, Response)>| match response {
-            Some((node, Response::BallotsRejected(flags))) => Some((node, flags)),
-            _ => None,
-        };
-        let responses: Vec<(NodeId, Vec<bool>)> = join_all(peers.iter().map(|node| query(*node)))
-            .await
-            .into_iter()
-            .filter_map(parse)
-            .collect();
+        let responses = self.collect_rejections(&peers, &request).await;
+
         let mut undecided = 0;
         let has_offline_peer = peers.iter().any(|node| !self.coordinator.is_up(*node));
         for (i, ballot) in ballots.iter().enumerate() {
@@ -157,6 +148,7 @@ impl OrphanLeases {
             };
             let rejected_by: BTreeSet<NodeId> =
                 responses.iter().filter_map(node_if_rejected).collect();
+
             if is_read_quorum(&stream.view, &rejected_by) {
                 self.drop_orphaned_grant(cell, reader, *ballot);
             } else {
@@ -169,6 +161,27 @@ impl OrphanLeases {
             }
         }
         undecided
+    }
+
+    /// Sends a [`Request::RejectBallots`] to `peers`. Returns, for each peer that responds, which
+    /// of the ballots it rejects.
+    async fn collect_rejections(
+        &self,
+        peers: &[NodeId],
+        request: &Arc<Request>,
+    ) -> Vec<(NodeId, Vec<bool>)> {
+        let query = |node: NodeId| {
+            let peer = self.coordinator.peers().get(node);
+            let request = request.clone();
+            async move { Some((node, peer?.call(request, RESPONSE_TIMEOUT).await.ok()?.response)) }
+        };
+        let responses = join_all(peers.iter().map(|node| query(*node))).await;
+
+        let parse = |response: Option<(NodeId, Response)>| match response {
+            Some((node, Response::BallotsRejected(flags))) => Some((node, flags)),
+            _ => None,
+        };
+        responses.into_iter().filter_map(parse).collect()
     }
 
     fn drop_orphaned_grant(
