@@ -17,6 +17,7 @@ use tertulia_protocol::layout::view::View;
 use tertulia_protocol::lease::{Attempt, LeaseState};
 use tertulia_protocol::op::{ReplicaError, Request, Response, SettleItem};
 use tertulia_protocol::quorum::is_quorum;
+use tertulia_protocol::stream::Stream;
 use tokio::sync::Notify;
 
 /// Looks up the leases that consumers hold.
@@ -78,6 +79,7 @@ impl ActiveLeases {
             let (_, response) = self.replica.active_lease(&stream.header(), reader, dot).await?;
             return Ok(if let Response::Leases(leases) = response { leases } else { Vec::new() });
         }
+
         let view = &stream.view;
         let request = Arc::new(Request::FindLease(stream.header(), reader, dot));
         let mut reports = LeaseReports::default();
@@ -96,6 +98,7 @@ impl ActiveLeases {
                     Ok(Response::Rejected(rejection)) => error = Some(rejection),
                     _ => {}
                 }
+
                 if !reports.has_majority(view, |_| true) {
                     return false;
                 }
@@ -103,10 +106,12 @@ impl ActiveLeases {
                 reports
                     .candidates(view)
                     .iter()
-                    .all(|lease| reports.has_majority(view, |it| is_same_lease(it, lease)))
+                    .all(|lease| reports.has_majority(view, |report| is_same_lease(report, lease)))
             },
         );
-        // An unresponsive replica must not block a force release.
+
+        // An unresponsive replica must not block a force release, so stop waiting shortly after a
+        // majority has responded.
         let grace_period = async {
             majority.notified().await;
             tokio::time::sleep(COUNT_TIMEOUT).await;
@@ -116,6 +121,7 @@ impl ActiveLeases {
             _ = query => {}
             () = grace_period => {}
         }
+
         if reports.has_majority(view, |_| true) { Ok(reports.candidates(view)) } else { Err(error) }
     }
 
@@ -131,23 +137,29 @@ impl ActiveLeases {
         let replica = &self.replica;
         let Some(cell) = replica.loaded_cell(stream) else { return vec![None; leases.len()] };
         replica.with_state(&cell, |state, now_ms| {
-            let remaining = |lease: &SettleItem| {
-                let dot = lease.position.1;
-                match state.attempt(reader, dot) {
-                    Some(attempt) if attempt.matches(lease) => match attempt.state {
-                        // The lease may have been extended by a majority without this replica.
-                        LeaseState::Leased { until_ms } if until_ms <= now_ms => None,
-                        LeaseState::Leased { until_ms } => Some(until_ms - now_ms),
-                        LeaseState::Released { .. } | LeaseState::Dead => Some(0),
-                    },
-                    // This replica missed the lease, or granted another one that did not reach a
-                    // majority.
-                    Some(_) => None,
-                    None => state.is_settled(reader, dot).then_some(0),
-                }
-            };
-            leases.iter().map(remaining).collect()
+            leases.iter().map(|lease| remaining_ms(state, reader, lease, now_ms)).collect()
         })
+    }
+}
+
+/// Returns the remaining time of one lease. See [`ActiveLeases::remaining_lease_ms`].
+fn remaining_ms(
+    state: &Stream,
+    reader: SubscriptionId,
+    lease: &SettleItem,
+    now_ms: u64,
+) -> Option<u64> {
+    let dot = lease.position.1;
+    match state.attempt(reader, dot) {
+        Some(attempt) if attempt.matches(lease) => match attempt.state {
+            // The lease may have been extended by a majority without this replica.
+            LeaseState::Leased { until_ms } if until_ms <= now_ms => None,
+            LeaseState::Leased { until_ms } => Some(until_ms - now_ms),
+            LeaseState::Released { .. } | LeaseState::Dead => Some(0),
+        },
+        // This replica missed the lease, or granted another one that did not reach a majority.
+        Some(_) => None,
+        None => state.is_settled(reader, dot).then_some(0),
     }
 }
 
@@ -178,10 +190,11 @@ impl LeaseReports {
                 |node: &NodeId| self.0.get(node).is_none_or(|report| is_same_lease(report, lease));
             is_quorum(view, &view.replicas().into_iter().filter(may_have).collect())
         };
+
         let mut leases: Vec<Attempt> =
             self.0.values().flatten().copied().filter(is_candidate).collect();
-        leases.sort_by_key(|it| {
-            Reverse((it.counter, it.requester, it.receive_count, it.failure_count))
+        leases.sort_by_key(|lease| {
+            Reverse((lease.counter, lease.requester, lease.receive_count, lease.failure_count))
         });
         leases.dedup_by_key(|it| (it.counter, it.requester));
         leases

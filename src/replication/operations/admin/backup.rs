@@ -207,6 +207,7 @@ impl MessageBackup {
         if payloads.len() < pending.len() {
             return Err(ReplicaError::Behind);
         }
+
         let mut items = Vec::new();
         let mut has_corrupt = false;
         for (Pending { position, order_hlc, readers }, payload) in pending.into_iter().zip(payloads)
@@ -222,10 +223,12 @@ impl MessageBackup {
             self.replica.mark_message_corrupt(cell, position);
             has_corrupt |= cell.decide(|state| state.is_corrupt(position));
         }
+
         // As in a listing, a retry fetches corrupt messages from the other replicas, if there are any.
-        match has_corrupt && stream.view.replicas().len() > 1 {
-            true => Err(ReplicaError::Behind),
-            false => Ok(items),
+        if has_corrupt && stream.view.replicas().len() > 1 {
+            Err(ReplicaError::Behind)
+        } else {
+            Ok(items)
         }
     }
 
@@ -241,6 +244,7 @@ impl MessageBackup {
                 failed.entry(state.reader).or_default().push((header.dot, state));
             }
         }
+
         for (reader, states) in failed {
             let dots = states.iter().map(|(dot, _)| *dot).collect();
             let errors = self.disk_reader.read_last_errors(cell, stream, reader, dots).await;
@@ -264,6 +268,7 @@ impl MessageBackup {
     ) -> Result<(), ReplicaError> {
         let (Some(first), Some(last)) = (messages.first(), messages.last()) else { return Ok(()) };
         self.coordinator.preload(stream).await;
+
         // Dead letters from different sources have different origins. Close the gaps that this
         // leaves in each, or the context would grow with every message [ContextsAreCompacted].
         let mut closed = DotSet::new();
@@ -274,6 +279,7 @@ impl MessageBackup {
                 closed.insert_range(origin, from, to);
             }
         }
+
         let bytes = messages.iter().map(|it| it.content.memory_size()).sum();
         let encrypt = |message| self.encrypt_restored(stream, set_version, message);
         let envelopes = run_cpu_bound(bytes, || messages.iter().map(encrypt).collect());
@@ -283,6 +289,7 @@ impl MessageBackup {
         if outcomes.iter().any(|it| !matches!(it, StoreOutcome::NotStored(_))) {
             tertulia_metadata::effects::record_write();
         }
+
         for outcome in outcomes {
             match outcome {
                 StoreOutcome::Done { .. } => {}
@@ -290,6 +297,7 @@ impl MessageBackup {
                 StoreOutcome::Unknown => return Err(ReplicaError::Overloaded),
             }
         }
+
         self.restore_states(stream, messages).await
     }
 
@@ -303,6 +311,7 @@ impl MessageBackup {
         let plaintext = content.to_bytes();
         let mac = send_mac(&stream.key, &plaintext, UserId([0; 16]), &[]);
         let readers = message.readers.iter().map(|it| it.reader);
+
         let header = Header {
             sender_name: sender.name.clone(),
             sent_ms: *sent_ms,
@@ -327,39 +336,40 @@ impl MessageBackup {
         stream: &StreamRef,
         messages: &[RestoredMessage],
     ) -> Result<(), ReplicaError> {
-        let mut by_reader: BTreeMap<SubscriptionId, Vec<(Position, &ReaderState)>> =
-            BTreeMap::new();
-        for message in messages {
-            for state in message.readers.iter().filter(|it| **it != ReaderState::new(it.reader)) {
-                by_reader.entry(state.reader).or_default().push((message.position, state));
-            }
-        }
+        let by_reader = states_by_reader(messages);
         let wall_ms = self.coordinator.clock().wall_ms();
         let batches = by_reader.iter().flat_map(|(reader, states)| {
             states.chunks(SETTLEMENT_BATCH_MAX).map(move |states| (*reader, states))
         });
+
         let mut releases = Vec::new();
         for (reader, states) in batches {
             let max_failures =
                 reader_rules(self.replica.catalog(), stream.generation, reader).max_failures;
+
             let mut items = Vec::new();
             let mut reasons = Reasons::new();
             for (position, state) in states {
                 items.push(to_release(state, *position, max_failures, wall_ms));
-                if let Some(reason) = state.last_error.as_ref().and_then(|it| it.reason.as_ref()) {
+                if let Some(reason) =
+                    state.last_error.as_ref().and_then(|error| error.reason.as_ref())
+                {
                     let encrypted =
                         self.settlements.encrypt_reason(stream, reader, position.1, reason);
                     reasons.insert((position.1, RESTORE_COUNTER), encrypted);
                 }
             }
+
             releases
                 .push(self.settlements.settle_with_reasons(stream, reader, items, false, reasons));
         }
+
         let mut outcomes = Vec::new();
         while !releases.is_empty() {
             let batch = releases.split_off(releases.len().saturating_sub(RELEASE_CONCURRENCY));
             outcomes.extend(futures_util::future::join_all(batch).await);
         }
+
         for outcome in outcomes.into_iter().flatten() {
             match outcome {
                 // After an earlier attempt, the message may have been delivered or moved.
@@ -370,6 +380,19 @@ impl MessageBackup {
         }
         Ok(())
     }
+}
+
+/// Returns the states that differ from that of a new message, with the positions of their messages.
+fn states_by_reader(
+    messages: &[RestoredMessage],
+) -> BTreeMap<SubscriptionId, Vec<(Position, &ReaderState)>> {
+    let mut by_reader: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for message in messages {
+        for state in message.readers.iter().filter(|it| **it != ReaderState::new(it.reader)) {
+            by_reader.entry(state.reader).or_default().push((message.position, state));
+        }
+    }
+    by_reader
 }
 
 /// Returns the state of a message for a reader, or `None` if it is settled or expired. The last
@@ -386,6 +409,7 @@ fn read_state(
         MessageState::Delayed => Some(stream.due_ms(reader, position.1)),
         _ => None,
     };
+
     let attempt = stream.attempt(reader, position.1);
     Some(ReaderState {
         reader,
@@ -415,7 +439,8 @@ fn to_release(
         (Some(_), _) | (_, Some(FailureKind::Released)) => ReleaseOutcome::Failed,
         (None, _) => ReleaseOutcome::Requeue,
     };
-    // Every other outcome counts one more failure.
+
+    // Every other outcome counts one more failure, so start from one fewer.
     let added = u32::from(outcome != ReleaseOutcome::Requeue);
     let delay_ms = Some(state.due_ms.map_or(0, |ms| ms.saturating_sub(wall_ms)));
     SettleItem {

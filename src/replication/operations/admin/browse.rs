@@ -16,7 +16,7 @@ use tertulia_protocol::lease::{Attempt, DeadLetterRecord, LeaseState};
 use tertulia_protocol::message::envelope::{Content, StoredMessage};
 use tertulia_protocol::op::ReplicaError;
 use tertulia_protocol::stream;
-use tertulia_protocol::stream::{LeaseSnapshot, MessageId, MessageState, Position};
+use tertulia_protocol::stream::{LeaseSnapshot, MessageId, MessageState, Position, Stream};
 
 pub use crate::operations::wire::admin::{BrowseOptions, BrowsePage, MessageSnapshot};
 
@@ -56,35 +56,45 @@ pub(super) fn read_statuses(
     now_ms: u64,
 ) -> Vec<MessageStatus> {
     cell.decide(|state| {
-        let status_of = |position: &Position| {
-            let dot = position.1;
-            let merged = state.merged_state(reader, *position, peers, now_ms);
-            let status = merged.state;
-            let attempt = merged.attempt.as_ref();
-            let lease_expires_at_ms = attempt.and_then(|a| match a.state {
-                LeaseState::Leased { until_ms } if status == MessageState::Leased => Some(until_ms),
-                _ => None,
-            });
-            let holder = lease_expires_at_ms
-                .filter(|_| {
-                    state.attempt(reader, dot).map(|a| a.counter) == attempt.map(|a| a.counter)
-                })
-                .and_then(|_| state.lease_holder(reader, dot).map(str::to_owned));
-            MessageStatus {
-                position: *position,
-                state: status,
-                status: merged.status,
-                receive_count: attempt.map_or(0, |a| a.receive_count),
-                failure_count: attempt.map_or(0, |a| a.failures(now_ms)),
-                lease_expires_at_ms,
-                due_ms: merged.due_ms,
-                holder,
-                dead_letter: attempt.and_then(|a| a.dead_letter),
-                was_dead_lettered: attempt.is_some_and(Attempt::was_dead_lettered),
-            }
-        };
-        positions.iter().map(status_of).collect()
+        positions.iter().map(|at| read_status(state, reader, *at, peers, now_ms)).collect()
     })
+}
+
+/// Returns the status of a message, merged with its lease states on `peers`.
+fn read_status(
+    state: &Stream,
+    reader: SubscriptionId,
+    position: Position,
+    peers: &[LeaseSnapshot],
+    now_ms: u64,
+) -> MessageStatus {
+    let dot = position.1;
+    let merged = state.merged_state(reader, position, peers, now_ms);
+    let attempt = merged.attempt.as_ref();
+
+    let is_leased = merged.state == MessageState::Leased;
+    let lease_expires_at_ms = attempt.and_then(|attempt| match attempt.state {
+        LeaseState::Leased { until_ms } if is_leased => Some(until_ms),
+        _ => None,
+    });
+
+    // The holder comes from this replica, so show it only if this replica has the same lease.
+    let holder = lease_expires_at_ms
+        .filter(|_| state.attempt(reader, dot).map(|a| a.counter) == attempt.map(|a| a.counter))
+        .and_then(|_| state.lease_holder(reader, dot).map(str::to_owned));
+
+    MessageStatus {
+        position,
+        state: merged.state,
+        status: merged.status,
+        receive_count: attempt.map_or(0, |a| a.receive_count),
+        failure_count: attempt.map_or(0, |a| a.failures(now_ms)),
+        lease_expires_at_ms,
+        due_ms: merged.due_ms,
+        holder,
+        dead_letter: attempt.and_then(|a| a.dead_letter),
+        was_dead_lettered: attempt.is_some_and(Attempt::was_dead_lettered),
+    }
 }
 
 impl MessageStatus {
@@ -193,6 +203,7 @@ impl Browser {
         {
             return result;
         }
+
         let cell = self.replica.cell(stream.generation).await?;
         // The first attempt may find corrupt messages, which the second attempt fetches from the
         // other replicas.
@@ -219,13 +230,30 @@ impl Browser {
         options: BrowseOptions,
         retention_ms: u64,
     ) -> Result<BrowsePage, ReplicaError> {
-        let replica = &self.replica;
         let is_unfiltered = !options.only_dead_letters;
-        if !replica
+        if !self
+            .replica
             .decide(cell, reader, |state, _| is_unfiltered || state.may_have_dead_letters(reader))
         {
             return Ok(BrowsePage::default());
         }
+
+        let scanned = self.scan_page(stream, cell, reader, options).await?;
+        let mut page =
+            self.decrypt_page(stream, cell, reader, scanned, options, retention_ms).await?;
+        self.add_last_errors(cell, stream, reader, &mut page.items).await;
+        Ok(page)
+    }
+
+    /// Finds the messages of a page without reading their payloads.
+    async fn scan_page(
+        &self,
+        stream: &StreamRef,
+        cell: &Arc<StreamCell>,
+        reader: SubscriptionId,
+        options: BrowseOptions,
+    ) -> Result<ScannedPage, ReplicaError> {
+        let is_unfiltered = !options.only_dead_letters;
         let mut after = options.after;
         let mut found: Vec<MessageStatus> = Vec::new();
         let mut is_end = false;
@@ -236,29 +264,27 @@ impl Browser {
             is_end = next.is_none();
             after = positions.last().copied().or(after);
             cell.decide(|state| {
-                positions.retain(|it| is_unfiltered || state.may_be_dead_letter(reader, it.1))
+                positions.retain(|at| is_unfiltered || state.may_be_dead_letter(reader, at.1))
             });
+
             let started_at = tokio::time::Instant::now();
             let peers = self.peer_lease_states(stream, reader, &positions).await?;
             waited += started_at.elapsed();
-            let now_ms = replica.service_clock().now_ms();
+
+            let now_ms = self.replica.service_clock().now_ms();
             let statuses = read_statuses(cell, reader, &positions, &peers, now_ms);
             found.extend(statuses.into_iter().filter(|status| status.matches(options.state)));
             if is_end || found.len() > options.limit || waited > PEER_WAIT_MAX {
                 break;
             }
         }
+
         if found.len() > options.limit {
             found.truncate(options.limit);
             after = found.last().map(|status| status.position);
             is_end = false;
         }
-        let next = after.filter(|_| !is_end);
-        let scanned = ScannedPage { found, next };
-        let mut page =
-            self.decrypt_page(stream, cell, reader, scanned, options, retention_ms).await?;
-        self.add_last_errors(cell, stream, reader, &mut page.items).await;
-        Ok(page)
+        Ok(ScannedPage { found, next: after.filter(|_| !is_end) })
     }
 
     /// Reads the lease states of messages from enough peers to form a majority
@@ -295,6 +321,7 @@ impl Browser {
             self.replica.check_healthy(stream.generation)?;
             return Err(ReplicaError::Stopping);
         }
+
         let mut payloads = payloads.into_iter();
         let now_ms = self.replica.service_clock().now_ms();
         let mut page = BrowsePage { items: Vec::new(), next };
@@ -313,6 +340,7 @@ impl Browser {
                     break;
                 }
             };
+
             if let Some((stored, content)) = decrypted {
                 let expires_at_ms =
                     cell.decide(|state| state.expires_at_ms(reader, &stored, retention_ms));
@@ -323,6 +351,7 @@ impl Browser {
             }
             last = Some(position);
         }
+
         // With other replicas, fail so that the caller fetches the corrupt messages from them. A
         // sole replica lists the intact messages instead, and reports the corrupt ones in its
         // health status.
@@ -365,11 +394,13 @@ impl Browser {
         {
             return result;
         }
+
         let replica = &self.replica;
         let cell = replica.cell(stream.generation).await?;
         let Some(position) = self.locate(&cell, stream, reader, id).await? else {
             return Ok(None);
         };
+
         let may_lag = stream.view.replicas().len() > 1 && rule_on(Rule::LookupsMergeSettlements);
         let is_current =
             !may_lag || self.repairer.sync_settlement(stream, reader, position.1).await;
@@ -379,11 +410,27 @@ impl Browser {
         if !is_current {
             return Err(ReplicaError::Behind);
         }
+
+        self.read_message(stream, &cell, reader, position, retention_ms).await
+    }
+
+    /// Reads a message that this replica has found to be pending, with its state on a majority.
+    /// Returns `None` if it has been settled since and can no longer be read.
+    async fn read_message(
+        &self,
+        stream: &StreamRef,
+        cell: &Arc<StreamCell>,
+        reader: SubscriptionId,
+        position: Position,
+        retention_ms: u64,
+    ) -> Result<Option<MessageSnapshot>, ReplicaError> {
+        let replica = &self.replica;
         let peers = self.peer_lease_states(stream, reader, &[position]).await?;
         let (mut payloads, permit) =
             self.disk_reader.read_with_permit(stream, vec![position], 1).await;
         let now_ms = replica.service_clock().now_ms();
-        let status = read_statuses(&cell, reader, &[position], &peers, now_ms).pop();
+        let status = read_statuses(cell, reader, &[position], &peers, now_ms).pop();
+
         let is_read = !payloads.is_empty();
         let decrypted = match payloads.pop() {
             Some(Payload::Found(stored)) => {
@@ -392,22 +439,25 @@ impl Browser {
             _ => None,
         };
         drop(permit);
+
         let (Some((stored, content)), Some(status)) = (decrypted, status) else {
             if is_read {
-                self.replica.mark_message_corrupt(&cell, position);
+                replica.mark_message_corrupt(cell, position);
             }
-            // A message that cannot be decrypted still exists [G18], and another replica may have
-            // an intact copy.
+
+            // A message that cannot be decrypted still exists [G18], so fail instead of reporting
+            // it as absent. Another replica may have an intact copy.
             let is_unsettled =
-                replica.decide(&cell, reader, |state, _| state.is_pending(reader, position.1));
+                replica.decide(cell, reader, |state, _| state.is_pending(reader, position.1));
             let is_only_copy = is_read && stream.view.replicas().len() == 1;
             let error = if is_only_copy { ReplicaError::Corrupt } else { ReplicaError::Behind };
             replica.check_replica(stream.generation)?;
             return if is_unsettled { Err(error) } else { Ok(None) };
         };
+
         let expires_at_ms = cell.decide(|state| state.expires_at_ms(reader, &stored, retention_ms));
         let mut messages = vec![status.into_snapshot(&stored, content, now_ms, expires_at_ms)];
-        self.add_last_errors(&cell, stream, reader, &mut messages).await;
+        self.add_last_errors(cell, stream, reader, &mut messages).await;
         Ok(messages.pop())
     }
 

@@ -8,7 +8,7 @@ use super::replica_status::{ReplicaStatus, SyncState};
 use super::stats::Kept;
 use crate::operations::disk_reader::{DiskReader, OLDEST_SCAN_TIMEOUT};
 use crate::operations::forward::{Forwarder, calls};
-use crate::quorum::coordinator::Coordinator;
+use crate::quorum::coordinator::{Coordinator, StreamRef};
 use crate::replica::Replica;
 use crate::replica::stream_cell::StreamCell;
 use futures_util::future::join_all;
@@ -94,14 +94,10 @@ impl ClusterStats {
         let Some(stream) = stream.filter(|it| self.coordinator.is_replica(it)) else {
             return readers;
         };
-        let is_lagging =
-            |node: &NodeId| match self.replica_status.sync_state(*node, cell.generation) {
-                SyncState::InSync => false,
-                SyncState::Behind => !stream.view.is_new(*node),
-                SyncState::Unreachable => true,
-            };
-        let replicas_behind = stream.view.replicas().into_iter().filter(is_lagging).count() as u64;
+
+        let replicas_behind = self.count_replicas_behind(&stream);
         let is_dispatcher = self.coordinator.is_dispatcher(&stream);
+
         let ids = cell.inspect(|state| state.readers());
         for id in ids.into_iter().filter(|id| *id != SubscriptionId::HISTORY) {
             let (depth, arrivals, (failures, dispatched_failures)) = cell.inspect(|state| {
@@ -124,6 +120,18 @@ impl ClusterStats {
             });
         }
         readers
+    }
+
+    /// Counts the replicas that are unreachable or behind. A new replica is expected to be behind,
+    /// so it counts only if it is unreachable.
+    fn count_replicas_behind(&self, stream: &StreamRef) -> u64 {
+        let is_lagging =
+            |node: &NodeId| match self.replica_status.sync_state(*node, stream.generation) {
+                SyncState::InSync => false,
+                SyncState::Behind => !stream.view.is_new(*node),
+                SyncState::Unreachable => true,
+            };
+        stream.view.replicas().into_iter().filter(is_lagging).count() as u64
     }
 
     /// Returns the sum of what the loaded topics that this node dispatches keep for replay.
@@ -161,6 +169,7 @@ impl ClusterStats {
                     });
                     readers
                 });
+
                 for reader in readers {
                     let Some(stream) = self.coordinator.find_stream(cell.generation) else { break };
                     self.disk_reader.scan_for_oldest(&cell, &stream, reader).await;
@@ -179,20 +188,26 @@ impl ClusterStats {
         };
         let mut peers: Vec<NodeId> = self.coordinator.layouts().peers().into_iter().collect();
         peers.retain(|node| self.coordinator.is_up(*node));
+
         let cluster_stats = self.clone();
         let count = async {
             _ = timeout(OLDEST_SCAN_TIMEOUT, self.scan_all_for_oldest()).await;
             blocking(&**self.replica.spawn(), move || cluster_stats.loaded_reader_stats()).await
         };
         let (local, remote) = tokio::join!(count, join_all(peers.into_iter().map(query)));
+
         let mut remote: Vec<_> = remote.into_iter().flatten().collect();
         // A dispatcher does not know when its own replica is behind, so add what this node sees.
-        let behind = local.iter().filter(|it| it.replicas_behind > 0);
-        let behind: BTreeMap<_, _> = behind.map(|it| (it.generation, it.replicas_behind)).collect();
+        let behind: BTreeMap<_, _> = local
+            .iter()
+            .filter(|it| it.replicas_behind > 0)
+            .map(|it| (it.generation, it.replicas_behind))
+            .collect();
         for stats in remote.iter_mut().flat_map(|(_, readers)| readers) {
             let seen_here = behind.get(&stats.generation).copied().unwrap_or(0);
             stats.replicas_behind = stats.replicas_behind.max(seen_here);
         }
+
         remote.push((self.replica.node(), dispatched(&local)));
         remote
     }

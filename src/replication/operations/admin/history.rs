@@ -31,19 +31,31 @@ pub struct DeliveryHistory {
 impl DeliveryHistory {
     fn without_reason(states: &BTreeMap<NodeId, LeaseSnapshot>, dot: Dot) -> Self {
         let attempts = || {
-            states.iter().filter_map(move |(node, it)| Some((*node, it.attempt(dot)?, it.now_ms)))
+            states
+                .iter()
+                .filter_map(move |(node, state)| Some((*node, state.attempt(dot)?, state.now_ms)))
         };
-        // A replica that missed the end or the extension of a lease counts one failure too many.
-        let latest = attempts().max_by_key(|(_, it, now_ms)| {
-            (it.redrives, it.failure_count, it.counter, Reverse(it.failures(*now_ms)))
+
+        // A replica that missed the end or the extension of a lease counts one failure too many, so
+        // among equal attempts, take the one with the fewest.
+        let latest = attempts().max_by_key(|(_, attempt, now_ms)| {
+            (
+                attempt.redrives,
+                attempt.failure_count,
+                attempt.counter,
+                Reverse(attempt.failures(*now_ms)),
+            )
         });
-        let last_failure =
-            latest.and_then(|(_, it, now_ms)| Some((it.redrives, it.last_failure(now_ms)?.number)));
+        let last_failure = latest.and_then(|(_, attempt, now_ms)| {
+            Some((attempt.redrives, attempt.last_failure(now_ms)?.number))
+        });
+
         let mut kind = last_failure.map(|_| FailureKind::Unknown);
         let mut reason_holders = Vec::new();
         for (node, attempt, now_ms) in attempts() {
-            let failure = attempt.last_failure(now_ms);
-            let failure = failure.filter(|it| Some((attempt.redrives, it.number)) == last_failure);
+            let failure = attempt
+                .last_failure(now_ms)
+                .filter(|it| Some((attempt.redrives, it.number)) == last_failure);
             match failure.map(|it| it.kind) {
                 Some(FailureKind::Released) => {
                     kind = Some(FailureKind::Released);
@@ -53,6 +65,7 @@ impl DeliveryHistory {
                 _ => {}
             }
         }
+
         let received_ms = attempts().map(|(_, it, _)| it.first_received_ms);
         Self {
             first_received_ms: received_ms.filter(|ms| *ms > 0).min(),
@@ -100,10 +113,12 @@ impl HistoryReader {
         let local_node = self.replica.node();
         let mut states = self.repairer.read_lease_states(stream, reader, positions).await?;
         states.retain(|node, _| *node == local_node || rule_on(Rule::ReadsMergeLeaseStates));
+
         let mut histories: Vec<DeliveryHistory> =
             positions.iter().map(|it| DeliveryHistory::without_reason(&states, it.1)).collect();
+
+        // Start with this replica, so that only the reasons that it lacks cross the network.
         let mut nodes: Vec<NodeId> = states.keys().copied().collect();
-        // Only the reasons that this replica lacks cross the network.
         nodes.sort_by_key(|node| *node != local_node);
         for node in nodes {
             let indexes: Vec<usize> = (0..histories.len())
@@ -112,20 +127,23 @@ impl HistoryReader {
             if indexes.is_empty() {
                 continue;
             }
+
             let dots: Vec<Dot> = indexes.iter().map(|index| positions[*index].1).collect();
             let reasons = if node == local_node {
                 self.local_reasons(stream, reader, dots).await?
             } else {
                 let call = calls::reasons(stream, reader, dots);
-                // This replica has just responded, although routing may be avoiding it.
+                // This replica has just responded, so call it even if routing is avoiding it.
                 self.forwarder.call_node(node, call).await.ok_or(ReplicaError::Behind)?
             };
+
             for (index, reason) in indexes.into_iter().zip(reasons).filter(|it| it.1.is_some()) {
                 let history = &mut histories[index];
                 history.last_error = Some(LastError { kind: FailureKind::Released, reason });
                 history.reason_holders.clear();
             }
         }
+
         states.remove(&local_node);
         Ok((histories, states.into_values().collect()))
     }

@@ -56,7 +56,9 @@ impl LastOutcomes {
 
     fn exists(&self, key: &RecordKey, id: Generation) -> bool {
         let record = self.coordinator.replica().catalog().live(key);
-        record.is_some_and(|it| it.webhook().map_or(it.generation, |hook| hook.revision) == id)
+        record.is_some_and(|record| {
+            record.webhook().map_or(record.generation, |hook| hook.revision) == id
+        })
     }
 
     /// Returns the kind of outcome that this node has recorded.
@@ -80,10 +82,12 @@ impl LastOutcomes {
             Route::Local => self.coordinator.replica().node(),
             Route::Remote(nodes) => *nodes.first()?,
         };
+
         let mut others = stream.view.replicas();
         others.retain(|node| *node != dispatcher && self.coordinator.is_up(*node));
         let queries: Vec<_> = others.into_iter().map(|node| self.query(node, ids)).collect();
         let (outcomes, others) = tokio::join!(self.query(dispatcher, ids), join_all(queries));
+
         let mut outcomes = outcomes?;
         for (id, other) in others.into_iter().flatten().flatten() {
             if let Some(outcome) = outcomes.get_mut(&id)

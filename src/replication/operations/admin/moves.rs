@@ -128,6 +128,7 @@ impl Mover {
         if moves.is_empty() {
             return Ok(Vec::new());
         }
+
         let mover = self.clone();
         let source = source.clone();
         let count = moves.len();
@@ -150,12 +151,15 @@ impl Mover {
         if !hold.covers(source) {
             return Err(ReplicaError::Overloaded);
         }
+
         let positions = moves.iter().map(|it| it.position).collect();
         let leases =
             self.internal_leases.lease_for_move(source, SubscriptionId::QUEUE, positions).await?;
         if rule_on(Rule::MovesUseLatestSchedule) {
             self.update_copies(source, &leases, &mut moves).await?;
         }
+
+        // Each group is a lane, and so is each message without a group.
         let mut leases: BTreeMap<_, _> = leases.into_iter().map(|it| (it.position.1, it)).collect();
         let mut lanes: BTreeMap<Result<String, usize>, Vec<_>> = BTreeMap::new();
         for (i, entry) in moves.into_iter().enumerate() {
@@ -163,6 +167,7 @@ impl Mover {
             let lease = leases.remove(&entry.position.1);
             lanes.entry(lane).or_default().push((i, entry, lease));
         }
+
         let lanes = lanes.into_values().map(|lane| self.move_in_order(source, lane, hold));
         let outcomes: BTreeMap<usize, MoveOutcome> =
             join_all(lanes).await.into_iter().flatten().collect();
@@ -185,6 +190,7 @@ impl Mover {
             self.withdraw_unused(source, leases.to_vec()).await;
             return Err(ReplicaError::Overloaded);
         };
+
         for entry in moves {
             let attempts = states.values().filter_map(|it| it.attempt(entry.position.1));
             if let Some(latest) = attempts.max_by_key(|it| it.dead_letter_state()) {
@@ -222,6 +228,7 @@ impl Mover {
                 && source.deadline.remaining() < RESERVED_TIME
                 && rule_on(Rule::MovesStopBetweenMessages);
             let is_stopping = self.replica.tasks().is_stopping() || !hold.covers(&entry.target);
+
             let outcome = match lease.filter(|_| may_move) {
                 Some(_) if is_late || is_stopping => {
                     MoveOutcome::Rejected(ReplicaError::Overloaded)
@@ -229,9 +236,11 @@ impl Mover {
                 Some(lease) => Box::pin(self.copy_and_ack(source, entry, lease)).await,
                 None => MoveOutcome::Skipped,
             };
+
             unused.extend(lease.filter(|_| outcome != MoveOutcome::Done));
             outcomes.push((i, outcome));
         }
+
         self.withdraw_unused(source, unused).await;
         outcomes
     }
@@ -243,10 +252,12 @@ impl Mover {
         lease: SettleItem,
     ) -> MoveOutcome {
         let Move { mut target, sender, copy, .. } = entry;
-        // A copy that times out may still be stored, which leaves the message in both queues.
+        // A copy that times out may still be stored, which leaves the message in both queues. Give
+        // it a full deadline of its own.
         if rule_on(Rule::MovesStopBetweenMessages) {
             target = target.with_new_deadline();
         }
+
         let needs_reader = copy.only_subscription.is_some();
         match self.sends.send(&target, &sender, vec![copy], false).await.pop() {
             Some(StoreOutcome::Done { matched: 0, .. }) if needs_reader => {
@@ -256,6 +267,7 @@ impl Mover {
             Some(StoreOutcome::NotStored(error)) => return MoveOutcome::Rejected(error),
             Some(StoreOutcome::Unknown) | None => return MoveOutcome::Unknown,
         }
+
         // Use a fresh deadline, because storing the copy may have used up the original one.
         match self
             .settlements
@@ -292,19 +304,16 @@ impl Mover {
             else {
                 return Ok(RescheduleOutcome::Busy);
             };
-            let action = match was_received || lease.receive_count == 0 {
-                true => SettleAction::Reschedule { from_ms, delay_ms },
-                false => SettleAction::Withdraw,
+
+            let action = if was_received || lease.receive_count == 0 {
+                SettleAction::Reschedule { from_ms, delay_ms }
+            } else {
+                SettleAction::Withdraw
             };
-            let settled = mover
-                .settlements
-                .settle(
-                    &stream.with_new_deadline(),
-                    reader,
-                    vec![SettleItem { action, ..lease }],
-                    false,
-                )
-                .await;
+            let items = vec![SettleItem { action, ..lease }];
+            let settled =
+                mover.settlements.settle(&stream.with_new_deadline(), reader, items, false).await;
+
             Ok(match action {
                 SettleAction::Withdraw => RescheduleOutcome::Delivered,
                 _ if settled == [SettleOutcome::Done] => RescheduleOutcome::Done,

@@ -53,10 +53,11 @@ impl NodeReporter {
     async fn load_unused_replicas(&self) -> Vec<Generation> {
         let mut streams = self.replica.never_loaded();
         streams.retain(|stream| {
-            let stream = self.coordinator.find_stream(*stream);
-            stream
-                .is_some_and(|it| it.view.replicas().len() > 1 && self.coordinator.is_replica(&it))
+            self.coordinator.find_stream(*stream).is_some_and(|stream| {
+                stream.view.replicas().len() > 1 && self.coordinator.is_replica(&stream)
+            })
         });
+
         let load = async {
             while let Some(stream) = streams.last().copied() {
                 _ = self.replica.cell(stream).await;
@@ -73,6 +74,7 @@ impl NodeReporter {
         let mut streams = self.replica.corruption().streams();
         streams.extend(unloaded);
         streams.extend(self.replica.unfinished_loads());
+
         NodeReport {
             is_ready: self.readiness_probe.get().is_some_and(|probe| probe()),
             voting_view: active.voting_view,

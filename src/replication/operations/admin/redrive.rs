@@ -88,6 +88,7 @@ impl Redriver {
         {
             return result;
         }
+
         let cell = self.replica.cell(stream.generation).await?;
         let mut retries = 0;
         loop {
@@ -98,12 +99,14 @@ impl Redriver {
             {
                 return Ok(result);
             }
+
             if result.moved > 0
                 || retries == REDRIVE_RETRIES_MAX
                 || !self.repairer.sync_with_quorum(stream, Instant::now()).await
             {
                 return Ok(RedriveResult { remaining: 1, ..result });
             }
+
             // If the other replicas are the ones that lag, they catch up through repair.
             let jitter = self.coordinator.rng().duration_below(CATCH_UP_DELAY / 4);
             tokio::time::sleep(CATCH_UP_DELAY + jitter).await;
@@ -132,6 +135,7 @@ impl Redriver {
             }
         }
         metrics::counter!("tertulia_messages_dead_lettered_total").increment(dead_lettered);
+
         // Exclude messages that are still waiting to be dead-lettered, because they cannot be
         // redriven yet.
         let oldest = || {
@@ -147,6 +151,7 @@ impl Redriver {
                 .collect();
             let outcomes = self.settlements.settle(stream, reader, items, false).await;
             let moved = outcomes.iter().filter(|it| **it == SettleOutcome::Done).count() as u64;
+
             let (next, remaining) = oldest();
             // If a concurrent request redrove all of these messages first, try the next ones.
             // Otherwise this request would redrive nothing although dead messages remain.

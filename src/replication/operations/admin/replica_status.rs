@@ -9,6 +9,8 @@ use std::time::Duration;
 use tertulia_base::boxed;
 use tertulia_base::env::blocking;
 use tertulia_base::ids::{Generation, NodeId};
+use tertulia_metadata::Catalog;
+use tertulia_protocol::layout::placement::Placement;
 
 /// The state of a replica, as observed by this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,21 +56,9 @@ impl ReplicaStatus {
         let spawn = self.replica.spawn().clone();
         let catalog = Arc::clone(self.replica.catalog());
         let layout = self.coordinator.layouts().current();
-        let count = move || {
-            let mut slots = BTreeMap::<(u16, usize), u64>::new();
-            for (stream, factor) in catalog.replication_factors() {
-                *slots.entry((layout.placement.slot_of(stream), factor)).or_default() += 1;
-            }
-            let mut counts = BTreeMap::new();
-            for ((slot, factor), streams) in slots {
-                for node in layout.placement.view_of_slot(slot, factor).replicas() {
-                    *counts.entry(node).or_default() += streams;
-                }
-            }
-            counts
-        };
+
         // Count on a blocking thread, because there may be a very large number of streams.
-        blocking(&*spawn, count).await
+        blocking(&*spawn, move || count_streams_by_member(&catalog, &layout.placement)).await
     }
 
     /// Returns the observed state of a stream's replica on `node`. If this node does not replicate
@@ -77,10 +67,10 @@ impl ReplicaStatus {
         if !self.coordinator.is_up(node) {
             return SyncState::Unreachable;
         }
-        match self.repairer.lagging().get(&node).is_some_and(|it| it.contains_key(&stream)) {
-            true => SyncState::Behind,
-            false => SyncState::InSync,
-        }
+
+        let is_behind =
+            self.repairer.lagging().get(&node).is_some_and(|it| it.contains_key(&stream));
+        if is_behind { SyncState::Behind } else { SyncState::InSync }
     }
 
     /// Returns how far `node` lags behind this node, on the streams that both replicate. Replicas
@@ -104,6 +94,7 @@ impl ReplicaStatus {
                 streams.insert(*stream);
             }
         }
+
         let mut offline = layouts.peers();
         offline.retain(|node| !self.coordinator.is_up(*node));
         if layouts.is_voter() && !offline.is_empty() {
@@ -115,6 +106,23 @@ impl ReplicaStatus {
                 }
             }
         }
+
         streams.len()
     }
+}
+
+fn count_streams_by_member(catalog: &Catalog, placement: &Placement) -> BTreeMap<NodeId, u64> {
+    // Streams with the same slot and replication factor share a view, so look up each view once.
+    let mut slots = BTreeMap::<(u16, usize), u64>::new();
+    for (stream, factor) in catalog.replication_factors() {
+        *slots.entry((placement.slot_of(stream), factor)).or_default() += 1;
+    }
+
+    let mut counts = BTreeMap::new();
+    for ((slot, factor), streams) in slots {
+        for node in placement.view_of_slot(slot, factor).replicas() {
+            *counts.entry(node).or_default() += streams;
+        }
+    }
+    counts
 }

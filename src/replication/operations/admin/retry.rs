@@ -78,7 +78,7 @@ impl Retrier {
                 tertulia_metadata::effects::record_write();
             }
 
-            let count = |outcome| outcomes.iter().filter(|it| **it == outcome).count();
+            let count = |wanted| outcomes.iter().filter(|outcome| **outcome == wanted).count();
             let leased = outcomes.len() - count(SettleOutcome::Lost);
             result.retried += count(SettleOutcome::Done) as u64;
             result.skipped += (batch.len() - leased) as u64;
@@ -105,20 +105,18 @@ impl Retrier {
     ) -> Result<(Vec<Position>, u64), ReplicaError> {
         let mut found = BTreeMap::<Dot, (u64, Position)>::new();
         let mut total = 0;
+        let request = Request::ListRetrying(stream.header(), reader, dots, max);
         let accept = |response| {
             let Response::Retrying(messages, count) = response else { return false };
             total = count.max(total);
-            for (fence, position) in messages {
-                let entry = found.entry(position.1).or_insert((fence, position));
-                entry.0 = entry.0.max(fence);
-            }
+            merge_retrying(&mut found, messages);
             true
         };
-        let request = Request::ListRetrying(stream.header(), reader, dots, max);
         let (tally, error) = self.coordinator.poll(stream, request, accept).await;
         if !tally.has_quorum() {
             return Err(error.unwrap_or(ReplicaError::Overloaded));
         }
+
         let mut found: Vec<(u64, Position)> = found.into_values().collect();
         found.sort_unstable();
         let total = total.max(found.len() as u64);
@@ -146,5 +144,13 @@ impl Retrier {
             Ok(retrier.settlements.settle(&stream.with_new_deadline(), reader, items, false).await)
         });
         retrying.await.unwrap_or_else(|_| Ok(vec![SettleOutcome::Unknown; count]))
+    }
+}
+
+/// Adds a replica's retrying messages to `found`, which keeps the highest fencing token of each.
+fn merge_retrying(found: &mut BTreeMap<Dot, (u64, Position)>, messages: Vec<(u64, Position)>) {
+    for (fence, position) in messages {
+        let (highest, _) = found.entry(position.1).or_insert((fence, position));
+        *highest = fence.max(*highest);
     }
 }

@@ -123,6 +123,8 @@ impl Searcher {
     ) -> Result<SearchPage, ReplicaError> {
         self.coordinator.preload(stream).await;
         let call = || calls::search(stream, reader, options.clone());
+
+        // Prefer the replica that served the previous page, because any other starts over.
         let version = options.progress.map(|it| it.version).or(options.previous_version);
         if let Some(MoveVersion { node, .. }) = version
             && node != self.replica.node()
@@ -134,16 +136,19 @@ impl Searcher {
                 _ => {}
             }
         }
+
         if let Route::Remote(nodes) = self.coordinator.route_to_replica(stream)
             && let Some(result) = self.forwarder.forward(nodes, stream, call).await.into_result()
         {
             return result;
         }
+
         let _permit = self.limiter.start_page(options.user).await?;
         let cell = self.replica.cell(stream.generation).await?;
         let matcher = Arc::new(Matcher::new(stream.generation, options.query.clone()));
         let page_scan = PageScan { stream, cell, reader, options, matcher };
         let page = self.scan_page(&page_scan, true).await;
+
         // The second attempt fetches corrupt messages from the other replicas, and reports those
         // that none of them has.
         match page {
@@ -162,9 +167,11 @@ impl Searcher {
         if !self.repairer.sync_with_quorum(stream, Instant::now()).await {
             return Err(ReplicaError::Behind);
         }
+
         // The scan must see every message that the version counts, so the barrier comes second.
         let version = self.move_version(&page_scan.cell);
         self.replica.store().barrier().await.map_err(|_| ReplicaError::Stopping)?;
+
         let counts = self.replica.decide(&page_scan.cell, reader, |state, _| state.counts(reader));
         let mut page = SearchPage {
             hits: Vec::new(),
@@ -175,6 +182,7 @@ impl Searcher {
         if page.is_last {
             return self.replica.check_healthy(stream.generation).map(|()| page);
         }
+
         let started_at = Instant::now();
         for _ in 0..PAGE_BATCHES_MAX {
             let Batch { mut positions, candidates, has_unreadable, is_last } =
@@ -182,8 +190,11 @@ impl Searcher {
             if has_unreadable && requires_intact {
                 return Err(ReplicaError::Corrupt);
             }
+
             page.hits.extend(self.select_hits(page_scan, candidates).await?);
             page.is_last = is_last;
+
+            // End the page before the first hit that does not fit, so that the next one finds it.
             if let Some(excess) = page.hits.get(options.limit).map(|it| it.snapshot.position) {
                 positions.truncate(positions.iter().take_while(|it| **it != excess).count());
                 page.hits.truncate(options.limit);
@@ -192,6 +203,7 @@ impl Searcher {
             page.progress.after = positions.last().copied().or(page.progress.after);
             page.progress.scanned += positions.len() as u64;
             page.progress.has_unreadable |= has_unreadable;
+
             let bytes: usize = page.hits.iter().map(|it| it.snapshot.content.memory_size()).sum();
             let is_full = page.hits.len() >= options.limit || bytes >= BATCH_BYTES;
             // A retry stops after the damaged batch, so that later ones get their own two attempts.
@@ -199,7 +211,9 @@ impl Searcher {
                 break;
             }
         }
-        // The scan of a corrupt or former replica skips what it has lost [CorruptIsNotAbsent].
+
+        // The scan of a corrupt or former replica skips what it has lost, so do not return its page
+        // [CorruptIsNotAbsent].
         self.replica.check_healthy(stream.generation)?;
         Ok(page)
     }
@@ -222,6 +236,7 @@ impl Searcher {
     ) -> Result<Batch, ReplicaError> {
         let PageScan { stream, reader, options, .. } = *page_scan;
         let _permit = self.limiter.start_batch().await?;
+
         let store = self.replica.store().clone();
         let generation = stream.generation;
         let list = move || {
@@ -231,12 +246,15 @@ impl Searcher {
         let (mut positions, next) =
             listed.map_err(|error| self.replica.handle_read_error(generation, &error))?;
         let mut is_last = next.is_none();
+
         let mut wanted = positions.clone();
         let only_moved = options.moved_since_ms.is_some();
-        wanted.retain(|it| {
-            (!only_moved || it.1.key().is_some()) && page_scan.matcher.may_match(it.1)
+        wanted.retain(|at| {
+            (!only_moved || at.1.key().is_some()) && page_scan.matcher.may_match(at.1)
         });
-        page_scan.cell.decide(|state| wanted.retain(|it| state.is_pending(reader, it.1)));
+        page_scan.cell.decide(|state| wanted.retain(|at| state.is_pending(reader, at.1)));
+
+        // If not all of the messages fit, the batch ends before the first one that was not read.
         let decrypted = self.decrypt(page_scan, &wanted).await;
         if let Some(unread) = wanted.get(decrypted.len()) {
             if decrypted.is_empty() {
@@ -245,6 +263,7 @@ impl Searcher {
             positions.truncate(positions.iter().take_while(|it| *it != unread).count());
             is_last = false;
         }
+
         let mut batch = Batch { positions, candidates: Vec::new(), has_unreadable: false, is_last };
         for (position, candidate) in wanted.into_iter().zip(decrypted) {
             let Some(candidate) = candidate else {
@@ -273,20 +292,13 @@ impl Searcher {
         let positions = positions.to_vec();
         let (payloads, permit) =
             self.disk_reader.read_with_permit(&stream, positions.clone(), BATCH_BYTES).await;
+
         let compare = move || {
             let _permit = permit;
-            let mut bytes = 0;
-            let candidates = positions.into_iter().zip(payloads).map(|(position, payload)| {
-                let Payload::Found(stored) = payload else { return None };
-                bytes += stored.envelope.ciphertext.len() as u64;
-                let content = stream.decrypt(&stored.envelope)?;
-                let is_match = matcher.matches_message(&stored.envelope, &content);
-                Some(Candidate { position, stored, content, is_match })
-            });
-            let candidates: Vec<Option<Candidate>> = candidates.collect();
-            (candidates, bytes)
+            decrypt_and_match(&stream, &matcher, positions, payloads)
         };
         let (candidates, bytes) = blocking(&**self.replica.spawn(), compare).await;
+
         metrics::counter!("tertulia_search_messages_total").increment(candidates.len() as u64);
         metrics::counter!("tertulia_search_bytes_total").increment(bytes);
         candidates
@@ -303,12 +315,14 @@ impl Searcher {
         let positions: Vec<Position> = candidates.iter().map(|it| it.position).collect();
         let (histories, peers) = self.history.read(stream, reader, &positions).await?;
         let now_ms = self.replica.service_clock().now_ms();
+
         let mut hits = Vec::new();
         for (candidate, history) in candidates.into_iter().zip(histories) {
             let Candidate { position, stored, content, is_match } = candidate;
             if !is_match && !page_scan.matcher.matches_error(history.last_error.as_ref()) {
                 continue;
             }
+
             let Some(status) = read_statuses(cell, reader, &[position], &peers, now_ms).pop()
             else {
                 continue;
@@ -317,18 +331,44 @@ impl Searcher {
                 cell.decide(|state| state.expires_at_ms(reader, &stored, options.retention_ms));
             let mut snapshot = status.into_snapshot(&stored, content, now_ms, expires_at_ms);
             snapshot.last_error = history.last_error;
-            // Listings omit an expired message until it has been dead-lettered.
+
+            // Listings omit an expired message until it has been dead-lettered. Show it as dead
+            // already, so that a search does not miss it.
             if snapshot.state == MessageState::Expired
                 && should_dead_letter_expired(self.replica.catalog(), stream.generation, reader)
             {
                 snapshot.status = Some(MessageStatus::Dead);
             }
+
             if snapshot.status.is_some() {
                 hits.push(SearchHit { snapshot, first_received_ms: history.first_received_ms });
             }
         }
         Ok(hits)
     }
+}
+
+/// Decrypts messages and compares them with the query. An unreadable one is `None`. Also returns
+/// the number of bytes that were read.
+fn decrypt_and_match(
+    stream: &StreamRef,
+    matcher: &Matcher,
+    positions: Vec<Position>,
+    payloads: Vec<Payload>,
+) -> (Vec<Option<Candidate>>, u64) {
+    let mut bytes = 0;
+    let candidates = positions
+        .into_iter()
+        .zip(payloads)
+        .map(|(position, payload)| {
+            let Payload::Found(stored) = payload else { return None };
+            bytes += stored.envelope.ciphertext.len() as u64;
+            let content = stream.decrypt(&stored.envelope)?;
+            let is_match = matcher.matches_message(&stored.envelope, &content);
+            Some(Candidate { position, stored, content, is_match })
+        })
+        .collect();
+    (candidates, bytes)
 }
 
 /// Returns where a page starts on the replica that has `version`.

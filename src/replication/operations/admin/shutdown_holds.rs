@@ -59,9 +59,11 @@ impl ShutdownHolds {
         let mut nodes: BTreeSet<_> = streams.into_iter().flat_map(required_replicas).collect();
         let local_node = self.coordinator.replica().node();
         nodes.retain(|node| *node != local_node && rule_on(Rule::MovesDelayShutdown));
+
         let id = RequesterId::random(self.coordinator.rng());
         let request = |node: &NodeId| self.forwarder.call_node(*node, calls::hold_shutdown(id));
         let responses = join_all(nodes.iter().map(request)).await;
+
         let mut hold = Hold { id, granted: Vec::new(), refused: BTreeSet::new() };
         for (node, response) in nodes.into_iter().zip(responses) {
             if response == Some(true) {

@@ -124,8 +124,10 @@ impl MessageCounter {
                 Err(error) => last_error = error,
             }
         }
+
         let Some(first) = reports.first() else { return Err(last_error) };
         // Sizes may differ for good, because a row includes a reading of its replica's own clock.
+        // Compare only the counts.
         let is_equal = |other: &Stats| other.depth.messages == first.depth.messages;
         Ok(QuorumStats {
             stats: median(&reports),

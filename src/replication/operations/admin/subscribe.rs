@@ -140,17 +140,30 @@ impl Subscriptions {
         {
             return result;
         }
+
+        self.backfill_from_local(stream, backfill).await
+    }
+
+    /// Scans the local replica from where an earlier call has stopped, and gives the matching
+    /// messages to the new reader on all replicas.
+    async fn backfill_from_local(
+        &self,
+        stream: &StreamRef,
+        backfill: &Backfill,
+    ) -> Result<bool, ReplicaError> {
         let id = backfill.reader;
         let (source, first) = backfill_source(backfill);
         let cell = self.replica.cell(stream.generation).await?;
         let set = cell.decide(|state| state.subscriptions().clone());
         cell.backfill_cursors().retain(|id, _| set.backfilling.contains(id));
         let cursor: Option<Position> = cell.backfill_cursors().get(&id).copied();
+
         // Later messages are published to the reader, so a resumed backfill needs no second pull.
         let needs_pull = cursor.is_none() && rule_on(Rule::BackfillsPullFirst);
         if needs_pull && !self.pull_for_backfill(stream, backfill).await {
             return Err(ReplicaError::Overloaded);
         }
+
         let mut after = cursor.or(first);
         let mut has_any = cursor.is_some();
         loop {
@@ -160,11 +173,13 @@ impl Subscriptions {
                 }
                 None => None,
             };
-            // Another node may finish the backfill first.
+
+            // Another node may finish the backfill first, in which case this one stops.
             let set = cell.decide(|state| state.subscriptions().clone());
             if set.filters.contains_key(&id) && !set.backfilling.contains(&id) {
                 return Ok(true);
             }
+
             let (positions, next) = self
                 .disk_reader
                 .scan_positions(stream, source, after, BACKFILL_BATCH_MESSAGES)
@@ -176,13 +191,15 @@ impl Subscriptions {
             let (matching, read_count) =
                 self.select_matching_messages(stream, &cell, backfill, &positions, payloads)?;
             drop(permit);
-            // The scan of a corrupt replica skips the messages that it has lost
+
+            // The scan of a corrupt replica skips the messages that it has lost, so do not use it
             // [CorruptIsNotAbsent].
             self.replica.check_healthy(stream.generation)?;
             if !matching.is_empty() {
                 has_any = true;
                 self.backfill_on_all(stream, id, matching).await?;
             }
+
             if read_count == 0 && !positions.is_empty() {
                 return Err(ReplicaError::Overloaded);
             }
@@ -190,6 +207,7 @@ impl Subscriptions {
                 cell.backfill_cursors().remove(&id);
                 return Ok(has_any);
             }
+
             after = positions.get(read_count.saturating_sub(1)).copied().or(after);
             cell.backfill_cursors().extend(after.map(|after| (id, after)));
             if stream.deadline.remaining().is_zero() {
@@ -227,11 +245,12 @@ impl Subscriptions {
         let is_match = |Content { routing_key, attributes, .. }: &Content| {
             !matcher.matches(routing_key.as_deref(), attributes, &mut KeyCache::new()).is_empty()
         };
-        // The rows of a discarded history remain until they are swept.
+        // The rows of a discarded history remain until they are swept, so check the state too.
         let is_kept = |dot| cell.decide(|state| state.is_pending(SubscriptionId::HISTORY, dot));
         let is_in_range = |header: &Header| {
             replay_from_ms.is_none_or(|from_ms| header.sent_ms >= from_ms && is_kept(header.dot))
         };
+
         let mut matching = Vec::new();
         let mut read_count = 0;
         let mut has_corrupt = false;
@@ -243,6 +262,7 @@ impl Subscriptions {
                 }
                 Payload::Missing => None,
             };
+
             match decrypted {
                 // Already published to this reader. A keyed message is still evaluated, because
                 // another replica may have it from an attempt made before the reader joined.
@@ -259,6 +279,7 @@ impl Subscriptions {
             }
             read_count += 1;
         }
+
         // Fail until repair has restored the message [BackfillsWaitForRepair]. A sole replica
         // cannot restore it.
         if has_corrupt && stream.view.replicas().len() > 1 && rule_on(Rule::BackfillsWaitForRepair)

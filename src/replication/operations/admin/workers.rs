@@ -116,12 +116,14 @@ impl WorkerRegistry {
         {
             return snapshot.clone();
         }
+
         let peers = self.coordinator.layouts().peers();
         let queries: Vec<_> = peers.into_iter().map(|node| self.reports_from(node)).collect();
         let (local, remote) = tokio::join!(self.local_reports(), join_all(queries));
         let is_complete = remote.iter().all(Option::is_some);
         let workers = merge(remote.into_iter().flatten().flatten().chain(local));
         let snapshot = Arc::new(WorkerSnapshot { workers, is_complete });
+
         let lifetime = REUSE_MAX.min(REUSE_FACTOR * started_at.elapsed());
         *cache = Some((Instant::now() + lifetime, snapshot.clone()));
         snapshot
@@ -152,21 +154,29 @@ impl WorkerRegistry {
                 indexes_by_node.entry(node).or_default().push(index);
             }
         }
+
         let mut checks = Vec::new();
         for (node, indexes) in &indexes_by_node {
             let queries = indexes.iter().map(|index| holders[*index].1.clone()).collect();
             checks.push(self.check_leases_on(*node, queries));
         }
         let responses = join_all(checks).await;
+
         let mut answers: Vec<Vec<Vec<Option<u64>>>> = vec![Vec::new(); holders.len()];
         for (indexes, response) in indexes_by_node.values().zip(responses) {
             for (index, answer) in indexes.iter().zip(response.unwrap_or_default()) {
                 answers[*index].push(answer);
             }
         }
+
         for ((key, query), answers) in holders.iter().zip(&answers) {
-            let ended = query.leases.iter().enumerate().filter(|(i, _)| has_ended(answers, *i));
-            let ended: Vec<_> = ended.map(|(_, lease)| *lease).collect();
+            let ended: Vec<_> = query
+                .leases
+                .iter()
+                .enumerate()
+                .filter(|(i, _)| has_ended(answers, *i))
+                .map(|(_, lease)| *lease)
+                .collect();
             self.table.lock().remove_jobs(key, &ended);
         }
     }
@@ -187,8 +197,9 @@ impl WorkerRegistry {
 
     /// Returns [`ActiveLeases::remaining_lease_ms`] for each query.
     pub(crate) fn check_leases(&self, queries: &[LeaseQuery]) -> Vec<Vec<Option<u64>>> {
-        let check =
-            |it: &LeaseQuery| self.leases.remaining_lease_ms(it.stream, it.reader, &it.leases);
+        let check = |query: &LeaseQuery| {
+            self.leases.remaining_lease_ms(query.stream, query.reader, &query.leases)
+        };
         queries.iter().map(check).collect()
     }
 }
@@ -216,6 +227,7 @@ fn merge(
             }
         }
     }
+
     for WorkerReport { jobs, .. } in workers.values_mut() {
         jobs.sort_by_key(|(started_ms, id)| (id.dot(), *started_ms));
         jobs.dedup_by_key(|(_, id)| id.dot());

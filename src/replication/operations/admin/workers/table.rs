@@ -133,11 +133,13 @@ impl WorkerTable {
 
     fn try_insert(&mut self, key: &WorkerKey, now_ms: u64) {
         self.expire(now_ms);
+
         let user = self.users.entry(key.user).or_default();
         if !self.worker_shares.allows(key.user, 1) && now_ms >= user.next_eviction_ms {
             user.next_eviction_ms = now_ms + EVICTION_INTERVAL_MS;
             self.retain(key.user, |worker| worker.is_online(now_ms));
         }
+
         let user = self.users.entry(key.user).or_default();
         if self.worker_shares.allows(key.user, 1) {
             self.worker_shares.resize(key.user, 0, 1);
@@ -240,8 +242,9 @@ impl WorkerTable {
     pub(super) fn reports(&mut self, now_ms: u64) -> Vec<(WorkerKey, WorkerReport)> {
         self.expire(now_ms);
         let is_recent = |at_ms: u64| now_ms < at_ms + WORKER_OFFLINE_AFTER_MS;
-        let describe =
-            |it: &TrackedJob| (it.job.started_ms, MessageId::from_position(it.job.lease.position));
+        let describe = |tracked: &TrackedJob| {
+            (tracked.job.started_ms, MessageId::from_position(tracked.job.lease.position))
+        };
         let reports = self.workers().map(|(key, worker)| {
             let report = WorkerReport {
                 silent_ms: worker.silent_ms(now_ms),
