@@ -46,6 +46,7 @@ impl ForwardServer {
             Box::pin(self.fetch_record(target.generation)).await;
             stream = find()?;
         }
+
         self.coordinator.preload(&stream).await;
         let is_replica = self.coordinator.is_replica(&stream);
         let is_older =
@@ -85,7 +86,8 @@ impl ForwardServer {
     /// cannot do that, because it does not store them, and the dispatcher is not notified
     /// [CoordinatorsRunLinks].
     fn schedule_links(&self, stream: &StreamRef) {
-        let has_link = |it: &Record| it.subscription().is_some_and(|s| s.deliver_to.is_some());
+        let has_link =
+            |record: &Record| record.subscription().is_some_and(|s| s.deliver_to.is_some());
         let readers = self.replica.catalog().forwarding_subscriptions_of(stream.generation);
         if readers.iter().any(|(_, record)| has_link(record)) {
             self.replica.maintenance_queue().push_published(stream.generation);
@@ -193,8 +195,9 @@ impl ForwardServer {
             ForwardRequest::LeaseForMove(target, reader, positions) => {
                 let _token = self.replica.tasks().delay_stop().ok_or(ReplicaError::Behind)?;
                 let stream = resolve(target).await?;
-                let leasing = operations.internal_leases.lease_for_move(&stream, reader, positions);
-                ForwardResult::Leased(leasing.await?)
+                ForwardResult::Leased(
+                    operations.internal_leases.lease_for_move(&stream, reader, positions).await?,
+                )
             }
             ForwardRequest::Export(target, options) => ForwardResult::Exported(
                 operations.backup.export_local(&resolve(target).await?, options).await?,
@@ -285,8 +288,7 @@ pub fn forward_handler(coordinator: &Arc<Coordinator>, operations: &Arc<Operatio
                 // The request is malformed and was not run.
                 Err(_) => Err(ReplicaError::Behind),
             };
-            let result = result.unwrap_or_else(ForwardResult::Rejected);
-            Some(encode_exact(&result).into())
+            Some(encode_exact(&result.unwrap_or_else(ForwardResult::Rejected)).into())
         })
     })
 }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::env::blocking;
-use tertulia_base::ids::SubscriptionId;
+use tertulia_base::ids::{Generation, SubscriptionId};
 use tertulia_base::limits::{SMALL_READ_BYTES_MAX, WINDOW_MESSAGES_MAX};
 use tertulia_protocol::crdt::dot::Dot;
 use tertulia_protocol::failure::{FailureKind, LastError};
@@ -15,6 +15,7 @@ use tertulia_protocol::message::envelope::{Reason, StoredMessage};
 use tertulia_protocol::op::ReplicaError;
 use tertulia_protocol::stream::Position;
 use tertulia_security::encryption::decrypt_reason;
+use tertulia_store::Store;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The time that a request may spend on disk to find the oldest message. A scan that takes longer
@@ -91,15 +92,17 @@ impl DiskReader {
         stream: &StreamRef,
         reader: SubscriptionId,
     ) {
-        // The oldest message is usually the first one.
+        // The oldest message is usually the first one, so start with a small page.
         let mut limit = 16;
         while cell.inspect(|state| state.needs_oldest_scan(reader)) {
             let notifier = cell.notifier(reader, Side::Ready);
             let _lock = notifier.refill_lock.lock().await;
             let Some(after) = cell.inspect(|state| state.start_oldest_scan(reader)) else { return };
+
             let page = self.scan_positions(stream, reader, Some(after), limit).await;
             let Ok((positions, next)) = page else { return };
             cell.inspect(|state| state.finish_oldest_scan(reader, &positions));
+
             if next.is_none() {
                 return;
             }
@@ -129,33 +132,23 @@ impl DiskReader {
         if positions.is_empty() {
             return (Vec::new(), None);
         }
+
         let permit = self.acquire_read_permit(stream, &positions, bytes_max).await;
         let store = self.replica.store().clone();
         let generation = stream.generation;
         if store.barrier().await.is_err() {
             return (Vec::new(), None);
         }
+
         let is_only_replica = self.replica.is_only_replica(generation);
         let read = move || {
-            let mut bytes = 0;
-            let mut payloads = Vec::with_capacity(positions.len());
-            for position in positions {
-                if bytes >= bytes_max {
-                    break;
-                }
-                payloads.push(match scan::payload(&store, generation, position, is_only_replica) {
-                    Ok(Some(stored)) => {
-                        bytes += stored.envelope.ciphertext.len();
-                        Payload::Found(stored)
-                    }
-                    Ok(None) => Payload::Missing,
-                    Err(error) => return (payloads, permit, Some(error)),
-                });
-            }
+            let (payloads, error) =
+                read_up_to(&store, generation, positions, bytes_max, is_only_replica);
             // The closure owns the permit, because it keeps running if the caller is canceled.
-            (payloads, permit, None)
+            (payloads, permit, error)
         };
         let (payloads, permit, error) = blocking(&**self.replica.spawn(), read).await;
+
         if let Some(error) = error {
             self.replica.handle_read_error(generation, &error);
         }
@@ -219,14 +212,12 @@ impl DiskReader {
         if !has_reason.contains(&true) || store.barrier().await.is_err() {
             return vec![None; dots.len()];
         }
+
         let generation = stream.generation;
         let requested = dots.clone();
         let read = move || {
             let read_one = |(dot, has_reason): (Dot, bool)| {
-                if !has_reason {
-                    return Ok(None);
-                }
-                scan::reason(&store, generation, reader, dot)
+                if has_reason { scan::reason(&store, generation, reader, dot) } else { Ok(None) }
             };
             requested.into_iter().zip(has_reason).map(read_one).collect::<Result<Vec<_>, _>>()
         };
@@ -234,6 +225,7 @@ impl DiskReader {
             self.replica.handle_read_error(generation, &error.into());
             vec![None; dots.len()]
         });
+
         let aad = reason_associated_data(stream, reader);
         let decrypt = |(dot, ciphertext): (&Dot, Option<Bytes>)| {
             let plaintext = decrypt_reason(&stream.key, dot, &aad, &ciphertext?);
@@ -244,6 +236,33 @@ impl DiskReader {
         };
         dots.iter().zip(ciphertexts).map(decrypt).collect()
     }
+}
+
+/// Reads payloads until they have `bytes_max` bytes or a read fails. Returns those read so far, and
+/// the error, if any.
+fn read_up_to(
+    store: &Store,
+    stream: Generation,
+    positions: Vec<Position>,
+    bytes_max: usize,
+    is_only_replica: bool,
+) -> (Vec<Payload>, Option<scan::LoadError>) {
+    let mut bytes = 0;
+    let mut payloads = Vec::with_capacity(positions.len());
+    for position in positions {
+        if bytes >= bytes_max {
+            break;
+        }
+        payloads.push(match scan::payload(store, stream, position, is_only_replica) {
+            Ok(Some(stored)) => {
+                bytes += stored.envelope.ciphertext.len();
+                Payload::Found(stored)
+            }
+            Ok(None) => Payload::Missing,
+            Err(error) => return (payloads, Some(error)),
+        });
+    }
+    (payloads, None)
 }
 
 /// Returns the associated data for an encrypted reason, which prevents decrypting it for another

@@ -178,6 +178,7 @@ impl Forwarder {
         if self.coordinator.should_avoid(node, stream) {
             return Err(Failure::NotSent);
         }
+
         let timeout = || policy.timeout.min(stream.deadline.remaining());
         let exchange = async {
             let _permit = self.acquire_permit(node, request, timeout()).await?;
@@ -191,6 +192,7 @@ impl Forwarder {
                 return Err(Failure::InDoubt);
             }
         };
+
         policy.check(request, &response)?;
         Ok(response)
     }

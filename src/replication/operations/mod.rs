@@ -89,15 +89,18 @@ impl Operations {
         let forwarder = Forwarder::new(coordinator);
         let disk_reader = DiskReader::new(coordinator.replica());
         let pacer = Pacer::new(coordinator.replica().spawn().clone());
+
         let sends = Sends::new(coordinator, repairer, &forwarder, &pacer);
         let settlements = Settlements::new(coordinator, repairer);
         let internal_leases =
             InternalLeases::new(coordinator, repairer, &forwarder, &disk_reader, &settlements);
+
         let browser = Browser::new(coordinator, repairer, &forwarder, &disk_reader);
         let history = HistoryReader::new(coordinator, repairer, &forwarder, &disk_reader);
         let replica_status = ReplicaStatus::new(coordinator, repairer);
         let shutdown_holds = ShutdownHolds::new(coordinator, &forwarder);
         let leases = ActiveLeases::new(coordinator);
+
         Arc::new(Self {
             receives: Receives::new(
                 coordinator,

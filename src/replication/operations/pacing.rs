@@ -82,9 +82,11 @@ impl Pacer {
         if count_others(&lock) > WAITING_MAX {
             return Err(ReplicaError::Overloaded);
         }
+
         let wait_max = || deadline.remaining().saturating_sub(STEP_RESERVE);
         let locked = timeout(wait_max(), lock.lock_owned()).await;
         let mut next_at = locked.map_err(|_| ReplicaError::Overloaded)?;
+
         let pause = next_at.saturating_duration_since(Instant::now()).min(wait_max());
         let is_alone = count_others(OwnedMutexGuard::mutex(&next_at)) == 0;
         let skips_pause = is_alone && deadline.remaining() < SKIP_PAUSE_BELOW;
@@ -92,6 +94,8 @@ impl Pacer {
             sleep(pause).await;
         }
         metrics::counter!("tertulia_writes_paced_total").increment(1);
+
+        // The task holds the lock until the turn ends, and then sets the pause before the next one.
         let (running, finished) = oneshot::channel::<()>();
         let started_at = Instant::now();
         self.spawn.task(Box::pin(async move {
@@ -107,7 +111,9 @@ impl Pacer {
     fn lock_of(&self, owner: UserId) -> Arc<AsyncMutex<Instant>> {
         let now = Instant::now();
         let mut owners = self.owners.lock();
-        owners.retain(|_, it| Arc::strong_count(it) > 1 || it.try_lock().is_ok_and(|at| *at > now));
+        owners.retain(|_, lock| {
+            Arc::strong_count(lock) > 1 || lock.try_lock().is_ok_and(|at| *at > now)
+        });
         owners.entry(owner).or_insert_with(|| Arc::new(AsyncMutex::new(now))).clone()
     }
 }

@@ -38,9 +38,11 @@ impl Coordinator {
                 on_response(node, response)
             })
         };
+
         let mut may_give_up = false;
         while !pending.is_empty() {
-            let flush_at = round.as_ref().filter(|it| it.has_spares()).map(|it| it.flush_at);
+            let flush_at =
+                round.as_ref().filter(|round| round.has_spares()).map(|round| round.flush_at);
             let until = flush_at.map_or(expires_at, |at| at.min(expires_at));
             let responses = tokio::select! {
                 biased;
@@ -52,9 +54,12 @@ impl Coordinator {
             if is_late && until == expires_at {
                 break;
             }
+
             if process(&mut pending, &mut failed, responses.unwrap_or_default()) {
-                return round.map_or((), |it| self.spares.finish_round(&it, replicas, &pending));
+                return round
+                    .map_or((), |round| self.spares.finish_round(&round, replicas, &pending));
             }
+
             let has_responded = |node: &&NodeId| !pending.contains(node) && !failed.contains(node);
             may_give_up = patience.is_some()
                 && rule_on(Rule::UnhealthyNodesAreAvoided)
@@ -62,11 +67,14 @@ impl Coordinator {
                     &stream.view,
                     &replicas.iter().filter(has_responded).copied().collect(),
                 );
+
             if let Some(round) = round.as_mut().filter(|it| is_late || it.needs_spares(&pending)) {
-                let spares = round.next_flush().into_iter().filter(|it| pending.contains(it));
+                let spares = round.next_flush().into_iter().filter(|node| pending.contains(node));
                 self.flush_spares(spares, stream.deadline);
             }
         }
+
+        // The wait is over. Count the responses that have arrived, and any other replica as lost.
         if process(&mut pending, &mut failed, receiver.into_remaining()) {
             return;
         }

@@ -7,7 +7,7 @@
 use super::batching::{Batcher, Fallback, PeerCall};
 use super::deadline::Deadline;
 use super::peers::{CallError, Peers};
-use super::responses::response_channel;
+use super::responses::{ResponseSender, response_channel};
 use super::spares::{SpareRound, Spares};
 use crate::replica::{Replica, StoreFailed};
 use futures_util::FutureExt as _;
@@ -175,6 +175,7 @@ impl Coordinator {
             let streams = self.streams.read();
             streams.get(&generation).cloned()
         };
+
         let layout = self.deps.layouts.current();
         let (key, view) = match cached {
             Some((key, view)) if view.id() == layout.id => (key, view),
@@ -189,6 +190,7 @@ impl Coordinator {
                 (key, view)
             }
         };
+
         Some(StreamRef { generation, record_version, key, view, deadline: Deadline::start() })
     }
 
@@ -246,21 +248,21 @@ impl Coordinator {
     ) -> bool {
         let mut has_view_mismatch = false;
         let mut on_response = |node, response: Result<Response, CallError>| {
-            has_view_mismatch |= response.as_ref().is_ok_and(|it| self.detect_view_mismatch(it));
+            has_view_mismatch |=
+                response.as_ref().is_ok_and(|response| self.detect_view_mismatch(response));
             on_response(node, response)
         };
+
         let local_node = self.deps.replica.node();
         let replicas = stream.view.borrowed_replicas();
         let deadline = stream.deadline;
-        let to_response = |reply: Result<VoterResponse, StoreFailed>| match reply {
-            Ok(reply) => Ok(reply.response),
-            Err(StoreFailed) => Err(CallError::Lost),
-        };
+
         if *replicas == [local_node] {
             let reply = tokio::time::timeout(deadline.remaining(), local).await;
             on_response(local_node, reply.map_or(Err(CallError::Lost), to_response));
             return has_view_mismatch;
         }
+
         if replicas.contains(&local_node)
             && let Err(error) = self.deps.replica.check_member()
         {
@@ -271,9 +273,8 @@ impl Coordinator {
             }
             return has_view_mismatch;
         }
+
         let (sender, receiver) = response_channel(min_responses(&stream.view));
-        let patience = if is_urgent { Duration::ZERO } else { PEER_UNRESPONSIVE_AFTER };
-        let spawn = self.deps.replica.spawn();
         let mut round = (!needs_all && Spares::is_eligible(&request))
             .then(|| self.spares.start_round(&replicas));
         for node in replicas.iter().copied().filter(|node| *node != local_node) {
@@ -286,23 +287,37 @@ impl Coordinator {
                 round.as_mut(),
             );
         }
+
         // Only replicas vote.
         if replicas.contains(&local_node) {
-            let own_sender = sender.clone();
-            let mut vote = Box::pin(async move {
-                let reply = tokio::time::timeout(deadline.remaining(), local).await;
-                own_sender.send((local_node, reply.map_or(Err(CallError::Lost), to_response)));
-            });
-            // Poll once before spawning, because the first poll makes the decision. In a spawned
-            // task, it could run after the other replicas have reached a majority.
-            if vote.as_mut().now_or_never().is_none() {
-                spawn.task(vote);
-            }
+            self.start_local_vote(local, deadline, sender.clone());
         }
         drop(sender);
+
+        let patience = if is_urgent { Duration::ZERO } else { PEER_UNRESPONSIVE_AFTER };
         let patience = (!needs_all).then_some(patience);
         self.collect(receiver, &replicas, round, stream, patience, &mut on_response).await;
         has_view_mismatch
+    }
+
+    /// Casts this node's own vote, and sends the response to `responses` once it is durable.
+    fn start_local_vote(
+        &self,
+        local: impl Future<Output = Result<VoterResponse, StoreFailed>> + Send + 'static,
+        deadline: Deadline,
+        responses: ResponseSender,
+    ) {
+        let local_node = self.deps.replica.node();
+        let mut vote = Box::pin(async move {
+            let reply = tokio::time::timeout(deadline.remaining(), local).await;
+            responses.send((local_node, reply.map_or(Err(CallError::Lost), to_response)));
+        });
+
+        // Poll once before spawning, because the first poll makes the decision. In a spawned task,
+        // it could run after the other replicas have reached a majority.
+        if vote.as_mut().now_or_never().is_none() {
+            self.deps.replica.spawn().task(vote);
+        }
     }
 
     /// Sends a request to one replica in the background.
@@ -311,6 +326,7 @@ impl Coordinator {
             call.responses.send((node, Err(CallError::NotSent)));
             return;
         };
+
         let spawn = self.deps.replica.spawn();
         if let Some(permit) = round.and_then(|round| self.spares.try_assign(round, node)) {
             spawn.task(Box::pin(async move {
@@ -361,6 +377,7 @@ impl Coordinator {
             let is_certain = |tally: &Tally| tally.outcome().is_some();
             let PollRound { tally, error, has_view_mismatch } =
                 self.poll_until(&stream, request.clone(), accept, is_certain).await;
+
             // A rejection does not undo an earlier round [RejectedMeansNotStored].
             let is_rejected = |it: &Tally| it.outcome() == Some(QuorumOutcome::NotStored);
             let tally =
@@ -368,6 +385,7 @@ impl Coordinator {
             if tally.has_quorum() || !has_view_mismatch {
                 return (tally, error);
             }
+
             let Some(next) = retry.next_round(&stream).await else { return (tally, error) };
             Arc::make_mut(&mut request).set_view(next.view.id());
             stream = Cow::Owned(next);
@@ -398,23 +416,27 @@ impl Coordinator {
         let mut tally = Tally::new(stream.view.clone());
         let mut error = None;
         let local = self.local_vote(request.clone());
-        let voting =
-            self.broadcast(stream, QuorumRequest::new(request), local, |node, response| {
+        let has_view_mismatch = self
+            .broadcast(stream, QuorumRequest::new(request), local, |node, response| {
                 match response {
                     Ok(Response::Rejected(reason)) => {
                         error = Some(reason);
                         tally.record_no(node);
                     }
                     Err(CallError::NotSent) => tally.record_no(node),
-                    Ok(response) => match accept(response) {
-                        true => tally.record_yes(node),
-                        false => tally.record_lost(node),
-                    },
+                    Ok(response) => {
+                        if accept(response) {
+                            tally.record_yes(node);
+                        } else {
+                            tally.record_lost(node);
+                        }
+                    }
                     Err(CallError::Lost) => tally.record_lost(node),
                 }
                 is_enough(&tally)
-            });
-        let has_view_mismatch = voting.await;
+            })
+            .await;
+
         PollRound { tally, error, has_view_mismatch }
     }
 
@@ -456,19 +478,12 @@ impl Coordinator {
         let mut min = u64::MAX;
         let mut max = 0;
         let accept = |response| {
-            let reported = match response {
-                Response::Batch(responses) => match responses[..] {
-                    [Response::Sealed, Response::Count(count)] => Some(count),
-                    _ => None,
-                },
-                Response::Count(count) => Some(count),
-                _ => None,
-            };
-            let Some(count) = reported else { return false };
+            let Some(count) = reported_count(response) else { return false };
             min = min.min(count);
             max = max.max(count);
             true
         };
+
         let count = Request::Stats(stream.header());
         let request = match seal {
             Some(seal) => Request::Batch(vec![Request::Seal(stream.header(), seal), count]),
@@ -476,5 +491,25 @@ impl Coordinator {
         };
         let (tally, _) = self.poll(stream, request, accept).await;
         tally.has_quorum().then_some((min, max))
+    }
+}
+
+/// Converts the local replica's reply to what a call to a peer would return.
+fn to_response(reply: Result<VoterResponse, StoreFailed>) -> Result<Response, CallError> {
+    match reply {
+        Ok(reply) => Ok(reply.response),
+        Err(StoreFailed) => Err(CallError::Lost),
+    }
+}
+
+/// Returns the message count in a response. A seal in the same request must have succeeded.
+fn reported_count(response: Response) -> Option<u64> {
+    match response {
+        Response::Batch(responses) => match responses[..] {
+            [Response::Sealed, Response::Count(count)] => Some(count),
+            _ => None,
+        },
+        Response::Count(count) => Some(count),
+        _ => None,
     }
 }

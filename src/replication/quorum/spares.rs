@@ -144,6 +144,7 @@ impl Spares {
         } else {
             NodeList::new()
         };
+
         let Some(entry) = stats.get_mut(replicas) else {
             stats.retain(|_, it| now < it.measured_at + 2 * RESELECTION_INTERVAL);
             stats.insert(
@@ -152,6 +153,7 @@ impl Spares {
             );
             return;
         };
+
         entry.slowest = slowest;
         entry.average = (entry.average * 7 + elapsed) / 8;
         if !round.had_spares {

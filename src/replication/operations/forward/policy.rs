@@ -137,7 +137,7 @@ impl Policy {
     }
 
     fn check_stored(self, count: usize, outcomes: &[StoreOutcome]) -> Result<(), Failure> {
-        let are_all = |outcome| outcomes.iter().all(|it| *it == outcome);
+        let are_all = |wanted| outcomes.iter().all(|outcome| *outcome == wanted);
 
         // Another replica may reach the majority that this one could not [SendsFailOver].
         if self.is_repeatable && are_all(StoreOutcome::Unknown) && rule_on(Rule::SendsFailOver) {

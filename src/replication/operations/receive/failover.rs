@@ -27,6 +27,7 @@ impl Receives {
         // [HolderTimerStartsFirst].
         let started_ms = self.coordinator.clock().boottime_ms();
         let receive = ForwardedReceive { receives: self, stream, options, acks, guard: None };
+
         self.forwarder.forward(nodes, stream, receive).await.map(|response| {
             let mut deliveries = response.deliveries?;
             deliveries.iter_mut().for_each(|it| it.lease.started_ms = started_ms);

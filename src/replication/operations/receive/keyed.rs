@@ -48,10 +48,12 @@ impl Receives {
         else {
             return Ok(None);
         };
+
         let leased = self.query_leases(stream, reader, requester, own_id).await?;
         if leased.is_empty() {
             return Ok(None);
         }
+
         self.fetch_missing_messages(cell, stream, &leased).await;
         // Each replica may store a keyed message under a different timestamp, so use the local
         // position.
@@ -60,6 +62,7 @@ impl Receives {
             Attempt { position, ..attempt }
         };
         let mut leased: Vec<Attempt> = leased.into_iter().map(localize).collect();
+
         // Concurrent attempts of one request may hold more than `max` leases in total. The rest are
         // returned after these are settled.
         leased.sort_by_key(|attempt| attempt.position);
@@ -73,6 +76,7 @@ impl Receives {
         if options.max > 0 {
             leased.truncate(options.max);
         }
+
         let deliveries = self.extend_and_read(cell, stream, options, leased, started_ms).await?;
         let mut batch = LeasedBatch {
             settlements: self.settlements.clone(),
@@ -102,7 +106,8 @@ impl Receives {
         }
         let positions: Vec<_> = leased.iter().map(|attempt| attempt.position).collect();
         let gapless = cell.decide(|state| state.select_gapless(reader, &positions));
-        let lease_at = |position| leased.iter().find(|it| it.position == position).copied();
+        let lease_at =
+            |position| leased.iter().find(|attempt| attempt.position == position).copied();
         Ok(gapless.into_iter().filter_map(lease_at).collect())
     }
 
@@ -123,29 +128,24 @@ impl Receives {
             return Err(UNREADABLE);
         }
         leased.truncate(payloads.len());
-        let lease = |attempt: &Attempt| Lease {
-            position: attempt.position,
-            requester: attempt.requester,
-            counter: attempt.counter,
-            receive_count: attempt.receive_count,
-            failure_count: attempt.failure_count,
-            first_received_ms: attempt.first_received_ms,
-            started_ms,
-            duration_ms,
-        };
-        let leases: Vec<Lease> = leased.iter().map(lease).collect();
-        // The consumer may have got these leases from another attempt, and extended them
-        // [RenewalsNeverShorten].
+
+        let leases: Vec<Lease> =
+            leased.iter().map(|attempt| to_lease(attempt, started_ms, duration_ms)).collect();
+
+        // The consumer may have got these leases from another attempt and extended them, so renew
+        // them, which cannot shorten them [RenewalsNeverShorten].
         let extend = |lease: &Lease| lease.to_settle_item(SettleAction::Renew { duration_ms });
         let items = leases.iter().map(extend).collect();
         // Check first, because a replica that missed a settlement still lists the lease
         // [AckRequiresCurrentLease].
         let outcomes = self.settlements.settle(stream, reader, items, true).await;
+
         if outcomes.iter().all(|outcome| *outcome == SettleOutcome::Lost) {
             // If this replica missed the settlement, it grants no new leases until it has caught up
             // [OneAttemptHoldsLeases]. A failure shows when they are requested.
             let _ = self.repairer.sync_with_quorum(stream, tokio::time::Instant::now()).await;
         }
+
         let mut deliveries = Vec::new();
         for (((lease, attempt), outcome), payload) in
             leases.iter().zip(&leased).zip(outcomes).zip(payloads)
@@ -186,24 +186,13 @@ impl Receives {
             let Response::Leases(attempts) = response else { return false };
             for attempt in attempts.into_iter().filter(|it| it.requester != own_id) {
                 let known = leased.entry(attempt.position.1).or_insert(attempt);
-                let first_received_ms =
-                    earliest(known.first_received_ms, attempt.first_received_ms);
-                if attempt.counter > known.counter {
-                    *known = attempt;
-                }
-                // A replica may have missed how an earlier delivery ended.
-                let failures = attempt.failure.into_iter().chain(known.failure);
-                known.failure =
-                    failures.max_by_key(|it| (it.number, it.kind != FailureKind::Unknown));
-                known.interruptions = known.interruptions.max(attempt.interruptions);
-                known.receive_count = known.receive_count.max(attempt.receive_count);
-                known.failure_count = known.failure_count.max(attempt.failure_count);
-                known.first_received_ms = first_received_ms;
+                merge_attempt(known, attempt);
             }
             true
         };
         let request = Request::ListLeases(stream.header(), reader, requester);
         let (tally, _) = self.coordinator.poll(stream, request, merge).await;
+
         if !tally.has_quorum() {
             return Err(ReceiveError::NoQuorum);
         }
@@ -229,4 +218,33 @@ impl Receives {
             let _ = tokio::time::timeout(stream.deadline.remaining() / 2, pulling).await;
         }
     }
+}
+
+fn to_lease(attempt: &Attempt, started_ms: u64, duration_ms: u64) -> Lease {
+    Lease {
+        position: attempt.position,
+        requester: attempt.requester,
+        counter: attempt.counter,
+        receive_count: attempt.receive_count,
+        failure_count: attempt.failure_count,
+        first_received_ms: attempt.first_received_ms,
+        started_ms,
+        duration_ms,
+    }
+}
+
+/// Merges another replica's report of a lease into `known`. The higher ballot wins.
+fn merge_attempt(known: &mut Attempt, attempt: Attempt) {
+    let first_received_ms = earliest(known.first_received_ms, attempt.first_received_ms);
+    if attempt.counter > known.counter {
+        *known = attempt;
+    }
+
+    // A replica may have missed how an earlier delivery ended, so keep the most that either knows.
+    let failures = attempt.failure.into_iter().chain(known.failure);
+    known.failure = failures.max_by_key(|it| (it.number, it.kind != FailureKind::Unknown));
+    known.interruptions = known.interruptions.max(attempt.interruptions);
+    known.receive_count = known.receive_count.max(attempt.receive_count);
+    known.failure_count = known.failure_count.max(attempt.failure_count);
+    known.first_received_ms = first_received_ms;
 }

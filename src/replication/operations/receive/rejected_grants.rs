@@ -12,7 +12,7 @@ use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::Dot;
 use tertulia_protocol::op::{Failures, LeaseVote};
-use tertulia_protocol::stream::{Deferral, LeaseSnapshot, Position};
+use tertulia_protocol::stream::{Deferral, LeaseSnapshot, Position, Stream};
 use tokio::time::Instant;
 
 /// How long to skip a message that is leased, delayed or has different content on other replicas.
@@ -73,6 +73,44 @@ impl VoteHints {
             LeaseVote::Granted { .. } | LeaseVote::NeedsPayload => {}
         }
     }
+
+    /// Drops the reasons to skip a message.
+    fn do_not_skip(&mut self, position: &Position) {
+        self.contested.remove(position);
+        self.leased.remove(position);
+        self.group_full.remove(position);
+        self.delayed.remove(position);
+    }
+
+    /// Raises a reader's ballot and failure counts, and defers the messages to skip.
+    fn apply_to(&self, state: &mut Stream, reader: SubscriptionId, now_ms: u64) {
+        state.raise_counter(reader, self.highest_counter);
+        for (dot, failures) in &self.exhausted {
+            state.raise_failures(reader, *dot, *failures);
+        }
+
+        let mut defer = |position, ms: u64, is_leased: bool| {
+            let is_in_flight = is_leased && rule_on(Rule::SkippedMessagesCountAsInFlight);
+            let until_ms = now_ms + ms.min(SKIP_MS);
+            state.defer(reader, Deferral { position, until_ms, is_in_flight }, now_ms);
+        };
+        self.group_full.iter().for_each(|position| defer(*position, GROUP_FULL_SKIP_MS, true));
+        self.contested.iter().for_each(|position| defer(*position, SKIP_MS, false));
+        self.leased.keys().for_each(|position| defer(*position, SKIP_MS, true));
+        self.delayed.iter().for_each(|(position, (ms, _))| defer(*position, *ms, false));
+    }
+
+    /// Returns a peer that has reported a lease or a delay.
+    fn reporting_peer(&self, local_node: NodeId) -> Option<NodeId> {
+        // Ignore short delays. They only mean that the other replica stored the message slightly
+        // later than this one.
+        let long_delays =
+            self.delayed.values().filter(|(due_in_ms, _)| *due_in_ms > ARRIVAL_SKEW_MS);
+        let reporters = self.leased.values().chain(long_delays.map(|(_, node)| node));
+
+        // The votes include this replica's own, so skip that.
+        reporters.copied().find(|node| *node != local_node)
+    }
 }
 
 impl Receives {
@@ -83,57 +121,27 @@ impl Receives {
     ///
     /// If nothing was leased, this replica first catches up with its peers. After being offline, it
     /// would otherwise pick the same messages repeatedly and never reach those behind them.
-    pub(super) async fn apply_hints(&self, batch: &LeasedBatch, hints: VoteHints) {
-        let VoteHints {
-            highest_counter,
-            exhausted,
-            mut contested,
-            mut leased,
-            mut delayed,
-            mut group_full,
-            is_behind,
-        } = hints;
+    pub(super) async fn apply_hints(&self, batch: &LeasedBatch, mut hints: VoteHints) {
         let replica = &self.replica;
         let reader = batch.reader;
-        if !contested.is_empty() {
+        if !hints.contested.is_empty() {
             replica.repair_queue().mark_changed(batch.stream.generation);
         }
         for delivery in &batch.deliveries {
-            contested.remove(&delivery.lease.position);
-            leased.remove(&delivery.lease.position);
-            group_full.remove(&delivery.lease.position);
-            delayed.remove(&delivery.lease.position);
+            hints.do_not_skip(&delivery.lease.position);
         }
+
         let Ok(cell) = replica.cell(batch.stream.generation).await else { return };
         let now_ms = replica.service_clock().now_ms();
-        cell.decide(|state| {
-            state.raise_counter(reader, highest_counter);
-            for (dot, failures) in exhausted {
-                state.raise_failures(reader, dot, failures);
-            }
-            let mut defer = |position, ms: u64, is_leased: bool| {
-                let is_in_flight = is_leased && rule_on(Rule::SkippedMessagesCountAsInFlight);
-                let until_ms = now_ms + ms.min(SKIP_MS);
-                state.defer(reader, Deferral { position, until_ms, is_in_flight }, now_ms);
-            };
-            group_full.into_iter().for_each(|position| defer(position, GROUP_FULL_SKIP_MS, true));
-            contested.into_iter().for_each(|position| defer(position, SKIP_MS, false));
-            leased.keys().for_each(|position| defer(*position, SKIP_MS, true));
-            delayed.iter().for_each(|(position, (ms, _))| defer(*position, *ms, false));
-        });
+        cell.decide(|state| hints.apply_to(state, reader, now_ms));
         if !batch.deliveries.is_empty() {
             return;
         }
-        // Ignore short delays. They only mean that the other replica stored the message slightly
-        // later than this one.
-        let long_delays =
-            delayed.into_values().filter(|(due_in_ms, _)| *due_in_ms > ARRIVAL_SKEW_MS);
-        let mut reporters = leased.into_values().chain(long_delays.map(|(_, node)| node));
-        // The votes include this replica's own.
-        if let Some(peer) = reporters.find(|node| *node != replica.node()) {
+
+        if let Some(peer) = hints.reporting_peer(replica.node()) {
             Box::pin(self.skip_peer_leases(&cell, peer, reader)).await;
         }
-        if is_behind {
+        if hints.is_behind {
             // If a replica does not respond, the next rejection triggers a retry.
             let _ = Box::pin(self.repairer.sync_with_quorum(&batch.stream, Instant::now())).await;
         }
@@ -146,30 +154,27 @@ impl Receives {
             return;
         }
         *last_query = Some(Instant::now());
+
         let replica = &self.replica;
         let stream = cell.generation;
         let request = requests::Leases { stream, reader, after: None };
         let Ok(first_page) = self.repairer.call_peer(peer, request).await else { return };
         let started_ms = replica.service_clock().now_ms();
-        cell.decide(|it| {
-            it.defer_remote_leases(reader, &first_page, started_ms + SKIP_MS, started_ms)
+        cell.decide(|state| {
+            state.defer_remote_leases(reader, &first_page, started_ms + SKIP_MS, started_ms)
         });
         if first_page.attempts.len() < ATTEMPTS_MAX {
             return;
         }
+
         // The peer may have millions of dead and retrying messages, so from here on, ask only about
         // those that are next in line.
         for _ in 0..LEASE_QUERIES_MAX {
-            let dots: DotSet = replica.with_state(cell, |state, now_ms| {
-                let picked = state.pick(reader, ATTEMPTS_MAX, now_ms);
-                let dots = picked.iter().map(|(position, _)| position.1).collect();
-                for (position, payload) in picked {
-                    state.unpick(reader, position, payload, now_ms);
-                }
-                dots
-            });
+            let dots =
+                replica.with_state(cell, |state, now_ms| next_in_line(state, reader, now_ms));
             let request = requests::Attempts { stream, reader, dots };
             let Ok(attempts) = self.repairer.call_peer(peer, request).await else { return };
+
             let is_done = replica.with_state(cell, |state, now_ms| {
                 let elapsed_ms = now_ms.saturating_sub(started_ms);
                 let page = LeaseSnapshot {
@@ -186,4 +191,14 @@ impl Receives {
             }
         }
     }
+}
+
+/// Returns the messages that a receive would pick next, and leaves them available.
+fn next_in_line(state: &mut Stream, reader: SubscriptionId, now_ms: u64) -> DotSet {
+    let picked = state.pick(reader, ATTEMPTS_MAX, now_ms);
+    let dots = picked.iter().map(|(position, _)| position.1).collect();
+    for (position, payload) in picked {
+        state.unpick(reader, position, payload, now_ms);
+    }
+    dots
 }

@@ -159,9 +159,10 @@ impl MessageListener {
         let Waiter::Local(local) = &self.waiter else { return false };
         let reader = self.target.reader;
         let replica = self.listeners.coordinator.replica();
+
         let has_no_lease = |id: RequesterId| {
-            replica.decide(&local.cell, reader, |it, now_ms| {
-                it.leased_to(reader, id, now_ms).is_empty()
+            replica.decide(&local.cell, reader, |state, now_ms| {
+                state.leased_to(reader, id, now_ms).is_empty()
             })
         };
         let empty_at = *local.notifier.empty_at.lock();

@@ -21,6 +21,7 @@ impl Sends {
             StoreOutcome::NotStored(error) => may_be_layout_error(*error),
             _ => false,
         };
+
         let mut retry = self.coordinator.layout_retry();
         let mut stream = params.stream.clone();
         loop {
@@ -45,6 +46,7 @@ impl Sends {
         let Some(with_ids) = self.with_send_ids(params.stream.generation, &messages) else {
             return self.try_replicas(nodes, params, messages).await;
         };
+
         let mut outcomes = self.try_replicas(nodes.clone(), params, with_ids).await;
         let mut rejected = Vec::new();
         for (i, (message, outcome)) in messages.into_iter().zip(&mut outcomes).enumerate() {
@@ -55,11 +57,12 @@ impl Sends {
                 _ => {}
             }
         }
+
         // If the stream accepts no more ids, send those messages without one.
         if !rejected.is_empty() {
             let (indexes, messages): (Vec<_>, Vec<_>) = rejected.into_iter().unzip();
-            let retried = self.try_replicas(nodes, params, messages);
-            indexes.into_iter().zip(retried.await).for_each(|(i, outcome)| outcomes[i] = outcome);
+            let retried = self.try_replicas(nodes, params, messages).await;
+            indexes.into_iter().zip(retried).for_each(|(i, outcome)| outcomes[i] = outcome);
         }
         outcomes
     }
@@ -93,15 +96,17 @@ impl Sends {
             }
             Forwarded::Unknown => vec![StoreOutcome::Unknown; messages.len()],
         };
+
         let after_failover = |outcome| match outcome {
             // Only this node has repeated the send, so the client is still racing for the key
             // [ContestedKeysHaveNoWinner].
             StoreOutcome::Done { is_contested: true, .. } => StoreOutcome::Unknown,
             outcome => StoreOutcome::Unknown.followed_by(outcome),
         };
-        match may_have_been_stored {
-            true => outcomes.into_iter().map(after_failover).collect(),
-            false => outcomes,
+        if may_have_been_stored {
+            outcomes.into_iter().map(after_failover).collect()
+        } else {
+            outcomes
         }
     }
 }

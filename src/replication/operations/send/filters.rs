@@ -53,6 +53,7 @@ impl Sends {
                 ReaderFilter::InRecord(name) => Some(RecordKey::subscription(&topic, name)),
             })
             .collect();
+
         for batch in keys.chunks(CONCURRENT_READS_MAX) {
             let reads = try_join_all(batch.iter().map(|key| registers.confirm(key)));
             let result = tokio::time::timeout(stream.deadline.remaining(), reads).await;

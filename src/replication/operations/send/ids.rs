@@ -58,6 +58,7 @@ impl Sends {
         if count == 0 || !clock.is_synchronized() || !self.send_ids.try_take(stream, count) {
             return None;
         }
+
         let generate = || {
             let key = (u128::from(rng.u64()) << 64) | u128::from(rng.u64());
             let key = DedupKey(key.to_le_bytes());

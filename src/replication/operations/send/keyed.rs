@@ -53,21 +53,20 @@ impl Sends {
     ) -> Vec<StoreOutcome> {
         let is_accepted = |i: &usize| !matches!(votes[*i], StoreVote::KeyInUse { .. });
         let accepted: Vec<usize> = (0..votes.len()).filter(is_accepted).collect();
-        let conflict = |(vote, envelope): (&StoreVote, &Arc<Envelope>)| match vote {
-            StoreVote::KeyInUse { by, .. } => Some((*by, envelope.header.dedup?)),
-            _ => None,
-        };
-        let conflicts = votes.iter().zip(&op.envelopes).filter_map(conflict).collect();
+        let conflicts = find_conflicts(&votes, &op.envelopes);
+
         op.envelopes = accepted.iter().map(|i| op.envelopes[*i].clone()).collect();
-        let keyed = |it: &Arc<Envelope>| it.header.dedup.and(it.header.dot.key());
+        let keyed = |envelope: &Arc<Envelope>| envelope.header.dedup.and(envelope.header.dot.key());
         let ids: Vec<Option<KeyedId>> = op.envelopes.iter().map(keyed).collect();
         let local_votes: Vec<StoreVote> = accepted.iter().map(|i| votes[*i]).collect();
+
         let replica = self.replica.clone();
         let local = local_votes.clone();
         let local = async move { replica.reply_stored(ticket, local).await };
         let mut on_accepted = |outcome_at: &dyn Fn(usize) -> Option<StoreOutcome>| {
             on_early(&|i| outcome_at(accepted.binary_search(&i).ok()?));
         };
+
         let mut stored = Vec::new();
         if !accepted.is_empty() {
             let request = Arc::new(Request::Store(op));
@@ -79,6 +78,8 @@ impl Sends {
         if accepted.len() == votes.len() {
             return stored;
         }
+
+        // Report the newly stored messages now, because the wait for the conflicts may be long.
         on_accepted(&|i| {
             stored
                 .get(i)
@@ -86,23 +87,8 @@ impl Sends {
                 .cloned()
         });
         let winners = self.await_conflicts(stream, conflicts).await;
-        let mut stored = stored.into_iter();
-        // A message that only a minority stores may still be lost, so it vouches for no other
-        // [DuplicatesRequireMajority].
-        let has_won = |id| winners.contains(&id) || !rule_on(Rule::DuplicatesRequireMajority);
-        let outcome = |vote: &StoreVote| match *vote {
-            StoreVote::KeyInUse { by, hlc, is_same_content } if has_won(by) => {
-                StoreOutcome::lost_to(
-                    by,
-                    hlc,
-                    is_same_content,
-                    stream.view.replicas().len() / 2 + 1,
-                )
-            }
-            StoreVote::KeyInUse { .. } => StoreOutcome::NotStored(ReplicaError::Behind),
-            _ => stored.next().unwrap_or(StoreOutcome::Unknown),
-        };
-        votes.iter().map(outcome).collect()
+
+        merge_outcomes(stream, &votes, stored, &winners)
     }
 
     /// Drops the messages whose deduplication key went to a conflicting message from the local
@@ -127,6 +113,7 @@ impl Sends {
                 _ => {}
             }
         }
+
         if !losers.is_empty() {
             Box::pin(self.repairer.discard(stream, &losers)).await;
         }
@@ -146,6 +133,7 @@ impl Sends {
                 if backoff_ms > 0 {
                     tokio::time::sleep(Duration::from_millis(backoff_ms)).await;
                 }
+
                 let ids: Vec<KeyedId> = conflicts.keys().copied().collect();
                 let mut confirmed = self.repairer.stored_on_majority(stream, &ids).await;
                 if !confirmed.is_empty() && rule_on(Rule::WindowsRequireMajority) {
@@ -153,13 +141,54 @@ impl Sends {
                     confirmed.retain(|id| taken.contains(id));
                 }
                 winners.extend(confirmed);
+
                 conflicts.retain(|id, _| !winners.contains(id));
                 if conflicts.is_empty() {
                     break;
                 }
             }
         };
+
         let _ = tokio::time::timeout(stream.deadline.remaining(), waiting).await;
         winners
     }
+}
+
+/// Returns the messages that hold the keys of `envelopes` on the local replica, each with the
+/// window of the send that it blocks.
+fn find_conflicts(
+    votes: &[StoreVote],
+    envelopes: &[Arc<Envelope>],
+) -> BTreeMap<KeyedId, DedupWindow> {
+    let conflict = |(vote, envelope): (&StoreVote, &Arc<Envelope>)| match vote {
+        StoreVote::KeyInUse { by, .. } => Some((*by, envelope.header.dedup?)),
+        _ => None,
+    };
+    votes.iter().zip(envelopes).filter_map(conflict).collect()
+}
+
+/// Returns one outcome for each local vote. `stored` has those of the messages that were
+/// replicated, and `winners` has the conflicting messages that a majority stores.
+fn merge_outcomes(
+    stream: &StreamRef,
+    votes: &[StoreVote],
+    stored: Vec<StoreOutcome>,
+    winners: &BTreeSet<KeyedId>,
+) -> Vec<StoreOutcome> {
+    // A message that only a minority stores may still be lost, so it vouches for no other
+    // [DuplicatesRequireMajority].
+    let has_won = |id| winners.contains(&id) || !rule_on(Rule::DuplicatesRequireMajority);
+
+    let mut stored = stored.into_iter();
+    votes
+        .iter()
+        .map(|vote| match *vote {
+            StoreVote::KeyInUse { by, hlc, is_same_content } if has_won(by) => {
+                let majority = stream.view.replicas().len() / 2 + 1;
+                StoreOutcome::lost_to(by, hlc, is_same_content, majority)
+            }
+            StoreVote::KeyInUse { .. } => StoreOutcome::NotStored(ReplicaError::Behind),
+            _ => stored.next().unwrap_or(StoreOutcome::Unknown),
+        })
+        .collect()
 }

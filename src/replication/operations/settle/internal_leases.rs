@@ -238,6 +238,7 @@ impl InternalLeases {
         won: &mut Vec<SettleItem>,
     ) -> Result<(), ReplicaError> {
         let mut undecided = self.move_round(stream, reader, positions, &[], won).await?;
+
         let mut layout_retry = self.coordinator.layout_retry();
         let mut retries = 0;
         while !undecided.is_empty() {
@@ -249,6 +250,7 @@ impl InternalLeases {
                 break;
             }
             retries += 1;
+
             self.fetch_missing(stream, &undecided).await?;
             let mut rest = std::mem::take(&mut undecided);
             while !rest.is_empty() {
@@ -273,9 +275,10 @@ impl InternalLeases {
         positions: &[Position],
     ) -> Result<(), ReplicaError> {
         let cell = self.replica.cell(stream.generation).await?;
-        if cell.inspect(|state| positions.iter().all(|it| state.is_known(it.1))) {
+        if cell.inspect(|state| positions.iter().all(|at| state.is_known(at.1))) {
             return Ok(());
         }
+
         let sync = Box::pin(self.repairer.sync_with_quorum(stream, Instant::now()));
         let is_synced = timeout(stream.deadline.remaining(), sync).await == Ok(true);
         is_synced.then_some(()).ok_or(ReplicaError::Behind)
@@ -292,17 +295,22 @@ impl InternalLeases {
     ) -> Result<Vec<Position>, ReplicaError> {
         let round = self.lease_round(stream, reader, positions, payloads, Purpose::Move).await?;
         won.extend(round.won);
-        let will_retry = match round.has_quorum {
-            true => !round.undecided.is_empty(),
-            false => self.coordinator.is_layout_changing(stream),
+
+        let will_retry = if round.has_quorum {
+            !round.undecided.is_empty()
+        } else {
+            self.coordinator.is_layout_changing(stream)
         };
-        match will_retry {
-            true => self.withdraw_before_retry(stream, reader, round.lost).await,
-            false => self.settlements.withdraw_items(stream, reader, round.lost),
+        if will_retry {
+            self.withdraw_before_retry(stream, reader, round.lost).await;
+        } else {
+            self.settlements.withdraw_items(stream, reader, round.lost);
         }
-        match round.has_quorum {
-            true => Ok(round.undecided),
-            false => Err(round.error.unwrap_or(ReplicaError::Overloaded)),
+
+        if round.has_quorum {
+            Ok(round.undecided)
+        } else {
+            Err(round.error.unwrap_or(ReplicaError::Overloaded))
         }
     }
 
@@ -389,9 +397,10 @@ impl InternalLeases {
                     needs_payloads |= votes.contains(&LeaseVote::NeedsPayload);
                     record_due_times(&mut due_in_ms, positions, &votes);
                     for (tally, vote) in unavailable.iter_mut().zip(votes) {
-                        match is_unavailable(vote) {
-                            true => tally.record_yes(node),
-                            false => tally.record_no(node),
+                        if is_unavailable(vote) {
+                            tally.record_yes(node);
+                        } else {
+                            tally.record_no(node);
                         }
                     }
                 } else {
@@ -402,6 +411,7 @@ impl InternalLeases {
                     leases.iter_mut().for_each(|(_, tally)| tally.record_lost(node));
                     unavailable.iter_mut().for_each(|tally| tally.record_lost(node));
                 }
+
                 voters.outcome().is_some()
                     && leases.iter().zip(&unavailable).all(|((_, granted), unavailable)| {
                         granted.has_quorum()

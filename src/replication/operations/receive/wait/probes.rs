@@ -108,10 +108,12 @@ impl Prober {
             let empty = BTreeSet::new();
             votes.push(Votes { view: stream.view, empty, has_objection: false, success });
         }
+
         let calls = requests.iter().map(|(node, probes)| {
             self.query(*node, probes.iter().map(|(_, probe)| *probe).collect())
         });
         let responses = join_all(calls.collect::<Vec<_>>()).await;
+
         for ((node, probes), answers) in requests.into_iter().zip(responses) {
             for ((index, _), is_empty) in probes.into_iter().zip(answers) {
                 match is_empty {
@@ -121,8 +123,9 @@ impl Prober {
                 }
             }
         }
-        for it in votes.iter().filter(|it| it.is_success()) {
-            it.success.send_replace(());
+
+        for probe_votes in votes.iter().filter(|it| it.is_success()) {
+            probe_votes.success.send_replace(());
         }
     }
 

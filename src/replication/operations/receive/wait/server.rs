@@ -73,6 +73,7 @@ impl WatchServer {
             self.open(session_id);
         }
         let Some(session) = self.session(session_id) else { return false };
+
         for change in changes {
             match change {
                 WatchChange::Open => {}
@@ -100,6 +101,7 @@ impl WatchServer {
         let (is_polled, mut polls) = watch::channel(false);
         let session = Session { id, state: Mutex::default(), has_events: Notify::new(), is_polled };
         self.sessions.lock().insert(id.node, Arc::new(session));
+
         let sessions = self.sessions.clone();
         let expire = async move {
             loop {
@@ -154,6 +156,7 @@ impl ServedWatch {
         let Ok(cell) = self.coordinator.replica().cell(self.target.stream).await else { return };
         let mut waiter = LocalWaiter::new(cell.clone(), self.target, *consumers.borrow());
         let notifier = waiter.notifier.clone();
+
         let count_until_removed = async {
             while consumers.changed().await.is_ok() {
                 waiter.set_consumers(*consumers.borrow());
@@ -170,7 +173,8 @@ impl ServedWatch {
     async fn report_messages(&self, cell: &Arc<StreamCell>, signal: &Notify) {
         let replica = self.coordinator.replica();
         let WatchTarget { stream, reader, side } = self.target;
-        // The first check covers a notification that is left over.
+
+        // The first check covers a notification that is left over, so discard that.
         let _ = signal.notified().now_or_never();
         loop {
             // This sees `notify_waiters` from now on, but gets in line only when it is awaited. A
@@ -179,6 +183,7 @@ impl ServedWatch {
             if cell.is_poisoned() || !self.is_replica() {
                 return;
             }
+
             let is_paused = side == Side::Ready
                 && settings::delivery(replica.catalog(), stream, reader)
                     .is_some_and(|it| it.paused);
@@ -186,6 +191,7 @@ impl ServedWatch {
             if readiness.needs_receive() && !is_paused {
                 let _ = self.report(WatchEvent::Wake(self.id, readiness)).await;
             }
+
             notified.await;
         }
     }

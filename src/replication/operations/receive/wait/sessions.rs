@@ -55,10 +55,12 @@ impl Sessions {
         {
             return session.add(&mut state, target, notifier);
         }
+
         let session = Arc::<Session>::default();
         session.state.lock().changes.push(WatchChange::Open);
         let registration = session.add(&mut session.state.lock(), target, notifier);
         sessions.insert(peer, session.clone());
+
         let replica = self.coordinator.replica();
         let id = WatchSessionId { node: replica.node(), nonce: self.coordinator.rng().u64() };
         let task = SessionTask { forwarder: self.forwarder.clone(), peer, id, session };
@@ -188,6 +190,7 @@ impl SessionTask {
                 }
                 state.queue_counts();
             }
+
             self.update().await?;
         }
     }
