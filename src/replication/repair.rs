@@ -85,12 +85,14 @@ impl Replica {
         if self.corruption().is_unreadable(cell.generation) {
             return Err(ReplicaError::Corrupt);
         }
+
         let admission = self.admit(class, bytes)?;
         let (result, ticket, changed, now_ms) = self.with_state(cell, |stream, now_ms| {
-            let ((result, changes), readers) = stream.track_readers(|it| merge(it, now_ms));
+            let ((result, changes), readers) = stream.track_readers(|state| merge(state, now_ms));
             let changed = (!changes.is_empty()).then_some(readers);
             (result, self.submit(admission, cell.generation, stream, changes), changed, now_ms)
         });
+
         if let Some(readers) = changed {
             if let Some(at_ms) = cell.wake(now_ms) {
                 self.timers().set(cell, at_ms);
@@ -98,6 +100,7 @@ impl Replica {
             cell.schedule_maintenance();
             cell.notify_readers(&readers);
         }
+
         ticket.await.map_err(|_| ReplicaError::Stopping)?;
         Ok(result)
     }
@@ -171,12 +174,14 @@ impl Repairer {
             self.pull_keyed_messages(stream, cell, peer, &earlier).await,
             &mut deferred,
         )?;
+
         let bytes = summaries.len() * ROW_BYTES;
         self.replica
             .apply_repair(cell, WriteClass::Reserve, bytes, |state, now_ms| {
                 ((), state.merge_keyed_summaries(fingerprint, summaries, now_ms))
             })
             .await?;
+
         let missing = cell.decide(|state| state.missing_keyed_ids(summaries));
         self.pull_keyed_messages(stream, cell, peer, &missing).await?;
         deferred.map_or(Ok(()), Err)
@@ -197,6 +202,7 @@ impl Repairer {
                 return Ok(());
             }
             dots.subtract(&attempts.iter().map(|attempt| attempt.position.1).collect());
+
             let bytes = attempts.len() * ROW_BYTES;
             self.replica
                 .apply_repair(cell, WriteClass::Reserve, bytes, |state, now_ms| {

@@ -152,6 +152,7 @@ impl Repairer {
                     .await
                     .ok()??;
             }
+
             let call = |node| async move { (node, query(node).await) };
             let mut calls: FuturesUnordered<_> = view.replicas().into_iter().map(call).collect();
             let mut responses = Responses { view: view.clone(), values: Vec::new() };
@@ -167,6 +168,7 @@ impl Repairer {
                     break;
                 }
             }
+
             if !is_outdated(&view, newest) {
                 return has_majority.then_some(responses);
             }

@@ -161,6 +161,7 @@ impl ChunkSync<'_> {
         let is_slow = schedule.set_unanswered(self.peer, true) && self.mode == SyncMode::Foreground;
         let mut poll = self.poll(if is_slow { SLOW_PEER_ENTRIES_MAX } else { u32::MAX }).await?;
         schedule.set_unanswered(self.peer, false);
+
         let target = poll.changes.head.next;
         loop {
             if poll.is_in_sync() {
@@ -170,11 +171,13 @@ impl ChunkSync<'_> {
                 self.apply(&|_, _| Vec::new()).await?;
                 return Ok(poll);
             }
+
             let Some(page) = poll.changes.page.take() else {
                 self.restart_at(poll.changes.head, Some(Chunk::FIRST));
                 self.compare_all(&poll).await?;
                 return Ok(poll);
             };
+
             let is_last = page.next.next >= target.min(poll.changes.head.next);
             self.merge_page(page, is_last).await?;
             if is_last {
@@ -182,6 +185,7 @@ impl ChunkSync<'_> {
             }
             poll = self.poll(u32::MAX).await?;
         }
+
         let is_unfinished = self.state.lock().progress.compare_from.is_some();
         let is_check_due = match self.mode {
             SyncMode::Foreground => false,
@@ -220,6 +224,7 @@ impl ChunkSync<'_> {
             // The stream stays due.
             return Ok(());
         }
+
         let unfinished = self.state.lock().progress.compare_from;
         let mut from = unfinished.unwrap_or(Chunk::FIRST);
         while from < Chunk::End {
@@ -229,11 +234,15 @@ impl ChunkSync<'_> {
                 self.fetch_batch(&[]).await?;
             }
             self.fetch(&chunks).await?;
+
             from = next;
             if unfinished.is_some() {
-                self.advance(|it| it.compare_from = Some(next).filter(|next| *next < Chunk::End));
+                self.advance(|progress| {
+                    progress.compare_from = Some(next).filter(|next| *next < Chunk::End);
+                });
             }
         }
+
         if unfinished.is_none() && !self.state.lock().progress.unmerged.is_empty() {
             self.advance(|_| ());
         }
@@ -343,12 +352,14 @@ impl ChunkSync<'_> {
             }
             let request = requests::Availability { stream: stream.generation, dots: dots.clone() };
             let found = repairer.call_peer(peer, request).await?;
+
             if !found.settled.is_empty() {
                 let set = found.subscriptions;
                 self.apply(&|state, now_ms| state.merge_settled(set, &found.settled, now_ms))
                     .await?;
                 self.check_subscriptions(set);
             }
+
             let missing = cell.decide(|state| {
                 let mut missing = state.unseen(&found.pending);
                 missing.merge(&state.corrupt_dots().intersection(&found.pending));
@@ -358,6 +369,8 @@ impl ChunkSync<'_> {
             if pulled.is_err() {
                 return self.defer(pulled);
             }
+
+            // If the peer has reported none of these messages, drop them, so that the loop ends.
             if remaining.subtract(&found.settled) + remaining.subtract(&found.pending) == 0 {
                 remaining.subtract(&dots);
             }

@@ -43,12 +43,14 @@ impl Repairer {
         if replica.has_repair_backlog(peer) {
             return false;
         }
+
         let mut remaining = replica.slots().digests();
         let layout = self.coordinator.layouts().current();
         remaining.retain(|(key, _)| {
             let view = layout.placement.view_of_slot(key.slot, key.replicas.into());
             view.contains(replica.node()) && view.contains(peer)
         });
+
         while !remaining.is_empty() {
             let request = requests::Slots { sender: replica.node(), digests: remaining.clone() };
             let Ok(differing) = self.call_peer(peer, request).await else {
@@ -56,6 +58,7 @@ impl Repairer {
             };
             let Some((last, _)) = differing.last() else { break };
             let Some(end) = remaining.iter().position(|(key, _)| key == last) else { return false };
+
             for (key, peer_digests) in &differing {
                 for stream in replica.slots().differing_streams(*key, peer_digests) {
                     replica.repair_queue().push_for(peer, stream);

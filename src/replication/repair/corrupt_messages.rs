@@ -46,6 +46,7 @@ impl Repairer {
             // messages.
             return self.reread_corrupt_messages(stream, cell).await;
         }
+
         for node in peers {
             let Some(unsettled) = self.unsettled_on(node, cell, &candidates).await else { return };
             lost.subtract(&unsettled);
@@ -55,11 +56,14 @@ impl Repairer {
                 return;
             }
         }
+
         let bytes = 16 * ROW_BYTES;
-        let discarded = replica.apply_repair(cell, WriteClass::Reserve, bytes, |state, now_ms| {
-            state.discard_corrupt_messages(&lost, now_ms)
-        });
-        if let Ok(discarded @ 1..) = discarded.await {
+        let discarded = replica
+            .apply_repair(cell, WriteClass::Reserve, bytes, |state, now_ms| {
+                state.discard_corrupt_messages(&lost, now_ms)
+            })
+            .await;
+        if let Ok(discarded @ 1..) = discarded {
             tracing::warn!(discarded, stream = %cell.generation,
                 "discarded corrupt messages because no other replica can restore them");
         }
@@ -83,10 +87,12 @@ impl Repairer {
                 .replica
                 .serve_messages(cell, move || Ok((std::mem::take(&mut remaining), None)));
             let Ok((messages, next)) = read.await else { return };
+
             let mut intact: DotSet = messages.iter().map(|it| it.envelope.header.dot).collect();
             let stored = self.store_messages(stream, cell, messages).await;
             intact.subtract(&cell.decide(|state| state.corrupt_dots()));
             self.replica.report_intact_messages(cell.generation, |dot| intact.contains(dot));
+
             if stored.is_err() || next.is_none() {
                 return;
             }
@@ -126,6 +132,7 @@ impl Repairer {
     ) -> Option<DotSet> {
         let stream = cell.generation;
         let is_local_set = |set| set == cell.decide(|state| state.subscriptions().fingerprint());
+
         let mut pending = DotSet::new();
         loop {
             let request = requests::Availability { stream, dots: dots.clone() };
@@ -134,6 +141,7 @@ impl Repairer {
                 .await
                 .ok()
                 .filter(|it| is_local_set(it.subscriptions))?;
+
             pending.merge(&found.pending);
             if dots.subtract(&found.pending) + dots.subtract(&found.settled) == 0 {
                 return Some(pending);

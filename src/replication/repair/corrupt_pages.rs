@@ -22,11 +22,13 @@ impl Repairer {
         let store = self.replica.store().clone();
         store.repair_metadata();
         let Some(corrupt) = store.pending_corruption() else { return };
+
         let unreadable =
             blocking(&**self.replica.spawn(), move || store.retry_unreadable_pages()).await;
         if last_attempt.replace((corrupt, unreadable)) == Some((corrupt, unreadable)) {
             return;
         }
+
         match self.try_rebuild(unreadable > 0).await {
             Ok(true) => *last_attempt = None,
             Ok(false) => self.replica.corruption().request_restart(),
@@ -47,24 +49,30 @@ impl Repairer {
         if is_disk_failing && self.coordinator.layouts().is_single_node() {
             return Err(ONLY_REPLICA_ERROR.to_owned());
         }
-        // Only a complete catalog lists every stream that may have rows in a range.
+
+        // Only a complete catalog lists every stream that may have rows in a range, so give up
+        // without one.
         if catalog.is_partial()
             || catalog.corrupt_keys().iter().any(|key| catalog.get(key).is_none())
         {
             return Ok(false);
         }
-        let store = replica.store().clone();
+
         // Determine which rows the rebuild would lose. This fails if the table directory is
         // corrupt.
+        let store = replica.store().clone();
         let assessment = blocking(&**replica.spawn(), move || store.assess_loss()).await.ok();
         let Some(assessment) = assessment.filter(|it| it.ranges.iter().all(has_stream_rows)) else {
             return Ok(false);
         };
+
         let mut streams = catalog.streams();
         streams.retain(|stream| assessment.ranges.iter().any(|range| range.overlaps(&stream.0)));
         if is_disk_failing && streams.iter().any(|stream| replica.is_only_replica(*stream)) {
             return Err(ONLY_REPLICA_ERROR.to_owned());
         }
+
+        // Mark the streams durably first, so that the rebuild cannot lose their rows unnoticed.
         for stream in &streams {
             replica.mark_corrupt(*stream, &"some of its data may be in a corrupt disk page");
         }
@@ -74,6 +82,7 @@ impl Repairer {
         let admission = store.admit(WriteClass::Reserve, markers.iter().map(RowOp::bytes).sum());
         let ticket = store.submit(admission.map_err(|error| error.to_string())?, markers);
         ticket.await.map_err(|error| error.to_string())?;
+
         // If more corrupt pages have appeared, the next attempt covers them.
         store.rebuild(assessment).await.map(|_| true).map_err(|error| error.to_string())
     }

@@ -54,10 +54,12 @@ impl Repairer {
             if self.coordinator.layouts().current().id != layout.id {
                 return Err("the layout changed while moved queues and topics were being deleted");
             }
+
             // Waiting consumers must move to a replica, even if this node never stored a message.
             if let Ok(Some(cell)) = replica.cell_if_loaded(stream).await {
                 cell.notify_all();
             }
+
             let store = replica.store().clone();
             let is_empty =
                 move || scan::deletions(&store, stream, 1).is_ok_and(|rows| rows.is_empty());
@@ -67,12 +69,14 @@ impl Repairer {
                 }
                 continue;
             }
+
             if !view.contains(replica.node()) || !self.retain_sequenced_messages(stream).await? {
                 self.clear(stream).await?;
                 replica.clear_corruption_marker(stream).await?;
             }
             count += 1;
         }
+
         Ok(count)
     }
 
@@ -88,6 +92,7 @@ impl Repairer {
         if !is_queue || replica.has_corruption_marker(stream) {
             return Ok(false);
         }
+
         let mut cursor = Some(ScanCursor::default());
         while let Some(from) = cursor {
             replica
@@ -103,6 +108,7 @@ impl Repairer {
             self.delete_rows(ops).await?;
             cursor = next;
         }
+
         replica
             .reload(stream)
             .await
@@ -153,6 +159,7 @@ impl Repairer {
         // Do not pause for a stream that still exists, because it is short of one replica until the
         // old rows are deleted.
         let pause = if needs_marker { Duration::ZERO } else { SWEEP_PAUSE };
+
         loop {
             store
                 .barrier()
@@ -160,17 +167,19 @@ impl Repairer {
                 .map_err(|_| "failed to delete a local replica: the local store has stopped")?;
             let store_handle = store.clone();
             let read = move || scan::deletions(&store_handle, stream, DROP_BATCH_ROWS);
-            let ops = blocking(&**replica.spawn(), read).await;
-            let mut ops =
-                ops.map_err(|_| "failed to delete a local replica: cannot read it from disk")?;
+            let mut ops = blocking(&**replica.spawn(), read)
+                .await
+                .map_err(|_| "failed to delete a local replica: cannot read it from disk")?;
             if ops.is_empty() {
                 return Ok(());
             }
+
             let is_large = ops.len() >= DROP_BATCH_ROWS;
             if std::mem::take(&mut needs_marker) {
                 ops.push(corruption::marker_op(stream, Loss::unknown()));
             }
             self.delete_rows(ops).await?;
+
             // Sweep only now that the marker is durable. For a few rows, a commit is cheaper than a
             // table transaction.
             if is_large && !std::mem::replace(&mut is_swept, true) {
@@ -183,8 +192,8 @@ impl Repairer {
 
     async fn delete_rows(&self, ops: Vec<RowOp>) -> Result<(), &'static str> {
         let store = self.replica.store();
-        let admission = store.admit(WriteClass::Reserve, ops.len() * KEY_BYTES);
-        let admission = admission
+        let admission = store
+            .admit(WriteClass::Reserve, ops.len() * KEY_BYTES)
             .map_err(|_| "failed to commit a deletion: too many writes are waiting for the disk")?;
         store
             .submit(admission, ops)

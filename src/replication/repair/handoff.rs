@@ -60,9 +60,12 @@ impl Repairer {
         stream: &StreamRef,
         sources: &BTreeMap<NodeId, SourceCompleteness>,
     ) -> bool {
-        let is_complete = |node: &NodeId| match *node == self.replica.node() {
-            true => self.is_locally_intact(stream.generation),
-            false => sources[node] == SourceCompleteness::Complete,
+        let is_complete = |node: &NodeId| {
+            if *node == self.replica.node() {
+                self.is_locally_intact(stream.generation)
+            } else {
+                sources[node] == SourceCompleteness::Complete
+            }
         };
         is_read_quorum(
             &stream.view.old_set_only(),
@@ -147,6 +150,7 @@ impl Repairer {
             }
             return true;
         }
+
         let Ok(cell) = replica.cell(stream).await else { return false };
         let bytes = (2 + idle.max_counters.len()) * ROW_BYTES;
         let merge = |state: &mut Stream, _| match state.merge_idle_snapshot(idle) {
@@ -155,6 +159,7 @@ impl Repairer {
         };
         let is_applied =
             replica.apply_repair(&cell, WriteClass::Reserve, bytes, merge).await.unwrap_or(false);
+
         if is_applied {
             replica.digest(&cell).await;
         }
@@ -177,6 +182,7 @@ impl Repairer {
                     ((), state.merge_leases(reader, &leases, now_ms))
                 })
                 .await?;
+
             match leases.attempts.last() {
                 Some(last) if leases.attempts.len() >= ATTEMPTS_MAX => {
                     after = Some(last.position.1)

@@ -136,8 +136,11 @@ impl Repairer {
             let probe = self.track(stream, peer, tracker, &has_timed_out);
             probes.push(self.replica.tasks().isolate(REPAIR_TASK, generation, probe));
         }
-        // The remaining streams have the same digest on the peer, or are no longer shared.
+
+        // The remaining streams have the same digest on the peer, or are no longer shared, so stop
+        // tracking them.
         trackers.clear();
+
         let mut lagging = BTreeMap::new();
         let mut probes = stream::iter(probes).buffer_unordered(CONCURRENT_PROBES_MAX);
         while let Some(result) = probes.next().await {
@@ -176,6 +179,7 @@ impl Repairer {
             Some(tracker) => tracker,
             None => Tracker::new(baseline().await, Instant::now()),
         };
+
         let started_at = Instant::now();
         if !self.coordinator.is_up(peer) {
             // When the peer returns, it counts as behind until it has shown that it is not.
@@ -189,15 +193,18 @@ impl Repairer {
                 result = tokio::time::timeout(PROBE_TIMEOUT, probe).await.ok();
                 has_timed_out.fetch_or(result.is_none(), Ordering::Relaxed);
             }
+
             match result {
                 Some(Ok(true)) => tracker.advance(baseline().await, Instant::now()),
                 Some(Ok(false)) => tracker.record_miss(started_at),
-                // The response may be queued behind the pulled messages, on this node's slow link.
+                // The response may be queued behind the pulled messages, on this node's slow link,
+                // so do not blame the peer.
                 _ if was_pulling || self.lag.is_pulling() => {}
-                // Time beyond the timeout was lost on this node.
+                // Time beyond the timeout was lost on this node, so it does not count as lag.
                 _ => tracker.record_miss(Instant::now().min(started_at + PROBE_TIMEOUT)),
             }
         }
+
         Some((stream, tracker))
     }
 
@@ -217,6 +224,7 @@ impl Repairer {
         if cell.inspect(|state| state.is_ahead_of(&gaps, &description, baseline)) {
             return Ok(false);
         }
+
         let ids: Vec<KeyedId> = cell.inspect(|state| state.expected_keyed_ids(baseline));
         if ids.is_empty() {
             return Ok(true);

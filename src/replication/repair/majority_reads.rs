@@ -122,6 +122,7 @@ impl Repairer {
         let Ok(_permit) = timeout_at(deadline, self.majority_checks.acquire()).await else {
             return BTreeSet::new();
         };
+
         let query = |node| self.call_with_layout(node, stream.generation, request.clone());
         let is_confirmed = |responses: &Responses<Vec<T>>, i: usize| {
             responses.has_majority(|items| items.get(i).is_some_and(confirms))
@@ -131,6 +132,7 @@ impl Repairer {
             (0..ids.len()).all(|i| is_confirmed(responses, i))
         });
         let Some(responses) = read.await else { return BTreeSet::new() };
+
         (0..ids.len()).filter(|i| is_confirmed(&responses, *i)).map(|i| ids[i]).collect()
     }
 
@@ -145,6 +147,7 @@ impl Repairer {
         {
             return true;
         }
+
         let Ok(cell) = self.replica.cell(stream.generation).await else { return false };
         let pull = |peer| async move {
             self.coordinator.wait_if_spare(stream, peer).await;
@@ -152,6 +155,7 @@ impl Repairer {
             let is_complete = report.completeness == SourceCompleteness::Complete;
             Ok(WithLayout { value: is_complete, layout_version: report.layout_version })
         };
+
         // Background work may outlive the stream's deadline, so the sync has one of its own
         // [OperationsHaveDeadlines].
         let deadline = Instant::now() + OPERATION_TIMEOUT;
@@ -169,20 +173,28 @@ impl Repairer {
         stream: &StreamRef,
         cell: &Arc<StreamCell>,
     ) -> bool {
-        let fetch_if_newer = |peer| async move {
-            let request = requests::SubscriptionsVersion { stream: stream.generation };
-            let WithLayout { value: version, layout_version } =
-                self.call_peer(peer, request).await?;
-            if version > cell.decide(|state| state.subscriptions().version) {
-                self.fetch_subscriptions(cell, peer).await?;
-            }
-            Ok(WithLayout { value: true, layout_version })
-        };
+        let fetch_if_newer = |peer| self.fetch_newer_subscriptions(stream, cell, peer);
+
         let deadline = stream.deadline.expires_at();
         let sync = || async move {
             self.check_against_majority(stream, deadline, fetch_if_newer, |_| true).await.is_some()
         };
         cell.subscriptions_sync.run(Instant::now(), deadline, sync).await
+    }
+
+    /// Adopts a peer's subscription set if it is newer than the local one.
+    async fn fetch_newer_subscriptions(
+        &self,
+        stream: &StreamRef,
+        cell: &Arc<StreamCell>,
+        peer: NodeId,
+    ) -> Result<WithLayout<bool>, RepairError> {
+        let request = requests::SubscriptionsVersion { stream: stream.generation };
+        let WithLayout { value: version, layout_version } = self.call_peer(peer, request).await?;
+        if version > cell.decide(|state| state.subscriptions().version) {
+            self.fetch_subscriptions(cell, peer).await?;
+        }
+        Ok(WithLayout { value: true, layout_version })
     }
 
     /// Settles a message locally if a majority has settled it [LookupsMergeSettlements]. Returns
@@ -203,6 +215,7 @@ impl Repairer {
                 self.call_with_layout(peer, stream.generation, request).await?;
             Ok(WithLayout { value: not_pending == [false], layout_version })
         };
+
         let check = self.check_against_majority(stream, deadline, is_pending, |_| true);
         let Some(responses) = check.await else { return false };
         // A peer that disagrees has either settled the message or never stored it.
@@ -219,28 +232,43 @@ impl Repairer {
         cell: &Arc<StreamCell>,
         reader: SubscriptionId,
     ) -> bool {
-        let has_none = |peer| async move {
-            let request = requests::DeadLetters { stream: cell.generation, reader };
-            let WithLayout { value: dead, layout_version } = self.call_peer(peer, request).await?;
-            let Some(dead) = dead else { return Ok(WithLayout { value: false, layout_version }) };
-            let missed: DotSet = self.replica.with_state(cell, |state, now_ms| {
-                let is_in_use = |it: &Attempt| it.dead_letter.is_some() && it.is_leased(now_ms);
-                let is_missed = |dot: &Dot| {
-                    !state.is_settled(reader, *dot)
-                        && !state.attempt(reader, *dot).is_some_and(is_in_use)
-                };
-                dead.iter().filter(is_missed).collect()
-            });
-            self.end_stale_leases(stream, cell, reader, &missed, Evidence::BestAvailable).await;
-            Ok(WithLayout { value: missed.is_empty(), layout_version })
-        };
+        let has_none = |peer| self.has_no_missed_dead_letters(stream, cell, reader, peer);
+
         // If one peer disagrees and the other hangs, the caller needs time for another attempt.
         let deadline = Instant::now() + stream.deadline.remaining() / 2;
         let responses =
             self.check_against_majority(stream, deadline, has_none, majority_agrees).await;
+
         // This replica is part of the majority, so its state must be durable too.
         responses.is_some_and(|it| majority_agrees(&it))
             && matches!(timeout_at(deadline, self.replica.store().barrier()).await, Ok(Ok(_)))
+    }
+
+    /// Returns whether each of a peer's dead letters is settled or in use on this replica. Ends the
+    /// stale leases of the others.
+    async fn has_no_missed_dead_letters(
+        &self,
+        stream: &StreamRef,
+        cell: &Arc<StreamCell>,
+        reader: SubscriptionId,
+        peer: NodeId,
+    ) -> Result<WithLayout<bool>, RepairError> {
+        let request = requests::DeadLetters { stream: cell.generation, reader };
+        let WithLayout { value: dead, layout_version } = self.call_peer(peer, request).await?;
+        let Some(dead) = dead else { return Ok(WithLayout { value: false, layout_version }) };
+
+        let missed: DotSet = self.replica.with_state(cell, |state, now_ms| {
+            let is_in_use =
+                |attempt: &Attempt| attempt.dead_letter.is_some() && attempt.is_leased(now_ms);
+            let is_missed = |dot: &Dot| {
+                !state.is_settled(reader, *dot)
+                    && !state.attempt(reader, *dot).is_some_and(is_in_use)
+            };
+            dead.iter().filter(is_missed).collect()
+        });
+
+        self.end_stale_leases(stream, cell, reader, &missed, Evidence::BestAvailable).await;
+        Ok(WithLayout { value: missed.is_empty(), layout_version })
     }
 
     /// A majority read for a caller that goes on to use this replica's state. `agrees` returns

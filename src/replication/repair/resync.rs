@@ -85,12 +85,14 @@ impl Repairer {
             self.clear(generation).await?;
             return self.clear_corruption(generation).await;
         }
+
         replica
             .check_replica(generation)
             .map_err(|_| "this node has not yet deleted its data from an earlier layout")?;
         if replica.is_only_replica(generation) {
             return self.salvage_only_replica(stream).await;
         }
+
         let mut peers = stream.view.old_set_only().replicas();
         peers.retain(|node| *node != replica.node());
         let sets = self.fetch_subscription_sets(generation, peers).await;
@@ -100,14 +102,31 @@ impl Repairer {
         let Stage::Salvaged(since_ms) = stage else {
             return self.start_resync(stream, Redundancy::Replicated, sets).await;
         };
+
         // Wait for earlier operations to finish, so that everything this replica voted for has
         // reached the other replicas.
         let now_ms = self.coordinator.clock().boottime_ms();
         if Duration::from_millis(now_ms.saturating_sub(since_ms)) < OPERATION_DRAIN_TIME {
             return Ok(());
         }
-        // The local replica may lack data that it voted for.
-        let mut sources = BTreeMap::from([(replica.node(), SourceCompleteness::Partial)]);
+
+        self.copy_from_peers(stream, &sets).await?;
+
+        self.finish_resync(generation).await?;
+        tracing::info!(stream = %generation, "repaired a corrupt queue or topic from the other replicas");
+        Ok(())
+    }
+
+    /// Copies a salvaged stream from the peers that have reported their subscription `sets`. Fails
+    /// unless this replica then has everything that it may have voted for.
+    async fn copy_from_peers(
+        &self,
+        stream: &StreamRef,
+        sets: &BTreeMap<NodeId, SubscriptionSet>,
+    ) -> Result<(), &'static str> {
+        // The local replica may lack data that it voted for, so it is only a partial source.
+        let mut sources = BTreeMap::from([(self.replica.node(), SourceCompleteness::Partial)]);
+
         // Pull from each node twice. Once a message's deduplication window has expired, its
         // settlement is merged only if the message was already pulled.
         for node in sets.keys().chain(sets.keys()).copied() {
@@ -116,14 +135,13 @@ impl Repairer {
                 Err(_) => sources.remove(&node),
             };
         }
+
         if !self.is_fully_copied(stream, &sources) {
             return Err("could not copy the data from enough healthy replicas");
         }
         if self.coordinator.layouts().current().id != stream.view.id() {
             return Err("the layout changed during the repair");
         }
-        self.finish_resync(generation).await?;
-        tracing::info!(stream = %generation, "repaired a corrupt queue or topic from the other replicas");
         Ok(())
     }
 
@@ -138,14 +156,17 @@ impl Repairer {
             Redundancy::Single
         };
         self.start_resync(stream, redundancy, BTreeMap::new()).await?;
+
         let loss = marked_loss(self.replica.store(), generation);
         if loss != Loss::default() {
             let name = settings::name(self.replica.catalog(), generation);
             tracing::error!(name, stream = %generation, ?loss,
                 "a corrupt queue or topic that has no other replica has lost data");
             // The marker goes in the same commit, so that the loss is reported exactly once.
-            let ticket = self.replica.report_loss(generation, loss, clear_marker_op(generation));
-            let ticket = ticket.map_err(|_| "too many writes are waiting for the disk")?;
+            let ticket = self
+                .replica
+                .report_loss(generation, loss, clear_marker_op(generation))
+                .map_err(|_| "too many writes are waiting for the disk")?;
             ticket.await.map_err(|_| "the local store has stopped")?;
         }
         self.finish_resync(generation).await

@@ -29,11 +29,12 @@ use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_protocol::filter::{KeyCache, Matcher};
 use tertulia_protocol::lease::{Attempt, GrantRow};
-use tertulia_protocol::message::envelope::Envelope;
+use tertulia_protocol::message::envelope::{Content, Envelope};
 use tertulia_protocol::paging::Pager;
 use tertulia_protocol::record::{Filter, Start};
 use tertulia_protocol::stream::{
-    DedupEntry, DeliveryMeta, Position, ReaderMeta, Sizes, StreamKind, StreamMeta, SubscriptionSet,
+    DedupEntry, DeliveryMeta, Position, ReaderFilter, ReaderMeta, Sizes, StreamKind, StreamMeta,
+    SubscriptionSet,
 };
 use tertulia_store::{ReadError, Row, RowOp, Store, Table, UNVERIFIED_PENDING, WriteClass};
 
@@ -67,18 +68,22 @@ impl Repairer {
     ) -> SalvageResult {
         let generation = stream.generation;
         let mut loss = marked_loss(replica.store(), generation);
+
         // Persist the marker first, because from here on this replica may lack data that it voted
         // for.
         replica.write_marker(marker_op(generation, loss)).await?;
+
         let _exclusive = self.rewrite_lock.lock().await;
         let (kind, _) =
             replica.bounds(generation).ok_or("the queue or topic was deleted during the repair")?;
         replica.loaded.save_last_sequence(generation);
         let mut rows = Rewriter { replica, stream: generation, pending: Vec::new() };
         rows.commit().await?;
+
         let pager = Pager::new(&replica.pages);
         let listed = rows.survey(&mut loss, &pager).await?;
         replica.write_marker(marker_op(generation, loss)).await?;
+
         let set = match kind {
             StreamKind::Queue => None,
             StreamKind::Topic => Some(rows.restore_subscriptions(set).await?),
@@ -93,11 +98,14 @@ impl Repairer {
                 "failed to recover data: a later version wrote some messages; upgrade this node",
             );
         }
+
         inventory.count_loss(&listed, &mut loss);
         replica.write_marker(marker_op(generation, loss)).await?;
+
         inventory.write_sizes(&mut rows).await?;
         inventory.drop_stale_rows(&mut rows).await?;
         inventory.write_meta(&mut rows, loss).await?;
+
         replica
             .reload(generation)
             .await
@@ -106,6 +114,8 @@ impl Repairer {
         let unreadable = inventory.corrupt.len();
         tracing::warn!(stream = %generation, intact, unreadable, lost = loss.messages, "rebuilt a corrupt queue or topic from its intact messages");
         replica.corruption().mark_salvaged(generation, self.coordinator.clock());
+
+        // Tell the reloaded stream which of its messages are intact, and which are corrupt.
         let cell = replica
             .wait_for_cell(generation)
             .await
@@ -142,12 +152,12 @@ impl Rewriter<'_> {
         loop {
             let store = self.replica.store().clone();
             let last = last.clone();
-            let read =
-                blocking(&**self.replica.spawn(), move || read_rows(&store, table, &from, &last));
-            let rows = read
+            let read = move || read_rows(&store, table, &from, &last);
+            let rows = blocking(&**self.replica.spawn(), read)
                 .await
                 .map_err(|_| "failed to recover data: cannot read the queue or topic from disk")?;
             let Some((end, _)) = rows.last() else { return self.commit().await };
+
             from = Bound::Excluded(end.clone());
             rows.iter().for_each(|(key, row)| visit(key, row.as_ref(), &mut self.pending));
             if self.pending.len() >= ROWS_PER_STEP {
@@ -174,15 +184,16 @@ impl Rewriter<'_> {
     async fn commit(&mut self) -> SalvageResult {
         let store = self.replica.store();
         for ops in std::mem::take(&mut self.pending).chunks(ROWS_PER_STEP) {
-            let admission = store.admit(WriteClass::Reserve, ops.iter().map(RowOp::bytes).sum());
-            let admission = admission.map_err(
-                |_| "failed to write recovered data: too many writes are waiting for the disk",
-            )?;
+            let admission =
+                store.admit(WriteClass::Reserve, ops.iter().map(RowOp::bytes).sum()).map_err(
+                    |_| "failed to write recovered data: too many writes are waiting for the disk",
+                )?;
             store
                 .submit(admission, ops.to_vec())
                 .await
                 .map_err(|_| "failed to write recovered data: the local store has stopped")?;
         }
+
         store
             .barrier()
             .await
@@ -200,6 +211,7 @@ impl Rewriter<'_> {
             })
             .await?;
         }
+
         let mut listed = PagedDots::new(pager);
         self.for_each(Table::Sizes, |key, row, _| {
             if let Some((row_id, row)) = parse_sizes_key(key).zip(row) {
@@ -324,6 +336,7 @@ impl<'a> Inventory<'a> {
             dot.map(|dot| self.dedup_entries.insert(dot)).is_some()
         })
         .await?;
+
         rows.for_each(Table::Pending, |key, row, _| {
             let Some((id, position)) = parse_unsettled_key(key) else { return };
             if !self.has_reader(id) {
@@ -351,21 +364,25 @@ impl<'a> Inventory<'a> {
             self.has_unknown_format = true;
             return;
         };
+
         let stream = self.stream.generation;
         let envelope = message.as_ref().map(|message| &*message.envelope);
         self.check_unverified_rows(position, envelope, ops);
         let restored = self.readers_to_restore(dot, envelope);
         self.reopened_count += restored.len() as u64;
+
         let is_needed = self.set.is_none() || self.unsettled.contains(dot) || !restored.is_empty();
         let id_without_entry = dot.key().filter(|_| !self.dedup_entries.contains(dot));
         if !is_needed {
             self.unneeded.insert(dot);
         }
         // The store may have restored a second payload, from an attempt that was never committed.
+        // Keep only the first.
         let is_duplicate = self.present.contains(dot);
         if !is_needed || is_duplicate || (id_without_entry.is_some() && message.is_none()) {
             return ops.push(delete(Table::Messages, message_key(stream, position)));
         }
+
         self.present.insert(dot);
         self.sizes.insert(dot, row.map_or(1, |row| row.bytes.len()));
         ops.extend(
@@ -373,6 +390,7 @@ impl<'a> Inventory<'a> {
                 .into_iter()
                 .map(|id| put(Table::Pending, unsettled_key(stream, id, position), &())),
         );
+
         let Some(message) = message else { return self.corrupt.push(position) };
         // A keyed message keeps the timestamp that this replica saw first.
         if let Some(meta) = DeliveryMeta::from_message(&message) {
@@ -423,25 +441,30 @@ impl<'a> Inventory<'a> {
         let Some(set) = &self.set else { return Vec::new() };
         let filters = set.filters.iter();
         let Some(envelope) = envelope else { return filters.map(|(id, _)| *id).collect() };
-        // A subscription created after the publish may have been backfilled with the message.
+
+        // A subscription created after the publish may have been backfilled with the message, so
+        // evaluate its filter.
         let is_older = envelope.header.set_version < set.version;
         let content = is_older.then(|| self.stream.decrypt(envelope)).flatten();
-        let matches_filter = |id, entry| {
-            content.as_ref().is_some_and(|it| {
-                let key = it.routing_key.as_deref();
-                let key_cache = &mut KeyCache::new();
-                let is_match = |filter: &Filter| {
-                    !Matcher::new([filter]).matches(key, &it.attributes, key_cache).is_empty()
-                };
-                // A filter that this node does not know yet may match.
-                with_filter(self.catalog, id, entry, is_match).unwrap_or(true)
-            })
-        };
         let matching = filters.filter(|(id, filter)| {
             envelope.header.matched.contains(id)
-                || (self.may_have_backfilled(**id, envelope) && matches_filter(**id, *filter))
+                || (self.may_have_backfilled(**id, envelope)
+                    && content
+                        .as_ref()
+                        .is_some_and(|content| self.may_match(**id, filter, content)))
         });
         matching.map(|(id, _)| *id).collect()
+    }
+
+    /// Returns whether a message matches a subscription's filter, or this node does not know that
+    /// filter yet.
+    fn may_match(&self, id: SubscriptionId, entry: &ReaderFilter, content: &Content) -> bool {
+        let key = content.routing_key.as_deref();
+        let key_cache = &mut KeyCache::new();
+        let is_match = |filter: &Filter| {
+            !Matcher::new([filter]).matches(key, &content.attributes, key_cache).is_empty()
+        };
+        with_filter(self.catalog, id, entry, is_match).unwrap_or(true)
     }
 
     /// Returns whether a subscription starts early enough for a message that predates it.
@@ -470,11 +493,13 @@ impl<'a> Inventory<'a> {
             parse_sizes_key(key).is_some_and(|row_id| self.sizes.encode_row(row_id).is_some())
         })
         .await?;
+
         let mut after = None;
         loop {
             let row_ids: Vec<Dot> = self.sizes.row_keys(after).take(ROWS_PER_STEP).collect();
             let Some(last) = row_ids.last() else { return Ok(()) };
             after = Some(*last);
+
             for (row_id, bytes) in
                 row_ids.into_iter().filter_map(|it| Some((it, self.sizes.encode_row(it)?)))
             {
@@ -493,6 +518,7 @@ impl<'a> Inventory<'a> {
             is_present(parse_meta_key(key)) && decode::<DeliveryMeta>(row).is_some()
         })
         .await?;
+
         rows.for_each(Table::Pending, |key, row, ops| {
             let unsettled = parse_unsettled_key(key).filter(|(id, _)| self.has_reader(*id));
             if !is_present(unsettled.map(|(_, position)| position.1)) {
@@ -503,10 +529,12 @@ impl<'a> Inventory<'a> {
             }
         })
         .await?;
+
         if self.redundancy == Redundancy::Replicated {
             // A deduplication entry without its message would mean that the message is settled.
             rows.retain(Table::DedupKeys, |key, _| is_present(parse_dedup_entry_key(key))).await?;
         }
+
         rows.retain(Table::Grants, |_, row| decode::<GrantRow>(row).is_some()).await?;
         rows.retain(Table::Attempts, |key, row| {
             parse_reason_key(key).is_some() || decode::<Attempt>(row).is_some()
@@ -516,12 +544,9 @@ impl<'a> Inventory<'a> {
 
     /// Rewrites the context and the state of the readers.
     async fn write_meta(&self, rows: &mut Rewriter<'_>, loss: Loss) -> SalvageResult {
-        // If nothing is missing, the context is right. It keeps a link or a restore from storing an
-        // acknowledged message again.
-        let keeps_context =
-            self.redundancy == Redundancy::Single && loss.messages == 0 && !loss.has_unknown_extent;
         let stream = rows.stream;
         let numbered = self.present.numbered();
+
         let mut meta = StreamMeta::default();
         rows.for_each(Table::Streams, |key, row, ops| {
             if key == stream.0 {
@@ -532,10 +557,7 @@ impl<'a> Inventory<'a> {
             } else if key != subscriptions_key(stream) {
                 ops.push(match row.and_then(decode::<ReaderMeta>) {
                     Some(reader) => {
-                        let keyed = reader.purged.keyed().map(Dot::Keyed);
-                        let mut purged: DotSet =
-                            keyed.filter(|dot| self.present.contains(*dot)).collect();
-                        purged.merge(&reader.purged.intersection(&numbered));
+                        let purged = self.retain_present(&reader.purged, &numbered);
                         put(Table::Streams, key.to_vec(), &ReaderMeta { purged, ..reader })
                     }
                     None => delete(Table::Streams, key.to_vec()),
@@ -543,6 +565,11 @@ impl<'a> Inventory<'a> {
             }
         })
         .await?;
+
+        // If nothing is missing, the context is right. It keeps a link or a restore from storing an
+        // acknowledged message again.
+        let keeps_context =
+            self.redundancy == Redundancy::Single && loss.messages == 0 && !loss.has_unknown_extent;
         if keeps_context {
             meta.context.merge(&numbered);
         } else {
@@ -550,5 +577,14 @@ impl<'a> Inventory<'a> {
         }
         rows.pending.push(put(Table::Streams, stream.0.to_vec(), &meta));
         rows.commit().await
+    }
+
+    /// Returns those of `dots` whose messages are present. `numbered` has the sequenced and derived
+    /// dots of all present messages.
+    fn retain_present(&self, dots: &DotSet, numbered: &DotSet) -> DotSet {
+        let keyed = dots.keyed().map(Dot::Keyed);
+        let mut present: DotSet = keyed.filter(|dot| self.present.contains(*dot)).collect();
+        present.merge(&dots.intersection(numbered));
+        present
     }
 }

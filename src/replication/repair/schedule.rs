@@ -3,9 +3,10 @@
 
 use super::Repairer;
 use super::{RepairError, requests};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tertulia_base::ids::NodeId;
+use tertulia_base::ids::{Generation, NodeId};
 use tertulia_base::limits::{COMPARE_INTERVAL, COMPARE_SLOTS_INTERVAL, COMPARE_STREAMS_MAX};
 use tertulia_base::tasks::{Step, Task, TaskRunner, Wake};
 use tertulia_protocol::op::ReplicaError;
@@ -38,6 +39,7 @@ impl Task for Comparisons {
             queue.remove_peer(self.peer);
             return Step::DONE;
         }
+
         let is_due = self.slots_compared_at.is_none_or(|at| at.elapsed() >= COMPARE_SLOTS_INTERVAL);
         if is_due {
             repairer.queue_awaited_streams(self.peer);
@@ -45,6 +47,7 @@ impl Task for Comparisons {
         repairer.queue_changed_streams();
         let error = repairer.compare_with(self.peer).await;
         queue.finish_round(self.peer);
+
         // If the peer does not respond, the slot comparison stays due and runs as soon as the peer
         // is back.
         if is_due && error.is_none() && repairer.compare_slots(self.peer).await {
@@ -74,8 +77,9 @@ impl Repairer {
     /// [EmptyRequiresMajority].
     fn queue_awaited_streams(&self, peer: NodeId) {
         let mut streams = self.replica.awaited_streams();
-        streams
-            .retain(|it| self.coordinator.find_stream(*it).is_some_and(|s| s.view.contains(peer)));
+        streams.retain(|stream| {
+            self.coordinator.find_stream(*stream).is_some_and(|stream| stream.view.contains(peer))
+        });
         let now = Instant::now();
         self.replica.repair_queue().requeue(peer, streams.into_iter().map(|it| (it, now)));
     }
@@ -101,16 +105,58 @@ impl Repairer {
         let replica = &self.replica;
         let queue = replica.repair_queue();
         let mut due = queue.take_for(peer, COMPARE_STREAMS_MAX);
-        // A peer that was down may not know yet that it no longer replicates a stream. Its data is
-        // stale, and may include messages that were settled and forgotten. If this node no longer
-        // replicates the stream, its emptied copy would differ forever.
+
+        // Compare only the streams that both nodes replicate. A peer that was down may not know yet
+        // that it no longer does. Its data is stale, and may include messages that were settled and
+        // forgotten. If this node no longer does, its emptied copy would differ forever.
         due.retain(|stream, _| {
-            let stream = self.coordinator.find_stream(*stream);
-            stream.is_none_or(|it| it.view.contains(peer) && it.view.contains(replica.node()))
+            self.coordinator.find_stream(*stream).is_none_or(|stream| {
+                stream.view.contains(peer) && stream.view.contains(replica.node())
+            })
         });
         if due.is_empty() {
             return None;
         }
+
+        let (digests, mut with_corrupt_messages) = self.digest_due_streams(peer, &mut due).await;
+        let request = requests::Compare { sender: replica.node(), digests };
+        let Ok(mut differing) = self.call_peer(peer, request).await else {
+            queue.requeue(peer, due);
+            return Some("failed to compare replicas: the peer did not respond".to_owned());
+        };
+
+        // A peer with the same digest may have an intact copy of a message that is corrupt on this
+        // node, so catch up on those streams too.
+        with_corrupt_messages.retain(|generation| !differing.contains(generation));
+        differing.extend(with_corrupt_messages);
+
+        let mut last_error = None;
+        for generation in differing {
+            if let Some(stream) = self.coordinator.find_stream(generation)
+                && let Ok(Err(error)) = replica
+                    .tasks()
+                    .isolate(REPAIR_TASK, generation, self.catch_up_in_background(&stream, peer))
+                    .await
+            {
+                tracing::debug!(%error, %peer, stream = %generation, "failed to catch up with a peer");
+                if !is_expected(&error) {
+                    last_error = Some(error.to_string());
+                }
+            }
+            // The stream stays due until a comparison finds no difference.
+            queue.requeue(peer, due.get(&generation).map(|since| (generation, *since)));
+        }
+        last_error
+    }
+
+    /// Returns the digests of the due streams, and the streams that have corrupt messages. Removes
+    /// deleted streams from `due`, and queues those again that cannot be read now.
+    async fn digest_due_streams(
+        &self,
+        peer: NodeId,
+        due: &mut BTreeMap<Generation, Instant>,
+    ) -> (Vec<(Generation, u64)>, Vec<Generation>) {
+        let replica = &self.replica;
         let mut digests = Vec::with_capacity(due.len());
         let mut with_corrupt_messages = Vec::new();
         for (generation, since) in &due.clone() {
@@ -125,43 +171,17 @@ impl Repairer {
                         with_corrupt_messages.push(*generation);
                     }
                 }
-                // The stream was deleted.
                 Ok(Err(ReplicaError::Sealed)) => _ = due.remove(generation),
-                _ => queue.requeue(peer, [(*generation, *since)]),
+                _ => replica.repair_queue().requeue(peer, [(*generation, *since)]),
             }
         }
-        let request = requests::Compare { sender: replica.node(), digests };
-        let Ok(mut differing) = self.call_peer(peer, request).await else {
-            queue.requeue(peer, due);
-            return Some("failed to compare replicas: the peer did not respond".to_owned());
-        };
-        // A peer with the same digest may have an intact copy of a message that is corrupt on this
-        // node.
-        with_corrupt_messages.retain(|generation| !differing.contains(generation));
-        differing.extend(with_corrupt_messages);
-        let mut last_error = None;
-        for generation in differing {
-            if let Some(stream) = self.coordinator.find_stream(generation)
-                && let Ok(Err(error)) = replica
-                    .tasks()
-                    .isolate(REPAIR_TASK, generation, self.catch_up_in_background(&stream, peer))
-                    .await
-            {
-                tracing::debug!(%error, %peer, stream = %generation, "failed to catch up with a peer");
-                // Backpressure, layout changes and deletions are not failures of this task.
-                let is_expected = matches!(
-                    error,
-                    RepairError::Rejected(
-                        ReplicaError::Overloaded | ReplicaError::NotMember | ReplicaError::Sealed
-                    )
-                );
-                if !is_expected {
-                    last_error = Some(error.to_string());
-                }
-            }
-            // The stream stays due until a comparison finds no difference.
-            queue.requeue(peer, due.get(&generation).map(|since| (generation, *since)));
-        }
-        last_error
+        (digests, with_corrupt_messages)
     }
+}
+
+/// Returns whether an error is due to backpressure, a layout change or a deletion. These are not
+/// failures of the comparison task.
+fn is_expected(error: &RepairError) -> bool {
+    use ReplicaError::{NotMember, Overloaded, Sealed};
+    matches!(error, RepairError::Rejected(Overloaded | NotMember | Sealed))
 }

@@ -9,6 +9,7 @@ use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::op::ReplicaError;
 use tertulia_protocol::stream::{CHUNKS_PER_CALL_MAX, Chunk, Position};
+use tertulia_store::Store;
 
 /// The number of messages verified at a time.
 const BATCH_MESSAGES: usize = 256;
@@ -23,6 +24,28 @@ pub(super) struct ScrubBatch {
     pub(super) next: Option<Position>,
 }
 
+/// Reads the messages that follow `after`. Returns the unreadable ones, the total size of the
+/// others, and the cursor for the next batch. Blocks.
+fn read_batch(
+    store: &Store,
+    stream: Generation,
+    after: Option<Position>,
+) -> Result<(Vec<Position>, u64, Option<Position>), scan::LoadError> {
+    let (positions, next) =
+        scan::positions(store, stream, SubscriptionId::QUEUE, after, BATCH_MESSAGES)?;
+
+    let mut unreadable = Vec::new();
+    let mut bytes = 0;
+    for position in positions {
+        match scan::message(store, stream, position) {
+            Ok(Some(message)) => bytes += message.envelope.ciphertext.len() as u64,
+            Err(error @ scan::LoadError::UnknownFormat(_)) => return Err(error),
+            _ => unreadable.push(position),
+        }
+    }
+    Ok((unreadable, bytes, next))
+}
+
 impl Replica {
     /// Verifies the next batch of a stream's messages. Unreadable messages are marked as corrupt,
     /// so that repair pulls them from another replica.
@@ -33,27 +56,16 @@ impl Replica {
     ) -> Result<ScrubBatch, ReplicaError> {
         let store = self.store().clone();
         store.barrier().await.map_err(|_| ReplicaError::Stopping)?;
-        let read = move || {
-            let (positions, next) =
-                scan::positions(&store, stream, SubscriptionId::QUEUE, after, BATCH_MESSAGES)?;
-            let mut unreadable = Vec::new();
-            let mut bytes = 0;
-            for position in positions {
-                match scan::message(&store, stream, position) {
-                    Ok(Some(message)) => bytes += message.envelope.ciphertext.len() as u64,
-                    Err(error @ scan::LoadError::UnknownFormat(_)) => return Err(error),
-                    _ => unreadable.push(position),
-                }
-            }
-            Ok::<_, scan::LoadError>((unreadable, bytes, next))
-        };
-        let result = blocking(&**self.spawn(), read).await;
-        let (unreadable, bytes, next) =
-            result.map_err(|error| self.handle_read_error(stream, &error))?;
+        let read = move || read_batch(&store, stream, after);
+        let (unreadable, bytes, next) = blocking(&**self.spawn(), read)
+            .await
+            .map_err(|error| self.handle_read_error(stream, &error))?;
+
         let mut corrupt = DotSet::new();
         for position in unreadable {
             let cell = self.cell(stream).await?;
-            // The message may simply have been settled since its position was read.
+            // The message may simply have been settled since its position was read, so report it
+            // only if the stream considers it corrupt.
             self.mark_message_corrupt(&cell, position);
             if cell.decide(|state| state.is_corrupt(position)) {
                 corrupt.insert(position.1);
@@ -115,6 +127,7 @@ impl Repairer {
                 break;
             }
         }
+
         Ok(self.replica.wait_for_cell(stream).await?.decide(|state| {
             peer_corrupt.subtract(&state.corrupt_dots());
             !peer_corrupt.iter().any(|dot| state.is_present(dot))

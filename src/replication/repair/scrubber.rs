@@ -79,10 +79,11 @@ impl Repairer {
 
     async fn first_scrub_delay(&self, settings: ScrubSettings) -> Duration {
         let store = self.replica.store().clone();
-        let row = blocking(&**self.replica.spawn(), move || store.get(Table::Node, LAST_PASS_KEY));
-        let row = row.await.ok().flatten();
+        let read = move || store.get(Table::Node, LAST_PASS_KEY);
+        let row = blocking(&**self.replica.spawn(), read).await.ok().flatten();
         let last_ms = row.and_then(|it| it.bytes[..].try_into().ok()).map_or(0, u64::from_le_bytes);
         self.replica.corruption().set_last_scrub(last_ms);
+
         let age = Duration::from_millis(self.coordinator.clock().wall_ms().saturating_sub(last_ms));
         let due_in = settings.interval.saturating_sub(age);
         due_in.max(START_DELAY.min(settings.interval))
@@ -96,10 +97,12 @@ impl Repairer {
         let mut streams = replica.catalog().streams();
         streams.retain(|stream| replica.check_replica(*stream).is_ok());
         replica.corruption().set_scrub_remaining(streams.len());
+
         replica.store().repair_header();
         for table in [Table::Node, Table::Records, Table::Acceptors] {
             self.scrub_table(table, settings).await;
         }
+
         let mut skipped = 0;
         while let Some(stream) = streams.pop() {
             // Other errors mean that the stream was deleted or moved during the pass.
@@ -108,19 +111,27 @@ impl Repairer {
             skipped += usize::from(result == Ok(Err(ReplicaError::Corrupt)));
             replica.corruption().set_scrub_remaining(streams.len());
         }
-        if !self.verify_cached_pages(Some(settings)).await {
-            return skipped;
+
+        if self.verify_cached_pages(Some(settings)).await {
+            self.record_finished_pass();
         }
+        skipped
+    }
+
+    /// Notes the time of the last pass, in memory and on disk.
+    fn record_finished_pass(&self) {
+        let replica = &self.replica;
         let now_ms = self.coordinator.clock().wall_ms();
         replica.corruption().set_last_scrub(now_ms);
+
+        // If this row is lost, the node merely scrubs earlier than necessary after a restart, so do
+        // not wait for the commit.
         let key = LAST_PASS_KEY.to_vec();
         let bytes = now_ms.to_le_bytes().to_vec();
         let row = RowOp::Put { table: Table::Node, key: key.into(), tag: 1, bytes: bytes.into() };
-        // If this row is lost, the node merely scrubs earlier than necessary after a restart.
         if let Ok(admission) = replica.store().admit(WriteClass::Reserve, row.bytes()) {
             drop(replica.store().submit_internal(admission, vec![row]));
         }
-        skipped
     }
 
     /// Verifies the on-disk contents of cached table pages, which ordinary reads never fetch from

@@ -12,8 +12,10 @@ use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
 use tertulia_base::limits::{FAN_OUT_ROWS_MAX, PULL_BYTES_MAX, PULL_MESSAGES_MAX};
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::Dot;
+use tertulia_protocol::message::envelope::StoredMessage;
 use tertulia_protocol::op::ReplicaError;
 use tertulia_protocol::stream::{CHUNKS_PER_CALL_MAX, Location, MIN_DOT, Position, Stream};
+use tertulia_store::Store;
 
 /// The number of positions scanned at a time for a pull. Finding a position costs as much as
 /// reading its message.
@@ -197,14 +199,16 @@ impl Replica {
         peer: NodeId,
         digests: Vec<(Generation, u64)>,
     ) -> Result<RepairResponse, ReplicaError> {
-        let mut differing = Vec::new();
         self.check_member()?;
+
+        let mut differing = Vec::new();
         for (stream, peer_digest) in digests {
             // Skip a stream that this node does not replicate, because its leftover rows say
             // nothing about the stream's current state [OnlyReplicasVote].
             if self.check_healthy(stream).is_err() {
                 continue;
             }
+
             let digest = async { Ok(self.digest(&*self.hashed_cell(stream).await?).await) };
             let is_same = match self.tasks().isolate(super::REPAIR_TASK, stream, digest).await {
                 Ok(Ok(digest)) => digest == peer_digest,
@@ -218,6 +222,7 @@ impl Replica {
                 differing.push(stream);
             }
         }
+
         self.store().barrier().await.map_err(|_| ReplicaError::Stopping)?;
         Ok(RepairResponse::Differing(differing))
     }
@@ -235,6 +240,7 @@ impl Replica {
             self.scan_locations(&cell, from).await?;
             location = cell.decide(|state| state.locate(&dots));
         }
+
         let spans = match location {
             Location::Within(times) => times.intervals().collect(),
             Location::Anywhere => vec![(0, u64::MAX)],
@@ -244,18 +250,12 @@ impl Replica {
                 return Ok(RepairResponse::Messages(Vec::new(), Some(same_cursor)));
             }
         };
+
         let store = self.store().clone();
         let next_page = move || {
-            let passed =
-                spans.partition_point(|span| after.is_some_and(|it| span.1 < it.0.wall_ms));
-            let Some((from_ms, _)) = spans.get(passed) else { return Ok((Vec::new(), None)) };
-            let from = after.max(Some(position_before(*from_ms)));
-            let (positions, next) =
-                scan::positions(&store, stream, SubscriptionId::QUEUE, from, POSITIONS_PER_PAGE)?;
+            let (requested, next) = requested_page(&store, stream, &dots, &spans, after)?;
             after = next;
-            let requested =
-                positions.into_iter().filter(|position| dots.contains(position.1)).collect();
-            Ok::<_, scan::LoadError>((requested, next))
+            Ok((requested, next))
         };
         let (messages, next) = self.serve_messages(&cell, next_page).await?;
         Ok(RepairResponse::Messages(messages, next))
@@ -298,43 +298,17 @@ impl Replica {
     pub(super) async fn serve_messages(
         &self,
         cell: &Arc<StreamCell>,
-        mut next_page: impl FnMut() -> Result<scan::PositionPage, scan::LoadError> + Send + 'static,
+        next_page: impl FnMut() -> Result<scan::PositionPage, scan::LoadError> + Send + 'static,
     ) -> Result<MessagePage, ReplicaError> {
         let store = self.store().clone();
         let stream = cell.generation;
         store.barrier().await.map_err(|_| ReplicaError::Stopping)?;
         let is_only_replica = self.is_only_replica(stream);
 
-        let read = move || {
-            let mut stored = Vec::new();
-            let mut corrupt = Vec::new();
-            let mut bytes = 0;
-            let mut next = None;
-            for _ in 0..SCAN_PAGES_MAX {
-                let positions;
-                (positions, next) = next_page()?;
-                for position in positions {
-                    match scan::payload(&store, stream, position, is_only_replica)? {
-                        Some(message) => {
-                            bytes += message.envelope.ciphertext.len();
-                            stored.push((position, message));
-                        }
-                        None => corrupt.push(position),
-                    }
-                    if bytes >= PULL_BYTES_MAX || stored.len() >= PULL_MESSAGES_MAX {
-                        return Ok((stored, corrupt, Some(position)));
-                    }
-                }
-                if next.is_none() {
-                    break;
-                }
-            }
-            Ok::<_, scan::LoadError>((stored, corrupt, next))
-        };
-
-        let result = blocking(&**self.spawn(), read).await;
-        let (stored, corrupt, mut next) =
-            result.map_err(|error| self.handle_read_error(stream, &error))?;
+        let read = move || read_payloads(&store, stream, is_only_replica, next_page);
+        let Payloads { stored, corrupt, mut next } = blocking(&**self.spawn(), read)
+            .await
+            .map_err(|error| self.handle_read_error(stream, &error))?;
 
         // The next `Changes` lists these messages as corrupt, so the peer knows to pull them from
         // other replicas.
@@ -360,4 +334,68 @@ impl Replica {
         });
         Ok((messages, next))
     }
+}
+
+/// Returns the positions of `dots` in the page that follows `after`, and the cursor for the next
+/// page. It skips ahead to the next of `spans`, the time ranges that have the messages.
+fn requested_page(
+    store: &Store,
+    stream: Generation,
+    dots: &DotSet,
+    spans: &[(u64, u64)],
+    after: Option<Position>,
+) -> Result<scan::PositionPage, scan::LoadError> {
+    let passed =
+        spans.partition_point(|(_, to_ms)| after.is_some_and(|(hlc, _)| *to_ms < hlc.wall_ms));
+    let Some((from_ms, _)) = spans.get(passed) else { return Ok((Vec::new(), None)) };
+    let from = after.max(Some(position_before(*from_ms)));
+
+    let (positions, next) =
+        scan::positions(store, stream, SubscriptionId::QUEUE, from, POSITIONS_PER_PAGE)?;
+    let requested = positions.into_iter().filter(|position| dots.contains(position.1)).collect();
+    Ok((requested, next))
+}
+
+/// What was read from disk for one response.
+struct Payloads {
+    stored: Vec<(Position, StoredMessage)>,
+    /// The messages whose rows are missing or corrupt.
+    corrupt: Vec<Position>,
+    /// The cursor to continue from, or `None` at the end.
+    next: Option<Position>,
+}
+
+/// Reads the messages that `next_page` lists, until they fill a response.
+fn read_payloads(
+    store: &Store,
+    stream: Generation,
+    is_only_replica: bool,
+    mut next_page: impl FnMut() -> Result<scan::PositionPage, scan::LoadError>,
+) -> Result<Payloads, scan::LoadError> {
+    let mut stored = Vec::new();
+    let mut corrupt = Vec::new();
+    let mut bytes = 0;
+    let mut next = None;
+    for _ in 0..SCAN_PAGES_MAX {
+        let positions;
+        (positions, next) = next_page()?;
+
+        for position in positions {
+            match scan::payload(store, stream, position, is_only_replica)? {
+                Some(message) => {
+                    bytes += message.envelope.ciphertext.len();
+                    stored.push((position, message));
+                }
+                None => corrupt.push(position),
+            }
+            if bytes >= PULL_BYTES_MAX || stored.len() >= PULL_MESSAGES_MAX {
+                return Ok(Payloads { stored, corrupt, next: Some(position) });
+            }
+        }
+
+        if next.is_none() {
+            break;
+        }
+    }
+    Ok(Payloads { stored, corrupt, next })
 }

@@ -3,12 +3,12 @@
 
 use super::calls::Responses;
 use super::requests::WithLayout;
-use super::{ATTEMPTS_MAX, Repairer};
+use super::{ATTEMPTS_MAX, RepairError, Repairer};
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::rows::ROW_BYTES;
 use crate::replica::stream_cell::StreamCell;
 use std::sync::Arc;
-use tertulia_base::ids::SubscriptionId;
+use tertulia_base::ids::{NodeId, SubscriptionId};
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::Dot;
 use tertulia_protocol::lease::{Attempt, LeaseState};
@@ -50,23 +50,13 @@ impl Repairer {
         dots: &DotSet,
         evidence: Evidence,
     ) {
-        let query = |node| async move {
-            if node == self.replica.node() {
-                return Ok(WithLayout { value: Vec::new(), layout_version: self.layout_version() });
-            }
-            let WithLayout { value: states, layout_version } =
-                self.lease_states_on(node, cell.generation, reader, dots).await?;
-            let now_ms = self.replica.service_clock().now_ms();
-            let has_ended = |it: &&Attempt| !matches!(it.state, LeaseState::Leased { .. });
-            let ended = states.attempts.iter().filter(has_ended);
-            let value = ended.map(|it| states.to_local_clock(it, now_ms)).collect();
-            Ok(WithLayout { value, layout_version })
-        };
+        let query = |node| self.ended_leases_on(node, cell, reader, dots);
         let have_all_ended = |responses: &Responses<Vec<Attempt>>| {
             responses.has_majority(|ended| ended.len() as u64 == dots.len())
         };
         let read = self.read_majority(stream, stream.deadline.expires_at(), query, have_all_ended);
         let Some(responses) = read.await else { return };
+
         let trusts_any_peer = evidence == Evidence::BestAvailable
             && !responses.is_complete()
             && !have_all_ended(&responses);
@@ -75,6 +65,7 @@ impl Repairer {
         if bytes == 0 {
             return;
         }
+
         let merge = |state: &mut Stream, now_ms| {
             let mut changes = state.end_replaced_leases(reader, &view, &values, now_ms);
             for (_, ended) in values.iter().filter(|_| trusts_any_peer) {
@@ -86,6 +77,29 @@ impl Repairer {
         {
             tracing::debug!(%error, "failed to end stale leases");
         }
+    }
+
+    /// Returns those attempts of `dots` that have ended on a peer, with their times on the local
+    /// clock. This node reports none.
+    async fn ended_leases_on(
+        &self,
+        node: NodeId,
+        cell: &StreamCell,
+        reader: SubscriptionId,
+        dots: &DotSet,
+    ) -> Result<WithLayout<Vec<Attempt>>, RepairError> {
+        if node == self.replica.node() {
+            return Ok(WithLayout { value: Vec::new(), layout_version: self.layout_version() });
+        }
+
+        let WithLayout { value: states, layout_version } =
+            self.lease_states_on(node, cell.generation, reader, dots).await?;
+
+        let now_ms = self.replica.service_clock().now_ms();
+        let has_ended = |it: &&Attempt| !matches!(it.state, LeaseState::Leased { .. });
+        let ended = states.attempts.iter().filter(has_ended);
+        let value = ended.map(|it| states.to_local_clock(it, now_ms)).collect();
+        Ok(WithLayout { value, layout_version })
     }
 
     fn filter_leased(&self, cell: &StreamCell, reader: SubscriptionId, dots: &DotSet) -> Vec<Dot> {
