@@ -139,9 +139,11 @@ impl Replica {
             let name = settings::name(&deps.catalog, stream);
             tracing::warn!(name, %stream, "found a queue or topic marked as corrupt on this disk; resuming its repair");
         }
+
         let IndexLimits { cache_bytes, page_entries, .. } = deps.indexes;
         let pages = PageCache::new(deps.store.index_file().clone(), cache_bytes, page_entries);
         deps.budget.include_pages(&pages);
+
         Arc::new_cyclic(|this| Self {
             this: this.clone(),
             load_permits: LoadPermits::default(),
@@ -298,21 +300,26 @@ impl Replica {
         let (result, ready, dead, has_work, next) = self.with_state(cell, |stream, now_ms| {
             let before = stream.counts(reader);
             let transitions = stream.ready_transitions(reader);
+
             stream.apply_rules(reader, rules, now_ms);
             stream.wake(reader, now_ms);
             let result = f(stream, now_ms);
+
             let after = stream.counts(reader);
-            // The ready count does not change when a group's next message is unblocked.
+            // The ready count does not change when a group's next message is unblocked, so also
+            // count the transitions.
             let became_ready = stream.ready_transitions(reader).saturating_sub(transitions);
             let ready = after.ready.saturating_sub(before.ready).max(became_ready);
             let dead = after.dead.saturating_sub(before.dead);
-            // Dead messages may have to be moved to a dead-letter queue.
+            // Dead messages may have to be moved to a dead-letter queue, which is work too.
             let has_work = stream.has_maintenance_due(reader) || dead > 0;
+
             let ended = before.leased.saturating_sub(after.leased);
             let ready = ready.max(Side::Ready.unblocked(stream, reader, ended));
             let dead = dead.max(Side::Dead.unblocked(stream, reader, ended));
             (result, ready, dead, has_work, stream.next_wake_ms())
         });
+
         for (side, count) in [(Side::Ready, ready), (Side::Dead, dead)] {
             cell.notify(reader, side, usize::try_from(count).unwrap_or(usize::MAX));
         }
@@ -377,15 +384,18 @@ impl Replica {
             // without its messages, which would then count as settled [CorruptIsNotAbsent].
             return Ticket::failed();
         }
+
         if changes.is_empty() {
             // A response from memory must wait until the commits behind that state are durable.
             return self.deps.store.barrier();
         }
+
         if self.bounds(generation).is_none() && rule_on(Rule::DeletedStreamsAreNotWritten) {
             // The stream's rows are deleted only once, which may already have happened
             // [DeletedStreamsAreNotWritten].
             return Ticket::failed();
         }
+
         self.repair_queue.mark_changed(generation);
         self.deps.store.submit(admission, row_ops(generation, stream, changes))
     }
@@ -429,6 +439,7 @@ impl Replica {
         if let Err(error) = self.check_member() {
             return Ok(self.reject(error));
         }
+
         let Request::Batch(requests) = request else {
             return match self.apply(request, flush).await {
                 Ok((ticket, response)) => {
@@ -437,6 +448,7 @@ impl Replica {
                 Err(error) => Ok(self.reject(error)),
             };
         };
+
         let mut responses = Vec::with_capacity(requests.len());
         let mut tickets = Vec::new();
         for request in requests {
@@ -446,6 +458,7 @@ impl Replica {
                 response
             }));
         }
+
         // Commits become durable in order, so this barrier covers all of them.
         let last = self.deps.store.barrier();
         for ticket in tickets {
@@ -532,32 +545,16 @@ impl Replica {
             SubscriptionOp::Backfill(_, positions) => positions.len(),
         };
         let admission = self.admit(WriteClass::Reserve, rows * ROW_BYTES)?;
+
         let now_ms = self.deps.service_clock.now_ms();
-        let version = header.record_version;
-        let rules = |id| settings::reader_rules(&self.deps.catalog, cell.generation, id);
-        let mut overlap = None;
         let apply = |stream: &mut Stream| {
-            let changes = match op {
-                SubscriptionOp::Purge(..) => unreachable!("a purge has returned above"),
-                SubscriptionOp::Put(set) => {
-                    let oldest_version = stream.oldest_set_version();
-                    let changes = stream.put_subscriptions(version, set, &rules, now_ms)?;
-                    if cell.set_changes.needs_overlap() {
-                        stream.accept_sets_from(oldest_version);
-                    }
-                    // A repeated activation also waits, instead of ending the overlap early.
-                    overlap = (stream.oldest_set_version() < set.version).then_some(set.version);
-                    changes
-                }
-                SubscriptionOp::Backfill(id, positions) => {
-                    self.admit_backfill(&cell, stream)?;
-                    stream.backfill(version, *id, positions, now_ms)?
-                }
-            };
-            Ok(self.submit(admission, cell.generation, stream, changes))
+            let (changes, overlap) =
+                self.apply_subscription_op(&cell, stream, op, header.record_version, now_ms)?;
+            Ok((self.submit(admission, cell.generation, stream, changes), overlap))
         };
         let (result, readers) = cell.decide(|stream| stream.track_readers(apply));
-        let ticket = result?;
+        let (ticket, overlap) = result?;
+
         cell.notify_set_installed();
         cell.notify_readers(&readers);
         cell.schedule_maintenance();
@@ -565,6 +562,37 @@ impl Replica {
             cell.wait_out_overlap(version).await;
         }
         Ok((ticket, Response::Applied))
+    }
+
+    /// Installs a subscription set or backfills a reader. If older sets are still accepted, also
+    /// returns the version of the new set, and the caller must wait out the overlap.
+    fn apply_subscription_op(
+        &self,
+        cell: &StreamCell,
+        stream: &mut Stream,
+        op: &SubscriptionOp,
+        record_version: u64,
+        now_ms: u64,
+    ) -> Result<(Vec<Change>, Option<u64>), ReplicaError> {
+        match op {
+            SubscriptionOp::Purge(..) => unreachable!("a purge is handled by the caller"),
+            SubscriptionOp::Put(set) => {
+                let rules = |id| settings::reader_rules(&self.deps.catalog, cell.generation, id);
+                let oldest_version = stream.oldest_set_version();
+                let changes = stream.put_subscriptions(record_version, set, &rules, now_ms)?;
+                if cell.set_changes.needs_overlap() {
+                    stream.accept_sets_from(oldest_version);
+                }
+
+                // A repeated activation also waits, instead of ending the overlap early.
+                let overlap = (stream.oldest_set_version() < set.version).then_some(set.version);
+                Ok((changes, overlap))
+            }
+            SubscriptionOp::Backfill(id, positions) => {
+                self.admit_backfill(cell, stream)?;
+                Ok((stream.backfill(record_version, *id, positions, now_ms)?, None))
+            }
+        }
     }
 
     async fn handle_seal(

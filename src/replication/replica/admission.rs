@@ -36,6 +36,7 @@ impl Replica {
     ) -> Result<Admission, ReplicaError> {
         let ingress = Ingress::of_batch(&op.envelopes);
         let has_memory = self.check_memory(cell, stream, op, ingress, role)?;
+
         let bytes = op.envelopes.iter().map(|it| stored_bytes(it)).sum();
         match self.admit(WriteClass::Growth, bytes) {
             Err(error @ ReplicaError::DiskFull) => match ingress.policy().disk {
@@ -104,13 +105,11 @@ impl Replica {
         cell: &StreamCell,
         stream: &Stream,
     ) -> Result<(), ReplicaError> {
-        match self.budget().allows_growth(
-            self.update_owner(cell),
-            stream.cached_bytes(),
-            Allowance::Share,
-        ) {
-            true => Ok(()),
-            false => Err(self.reject_for_memory(cell)),
+        let owner = self.update_owner(cell);
+        if self.budget().allows_growth(owner, stream.cached_bytes(), Allowance::Share) {
+            Ok(())
+        } else {
+            Err(self.reject_for_memory(cell))
         }
     }
 

@@ -86,6 +86,7 @@ impl LoadedStreams {
             drop(entries);
             return Some(slot);
         }
+
         if !may_create() {
             return None;
         }
@@ -93,6 +94,7 @@ impl LoadedStreams {
         entries.streams.insert(generation, CachedStream { slot: slot.clone(), is_used: true });
         let evicted = entries.evict(self.max, self.budget.surplus_state_bytes(), EVICTION_SCAN_MAX);
         update_gauge(entries.streams.len());
+
         drop(entries);
         drop(evicted);
         Some(slot)
@@ -193,24 +195,27 @@ impl CachedStreams {
             if self.streams.len() <= max && surplus_bytes == 0 {
                 break;
             }
+
             let start = self.cursor.map_or(Bound::Unbounded, Bound::Excluded);
             let next = self.streams.range((start, Bound::Unbounded)).next();
             let Some((&generation, _)) = next.or_else(|| self.streams.first_key_value()) else {
                 break;
             };
             self.cursor = Some(generation);
+
             let Some(mut entry) = self.streams.remove(&generation) else { break };
             if std::mem::take(&mut entry.is_used) || entry.is_large_or_busy() {
                 self.streams.insert(generation, entry);
                 continue;
             }
+
             match take_cell_if_idle(entry.slot) {
                 Ok(cell) => {
                     metrics::counter!("tertulia_stream_evictions_total").increment(1);
                     cell.iter().for_each(|cell| self.record_sequence(cell));
                     let buckets = cell.as_ref().and_then(StreamCell::token_buckets);
-                    self.token_buckets.extend(buckets.map(|it| (generation, it)));
-                    let bytes = cell.as_ref().map_or(0, |it| it.charge.usage().state_bytes);
+                    self.token_buckets.extend(buckets.map(|buckets| (generation, buckets)));
+                    let bytes = cell.as_ref().map_or(0, |cell| cell.charge.usage().state_bytes);
                     surplus_bytes = surplus_bytes.saturating_sub(bytes);
                     evicted.extend(cell);
                 }

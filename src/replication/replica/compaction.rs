@@ -48,12 +48,14 @@ impl CompactionSchedule {
         let mut links = self.links.lock();
         let schedule = links.entry(link).or_default();
         schedule.count += copies;
+
         if schedule.count
             < CLOSE_GAPS_AFTER_MESSAGES.max(schedule.open_gaps / OPEN_GAPS_PER_MESSAGE)
             || !start_period_if_due(&mut schedule.gaps_closed_at, CLOSE_GAPS_INTERVAL)
         {
             return (false, false);
         }
+
         schedule.count = 0;
         (
             true,

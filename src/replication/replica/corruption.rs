@@ -91,7 +91,9 @@ pub(crate) fn lost_rows_marker_op(
     ranges: Option<&[LostRange]>,
 ) -> RowOp {
     let is_affected = |table: &Table| {
-        ranges.is_none_or(|all| all.iter().any(|it| it.is_in(*table) && it.overlaps(&stream.0)))
+        ranges.is_none_or(|all| {
+            all.iter().any(|range| range.is_in(*table) && range.overlaps(&stream.0))
+        })
     };
     let mut loss = marked_loss(store, stream);
     STREAM_TABLES.into_iter().filter(is_affected).for_each(|table| loss.note_lost_row(table));
@@ -111,9 +113,11 @@ impl CorruptionTracker {
         let to = Bound::Excluded(KEYS_END);
         let rows = store.scan(Table::Node, from, to, STREAMS_MAX)?;
         let stream = |key: &[u8]| Some(Generation(key.strip_prefix(KEY_PREFIX)?.try_into().ok()?));
-        let streams = rows.iter().filter_map(|(key, _)| stream(key));
-        let streams: BTreeMap<Generation, Stage> =
-            streams.map(|stream| (stream, Stage::Unreadable)).collect();
+        let streams: BTreeMap<Generation, Stage> = rows
+            .iter()
+            .filter_map(|(key, _)| stream(key))
+            .map(|stream| (stream, Stage::Unreadable))
+            .collect();
         let count = AtomicUsize::new(streams.len());
         let losses = LossReports::open(store)?;
         Ok(Arc::new(Self { streams: Mutex::new(streams), count, losses, ..Self::default() }))
@@ -270,12 +274,13 @@ impl Replica {
     }
 
     pub(crate) async fn write_marker(&self, op: RowOp) -> Result<(), &'static str> {
-        let admission = self.store().admit(WriteClass::Reserve, op.bytes());
-        let admission = admission.map_err(
+        let store = self.store();
+        let admission = store.admit(WriteClass::Reserve, op.bytes()).map_err(
             |_| "failed to save the repair status: too many writes are waiting for the disk",
         )?;
-        let result = self.store().submit(admission, vec![op]).await;
-        result
+        store
+            .submit(admission, vec![op])
+            .await
             .map(drop)
             .map_err(|_| "failed to save the repair status: the local store has stopped")
     }

@@ -52,11 +52,15 @@ pub async fn detach_leases(
             let rows = blocking(spawn, read).await?;
             let Some((last, _)) = rows.last() else { break };
             from = Bound::Excluded(last.clone());
-            let ops = rows.into_iter().filter_map(|(key, row)| {
-                let stream = Generation(*key.first_chunk()?);
-                detach_row(table, key, &row.ok()?, &downtime_ms).filter(|_| is_only_replica(stream))
-            });
-            let ops: Vec<RowOp> = ops.collect();
+
+            let ops: Vec<RowOp> = rows
+                .into_iter()
+                .filter_map(|(key, row)| {
+                    let stream = Generation(*key.first_chunk()?);
+                    detach_row(table, key, &row.ok()?, &downtime_ms)
+                        .filter(|_| is_only_replica(stream))
+                })
+                .collect();
             if !ops.is_empty() {
                 let bytes = ops.iter().map(RowOp::bytes).sum();
                 store.submit_internal(store.admit(WriteClass::Reserve, bytes)?, ops).await?;

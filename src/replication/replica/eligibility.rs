@@ -70,17 +70,19 @@ impl Replica {
             Dot::Sequenced { node, .. } => Some(node),
             Dot::Keyed(_) | Dot::Derived { .. } => None,
         };
+
         let layout = self.deps.layouts.current();
         let view = view_in(&self.deps.catalog, &layout, op.header.stream);
+        let is_member = |node| layout.layout.is_member(node);
+        // A send may have started on a node that the latest layout has replaced, so any member is
+        // accepted during a transition [OperationsFollowTheLayout].
         let is_replica = |node: NodeId| match &view {
-            // A send may have started on a node that the latest layout has replaced
-            // [OperationsFollowTheLayout].
             Some(view) => {
-                view.contains(node)
-                    || (layout.layout.is_member(node) && self.deps.layouts.is_in_transition())
+                view.contains(node) || (is_member(node) && self.deps.layouts.is_in_transition())
             }
-            None => layout.layout.is_member(node),
+            None => is_member(node),
         };
+
         let are_replicas = op.envelopes.iter().filter_map(origin).all(is_replica);
         if are_replicas { Ok(()) } else { Err(ReplicaError::NotMember) }
     }

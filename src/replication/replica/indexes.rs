@@ -23,6 +23,7 @@ impl IndexRules for StreamIndexes {
             return is_listed
                 .unwrap_or_else(|| rows.get(Table::Streams, &stream.0) != Lookup::Absent);
         };
+
         // A keyed id can be reused, so the payload may belong to an earlier message.
         match rows.get(Table::DedupKeys, &dedup_entry_key(stream, id)) {
             Lookup::Found(row) => {
@@ -82,6 +83,7 @@ fn possible_readers(
         Lookup::Absent | Lookup::Unknown => None,
     };
     let header = message.as_ref().map(|message| &message.envelope.header);
+
     match set {
         Some(set) if header.is_none_or(|header| header.set_version < set.version) => {
             // A removed subscription keeps its rows until they are swept, and the store counts them.

@@ -211,6 +211,7 @@ impl Replica {
     ) -> Result<(Ticket, Response), ReplicaError> {
         let cell = self.cell_for(header).await?;
         let admission = self.admit(WriteClass::Reserve, ballots.len() * ROW_BYTES)?;
+
         let (ticket, rejected) = self.decide(&cell, reader, |stream, now_ms| {
             let mut rejected = Vec::with_capacity(ballots.len());
             let mut changes = Vec::new();

@@ -11,6 +11,7 @@ use super::paging::{OwnedStream, report_lost_page};
 use super::scan::LoadError;
 use super::stream_cell::StreamCell;
 use super::{scan, settings};
+use std::any::Any;
 use std::fmt::Display;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
@@ -179,6 +180,7 @@ impl Replica {
         // If the stream was in memory before, its earlier decisions must reach the disk before it
         // is read.
         self.store().barrier().await.map_err(|_| ReplicaError::Stopping)?;
+
         let mut result = self.try_read(generation, LoadSize::Small).await;
         if matches!(result, Err(Abort::TooLarge)) {
             report(LoadState::Large);
@@ -190,7 +192,8 @@ impl Replica {
                 read.await
             };
         }
-        // The rows of a stream that was deleted meanwhile may look corrupt.
+
+        // The rows of a stream that was deleted meanwhile may look corrupt, so rule that out first.
         self.bounds(generation).ok_or(ReplicaError::Sealed)?;
         result.map_err(|abort| match abort {
             Abort::Read(error) => self.handle_read_error(generation, &error),
@@ -205,19 +208,14 @@ impl Replica {
             LoadSize::Large => &self.load_permits.large,
         };
         let permit = permits.clone().acquire_owned().await;
+
         let replica = self.to_arc();
         let read = move || {
             let _permit = permit;
             let _read_ahead = (size == LoadSize::Large).then(|| replica.store().read_ahead());
             let build = AssertUnwindSafe(|| replica.build(generation, size));
-            catch_unwind(build).unwrap_or_else(|payload| {
-                let kind = payload.downcast_ref::<PageLost>().map(|it| it.0.kind());
-                if kind == Some(std::io::ErrorKind::StorageFull) {
-                    return Err(Abort::Rejected(ReplicaError::DiskFull));
-                }
-                report_lost_page(generation, payload);
-                Err(Abort::Rejected(ReplicaError::Overloaded))
-            })
+            catch_unwind(build)
+                .unwrap_or_else(|payload| Err(abort_after_panic(generation, payload)))
         };
         blocking(&*self.deps.spawn, read).await
     }
@@ -231,10 +229,12 @@ impl Replica {
             }
             LoadSize::Small | LoadSize::Large => Ok(()),
         };
+
         let pager = Pager::new(&self.pages);
         // Pages that cannot be written must end the load before they exhaust the memory.
         pager.set_overflow_limit(Some(self.deps.indexes.overflow_bytes));
         let mut loaded = scan::load(self.store(), generation, kind, &pager, check)?;
+
         let (now_ms, offset) = self.clocks();
         let rules = |id| settings::reader_rules(&self.deps.catalog, generation, id);
         loaded.offset = offset;
@@ -245,6 +245,7 @@ impl Replica {
         if let Some(buckets) = self.loaded.take_token_buckets(generation) {
             stream.restore_token_buckets(buckets, now_ms);
         }
+
         pager.set_overflow_limit(None);
         Ok(OwnedStream::new(stream, self.spawn().clone()))
     }
@@ -294,6 +295,7 @@ impl Replica {
             }
             state.send_replace(next);
         };
+
         match self.read(generation, &report).await {
             Ok(stream) => {
                 let cell = slot.cell.get_or_init(|| self.new_cell(generation, stream));
@@ -305,6 +307,7 @@ impl Replica {
             }
             Err(error) => _ = state.send_replace(LoadState::Failed(error)),
         }
+
         self.never_loaded.lock().remove(&generation);
     }
 
@@ -320,6 +323,7 @@ impl Replica {
             maintenance_queue,
             self.active.clone(),
         ));
+
         if has_unswept {
             cell.schedule_maintenance();
         }
@@ -340,4 +344,15 @@ impl Replica {
         cell.notify_all();
         Ok(())
     }
+}
+
+/// Converts the panic of a lost index page to an error. Resumes any other panic.
+fn abort_after_panic(generation: Generation, payload: Box<dyn Any + Send>) -> Abort {
+    let kind = payload.downcast_ref::<PageLost>().map(|it| it.0.kind());
+    if kind == Some(std::io::ErrorKind::StorageFull) {
+        return Abort::Rejected(ReplicaError::DiskFull);
+    }
+
+    report_lost_page(generation, payload);
+    Abort::Rejected(ReplicaError::Overloaded)
 }

@@ -54,11 +54,11 @@ impl LoadSlot {
     /// Returns whether a large load is running, or has failed because it could not write its pages.
     pub(super) fn is_unavailable(&self) -> bool {
         let load = self.load.lock();
-        load.as_ref().is_some_and(|it| {
-            let state = *it.borrow();
+        load.as_ref().is_some_and(|receiver| {
+            let state = *receiver.borrow();
             match state {
                 LoadState::Running => false,
-                LoadState::Large | LoadState::Slow => it.has_changed().is_ok(),
+                LoadState::Large | LoadState::Slow => receiver.has_changed().is_ok(),
                 LoadState::Failed(error) => error == ReplicaError::DiskFull,
             }
         })

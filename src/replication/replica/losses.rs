@@ -183,17 +183,21 @@ impl super::Replica {
         let before = reports.get(&stream).unwrap_or(&empty);
         let mut report = before.clone();
         update(&mut report);
+
         if report != *before {
-            ops.push(match report.is_empty() {
-                true => delete(Table::Node, report_key(stream)),
-                false => put(Table::Node, report_key(stream), &report),
+            ops.push(if report.is_empty() {
+                delete(Table::Node, report_key(stream))
+            } else {
+                put(Table::Node, report_key(stream), &report)
             });
         }
         let ticket = submit(self.store(), ops)?;
-        match report.is_empty() {
-            true => reports.remove(&stream),
-            false => reports.insert(stream, report),
-        };
+
+        if report.is_empty() {
+            reports.remove(&stream);
+        } else {
+            reports.insert(stream, report);
+        }
         Ok(ticket)
     }
 }

@@ -45,6 +45,7 @@ impl StreamCell {
         if has_set() || !rule_on(Rule::SubscriptionSetsOverlap) {
             return;
         }
+
         let wait = async {
             loop {
                 let installed = self.set_changes.installed.notified();

@@ -82,11 +82,13 @@ impl Replica {
         let mut cells = self.loaded.cells();
         let start = cells.partition_point(|cell| Some(cell.generation) <= last);
         cells.rotate_left(start);
+
         let turns = cells.iter().cycle().take(PASSES_MAX * cells.len());
         for cell in turns.take_while(|_| self.pages.is_filling()) {
             // The stream is unlocked between steps, so that its requests do not wait long.
             let is_done = |_| {
-                cell.inspect(|it| it.cached_bytes() == 0 || it.evict()) || !self.pages.is_filling()
+                cell.inspect(|stream| stream.cached_bytes() == 0 || stream.evict())
+                    || !self.pages.is_filling()
             };
             _ = self
                 .tasks()
@@ -110,6 +112,7 @@ impl Task for Eviction {
         let file = self.replica.store().index_file().clone();
         metrics::gauge!("tertulia_index_cache_bytes").set(self.replica.index_cache_bytes() as f64);
         metrics::gauge!("tertulia_index_file_bytes").set(file.allocated_bytes() as f64);
+
         let mut pause = IDLE_INTERVAL;
         if self.replica.pages.is_filling() {
             let replica = self.replica.clone();
@@ -120,6 +123,7 @@ impl Task for Eviction {
                 pause = BUSY_INTERVAL;
             }
         }
+
         if file.has_unused_space() {
             blocking(spawn, move || file.release_space()).await;
         }

@@ -7,7 +7,7 @@ use tertulia_base::ids::Generation;
 use tertulia_protocol::message::envelope::StoredMessage;
 use tertulia_protocol::op::ReplicaError;
 use tertulia_protocol::stream::Position;
-use tertulia_store::Table;
+use tertulia_store::{Store, Table};
 
 /// The result of reading the message at a position.
 pub(crate) enum MessageRow {
@@ -33,22 +33,13 @@ impl Replica {
         let is_only_replica = self.is_only_replica(generation);
         let to_read = positions.clone();
         let read = move || {
-            let is_absent = |position| {
-                matches!(store.get(Table::Messages, &message_key(generation, position)), Ok(None))
-            };
-            let row = |position| {
-                scan::payload(&store, generation, position, is_only_replica).map(|message| {
-                    match message {
-                        Some(message) => MessageRow::Intact(message),
-                        None if is_absent(position) => MessageRow::Absent,
-                        None => MessageRow::Corrupt,
-                    }
-                })
-            };
-            to_read.into_iter().map(row).collect::<Result<Vec<_>, _>>()
+            let read_one = |position| read_row(&store, generation, position, is_only_replica);
+            to_read.into_iter().map(read_one).collect::<Result<Vec<_>, _>>()
         };
-        let rows = blocking(&*self.deps.spawn, read).await;
-        let rows = rows.map_err(|error| self.handle_read_error(generation, &error))?;
+        let rows = blocking(&*self.deps.spawn, read)
+            .await
+            .map_err(|error| self.handle_read_error(generation, &error))?;
+
         for (position, row) in positions.into_iter().zip(&rows) {
             if matches!(row, MessageRow::Corrupt) {
                 self.mark_message_corrupt(&*self.cell(generation).await?, position);
@@ -56,4 +47,20 @@ impl Replica {
         }
         Ok(rows)
     }
+}
+
+/// Reads a message, and tells an absent row from a corrupt one. Blocks.
+fn read_row(
+    store: &Store,
+    stream: Generation,
+    position: Position,
+    is_only_replica: bool,
+) -> Result<MessageRow, scan::LoadError> {
+    let is_absent =
+        || matches!(store.get(Table::Messages, &message_key(stream, position)), Ok(None));
+    Ok(match scan::payload(store, stream, position, is_only_replica)? {
+        Some(message) => MessageRow::Intact(message),
+        None if is_absent() => MessageRow::Absent,
+        None => MessageRow::Corrupt,
+    })
 }

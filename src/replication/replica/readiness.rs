@@ -39,6 +39,7 @@ impl Replica {
         };
         let in_flight_max = usize::try_from(config.max_in_flight).unwrap_or(1);
         let has_other_limit = config.rate_limit_messages > 0 || config.max_in_flight_per_group > 0;
+
         self.decide(cell, reader, |stream, now_ms| {
             if !side.may_have_messages(stream, reader) {
                 return Readiness::Empty;
@@ -46,6 +47,7 @@ impl Replica {
             if is_deleted(stream, reader) || stream.has_deferred_dead_letters(reader) {
                 return Readiness::Unknown;
             }
+
             let capacity = in_flight_max.saturating_sub(stream.in_flight(reader));
             let count = match side {
                 _ if capacity == 0 => 0,
@@ -54,6 +56,7 @@ impl Replica {
                 Side::Ready if stream.refill_after(reader).is_some() => return Readiness::Unknown,
                 Side::Ready => stream.pickable_max(reader),
             };
+
             match count {
                 0 => Readiness::Limited,
                 2.. if has_other_limit => Readiness::Unknown,

@@ -70,8 +70,12 @@ impl RepairQueue {
             return BTreeMap::new();
         };
         let range = (last.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
-        let batch = streams.range(range).chain(streams.iter()).map(|(stream, _)| *stream);
-        let batch: Vec<Generation> = batch.take(max).collect();
+        let batch: Vec<Generation> = streams
+            .range(range)
+            .chain(streams.iter())
+            .map(|(stream, _)| *stream)
+            .take(max)
+            .collect();
         *last = batch.last().copied();
         *in_progress = batch.iter().filter_map(|stream| streams.remove_entry(stream)).collect();
         in_progress.clone()

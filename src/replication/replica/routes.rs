@@ -83,6 +83,7 @@ impl Routes {
             let indexes = self.matcher.matches(routing_key.as_deref(), attributes, &mut key_cache);
             fan_out += indexes.len();
             matched.push(indexes.into_iter().map(|index| self.readers[index]).collect());
+
             if fan_out >= rows_max {
                 break;
             }

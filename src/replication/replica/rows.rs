@@ -34,6 +34,7 @@ fn push_dot(key: &mut RowKey, dot: Dot) {
         key.extend_from_slice(&incarnation.0.to_be_bytes());
         key.extend_from_slice(&seq.to_be_bytes());
     };
+
     match dot {
         Dot::Sequenced { node, incarnation, seq } => {
             key.extend_from_slice(&[SEQUENCED]);
@@ -276,14 +277,23 @@ pub fn row_ops(generation: Generation, stream: &Stream, changes: Vec<Change>) ->
     let mut sizes: SmallVec<[Dot; 8]> = changes.iter().filter_map(size_row).collect();
     sizes.sort_unstable();
     sizes.dedup();
-    let size_op = |dot| {
-        let key = sizes_key(generation, dot);
-        match stream.sizes().encode_row(dot) {
-            Some(bytes) => RowOp::Put { table: Table::Sizes, key, tag: TAG, bytes },
-            None => delete(Table::Sizes, key),
-        }
-    };
-    let op = |change| match change {
+
+    let ops = changes.into_iter().map(|change| change_op(generation, stream, change));
+    let size_ops = sizes.into_iter().map(|row| size_op(generation, stream, row));
+    ops.chain(size_ops).collect()
+}
+
+/// Returns the operation that brings a row of message sizes up to date.
+fn size_op(generation: Generation, stream: &Stream, row: Dot) -> RowOp {
+    let key = sizes_key(generation, row);
+    match stream.sizes().encode_row(row) {
+        Some(bytes) => RowOp::Put { table: Table::Sizes, key, tag: TAG, bytes },
+        None => delete(Table::Sizes, key),
+    }
+}
+
+fn change_op(generation: Generation, stream: &Stream, change: Change) -> RowOp {
+    match change {
         Change::PutMessage(position, row) => {
             let key = message_key(generation, position);
             match row.into_contiguous() {
@@ -345,8 +355,7 @@ pub fn row_ops(generation: Generation, stream: &Stream, changes: Vec<Change>) ->
         Change::PutSubscriptions => {
             put(Table::Streams, subscriptions_key(generation), &***stream.subscriptions())
         }
-    };
-    changes.into_iter().map(op).chain(sizes.into_iter().map(size_op)).collect()
+    }
 }
 
 #[cfg(test)]

@@ -157,7 +157,8 @@ pub(super) fn load<E: From<ReadError> + From<LoadError>>(
     let mut row_bytes = 0;
     for table in STATE_TABLES {
         for_each_row(store, table, stream, |key, bytes| {
-            if !StateRow::parse(table, stream, key, bytes).is_some_and(|it| it.add_to(&mut loaded))
+            if !StateRow::parse(table, stream, key, bytes)
+                .is_some_and(|row| row.add_to(&mut loaded))
             {
                 return Err(E::from(LoadError::Corrupt(table)));
             }
@@ -165,6 +166,7 @@ pub(super) fn load<E: From<ReadError> + From<LoadError>>(
             check(row_bytes)
         })?;
     }
+
     if kind == StreamKind::Queue {
         load_head(store, stream, &mut loaded)?;
     }
@@ -249,6 +251,7 @@ fn list_positions(
     } else {
         (Table::Pending, reader_range(stream, reader))
     };
+
     let key_of = |position| {
         if is_queue {
             message_key(stream, position)
@@ -256,9 +259,11 @@ fn list_positions(
             unsettled_key(stream, reader, position)
         }
     };
-    let from = after.map(key_of);
-    let from = from.as_ref().map_or(Bound::Included(&first[..]), |key| Bound::Excluded(&key[..]));
+    let after_key = after.map(key_of);
+    let from =
+        after_key.as_ref().map_or(Bound::Included(&first[..]), |key| Bound::Excluded(&key[..]));
     let keys = list_keys(table, from, Bound::Included(&last[..]))?;
+
     let parse_key = |key: &[u8]| {
         if is_queue {
             parse_message_key(key)
@@ -402,16 +407,9 @@ pub fn short_lived_deletions(
     limit: usize,
 ) -> Result<(Vec<RowOp>, Option<ScanCursor>), LoadError> {
     if cursor == ScanCursor::default() {
-        for_each_row(store, Table::Streams, stream, |key, bytes| {
-            let is_reader = parse_reader(key).is_some();
-            match is_reader
-                && decode::<ReaderMeta>(bytes).is_none_or(|it| it.purged.keyed().count() > 0)
-            {
-                true => Err(LoadError::Corrupt(Table::Streams)),
-                false => Ok(()),
-            }
-        })?;
+        check_no_keyed_purge(store, stream)?;
     }
+
     let (first, last) = stream_range(stream);
     let mut ops = Vec::new();
     while let Some(table) =
@@ -422,15 +420,30 @@ pub fn short_lived_deletions(
         if keys.iter().any(|(_, size)| size.is_none()) {
             return Err(LoadError::Corrupt(table));
         }
+
         let is_end = keys.len() < limit;
         match keys.last() {
             Some((last, _)) if !is_end => cursor.after = Some(last.clone()),
             _ => cursor = ScanCursor { table_index: cursor.table_index + 1, after: None },
         }
+
         let stale = keys.into_iter().map(|(key, _)| key).filter(|key| is_short_lived(table, key));
         ops.extend(stale.map(|key| RowOp::Delete { table, key: key.into() }));
     }
     Ok((ops, (cursor.table_index < STREAM_TABLES.len()).then_some(cursor)))
+}
+
+/// Fails if a reader's row is corrupt, or lists keyed messages that are still being purged.
+fn check_no_keyed_purge(store: &Store, stream: Generation) -> Result<(), LoadError> {
+    for_each_row(store, Table::Streams, stream, |key, bytes| {
+        let is_reader = parse_reader(key).is_some();
+        if is_reader
+            && decode::<ReaderMeta>(bytes).is_none_or(|meta| meta.purged.keyed().count() > 0)
+        {
+            return Err(LoadError::Corrupt(Table::Streams));
+        }
+        Ok(())
+    })
 }
 
 /// Returns the next page of streams that have their own row, starting after `after`. An empty
@@ -451,21 +464,26 @@ pub fn streams(
             ROWS_PER_READ,
         )?;
         let next = rows.last().filter(|_| rows.len() >= ROWS_PER_READ).map(|(key, _)| key.clone());
-        let read = |(key, row): (Vec<u8>, Result<Row, _>)| {
-            // Longer keys belong to readers and subscription sets.
-            let generation = Generation(key.try_into().ok()?);
-            let meta = row.ok().and_then(|row| decode(&row.bytes));
-            if meta.is_none() {
-                tracing::error!("skipped a queue or topic whose metadata row is corrupt");
-            }
-            Some((generation, meta?))
-        };
-        let found: Vec<_> = rows.into_iter().filter_map(read).collect();
+
+        let found: Vec<_> =
+            rows.into_iter().filter_map(|(key, row)| parse_stream_row(key, row.ok())).collect();
         match next {
             Some(next) if found.is_empty() => from = Bound::Excluded(next),
             _ => return Ok(found),
         }
     }
+}
+
+/// Parses a stream's own row. Returns `None` for any other row, and for a corrupt one, which is
+/// passed as `None`.
+fn parse_stream_row(key: Vec<u8>, row: Option<Row>) -> Option<(Generation, StreamMeta)> {
+    // Longer keys belong to readers and subscription sets.
+    let generation = Generation(key.try_into().ok()?);
+    let meta = row.and_then(|row| decode(&row.bytes));
+    if meta.is_none() {
+        tracing::error!("skipped a queue or topic whose metadata row is corrupt");
+    }
+    Some((generation, meta?))
 }
 
 #[cfg(test)]

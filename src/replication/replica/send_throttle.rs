@@ -78,14 +78,17 @@ impl Window {
         let per_second = self.deliveries * 1_000 / elapsed_ms;
         let sends = (ready + self.deliveries).saturating_sub(self.ready_at_start);
         let message_bytes = self.delivered_bytes / self.deliveries.max(1);
+
         let is_fast = per_second >= DELIVERIES_PER_SECOND_MIN
             || self.delivered_bytes * 1_000 / elapsed_ms >= BYTES_PER_SECOND_MIN;
         let can_keep_up = is_fast && sends <= self.deliveries * SENDS_PER_DELIVERY_MAX;
+
         let units = (message_bytes / SIZE_UNIT_BYTES).max(1);
         let backlog_ms = (BACKLOG_MS / units).max(BACKLOG_MS_MIN);
         let target = (per_second * backlog_ms / 1_000).max(BACKLOG_MIN.div_ceil(units));
         let idle_max =
             IDLE_MAX.max(Duration::from_millis(message_bytes * 1_000 / BYTES_PER_SECOND_MIN));
+
         // The limit follows a backlog that it does not control, for example when delayed messages
         // become due.
         let lowest = ready.saturating_sub(self.deliveries);
@@ -115,11 +118,13 @@ impl SendThrottle {
         let mut guard = self.window.lock();
         let now = Instant::now();
         let window = guard.get_or_insert_with(|| Window::new(now, ready + count));
+
         let pairs = (window.deliveries % 2 + count) >> 1;
         window.limit = window.limit.map(|limit| limit.saturating_sub(pairs).max(window.target));
         window.deliveries += count;
         window.delivered_bytes += count * message_bytes;
         window.last_delivery_at = now;
+
         if now - window.started_at >= WINDOW {
             *window = window.next(now, ready);
         }
@@ -158,6 +163,7 @@ impl SendThrottle {
         if exceeded_limit().is_none() {
             return;
         }
+
         metrics::counter!("tertulia_sends_throttled_total").increment(1);
         let started_at = Instant::now();
         let deadline = started_at + timeout.min(WAIT_MAX);

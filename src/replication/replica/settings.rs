@@ -92,6 +92,7 @@ pub(crate) fn kind_and_bounds(
         // [DropUnknownStreams].
         return (!rule_on(Rule::DropUnknownStreams)).then(|| (StreamKind::Queue, bounds(0, 0)));
     };
+
     match &record.value {
         Value::Queue(queue) => {
             let config = &queue.config;
@@ -153,10 +154,11 @@ pub(crate) fn should_dead_letter_expired(
     id: SubscriptionId,
 ) -> bool {
     let subscription = catalog.subscription_by_generation(Generation(id.0));
-    let target =
-        subscription.and_then(|(_, it)| Some(it.subscription()?.deliver_to.as_ref()?.generation));
+    let target = subscription
+        .and_then(|(_, record)| Some(record.subscription()?.deliver_to.as_ref()?.generation));
     let record = catalog.stream_record(target.unwrap_or(generation));
-    record.is_some_and(|it| it.queue().is_some_and(|queue| queue.config.dead_letter_expired))
+    record
+        .is_some_and(|record| record.queue().is_some_and(|queue| queue.config.dead_letter_expired))
 }
 
 /// Returns the configured number of replicas of a stream, or `None` if it has no record.
@@ -205,26 +207,29 @@ pub fn reader_rules(
             let found = catalog.subscription_by_generation(Generation(id.0));
             match found.as_ref().map(|(_, record)| &record.value) {
                 Some(Value::Subscription(subscription)) => {
-                    let rules = subscription_rules(subscription, &topic.config);
-                    // A link preserves the ordering that its target queue guarantees.
-                    let is_ordered =
-                        |target| reader_rules(catalog, target, SubscriptionId::QUEUE).is_ordered();
-                    let feeds_ordered = subscription
-                        .deliver_to
-                        .as_ref()
-                        .is_some_and(|to| is_ordered(to.generation));
-                    let ordering = if feeds_ordered { Ordering::Group } else { rules.ordering };
-                    // It holds no leases, so the limit per group does not apply to it.
-                    let group_limit = if subscription.deliver_to.is_some() {
-                        usize::MAX
-                    } else {
-                        rules.group_limit
-                    };
-                    DeliveryRules { ordering, group_limit, ..rules }
+                    topic_reader_rules(catalog, subscription, &topic.config)
                 }
                 _ => FALLBACK_RULES,
             }
         }
         _ => FALLBACK_RULES,
     }
+}
+
+/// Returns the rules of a subscription, adjusted for its link if it has one.
+fn topic_reader_rules(
+    catalog: &Catalog,
+    subscription: &Subscription,
+    topic: &TopicConfig,
+) -> DeliveryRules {
+    let rules = subscription_rules(subscription, topic);
+    let Some(target) = &subscription.deliver_to else { return rules };
+
+    // A link preserves the ordering that its target queue guarantees.
+    let feeds_ordered =
+        reader_rules(catalog, target.generation, SubscriptionId::QUEUE).is_ordered();
+    let ordering = if feeds_ordered { Ordering::Group } else { rules.ordering };
+
+    // It holds no leases, so the limit per group does not apply to it.
+    DeliveryRules { ordering, group_limit: usize::MAX, ..rules }
 }

@@ -87,11 +87,14 @@ impl Replica {
             envelopes.truncate(stream.count_without_gaps(&envelopes));
 
             // The coordinator can still evaluate the filters again, so it needs no overlap.
-            if envelopes.iter().any(|it| it.header.set_version < stream.subscriptions().version) {
+            if envelopes
+                .iter()
+                .any(|envelope| envelope.header.set_version < stream.subscriptions().version)
+            {
                 return Err(ReplicaError::StaleSubscriptions);
             }
             if let Some(error) = reject_new
-                && envelopes.iter().any(|it| stream.is_new(&it.header))
+                && envelopes.iter().any(|envelope| stream.is_new(&envelope.header))
             {
                 return Err(error);
             }
@@ -174,10 +177,12 @@ impl Replica {
         if let Some(at_ms) = next {
             self.deps.timers.set(cell, at_ms);
         }
+
         let queued = op.envelopes.iter().filter(|it| it.header.set_version == 0).count();
         if queued > 0 {
             cell.notify(SubscriptionId::QUEUE, Side::Ready, queued);
         }
+
         let mut counts: BTreeMap<SubscriptionId, usize> = BTreeMap::new();
         for id in op.envelopes.iter().flat_map(|envelope| &envelope.header.matched) {
             *counts.entry(*id).or_default() += 1;
@@ -271,10 +276,12 @@ impl Replica {
         if known.is_empty() {
             return Ok(());
         }
+
         // Wait for queued writes, because the row may not have reached the disk yet.
         self.deps.store.barrier().await.map_err(|_| ReplicaError::Stopping)?;
         let positions = known.iter().map(|e| (e.header.hlc, e.header.dot)).collect();
         let rows = self.read_messages(cell.generation, positions).await?;
+
         let is_same = known.iter().zip(rows).all(|(e, row)| match row {
             MessageRow::Intact(message) => {
                 message.envelope.header.content_mac == e.header.content_mac

@@ -455,6 +455,7 @@ impl StreamCell {
                 let before = stream.counts(id);
                 let count = stream.wake(id, now_ms);
                 let after = stream.counts(id);
+
                 // A dead letter whose lease has expired is available on the dead side again.
                 let newly_dead = after.dead.saturating_sub(before.dead);
                 let ended = before.leased.saturating_sub(after.leased);
@@ -465,9 +466,11 @@ impl StreamCell {
                 // Some readers of a topic are links, whose messages the broker must forward.
                 has_work |= is_topic && count > 0;
             }
+
             has_work |= stream.has_reader_with(ReaderFlag::MaintenanceDue);
             (counts, has_work, stream.next_wake_ms())
         });
+
         for (id, side, count) in counts {
             self.notify(id, side, count);
         }

@@ -55,10 +55,12 @@ impl Timers {
             }
             schedule.order.remove(&(at_ms, cell.generation));
         }
+
         let maintenance_queue = cell.maintenance_queue().clone();
         let entry = Timer { at_ms: due_ms, cell: Arc::downgrade(cell), maintenance_queue };
         schedule.streams.insert(cell.generation, entry);
         schedule.order.insert((due_ms, cell.generation));
+
         if schedule.order.first() == Some(&(due_ms, cell.generation)) {
             self.wakeup.notify_one();
         }
