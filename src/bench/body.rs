@@ -41,6 +41,7 @@ impl BodyTemplate {
             text.push(' ');
             text.extend(std::iter::repeat_n('x', size_bytes - text.len()));
         }
+
         let item = format!("{{\"body\":\"{text}\"}}");
         let head = "{\"messages\":[";
         let json = format!("{head}{}]}}", vec![item.as_str(); batch].join(","));
@@ -83,6 +84,7 @@ pub fn parse(run: &str, body: &str) -> Option<(MessageNumber, u64)> {
         && body.get(RUN_CHARS..PRODUCER_RANGE.start) == Some(".")
         && body.get(PRODUCER_RANGE.end..SEQ_RANGE.start) == Some(".")
         && body.get(SEQ_RANGE.end..TIME_RANGE.start) == Some(" ");
+
     let number = |range| body.get(range).and_then(|digits: &str| digits.parse::<u64>().ok());
     let producer = number(PRODUCER_RANGE)?;
     let seq = number(SEQ_RANGE)?;

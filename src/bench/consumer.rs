@@ -58,13 +58,12 @@ pub(super) async fn consume(run: Arc<Run>, process: usize, mut stop: watch::Rece
     let max = run.plan.receive_batch;
     let wait = Duration::from_secs(WAIT_SECONDS);
     let mut to_ack: Vec<PendingAck> = Vec::new();
+
     while !*stop.borrow() {
-        let body = match &to_ack[..] {
-            [] => format!("{{\"max_messages\":{max},\"wait_seconds\":{WAIT_SECONDS}}}"),
-            acks => format!("{{\"max_messages\":{max},\"settlements\":{}}}", ack_body(acks)),
-        };
+        let body = receive_body(max, &to_ack);
         let kind = if to_ack.is_empty() { RequestKind::Receive } else { RequestKind::Ack };
         let request = Request::post(&path).body(Bytes::from(body)).long_poll(wait);
+
         let invoked_ns = run.clock.now_ns();
         let result = tokio::select! {
             biased;
@@ -72,6 +71,7 @@ pub(super) async fn consume(run: Arc<Run>, process: usize, mut stop: watch::Rece
             result = call(&run, &client, kind, request) => result,
         };
         let span = Span { process, invoked_ns, returned_ns: run.clock.now_ns() };
+
         let received = match &result {
             Ok(response) if response.status == 200 => {
                 serde_json::from_slice::<ReceiveResponse<'_>>(&response.body).ok()
@@ -80,6 +80,7 @@ pub(super) async fn consume(run: Arc<Run>, process: usize, mut stop: watch::Rece
         };
         let settled = received.as_ref().and_then(|it| it.settlements.as_ref());
         record_acks(&run, span, &std::mem::take(&mut to_ack), settled, &result);
+
         let Some(received) = received else {
             run.stats().record_error(error_label(RequestKind::Receive, &result), 1);
             tokio::select! {
@@ -89,8 +90,17 @@ pub(super) async fn consume(run: Arc<Run>, process: usize, mut stop: watch::Rece
         };
         to_ack = record_deliveries(&run, span, &received.messages);
     }
+
     if !to_ack.is_empty() {
         acknowledge(&run, &client, process, &to_ack).await;
+    }
+}
+
+/// Returns the body of a receive request. It waits for messages only if it acknowledges none.
+fn receive_body(max: usize, to_ack: &[PendingAck]) -> String {
+    match to_ack {
+        [] => format!("{{\"max_messages\":{max},\"wait_seconds\":{WAIT_SECONDS}}}"),
+        acks => format!("{{\"max_messages\":{max},\"settlements\":{}}}", ack_body(acks)),
     }
 }
 
@@ -98,6 +108,7 @@ pub(super) async fn consume(run: Arc<Run>, process: usize, mut stop: watch::Rece
 /// Messages that are not from this run are not acknowledged.
 fn record_deliveries(run: &Run, span: Span, messages: &[BenchMessage<'_>]) -> Vec<PendingAck> {
     let mut to_ack = Vec::with_capacity(messages.len());
+
     let mut stats = run.stats();
     for message in messages {
         let parsed = parse(&run.name, &message.body);
@@ -118,6 +129,7 @@ fn record_deliveries(run: &Run, span: Span, messages: &[BenchMessage<'_>]) -> Ve
         }
     }
     drop(stats);
+
     let ops = messages.iter().map(|message| {
         let label = match parse(&run.name, &message.body) {
             Some((number, _)) => message_label(&run.name, number),
@@ -126,6 +138,7 @@ fn record_deliveries(run: &Run, span: Span, messages: &[BenchMessage<'_>]) -> Ve
         (HistoryOp::Receive(message.fencing_token), label)
     });
     run.history.record(span, ops);
+
     to_ack
 }
 
@@ -143,6 +156,7 @@ async fn acknowledge(run: &Run, client: &Client, process: usize, to_ack: &[Pendi
     let request = Request::post(&path).body(Bytes::from(ack_body(to_ack)));
     let result = call(run, client, RequestKind::Ack, request).await;
     let span = Span { process, invoked_ns, returned_ns: run.clock.now_ns() };
+
     let settled = result.as_ref().ok().and_then(|it| serde_json::from_slice(&it.body).ok());
     record_acks(run, span, to_ack, settled.as_ref(), &result);
 }
@@ -156,6 +170,7 @@ fn record_acks(
     result: &Result<Response, RequestError>,
 ) {
     let outcomes = ack_outcomes(settled, acks.len());
+
     let mut stats = run.stats();
     for outcome in &outcomes {
         match *outcome {
@@ -165,6 +180,7 @@ fn record_acks(
         }
     }
     drop(stats);
+
     let ops = acks
         .iter()
         .zip(outcomes)
@@ -179,8 +195,11 @@ fn ack_outcomes(settled: Option<&AckResponse<'_>>, count: usize) -> Vec<&'static
         "lost" => "lost",
         _ => "unknown",
     };
+
     match settled {
-        Some(it) if it.results.len() == count => it.results.iter().map(to_outcome).collect(),
+        Some(response) if response.results.len() == count => {
+            response.results.iter().map(to_outcome).collect()
+        }
         _ => vec!["unknown"; count],
     }
 }

@@ -94,6 +94,7 @@ fn write_line(line: &mut String, span: Span, op: HistoryOp, message: &str) {
     };
     let Span { process, invoked_ns, returned_ns } = span;
     let message = serde_json::Value::from(message);
+
     // Writing to a string cannot fail.
     let _ = write!(
         line,

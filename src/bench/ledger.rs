@@ -170,6 +170,7 @@ impl MessageLedger {
         if !state.received.insert(number.seq) {
             return DeliveryKind::Duplicate;
         }
+
         if state.stored.contains(number.seq) && self.missing.fetch_sub(1, Ordering::AcqRel) == 1 {
             self.all_received.notify_waiters();
         }
@@ -202,6 +203,7 @@ impl MessageLedger {
             sum.stored += state.stored.len();
             sum.not_stored += state.rejected.len();
             sum.received += state.received.len();
+
             sum.lost += state.stored.count_intersection_or_difference(&state.received, false);
             let delivered_after_rejection =
                 state.received.count_intersection_or_difference(&state.rejected, true);

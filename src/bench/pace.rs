@@ -126,10 +126,12 @@ impl Pacer {
             let due = self.schedule.count_due(now_ns.min(end_ns)).max(released);
             self.due.add_permits(usize::try_from(due - released).unwrap_or(0));
             self.released.store(due, Ordering::Relaxed);
+
             if now_ns >= end_ns {
                 self.due.close();
                 return;
             }
+
             let next_ns = self.schedule.due_ns(due).min(end_ns);
             let delay = Duration::from_nanos(next_ns.saturating_sub(now_ns));
             std::thread::sleep(delay.clamp(SLEEP_MIN, SLEEP_MAX));

@@ -31,6 +31,7 @@ pub(super) async fn produce(run: Arc<Run>, process: usize, pacer: Option<Arc<Pac
     let path = format!("{}/messages", run.queue_path);
     let client = run.client.pinned(process);
     let mut outcomes = Vec::with_capacity(batch);
+
     loop {
         let due_ns = match &pacer {
             Some(pacer) => match pacer.next(run.clock).await {
@@ -43,26 +44,36 @@ pub(super) async fn produce(run: Arc<Run>, process: usize, pacer: Option<Arc<Pac
         if invoked_ns >= run.end_ns() {
             return;
         }
+
         let first_seq = run.ledger.allocate(producer, batch as u64);
         let body = Bytes::copy_from_slice(template.fill(first_seq, due_ns));
         let request = Request::post(&path).body(body);
         let result = call(&run, &client, RequestKind::Send, request).await;
         let span = Span { process, invoked_ns, returned_ns: run.clock.now_ns() };
+
         outcomes.clear();
         classify(&result, batch, &mut outcomes, &mut run.stats());
-        let numbers = (first_seq..).map(|seq| MessageNumber { producer, seq });
-        for (number, outcome) in numbers.clone().zip(&outcomes) {
-            run.ledger.record_send(number, *outcome);
-        }
-        let ops = numbers.zip(&outcomes).map(|(number, outcome)| {
-            (HistoryOp::Send(outcome.as_str()), message_label(&run.name, number))
-        });
-        run.history.record(span, ops);
+        record_outcomes(&run, span, MessageNumber { producer, seq: first_seq }, &outcomes);
+
         if !record_send(&mut run.stats(), &outcomes, due_ns, span.returned_ns) {
             // Back off, or a permanent error would cause a busy loop.
             tokio::time::sleep(ERROR_BACKOFF).await;
         }
     }
+}
+
+/// Records the outcomes of consecutive messages, starting at `first`, in the ledger and the
+/// history.
+fn record_outcomes(run: &Run, span: Span, first: MessageNumber, outcomes: &[SendOutcome]) {
+    let numbers = (first.seq..).map(|seq| MessageNumber { seq, ..first });
+    for (number, outcome) in numbers.clone().zip(outcomes) {
+        run.ledger.record_send(number, *outcome);
+    }
+
+    let ops = numbers.zip(outcomes).map(|(number, outcome)| {
+        (HistoryOp::Send(outcome.as_str()), message_label(&run.name, number))
+    });
+    run.history.record(span, ops);
 }
 
 /// Adds a send to the measurements. Returns whether it stored any message.
@@ -76,6 +87,7 @@ fn record_send(
     if stored == 0 {
         return false;
     }
+
     stats.requests += 1;
     stats.stored += stored as u64;
     stats.send.record(returned_ns.saturating_sub(due_ns));
@@ -96,6 +108,7 @@ fn classify(
         }
         _ => None,
     };
+
     if let Some(SendResponse { results }) = parsed.filter(|parsed| parsed.results.len() == batch) {
         for item in results {
             let outcome = match item.status {
@@ -110,6 +123,8 @@ fn classify(
         }
         return;
     }
+
+    // Without a result for each message, the whole batch shares one outcome.
     stats.record_error(error_label(RequestKind::Send, result), 1);
     let outcome = match result {
         Err(error) if !error.is_outcome_unknown => SendOutcome::NotStored,

@@ -4,7 +4,7 @@ use super::ledger::Totals;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
+use std::fmt::{Display, Write as _};
 
 /// Quantiles of a duration, in milliseconds.
 #[derive(Clone, Copy, Debug, Default)]
@@ -126,6 +126,25 @@ impl ConsumerReport {
         self.lost = totals.lost;
     }
 
+    fn write_rows(&self, text: &mut String) {
+        let rate =
+            format!("{:.2} s: {:.1} messages/s", self.receiving_seconds, self.received_per_second);
+        write_row(text, "received", format!("{} in {rate}", self.received));
+        write_row(text, "end to end", self.format_end_to_end());
+        write_row(text, "lost", self.lost);
+        write_row(text, "duplicates", self.duplicates);
+
+        for (label, count) in [
+            ("recovered", self.recovered),
+            ("unexpected", self.unexpected),
+            ("false rejects", self.delivered_after_rejection),
+        ] {
+            if count > 0 {
+                write_row(text, label, count);
+            }
+        }
+    }
+
     fn format_end_to_end(&self) -> String {
         let p50 = self.end_to_end_p50_ms;
         let p99 = self.end_to_end_p99_ms;
@@ -170,70 +189,63 @@ impl Report {
     /// Formats the report as aligned text.
     pub fn to_text(&self) -> String {
         let mut text = String::new();
-        let mut row = |label: &str, value: String| {
-            // Writing to a string cannot fail.
-            let _ = writeln!(text, "{label:<14} {value}");
-        };
+        self.write_plan(&mut text);
+        self.write_sends(&mut text);
+        match &self.received {
+            Some(received) => received.write_rows(&mut text),
+            None => write_row(&mut text, "lost", "not checked: no consumers"),
+        }
+        self.write_failures(&mut text);
+        text
+    }
+
+    fn write_plan(&self, text: &mut String) {
+        write_row(text, "queue", &self.queue);
+
         let rate = match self.rate_per_second {
             0 => "unthrottled".to_owned(),
             rate => format!("target {rate} messages/s"),
         };
-        row("queue", self.queue.clone());
-        row(
-            "load",
-            format!(
-                "{} producers, {} in flight, {} consumers, {} endpoints, {rate}",
-                self.producers, self.in_flight, self.consumers, self.endpoints
-            ),
+        let load = format!(
+            "{} producers, {} in flight, {} consumers, {} endpoints, {rate}",
+            self.producers, self.in_flight, self.consumers, self.endpoints
         );
-        row(
-            "messages",
-            format!(
-                "{} bytes, {} per send, up to {} per receive",
-                self.size_bytes, self.batch, self.receive_batch
-            ),
+        write_row(text, "load", load);
+
+        let messages = format!(
+            "{} bytes, {} per send, up to {} per receive",
+            self.size_bytes, self.batch, self.receive_batch
         );
-        row(
-            "sent",
-            format!(
-                "{} in {:.2} s: {:.1} messages/s, {:.1} requests/s",
-                self.sent,
-                self.sending_seconds,
-                self.sends_per_second,
-                self.send_requests_per_second
-            ),
-        );
-        let send =
-            format_latency(self.send_p50_ms, self.send_p99_ms, self.send_p999_ms, self.send_max_ms);
-        row("send", send);
-        if let Some(r) = &self.received {
-            let rate =
-                format!("{:.2} s: {:.1} messages/s", r.receiving_seconds, r.received_per_second);
-            row("received", format!("{} in {rate}", r.received));
-            row("end to end", r.format_end_to_end());
-            row("lost", r.lost.to_string());
-            row("duplicates", r.duplicates.to_string());
-            for (label, count) in [
-                ("recovered", r.recovered),
-                ("unexpected", r.unexpected),
-                ("false rejects", r.delivered_after_rejection),
-            ] {
-                if count > 0 {
-                    row(label, count.to_string());
-                }
-            }
-        } else {
-            row("lost", "not checked: no consumers".to_owned());
-        }
-        if self.unsent_requests > 0 {
-            row("unsent", format!("{} scheduled requests never started", self.unsent_requests));
-        }
-        row("errors", format_counts(self.errors_total, &self.errors));
-        if self.retries_total > 0 {
-            row("retries", format_counts(self.retries_total, &self.retries));
-        }
-        text
+        write_row(text, "messages", messages);
     }
+
+    fn write_sends(&self, text: &mut String) {
+        let sent = format!(
+            "{} in {:.2} s: {:.1} messages/s, {:.1} requests/s",
+            self.sent, self.sending_seconds, self.sends_per_second, self.send_requests_per_second
+        );
+        write_row(text, "sent", sent);
+
+        let latency =
+            format_latency(self.send_p50_ms, self.send_p99_ms, self.send_p999_ms, self.send_max_ms);
+        write_row(text, "send", latency);
+    }
+
+    fn write_failures(&self, text: &mut String) {
+        if self.unsent_requests > 0 {
+            let unsent = format!("{} scheduled requests never started", self.unsent_requests);
+            write_row(text, "unsent", unsent);
+        }
+        write_row(text, "errors", format_counts(self.errors_total, &self.errors));
+        if self.retries_total > 0 {
+            write_row(text, "retries", format_counts(self.retries_total, &self.retries));
+        }
+    }
+}
+
+fn write_row(text: &mut String, label: &str, value: impl Display) {
+    // Writing to a string cannot fail.
+    let _ = writeln!(text, "{label:<14} {value}");
 }
 
 fn format_latency(p50: f64, p99: f64, p999: f64, max: f64) -> String {

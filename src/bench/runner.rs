@@ -4,7 +4,7 @@ use super::body::run_name;
 use super::builds::build_warning;
 use super::consumer::consume;
 use super::history::History;
-use super::ledger::MessageLedger;
+use super::ledger::{MessageLedger, Totals};
 use super::pace::{Pacer, RunClock, Schedule};
 use super::plan::Plan;
 use super::producer::produce;
@@ -92,6 +92,7 @@ pub async fn run(deps: BenchDeps, plan: Plan) -> Result<BenchOutput, BenchError>
         Fixture::set_up(client.pinned(0), &plan.credentials, plan.queue.as_ref(), &name, &*rng)
             .await?;
     let warning = build_warning(&client, plan.endpoints.len()).await;
+
     let end_ns = plan.seconds.saturating_mul(1_000_000_000);
     let run = Arc::new(Run {
         name,
@@ -104,8 +105,10 @@ pub async fn run(deps: BenchDeps, plan: Plan) -> Result<BenchOutput, BenchError>
         stats: Mutex::default(),
         plan,
     });
+
     let unsent = generate_load(&run, &spawn, progress, &mut interrupts).await;
     fixture.tear_down().await;
+
     let mut report = build_report(&run, fixture.queue.as_str(), unsent);
     report.warnings = warning.into_iter().chain(fixture.warnings).collect();
     Ok(BenchOutput { report, history: run.history.finish() })
@@ -127,12 +130,15 @@ async fn generate_load(
         let task = consume(run.clone(), process, stopped.clone());
         consumers.spawn(Box::pin(task));
     }
+
     let producers = TaskGroup::new(spawn);
     let pacer = (plan.rate > 0).then(|| start_pacer(run, spawn));
     for process in 0..plan.in_flight {
         let task = produce(run.clone(), process, pacer.clone());
         producers.spawn(Box::pin(task));
     }
+
+    // An interrupt ends the send phase early, and the producers then stop by themselves.
     let mut ticker = Ticker::new(run, progress);
     let mut producers = producers.into_completion();
     loop {
@@ -144,13 +150,16 @@ async fn generate_load(
             () = ticker.tick() => {}
         }
     }
+
     if plan.consumers > 0 {
         wait_for_deliveries(run, &mut ticker, interrupts).await;
     }
+
     stop.send_replace(true);
     // Wait for each consumer to finish its last acknowledgment. The request timeout bounds this
     // wait.
     let _ = consumers.into_completion().recv().await;
+
     pacer.map_or(0, |pacer| pacer.unsent())
 }
 
@@ -172,6 +181,7 @@ fn start_pacer(run: &Arc<Run>, spawn: &Arc<dyn Spawn>) -> Arc<Pacer> {
     let plan = &run.plan;
     let schedule = Schedule { rate: plan.rate, batch: plan.batch as u64, seconds: plan.seconds };
     let pacer = Arc::new(Pacer::new(schedule));
+
     let thread_pacer = pacer.clone();
     let run = run.clone();
     spawn.dedicated(
@@ -200,11 +210,13 @@ impl Ticker {
     async fn tick(&mut self) {
         self.interval.tick().await;
         self.seconds += 1;
+
         let stats = self.run.stats();
         let sent = stats.stored;
         let received = stats.received;
         let errors: u64 = stats.errors.values().sum();
         drop(stats);
+
         if let Some(print) = &self.progress {
             print(&format!(
                 "{:>4} s  sent {}/s  received {}/s  backlog {}  errors {errors}",
@@ -223,8 +235,8 @@ fn build_report(run: &Run, queue: &str, unsent_requests: u64) -> Report {
     let plan = &run.plan;
     let totals = run.ledger.totals();
     let stats: &Measurements = &run.stats();
-    let seconds = |ns: u64| ns as f64 / 1e9;
-    let sending_seconds = seconds(stats.last_stored_ns);
+
+    let sending_seconds = to_seconds(stats.last_stored_ns);
     let mut report = Report {
         queue: queue.to_owned(),
         endpoints: plan.endpoints.len(),
@@ -249,19 +261,28 @@ fn build_report(run: &Run, queue: &str, unsent_requests: u64) -> Report {
         ..Report::default()
     };
     report.set_latencies(Quantiles::from_histogram(&stats.send));
+
     if plan.consumers > 0 {
-        let receiving_seconds = seconds(stats.last_received_ns);
-        let mut received = ConsumerReport {
-            receiving_seconds,
-            received_per_second: per_second(totals.received, receiving_seconds),
-            acknowledged: stats.acked,
-            duplicates: stats.duplicates,
-            unexpected: stats.unexpected,
-            ..ConsumerReport::default()
-        };
-        received.set_totals(&totals);
-        received.set_latencies(Quantiles::from_histogram(&stats.end_to_end));
-        report.received = Some(received);
+        report.received = Some(build_consumer_report(stats, &totals));
     }
     report
+}
+
+fn build_consumer_report(stats: &Measurements, totals: &Totals) -> ConsumerReport {
+    let receiving_seconds = to_seconds(stats.last_received_ns);
+    let mut report = ConsumerReport {
+        receiving_seconds,
+        received_per_second: per_second(totals.received, receiving_seconds),
+        acknowledged: stats.acked,
+        duplicates: stats.duplicates,
+        unexpected: stats.unexpected,
+        ..ConsumerReport::default()
+    };
+    report.set_totals(totals);
+    report.set_latencies(Quantiles::from_histogram(&stats.end_to_end));
+    report
+}
+
+fn to_seconds(ns: u64) -> f64 {
+    ns as f64 / 1e9
 }

@@ -92,10 +92,12 @@ impl Fixture {
             created_user: None,
             warnings: Vec::new(),
         };
+
         let mut result = fixture.log_in(credentials, &temp_name, rng).await;
         if result.is_ok() {
             result = fixture.ensure_queue().await;
         }
+
         match result {
             Ok(()) => Ok(fixture),
             Err(error) => {
@@ -121,8 +123,7 @@ impl Fixture {
             }
             BenchLogin::Register => {
                 let random = rng.bytes::<16>();
-                let password = base16ct::lower::encode_string(&random);
-                let password = Zeroizing::new(password);
+                let password = Zeroizing::new(base16ct::lower::encode_string(&random));
                 self.register(temp_name, &password).await?;
                 self.open_session(temp_name, &password).await
             }
@@ -143,6 +144,7 @@ impl Fixture {
         };
         let response = self.call(action, Request::post("/v1/users").json(&body)).await?;
         self.created_user = Some(username.to_owned());
+
         if response.json::<UserView>()?.roles.contains(&Role::Admin.into()) {
             // The last administrator cannot be deleted, so the operator needs its password.
             self.created_user = None;
@@ -213,6 +215,7 @@ impl Fixture {
             error.response()?.retry_after().filter(|_| error.rounds < ATTEMPTS_MAX)
         };
         let result = self.client.call_with(&request.idempotent(true), &policy).await;
+
         result.map_err(|error| match error.cause {
             Cause::Unreachable(errors) => BenchError::Unreachable { action, error: errors[0].1 },
             Cause::Rejected(response) => {

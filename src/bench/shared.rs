@@ -134,16 +134,20 @@ pub(super) async fn call(
     request_kind: RequestKind,
     request: Request<'_>,
 ) -> Result<Response, RequestError> {
-    let policy = |error: &RequestError| {
-        let delay = error.response().map_or(Some(ERROR_BACKOFF), Response::retry_after)?;
-        let is_late =
-            request_kind == RequestKind::Send && run.clock.now_ns() > run.end_ns() + RETRY_GRACE_NS;
-        if error.rounds == ATTEMPTS_MAX || is_late {
-            return None;
-        }
-        let label = format!("{} {}", request_kind.as_str(), cause_label(error));
-        *run.stats().retries.entry(label).or_default() += 1;
-        Some(delay)
-    };
+    let policy = |error: &RequestError| decide_retry(run, request_kind, error);
     client.call_with(&request.idempotent(request_kind == RequestKind::Ack), &policy).await
+}
+
+/// Returns the delay before a failed request is retried, and counts that retry. `None` gives up.
+fn decide_retry(run: &Run, request_kind: RequestKind, error: &RequestError) -> Option<Duration> {
+    let delay = error.response().map_or(Some(ERROR_BACKOFF), Response::retry_after)?;
+    let is_late =
+        request_kind == RequestKind::Send && run.clock.now_ns() > run.end_ns() + RETRY_GRACE_NS;
+    if error.rounds == ATTEMPTS_MAX || is_late {
+        return None;
+    }
+
+    let label = format!("{} {}", request_kind.as_str(), cause_label(error));
+    *run.stats().retries.entry(label).or_default() += 1;
+    Some(delay)
 }
