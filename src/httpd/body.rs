@@ -126,9 +126,11 @@ impl BodyReader {
         else {
             return Ok(None);
         };
+
         let limit = self.options.body_bytes_max.min(route_limit.unwrap_or(usize::MAX));
         let result = self.read(request, body, limit, &mut reservation).await;
         let bytes = result.map_err(BodyError::into_error)?;
+
         let charged = reservation.grow_to(limits::BODY_COST_FACTOR * bytes.len());
         charged.map_err(|MemoryFull| BodyError::MemoryFull.into_error())?;
         request.set_body(bytes);
@@ -152,10 +154,12 @@ impl BodyReader {
         let mut reservation = account.empty_reservation();
         let result = self.read(request, body, plan.import_bytes_max(), &mut reservation).await;
         let bytes = result.map_err(BodyError::into_error)?;
+
         let charged =
             reservation.grow_to(limits::BODY_COST_FACTOR * bytes.len().min(plan.body_bytes_max()));
         charged.map_err(|MemoryFull| BodyError::MemoryFull.into_error())?;
         reservation.set(limits::BODY_COST_FACTOR * bytes.len());
+
         request.set_body(bytes);
         Ok(reservation)
     }
@@ -195,12 +199,14 @@ impl BodyReader {
             }
             return Err(BodyError::TooLarge(BodyTooLarge { limit }));
         }
+
         let timeout = self.options.read_timeout;
         let read_body = collect(&mut frames, declared, limit, reservation);
         let result = match tokio::time::timeout(timeout, read_body).await {
             Ok(result) => result,
             Err(_) => Err(BodyError::Timeout(BodyTimeout { timeout })),
         };
+
         match result {
             Ok(bytes) if !bytes.is_empty() && is_encoded(request) => {
                 Err(BodyError::UnsupportedEncoding)
@@ -297,6 +303,7 @@ async fn collect(
         if needed > limit {
             return Err(BodyError::TooLarge(BodyTooLarge { limit }));
         }
+
         if needed > body.capacity() {
             let capacity = (body.capacity() * 2).min(max_capacity).max(needed);
             reservation.grow_to(capacity).map_err(|MemoryFull| BodyError::MemoryFull)?;
@@ -304,6 +311,7 @@ async fn collect(
         }
         body.extend_from_slice(&frame);
     }
+
     Ok(Bytes::from(body))
 }
 

@@ -74,6 +74,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for ChargedSocket<S> {
         ready!(Pin::new(&mut self.socket).poll_read(cx, out))?;
         self.burst_bytes =
             (self.burst_bytes + out.filled().len() - before).min(CONNECTION_BUFFER_BYTES_MAX);
+
         // A full buffer doubles in size, hence the factor of 2.
         let needed = (self.burst_bytes / CHARGE_STEP_BYTES * CHARGE_STEP_BYTES * 2)
             .min(CONNECTION_BUFFER_BYTES_MAX);

@@ -105,6 +105,7 @@ impl ListenerState {
             negotiated = self.negotiate(stream, peer) => negotiated,
             () = self.stop.cancelled() => return,
         };
+
         let result = match negotiated {
             Ok(Negotiated { protocol: Protocol::Http1, stream, is_tls }) => {
                 self.serve_http1(stream, peer, is_tls, guard).await
@@ -118,6 +119,7 @@ impl ListenerState {
                 Err(error.into())
             }
         };
+
         if let Err(error) = result {
             tracing::debug!(%peer, error, "client connection failed");
         }
@@ -137,6 +139,7 @@ impl ListenerState {
             }
             None => Transport { stream, is_tls: false, prefix: Vec::new() },
         };
+
         // hyper's own protocol detection has no timeout, and neither does its wait for the preface
         // after the TLS handshake has negotiated HTTP/2.
         let account = self.options.memory.anonymous_account(peer.ip());
@@ -158,11 +161,13 @@ impl ListenerState {
         let on_head_error: HeadErrorHandler =
             Box::new(move |builtin| Box::pin(head_error::render_response(app.clone(), builtin)));
         stream.enable_http1_checks(self.options.header_timeout, tracker.clone(), on_head_error);
+
         let mut builder = http1::Builder::new();
         builder
             .timer(TokioTimer::new())
             .header_read_timeout(self.options.idle_timeout)
             .max_buf_size(self.options.header_bytes_max);
+
         let state = self.clone();
         let guard = guard.clone();
         let exemptions = stream.exemptions();
@@ -173,9 +178,11 @@ impl ListenerState {
             let guards = Arc::new((guard.clone(), guard.0.start_request(), response_guard.clone()));
             let connection_tasks = ConnectionTasks { state: state.clone(), guards };
             let request_guard = guard.0.start_request();
+
             let request = request.map(|body| body.map_err(io::Error::other).boxed().into());
             let response =
                 state.clone().handle_request(request, peer, is_tls, Some(connection_tasks));
+
             let exemptions = exemptions.clone();
             response.map(move |response| {
                 exemptions.add_from(&response);
@@ -185,6 +192,7 @@ impl ListenerState {
                 )
             })
         });
+
         let connection = builder.serve_connection(TokioIo::new(stream), service).with_upgrades();
         self.drive(connection, None, http1::UpgradeableConnection::graceful_shutdown).await
     }
@@ -198,6 +206,7 @@ impl ListenerState {
     ) -> ConnectionResult {
         let is_proxy = self.options.is_proxy(peer);
         stream.enable_http2_checks(&self.options.memory.connection_account(peer.ip(), is_proxy));
+
         let state = self.clone();
         let handler = move |request| {
             let response = state.clone().handle_request(request, peer, is_tls, None);
@@ -205,9 +214,11 @@ impl ListenerState {
             response
                 .map(|response| response.map(|body| ResponseBody::new(body, request_guard, None)))
         };
+
         let handshake = Http2Connection::handshake(self, stream, handler);
         let (connection, ping_timeout) =
             tokio::time::timeout(self.options.header_timeout, handshake).await??;
+
         tokio::select! {
             biased;
             result = self.drive(connection, Some(&guard.0), Http2Connection::graceful_shutdown) => result,
@@ -234,11 +245,14 @@ impl ListenerState {
         };
         let mut connection = pin!(connection);
         let idle_timeout = self.options.idle_timeout;
+
         tokio::select! {
             result = connection.as_mut() => return Ok(result?),
             () = self.stop.cancelled() => shut_down(connection.as_mut()),
             () = idle_for(idle_timeout) => shut_down(connection.as_mut()),
         }
+
+        // The shutdown has started, so give the requests in flight time to finish.
         tokio::select! {
             result = connection => Ok(result?),
             () = self.abort.cancelled() => Ok(()),
@@ -265,23 +279,31 @@ impl ListenerState {
         if let Some(connection_tasks) = connection_tasks {
             request.set_data(connection_tasks);
         }
+
         if let Some(error) = head_error::validate(&request, self.options.header_bytes_max) {
             request.set_data(error);
-            // One byte of HPACK can decode to a whole field, and this request is never charged.
-            let fields = request.headers().iter().take(HEADER_FIELDS_MAX);
-            let fields = fields.map(|(name, value)| (name.clone(), value.clone())).collect();
-            *request.headers_mut() = fields;
+            // One byte of HPACK can decode to a whole field, and this request is never charged, so
+            // keep only a limited number of fields.
+            *request.headers_mut() = request
+                .headers()
+                .iter()
+                .take(HEADER_FIELDS_MAX)
+                .map(|(name, value)| (name.clone(), value.clone()))
+                .collect();
         }
+
         let is_head = request.method() == Method::HEAD;
         async move {
             let result = DynEndpoint::call(&*self.app, request).await;
             let mut response = result.unwrap_or_else(poem::Error::into_response);
-            // hyper strips the body of a response to HEAD only for HTTP/1.1.
+
+            // hyper strips the body of a response to HEAD only for HTTP/1.1, so do it for HTTP/2.
             if is_head && is_http2 {
                 drop(response.take_body());
             }
-            // A client that knows the idle timeout closes first, so its requests never race with
-            // our close.
+
+            // Advertise the idle timeout. A client that knows it closes first, so its requests
+            // never race with our close.
             if !is_http2 && !response.headers().contains_key(CONNECTION) {
                 response.headers_mut().insert(KEEP_ALIVE, self.keep_alive.clone());
             }
@@ -315,6 +337,7 @@ async fn detect_protocol(
         let n = stream.read(&mut buffer[prefix.len()..]).await?;
         let offset = prefix.len();
         prefix.extend_from_slice(&buffer[offset..offset + n]);
+
         if n == 0 || !HTTP2_PREFACE.starts_with(&prefix) {
             break Protocol::Http1;
         }

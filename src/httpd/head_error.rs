@@ -46,16 +46,19 @@ impl HeadError {
 /// heads are limited while they are read. The `h2` crate's own limit is set to twice `bytes_max`,
 /// so that an oversized head reaches this check and gets an error response with a body.
 pub(super) fn validate(request: &Request, bytes_max: usize) -> Option<HeadError> {
-    // A proxy and this node must not disagree about the request's host (RFC 9112, section 3.2).
+    // A proxy and this node must not disagree about the request's host, so require exactly one
+    // (RFC 9112, section 3.2).
     let hosts = request.headers().get_all(HOST).iter().count();
     if hosts > 1 || (hosts == 0 && request.version() == Version::HTTP_11) {
         return Some(HeadError::Malformed.record_metric());
     }
+
     let host_bytes = request.headers().get(HOST).map_or(0, |host| host.as_bytes().len());
     let authority_bytes = request.uri().authority().map_or(0, |it| it.as_str().len());
     if host_bytes.max(authority_bytes) > limits::HOST_BYTES_MAX {
         return Some(HeadError::HostTooLong.record_metric());
     }
+
     if request.version() != Version::HTTP_2 {
         return None;
     }
@@ -86,6 +89,7 @@ pub(super) fn find_builtin_response(bytes: &[u8]) -> Option<BuiltinResponse> {
     if !bytes.ends_with(b"\r\n\r\n") {
         return None;
     }
+
     let search_start = bytes.len().saturating_sub(BUILTIN_BYTES_MAX);
     let is_status_line = |offset: &usize| bytes[*offset..].starts_with(b"HTTP/1.");
     let start = (search_start..bytes.len()).rev().find(is_status_line)?;
@@ -96,6 +100,13 @@ pub(super) fn find_builtin_response(bytes: &[u8]) -> Option<BuiltinResponse> {
         "414" | "431" => HeadError::TooLarge,
         _ => return None,
     };
+
+    let date = builtin_date(lines)?;
+    Some(BuiltinResponse { start, error, date })
+}
+
+/// Returns the date from the header lines, if they are exactly those of a built-in response.
+fn builtin_date<'a>(lines: impl Iterator<Item = &'a str>) -> Option<String> {
     let mut has_close = false;
     let mut is_empty = false;
     let mut date = None;
@@ -107,16 +118,17 @@ pub(super) fn find_builtin_response(bytes: &[u8]) -> Option<BuiltinResponse> {
             _ => return None,
         }
     }
-    let date = date.filter(|_| has_close && is_empty)?;
-    Some(BuiltinResponse { start, error, date })
+    date.filter(|_| has_close && is_empty)
 }
 
 /// Returns the wire encoding of the endpoint's replacement for a built-in response.
 pub(super) async fn render_response(app: App, builtin: BuiltinResponse) -> Bytes {
-    // Nothing that the client sent can be trusted, including the method and the target.
+    // Nothing that the client sent can be trusted, so the request has neither its method nor its
+    // target.
     let method = Method::from_bytes(b"UNKNOWN").unwrap_or_default();
     let error = builtin.error.record_metric();
     let request = Request::builder().method(method).extension(error).finish();
+
     let response: hyper::Response<BoxBody<Bytes, io::Error>> =
         app.get_response(request).await.into();
     let (parts, body) = response.into_parts();
@@ -129,6 +141,7 @@ fn encode(status: StatusCode, headers: &poem::http::HeaderMap, date: &str, body:
     let mut out = format!("HTTP/1.1 {} ", status.as_str()).into_bytes();
     out.extend_from_slice(status.canonical_reason().unwrap_or_default().as_bytes());
     out.extend_from_slice(b"\r\n");
+
     let framing = [CONNECTION, CONTENT_LENGTH, TRANSFER_ENCODING];
     for (name, value) in headers.iter().filter(|(name, _)| !framing.contains(name)) {
         out.extend_from_slice(name.as_str().as_bytes());
@@ -136,6 +149,7 @@ fn encode(status: StatusCode, headers: &poem::http::HeaderMap, date: &str, body:
         out.extend_from_slice(value.as_bytes());
         out.extend_from_slice(b"\r\n");
     }
+
     let length = body.len();
     let framing_headers =
         format!("connection: close\r\ncontent-length: {length}\r\ndate: {date}\r\n\r\n");
@@ -176,6 +190,7 @@ impl HeadRejection {
                 }
                 self.out.advance(n);
             }
+
             let Some(response) = &mut self.response else { return Poll::Ready(Ok(())) };
             self.out = ready!(response.as_mut().poll(cx));
             self.response = None;
@@ -194,6 +209,7 @@ impl HeadRejection {
         if discard_timer.as_mut().poll(cx).is_ready() {
             return Poll::Ready(());
         }
+
         let mut scratch = [0; 8 << 10];
         loop {
             let mut read = ReadBuf::new(&mut scratch);

@@ -105,20 +105,25 @@ impl FrameTracker {
     /// Processes the next bytes received on the connection.
     pub(super) fn observe(&mut self, mut bytes: &[u8]) {
         loop {
+            // Skip the rest of the current frame.
             let skipped = self.remaining.min(bytes.len());
             self.table.observe_payload(&bytes[..skipped], skipped == self.remaining);
             self.remaining -= skipped;
             bytes = &bytes[skipped..];
             self.is_head_incomplete &= !(self.is_last_head_frame && self.remaining == 0);
+
+            // The header of the next frame may arrive in pieces, so collect it first.
             let (part, tail) =
                 bytes.split_at((FRAME_HEADER_BYTES - self.header.len()).min(bytes.len()));
             self.header.extend_from_slice(part);
             let [high, middle, low, kind, flags, a, b, c, d] = self.header[..] else { return };
+
             let is_head = matches!(kind, HEADERS | PUSH_PROMISE | CONTINUATION);
             self.is_last_head_frame = is_head && flags & END_HEADERS != 0;
             self.is_head_incomplete |= is_head && !self.is_last_head_frame;
             self.remaining = u32::from_be_bytes([0, high, middle, low]) as usize;
             bytes = tail;
+
             self.table.start_frame(kind, flags, u32::from_be_bytes([a, b, c, d]), self.remaining);
             self.queued_frames += usize::from(matches!(kind, DATA | HEADERS));
             self.queued_frames_peak = self.queued_frames_peak.max(self.queued_frames);

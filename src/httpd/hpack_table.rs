@@ -49,6 +49,7 @@ impl TableTracker {
         if self.is_disabled {
             return;
         }
+
         self.received_bytes = self.received_bytes.saturating_add(length);
         self.is_acknowledged |= kind == SETTINGS && flags & ACK != 0;
         let is_inspected = kind == HEADERS && flags & PADDED == 0 && length <= FRAME_BYTES_MAX;
@@ -75,6 +76,7 @@ impl TableTracker {
         if !is_complete {
             return;
         }
+
         self.candidate = None;
         let payload = std::mem::take(&mut self.payload);
         let block = match (flags & PRIORITY != 0, &payload[..]) {
@@ -87,6 +89,7 @@ impl TableTracker {
             }
             (true, _) => return self.charge(1, 0),
         };
+
         self.is_disabled = self.is_acknowledged && block.first() == Some(&SIZE_ZERO);
         if flags & END_HEADERS == 0 || skip_unindexed_fields(block).is_none() {
             self.charge(1, 0);
@@ -120,6 +123,7 @@ fn read_integer(block: &mut &[u8], prefix_bits: u32) -> Option<usize> {
     if value < mask {
         return Some(value);
     }
+
     for shift in [0, 7, 14] {
         let byte = *block.split_off_first()?;
         value += usize::from(byte & 0x7f) << shift;

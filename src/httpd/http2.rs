@@ -11,7 +11,7 @@ use h2::server::{Builder, Connection, SendResponse};
 use h2::{Ping, PingPong, Reason, SendStream};
 use hyper::body::Body as _;
 use hyper::header::{CONNECTION, CONTENT_LENGTH, EXPECT, TRANSFER_ENCODING};
-use hyper::{Request, Response, StatusCode, Uri};
+use hyper::{HeaderMap, Request, Response, StatusCode, Uri};
 use poem::Body;
 use poem::web::headers::{Date, HeaderMapExt as _};
 use std::future::{Future, poll_fn};
@@ -66,9 +66,11 @@ impl<'a, A> Http2Connection<'a, A> {
             .initial_connection_window_size(HTTP2_WINDOW_BYTES)
             .handshake(stream)
             .await?;
+
         let is_active = Arc::<AtomicBool>::default();
         let pings = connection.ping_pong().expect("ping_pong is called only once");
         let ping_timeout = wait_for_ping_timeout(pings, is_active.clone(), exemptions.clone());
+
         let inboxes = Vec::new();
         let this = Self { state, connection, handler, is_active, exemptions, inboxes, turn_bytes };
         Ok((this, ping_timeout))
@@ -111,10 +113,9 @@ where
             self.is_active.store(true, Ordering::Relaxed);
             let (mut head, stream) = request.into_parts();
             head.uri = copy_uri(head.uri);
-            let expects_continue = head.headers.get(EXPECT);
-            let expects_continue = expects_continue
-                .is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue"));
-            let (body_read_tx, body_read_rx) = expects_continue.then(oneshot::channel).unzip();
+
+            let (body_read_tx, body_read_rx) =
+                expects_continue(&head.headers).then(oneshot::channel).unzip();
             let body = if stream.is_end_stream() {
                 Body::empty()
             } else {
@@ -126,11 +127,13 @@ where
                 body
             };
             let request = Request::from_parts(head, body);
+
             // Boxed so that the futures that wrap this one do not each reserve space for it.
             let response = Box::pin((self.handler)(request));
             let stall_timeout = self.state.options.stall_timeout;
             let exemptions = self.exemptions.clone();
             let exchange = serve(response, respond, body_read_rx, stall_timeout, exemptions);
+
             let abort = self.state.abort.clone();
             let task = async move {
                 if let Some(Err(error)) = abort.run_until_cancelled(exchange).await {
@@ -141,6 +144,10 @@ where
         }
         Poll::Ready(Ok(()))
     }
+}
+
+fn expects_continue(headers: &HeaderMap) -> bool {
+    headers.get(EXPECT).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue"))
 }
 
 async fn wait_for_ping_timeout(
@@ -162,8 +169,10 @@ async fn wait_for_ping_timeout(
 /// Copies a URI. The original is a slice of a read buffer and would keep all of it alive.
 fn copy_uri(uri: Uri) -> Uri {
     let mut parts = uri.clone().into_parts();
-    parts.authority = parts.authority.map(|it| it.as_str().parse().unwrap_or(it));
-    parts.path_and_query = parts.path_and_query.map(|it| it.as_str().parse().unwrap_or(it));
+    parts.authority =
+        parts.authority.map(|authority| authority.as_str().parse().unwrap_or(authority));
+    parts.path_and_query =
+        parts.path_and_query.map(|target| target.as_str().parse().unwrap_or(target));
     Uri::from_parts(parts).unwrap_or(uri)
 }
 
@@ -176,6 +185,7 @@ async fn serve(
     stall_timeout: Duration,
     exemptions: Exemptions,
 ) -> Result<(), h2::Error> {
+    // Send `100 Continue` once the handler reads the body, and give up if the stream is reset.
     let result = poll_fn(|cx| {
         if let Poll::Ready(response) = Pin::new(&mut response_future).poll(cx) {
             return Poll::Ready(Ok(response));
@@ -190,22 +200,31 @@ async fn serve(
     });
     let response = result.await?;
     drop(response_future);
+
     exemptions.add_from(&response);
     let (mut head, body) = response.into_parts();
-    // One response's exemption does not cover the other responses on its connection.
+    // One response's exemption does not cover the others on its connection, so the body is sent
+    // under its own exemption only.
     let exemption = head.extensions.remove::<StallExemption>();
-    head.headers.remove(CONNECTION);
-    head.headers.remove(TRANSFER_ENCODING);
+    set_headers(&mut head.headers, &body);
+
+    let stream = respond.send_response(Response::from_parts(head, ()), body.is_end_stream())?;
+    send_body(body, stream, stall_timeout, exemption).await
+}
+
+/// Removes the headers that HTTP/2 forbids, and adds those that hyper adds for HTTP/1.1.
+fn set_headers(headers: &mut HeaderMap, body: &ResponseBody) {
+    headers.remove(CONNECTION);
+    headers.remove(TRANSFER_ENCODING);
+
     #[allow(
         clippy::disallowed_methods,
         reason = "hyper uses this clock for the HTTP/1.1 Date header"
     )]
-    head.headers.typed_insert(Date::from(SystemTime::now()));
+    headers.typed_insert(Date::from(SystemTime::now()));
     if let Some(length) = body.size_hint().exact().filter(|length| *length > 0) {
-        head.headers.insert(CONTENT_LENGTH, length.into());
+        headers.insert(CONTENT_LENGTH, length.into());
     }
-    let stream = respond.send_response(Response::from_parts(head, ()), body.is_end_stream())?;
-    send_body(body, stream, stall_timeout, exemption).await
 }
 
 /// Sends a body in chunks, each as soon as the client's window has capacity for part of it.
@@ -224,6 +243,7 @@ async fn send_body(
         });
         let Some(frame) = next.await? else { return stream.send_data(Bytes::new(), true) };
         let chunk = frame.map_err(|_| Reason::INTERNAL_ERROR)?.into_data().unwrap_or_default();
+
         // Reserve as late as possible: capacity reserved by a waiting stream is unavailable to
         // other streams.
         stream.reserve_capacity(chunk.len().min(1));
@@ -234,6 +254,7 @@ async fn send_body(
                 .flatten()
                 .ok_or(Reason::CANCEL)??;
         }
+
         stream.send_data(chunk, body.is_end_stream())?;
     }
     Ok(())

@@ -50,6 +50,7 @@ impl Inbox {
             reader: None,
         }));
         let inbox = Self(Arc::downgrade(&state));
+
         let chunks = futures_util::stream::poll_fn(move |cx| {
             if let Some(body_read_tx) = body_read_tx.take() {
                 // The response may already have been sent.
@@ -75,7 +76,9 @@ impl Inbox {
     pub(super) fn fill(&self, on_data: impl Fn()) -> bool {
         let Some(state) = self.0.upgrade() else { return false };
         let mut state = state.lock();
-        // Frames arrive only while the connection is polled, and it calls this function afterwards.
+
+        // No waker is needed: frames arrive only while the connection is polled, and it calls this
+        // function afterwards.
         let mut cx = Context::from_waker(Waker::noop());
         while let Some(Poll::Ready(next)) = state.stream.as_mut().map(|it| it.poll_data(&mut cx)) {
             match next {
@@ -91,6 +94,7 @@ impl Inbox {
                 reader.wake();
             }
         }
+
         state.stream.is_some()
     }
 }

@@ -42,7 +42,7 @@ impl RequestTracker {
     /// its response.
     pub(super) fn start(&self) -> ResponseGuard {
         let number = self.0.started.fetch_add(1, Ordering::Relaxed) + 1;
-        ResponseGuard(self.clone(), number)
+        ResponseGuard { counters: self.0.clone(), number }
     }
 
     fn is_busy(&self) -> bool {
@@ -54,13 +54,16 @@ impl RequestTracker {
     }
 }
 
-/// Marks a request as in progress until dropped. The number is the request's sequence number on its
-/// connection.
-pub(super) struct ResponseGuard(RequestTracker, usize);
+/// Marks a request as in progress until dropped.
+pub(super) struct ResponseGuard {
+    counters: Arc<RequestCounters>,
+    /// The request's sequence number on its connection.
+    number: usize,
+}
 
 impl Drop for ResponseGuard {
     fn drop(&mut self) {
-        self.0.0.last_finished.fetch_max(self.1, Ordering::Relaxed);
+        self.counters.last_finished.fetch_max(self.number, Ordering::Relaxed);
     }
 }
 
@@ -97,9 +100,11 @@ impl HeaderTimer {
             self.timer = None;
             self.bytes = 0;
         }
+
         if self.tracker.is_busy() {
             return Poll::Pending;
         }
+
         self.bytes = self.bytes.saturating_add(bytes);
         let Some(expires_at) = self.expires_at else {
             self.expires_at = (bytes > 0).then(|| Instant::now() + self.timeout);
@@ -189,6 +194,20 @@ impl<S> GuardedStream<S> {
         self.on_head_error = Some(on_head_error);
     }
 
+    /// Charges for a large, incomplete head, and for what past HTTP/2 frames have left behind.
+    fn update_charges(&mut self) -> io::Result<()> {
+        let is_large = self.headers.as_ref().is_some_and(HeaderTimer::is_in_large_head)
+            || self.frames.as_ref().is_some_and(|(frames, _)| frames.is_in_large_head());
+        self.charge.update(is_large)?;
+
+        if let Some((frames, reservation)) = &mut self.frames {
+            let bytes = frames.retained_bytes();
+            reservation.grow_to(bytes).map_err(reject)?;
+            reservation.set(bytes);
+        }
+        Ok(())
+    }
+
     /// Intercepts a write that ends with hyper's built-in error response, so that the endpoint's
     /// response is sent instead. Writes during a request are never intercepted, because hyper does
     /// not parse the next head until the request has finished.
@@ -199,6 +218,7 @@ impl<S> GuardedStream<S> {
             self.on_head_error.as_ref().filter(|_| is_idle && self.rejection.is_none())?;
         let (last, before) = slices.split_last()?;
         let builtin = head_error::find_builtin_response(last)?;
+
         let before = [before.concat().as_slice(), &last[..builtin.start]].concat();
         self.rejection = Some(HeadRejection::new(Bytes::from(before), on_head_error(builtin)));
         Some(slices.iter().map(|slice| slice.len()).sum())
@@ -215,6 +235,7 @@ impl<S> GuardedStream<S> {
             self.stall_timer = None;
             return poll;
         }
+
         let is_exempt = || self.exemptions.any_applies();
         let timer = self
             .stall_timer
@@ -251,22 +272,18 @@ impl<S: AsyncRead + Unpin> AsyncRead for GuardedStream<S> {
         cx: &mut Context<'_>,
         out: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        // Check before reading: at this point hyper has parsed all earlier bytes and needs more.
-        let is_large = self.headers.as_ref().is_some_and(HeaderTimer::is_in_large_head)
-            || self.frames.as_ref().is_some_and(|(frames, _)| frames.is_in_large_head());
-        self.charge.update(is_large)?;
-        if let Some((frames, reservation)) = &mut self.frames {
-            let bytes = frames.retained_bytes();
-            reservation.grow_to(bytes).map_err(reject)?;
-            reservation.set(bytes);
-        }
+        // Charge before reading: at this point hyper has parsed all earlier bytes and needs more.
+        self.update_charges()?;
+
         if self.turn_bytes.load(Ordering::Relaxed) >= TURN_BYTES_MAX {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
+
         let before = out.filled().len();
         let poll = self.poll_bytes(cx, out);
         let bytes = out.filled().len() - before;
+
         let this = &mut *self;
         if let Some((frames, _)) = &mut this.frames {
             if this.turn_bytes.fetch_add(bytes, Ordering::Relaxed) == 0 {
@@ -274,6 +291,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for GuardedStream<S> {
             }
             frames.observe(&out.filled()[before..]);
         }
+
         let is_timed_out = self
             .headers
             .as_mut()
@@ -331,6 +349,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GuardedStream<S> {
             unfinished => unfinished,
         };
         ready!(self.check_stall(cx, poll))?;
+
         let this = &mut *self;
         if let Some(rejection) = &mut this.rejection {
             ready!(rejection.poll_discard(cx, &mut this.inner));

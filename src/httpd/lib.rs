@@ -140,11 +140,13 @@ impl Httpd {
             stop: stop.clone(),
             abort: abort.clone(),
         });
+
         let accept_future = accept_loop(listener, &state);
         tokio::select! {
             () = accept_future => {}
             () = stop.cancelled() => {}
         }
+
         tasks.close();
         tracing::info!(address = %state.local_addr, connections = tasks.len(), "stopped accepting connections");
         if tokio::time::timeout(grace, tasks.wait()).await.is_err() {
@@ -169,9 +171,11 @@ async fn accept_loop(listener: Box<dyn Listener>, state: &Arc<ListenerState>) {
             metrics::counter!("tertulia_http_rejected_total", "reason" => reason).increment(1);
             continue;
         };
+
         let permit = Arc::new(permit);
         let account = state.options.memory.connection_account(peer.ip(), is_proxy);
         let Ok(socket) = ChargedSocket::new(stream, permit.clone(), account) else { continue };
+
         let connection = state.clone().serve(Box::new(socket), peer, permit);
         state.spawn.task(Box::pin(state.tasks.track_future(connection)));
     }

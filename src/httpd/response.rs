@@ -53,6 +53,7 @@ impl Body for ResponseBody {
                 Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
             }
         }
+
         let length = self.remaining.len().min(RESPONSE_CHUNK_BYTES);
         Poll::Ready(Some(Ok(Frame::data(self.remaining.split_to(length)))))
     }

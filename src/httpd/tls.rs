@@ -43,9 +43,11 @@ pub(super) async fn handshake(
             tokio::io::copy(&mut stream.take(DISCARD_BYTES_MAX), &mut tokio::io::sink()).await?;
             return Err(io::Error::other("received plain HTTP on the HTTPS port"));
         }
+
         // The TLS buffer is empty, so it always accepts one byte.
         let accept = acceptor.accept_with(stream, |tls| drop(tls.read_tls(&mut &[first_byte][..])));
         Ok(Transport { stream: Box::new(accept.await?), is_tls: true, prefix: Vec::new() })
     };
+
     tokio::time::timeout(timeout, negotiation).await?
 }
