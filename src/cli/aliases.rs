@@ -75,8 +75,8 @@ pub(super) fn expand(root: &Command, args: &mut Vec<OsString>) -> Placement {
 
 /// Returns the command with subcommands that `word` names, in the singular or the plural.
 pub(super) fn find_resource<'a>(root: &'a Command, word: &str) -> Option<&'a Command> {
-    let command = root.find_subcommand(word);
-    let command = command.or_else(|| root.find_subcommand(word.strip_suffix('s')?));
+    let command =
+        root.find_subcommand(word).or_else(|| root.find_subcommand(word.strip_suffix('s')?));
 
     command.filter(|command| command.has_subcommands())
 }

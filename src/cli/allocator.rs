@@ -19,6 +19,7 @@ pub(super) fn tune_for_container() {
     if !is_low_memory || std::env::var_os(PURGE_DELAY_VARIABLE).is_some() {
         return;
     }
+
     let mut arguments = std::env::args_os();
     if let (Ok(program), Some(name)) = (std::env::current_exe(), arguments.next()) {
         let _ = std::process::Command::new(program)

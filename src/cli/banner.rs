@@ -1,7 +1,7 @@
 //! The text that a node prints once it has started.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use tertulia_api::Readiness;
 use tertulia_base::build_info::{IS_UNOPTIMIZED, unoptimized_notice};
 use tertulia_node::config::Settings;
@@ -30,36 +30,17 @@ pub(super) fn parse_api_url(line: &str) -> Option<String> {
 
 /// Returns the startup banner, with the URLs and the first commands, which can be pasted as is.
 pub(super) fn banner(settings: &Settings, node: &Node) -> String {
-    let local = node.local_addr();
-    // `localhost` does not resolve to other loopback addresses, such as 127.0.0.2.
-    let is_localhost = local.ip() == Ipv4Addr::LOCALHOST || local.ip() == Ipv6Addr::LOCALHOST;
-    let host = match &settings.http.advertise {
-        Some(advertise) => advertise.to_string(),
-        None if is_localhost => format!("localhost:{}", local.port()),
-        None => local.to_string(),
-    };
-    let url = format!("https://{host}");
+    let url = base_url(settings, node);
     let ca = settings.data_dir.join(data_dir::CA_FILE);
-    let uses_builtin_ca = settings.http.certificate.is_none();
-    let ca_flag = if uses_builtin_ca {
-        format!("--cacert {} ", suggest::quote_path(&ca))
-    } else {
-        String::new()
-    };
-    let mut text = match node.readiness() {
-        Readiness::NotAMember(reason) => {
-            format!("Tertulia {VERSION} is running, but {reason}.\n\n")
-        }
-        Readiness::NotReady(reason) | Readiness::Starting(reason) => {
-            format!("Tertulia {VERSION} is running but not ready yet: {reason}.\n\n")
-        }
-        Readiness::Ready | Readiness::Stopping => format!("Tertulia {VERSION} is ready.\n\n"),
-    };
+    let builtin_ca = settings.http.certificate.is_none().then_some(&*ca);
+
+    let mut text = headline(node.readiness());
     text += &format!("  Console     {url}/\n  API         {url}/v1\n  Swagger UI  {url}/docs/\n");
-    if uses_builtin_ca {
+    if let Some(ca) = builtin_ca {
         text += &format!("  CA file     {}  (for clients to trust)\n", ca.display());
     }
     text += &format!("  Data        {}\n\n", settings.data_dir.display());
+
     let warnings = build_warning() + &warnings(settings);
     if !warnings.is_empty() {
         text += &format!("{warnings}\n");
@@ -67,31 +48,68 @@ pub(super) fn banner(settings: &Settings, node: &Node) -> String {
     if let Some(reason) = certificate_warning(settings) {
         text += &format!("Clients cannot connect yet: {reason}.\n\n");
     }
+
     if node.needs_first_admin() {
-        let file = settings.data_dir.join(data_dir::SETUP_TOKEN_FILE);
-        let is_local = settings.allows_local_admin() && settings.http.advertise.is_none();
-        let (subject, token) = match is_local {
-            true => ("The first user", String::new()),
-            false => {
-                let field =
-                    format!(",\"setup_token\":\"'\"$(cat {})\"'\"", suggest::quote_path(&file));
-                ("The user who registers with the setup token", field)
-            }
-        };
-        text += &format!("{subject} becomes the administrator:\n\n");
-        let ca = uses_builtin_ca.then_some(&*ca);
-        let file = (!is_local).then_some(&*file);
-        if let Some(commands) = suggest::first_login(&url, ca, file) {
-            text += &format!("{commands}\nOr with curl:\n\n");
-        }
-        text += &format!(
-            "  curl {ca_flag}-H 'content-type: application/json' \\\n    \
-             -d '{{\"username\":\"alice\",\"password\":\"correct horse\"{token}}}' {url}/v1/users\n"
-        );
+        text += &first_admin_commands(settings, &url, builtin_ca);
     } else {
+        let ca_flag = curl_ca_flag(builtin_ca);
         text += &format!("To check that the node is ready:\n\n  curl {ca_flag}{url}/readyz\n");
     }
     text
+}
+
+fn base_url(settings: &Settings, node: &Node) -> String {
+    // `localhost` does not resolve to other loopback addresses, such as 127.0.0.2, so those are
+    // printed as they are.
+    let local = node.local_addr();
+    let is_localhost = local.ip() == Ipv4Addr::LOCALHOST || local.ip() == Ipv6Addr::LOCALHOST;
+
+    let host = match &settings.http.advertise {
+        Some(advertise) => advertise.to_string(),
+        None if is_localhost => format!("localhost:{}", local.port()),
+        None => local.to_string(),
+    };
+    format!("https://{host}")
+}
+
+fn headline(readiness: Readiness) -> String {
+    match readiness {
+        Readiness::NotAMember(reason) => {
+            format!("Tertulia {VERSION} is running, but {reason}.\n\n")
+        }
+        Readiness::NotReady(reason) | Readiness::Starting(reason) => {
+            format!("Tertulia {VERSION} is running but not ready yet: {reason}.\n\n")
+        }
+        Readiness::Ready | Readiness::Stopping => format!("Tertulia {VERSION} is ready.\n\n"),
+    }
+}
+
+/// Returns the commands that register the first administrator, with the CLI and with curl.
+fn first_admin_commands(settings: &Settings, url: &str, ca: Option<&Path>) -> String {
+    let file = settings.data_dir.join(data_dir::SETUP_TOKEN_FILE);
+    let is_local = settings.allows_local_admin() && settings.http.advertise.is_none();
+    let (subject, token) = if is_local {
+        ("The first user", String::new())
+    } else {
+        let field = format!(",\"setup_token\":\"'\"$(cat {})\"'\"", suggest::quote_path(&file));
+        ("The user who registers with the setup token", field)
+    };
+
+    let mut text = format!("{subject} becomes the administrator:\n\n");
+    if let Some(commands) = suggest::first_login(url, ca, (!is_local).then_some(&*file)) {
+        text += &format!("{commands}\nOr with curl:\n\n");
+    }
+
+    let ca_flag = curl_ca_flag(ca);
+    text += &format!(
+        "  curl {ca_flag}-H 'content-type: application/json' \\\n    \
+         -d '{{\"username\":\"alice\",\"password\":\"correct horse\"{token}}}' {url}/v1/users\n"
+    );
+    text
+}
+
+fn curl_ca_flag(ca: Option<&Path>) -> String {
+    ca.map_or_else(String::new, |ca| format!("--cacert {} ", suggest::quote_path(ca)))
 }
 
 /// Returns one line for each default that is convenient on a laptop but unsafe on a server.

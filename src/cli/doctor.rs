@@ -18,6 +18,7 @@ pub(super) fn doctor(flags: &ServeFlags) -> Result<(), CliError> {
     let checks = runtime.block_on(run_checks(flags.clone()));
     // Do not wait for threads that are blocked on a hung disk or on name resolution.
     runtime.shutdown_background();
+
     print(format_report(&checks))?;
     match checks.iter().filter(|check| matches!(check.status, Status::Failed { .. })).count() {
         0 => Ok(()),
@@ -29,6 +30,7 @@ async fn run_checks(flags: ServeFlags) -> Vec<Check> {
     const NAME: &str = "configuration";
     let file_limit = check_file_limit();
     let clock = check_clock();
+
     let load = move || {
         let settings = serve::load_settings(&flags)?;
         serve::admin_password(&settings)?;
@@ -88,7 +90,8 @@ fn format_report(checks: &[Check]) -> String {
             Status::Warning { remedy } => ("warn", Some(remedy)),
             Status::Failed { remedy } => ("FAIL", Some(remedy)),
         };
-        // TOML parse errors span several lines.
+
+        // TOML parse errors span several lines, so join them into one.
         let detail = detail.split_whitespace().collect::<Vec<_>>().join(" ");
         text += &format!("{label:4}  {name:width$}  {detail}\n");
         if let Some(remedy) = remedy {

@@ -20,10 +20,10 @@ pub(super) fn read(data_dir: &Path) -> Option<String> {
 
 /// Records `cluster.join`, if set, before a new store is created.
 pub(super) fn write_for_new_store(settings: &Settings) -> Result<(), CliError> {
-    match data_dir::has_data(&settings.data_dir) {
-        true => Ok(()),
-        false => write(settings).map_err(|error| CliError::new(DATA_DIR, error)),
+    if data_dir::has_data(&settings.data_dir) {
+        return Ok(());
     }
+    write(settings).map_err(|error| CliError::new(DATA_DIR, error))
 }
 
 /// Records `cluster.join`, if set, once the node has started with it. An existing store may belong

@@ -122,8 +122,8 @@ fn parse(mut args: Vec<OsString>) -> Result<ArgMatches, clap::Error> {
     let args = spellings::respell_flags(&root, spellings::isolate_help(&root, args));
     let result = root.try_get_matches_from_mut(&args).or_else(|error| {
         // `queue purge a b` is about two queues, and must not purge the subscription `a/b`.
-        let joined = spellings::join_names(&root, &args);
-        let joined = joined.filter(|_| placement == aliases::Placement::Usual);
+        let joined =
+            spellings::join_names(&root, &args).filter(|_| placement == aliases::Placement::Usual);
         root.try_get_matches_from_mut(joined.ok_or(error)?)
     });
 

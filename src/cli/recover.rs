@@ -91,37 +91,66 @@ async fn run(flags: &RecoverFlags) -> Result<(), CliError> {
         let secret = serve::load_secret(&settings)?;
         Ok(NodeDeps::system(disk.clone(), secret, Arc::new(String::new)))
     };
-    let surviving = match SurvivorData::open(&deps()?, &settings) {
-        Ok(surviving) => Some(surviving),
-        // The node was recovered by an earlier run, so this run only merges stores.
-        Err(RecoveryError::SingleNode) if !stores.is_empty() => None,
-        Err(error) => {
-            let member_file = MemberFile::awaiting_replacement(&settings.data_dir);
-            let hint = |file: MemberFile| {
-                CliError::new(FAILURE, anyhow!("{error}. {}", replacement_hint(file.node)))
-            };
-            return Err(member_file.map(hint).unwrap_or_else(|| to_cli_error(error)));
-        }
-    };
-    for (name, file) in &stores {
-        let owner_check = merge::store_owner(&deps()?, &settings, file.clone()).and_then(|node| {
-            let is_known = surviving.as_ref().is_none_or(|surviving| surviving.knows_member(node));
-            if is_known { Ok(()) } else { Err(merge::WRONG_CLUSTER.to_owned()) }
-        });
-        owner_check.map_err(|error| {
-            CliError::new(FAILURE, anyhow!("{name}: {error}; nothing was changed"))
-        })?;
+
+    let surviving = open_survivor(&deps()?, &settings, !stores.is_empty())?;
+    for store in &stores {
+        check_owner(&deps()?, &settings, store, surviving.as_ref())?;
     }
+
     if let Some(surviving) = surviving {
         confirm_and_recover(surviving, &deps()?, &settings, flags.yes).await?;
         MemberFile::remove(&settings.data_dir);
     }
+
     if stores.is_empty() {
         return Ok(());
     }
-    let result = merge::merge_stores(deps()?, &settings, stores).await;
-    let MergeReport { objects, messages, skipped, deleted_elsewhere } =
-        result.map_err(|error| to_cli_error(error.into()))?;
+    let report = merge::merge_stores(deps()?, &settings, stores)
+        .await
+        .map_err(|error| to_cli_error(error.into()))?;
+    report_merge(report)
+}
+
+/// Opens this node's store. Returns `None` if an earlier run has recovered the node, so that this
+/// run only merges stores.
+fn open_survivor(
+    deps: &NodeDeps,
+    settings: &Settings,
+    is_merging: bool,
+) -> Result<Option<SurvivorData>, CliError> {
+    match SurvivorData::open(deps, settings) {
+        Ok(surviving) => Ok(Some(surviving)),
+        Err(RecoveryError::SingleNode) if is_merging => Ok(None),
+        Err(error) => match MemberFile::awaiting_replacement(&settings.data_dir) {
+            Some(file) => {
+                Err(CliError::new(FAILURE, anyhow!("{error}. {}", replacement_hint(file.node))))
+            }
+            None => Err(to_cli_error(error)),
+        },
+    }
+}
+
+/// Checks that a store to be merged belongs to a member of the survivor's cluster.
+fn check_owner(
+    deps: &NodeDeps,
+    settings: &Settings,
+    store: &NamedStore,
+    surviving: Option<&SurvivorData>,
+) -> Result<(), CliError> {
+    let (name, disk) = store;
+    let reject =
+        |error: &str| CliError::new(FAILURE, anyhow!("{name}: {error}; nothing was changed"));
+
+    let owner = merge::store_owner(deps, settings, disk.clone()).map_err(|error| reject(&error))?;
+    if surviving.is_some_and(|surviving| !surviving.knows_member(owner)) {
+        return Err(reject(merge::WRONG_CLUSTER));
+    }
+    Ok(())
+}
+
+/// Prints what was merged, and fails if anything was skipped.
+fn report_merge(report: MergeReport) -> Result<(), CliError> {
+    let MergeReport { objects, messages, skipped, deleted_elsewhere } = report;
     print(format!("\nMerged from the other stores: {objects} objects, {messages} messages.\n"))?;
     if objects > 0 || messages > 0 {
         print(MERGE_WARNING)?;
@@ -132,16 +161,14 @@ async fn run(flags: &RecoverFlags) -> Result<(), CliError> {
             "Deleted in another store, but still present on this node: {deleted_elsewhere}\n"
         ))?;
     }
-    match skipped.is_empty() {
-        true => Ok(()),
-        false => {
-            let skipped = skipped.join("\n  ");
-            let error = anyhow!(
-                "the following could not be merged, so keep the other stores:\n  {skipped}"
-            );
-            Err(CliError::new(FAILURE, error))
-        }
+
+    if skipped.is_empty() {
+        return Ok(());
     }
+    let skipped = skipped.join("\n  ");
+    let error =
+        anyhow!("the following could not be merged, so keep the other stores:\n  {skipped}");
+    Err(CliError::new(FAILURE, error))
 }
 
 /// Checks that the store's files exist, because opening the store would create them.
@@ -179,11 +206,13 @@ async fn confirm_and_recover(
         if !confirm()? {
             return Err(CliError::new(FAILURE, anyhow!("aborted; nothing was changed")));
         }
-        // Other members may have come back while the prompt was open.
+        // Other members may have come back while the prompt was open, so check again.
         surviving.check_peers(deps, settings).await.map_err(to_cli_error)?;
     }
+
     let (node, unreadable) =
         surviving.recover(deps).await.map_err(|error| to_cli_error(error.into()))?;
+
     let mut text = format!(
         "\nRecovered as a single-node cluster with node id {node}. Start the node and verify its data. \
          Then empty the data directories of the other nodes, even if you emptied them before the \
@@ -207,12 +236,7 @@ fn to_cli_error(error: RecoveryError) -> CliError {
 
 /// Formats what the operator needs to know before confirming.
 fn format_summary(summary: &SurvivorSummary) -> String {
-    let last_sent = i128::from(summary.last_sent_ms) * 1_000_000;
-    let last_sent =
-        OffsetDateTime::from_unix_timestamp_nanos(last_sent).ok().filter(|_| last_sent > 0);
-    let last_sent =
-        last_sent.and_then(|time| time.replace_nanosecond(0).ok()?.format(&Rfc3339).ok());
-    let last_sent_text = last_sent
+    let last_sent_text = format_time(summary.last_sent_ms)
         .map_or_else(String::new, |time| format!(" It received its latest message at {time}."));
     let mut text = format!(
         "This is the store of node {}.{last_sent_text}\nUsers: {}; queues and topics: {}.\n\n\
@@ -223,15 +247,17 @@ fn format_summary(summary: &SurvivorSummary) -> String {
         let address = address.map_or_else(|| "address unknown".to_owned(), |addr| addr.to_string());
         text += &format!("  {node}  {address}\n");
     }
+
     text += "
 Data that only these members had is lost, unless you merge their stores. The latest messages may be
 missing, and the latest changes may be undone: acknowledged messages may be redelivered, and deleted
 queues or revoked permissions may be restored. All sessions are revoked.
 ";
+
     if !summary.missing_streams.is_empty() {
-        let names = summary.missing_streams.iter().take(LISTED_STREAMS_MAX);
+        let names: Vec<&str> =
+            summary.missing_streams.iter().take(LISTED_STREAMS_MAX).map(String::as_str).collect();
         let count = summary.missing_streams.len();
-        let names: Vec<&str> = names.map(String::as_str).collect();
         let more = if count > LISTED_STREAMS_MAX {
             format!(" and {} more", count - LISTED_STREAMS_MAX)
         } else {
@@ -245,6 +271,13 @@ queues or revoked permissions may be restored. All sessions are revoked.
     text
 }
 
+/// Formats a time to the second. Returns `None` for 0, which means never.
+fn format_time(at_ms: u64) -> Option<String> {
+    let at_ns = i128::from(at_ms) * 1_000_000;
+    let time = OffsetDateTime::from_unix_timestamp_nanos(at_ns).ok().filter(|_| at_ns > 0)?;
+    time.replace_nanosecond(0).ok()?.format(&Rfc3339).ok()
+}
+
 fn confirm() -> Result<bool, CliError> {
     let stdin = std::io::stdin();
     if !stdin.is_terminal() {
@@ -253,6 +286,7 @@ fn confirm() -> Result<bool, CliError> {
             anyhow!("standard input is not a terminal; pass `--yes` to confirm"),
         ));
     }
+
     print("\nRecover this node as a single-node cluster? Type yes to confirm: ")?;
     let mut input = String::new();
     stdin.lock().read_line(&mut input).map_err(|error| CliError::new(FAILURE, error))?;

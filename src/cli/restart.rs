@@ -3,7 +3,7 @@
 use super::join_file;
 use anyhow::anyhow;
 use std::os::unix::process::CommandExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 use tertulia_base::clock::SystemClock;
@@ -18,38 +18,47 @@ const MEMBER_FILE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Moves the store aside and restarts as a new node, if that is the remedy for `error`. Returns
 /// `None` if it is not; otherwise returns only on failure, or if the operator has to decide.
 pub(super) fn restart_with_new_store(data_dir: &Path, error: &StartError) -> Option<CliError> {
-    let obsolete_store_path =
-        || data_dir.join(format!("{}.older-{}", data_dir::STORE_DIR, SystemClock.wall_ms()));
-    let backup = match error {
-        // With a new store, the node would join again and undo its removal.
-        StartError::Replaced { node } if join_file::read(data_dir).is_some() => {
-            let store = data_dir.join(data_dir::STORE_DIR);
-            let error = anyhow!(
-                "node {node} was drained, removed or replaced, and does not rejoin; to add it again \
+    // With a new store, the node would join again and undo its removal, so the operator decides.
+    if let StartError::Replaced { node } = error
+        && join_file::read(data_dir).is_some()
+    {
+        let store = data_dir.join(data_dir::STORE_DIR);
+        let error = anyhow!(
+            "node {node} was drained, removed or replaced, and does not rejoin; to add it again \
                  as a new node, delete {} and start it with --join",
-                store.display()
-            );
-            return Some(CliError::new(DATA_DIR, error));
-        }
+            store.display()
+        );
+        return Some(CliError::new(DATA_DIR, error));
+    }
+
+    let backup = backup_path(data_dir, error)?;
+    if let Err(error) = data_dir::move_store_aside(data_dir, &backup) {
+        return Some(CliError::new(DATA_DIR, error));
+    }
+
+    let reason = error.cause();
+    tracing::error!(reason, backup = %backup.display(), "moved the store aside; restarting as a new node");
+    Some(restart())
+}
+
+/// Returns where to move the store, or `None` if a new store is not the remedy for `error`.
+fn backup_path(data_dir: &Path, error: &StartError) -> Option<PathBuf> {
+    match error {
         // The cluster has replaced the node, or the node was never a member
         // [RestoredNodesDoNotVote].
-        StartError::Replaced { .. } | StartError::UnusedStore { .. } => obsolete_store_path(),
-        // Without the `member` file, the node may be the only member and its store the only replica
-        // [UnusableStoresAreReplaced].
+        StartError::Replaced { .. } | StartError::UnusedStore { .. } => {
+            Some(data_dir.join(format!("{}.older-{}", data_dir::STORE_DIR, SystemClock.wall_ms())))
+        }
+        // Without the `member` file, the node may be the only member and its store the only
+        // replica, so the store stays in place [UnusableStoresAreReplaced].
         _ if error.is_data_loss() => {
             let backup = MemberFile::read(data_dir)?.corrupt_store_path(data_dir);
             // If a backup already exists, the store was replaced once before and is corrupt again.
             // Replacing it a second time would not help.
-            Some(backup).filter(|backup| !backup.exists())?
+            Some(backup).filter(|backup| !backup.exists())
         }
-        _ => return None,
-    };
-    if let Err(error) = data_dir::move_store_aside(data_dir, &backup) {
-        return Some(CliError::new(DATA_DIR, error));
+        _ => None,
     }
-    let reason = error.cause();
-    tracing::error!(reason, backup = %backup.display(), "moved the store aside; restarting as a new node");
-    Some(restart())
 }
 
 /// Replaces this process with a new run of the same command. Returns only when that fails.

@@ -50,12 +50,16 @@ pub(super) fn sandbox(flags: &SandboxFlags) -> Result<(), CliError> {
         return Err(CliError::new(USAGE, error));
     }
     let setup = Setup::read(flags.definitions.as_deref())?;
+
     telemetry::init_log(LineFormat::Text, "warn,audit=off").context("cannot set up logging")?;
     check_clock_and_raise_file_limit()?;
-    // A test suite may run one sandbox per core.
-    let runtime =
-        tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-    let runtime = runtime.context("cannot start the runtime")?;
+
+    // A test suite may run one sandbox per core, so use few threads.
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()
+        .context("cannot start the runtime")?;
     let result = runtime.block_on(run(&setup, flags.exit_with_stdin));
     runtime.shutdown_background();
     result
@@ -66,6 +70,7 @@ async fn run(setup: &Setup, exit_with_stdin: bool) -> Result<(), CliError> {
     let mut signals = StopSignals::listen().context("cannot handle signals")?;
     let parent_exited = stdin_closed(exit_with_stdin);
     let dir = create_dir()?;
+
     let mut node = None;
     let serve = async {
         let password = random_hex();
@@ -81,6 +86,7 @@ async fn run(setup: &Setup, exit_with_stdin: bool) -> Result<(), CliError> {
         () = signals.next(false) => Ok(()),
         () = parent_exited.cancelled() => Ok(()),
     };
+
     if let Some(node) = node {
         let _ = tokio::time::timeout(STOP_TIMEOUT, node.stop()).await;
     }
@@ -100,14 +106,17 @@ async fn start(dir: &Path, password: &str) -> Result<Node, CliError> {
     };
     let mut settings = config::load(None, [], &overrides).context("cannot configure the broker")?;
     settings.store.reserve_bytes = RESERVE_BYTES;
+
     let disk = open_disk(&settings)?;
     let secret =
         data_dir::load_secret(dir, None, None, &SystemRng).context("cannot create a secret")?;
     let metrics = telemetry::install().context("cannot set up metrics")?;
+
     let mut deps = NodeDeps::system(Arc::new(disk), secret, Arc::new(move || metrics.render()));
     deps.admin_password = Some(password.to_owned().into());
     deps.password_cost_log2 = PASSWORD_COST_LOG2;
     deps.before_serving = Some(publish_files_hook(&deps, &settings));
+
     Ok(Node::start_with_cancel(CancellationToken::new(), deps, settings)
         .await
         .context("cannot start the broker")?)
@@ -127,7 +136,8 @@ fn create_dir() -> anyhow::Result<PathBuf> {
 }
 
 fn remove_dir(dir: &Path) -> Result<(), CliError> {
-    // A store that is still opening or closing cannot create files once its path is gone.
+    // Rename first: a store that is still opening or closing cannot create files once its path is
+    // gone.
     let renamed = dir.with_extension("deleted");
     match fs::rename(dir, &renamed).and_then(|()| fs::remove_dir_all(&renamed)) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),

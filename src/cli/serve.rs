@@ -116,7 +116,9 @@ pub(super) fn load_secret(settings: &Settings) -> Result<ClusterSecret, CliError
     let has_secret = from_environment.is_some()
         || file.is_some()
         || settings.data_dir.join(data_dir::SECRET_FILE).exists();
-    // A secret that this node generated could never match that of its peers.
+
+    // A secret that this node generated could never match that of its peers, so a joining node must
+    // be given one.
     if !has_secret && !settings.other_seeds().is_empty() && !data_dir::has_data(&settings.data_dir)
     {
         let error = anyhow!(
@@ -126,6 +128,7 @@ pub(super) fn load_secret(settings: &Settings) -> Result<ClusterSecret, CliError
         );
         return Err(CliError::new(CONFIGURATION, error));
     }
+
     data_dir::load_secret(&settings.data_dir, from_environment, file, &SystemRng)
         .map_err(|error| CliError::new(CONFIGURATION, error))
 }
@@ -144,6 +147,7 @@ pub(super) fn ca(flags: &ServeFlags, out: Option<&Path>) -> Result<(), CliError>
         );
         return Err(CliError::new(FAILURE, hint));
     }
+
     let keys = Keys::derive(&load_secret(&settings)?, &settings.cluster.name);
     let ca = ClientCa::derive(&keys, &settings.cluster.name, &settings.http.ca_permitted_names);
     let Some(out) = out else { return print(ca.pem()) };
@@ -156,6 +160,7 @@ pub(super) fn compact(flags: &ServeFlags) -> Result<(), CliError> {
     let settings = load_settings(flags)?;
     let path = settings.data_dir.join(data_dir::STORE_DIR);
     let bytes = || FileDisk::allocated_bytes(&path).with_context(|| path.display().to_string());
+
     // Measure before opening: this fails if the store is missing, whereas opening would create one.
     let before = bytes()?;
     let store = open_disk(&settings)?;
@@ -180,6 +185,7 @@ pub(super) fn open_disk(settings: &Settings) -> Result<FileDisk, CliError> {
 pub(super) fn serve(flags: &ServeFlags) -> Result<(), CliError> {
     super::allocator::tune_for_container();
     let settings = load_settings(flags)?;
+
     let line_format = match settings.log.format {
         LogFormat::Text => LineFormat::Text,
         LogFormat::Json => LineFormat::Json,
@@ -187,10 +193,11 @@ pub(super) fn serve(flags: &ServeFlags) -> Result<(), CliError> {
     telemetry::init_log(line_format, &settings.log.level)
         .map_err(|error| CliError::new(CONFIGURATION, error))?;
     check_clock_and_raise_file_limit()?;
-    // A node prints no banner while it waits for its cluster.
+    // A node prints no banner while it waits for its cluster, so log the notice as well.
     if IS_UNOPTIMIZED && (settings.cluster.join.is_some() || !settings.cluster.seeds.is_empty()) {
         tracing::info!("{}", unoptimized_notice("this"));
     }
+
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
@@ -232,15 +239,18 @@ fn build_deps(settings: &Settings) -> Result<NodeDeps, CliError> {
     {
         return Err(CliError::new(FAILURE, StartError::Listen { addr, error }));
     }
+
     data_dir::prepare(data_dir).map_err(|error| CliError::new(DATA_DIR, error))?;
     let disk = open_disk(settings)?;
     let secret = load_secret(settings)?;
     let metrics = telemetry::install().map_err(|error| CliError::new(FAILURE, error))?;
+
     let mut deps = NodeDeps::system(Arc::new(disk), secret, Arc::new(move || metrics.render()));
     deps.spawn.task(Box::pin(systemd::report_readiness(deps.readiness.subscribe())));
     deps.admin_password = admin_password(settings)?;
     join_file::write_for_new_store(settings)?;
     deps.joined_through = join_file::read(data_dir);
+
     // Write the PID file before opening the store, which can be slow.
     data_dir::write_info_file(
         &data_dir.join(data_dir::PID_FILE),
@@ -281,6 +291,7 @@ async fn run(mut settings: Settings, until_stdin_closes: bool) -> Result<(), Cli
     };
     shutdown::enforce_deadline(&settings.shutdown).map_err(fail)?;
     let parent_exited = stdin_closed(until_stdin_closes);
+
     SystemSpawn.dedicated("api-routes", Box::pin(async { tertulia_api::prepare_routes() }));
     let mut deps = build_deps(&settings)?;
     if let Some(member) = MemberFile::awaiting_replacement(&settings.data_dir) {
@@ -289,6 +300,7 @@ async fn run(mut settings: Settings, until_stdin_closes: bool) -> Result<(), Cli
         deps.replaces = Some(member.node);
     }
     deps.before_serving = Some(publish_files_hook(&deps, &settings));
+
     let started = start(deps, &settings, &parent_exited, &mut terminate, &mut interrupt).await?;
     let node = match started {
         Ok(node) => node,
@@ -299,15 +311,8 @@ async fn run(mut settings: Settings, until_stdin_closes: bool) -> Result<(), Cli
         }
     };
     join_file::write_after_start(&settings);
-    let background = async {
-        // Peers normally respond quickly. If they do not, the banner reports that the node is not
-        // ready.
-        node.wait_until_ready(BANNER_READY_TIMEOUT).await;
-        // A closed or blocked standard output must not stop or delay the node.
-        let text = banner(&settings, &node);
-        SystemSpawn.blocking(Box::new(move || drop(print(text))));
-        tokio::join!(reload_on_sighup(&node, hangup), clean_up_setup_token(&settings, &node));
-    };
+    let background = run_background(&settings, &node, hangup);
+
     // The delay is for load balancers, so skip it after Ctrl-C or when the parent process exits.
     let delay = tokio::select! {
         _ = terminate.recv() => settings.shutdown.delay,
@@ -324,15 +329,32 @@ async fn run(mut settings: Settings, until_stdin_closes: bool) -> Result<(), Cli
         () = background => None,
         () = restart::maintain_member_file(&settings.data_dir, &node) => None,
     };
-    let shutdown = async {
-        tokio::select! {
-            () = node.announce_shutdown(delay) => {}
-            reason = node.wait_for_fatal_error() => return Err(CliError::new(FAILURE, anyhow!(reason))),
-        }
-        node.stop().await;
-        Ok(())
-    };
-    unless_signaled(&mut terminate, &mut interrupt, shutdown).await?
+
+    unless_signaled(&mut terminate, &mut interrupt, stop(node, delay)).await?
+}
+
+/// Prints the banner, then reloads the certificate and cleans up the setup token. Never returns.
+async fn run_background(settings: &Settings, node: &Node, hangup: Option<Signal>) {
+    // Peers normally respond quickly. If they do not, the banner reports that the node is not
+    // ready.
+    node.wait_until_ready(BANNER_READY_TIMEOUT).await;
+
+    // A closed or blocked standard output must not stop or delay the node, so another thread
+    // prints.
+    let text = banner(settings, node);
+    SystemSpawn.blocking(Box::new(move || drop(print(text))));
+
+    tokio::join!(reload_on_sighup(node, hangup), clean_up_setup_token(settings, node));
+}
+
+/// Keeps serving for `delay` while the node reports that it is not ready, then stops it.
+async fn stop(node: Node, delay: Option<Duration>) -> Result<(), CliError> {
+    tokio::select! {
+        () = node.announce_shutdown(delay) => {}
+        reason = node.wait_for_fatal_error() => return Err(CliError::new(FAILURE, anyhow!(reason))),
+    }
+    node.stop().await;
+    Ok(())
 }
 
 /// Returns a hook that writes the CA certificate and the setup token for clients. Both are derived
@@ -342,9 +364,11 @@ pub(super) fn publish_files_hook(deps: &NodeDeps, settings: &Settings) -> Before
     let ca =
         ClientCa::derive(&keys, &settings.cluster.name, &settings.http.ca_permitted_names).pem();
     let data_dir = settings.data_dir.clone();
+
     Box::new(move |lacks_admin| {
         let write = |name, text: &str, mode| {
-            data_dir::write_info_file(&data_dir.join(name), text, mode).map_err(|it| it.to_string())
+            data_dir::write_info_file(&data_dir.join(name), text, mode)
+                .map_err(|error| error.to_string())
         };
         if lacks_admin {
             write(data_dir::SETUP_TOKEN_FILE, &keys.setup_token(), 0o600)?;
@@ -370,6 +394,7 @@ async fn start(
         () = shutdown_signal(terminate, interrupt) => {}
         () = parent_exited.cancelled() => {}
     }
+
     cancel.cancel();
     unless_signaled(terminate, interrupt, start).await
 }

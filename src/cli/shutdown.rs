@@ -25,6 +25,7 @@ pub(super) fn enforce_deadline(settings: &ShutdownSettings) -> io::Result<()> {
         tokio::time::sleep(timeout).await;
         io::Result::Ok(())
     };
+
     let message = format!(
         "tertulia: the node did not stop within {} s, so it exits without closing its store; \
          no confirmed data is lost, but check the disk\n",

@@ -70,7 +70,7 @@ fn has_name(flag: &Arg, name: &str) -> bool {
 }
 
 fn has_value_name(flag: &Arg, name: &str) -> bool {
-    flag.get_value_names().is_some_and(|names| names.iter().any(|it| it == name))
+    flag.get_value_names().is_some_and(|names| names.iter().any(|value_name| value_name == name))
 }
 
 fn takes_next_word(flag: &Arg) -> bool {
@@ -84,8 +84,11 @@ pub(super) fn respell_flags(root: &Command, mut args: Vec<OsString>) -> Vec<OsSt
 
     // Going backwards keeps the remaining indexes valid when a word is removed.
     for index in flags.into_iter().rev() {
-        let word = args[index].to_str().filter(|word| word.starts_with("--"));
-        let Some(word) = word.map(str::to_owned) else { continue };
+        let Some(word) =
+            args[index].to_str().filter(|word| word.starts_with("--")).map(str::to_owned)
+        else {
+            continue;
+        };
 
         if matches!(&*word, "--json" | "--yaml") && find_flag(command, "--output").is_some() {
             args[index] = format!("--output={}", &word[2..]).into();

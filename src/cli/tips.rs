@@ -177,10 +177,12 @@ fn find_action(root: &Command, resource: &Command, verb: &str) -> Option<String>
 fn suggest_flags<'a>(root: &Command, command: &'a Command, typed: &str) -> Vec<&'a str> {
     let typed = typed.replace('_', "-");
     let visible =
-        || command.get_arguments().filter(|it| !it.is_hide_set()).filter_map(Arg::get_long);
+        || command.get_arguments().filter(|arg| !arg.is_hide_set()).filter_map(Arg::get_long);
 
-    let synonyms = FLAG_SYNONYMS.iter().find(|(keys, _)| keys.contains(&&*typed));
-    let synonyms = synonyms.map_or(&[][..], |(_, names)| *names);
+    let synonyms = FLAG_SYNONYMS
+        .iter()
+        .find(|(keys, _)| keys.contains(&&*typed))
+        .map_or(&[][..], |(_, names)| *names);
     let names: Vec<_> = visible().filter(|name| synonyms.contains(name)).collect();
     if !names.is_empty() {
         return names;

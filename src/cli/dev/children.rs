@@ -95,6 +95,7 @@ fn spawn_node(binary: &Path, node: &NodeDir) -> anyhow::Result<Child> {
     let log = File::options().create(true).append(true).open(node.log_path())?;
     let mut command = Command::new(binary);
     command.arg("serve").arg(serve::UNTIL_STDIN_CLOSES);
+
     // Do not pass settings on from the environment. They would apply to every node started here,
     // but not to a node that is later restarted by hand. That is harmless for these two sections.
     let is_kept =
@@ -105,6 +106,7 @@ fn spawn_node(binary: &Path, node: &NodeDir) -> anyhow::Result<Child> {
             command.env_remove(&name);
         }
     }
+
     let child = command
         .env("TERTULIA_DATA_DIR", &node.path)
         .stdin(Stdio::piped())
@@ -134,6 +136,7 @@ fn watch(
         // Drain the output so that the node never writes to a closed pipe.
         lines.for_each(drop);
     }));
+
     let sender = event_tx.clone();
     SystemSpawn.blocking(Box::new(move || {
         let exit_status =

@@ -54,12 +54,14 @@ pub(super) fn prepare(
             dir.display()
         );
     }
+
     let port_max = u16::MAX - (PORT_STEP * (count - 1) + 1);
     ensure!(
         (1..=port_max).contains(&port),
         "--port must be between 1 and {port_max} for {count} nodes (got {port}), because the nodes \
          listen on ports {PORT_STEP} apart and the highest port is 65535"
     );
+
     let nodes: Vec<NodeDir> = (1..=count)
         .map(|number| {
             let name = format!("node-{number}");
@@ -70,6 +72,7 @@ pub(super) fn prepare(
     for (index, node) in nodes.iter().enumerate() {
         write_node_files(node, index, count, port, &secret)?;
     }
+
     let name = Settings::default().cluster.name;
     let ca = ClientCa::derive(&Keys::derive(&secret, &name), &name, &Default::default()).pem();
     replace_file(&dir.join(data_dir::CA_FILE), ca.as_bytes(), 0o644)?;
@@ -83,6 +86,7 @@ fn existing_node_dirs(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
         Err(error) => return Err(error).with_context(|| dir.display().to_string()),
     };
+
     let mut existing = Vec::new();
     let mut has_other_files = false;
     for entry in entries {
@@ -93,6 +97,7 @@ fn existing_node_dirs(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
             _ => has_other_files |= path.file_name().is_none_or(|name| name != data_dir::CA_FILE),
         }
     }
+
     if existing.is_empty() && has_other_files {
         bail!("{} is not empty and contains no nodes; choose another --dir", dir.display());
     }
@@ -129,6 +134,7 @@ fn write_node_files(
         text.push('\n');
         replace_file(&path, text.as_bytes(), 0o600)?;
     }
+
     let path = node.path.join(CONFIG_FILE);
     if !path.exists() {
         let http_port = port + PORT_STEP * u16::try_from(index)?;

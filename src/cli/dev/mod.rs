@@ -47,6 +47,7 @@ pub(super) fn dev(flags: &DevFlags) -> Result<(), CliError> {
         .context("cannot access the current directory; specify an absolute path with --dir")
         .map_err(fail)?;
     let nodes = dirs::prepare(&dir, flags.nodes, flags.port, flags.reset).map_err(fail)?;
+
     // One thread is enough to handle signals and watch a few processes.
     let runtime = single_thread_runtime()?;
     let result = runtime.block_on(run(&dir, &nodes));
@@ -55,42 +56,20 @@ pub(super) fn dev(flags: &DevFlags) -> Result<(), CliError> {
 }
 
 async fn run(dir: &Path, nodes: &[NodeDir]) -> Result<(), CliError> {
-    let fail = |error: anyhow::Error| CliError::new(FAILURE, error);
     let io_error = |error: std::io::Error| CliError::new(FAILURE, error);
     let mut terminate = signal(SignalKind::terminate()).map_err(io_error)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(io_error)?;
+
     let binary = std::env::current_exe().map_err(io_error)?;
-    let mut children = Children::start(&binary, nodes).map_err(fail)?;
-    print_best_effort(&format!("Starting {} nodes in {} ...\n", nodes.len(), dir.display()))?;
-    let mut starting = nodes.len();
-    let failure = loop {
-        let event = tokio::select! {
-            event = children.next() => event,
-            () = shutdown_signal(&mut terminate, &mut interrupt) => break None,
-        };
-        match event {
-            ChildEvent::Serving { index, url } => {
-                nodes[index].url.set(url).unwrap_or_default();
-                starting -= 1;
-                if starting == 0 {
-                    print_best_effort(&banner(dir, nodes))?;
-                }
-            }
-            ChildEvent::Exited { index, exit_status } if starting > 0 => {
-                let name = &nodes[index].name;
-                let log = nodes[index].log_path().display().to_string();
-                break Some(anyhow!(
-                    "{name} exited before the cluster was ready ({exit_status}); see {log}"
-                ));
-            }
-            ChildEvent::Exited { index, exit_status } => {
-                print_best_effort(&exit_notice(&binary, &nodes[index], &exit_status))?;
-                if children.running_count() == 0 {
-                    break Some(anyhow!("all nodes have exited"));
-                }
-            }
-        }
+    let mut children =
+        Children::start(&binary, nodes).map_err(|error| CliError::new(FAILURE, error))?;
+    print_best_effort(&format!("Starting {} nodes in {} ...\n", nodes.len(), dir.display()));
+
+    let failure = tokio::select! {
+        failure = report_events(&mut children, &binary, dir, nodes) => Some(failure),
+        () = shutdown_signal(&mut terminate, &mut interrupt) => None,
     };
+
     children.stop();
     while children.running_count() > 0 {
         tokio::select! {
@@ -98,13 +77,46 @@ async fn run(dir: &Path, nodes: &[NodeDir]) -> Result<(), CliError> {
             () = shutdown_signal(&mut terminate, &mut interrupt) => children.force_stop(),
         }
     }
-    failure.map_or(Ok(()), |error| Err(fail(error)))
+    failure.map_or(Ok(()), |error| Err(CliError::new(FAILURE, error)))
+}
+
+/// Reports when the cluster is ready and when a node exits. Returns once the cluster has failed.
+async fn report_events(
+    children: &mut Children,
+    binary: &Path,
+    dir: &Path,
+    nodes: &[NodeDir],
+) -> anyhow::Error {
+    let mut starting = nodes.len();
+    loop {
+        match children.next().await {
+            ChildEvent::Serving { index, url } => {
+                nodes[index].url.set(url).unwrap_or_default();
+                starting -= 1;
+                if starting == 0 {
+                    print_best_effort(&banner(dir, nodes));
+                }
+            }
+            ChildEvent::Exited { index, exit_status } if starting > 0 => {
+                let name = &nodes[index].name;
+                let log = nodes[index].log_path().display().to_string();
+                return anyhow!(
+                    "{name} exited before the cluster was ready ({exit_status}); see {log}"
+                );
+            }
+            ChildEvent::Exited { index, exit_status } => {
+                print_best_effort(&exit_notice(binary, &nodes[index], &exit_status));
+                if children.running_count() == 0 {
+                    return anyhow!("all nodes have exited");
+                }
+            }
+        }
+    }
 }
 
 /// Prints `text` and ignores errors: a closed standard output must not stop the nodes.
-fn print_best_effort(text: &str) -> Result<(), CliError> {
+fn print_best_effort(text: &str) {
     let _ = print(text);
-    Ok(())
 }
 
 fn exit_notice(binary: &Path, node: &NodeDir, exit_status: &str) -> String {
@@ -124,6 +136,7 @@ fn banner(dir: &Path, nodes: &[NodeDir]) -> String {
     }
     let ca = dir.join(data_dir::CA_FILE);
     text += &format!("\n  CA file {}  (for clients to trust)\n", ca.display());
+
     let url = nodes.first().and_then(|node| node.url.get()).map_or("", String::as_str);
     let commands = suggest::first_login(url, Some(&ca), None).unwrap_or_default();
     text += &format!(
