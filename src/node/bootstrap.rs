@@ -132,6 +132,7 @@ impl Bootstrapper<'_> {
             if let BootstrapState::Active { layout, is_member } = self.bootstrap.state() {
                 return Ok((layout.clone(), *is_member));
             }
+
             let round = seeds.query_all().await;
             match self.bootstrap.process_round(&round) {
                 BootstrapStep::Vote(layout) => {
@@ -163,6 +164,7 @@ impl Bootstrapper<'_> {
         let admission =
             self.store.admit(WriteClass::Reserve, row.bytes()).map_err(|e| unusable(&e))?;
         self.store.submit(admission, vec![row]).await.map_err(|e| unusable(&e))?;
+
         self.bootstrap.set_state(state);
         let format = self.store.format().report();
         self.report_tx.send_replace(BootstrapReport { format, ..self.bootstrap.report() });
@@ -178,7 +180,8 @@ impl Bootstrapper<'_> {
         }
         let next = Readiness::Starting(format!("waiting for the cluster to bootstrap: {reason}"));
         let has_changed = *self.ready.borrow() != next;
-        // Nodes that start together always wait for each other briefly.
+
+        // Nodes that start together always wait for each other briefly, so warn only after a while.
         let is_overdue = self.started_at.elapsed() >= limits::PEER_START_GRACE;
         if is_overdue && (has_changed || !self.has_warned) {
             tracing::warn!(reason, "waiting for the cluster to bootstrap");
@@ -186,6 +189,7 @@ impl Bootstrapper<'_> {
         } else if has_changed {
             tracing::info!(reason, "waiting for the cluster to bootstrap");
         }
+
         if has_changed {
             self.ready.send_replace(next);
         }

@@ -108,25 +108,20 @@ impl CertReloader {
         let clock = deps.clock.clone();
         let rng = deps.rng.clone();
         let spawn = deps.spawn.clone();
+
         let (source, certificate) = if let Some(files) = &settings.http.certificate {
             let pem = read_pem_files(&*spawn, files).await?;
-            (
-                CertificateSource::Files { files: files.clone(), loaded_digest: pem.digest() },
-                pem.parse(files)?,
-            )
+            let source =
+                CertificateSource::Files { files: files.clone(), loaded_digest: pem.digest() };
+            (source, pem.parse(files)?)
         } else {
-            let ca = Arc::new(ClientCa::derive(
-                keys,
-                &settings.cluster.name,
-                &settings.http.ca_permitted_names,
-            ));
-            let now_ms = clock.wall_ms();
-            let (certificate, renew_at_ms) = issue(&ca, &hosts, now_ms, &*rng)?;
-            (
-                CertificateSource::ClusterCa { ca, hosts, issued_ms: now_ms, renew_at_ms },
-                certificate,
-            )
+            let permitted_names = &settings.http.ca_permitted_names;
+            let ca = Arc::new(ClientCa::derive(keys, &settings.cluster.name, permitted_names));
+            let issued_ms = clock.wall_ms();
+            let (certificate, renew_at_ms) = issue(&ca, &hosts, issued_ms, &*rng)?;
+            (CertificateSource::ClusterCa { ca, hosts, issued_ms, renew_at_ms }, certificate)
         };
+
         let serving_cert = ServingCert::new(&certificate);
         let config = Arc::new(server_config(serving_cert.clone())?);
         let reloader = Self { serving_cert, config, source, clock, rng, spawn, last_error: None };
@@ -186,6 +181,7 @@ impl CertReloader {
                 if digest == *loaded_digest {
                     return Ok(None);
                 }
+
                 let next = pem.parse(files)?;
                 *loaded_digest = digest;
                 Ok(Some(next))
@@ -196,6 +192,7 @@ impl CertReloader {
                 if now_ms < *renew_at_ms && !is_clock_set_back {
                     return Ok(None);
                 }
+
                 let (next, next_renewal_ms) = issue(ca, hosts, now_ms, &*self.rng)?;
                 *issued_ms = now_ms;
                 *renew_at_ms = next_renewal_ms;
@@ -209,6 +206,7 @@ impl CertReloader {
         let not_after_ms = certificate.not_after_ms();
         metrics::gauge!("tertulia_certificate_expiry_timestamp_seconds")
             .set((not_after_ms / 1_000) as f64);
+
         let expires = format_timestamp(not_after_ms);
         if not_after_ms <= self.clock.wall_ms() {
             tracing::warn!(expires, "loaded an expired certificate; replace it");
@@ -223,9 +221,11 @@ fn count_reload(outcome: &'static str) {
 }
 
 pub(super) fn format_timestamp(at_ms: u64) -> String {
-    let time = i64::try_from(at_ms / 1_000).ok();
-    let time = time.and_then(|seconds| OffsetDateTime::from_unix_timestamp(seconds).ok());
-    time.and_then(|time| time.format(&Rfc3339).ok()).unwrap_or_else(|| format!("{at_ms} ms"))
+    i64::try_from(at_ms / 1_000)
+        .ok()
+        .and_then(|seconds| OffsetDateTime::from_unix_timestamp(seconds).ok())
+        .and_then(|time| time.format(&Rfc3339).ok())
+        .unwrap_or_else(|| format!("{at_ms} ms"))
 }
 
 /// Issues a certificate. Also returns its renewal time, which is halfway through its lifetime.
@@ -296,6 +296,7 @@ fn read_file(path: &Path) -> Result<Zeroizing<Vec<u8>>, CertificateError> {
         bytes.reserve_exact(usize::try_from(len).unwrap_or(0) + 1);
         file.take(FILE_BYTES_MAX).read_to_end(&mut bytes)
     });
+
     match result {
         Ok(_) => Ok(bytes),
         Err(error) => Err(CertificateError::Unreadable { path: path.to_owned(), error }),

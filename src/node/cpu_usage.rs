@@ -31,6 +31,7 @@ impl CpuUsage {
         let mut state = self.0.lock();
         let cpus = || std::thread::available_parallelism().map_or(1, usize::from);
         let (last, average) = state.get_or_insert_with(|| (Sample::take(cpus()), 0.0));
+
         let elapsed = last.at.elapsed();
         if elapsed >= SAMPLE_INTERVAL {
             let sample = Sample::take(last.cpus);

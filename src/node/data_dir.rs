@@ -74,6 +74,7 @@ pub(super) fn inspect(dir: &Path) -> Result<bool, DataDirError> {
         Err(error) => Err(io_error(dir)(error)),
         Ok(entries) => {
             let names: Vec<_> = entries.flatten().map(|entry| entry.file_name()).collect();
+
             // Also accept a directory left by an interrupted start, or provisioned with a config
             // file or secret.
             let known_files =
@@ -81,8 +82,9 @@ pub(super) fn inspect(dir: &Path) -> Result<bool, DataDirError> {
             let has_tertulia_data =
                 names.iter().any(|name| known_files.iter().any(|k| *name == **k))
                     || is_store(&dir.join(STORE_DIR));
-            // The root of a dedicated file system contains `lost+found`.
+            // The root of a dedicated file system contains `lost+found`, which does not count.
             let is_empty = names.iter().all(|name| name == "lost+found");
+
             if is_empty || has_tertulia_data {
                 return Ok(true);
             }
@@ -120,6 +122,7 @@ pub fn write_info_file(path: &Path, text: &str, mode: u32) -> Result<(), DataDir
     if fs::read(path).is_ok_and(|old| old == text.as_bytes()) {
         return Ok(());
     }
+
     // Skip the fsync: every start rewrites the file, and a slow disk must not delay the listener.
     match replace_file_unsynced(path, text.as_bytes(), mode) {
         Err(FileError { error, .. }) if is_out_of_space(&error) => {
@@ -172,6 +175,7 @@ pub fn load_secret(
     if let Some(secret) = read_secret(dir, configured, file)? {
         return Ok(secret);
     }
+
     let secret = ClusterSecret::generate(rng);
     let mut text = secret.to_base64();
     text.push('\n');
@@ -190,6 +194,7 @@ pub(super) fn read_secret(
     if configured.is_some() && file.is_none() {
         return Ok(configured);
     }
+
     let path = file.map_or_else(|| dir.join(SECRET_FILE), Path::to_owned);
     match fs::read_to_string(&path) {
         Ok(text) => {

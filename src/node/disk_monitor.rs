@@ -41,7 +41,8 @@ impl Task for DiskMonitor {
             self.commit = self.store.commit_number();
             self.committed_at = Instant::now();
         }
-        // Only a write can show that a slow disk has recovered.
+
+        // Only a write can show that a slow disk has recovered, so keep writing while it is slow.
         let should_write =
             self.slow_at.is_some() || self.committed_at.elapsed() >= SERVICE_CLOCK_PERSIST_INTERVAL;
         match self.probe(should_write).await {
@@ -73,6 +74,7 @@ impl DiskMonitor {
             Some(admission) => self.store.submit_internal(admission, vec![self.identity.put()]),
             None => self.store.barrier(),
         };
+
         // Count intervals instead of reading the clock, so that a pause of the whole process is not
         // blamed on the disk.
         let mut waited = Duration::ZERO;
@@ -83,6 +85,7 @@ impl DiskMonitor {
             }
             self.report(waited.max(self.commit_latency));
         };
+
         self.commit_latency = waited;
         self.report(waited);
         result.map(drop)
@@ -90,18 +93,22 @@ impl DiskMonitor {
 
     fn report(&mut self, commit_latency: Duration) {
         let last = self.oldest_read;
-        let first_seen = |read| last.filter(|it| it.0 == read).unwrap_or((read, Instant::now()));
+        let first_seen =
+            |read| last.filter(|(seen, _)| *seen == read).unwrap_or((read, Instant::now()));
         self.oldest_read = self.store.oldest_read().map(first_seen);
         let read_latency = self.oldest_read.map_or(Duration::ZERO, |(_, since)| since.elapsed());
         let latency = commit_latency.max(read_latency);
+
         // A probe waits for one or two commits, so the latency of a very slow disk varies by a
-        // factor of two. Readiness must not flap because of that.
+        // factor of two. Halve the threshold for a stalled disk, so that readiness does not flap.
         let was_stalled = self.health.local_issues().contains(&HealthIssue::StalledDisk);
         let stalled_after = if was_stalled { DISK_STALLED_AFTER / 2 } else { DISK_STALLED_AFTER };
-        self.slow_at = match latency >= DISK_SLOW_AFTER {
-            true => Some(Instant::now()),
-            false => self.slow_at.filter(|at| at.elapsed() < RECOVERY_TIME),
+        self.slow_at = if latency >= DISK_SLOW_AFTER {
+            Some(Instant::now())
+        } else {
+            self.slow_at.filter(|at| at.elapsed() < RECOVERY_TIME)
         };
+
         self.health.set(HealthIssue::SlowDisk, self.slow_at.is_some());
         self.health.set(HealthIssue::StalledDisk, latency >= stalled_after);
         self.store.index_file().set_stalled(latency >= stalled_after);

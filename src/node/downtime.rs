@@ -53,7 +53,8 @@ pub(super) async fn end(
 
 /// Returns the expiry times, on the service clock, of the leases that have ended since `stopped`.
 fn since(stopped: Moment, wall_ms: u64, now_ms: u64) -> Range<u64> {
-    // The service clock stands still during a reboot, but the lease ends for its holder.
+    // The service clock stands still during a reboot, but the lease ends for its holder, so the
+    // wall clock counts too.
     let end_ms = now_ms.max(stopped.elapsed_at_ms(wall_ms.saturating_sub(stopped.wall_ms)));
     stopped.elapsed_at_ms(0)..end_ms.saturating_add(RECONNECT_MS)
 }

@@ -65,6 +65,7 @@ impl HealthMonitor {
                 _ => is_joining,
             }
         }));
+
         Self {
             node: node.id,
             replaces: node.replaces,
@@ -84,28 +85,45 @@ impl HealthMonitor {
     /// Updates the metrics and the readiness, and logs what has changed.
     fn check(&mut self) {
         self.check_gossip();
+        self.export_metrics();
+        self.check_problems();
+        self.check_ability_to_serve();
+        self.update_readiness();
+    }
+
+    fn export_metrics(&self) {
         export_health(self.coordinator.health());
         self.coordinator.replica().budget().export_metrics();
         let format = self.coordinator.replica().store().format().report();
         metrics::gauge!("tertulia_format_level").set(format.current.gauge_value());
         metrics::gauge!("tertulia_format_level_max").set(format.max.gauge_value());
         export_issues(&self.broker.cluster.issues_of(self.node));
+    }
+
+    /// Logs the node's problems and wakes the consumers, if the problems have changed.
+    fn check_problems(&mut self) {
         let problems = self.broker.cluster.local_problems();
-        if problems != self.problems {
-            match problems.is_empty() {
-                true => tracing::info!("all problems of this node were resolved"),
-                false => tracing::warn!("{}", problems.join("; ")),
-            }
-            self.problems = problems;
-            self.wake_consumers();
+        if problems == self.problems {
+            return;
         }
+
+        if problems.is_empty() {
+            tracing::info!("all problems of this node were resolved");
+        } else {
+            tracing::warn!("{}", problems.join("; "));
+        }
+        self.problems = problems;
+        self.wake_consumers();
+    }
+
+    /// Wakes the consumers if the node has become able or unable to serve them.
+    fn check_ability_to_serve(&mut self) {
         let active = self.coordinator.layouts().current();
         let health = self.coordinator.peers().health();
         let can_serve = health.current().can_serve(self.node, active.placement.members());
         if std::mem::replace(&mut self.could_serve, can_serve) != can_serve {
             self.wake_consumers();
         }
-        self.update_readiness();
     }
 
     /// Wakes the waiting consumers, because another node may now have to serve them.
@@ -123,6 +141,7 @@ impl HealthMonitor {
             }
             has_changed
         });
+
         if has_changed && self.was_ready {
             match &current {
                 Readiness::NotReady(reason) => tracing::warn!(reason, "the node is not ready"),
@@ -131,13 +150,15 @@ impl HealthMonitor {
                 _ => {}
             }
         }
+
         self.was_ready |= current == Readiness::Ready;
         metrics::gauge!("tertulia_ready").set(u8::from(*self.ready.borrow() == Readiness::Ready));
     }
 
     fn check_gossip(&self) {
         let peers = self.coordinator.layouts().peers();
-        let has_gossip = |node| self.members.borrow().get(node).is_some_and(|it| it.is_alive);
+        let has_gossip =
+            |node| self.members.borrow().get(node).is_some_and(|member| member.is_alive);
         let is_isolated =
             !peers.iter().any(has_gossip) && peers.iter().any(|node| self.coordinator.is_up(*node));
         self.coordinator.peers().health().set(HealthIssue::NoGossip, is_isolated);
@@ -173,15 +194,18 @@ impl HealthMonitor {
         if self.registers.is_catching_up() {
             return Some("this node is catching up on missed changes".into());
         }
+
         let active = self.coordinator.layouts().current();
         let lasting = health.lasting(PEER_UNRESPONSIVE_AFTER);
-        // A short interruption must not remove a node from its load balancer.
+        // A short interruption must not remove a node from its load balancer, so only lasting
+        // issues count once the node has been ready.
         let relevant = if self.was_ready { &lasting } else { &health };
         let has_quorum = relevant.has_quorum(self.node, &active.placement.members().old_set_only());
         let offline = self.broker.cluster.offline_peers();
         let incoming = HealthIssue::Unreachable(self.node);
         let blocked: Vec<NodeId> =
             active.peers.iter().copied().filter(|peer| lasting.has(*peer, incoming)).collect();
+
         if !has_quorum && !blocked.is_empty() {
             return Some(format!(
                 "too few members can connect to this node; check that firewalls allow incoming TCP \
@@ -194,6 +218,7 @@ impl HealthMonitor {
             let offline = list(&offline);
             return Some(format!("too few members are reachable{label}{offline}. {RECOVERY_HINT}"));
         }
+
         // The next node may be stopped as soon as this one is ready, so every member that is up
         // must be able to use this node by then [RestartedNodesReconnectFirst].
         let is_reconnecting =

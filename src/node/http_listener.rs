@@ -54,9 +54,11 @@ impl HttpListener {
         if let Some(warning) = settings.http.plain_http_warning() {
             tracing::warn!("{warning}");
         }
+
         let addr = settings.http.listen;
         let listener =
             deps.net.bind(addr).await.map_err(|error| StartError::Listen { addr, error })?;
+
         let ready = deps.readiness.clone();
         let startup_endpoint = Arc::new(StartupEndpoint {
             node: OnceLock::new(),
@@ -67,9 +69,11 @@ impl HttpListener {
             rng: deps.rng.clone(),
             api: OnceLock::new(),
         });
+
         telemetry::start_maintenance(&tasks);
         let tls = reloader.as_ref().map(CertReloader::config);
         let cert_reload = reloader.map(|reloader| reloader.start(&tasks));
+
         let local_addr = listener.local_addr();
         let server = TaskTracker::new();
         let options = httpd_options(deps, settings);
@@ -84,6 +88,7 @@ impl HttpListener {
             settings.shutdown.grace,
         );
         tasks.spawn_essential(OnStop::Ignore, Box::pin(server.track_future(serve_future)));
+
         let spawn = tasks.spawner(OnStop::Cancel);
         Ok(Self { local_addr, ready, startup_endpoint, tasks, server, spawn, cert_reload, memory })
     }

@@ -129,15 +129,18 @@ impl Node {
         let tasks = TaskRunner::new(deps.clock.clone(), deps.rng.clone(), deps.spawn.clone());
         // The runner reports the panics of everything that the node spawns.
         deps.spawn = tasks.spawner(OnStop::Ignore);
+
         let mut store = None;
         let start = async {
             let listener = HttpListener::open(&deps, &settings, &keys, tasks).await?;
             // Stop all tasks if startup fails or is dropped after this point.
             let guards = listener.drop_guards();
+
             let (open, catalog) = open_store(&deps, &settings).await?;
             let (startup, rows) =
                 StartupState::new(open, catalog, &deps, system_clock, clock, &settings, &keys)?;
             store = Some(startup.store.clone());
+
             // The incarnation is fsynced before the node does anything else, so that a crash cannot
             // cause a message id to be reused [DotsIncludeIncarnation].
             startup.put(rows.clone()).await?;
@@ -147,16 +150,19 @@ impl Node {
                 startup.put(rows).await?;
             }
             tracing::info!(node = %startup.identity.node, incarnation = startup.incarnation.0, "opened the store");
+
             let node = Self::finish_startup(deps, settings, keys, startup, listener).await?;
             guards.into_iter().for_each(|guard| drop(guard.disarm()));
             Ok(node)
         };
+
         let result = tokio::select! {
             // Cancellation wins if startup completes at the same time.
             biased;
             () = cancel.cancelled() => Err(StartError::Cancelled),
             result = start => result,
         };
+
         if let Some(store) = store.filter(|_| result.is_err()) {
             store.close().await;
         }
@@ -178,37 +184,27 @@ impl Node {
                 startup.catalog.count_admins() == 0 && settings.auth.first_admin.is_none();
             hook(lacks_admin).map_err(StartError::UnusableStore)?;
         }
+
         let failed = startup.store.failed();
-        let peers = PeerNetwork::connect(&deps, &settings, &keys, &startup, &listener);
-        let peers = abort_on_store_failure(failed.clone(), peers).await?;
+        let connect = PeerNetwork::connect(&deps, &settings, &keys, &startup, &listener);
+        let peers = abort_on_store_failure(failed.clone(), connect).await?;
         let id = peers.local.node;
         if peers.layouts.current().layout.former_members.contains(&id) {
             return Err(StartError::Replaced { node: id });
         }
+
         abort_on_store_failure(
             failed,
             starts::verify_start(&deps, &mut startup, &listener, &peers),
         )
         .await?;
         downtime::end(&startup, &peers.layouts, &*deps.spawn).await?;
-        // A single node needs no quorum, so it can create the first administrator immediately.
+
         let is_single_node = peers.layouts.is_single_node();
         let startup_endpoint = listener.startup_endpoint.clone();
         let node = wiring::assemble(&deps, &settings, keys, startup, listener, peers)?;
-        if let (Some(admin), Some(password)) = (&settings.auth.first_admin, &deps.admin_password) {
-            if is_single_node {
-                let result =
-                    node.broker.users.ensure_admin(admin.username.as_str(), password).await;
-                result.map_err(StartError::Admin)?;
-            } else {
-                let task = wiring::EnsureAdmin {
-                    broker: node.broker.clone(),
-                    name: admin.username.to_string(),
-                    password: password.clone(),
-                };
-                node.tasks.start("first_admin", move || task.clone());
-            }
-        }
+        ensure_first_admin(&node, &deps, &settings, is_single_node).await?;
+
         startup_endpoint.serve(wiring::build_api(&node, &deps, &settings));
         let mut monitor = HealthMonitor::new(&node);
         monitor.update_readiness();
@@ -313,11 +309,13 @@ impl Node {
         {
             return MemberState::Standalone;
         }
+
         let peers = current.peers.iter().filter_map(|node| Some(addresses.get(node)?.addr));
         let member = MemberFile { node: self.id, peers: peers.collect() };
-        match layout.is_member(self.id) && !member.peers.is_empty() {
-            true => MemberState::Clustered(member),
-            false => MemberState::Pending,
+        if layout.is_member(self.id) && !member.peers.is_empty() {
+            MemberState::Clustered(member)
+        } else {
+            MemberState::Pending
         }
     }
 
@@ -378,6 +376,7 @@ impl Node {
         self.ready.send_replace(Readiness::Stopping);
         self.tasks.stopping().cancel();
         self.server.close();
+
         let deadline = Instant::now() + self.grace.max(GRACE_MIN);
         let close_consumers = timeout_at(deadline, self.broker.consumers.close_consumers());
         _ = tokio::join!(close_consumers, self.server.wait());
@@ -386,6 +385,7 @@ impl Node {
             tokio::time::sleep(PEER_LINGER).await;
         }
         self.tasks.cancel().await;
+
         let issues = self.replication.coordinator.peers().health().local_issues();
         if issues.contains(&HealthIssue::StalledDisk) {
             // Everything that was confirmed is durable, so the next start is only slower.
@@ -395,4 +395,33 @@ impl Node {
         }
         tracing::info!("stopped");
     }
+}
+
+/// Creates the configured administrator. A single node needs no quorum, so it does this
+/// immediately, and other nodes do it in the background.
+async fn ensure_first_admin(
+    node: &Node,
+    deps: &NodeDeps,
+    settings: &Settings,
+    is_single_node: bool,
+) -> Result<(), StartError> {
+    let (Some(admin), Some(password)) = (&settings.auth.first_admin, &deps.admin_password) else {
+        return Ok(());
+    };
+
+    if is_single_node {
+        node.broker
+            .users
+            .ensure_admin(admin.username.as_str(), password)
+            .await
+            .map_err(StartError::Admin)?;
+    } else {
+        let task = wiring::EnsureAdmin {
+            broker: node.broker.clone(),
+            name: admin.username.to_string(),
+            password: password.clone(),
+        };
+        node.tasks.start("first_admin", move || task.clone());
+    }
+    Ok(())
 }

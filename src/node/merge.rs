@@ -136,6 +136,7 @@ fn read_identity(
     };
     let identity = NodeIdentity::read(&identity)?;
     let stamp = Stamp::read(&stamp)?;
+
     if !identity.shares_secret(keys) || identity.cluster_name != settings.cluster.name {
         return Err(StartError::WrongSecret { setting: "secret or cluster.name" });
     }
@@ -156,9 +157,11 @@ pub fn store_owner(
     disk: Arc<dyn Disk>,
 ) -> Result<NodeId, String> {
     let keys = Keys::derive(&deps.secret, &settings.cluster.name);
-    let store = Store::open_with(disk, &settings.store, &StreamIndexes).map_err(StartError::from);
-    let result = store.and_then(|store| read_identity(&store, &keys, settings));
-    result.map(|(identity, _)| identity.node).map_err(|error| error.cause())
+    Store::open_with(disk, &settings.store, &StreamIndexes)
+        .map_err(StartError::from)
+        .and_then(|store| read_identity(&store, &keys, settings))
+        .map(|(identity, _)| identity.node)
+        .map_err(|error| error.cause())
 }
 
 impl StoreOpener<'_> {
@@ -170,12 +173,15 @@ impl StoreOpener<'_> {
         target_catalog: Arc<Catalog>,
     ) -> Result<SourceStore, StartError> {
         let Self { keys, settings, clock, spawn } = self;
+        // The first open looks for corrupt pages, and the second one repairs them.
         Store::open_with(disk.clone(), &settings.store, &StreamIndexes)?.find_corrupt_pages();
         let open_store = Store::open_with(disk, &settings.store, &StreamIndexes)?;
+
         let (identity, stamp) = read_identity(&open_store, keys, settings)?;
         let records =
-            Catalog::open(|table, from, to, limit| open_store.scan(table, from, to, limit));
-        let records = records.map_err(|error| StartError::Records(error.to_string()))?;
+            Catalog::open(|table, from, to, limit| open_store.scan(table, from, to, limit))
+                .map_err(|error| StartError::Records(error.to_string()))?;
+
         let node = identity.node;
         let has_data_loss = open_store.has_data_loss()?;
         let options = StoreOptions {
@@ -183,6 +189,7 @@ impl StoreOpener<'_> {
             stamp: Arc::new(move |commit| Stamp { commit, ..stamp }.put()),
         };
         let store = open_store.start(&**spawn, options, stamp.commit);
+
         let service_clock = Arc::new(ServiceClock::resume(clock.clone(), Some(stamp.service)));
         let replica = Replica::new(ReplicaDeps {
             node,
@@ -272,8 +279,8 @@ fn read_tombstones(
     settings: &StoreSettings,
 ) -> Result<Tombstones, StartError> {
     let store = Store::open_with(disk, settings, &StreamIndexes)?;
-    let records = Catalog::open(|table, from, to, limit| store.scan(table, from, to, limit));
-    let records = records.map_err(|error| StartError::Records(error.to_string()))?;
+    let records = Catalog::open(|table, from, to, limit| store.scan(table, from, to, limit))
+        .map_err(|error| StartError::Records(error.to_string()))?;
     let free =
         records.all_records().into_iter().filter(|(_, record)| record.state == RecordState::Free);
     Ok(free.map(|(key, record)| (key, record.generation)).collect())
@@ -358,6 +365,7 @@ async fn merge_deletions(
         {
             continue;
         }
+
         match key.kind {
             Kind::ApiKey => import_record(registers, key, existing.version, record, report).await,
             Kind::User | Kind::Queue | Kind::Topic => {
@@ -380,6 +388,7 @@ async fn import_record(
     if let Value::Subscription(subscription) = &mut value {
         subscription.phase = Phase::Starting;
     }
+
     match registers.change(key.clone(), version, Draft { generation, state, value }).await {
         Ok(_) => report.objects += 1,
         Err(error) => report.skipped.push(format!("{}: {error}", display_key(key))),
@@ -442,42 +451,56 @@ async fn salvage_both_replicas(
 
 /// Compares every queue and topic with the source store, and imports the missing messages.
 async fn merge_messages(replication: &Replication, other: &SourceStore, report: &mut MergeReport) {
+    let coordinator = &replication.coordinator;
+    let replica = coordinator.replica();
+    for stream in replica.catalog().streams() {
+        let Some(stream_ref) = coordinator.find_stream(stream) else { continue };
+        let Some((key, _)) = replica.catalog().stream_by_generation(stream) else { continue };
+        if let Err(problem) = import_messages(replication, &stream_ref, other, report).await {
+            report.skipped.push(format!("{}: {problem}", display_key(&key)));
+        }
+    }
+}
+
+/// Imports the missing messages of one stream and counts them in `report`. Fails with the reason if
+/// any are left behind.
+async fn import_messages(
+    replication: &Replication,
+    stream_ref: &StreamRef,
+    other: &SourceStore,
+    report: &mut MergeReport,
+) -> Result<(), String> {
     let Replication { coordinator, repairer, .. } = replication;
     let replica = coordinator.replica();
+    let stream = stream_ref.generation;
     let count = async |stream: Generation| match replica.wait_for_cell(stream).await {
         Ok(cell) => cell.decide(|state| state.count()),
         Err(_) => 0,
     };
-    for stream in replica.catalog().streams() {
-        let Some(stream_ref) = coordinator.find_stream(stream) else { continue };
-        let Some((key, _)) = replica.catalog().stream_by_generation(stream) else { continue };
-        let count_before = count(stream).await;
-        if let Err(reason) = salvage_both_replicas(repairer, &stream_ref, other).await {
-            report.skipped.push(format!("{}: {reason}", display_key(&key)));
-            continue;
+    let count_before = count(stream).await;
+
+    salvage_both_replicas(repairer, stream_ref, other).await?;
+    let scrub_result = repairer.scrub(stream).await;
+    let repair_result = repairer.catch_up(stream_ref, other.node).await;
+    let missing = match (scrub_result, repair_result) {
+        (Err(reason), _) | (_, Err(RepairError::Rejected(reason))) => {
+            return Err(reason.to_string());
         }
-        let scrub_result = repairer.scrub(stream).await;
-        let repair_result = repairer.catch_up(&stream_ref, other.node).await;
-        let missing = match (scrub_result, repair_result) {
-            (Err(reason), _) | (_, Err(RepairError::Rejected(reason))) => {
-                report.skipped.push(format!("{}: {reason}", display_key(&key)));
-                continue;
-            }
-            (_, Err(RepairError::NoResponse)) => None,
-            _ => repairer.count_missing(stream, other.node).await.ok(),
-        };
-        let corrupt = match replica.wait_for_cell(stream).await {
-            Ok(cell) => cell.decide(|state| state.corrupt_count()),
-            Err(_) => 0,
-        };
-        report.messages += count(stream).await.saturating_sub(count_before);
-        let problem = match missing {
-            None => "its data is corrupt in the other store".to_owned(),
-            Some(0) if corrupt == 0 => continue,
-            Some(0) => format!("{corrupt} messages are corrupt in this node's store"),
-            Some(missing) => format!("{missing} messages are corrupt in the other store"),
-        };
-        report.skipped.push(format!("{}: {problem}", display_key(&key)));
+        (_, Err(RepairError::NoResponse)) => None,
+        _ => repairer.count_missing(stream, other.node).await.ok(),
+    };
+
+    let corrupt = match replica.wait_for_cell(stream).await {
+        Ok(cell) => cell.decide(|state| state.corrupt_count()),
+        Err(_) => 0,
+    };
+    report.messages += count(stream).await.saturating_sub(count_before);
+
+    match missing {
+        None => Err("its data is corrupt in the other store".to_owned()),
+        Some(0) if corrupt == 0 => Ok(()),
+        Some(0) => Err(format!("{corrupt} messages are corrupt in this node's store")),
+        Some(missing) => Err(format!("{missing} messages are corrupt in the other store")),
     }
 }
 

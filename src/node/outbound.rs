@@ -46,6 +46,7 @@ pub(crate) fn tls_connector(
             ));
         }
     }
+
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let config = rustls::ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
@@ -79,6 +80,7 @@ async fn connect(
             break;
         }
     }
+
     let Some(tls) = tls else { return result };
     let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
     let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;

@@ -74,19 +74,17 @@ impl PeerNetwork {
         listener: &HttpListener,
     ) -> Result<Self, StartError> {
         let node = startup.identity.node;
-        let stored = match &startup.bootstrap_state {
-            BootstrapState::Active { layout, is_member } => {
-                Some((layout.clone(), open_layouts(startup, layout, *is_member)?))
-            }
-            _ => None,
-        };
+        let stored = open_stored_layouts(startup)?;
         let is_single_node = stored.as_ref().is_some_and(|(_, layouts)| layouts.is_single_node());
+
         let endpoint =
             PeerEndpoint::open(deps.net.clone(), deps.rng.clone(), settings, !is_single_node)
                 .await?;
         let build_tls = || PeerTls::new(keys, &settings.cluster.name, node, &*deps.rng);
         let tls = deps.uses_tls.then(build_tls).transpose()?;
         let local = LocalIdentity { cluster: NO_CLUSTER, node, incarnation: startup.incarnation };
+
+        // Until its cluster is known, the node calls and answers its peers as a non-member.
         let addresses = watch::channel(load_addresses(&startup.store)?).0;
         let dialer = Dialer {
             net: deps.net.clone(),
@@ -96,18 +94,10 @@ impl PeerNetwork {
             local,
             format: FormatTracker::default(),
         };
+        let server = bootstrap_server(&dialer);
         let address_rx = addresses.subscribe();
         let mut seeds = Seeds::new(settings.other_seeds(), dialer, addresses);
-        let server = PeerServer {
-            tls: tls.clone(),
-            local,
-            format: FormatTracker::default(),
-            handlers: Arc::default(),
-            non_member_handlers: Arc::default(),
-            addresses: address_rx.clone(),
-            clients: None,
-            spawn: listener.spawn.clone(),
-        };
+
         let resolver = LayoutResolver {
             startup,
             settings,
@@ -117,10 +107,12 @@ impl PeerNetwork {
         };
         let (initial_layout, layouts) = resolver.resolve(stored, server, &mut seeds).await?;
         log_layout(node, &layouts, settings.cluster.join.is_some() && startup.replaces.is_none());
+
         let join_handler = JoinHandler::new(initial_layout.hash(), seeds.dialer());
         let mut non_member_handlers =
             build_non_member_handlers(settings, &initial_layout, &layouts, startup, node)?;
         non_member_handlers.insert(JOIN_CALL, join_handler.clone().rpc_handler());
+
         let mut peers = Self {
             local: LocalIdentity { cluster: initial_layout.hash(), ..local },
             format: startup.store.format().clone(),
@@ -152,9 +144,11 @@ impl PeerNetwork {
         let tasks = &listener.tasks;
         let members = self.endpoint.membership().members();
         seeds.track_gossip(tasks, members, self.layouts.clone(), node, self.initial_layout.id());
+
         let gossip = self.gossip_factory(deps, settings, keys, startup, listener);
         self.endpoint.start_gossip(gossip, &*listener.spawn).await?;
         seeds.discover(tasks, self.layouts.clone(), self.joiner.is_some().then_some(node));
+
         let saver = AddressSaver {
             store: startup.store.clone(),
             addresses: self.addresses.clone(),
@@ -179,16 +173,34 @@ impl PeerNetwork {
         let mut seeds = settings.other_seeds();
         // Add the saved peer addresses, because a member may be started without seeds.
         seeds.extend(self.addresses.borrow().values().map(|peer| peer.addr.to_string()));
+
         let cipher = DatagramCipher::new(keys, node, incarnation, &*deps.rng);
         let cluster_name = settings.cluster.name.clone();
-        let catalog = startup.catalog.clone();
-        let store = startup.store.clone();
-        let corruption = startup.corruption.clone();
         let clock = startup.clock.clone();
-        let secrets = startup.secrets.subscribe();
-        let tasks = listener.tasks.clone();
-        let member = Member {
-            incarnation,
+        let member = self.local_member(settings, startup, listener);
+        let status = status_probe(startup, listener.tasks.clone());
+
+        Box::new(move |socket, advertised| MembershipDeps {
+            node,
+            local: Member { rpc: Some(advertised), ..member },
+            cluster_name,
+            seeds: seeds.into_iter().collect(),
+            socket,
+            cipher,
+            clock,
+            status: Box::new(status),
+        })
+    }
+
+    /// Returns what this node gossips about itself at first, apart from its peer address.
+    fn local_member(
+        &self,
+        settings: &Settings,
+        startup: &StartupState,
+        listener: &HttpListener,
+    ) -> Member {
+        Member {
+            incarnation: startup.incarnation,
             rpc: None,
             http: wiring::client_address(settings, listener),
             zone: settings.cluster.zone,
@@ -201,29 +213,7 @@ impl PeerNetwork {
             secrets: Default::default(),
             usage: None,
             is_alive: true,
-        };
-        let budget = startup.budget.clone();
-        let usage = startup.usage.clone();
-        Box::new(move |socket, advertised| MembershipDeps {
-            node,
-            local: Member { rpc: Some(advertised), ..member },
-            cluster_name,
-            seeds: seeds.into_iter().collect(),
-            socket,
-            cipher,
-            clock: clock.clone(),
-            status: Box::new(move || LocalStatus {
-                records: catalog.digest(),
-                health: Health {
-                    clock_offset_seconds: clock.offset_seconds(),
-                    has_recent_panic: tasks.has_recent_panic(),
-                    is_memory_low: budget.is_low(),
-                    ..corruption.health(&store)
-                },
-                secrets: secrets.borrow().clone(),
-                usage: usage.current(),
-            }),
-        })
+        }
     }
 
     /// Creates a pool of RPC clients that identify this node to peers as `local`.
@@ -241,6 +231,7 @@ impl PeerNetwork {
             local,
             format: self.format.clone(),
         });
+
         let spawn = spawn.clone();
         let rng = deps.rng.clone();
         // Health is tracked only once the node has finished starting.
@@ -292,11 +283,53 @@ impl PeerNetwork {
             (RECORDS_CALL, metadata_handler),
         ]);
         handlers.extend(replica_handlers(replica));
+
         let starts = self.non_member_handlers.get_key_value(&STARTS_CALL);
         handlers.extend(starts.map(|(kind, handler)| (*kind, handler.clone())));
+
         let server = PeerServer { handlers: Arc::new(handlers), clients: Some(clients), ..server };
         // This task owns the port, so the port closes when the node stops.
         tasks.spawn_essential(OnStop::Cancel, Box::pin(self.endpoint.serve(server)));
+    }
+}
+
+/// Returns a server without handlers that has the same identity as `dialer`.
+fn bootstrap_server(dialer: &Dialer) -> PeerServer {
+    PeerServer {
+        tls: dialer.tls.clone(),
+        local: dialer.local,
+        format: FormatTracker::default(),
+        handlers: Arc::default(),
+        non_member_handlers: Arc::default(),
+        addresses: dialer.addresses.clone(),
+        clients: None,
+        spawn: dialer.spawn.clone(),
+    }
+}
+
+/// Returns the function that reports the changing part of what this node gossips.
+fn status_probe(
+    startup: &StartupState,
+    tasks: Arc<TaskRunner>,
+) -> impl Fn() -> LocalStatus + use<> {
+    let catalog = startup.catalog.clone();
+    let store = startup.store.clone();
+    let corruption = startup.corruption.clone();
+    let clock = startup.clock.clone();
+    let secrets = startup.secrets.subscribe();
+    let budget = startup.budget.clone();
+    let usage = startup.usage.clone();
+
+    move || LocalStatus {
+        records: catalog.digest(),
+        health: Health {
+            clock_offset_seconds: clock.offset_seconds(),
+            has_recent_panic: tasks.has_recent_panic(),
+            is_memory_low: budget.is_low(),
+            ..corruption.health(&store)
+        },
+        secrets: secrets.borrow().clone(),
+        usage: usage.current(),
     }
 }
 
@@ -332,6 +365,7 @@ impl LayoutResolver<'_> {
             non_member_handlers: Arc::new(BTreeMap::from([(BOOTSTRAP_CALL, handler)])),
             ..server
         };
+
         let join = JoinStartup::new(startup, settings, seeds.dialer(), ready, rng);
         if let Some((initial, layouts)) = stored {
             let must_check_seeds = layouts.is_single_node() && !seeds.is_empty();
@@ -350,6 +384,7 @@ impl LayoutResolver<'_> {
             }
             return Ok((initial, layouts));
         }
+
         let (initial, is_member) = match join {
             Some(join) => {
                 // This node never votes, so others must not count on it as an initial member.
@@ -373,15 +408,26 @@ fn load_addresses(store: &Store) -> Result<Addresses, StartError> {
 /// Logs the size of the active layout, or warns that this node is not a member. A node that joins
 /// by itself reports its own progress instead.
 fn log_layout(node: NodeId, layouts: &Layouts, joins_by_itself: bool) {
-    match layouts.is_voter() {
-        true => {
-            tracing::info!(%node, members = layouts.current().layout.len(), "loaded the active layout")
-        }
-        false if joins_by_itself => {}
-        // The start fails with an error that gives the reason.
-        false if layouts.current().layout.former_members.contains(&node) => {}
-        false => tracing::warn!(%node, "{NOT_A_MEMBER}"),
+    if layouts.is_voter() {
+        tracing::info!(%node, members = layouts.current().layout.len(), "loaded the active layout");
+        return;
     }
+
+    // A former member needs no warning either, because its start fails with an error that gives
+    // the reason.
+    if !joins_by_itself && !layouts.current().layout.former_members.contains(&node) {
+        tracing::warn!(%node, "{NOT_A_MEMBER}");
+    }
+}
+
+/// Returns the initial and the active layout, if the node already belongs to a cluster.
+fn open_stored_layouts(
+    startup: &StartupState,
+) -> Result<Option<(InitialLayout, Arc<Layouts>)>, StartError> {
+    let BootstrapState::Active { layout, is_member } = &startup.bootstrap_state else {
+        return Ok(None);
+    };
+    Ok(Some((layout.clone(), open_layouts(startup, layout, *is_member)?)))
 }
 
 /// Loads the active layout from the store.
@@ -417,6 +463,7 @@ fn build_non_member_handlers(
         has_data: !catalog.is_unused(),
         format: format.report(),
     };
+
     Ok(BTreeMap::from([
         (BOOTSTRAP_CALL, bootstrap::handler(report)),
         (STARTS_CALL, peer_starts.handler()),
@@ -441,9 +488,11 @@ impl Task for AddressSaver {
             .iter()
             .map(|(node, peer)| (*node, peer.addr))
             .collect();
+
         let active = self.layouts.current();
         self.version = active.layout.version;
         known.retain(|node, _| active.peers.contains(node));
+
         if known != self.persisted {
             let row = identity::put_addresses(&known);
             let Ok(admission) = self.store.admit(WriteClass::Reserve, row.bytes()) else {

@@ -114,12 +114,14 @@ impl PeerEndpoint {
                 Err(error) => tracing::warn!(%error, "failed to open the peer port; retrying"),
             }
         }
+
         if let Some(gossip) = self.pending_gossip.take()
             && let Err(error) = self.start_gossip(gossip, &*server.spawn).await
         {
             tracing::error!(%error, "failed to start gossip; other nodes cannot join");
             return;
         }
+
         if let Some(ports) = self.ports {
             tracing::info!(address = %ports.advertised, "started listening for peers");
             server.run(&*ports.rpc_listener).await;
@@ -135,6 +137,7 @@ impl Ports {
         let port = rpc_listener.local_addr().port();
         let gossip_socket =
             net.bind_datagrams(SocketAddr::new(addr.ip(), port)).await.map_err(listen_error)?;
+
         let host_port = settings.advertised_peer_addr();
         let resolved = match net.resolve(&host_port).await {
             Ok(addresses) if addresses.is_empty() => Err(ErrorKind::NotFound.into()),
@@ -150,6 +153,7 @@ impl Ports {
         if advertised.port() == 0 {
             advertised.set_port(port);
         }
+
         Ok(Self { rpc_listener, gossip_socket: Some(gossip_socket), advertised })
     }
 }

@@ -33,10 +33,12 @@ pub async fn check_ready(listen: SocketAddr) -> Result<(), String> {
         IpAddr::V6(Ipv6Addr::UNSPECIFIED) => addr.set_ip(Ipv6Addr::LOCALHOST.into()),
         _ => {}
     }
+
     let (status, body) = tokio::time::timeout(TIMEOUT, get_readiness(addr))
         .await
         .map_err(|_| format!("no response from {addr} within {} s", TIMEOUT.as_secs()))?
         .map_err(|error| format!("no response from {addr}: {error}"))?;
+
     if status == StatusCode::OK {
         return Ok(());
     }
@@ -51,6 +53,7 @@ async fn get_readiness(addr: SocketAddr) -> Result<(StatusCode, Bytes), BoxError
         .with_custom_certificate_verifier(Arc::new(AnyCertificate))
         .with_no_client_auth();
     let tls = TlsConnector::from(Arc::new(config));
+
     let url = Uri::from_static("https://localhost");
     let mut connection = Connection::open(&SystemNet, &[addr], &url, Some(&tls), None).await?;
     let request = Request::get("/readyz").header(HOST, "localhost").body(Full::default())?;

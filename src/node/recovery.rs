@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::format::FormatTracker;
-use tertulia_base::ids::NodeId;
+use tertulia_base::ids::{Generation, NodeId};
 use tertulia_metadata::{Catalog, recovery};
 use tertulia_net::rpc::{Dialer, LocalIdentity, NO_CLUSTER};
 use tertulia_protocol::layout::bootstrap::{BootstrapReport, BootstrapState};
@@ -119,9 +119,10 @@ impl SurvivorData {
     /// Returns [`RecoveryError`] if the store is unusable or there is nothing to recover.
     pub fn open(deps: &NodeDeps, settings: &Settings) -> Result<Self, RecoveryError> {
         let keys = Keys::derive(&deps.secret, &settings.cluster.name);
-        let store = Store::open_with(deps.disk.clone(), &settings.store, &StreamIndexes);
-        let store = store.map_err(StartError::from)?;
+        let store = Store::open_with(deps.disk.clone(), &settings.store, &StreamIndexes)
+            .map_err(StartError::from)?;
         let get = |key| store.get(Table::Node, key).map_err(StartError::from);
+
         let (Some(identity), Some(stamp)) = (get(NodeIdentity::KEY)?, get(Stamp::KEY)?) else {
             return Err(RecoveryError::NothingToRecover(
                 "the store is empty, so there is nothing to recover",
@@ -132,6 +133,7 @@ impl SurvivorData {
         if !identity.shares_secret(&keys) || identity.cluster_name != settings.cluster.name {
             return Err(StartError::WrongSecret { setting: "secret or cluster.name" }.into());
         }
+
         let state =
             get(BOOTSTRAP_STATE_KEY)?.map(|row| identity::read_bootstrap_state(&row)).transpose();
         let Some(BootstrapState::Active { layout: initial, .. }) =
@@ -141,18 +143,13 @@ impl SurvivorData {
                 "the cluster never finished bootstrapping, so there is nothing to recover; empty the data directory",
             ));
         };
-        // Skip unreadable rows here; `recover` reports them.
-        let is_readable = |(_, row): &ScannedRow| row.is_ok();
-        let catalog = Catalog::open(|table, from, to, limit| {
-            store
-                .scan(table, from, to, limit)
-                .map(|rows| rows.into_iter().filter(is_readable).collect())
-        });
-        let catalog = catalog.map_err(|error| StartError::Records(error.to_string()))?;
+
+        let catalog = open_readable_records(&store)?;
         crate::store_init::check_required_secrets(&catalog, &keys)?;
+
         let latest =
-            recovery::latest_layout(|table, from, to, limit| store.scan(table, from, to, limit));
-        let latest = latest.map_err(|error| StartError::Records(error.to_string()))?;
+            recovery::latest_layout(|table, from, to, limit| store.scan(table, from, to, limit))
+                .map_err(|error| StartError::Records(error.to_string()))?;
         let layout = latest.unwrap_or_else(|| Layout::initial(&initial));
         if !layout.is_participant(identity.node) && !layout.former_members.contains(&identity.node)
         {
@@ -160,13 +157,11 @@ impl SurvivorData {
                 "this node was never a member, so it has no replicas to recover",
             ));
         }
-        let is_corrupt =
-            recovery::has_corrupt_rows(|table, from, to, limit| store.scan(table, from, to, limit));
-        let is_corrupt = is_corrupt.map_err(StartError::from)?
-            || store.has_data_loss().map_err(StartError::from)?;
+        let is_corrupt = is_corrupt(&store)?;
         if layout.len() == 1 && layout.is_member(identity.node) && !is_corrupt {
             return Err(RecoveryError::SingleNode);
         }
+
         let addresses = identity::read_addresses(get(ADDRESSES_KEY)?).map_err(StartError::from)?;
         Ok(Self { store, identity, stamp, initial, layout, catalog, addresses })
     }
@@ -180,24 +175,8 @@ impl SurvivorData {
     pub fn summary(&self) -> SurvivorSummary {
         let local = self.identity.node;
         let with_address = |node: NodeId| (node, self.addresses.get(&node).copied());
-        let placement = Placement::new(&self.layout);
         let streams = self.catalog.replication_factors();
-        // A member that was still rejoining had not finished copying, so none of its replicas is
-        // complete.
-        let is_rejoining = self.layout.rejoining() == Some(local);
-        let is_missing = |(stream, replication_factor): &(_, usize)| {
-            is_rejoining
-                || !placement.view_of(*stream, *replication_factor).old_set_only().contains(local)
-        };
-        let name = |stream| {
-            let (key, _) = self.catalog.stream_by_generation(stream)?;
-            let kind = if key.kind == Kind::Topic { "topics" } else { "queues" };
-            Some(format!("{kind}/{}", String::from_utf8_lossy(&key.name)))
-        };
-        let missing_streams = streams.iter().copied().filter(is_missing);
-        let mut missing_streams: Vec<String> =
-            missing_streams.filter_map(|(stream, _)| name(stream)).collect();
-        missing_streams.sort_unstable();
+
         SurvivorSummary {
             node: local,
             last_sent_ms: self.stamp.hlc.wall_ms,
@@ -209,8 +188,34 @@ impl SurvivorData {
                 .collect(),
             users: self.catalog.count_users(),
             streams: streams.len(),
-            missing_streams,
+            missing_streams: self.missing_streams(&streams),
         }
+    }
+
+    /// Returns the sorted names of the streams of which this member has no complete replica.
+    /// `streams` holds each stream with its replication factor.
+    fn missing_streams(&self, streams: &[(Generation, usize)]) -> Vec<String> {
+        let local = self.identity.node;
+        let placement = Placement::new(&self.layout);
+        // A member that was still rejoining had not finished copying, so none of its replicas is
+        // complete.
+        let is_rejoining = self.layout.rejoining() == Some(local);
+        let is_missing = |(stream, replication_factor): &(_, usize)| {
+            is_rejoining
+                || !placement.view_of(*stream, *replication_factor).old_set_only().contains(local)
+        };
+
+        let missing = streams.iter().copied().filter(is_missing);
+        let mut names: Vec<String> =
+            missing.filter_map(|(stream, _)| self.stream_name(stream)).collect();
+        names.sort_unstable();
+        names
+    }
+
+    fn stream_name(&self, stream: Generation) -> Option<String> {
+        let (key, _) = self.catalog.stream_by_generation(stream)?;
+        let kind = if key.kind == Kind::Topic { "topics" } else { "queues" };
+        Some(format!("{kind}/{}", String::from_utf8_lossy(&key.name)))
     }
 
     /// Verifies that the old cluster cannot continue, because recovery would otherwise create a
@@ -225,6 +230,17 @@ impl SurvivorData {
         deps: &NodeDeps,
         settings: &Settings,
     ) -> Result<(), RecoveryError> {
+        let mut seeds = self.seeds(deps, settings)?;
+        if let Some(address) = seeds.find_secret_mismatch().await {
+            return Err(RecoveryError::SecretMismatch { address });
+        }
+
+        let round = seeds.query_all().await;
+        self.check_reports(round.into_values().flatten().collect())
+    }
+
+    /// Prepares to query the saved peer addresses and the configured seeds.
+    fn seeds(&self, deps: &NodeDeps, settings: &Settings) -> Result<Seeds, StartError> {
         let keys = Keys::derive(&deps.secret, &settings.cluster.name);
         let node = self.identity.node;
         let tls = PeerTls::new(&keys, &settings.cluster.name, node, &*deps.rng);
@@ -234,19 +250,24 @@ impl SurvivorData {
             net: deps.net.clone(),
             spawn: deps.spawn.clone(),
             addresses: addresses.subscribe(),
-            tls: Some(tls.map_err(StartError::from)?),
+            tls: Some(tls?),
             local: LocalIdentity { cluster: NO_CLUSTER, node, incarnation: self.stamp.incarnation },
         };
+
         let mut seeds: BTreeSet<String> =
             self.addresses.values().map(SocketAddr::to_string).collect();
         seeds.extend(settings.other_seeds());
-        let mut seeds = Seeds::new(seeds, dialer, addresses);
-        if let Some(address) = seeds.find_secret_mismatch().await {
-            return Err(RecoveryError::SecretMismatch { address });
-        }
-        let round = seeds.query_all().await;
-        let is_same_cluster = |state: &BootstrapState| matches!(state, BootstrapState::Active { layout, .. } if *layout == self.initial);
-        let mut reports: Vec<_> = round.into_values().flatten().collect();
+        Ok(Seeds::new(seeds, dialer, addresses))
+    }
+
+    /// Fails if the peers' reports show that this member's data must not be recovered.
+    fn check_reports(&self, mut reports: Vec<BootstrapReport>) -> Result<(), RecoveryError> {
+        let node = self.identity.node;
+        let is_same_cluster = |state: &BootstrapState| match state {
+            BootstrapState::Active { layout, .. } => *layout == self.initial,
+            _ => false,
+        };
+
         // If this cluster is itself the result of a recovery, ignore the members of its
         // predecessor, because their data is older.
         let is_other_cluster = |report: &&BootstrapReport| {
@@ -259,10 +280,12 @@ impl SurvivorData {
         if let Some(other) = reports.iter().find(is_other_cluster) {
             return Err(RecoveryError::AlreadyRecovered { node: other.node });
         }
+
         reports.retain(|report| is_same_cluster(&report.state) && report.node != node);
         if let Some(newer) = reports.iter().find(|report| report.version > self.layout.version) {
             return Err(RecoveryError::NewerDataAvailable { node: newer.node });
         }
+
         let responders: BTreeSet<NodeId> = reports
             .iter()
             .map(|report| report.node)
@@ -270,10 +293,10 @@ impl SurvivorData {
             .collect();
         let responders = responders.len();
         let members = self.layout.len();
-        match responders > 0 && responders + 1 > members / 2 {
-            true => Err(RecoveryError::MajorityAvailable { responders, members }),
-            false => Ok(()),
+        if responders > 0 && responders + 1 > members / 2 {
+            return Err(RecoveryError::MajorityAvailable { responders, members });
         }
+        Ok(())
     }
 
     /// Turns the member's data into a new single-node cluster in one commit. Returns the new node
@@ -290,6 +313,7 @@ impl SurvivorData {
         let Self { store, identity, stamp, layout: old_layout, .. } = self;
         let node = NodeId((*deps.rng).u64());
         let layout = single_node_layout(&old_layout, identity.node, node);
+
         let scan = |table, from: std::ops::Bound<&[u8]>, to: std::ops::Bound<&[u8]>, limit| {
             store.scan(table, from, to, limit)
         };
@@ -297,13 +321,17 @@ impl SurvivorData {
             .map_err(|error| StartError::Records(error.to_string()))?;
         ops.push(NodeIdentity { node, ..identity }.put());
         ops.push(identity::put_bootstrap_state(&BootstrapState::single_node(node)));
-        // The stored starts and addresses refer to nodes that are no longer members.
+
+        // The stored starts and addresses refer to nodes that are no longer members, so delete
+        // them.
         let starts = layout.former_members.iter().map(|node| identity::peer_start_key(*node));
         let stale_keys = starts.chain([ADDRESSES_KEY.to_vec(), STARTS_KEY.to_vec()]);
         ops.extend(stale_keys.map(|key| RowOp::Delete { table: Table::Node, key: key.into() }));
+
         let stamp_row = Arc::new(move |commit| Stamp { commit, ..stamp }.put());
         let options = StoreOptions { reserve_bytes: 0, stamp: stamp_row };
         let store = store.start(&*deps.spawn, options, stamp.commit);
+
         let unusable = |error: &dyn std::fmt::Display| StartError::UnusableStore(error.to_string());
         // Use a single commit regardless of size, since there are no other writers.
         let admission = store.admit(WriteClass::Reserve, 0);
@@ -312,6 +340,24 @@ impl SurvivorData {
         result.map_err(|error| unusable(&error))?;
         Ok((node, unreadable))
     }
+}
+
+/// Loads the metadata records. Skips the unreadable ones, which [`SurvivorData::recover`] reports.
+fn open_readable_records(store: &OpenStore) -> Result<Arc<Catalog>, StartError> {
+    let is_readable = |(_, row): &ScannedRow| row.is_ok();
+    Catalog::open(|table, from, to, limit| {
+        store
+            .scan(table, from, to, limit)
+            .map(|rows| rows.into_iter().filter(is_readable).collect())
+    })
+    .map_err(|error| StartError::Records(error.to_string()))
+}
+
+/// Returns whether the store has corrupt metadata or has lost data.
+fn is_corrupt(store: &OpenStore) -> Result<bool, StartError> {
+    let has_corrupt_rows =
+        recovery::has_corrupt_rows(|table, from, to, limit| store.scan(table, from, to, limit))?;
+    Ok(has_corrupt_rows || store.has_data_loss()?)
 }
 
 /// Builds a layout whose only member is the new node. Its fencing tokens exceed any that the old

@@ -62,14 +62,16 @@ impl Seeds {
         let dialer = &*self.dialer;
         let queries = self.connections.iter_mut().map(|(seed, connection)| async move {
             let request = query_seed(dialer, seed, connection);
-            let response = tokio::time::timeout(limits::BOOTSTRAP_CALL_TIMEOUT, request).await;
-            let response = response.unwrap_or_else(|_| Err("request timed out".to_owned()));
+            let response = tokio::time::timeout(limits::BOOTSTRAP_CALL_TIMEOUT, request)
+                .await
+                .unwrap_or_else(|_| Err("request timed out".to_owned()));
             if response.is_err() {
                 *connection = None;
             }
             (seed.clone(), response)
         });
         let round: BootstrapRound = join_all(queries).await.into_iter().collect();
+
         let discovered: Addresses = self
             .connections
             .values()
@@ -162,9 +164,10 @@ impl Task for GossipAddresses {
         let participants = self.layouts.current().layout.participants();
         self.addresses
             .send_if_modified(|known| update_addresses(known, &current, &participants, self.local));
+
         for (node, member) in &current {
             let peer_layout = member.layout.unwrap_or(self.initial);
-            // Two clusters were bootstrapped with the same name and secret
+            // Report two clusters that were bootstrapped with the same name and secret
             // [BootstrapRequiresAllMembers].
             if peer_layout.version == self.initial.version
                 && peer_layout != self.initial
@@ -200,17 +203,20 @@ impl Task for Discovery {
     async fn step(&mut self) -> Step {
         // Reload the layout, so that members replaced in the meantime are skipped.
         self.active = self.layouts.current();
+
         // Wait for the join to be accepted. A peer keeps only one non-member connection per node, so
         // querying it as a seed would cut off the join request.
         self.joining.take_if(|node| self.active.layout.is_participant(*node));
         self.is_searching = self.joining.is_none()
             && !self.seeds.is_empty()
             && !self.has_all_peers(&self.seeds.addresses.borrow());
+
         if !self.is_searching {
             // Discovery is rare, so close the connections.
             self.seeds.connections.values_mut().for_each(|connection| *connection = None);
             return Step::next(Wake::EVENT);
         }
+
         self.seeds.query_all().await;
         Step::next(Wake::event_or_backoff(
             limits::BOOTSTRAP_BACKOFF_MIN,
@@ -239,6 +245,7 @@ fn update_addresses(
     let count = known.len();
     known.retain(|node, _| members.contains_key(node) || participants.contains(node));
     let mut has_changed = known.len() < count;
+
     for (node, member) in members.iter().filter(|(node, _)| **node != local) {
         if let Some(addr) = member.rpc
             && (member.is_alive || !known.contains_key(node))
@@ -261,6 +268,7 @@ async fn query_seed(
         Some(connection) => connection,
         None => connect(dialer, seed).await?,
     };
+
     let response =
         active.client.call(BOOTSTRAP_CALL, Bytes::new(), limits::BOOTSTRAP_CALL_TIMEOUT).await;
     let bytes = response.map_err(|error| error.to_string())?;
@@ -268,6 +276,7 @@ async fn query_seed(
         postcard::take_from_bytes::<BootstrapReport>(&bytes).map_err(|_| {
             "cannot decode the response; the node may be running an incompatible version".to_owned()
         })?;
+
     // A node may only report on itself, as identified by its certificate.
     if report.node != active.node {
         return Err("the node id in the response does not match the peer's certificate".to_owned());

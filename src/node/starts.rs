@@ -91,6 +91,7 @@ impl PeerStarts {
             let is_removed = layout.former_members.contains(&request.node);
             return is_removed.then_some(StartResponse { start: None, is_removed });
         }
+
         let response_for = |start| StartResponse { start, is_removed: false };
         let entry = {
             let mut entries = self.entries.lock();
@@ -103,26 +104,35 @@ impl PeerStarts {
             entries.insert(request.node, entry);
             entry
         };
+
         // Persist the start before responding. Otherwise, after this node restarts, the peer's
         // directory could be replaced by an older copy without being detected.
         if entry.durable != Some(entry.start) {
-            let row = identity::put_peer_start(request.node, &entry.start);
-            let admission = self.store.admit(WriteClass::Reserve, row.bytes()).ok()?;
-            // If only the commit count changed, use an internal write, which is not reported to
-            // peers. Otherwise two idle nodes would report new commits to each other forever.
-            let is_same_start =
-                entry.durable.is_some_and(|durable| durable.is_same_start(&entry.start));
-            let write = match is_same_start {
-                true => self.store.submit_internal(admission, vec![row]),
-                false => self.store.submit(admission, vec![row]),
-            };
-            write.await.ok()?;
-            let mut entries = self.entries.lock();
-            if let Some(known) = entries.get_mut(&request.node) {
-                known.durable = Some(entry.start);
-            }
+            self.persist(request.node, entry).await?;
         }
         Some(response_for(Some(entry.start)))
+    }
+
+    /// Makes a peer's start durable. Returns `None` if the write fails.
+    async fn persist(&self, node: NodeId, entry: PeerStart) -> Option<()> {
+        let row = identity::put_peer_start(node, &entry.start);
+        let admission = self.store.admit(WriteClass::Reserve, row.bytes()).ok()?;
+
+        // If only the commit count changed, use an internal write, which is not reported to
+        // peers. Otherwise two idle nodes would report new commits to each other forever.
+        let is_same_start =
+            entry.durable.is_some_and(|durable| durable.is_same_start(&entry.start));
+        let write = if is_same_start {
+            self.store.submit_internal(admission, vec![row])
+        } else {
+            self.store.submit(admission, vec![row])
+        };
+        write.await.ok()?;
+
+        if let Some(known) = self.entries.lock().get_mut(&node) {
+            known.durable = Some(entry.start);
+        }
+        Some(())
     }
 
     /// Returns the handler for [`STARTS_CALL`].
@@ -161,9 +171,10 @@ async fn query_peers(
     timeout: Duration,
     should_query: impl Fn(&NodeId) -> bool,
 ) -> StartResponses {
-    let body = postcard::to_stdvec(&StartRequest { node, start })
-        .expect("serializing a start cannot fail");
-    let body = Bytes::from(body);
+    let body = Bytes::from(
+        postcard::to_stdvec(&StartRequest { node, start })
+            .expect("serializing a start cannot fail"),
+    );
     let current = layouts.current();
     let calls = current.peers.iter().copied().filter(should_query).map(|peer| {
         let client = clients.get(peer);
@@ -174,6 +185,7 @@ async fn query_peers(
         }
     });
     let responses: Vec<_> = join_all(calls).await.into_iter().flatten().collect();
+
     let members = responses.iter().filter(|(peer, _)| current.layout.is_member(*peer)).count();
     let is_removed = responses.iter().any(|(_, it)| it.is_removed);
     let responders = responses.iter().map(|(peer, _)| *peer).collect();
@@ -200,6 +212,7 @@ pub(super) async fn verify_start(
     if !peers.layouts.is_voter() || peers.layouts.is_single_node() || startup.is_fresh {
         return Ok(());
     }
+
     let local = LocalIdentity { cluster: NO_CLUSTER, ..peers.local };
     let server = peers.non_member_server(local, &listener.spawn);
     let clients = peers.client_pool(local, deps, &listener.spawn);
@@ -221,11 +234,12 @@ struct StartCheck<'a> {
 }
 
 impl StartCheck<'_> {
-    async fn run(self) -> Result<(), StartError> {
+    async fn run(mut self) -> Result<(), StartError> {
         let node = self.startup.identity.node;
         let mut verified = BTreeSet::new();
         let mut backoff =
             Backoff::new(limits::BOOTSTRAP_BACKOFF_MIN, limits::BOOTSTRAP_BACKOFF_MAX);
+
         loop {
             // Reporting this start overwrites a peer's record of the previous one, so query that
             // record first.
@@ -234,31 +248,38 @@ impl StartCheck<'_> {
                 return Err(StartError::StaleData { node });
             }
             verified.extend(responses.responders);
+
             let layout = &self.layouts.current().layout;
             let members = verified.iter().filter(|peer| layout.is_member(**peer)).count();
-            if members >= self.required {
-                if self.startup.has_data_loss {
-                    return Err(StartError::StaleData { node });
-                }
-                let start = self.startup.start;
-                if !self.startup.starts.contains(&start) {
-                    self.startup.starts.push(start);
-                    self.startup
-                        .put(vec![identity::put_start_history(&self.startup.starts)])
-                        .await?;
-                }
-                let responses = self.query(Some(start), |peer| verified.contains(peer)).await?;
-                // Another process started first, using a copy of this data directory.
-                if responses.starts.iter().any(|remote| !remote.is_same_start(&start)) {
-                    return Err(StartError::StaleData { node });
-                }
-                if responses.members >= self.required {
-                    return Ok(());
-                }
+            if members >= self.required && self.announce_start(&verified).await? {
+                return Ok(());
             }
+
             self.report_waiting(members);
             tokio::time::sleep(backoff.next_delay(self.rng)).await;
         }
+    }
+
+    /// Persists this start and reports it to the `verified` peers. Returns whether a majority has
+    /// recorded it.
+    async fn announce_start(&mut self, verified: &BTreeSet<NodeId>) -> Result<bool, StartError> {
+        let node = self.startup.identity.node;
+        if self.startup.has_data_loss {
+            return Err(StartError::StaleData { node });
+        }
+
+        let start = self.startup.start;
+        if !self.startup.starts.contains(&start) {
+            self.startup.starts.push(start);
+            self.startup.put(vec![identity::put_start_history(&self.startup.starts)]).await?;
+        }
+
+        let responses = self.query(Some(start), |peer| verified.contains(peer)).await?;
+        // Give up if another process started first, using a copy of this data directory.
+        if responses.starts.iter().any(|remote| !remote.is_same_start(&start)) {
+            return Err(StartError::StaleData { node });
+        }
+        Ok(responses.members >= self.required)
     }
 
     async fn query(
@@ -285,6 +306,7 @@ impl StartCheck<'_> {
             "waiting for peers to confirm that this node's data is up to date; {responded} responded, {required} required. \
              {RECOVERY_HINT}"
         );
+
         let next = Readiness::Starting(reason);
         if *self.ready.borrow() != next {
             tracing::warn!(
@@ -370,9 +392,10 @@ impl StartReporter {
             let error = "failed to record this start in the local store";
             return Step::next(Wake::after(limits::COMMIT_REPORT_INTERVAL)).error(Some(error));
         }
+
         let current = NodeStart { commit: self.store.last_external_commit(), ..self.start };
-        // A slow member must not delay the next report to the others. A restored backup goes
-        // undetected if it is newer than the last report.
+        // A restored backup goes undetected if it is newer than the last report, so the calls time
+        // out after one interval. A slow member then cannot delay the next report to the others.
         let interval = limits::COMMIT_REPORT_INTERVAL;
         let started_at = Instant::now();
         let should_query = |peer: &NodeId| verified.contains(peer);
@@ -384,6 +407,7 @@ impl StartReporter {
                 !should_query(peer)
             }),
         );
+
         let is_older =
             |remote: &NodeStart| !remote.is_same_start(&current) && self.starts.is_behind(remote);
         if responses.starts.iter().any(|remote| !remote.is_same_start(&current))
@@ -391,6 +415,7 @@ impl StartReporter {
         {
             return self.request_shutdown();
         }
+
         if !unverified_responses.responders.is_empty() {
             // Report this start to the new responders immediately instead of after the next
             // interval.
@@ -418,6 +443,7 @@ impl StartReporter {
         if self.starts.contains(&self.start) {
             return true;
         }
+
         let mut starts = self.starts.clone();
         starts.push(self.start);
         let row = identity::put_start_history(&starts);
@@ -427,6 +453,7 @@ impl StartReporter {
         if self.store.submit(admission, vec![row]).await.is_err() {
             return false;
         }
+
         self.starts = starts;
         true
     }

@@ -76,39 +76,31 @@ impl StartupState {
         };
         check_secret_and_name(&identity, settings, keys, &stored_state, &catalog)?;
         identity.update_secrets(keys);
+
         let bootstrap_state = initial_state(stored_state.clone(), identity.node, settings, deps)?;
         let level = initial_level(open.format(), &stored_state, &bootstrap_state)?;
         let mut rows = vec![identity.put(), identity::put_bootstrap_state(&bootstrap_state)];
         let data_loss =
             handle_corruption(identity.node, &open, &catalog, &bootstrap_state, &mut rows)?;
+
         let last = open.get(Table::Node, Stamp::KEY)?.as_ref().map(Stamp::read).transpose()?;
-        // Also raise the incarnation to the wall time in seconds. With an increment alone, a
-        // directory restored from a backup would reuse incarnations, and old receipts and ids would
-        // match new messages.
-        let next = last.map_or(0, |stamp| stamp.incarnation.0) + 1;
-        let incarnation = Incarnation(next.max(system_clock.wall_ms() / 1_000));
+        let incarnation = next_incarnation(last, &*system_clock);
         let start = NodeStart { incarnation, nonce: (*deps.rng).u64(), commit: 0 };
-        let starts = identity::read_start_history(open.get(Table::Node, identity::STARTS_KEY)?)?;
-        let starts =
-            starts.after_restart(last.as_ref().map(|last| (last.incarnation, last.commit)), start);
+        let starts = identity::read_start_history(open.get(Table::Node, identity::STARTS_KEY)?)?
+            .after_restart(last.as_ref().map(|last| (last.incarnation, last.commit)), start);
         rows.push(identity::put_start_history(&starts));
+
         let resumed_ms = identity::read_optional(open.get(Table::Node, CLOCK_RESUMED_KEY));
         let service_clock = ServiceClock::resume(system_clock, last.map(|stamp| stamp.service));
         let service_clock = Arc::new(service_clock.with_resumed_ms(resumed_ms.unwrap_or(0)));
         rows.push(identity::put(CLOCK_RESUMED_KEY, &service_clock.resumed_ms()));
         clock.set_lower_bound(last.map_or(0, |stamp| stamp.hlc.wall_ms));
         let hlc = Arc::new(HlcClock::new(clock.clone(), identity.node, last.map(|it| it.hlc)));
-        let stamp = {
-            let service_clock = service_clock.clone();
-            let hlc = hlc.clone();
-            Arc::new(move |commit| {
-                Stamp { incarnation, commit, service: service_clock.stamp(), hlc: hlc.last() }.put()
-            })
-        };
-        let options = StoreOptions { reserve_bytes: settings.store.reserve_bytes, stamp };
+
+        let options = store_options(settings, incarnation, service_clock.clone(), hlc.clone());
         let store = open.start(&*deps.spawn, options, last.map_or(0, |stamp| stamp.commit));
         store.format().raise(level)?;
-        let is_fresh = last.is_none();
+
         let corruption = CorruptionTracker::open(&store)?;
         rows.extend(corruption.record_lost(
             &store,
@@ -116,10 +108,11 @@ impl StartupState {
             data_loss.ranges.as_deref(),
         ));
         rows.extend(data_loss.has_lost_records.then(|| corruption.losses().add_metadata_loss()));
+
         let startup = Self {
             secrets: watch::channel(SecretReport::new(keys.ids(), &identity.secret_ids)).0,
             identity,
-            is_fresh,
+            is_fresh: last.is_none(),
             replaces: deps.replaces,
             joined_through: deps.joined_through.clone(),
             has_data_loss: data_loss.has_data_loss,
@@ -150,4 +143,25 @@ impl StartupState {
         self.store.submit(admission, rows).await.map_err(|e| unusable(&e))?;
         Ok(())
     }
+}
+
+/// Increments the incarnation, and raises it to the wall time in seconds. With an increment alone,
+/// a directory restored from a backup would reuse incarnations, and old receipts and ids would
+/// match new messages.
+fn next_incarnation(last: Option<Stamp>, system_clock: &dyn Clock) -> Incarnation {
+    let next = last.map_or(0, |stamp| stamp.incarnation.0) + 1;
+    Incarnation(next.max(system_clock.wall_ms() / 1_000))
+}
+
+/// Returns options that make the store write a current [`Stamp`] with every commit.
+fn store_options(
+    settings: &Settings,
+    incarnation: Incarnation,
+    service_clock: Arc<ServiceClock>,
+    hlc: Arc<HlcClock>,
+) -> StoreOptions {
+    let stamp = Arc::new(move |commit| {
+        Stamp { incarnation, commit, service: service_clock.stamp(), hlc: hlc.last() }.put()
+    });
+    StoreOptions { reserve_bytes: settings.store.reserve_bytes, stamp }
 }

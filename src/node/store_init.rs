@@ -41,6 +41,7 @@ pub(super) async fn open_store(
         );
         settings.cache_bytes = cache_bytes;
     }
+
     let readiness = deps.readiness.clone();
     let open = move || {
         let report_step = |step: &str| readiness.send_replace(Readiness::Starting(step.to_owned()));
@@ -50,6 +51,7 @@ pub(super) async fn open_store(
         let catalog = Catalog::open(|table, from, to, limit| open.scan(table, from, to, limit));
         Ok((open, catalog?))
     };
+
     let mut open_future = pin!(blocking(&*deps.spawn, open));
     let started_at = Instant::now();
     loop {
@@ -79,6 +81,7 @@ pub(super) fn check_secret_and_name(
     let Some((_, setting)) = checks.into_iter().find(|(differs, _)| *differs) else {
         return check_required_secrets(catalog, keys);
     };
+
     let is_in_cluster = match state {
         BootstrapState::Waiting => false,
         // Other nodes rely on this node's vote.
@@ -173,45 +176,60 @@ pub(super) fn handle_corruption(
         let name = String::from_utf8_lossy(name).into_owned();
         tracing::error!(?kind, name, "found a corrupt metadata record on disk");
     }
+
     let has_data_loss = store.has_data_loss()?;
     let ranges = store.lost_ranges()?;
     let members = participants(catalog, state);
     if members == BTreeSet::from([node]) {
-        if catalog.is_partial() || has_data_loss {
-            let restored_rows =
-                catalog.restore(|table, from, to, limit| store.scan(table, from, to, limit));
-            rows.extend(restored_rows.map_err(|error| StartError::Records(error.to_string()))?);
-        }
-        let votes = catalog.restore_votes(
-            |table, from, to, limit| store.scan(table, from, to, limit),
-            has_data_loss,
-        );
-        rows.extend(votes?);
-        if !has_data_loss {
-            return Ok(DataLoss::default());
-        }
-        rows.push(clear_data_loss());
-        let streams = affected_streams(catalog, ranges.as_deref());
-        tracing::error!(
-            affected_queues_and_topics = streams.len(),
-            "disk corruption may have caused data loss, and there is no other node to restore from"
-        );
-        let has_lost_records = [Table::Records, Table::Acceptors].into_iter().all(|table| {
-            ranges.as_ref().is_none_or(|ranges| ranges.iter().any(|range| range.is_in(table)))
-        });
-        return Ok(DataLoss { has_data_loss: false, streams, ranges, has_lost_records });
+        return repair_single_node(store, catalog, has_data_loss, ranges, rows);
     }
+
     // The lost ranges identify the affected streams only if they contain nothing but stream rows
     // and the catalog is complete. Otherwise, treat the ranges as unknown.
     let ranges = ranges.filter(|it| !catalog.is_partial() && it.iter().all(has_stream_rows));
     catalog.clear_partial();
+
     // If this node is not a member, no other node relies on its data.
     if !has_data_loss || (ranges.is_none() && members.contains(&node)) {
         return Ok(DataLoss { has_data_loss, ..DataLoss::default() });
     }
+
     rows.push(clear_data_loss());
     let streams = affected_streams(catalog, ranges.as_deref());
     Ok(DataLoss { streams, ranges, ..DataLoss::default() })
+}
+
+/// Appends the `rows` with which a node without peers continues with the data that it has left.
+fn repair_single_node(
+    store: &OpenStore,
+    catalog: &Catalog,
+    has_data_loss: bool,
+    ranges: Option<Vec<LostRange>>,
+    rows: &mut Vec<RowOp>,
+) -> Result<DataLoss, StartError> {
+    if catalog.is_partial() || has_data_loss {
+        let restored_rows =
+            catalog.restore(|table, from, to, limit| store.scan(table, from, to, limit));
+        rows.extend(restored_rows.map_err(|error| StartError::Records(error.to_string()))?);
+    }
+    let votes = catalog
+        .restore_votes(|table, from, to, limit| store.scan(table, from, to, limit), has_data_loss);
+    rows.extend(votes?);
+    if !has_data_loss {
+        return Ok(DataLoss::default());
+    }
+
+    rows.push(clear_data_loss());
+    let streams = affected_streams(catalog, ranges.as_deref());
+    tracing::error!(
+        affected_queues_and_topics = streams.len(),
+        "disk corruption may have caused data loss, and there is no other node to restore from"
+    );
+
+    let has_lost_records = [Table::Records, Table::Acceptors].into_iter().all(|table| {
+        ranges.as_ref().is_none_or(|ranges| ranges.iter().any(|range| range.is_in(table)))
+    });
+    Ok(DataLoss { has_data_loss: false, streams, ranges, has_lost_records })
 }
 
 /// Returns the participants of the current layout.

@@ -51,6 +51,7 @@ pub(super) fn certificate_hosts(settings: &Settings) -> Vec<String> {
     let own_hosts = [Some(hostname), listen_host, advertised].into_iter().flatten();
     // Behind a load balancer that passes TLS through, clients reach every node under the same name.
     let shared_hosts = settings.http.ca_permitted_names.domains.iter().cloned();
+
     for host in own_hosts.chain(shared_hosts) {
         // Skip a host name that is not valid in a certificate; clients could not use it anyway.
         let is_valid = rustls_pki_types::ServerName::try_from(host.as_str()).is_ok();
@@ -90,19 +91,24 @@ pub(super) fn assemble(
     let timers = Timers::new(startup.service_clock.clone());
     let tasks = listener.tasks.clone();
     let replica = build_replica(deps, settings, &startup, &peers, timers.clone(), tasks.clone());
+
     let superseded = CancellationToken::new();
     let reporter = StartReporter::new(&startup, superseded.clone());
     let StartupState { identity, incarnation, store, clock, usage, .. } = startup;
+
+    // `connect_replication` consumes `peers`, so take what the node needs from it first.
     let peer_listen_addr = peers.endpoint.listener().map(Listener::local_addr);
     let gossip = peers.endpoint.membership().clone();
     let addresses = peers.addresses.clone();
     let cluster = cluster_deps(settings, &peers, &listener, startup.secrets, usage.clone());
     let join_handler = peers.join_handler.clone();
     let joiner = peers.joiner.take();
+
     let webhook_client = start_webhook_client(deps, &listener, clock.clone(), settings, &peers)?;
     let (registers, replication) =
         connect_replication(deps, &listener, clock, peers, replica, keys.clone(), reporter)?;
     enable_send_throttle(&replication, deps, settings);
+
     let token_verifier = start_oidc(deps, settings, &listener)?;
     let broker = Arc::new(Broker::new(&BrokerDeps {
         registers: registers.clone(),
@@ -120,15 +126,14 @@ pub(super) fn assemble(
         memory: listener.memory.clone(),
         settings: broker_settings(settings),
     }));
+
     timers.start(&tasks);
-    replication.coordinator.replica().clone().start_eviction();
-    start_broker_tasks(&tasks, broker.clone());
-    registers.clone().start_tombstone_gc(&tasks);
-    replication.repairer.clone().start_scrubber(&tasks, settings.scrub);
+    start_maintenance(&tasks, settings, &broker, &registers, &replication);
     let health = replication.coordinator.peers().health().clone();
     let disk_monitor = DiskMonitor::new(store.clone(), identity.clone(), health);
     tasks.start("disk_monitor", move || disk_monitor.clone());
     start_reclaim(&tasks, store.clone());
+
     Ok(Node {
         join_status: start_joins(join_handler, joiner, &broker, &replication, &tasks),
         id: identity.node,
@@ -181,9 +186,10 @@ fn start_webhook_client(
     peers: &PeerNetwork,
 ) -> Result<Option<Arc<dyn WebhookClient>>, StartError> {
     let Some(settings) = &settings.webhooks else { return Ok(None) };
-    let client =
-        webhooks::Client::new(settings, deps, clock, peers.endpoint.membership().members());
-    let client = Arc::new(client.map_err(StartError::UnusableFile)?);
+    let members = peers.endpoint.membership().members();
+    let client = Arc::new(
+        webhooks::Client::new(settings, deps, clock, members).map_err(StartError::UnusableFile)?,
+    );
     client.clone().start_cleanup(&listener.tasks);
     Ok(Some(client))
 }
@@ -230,6 +236,20 @@ fn start_joins(
     let status = joiner.status();
     joiner.start(tasks, replication.coordinator.clone());
     status
+}
+
+/// Starts the background tasks of the replica, the broker and the registers.
+fn start_maintenance(
+    tasks: &Arc<TaskRunner>,
+    settings: &Settings,
+    broker: &Arc<Broker>,
+    registers: &Arc<Registers>,
+    replication: &Replication,
+) {
+    replication.coordinator.replica().clone().start_eviction();
+    start_broker_tasks(tasks, broker.clone());
+    registers.clone().start_tombstone_gc(tasks);
+    replication.repairer.clone().start_scrubber(tasks, settings.scrub);
 }
 
 fn start_broker_tasks(tasks: &Arc<TaskRunner>, broker: Arc<Broker>) {
@@ -305,8 +325,8 @@ fn connect_replication(
         rng: deps.rng.clone(),
         tasks: tasks.clone(),
         members: peers.endpoint.membership().members(),
-    });
-    let registers = registers?;
+    })?;
+
     let replication = Replication::new(CoordinatorDeps {
         registers: registers.clone(),
         replica,
@@ -317,6 +337,7 @@ fn connect_replication(
         clock,
         rng: deps.rng.clone(),
     });
+
     reporter.start(tasks, clients.clone(), peers.layouts.clone());
     peers.serve(&replication, registers.handler(), clients, spawn, tasks);
     replication.maintenance.checks.clone().start_repair(tasks);
@@ -368,6 +389,7 @@ impl Task for CredentialGc {
         } else {
             self.broker.credentials.revoke_excess_sessions().await
         };
+
         if let Err(error) = &result {
             tracing::warn!(%error, "failed to clean up sessions and API keys; will retry");
         }
@@ -399,6 +421,7 @@ pub(super) fn build_api(node: &Node, deps: &NodeDeps, settings: &Settings) -> Ap
             "lowered http.max_body_bytes to fit the container's memory limit"
         );
     }
+
     let api = ApiDeps {
         broker: node.broker.clone(),
         node: node.id,

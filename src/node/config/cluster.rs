@@ -107,6 +107,7 @@ impl Settings {
             }
             Some(_) => {}
         }
+
         let own_addr = self.advertised_peer_addr();
         if self.cluster.seeds.contains(&own_addr) {
             return Ok(());
@@ -129,21 +130,11 @@ pub(super) fn check(
         Ok(zone) => zone,
         Err(e) => return invalid("cluster.zone", e.to_string(), "choose another name"),
     };
-    let listen = match raw.listen.as_deref().map(str::parse::<SocketAddr>) {
-        None => None,
-        Some(Ok(listen)) => Some(listen),
-        Some(Err(_)) => {
-            let problem =
-                format!("`{}` is not an IP address and port", raw.listen.as_deref().unwrap_or(""));
-            return invalid(
-                "cluster.listen",
-                problem,
-                "use an address such as 127.0.0.1:7421 or [::1]:7421",
-            );
-        }
-    };
+
+    let listen = raw.listen.as_deref().map(check_listen).transpose()?;
     let seeds = check_seeds(raw.seeds.as_deref().unwrap_or_default())?;
     let join = raw.join.as_deref().map(check_join).transpose()?;
+
     let advertise = match (&raw.advertise, listen) {
         (Some(text), _) => {
             let ip = listen.map_or(http.listen.ip(), |listen| listen.ip());
@@ -155,9 +146,17 @@ pub(super) fn check(
         }
         (None, _) => None,
     };
+
     let name = raw.name.clone();
     let bootstrap_expect = raw.bootstrap_expect;
     Ok(ClusterSettings { name, listen, advertise, seeds, bootstrap_expect, join, zone })
+}
+
+fn check_listen(text: &str) -> Result<SocketAddr, InvalidSetting> {
+    text.parse().or_else(|_| {
+        let problem = format!("`{text}` is not an IP address and port");
+        invalid("cluster.listen", problem, "use an address such as 127.0.0.1:7421 or [::1]:7421")
+    })
 }
 
 fn check_join(text: &str) -> Result<String, InvalidSetting> {
@@ -176,6 +175,7 @@ fn check_seeds(raw: &[String]) -> Result<BTreeSet<String>, InvalidSetting> {
         let fix = format!("list at most {}", limits::SEEDS_MAX);
         return invalid("cluster.seeds", format!("too many addresses ({})", raw.len()), fix);
     }
+
     let mut seeds = BTreeSet::new();
     for seed in raw {
         let Some(address) = HostPort::parse(seed) else {

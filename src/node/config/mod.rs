@@ -56,7 +56,8 @@ pub enum SettingsError {
     },
 }
 
-/// A top-level setting at the end of a file ends up in the file's last section.
+/// Says how to fix an unknown key. A top-level setting at the end of a file ends up in the file's
+/// last section, so that case gets a remedy of its own.
 fn unknown_key_remedy(key: &str) -> String {
     let known = known_keys();
     match key.rsplit_once('.') {

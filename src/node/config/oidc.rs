@@ -105,26 +105,13 @@ pub(super) fn check(raw: &RawOidc) -> Result<Option<OidcSettings>, InvalidSettin
         }
         return Ok(None);
     };
+
     check_url("auth.oidc.issuer", issuer)?;
-    let required = |key: &'static str, value: Option<&String>, fix: &str| match value {
-        Some(value) if !value.is_empty() => Ok(value.clone()),
-        _ => invalid(key, "required when auth.oidc.issuer is set", fix),
-    };
     let audience =
         required("auth.oidc.audience", raw.audience.as_ref(), "set it to the tokens' `aud` claim")?;
-    let key_source = match (&raw.jwks_url, &raw.jwks_file) {
-        (None, None) => {
-            let url = format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'));
-            KeySource::Discovery(check_url("auth.oidc.issuer", &url)?)
-        }
-        (Some(url), None) => KeySource::Url(check_url("auth.oidc.jwks_url", url)?),
-        (None, Some(file)) => KeySource::File(file.clone()),
-        (Some(_), Some(_)) => {
-            let problem = "cannot be combined with auth.oidc.jwks_url";
-            return invalid("auth.oidc.jwks_file", problem, "remove one of the two settings");
-        }
-    };
+    let key_source = check_key_source(raw, issuer)?;
     let refresh_seconds = check_range("auth.oidc.refresh_seconds", raw.refresh_seconds, 1, 86_400)?;
+
     let fix = "set it to the name of a claim";
     Ok(Some(OidcSettings {
         issuer: issuer.clone(),
@@ -136,6 +123,32 @@ pub(super) fn check(raw: &RawOidc) -> Result<Option<OidcSettings>, InvalidSettin
         groups_claim: required("auth.oidc.groups_claim", Some(&raw.groups_claim), fix)?,
         mappings: check_mappings(raw.mappings.as_deref().unwrap_or_default())?,
     }))
+}
+
+fn required(
+    key: &'static str,
+    value: Option<&String>,
+    fix: &str,
+) -> Result<String, InvalidSetting> {
+    match value {
+        Some(value) if !value.is_empty() => Ok(value.clone()),
+        _ => invalid(key, "required when auth.oidc.issuer is set", fix),
+    }
+}
+
+fn check_key_source(raw: &RawOidc, issuer: &str) -> Result<KeySource, InvalidSetting> {
+    match (&raw.jwks_url, &raw.jwks_file) {
+        (None, None) => {
+            let url = format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'));
+            Ok(KeySource::Discovery(check_url("auth.oidc.issuer", &url)?))
+        }
+        (Some(url), None) => Ok(KeySource::Url(check_url("auth.oidc.jwks_url", url)?)),
+        (None, Some(file)) => Ok(KeySource::File(file.clone())),
+        (Some(_), Some(_)) => {
+            let problem = "cannot be combined with auth.oidc.jwks_url";
+            invalid("auth.oidc.jwks_file", problem, "remove one of the two settings")
+        }
+    }
 }
 
 pub(super) const MAPPINGS_FIX: &str = "use a list of tables, each with `group` and either `role` \
@@ -157,6 +170,7 @@ fn check_mapping(raw: &RawMapping) -> Result<MappedAccess, String> {
     if raw.group.is_empty() {
         return Err("`group` is empty".to_owned());
     }
+
     let (owner, pattern, names) =
         match (raw.role.as_deref(), &raw.owner, &raw.pattern, &raw.permissions) {
             (Some("admin"), None, None, None) => return Ok(MappedAccess::Admin),
@@ -171,18 +185,21 @@ fn check_mapping(raw: &RawMapping) -> Result<MappedAccess, String> {
             (None, Some(_), Some(_), Some(_)) => return Err("`permissions` is empty".to_owned()),
             _ => return Err("neither a role nor a complete grant".to_owned()),
         };
-    // Users may choose their own name at the provider, so an OIDC name proves nothing until taken.
+
+    // Users may choose their own name at the provider, so an OIDC name proves nothing until taken
+    // and cannot be the owner.
     if is_oidc_username(owner) {
         return Err("`owner` must be a local user".to_owned());
     }
     let owner = UserName::parse(owner).map_err(|error| format!("`owner`: {error}"))?;
     let pattern = NamePattern::parse(pattern).map_err(|error| format!("`pattern`: {error}"))?;
-    let parse = |name: &String| {
-        let found =
-            Permission::ALL.iter().copied().find(|it| permission_name(*it) == name.as_str());
-        found.ok_or_else(|| format!("unknown permission `{name}`"))
-    };
-    let permissions = names.iter().map(parse).collect::<Result<_, _>>()?;
+
+    let permissions = names.iter().map(|name| parse_permission(name)).collect::<Result<_, _>>()?;
     let grant = PatternGrant { pattern, permissions };
     Ok(MappedAccess::Grant(Arc::new(MappedGrant { owner, grant })))
+}
+
+fn parse_permission(name: &str) -> Result<Permission, String> {
+    let found = Permission::ALL.iter().copied().find(|it| permission_name(*it) == name);
+    found.ok_or_else(|| format!("unknown permission `{name}`"))
 }

@@ -249,14 +249,16 @@ impl Settings {
         if raw.data_dir.as_os_str().is_empty() {
             return invalid("data_dir", "the path is empty", "specify a directory");
         }
+
         let duration = |key, seconds| check_range(key, seconds, 0, 3_600).map(Duration::from_secs);
         let delay = raw
             .shutdown
             .delay_seconds
-            .map(|it| duration("shutdown.delay_seconds", it))
+            .map(|seconds| duration("shutdown.delay_seconds", seconds))
             .transpose()?;
         let grace = duration("shutdown.grace_seconds", raw.shutdown.grace_seconds)?;
         let http = check_http(&raw.http)?;
+
         Ok(Self {
             data_dir: raw.data_dir.clone(),
             secret_file: raw.secret_file.clone(),
@@ -310,31 +312,14 @@ fn check_http(raw: &RawHttp) -> Result<HttpSettings, InvalidSetting> {
             "use an address such as 127.0.0.1:7420 or [::1]:7420",
         );
     };
+
     let text = raw.advertise.as_deref();
     let advertise = check_advertise("http.advertise", text, listen.ip(), "clients")?;
-    let certificate = match (&raw.certificate_file, &raw.key_file) {
-        (None, None) => None,
-        (Some(certificate), Some(key)) => {
-            Some(CertificateFiles { certificate_file: certificate.clone(), key_file: key.clone() })
-        }
-        (Some(_), None) => {
-            return invalid(
-                "http.key_file",
-                "required when http.certificate_file is set",
-                "set both",
-            );
-        }
-        (None, Some(_)) => {
-            return invalid(
-                "http.certificate_file",
-                "required when http.key_file is set",
-                "set both",
-            );
-        }
-    };
+    let certificate = check_certificate_files(raw)?;
     for origin in &raw.cors_origins {
         check_origin(origin)?;
     }
+
     let max = limits::BODY_BYTES_HARD_MAX;
     Ok(HttpSettings {
         listen,
@@ -353,6 +338,22 @@ fn check_http(raw: &RawHttp) -> Result<HttpSettings, InvalidSetting> {
         ca_permitted_names: check_permitted_names(&raw.ca_permitted_names)?,
         metrics_access: check_metrics_access(&raw.metrics_access)?,
     })
+}
+
+fn check_certificate_files(raw: &RawHttp) -> Result<Option<CertificateFiles>, InvalidSetting> {
+    match (&raw.certificate_file, &raw.key_file) {
+        (None, None) => Ok(None),
+        (Some(certificate), Some(key)) => Ok(Some(CertificateFiles {
+            certificate_file: certificate.clone(),
+            key_file: key.clone(),
+        })),
+        (Some(_), None) => {
+            invalid("http.key_file", "required when http.certificate_file is set", "set both")
+        }
+        (None, Some(_)) => {
+            invalid("http.certificate_file", "required when http.key_file is set", "set both")
+        }
+    }
 }
 
 fn check_permitted_names(texts: &[String]) -> Result<CertificateNames, InvalidSetting> {
@@ -416,6 +417,7 @@ fn check_origin(origin: &str) -> Result<(), InvalidSetting> {
     if host.is_some_and(|host| !host.is_empty() && host.bytes().all(is_host_byte)) {
         return Ok(());
     }
+
     let problem = format!("`{origin}` is not a valid origin");
     invalid(
         "http.cors_origins",
@@ -449,25 +451,30 @@ fn check_auth(raw: &RawAuth) -> Result<AuthSettings, InvalidSetting> {
             return invalid("auth.registration", problem, "use auto, open or closed");
         }
     };
-    let first_admin = match (&raw.admin_username, &raw.admin_password_file) {
-        (None, None) => None,
+
+    let first_admin = check_first_admin(raw)?;
+    let default_quotas = check_default_quotas(&raw.default_quotas)?;
+    Ok(AuthSettings { registration, first_admin, default_quotas, oidc: oidc::check(&raw.oidc)? })
+}
+
+fn check_first_admin(raw: &RawAuth) -> Result<Option<FirstAdmin>, InvalidSetting> {
+    match (&raw.admin_username, &raw.admin_password_file) {
+        (None, None) => Ok(None),
         (Some(name), Some(file)) => {
             let username = UserName::parse(name).or_else(|e| {
                 invalid("auth.admin_username", e.to_string(), "choose another name")
             })?;
-            Some(FirstAdmin { username, password_file: file.clone() })
+            Ok(Some(FirstAdmin { username, password_file: file.clone() }))
         }
         (Some(_), None) => {
             let problem = "required when auth.admin_username is set";
-            return invalid("auth.admin_password_file", problem, "set both");
+            invalid("auth.admin_password_file", problem, "set both")
         }
         (None, Some(_)) => {
             let problem = "required when auth.admin_password_file is set";
-            return invalid("auth.admin_username", problem, "set both");
+            invalid("auth.admin_username", problem, "set both")
         }
-    };
-    let default_quotas = check_default_quotas(&raw.default_quotas)?;
-    Ok(AuthSettings { registration, first_admin, default_quotas, oidc: oidc::check(&raw.oidc)? })
+    }
 }
 
 fn check_default_quotas(raw: &RawQuotas) -> Result<Quotas, InvalidSetting> {
@@ -492,7 +499,9 @@ fn check_log(raw: &RawLog) -> Result<LogSettings, InvalidSetting> {
             return invalid("log.format", problem, "use text or json");
         }
     };
-    // `EnvFilter` treats a bare word as a module name, so it would accept a misspelled level.
+
+    // `EnvFilter` treats a bare word as a module name and would accept a misspelled level, so check
+    // each directive first.
     let is_valid = |d: &str| d.contains('=') || d.parse::<tracing::Level>().is_ok() || d == "off";
     let has_valid_directives = raw.level.split(',').all(|d| is_valid(d.trim()));
     if !has_valid_directives || tracing_subscriber::EnvFilter::try_new(&raw.level).is_err() {

@@ -239,8 +239,9 @@ impl Overrides {
             ("log.format", text(&self.log_format)),
             ("log.level", text(&self.log_level)),
         ];
-        let set_flags = flags.into_iter().filter_map(|(key, value)| Some((key, value?)));
-        set_flags
+        flags
+            .into_iter()
+            .filter_map(|(key, value)| Some((key, value?)))
             .map(|(key, value)| Layer::single("command-line flag".to_owned(), key, value))
             .collect()
     }
@@ -318,6 +319,7 @@ pub(super) fn merge_layers(
         let base = file.into_iter().fold(base, |figment, layer| figment.merge(&layer));
         upper_layers.iter().fold(base, |figment, layer| figment.merge(layer))
     };
+
     // The default config file is in the data directory, so resolve `data_dir` from the other
     // sources first.
     let data_dir = merge_with(None).extract_inner::<PathBuf>("data_dir");
@@ -357,6 +359,7 @@ fn read_file_layer(path: &Path, must_exist: bool) -> Result<Option<Layer>, Setti
         Err(e) if e.kind() == std::io::ErrorKind::NotFound && !must_exist => return Ok(None),
         Err(e) => return Err(unreadable(e.to_string())),
     };
+
     let layer = Layer::from_toml(path.display().to_string(), &text).map_err(unreadable)?;
     layer.check_keys()?;
     Ok(Some(layer))
@@ -374,6 +377,7 @@ fn read_env(
         if name == SECRET_VARIABLE || value.is_empty() {
             continue;
         }
+
         let origin = format!("environment variable {}", name.display());
         let key = suffix.to_ascii_lowercase().replace("__", ".");
         let Some(value_type) = type_of(&key) else {
@@ -408,7 +412,7 @@ pub(super) fn extract(figment: &Figment) -> Result<RawSettings, SettingsError> {
         let key = error.path.join(".");
         // An error in an element of a list belongs to the list's setting.
         let setting =
-            known_keys().into_iter().find(|it| is_in_table(&key, it)).unwrap_or(key.as_str());
+            known_keys().into_iter().find(|known| is_in_table(&key, known)).unwrap_or(key.as_str());
         let fix = match type_of(setting) {
             Some(ValueType::Number) => "use a non-negative integer",
             Some(ValueType::Boolean) => "use true or false",
@@ -416,6 +420,7 @@ pub(super) fn extract(figment: &Figment) -> Result<RawSettings, SettingsError> {
             Some(ValueType::Tables) => MAPPINGS_FIX,
             Some(ValueType::String) | None => "use a quoted string",
         };
+
         let origin = origin_of(figment, setting);
         SettingsError::Invalid { key, origin, problem: error.kind.to_string(), fix: fix.to_owned() }
     })

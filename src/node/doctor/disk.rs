@@ -23,8 +23,11 @@ const FSYNC_SLOW: Duration = Duration::from_millis(50);
 pub(super) async fn check(settings: &Settings) -> Vec<Check> {
     let run = async |name: &'static str, check: fn(&str, &Settings) -> Check| {
         let settings = settings.clone();
-        with_disk_timeout(name, move || check(name, &settings)).await.unwrap_or_else(|it| it)
+        with_disk_timeout(name, move || check(name, &settings))
+            .await
+            .unwrap_or_else(|timed_out| timed_out)
     };
+
     // This comes first, so that it does not mistake the fsync check's file for unrelated data.
     let directory = run("data directory", check_directory).await;
     // Nothing may be written to a directory that the node would refuse.
@@ -58,17 +61,20 @@ fn check_free_space(name: &str, settings: &Settings) -> Check {
         Ok(disk) => disk,
         Err(error) => return inaccessible(name, &dir, &error.into()),
     };
-    // The store counts its ballast as free space.
+
+    // The store counts its ballast as free space, so do the same.
     let ballast = settings.data_dir.join(data_dir::STORE_DIR).join(FileDisk::BALLAST);
     let ballast_bytes = ballast.metadata().map_or(0, |file| file.blocks() * 512);
     let free = disk.f_bavail.saturating_mul(disk.f_frsize).saturating_add(ballast_bytes);
     let [full, low] = [1, limits::DISK_LOW_FACTOR].map(|factor| {
         settings.store.reserve_bytes.saturating_mul(factor).saturating_add(CHECKPOINT_BYTES_MAX)
     });
+
     let detail = format!("{} MiB in {}", free >> 20, dir.display());
     if free >= low {
         return Check::passed(name, detail);
     }
+
     let detail = format!("{detail}, and the node rejects sends below {} MiB", full >> 20);
     let remedy = format!(
         "free up space or enlarge the disk until {} MiB are free, or lower store.reserve_bytes",
@@ -84,10 +90,12 @@ fn check_fsync(name: &str, settings: &Settings) -> Check {
         Ok(samples) => samples,
         Err(error) => return inaccessible(name, &dir, &error),
     };
+
     samples.sort_unstable();
     let median = samples[samples.len() / 2];
     let max = samples[samples.len() - 1];
     let detail = format!("median {median:.1?}, maximum {max:.1?}");
+
     if median <= FSYNC_SLOW {
         return Check::passed(name, detail);
     }
@@ -102,6 +110,7 @@ fn measure_fsync(dir: &Path) -> io::Result<Vec<Duration>> {
     let mut file = File::create_new(&path)?;
     // Unlink the file first, so that it is not left behind if an fsync hangs.
     fs::remove_file(&path)?;
+
     // Random bytes, because a compressing file system would not write zeros.
     let block: [u8; 4096] = rng.bytes();
     let started_at = Instant::now();

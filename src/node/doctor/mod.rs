@@ -89,32 +89,40 @@ impl Check {
 /// A hung disk leaves threads blocked, so the caller must not wait for the runtime to shut down.
 #[boxed]
 pub async fn run(settings: &Settings, secret: Option<Zeroizing<String>>) -> Vec<Check> {
-    let cluster = async {
-        let dir = settings.data_dir.clone();
-        // If this times out, the check of the data directory reports it.
-        let member = with_disk_timeout("member", move || MemberFile::read(&dir)).await;
-        let member_addrs = member.ok().flatten().map(|member| member.peers).unwrap_or_default();
-        let seeds = settings.other_seeds();
-        let has_peers = !seeds.is_empty() || !member_addrs.is_empty();
-        let (secret_check, keys) = settings::check_secret(settings, secret, has_peers).await;
-        let (checks, clock_offsets_ms) = match &keys {
-            Some(keys) => peers::check(settings, keys, seeds, member_addrs).await,
-            None if has_peers => (vec![Check::skipped("peers", "no cluster secret")], Vec::new()),
-            None => Default::default(),
-        };
-        (secret_check, clock::check_offset(clock_offsets_ms), checks)
-    };
+    let cluster = check_cluster(settings, secret);
     let (local, disk, time_sync, (secret, clock_offset, peers)) = tokio::join!(
         settings::check(settings),
         disk::check(settings),
         clock::check_sync(),
         cluster
     );
+
     let mut checks = vec![time_sync];
     checks.extend(clock_offset);
     checks.push(secret);
     checks.extend(local.into_iter().chain(disk).chain(peers));
     checks
+}
+
+/// Returns the checks of the secret, of the clock's offset from the peers, and of the peers.
+async fn check_cluster(
+    settings: &Settings,
+    secret: Option<Zeroizing<String>>,
+) -> (Check, Option<Check>, Vec<Check>) {
+    let dir = settings.data_dir.clone();
+    // A timeout is ignored here, because the check of the data directory reports it.
+    let member = with_disk_timeout("member", move || MemberFile::read(&dir)).await;
+    let member_addrs = member.ok().flatten().map(|member| member.peers).unwrap_or_default();
+    let seeds = settings.other_seeds();
+    let has_peers = !seeds.is_empty() || !member_addrs.is_empty();
+
+    let (secret_check, keys) = settings::check_secret(settings, secret, has_peers).await;
+    let (checks, clock_offsets_ms) = match &keys {
+        Some(keys) => peers::check(settings, keys, seeds, member_addrs).await,
+        None if has_peers => (vec![Check::skipped("peers", "no cluster secret")], Vec::new()),
+        None => Default::default(),
+    };
+    (secret_check, clock::check_offset(clock_offsets_ms), checks)
 }
 
 /// Runs `work`, which blocks on disk I/O, on another thread.

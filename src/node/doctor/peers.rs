@@ -51,6 +51,7 @@ pub(super) async fn check(
         }
     }
     peers.extend(member_addrs.into_iter().map(|addr| (addr.to_string(), vec![addr])));
+
     let prober = Prober { settings, keys };
     let results = join_all(peers.iter().map(|(peer, addrs)| prober.check(peer, addrs))).await;
     let mut clock_offsets_ms = Vec::new();
@@ -92,6 +93,7 @@ impl Prober<'_> {
             .min_by_key(|(_, tcp)| tcp.as_ref().err().map(|failure| !failure.is_connected))
             .expect("a peer has at least one address");
         let udp = self.probe_udp(addr).await;
+
         let name = format!("{peer} tcp");
         let tcp_check = match &tcp {
             Ok(remote) => Check::passed(&name, format!("node {}", remote.node)),
@@ -103,12 +105,13 @@ impl Prober<'_> {
 
     async fn probe_tcp(&self, addr: SocketAddr) -> Result<Handshake, TcpFailure> {
         let local = random_identity();
-        let tls = PeerTls::new(self.keys, &self.settings.cluster.name, local.node, &SystemRng);
-        let tls = tls.map_err(|error| TcpFailure {
-            cause: format!("cannot set up peer TLS: {error}"),
-            remedy: "report this as a bug",
-            is_connected: false,
-        })?;
+        let tls = PeerTls::new(self.keys, &self.settings.cluster.name, local.node, &SystemRng)
+            .map_err(|error| TcpFailure {
+                cause: format!("cannot set up peer TLS: {error}"),
+                remedy: "report this as a bug",
+                is_connected: false,
+            })?;
+
         let net = Arc::new(ObservedNet::default());
         let dialer = Dialer {
             format: FormatTracker::default(),
@@ -178,6 +181,7 @@ fn diagnose(error: &DialError, is_connected: bool) -> TcpFailure {
         DialError::Handshake { error: HandshakeError::Timeout, .. } => ErrorKind::TimedOut,
         _ => ErrorKind::Other,
     };
+
     let (cause, remedy) = match (is_connected, kind) {
         (false, ErrorKind::ConnectionRefused) => (
             "connection refused".to_owned(),

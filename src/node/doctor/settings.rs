@@ -43,6 +43,7 @@ pub(super) async fn check_secret(
     const NAME: &str = "secret";
     const REMEDY: &str = "copy the `secret` file from the data directory of another node, and pass \
                           it with --secret-file";
+
     let dir = settings.data_dir.clone();
     let file = settings.secret_file.clone();
     let read = move || data_dir::read_secret(&dir, configured, file.as_deref());
@@ -72,6 +73,7 @@ async fn check_bootstrap(settings: &Settings) -> Option<Check> {
     } else {
         Check::from_error(NAME, settings.validate_for_bootstrap().err()?, "correct cluster.seeds")
     };
+
     let dir = settings.data_dir.clone();
     let read_state = move || (MemberFile::read(&dir).is_some(), data_dir::has_data(&dir));
     match with_disk_timeout(NAME, read_state).await {
@@ -93,6 +95,7 @@ async fn check_addresses(settings: &Settings) -> Check {
             return Check::failed(NAME, format!("cannot bind {}: {error}", addr.ip()), remedy);
         }
     }
+
     let advertised = settings.advertised_peer_addr();
     match peers::resolve(&advertised).await {
         Ok(_) => Check::passed(NAME, format!("clients on {http}, peers on {advertised}")),
@@ -112,6 +115,7 @@ async fn check_certificate(settings: &Settings) -> Option<Check> {
         let warning = certificate_warning(settings)?;
         return Some(Check::from_error(NAME, warning, REMEDY).into_warning());
     };
+
     let load = certificate::load_files(&SystemSpawn, files);
     Some(match tokio::time::timeout(DISK_TIMEOUT, load).await {
         Ok(Ok(loaded)) => {

@@ -90,17 +90,21 @@ impl Contact {
     ) -> Result<T, JoinError> {
         let client = self.connect().await?;
         let body = postcard::to_stdvec(request).expect("serializing a request cannot fail");
-        let response = client.call(kind, body.into(), timeout).await;
-        let response = response.map_err(|error| self.unreachable(error))?;
+        let response = client
+            .call(kind, body.into(), timeout)
+            .await
+            .map_err(|error| self.unreachable(error))?;
         postcard::from_bytes(&response).map_err(|error| self.unreachable(error))
     }
 
     /// Tries each IP address of the host.
     async fn connect(&self) -> Result<PeerClient, JoinError> {
         let resolve = self.dialer.net.resolve(&self.address);
-        let resolved = tokio::time::timeout(limits::BOOTSTRAP_CALL_TIMEOUT, resolve).await;
-        let resolved = resolved.map_err(|_| self.unreachable("the DNS lookup timed out"))?;
-        let addrs = resolved.map_err(|error| self.unreachable(error))?;
+        let addrs = tokio::time::timeout(limits::BOOTSTRAP_CALL_TIMEOUT, resolve)
+            .await
+            .map_err(|_| self.unreachable("the DNS lookup timed out"))?
+            .map_err(|error| self.unreachable(error))?;
+
         let mut errors = Vec::new();
         for addr in addrs {
             if self.listen.ip().is_loopback() && !addr.ip().is_loopback() {
@@ -114,8 +118,9 @@ impl Contact {
                 Err(error) => errors.push(self.classify(&error)),
             }
         }
-        // `localhost` also resolves to an address on which nothing listens, so a reply from any
-        // address says more than a failure to connect.
+
+        // `localhost` also resolves to an address on which nothing listens, so report a reply from
+        // any address rather than a failure to connect.
         let error = errors.into_iter().min_by_key(JoinError::is_transient);
         Err(error.unwrap_or_else(|| self.unreachable("the host name resolved to no addresses")))
     }
@@ -134,6 +139,7 @@ impl Contact {
             }
             _ => None,
         };
+
         match tls_error {
             // The CA for peer certificates is derived from the secret and the cluster name.
             _ if error.is_secret_mismatch() => JoinError::WrongSecret { address },

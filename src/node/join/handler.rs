@@ -71,8 +71,9 @@ impl JoinHandler {
         let _guard = trail.guard();
         trail.set_identity(NODE_USER, "cluster_secret".to_owned());
         trail.set_object("node", &request.node.to_string());
-        // The call may be canceled at any point.
+        // The call may be canceled at any point, so the outcome is unknown until it is decided.
         trail.set_outcome(AuditOutcome::Unknown, "");
+
         let response = self.decide(request).await;
         let outcome = match response {
             JoinResponse::Accepted => AuditOutcome::Ok,
@@ -92,13 +93,16 @@ impl JoinHandler {
                           choose another data_dir";
             return JoinResponse::Rejected(reason.to_owned());
         }
-        // A member that the others cannot call would count toward majorities without ever voting.
+
+        // A member that the others cannot call would count toward majorities without ever voting,
+        // so call the node first.
         if let Err(reason) = self.check_address(node, addr).await {
             return JoinResponse::Rejected(format!(
                 "the cluster cannot connect to this node ({reason}); check cluster.advertise, and \
                  open the cluster.listen port for TCP"
             ));
         }
+
         match control.admit(node, &self.nodes_at(addr)).await {
             Ok(()) => JoinResponse::Accepted,
             Err(AdmissionError::Unavailable(reason)) => JoinResponse::Retry(reason),
@@ -108,9 +112,10 @@ impl JoinHandler {
 
     async fn check_address(&self, node: NodeId, addr: SocketAddr) -> Result<(), String> {
         let (_, remote) = self.dialer.probe(addr).await.map_err(|error| error.to_string())?;
-        match remote.node == node {
-            true => Ok(()),
-            false => Err(format!("node {} responds at {addr}", remote.node)),
+        if remote.node == node {
+            Ok(())
+        } else {
+            Err(format!("node {} responds at {addr}", remote.node))
         }
     }
 

@@ -78,11 +78,12 @@ impl<'a> JoinStartup<'a> {
         if self.startup.joined_through.as_ref() == Some(address) {
             return Ok(());
         }
-        // A single node has not joined anything, so it must not serve as if it had.
-        let remote = match is_single_node {
-            true => self.wait_for_cluster().await,
-            false => self.query_cluster().await,
-        };
+
+        // A single node has not joined anything and must not serve as if it had, so it waits for
+        // the contact.
+        let remote =
+            if is_single_node { self.wait_for_cluster().await } else { self.query_cluster().await };
+
         match remote {
             Ok((remote, _)) if remote == *initial => Ok(()),
             Ok(_) if is_single_node && self.startup.catalog.is_unused() => {
@@ -105,6 +106,7 @@ impl<'a> JoinStartup<'a> {
                 Err(error) if error.is_transient() => error.to_string(),
                 result => return result,
             };
+
             let next = Readiness::Starting(format!("waiting to join the cluster: {reason}"));
             if *self.ready.borrow() != next {
                 tracing::warn!(reason, "waiting to join the cluster");

@@ -112,6 +112,7 @@ impl Joiner {
             self.status.report(Readiness::NotAMember(FORMER_MEMBER.to_owned()));
             return Step::DONE;
         }
+
         let progress = match (layout.is_joining(node), coordinator.health().replicas_pending) {
             (false, _) => self.request_membership().await,
             (true, 0) => self.progress("copying data"),
@@ -119,6 +120,7 @@ impl Joiner {
                 self.progress(&format!("copying data (queues and topics remaining: {remaining})"))
             }
         };
+
         self.status.report(progress);
         Step::next(Wake::event_or_backoff(
             limits::BOOTSTRAP_BACKOFF_MIN,

@@ -50,31 +50,38 @@ impl Fetcher {
                 return blocking(&*self.spawn, move || read_json(&path)).await;
             }
             KeySource::Url(url) => url.clone(),
-            KeySource::Discovery(url) => {
-                let document = self.get(url).await.map_err(|error| format!("{url}: {error}"))?;
-                if document["issuer"].as_str() != Some(settings.issuer.as_str()) {
-                    return Err(format!("{url}: `issuer` differs from auth.oidc.issuer"));
-                }
-                let jwks_url = document["jwks_uri"].as_str().and_then(parse_provider_url);
-                // A remote provider must not direct requests at plain HTTP services on this host.
-                jwks_url
-                    .filter(|it| is_https(it) || !is_https(url))
-                    .ok_or_else(|| format!("{url}: `jwks_uri` is not an HTTPS URL"))?
-            }
+            KeySource::Discovery(url) => self.discover(url, &settings.issuer).await?,
         };
         self.get(&url).await.map_err(|error| format!("{url}: {error}"))
+    }
+
+    /// Returns the URL of the key set from the discovery document at `url`.
+    async fn discover(&self, url: &Uri, issuer: &str) -> Result<Uri, String> {
+        let document = self.get(url).await.map_err(|error| format!("{url}: {error}"))?;
+        if document["issuer"].as_str() != Some(issuer) {
+            return Err(format!("{url}: `issuer` differs from auth.oidc.issuer"));
+        }
+
+        // A remote provider must not direct requests at plain HTTP services on this host.
+        document["jwks_uri"]
+            .as_str()
+            .and_then(parse_provider_url)
+            .filter(|jwks_url| is_https(jwks_url) || !is_https(url))
+            .ok_or_else(|| format!("{url}: `jwks_uri` is not an HTTPS URL"))
     }
 
     async fn get(&self, url: &Uri) -> Result<Value, BoxError> {
         let addresses = self.net.resolve(&outbound::host_port(url)).await?;
         let tls = is_https(url).then_some(&self.tls);
         let mut connection = Connection::open(&*self.net, &addresses, url, tls, None).await?;
+
         let request = Request::get(url.path_and_query().map_or("/", |it| it.as_str()))
             .header(HOST, url.authority().map_or("", |it| it.as_str()))
             .header(ACCEPT, "application/json")
             .header(USER_AGENT, "tertulia")
             .body(Full::default())?;
         let (head, body) = connection.send(request).await?.into_parts();
+
         if head.status != StatusCode::OK {
             return Err(format!("unexpected status {}", head.status).into());
         }

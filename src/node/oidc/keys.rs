@@ -39,15 +39,16 @@ impl Key {
         let common = &jwk.common;
         let can_verify = common.public_key_use.iter().all(|it| *it == PublicKeyUse::Signature)
             && common.key_operations.iter().all(|it| it.contains(&KeyOperations::Verify));
+
         let mut algorithms = match &jwk.algorithm {
             AlgorithmParameters::RSA(_) => AlgorithmFamily::Rsa.algorithms().to_vec(),
-            AlgorithmParameters::EllipticCurve(it) if it.curve == EllipticCurve::P256 => {
+            AlgorithmParameters::EllipticCurve(key) if key.curve == EllipticCurve::P256 => {
                 vec![Algorithm::ES256]
             }
-            AlgorithmParameters::EllipticCurve(it) if it.curve == EllipticCurve::P384 => {
+            AlgorithmParameters::EllipticCurve(key) if key.curve == EllipticCurve::P384 => {
                 vec![Algorithm::ES384]
             }
-            AlgorithmParameters::OctetKeyPair(it) if it.curve == EllipticCurve::Ed25519 => {
+            AlgorithmParameters::OctetKeyPair(key) if key.curve == EllipticCurve::Ed25519 => {
                 vec![Algorithm::EdDSA]
             }
             _ => return None,
@@ -59,6 +60,7 @@ impl Key {
         if !can_verify || algorithms.is_empty() {
             return None;
         }
+
         // Hash only the key itself, because a provider may change other members, such as `x5c`.
         let fingerprint = Sha256::digest(serde_json::to_vec(&jwk.algorithm).ok()?).into();
         let material = DecodingKey::from_jwk(&jwk).ok()?;
@@ -125,12 +127,8 @@ impl KeySet {
         header: &Header,
         settings: &OidcSettings,
     ) -> BrokerResult<Arc<TokenClaims>> {
-        let mut validation = Validation::new(header.alg);
-        validation.set_required_spec_claims(&["iss", "aud", "exp", "sub"]);
-        validation.set_issuer(&[&settings.issuer]);
-        validation.set_audience(&[&settings.audience]);
-        // The broker checks the lifetime on every request, against the cluster's clock.
-        validation.validate_exp = false;
+        let validation = validation(header.alg, settings);
+
         let mut result = Err(WRONG_ALGORITHM);
         let keys = self.candidates(header).filter(|key| key.algorithms.contains(&header.alg));
         for key in keys.take(OIDC_KEYS_PER_TOKEN_MAX) {
@@ -141,12 +139,14 @@ impl KeySet {
             }
         }
         let (key, payload) = result?;
+
         let hash: [u8; 32] = Sha256::digest(token.as_bytes()).into();
         let claims = Arc::new(TokenClaims {
             id: base16ct::lower::encode_string(&hash[..8]),
             key_fingerprint: key.fingerprint,
             ..map_claims(&payload, settings)?
         });
+
         let mut verified = self.verified.lock();
         // Starting over costs one signature check for each token that is still in use.
         if verified.len() >= OIDC_CACHED_TOKENS_MAX {
@@ -155,6 +155,17 @@ impl KeySet {
         verified.insert(hash, claims.clone());
         Ok(claims)
     }
+}
+
+fn validation(algorithm: Algorithm, settings: &OidcSettings) -> Validation {
+    let mut validation = Validation::new(algorithm);
+    validation.set_required_spec_claims(&["iss", "aud", "exp", "sub"]);
+    validation.set_issuer(&[&settings.issuer]);
+    validation.set_audience(&[&settings.audience]);
+    // The broker checks the lifetime on every request, against the cluster's clock, so skip it
+    // here.
+    validation.validate_exp = false;
+    validation
 }
 
 fn rejection(kind: &ErrorKind) -> BrokerError {
@@ -182,22 +193,18 @@ fn invalid_claim(claim: &str) -> BrokerError {
 /// Reads a verified payload and applies the mappings. Fails if a standard claim has the wrong type
 /// or an unreasonable length.
 fn map_claims(payload: &Value, settings: &OidcSettings) -> BrokerResult<TokenClaims> {
-    // The cast saturates. OpenID Connect limits `sub` to 255 characters.
-    let to_ms = |seconds: &Value| seconds.as_f64().map(|it| (it * 1_000.0) as u64);
-    let subject = payload["sub"].as_str().filter(|it| (1..=255).contains(&it.len()));
-    let subject = subject.ok_or_else(|| invalid_claim("sub"))?;
-    // Names in other scripts would all turn into underscores, and so collide.
+    // OpenID Connect limits `sub` to 255 characters, so a longer one is rejected.
+    let subject = payload["sub"]
+        .as_str()
+        .filter(|subject| (1..=255).contains(&subject.len()))
+        .ok_or_else(|| invalid_claim("sub"))?;
+    // Names in other scripts would all turn into underscores and collide, so the subject replaces
+    // them.
     let is_usable = |name: &&str| !name.is_empty() && name.is_ascii();
     let username = claim(payload, &settings.username_claim).as_str().filter(is_usable);
-    let groups: BTreeSet<&str> = match claim(payload, &settings.groups_claim) {
-        Value::Array(items) => items.iter().filter_map(Value::as_str).collect(),
-        // Only scopes are split. A single group named "not admin" must not match "admin".
-        Value::String(text) if matches!(settings.groups_claim.as_str(), "scope" | "scp") => {
-            text.split(' ').collect()
-        }
-        Value::String(text) => BTreeSet::from([text.as_str()]),
-        _ => BTreeSet::new(),
-    };
+
+    // The cast saturates, so a time that is out of range needs no check.
+    let to_ms = |seconds: &Value| seconds.as_f64().map(|seconds| (seconds * 1_000.0) as u64);
     let mut claims = TokenClaims {
         issuer: payload["iss"].as_str().ok_or_else(|| invalid_claim("iss"))?.to_owned(),
         subject: subject.to_owned(),
@@ -209,6 +216,8 @@ fn map_claims(payload: &Value, settings: &OidcSettings) -> BrokerResult<TokenCla
         expires_ms: to_ms(&payload["exp"]).ok_or_else(|| invalid_claim("exp"))?,
         ..TokenClaims::default()
     };
+
+    let groups = groups(payload, &settings.groups_claim);
     for (_, access) in settings.mappings.iter().filter(|(group, _)| groups.contains(group.as_str()))
     {
         claims.is_mapped = true;
@@ -219,6 +228,16 @@ fn map_claims(payload: &Value, settings: &OidcSettings) -> BrokerResult<TokenCla
         }
     }
     Ok(claims)
+}
+
+fn groups<'a>(payload: &'a Value, groups_claim: &str) -> BTreeSet<&'a str> {
+    match claim(payload, groups_claim) {
+        Value::Array(items) => items.iter().filter_map(Value::as_str).collect(),
+        // Only scopes are split. A single group named "not admin" must not match "admin".
+        Value::String(text) if matches!(groups_claim, "scope" | "scp") => text.split(' ').collect(),
+        Value::String(text) => BTreeSet::from([text.as_str()]),
+        _ => BTreeSet::new(),
+    }
 }
 
 /// Returns the claim with this name, or else the one at this dotted path, or else null. Names come

@@ -97,6 +97,7 @@ impl Provider {
                 .and_then(|saved| KeySet::parse(saved["jwks"].clone()).ok())
                 .unwrap_or_default(),
         };
+
         Ok(Arc::new(Self {
             fetcher: Fetcher::new(settings, deps.net.clone(), deps.spawn.clone())?,
             settings: settings.clone(),
@@ -115,7 +116,7 @@ impl Provider {
     /// Starts the task that fetches the keys periodically and on request.
     pub(crate) fn start(self: Arc<Self>, tasks: &Arc<TaskRunner>) {
         tasks.start("oidc_keys", move || {
-            // A fetch that a panic interrupted will never finish.
+            // A fetch that a panic interrupted will never finish, so forget it.
             self.state.send_modify(|state| state.fetches_started = state.fetches_finished);
             KeyRefresh { provider: self.clone(), saved: None }
         });
@@ -131,10 +132,12 @@ impl Provider {
             error = self.save(&keys).await.err();
             *saved = error.is_none().then(|| keys.clone());
         }
+
         if let Some(error) = &error {
             tracing::warn!(%error, keys = keys.count(), "failed to refresh the OIDC keys; will retry");
         }
         metrics::gauge!("tertulia_oidc_keys").set(keys.count() as f64);
+
         let jitter = interval / 4;
         let interval = interval - jitter + self.rng.duration_below(jitter);
         let pause = interval.min(OIDC_FETCH_INTERVAL_MIN);
@@ -147,6 +150,7 @@ impl Provider {
         let result = self.fetcher.fetch(&self.settings).await.and_then(KeySet::parse);
         let outcome = if result.is_ok() { "ok" } else { "failed" };
         metrics::counter!("tertulia_oidc_fetches_total", "outcome" => outcome).increment(1);
+
         let error = result.as_ref().err().cloned();
         self.state.send_modify(|state| {
             state.fetches_finished += 1;
@@ -194,8 +198,10 @@ impl Provider {
                 (false, false) => return Err(KEYS_UNAVAILABLE),
             }
         }
+
         keys.verify(token, &header, &self.settings).inspect_err(|error| {
-            // The provider may have replaced a key without changing its id.
+            // The provider may have replaced a key without changing its id, so fetch the keys
+            // again.
             if *error == INVALID_SIGNATURE || *error == WRONG_ALGORITHM {
                 self.fetch_requested.notify_one();
             }

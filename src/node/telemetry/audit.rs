@@ -49,12 +49,14 @@ impl Tables {
             self.records.count(record, request_id);
             return false;
         }
+
         let source = source_of(&record);
         let share = self.shares.get(&source).copied().unwrap_or(0);
         if share < RECORDS_PER_SOURCE_MAX && self.records.try_insert(&record, RECORDS_MAX) {
             self.shares.insert(source, share + 1);
             return true;
         }
+
         for field in [&mut record.operation, &mut record.object, &mut record.credential] {
             VARIOUS.clone_into(field);
         }
@@ -118,9 +120,11 @@ impl<S: Subscriber> Layer<S> for AuditFilter {
             Some(AuditClass::AdminRead) => Tables::admit_admin_read,
             Some(AuditClass::Change | AuditClass::Count) | None => return true,
         };
+
         let mut fields = RecordFields(AuditRecord::default());
         event.record(&mut fields);
-        let should_log = admit(&mut self.0.0.lock(), fields.0);
+        let Self(AuditRepeats(tables)) = self;
+        let should_log = admit(&mut tables.lock(), fields.0);
         if !should_log {
             metrics::counter!("tertulia_audit_records_folded_total").increment(1);
         }

@@ -65,19 +65,23 @@ pub enum LogError {
 pub fn init_log(format: LineFormat, directives: &str) -> Result<(), LogError> {
     let invalid = |source| LogError::Directives { directives: directives.to_owned(), source };
     let filter = build_filter(directives).map_err(invalid)?;
-    let registry = tracing_subscriber::registry().with(filter).with(RepeatFilter(&REPEATS));
-    let registry = registry.with(AuditFilter(&AUDIT_REPEATS));
+    let registry = tracing_subscriber::registry()
+        .with(filter)
+        .with(RepeatFilter(&REPEATS))
+        .with(AuditFilter(&AUDIT_REPEATS));
     let layer = tracing_subscriber::fmt::layer().with_writer(QueueWriter(None));
     match format {
         LineFormat::Text => registry.with(layer.with_ansi(false)).try_init()?,
         LineFormat::Json => registry.with(layer.json().flatten_event(true)).try_init()?,
     }
+
     #[expect(
         clippy::disallowed_methods,
         reason = "the log thread outlives the runtime and is not used in simulations"
     )]
     std::thread::Builder::new().name("log".to_owned()).spawn(write_lines)?;
     QUEUE.backlog.lock().has_writer = true;
+
     std::panic::set_hook(Box::new(|panic| {
         QUEUE.push(format!("{panic}\n{}\n", std::backtrace::Backtrace::capture()).as_bytes(), None);
         // A panic on the main thread exits the process. Other panics are caught, and their threads
@@ -113,30 +117,35 @@ fn write_lines() {
     let mut last_check = tokio::time::Instant::now();
     loop {
         let (lines, audit_records) = QUEUE.take();
-        let is_written = !lines.is_empty() && io::stderr().write_all(&lines).is_ok();
-        let mut backlog = QUEUE.backlog.lock();
-        if is_written {
-            metrics::counter!("tertulia_audit_records_written_total").increment(audit_records);
-        } else {
-            backlog.count_dropped(&lines, audit_records);
-        }
-        // Report drops only after a successful write. Otherwise the report itself would fail and be
-        // reported, forever.
-        let dropped = if is_written { std::mem::take(&mut backlog.dropped) } else { 0 };
-        backlog.is_writing = false;
-        drop(backlog);
-        QUEUE.changed.notify_all();
-        if dropped > 0 {
-            tracing::warn!(
-                dropped,
-                "dropped log lines because standard error was blocked or closed"
-            );
-        }
+        write_batch(&lines, audit_records);
+
         if last_check.elapsed() >= REPEAT_CHECK_INTERVAL {
             last_check = tokio::time::Instant::now();
             REPEATS.log_counts(LOG_DEDUP_WINDOW);
             AUDIT_REPEATS.log_counts(LOG_DEDUP_WINDOW);
         }
+    }
+}
+
+/// Writes a batch of lines to standard error, and reports any lines that were dropped before it.
+fn write_batch(lines: &[u8], audit_records: u64) {
+    let is_written = !lines.is_empty() && io::stderr().write_all(lines).is_ok();
+
+    let mut backlog = QUEUE.backlog.lock();
+    if is_written {
+        metrics::counter!("tertulia_audit_records_written_total").increment(audit_records);
+    } else {
+        backlog.count_dropped(lines, audit_records);
+    }
+    // Report drops only after a successful write. Otherwise the report itself would fail and be
+    // reported, forever.
+    let dropped = if is_written { std::mem::take(&mut backlog.dropped) } else { 0 };
+    backlog.is_writing = false;
+    drop(backlog);
+    QUEUE.changed.notify_all();
+
+    if dropped > 0 {
+        tracing::warn!(dropped, "dropped log lines because standard error was blocked or closed");
     }
 }
 
@@ -183,11 +192,13 @@ impl LogQueue {
             Some(AuditClass::Repeatable | AuditClass::Count) => DENIAL_BACKLOG_BYTES_MAX,
             Some(AuditClass::Change | AuditClass::AdminRead) => CHANGE_BACKLOG_BYTES_MAX,
         };
+
         let mut backlog = self.backlog.lock();
         let audit_records = u64::from(class.is_some());
         if backlog.lines.len() + line.len() > bytes_max {
             return backlog.count_dropped(line, audit_records);
         }
+
         backlog.audit_records += audit_records;
         if backlog.lines.is_empty() {
             self.changed.notify_all();

@@ -60,13 +60,22 @@ pub fn install() -> Result<Metrics, MetricsError> {
     if let Some(metrics) = installed.as_ref() {
         return Ok(metrics.clone());
     }
+
     let metrics = Metrics { handle: builder()?.install_recorder()? };
     METRICS.iter().for_each(describe);
-    // Start counters at 0, because Prometheus sees no increase in a counter whose first sample is
-    // 1.
+    set_initial_values();
+
+    *installed = Some(metrics.clone());
+    Ok(metrics)
+}
+
+/// Starts the counters at 0, because Prometheus sees no increase in a counter whose first sample
+/// is 1. Also sets the gauges that may never be updated.
+fn set_initial_values() {
     let counters =
         METRICS.iter().filter(|it| it.kind == MetricKind::Counter && it.labels.is_empty());
     counters.for_each(|it| metrics::counter!(it.name).increment(0));
+
     for kind in ["unallocated_sequence", "subscription_set_conflict", "record_conflict"] {
         metrics::counter!("tertulia_invariant_violations_total", "kind" => kind).increment(0);
     }
@@ -79,10 +88,9 @@ pub fn install() -> Result<Metrics, MetricsError> {
     for outcome in ["processed", "accepted", "deferred", "failed", "throttled"] {
         metrics::counter!("tertulia_webhook_deliveries_total", "outcome" => outcome).increment(0);
     }
+
     metrics::gauge!("tertulia_corrupt_messages").set(0.0);
     metrics::gauge!("tertulia_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1.0);
-    *installed = Some(metrics.clone());
-    Ok(metrics)
 }
 
 /// Latency buckets in seconds, from 50 µs to 10 s, with two or three per decade.

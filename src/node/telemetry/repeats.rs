@@ -33,11 +33,13 @@ impl Repeats {
     fn admit(&self, metadata: &'static Metadata<'static>, line: LineText) -> bool {
         let LineText { mut text, failure, address } = line;
         text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));
+
         let mut by_kind = self.0.lock();
         let variants = by_kind.entry((metadata.name(), failure.clone())).or_default();
         if variants.try_insert(&text, LOG_VARIANTS_MAX) {
             return true;
         }
+
         if !variants.contains(&text) {
             // Too many distinct lines: count them together, but per address. Otherwise a client
             // could hide its address by using a different name on each attempt.
@@ -54,7 +56,8 @@ impl Repeats {
     /// Logs the repeat counts of lines last logged at least `age` ago, and evicts those that have
     /// not recurred.
     pub(super) fn log_counts(&self, age: Duration) {
-        let due: Vec<_> = self.0.lock().values_mut().flat_map(|it| it.expire(age)).collect();
+        let due: Vec<_> =
+            self.0.lock().values_mut().flat_map(|variants| variants.expire(age)).collect();
         for RepeatCount { key: line, count: repeats, period, last: level } in due {
             let seconds = period.as_secs();
             match level {
@@ -81,6 +84,7 @@ impl<S: Subscriber> Layer<S> for RepeatFilter {
         if *metadata.level() > Level::INFO || is_exempt {
             return true;
         }
+
         let mut line = LineText::default();
         event.record(&mut line);
         let is_routine = *metadata.level() == Level::INFO && line.failure.is_empty();

@@ -64,6 +64,7 @@ pub(super) fn parse_url(text: &str) -> Result<Uri, &'static str> {
     if authority.as_str().contains('@') || text.contains('#') {
         return Err("must not contain credentials or a fragment; verify the signature instead");
     }
+
     let has_valid_port = authority.as_str() == host || url.port_u16().is_some_and(|it| it != 0);
     if host.is_empty() || !has_valid_port { Err(MALFORMED) } else { Ok(url) }
 }

@@ -13,9 +13,10 @@ use crate::outbound::{self, Connection};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http_body_util::Full;
+use hyper::body::Incoming;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue, RETRY_AFTER, USER_AGENT};
 use hyper::http::response::Parts;
-use hyper::{Request, StatusCode, Uri};
+use hyper::{Request, Response, StatusCode, Uri};
 use ipnet::IpNet;
 use pool::Pool;
 use rustls::CertificateError;
@@ -88,8 +89,8 @@ impl Client {
 
     /// Starts the task that closes idle connections.
     pub(crate) fn start_cleanup(self: Arc<Self>, tasks: &Arc<TaskRunner>) {
-        tasks.start_fn("webhook_connections", Wake::NOW, self, |it| async move {
-            it.pool.close_expired()
+        tasks.start_fn("webhook_connections", Wake::NOW, self, |client| async move {
+            client.pool.close_expired()
         });
     }
 
@@ -100,32 +101,47 @@ impl Client {
         let deadline = Instant::now() + call.timeout;
         let host_port = outbound::host_port(&url);
         let request = self.sign(call, &url, body)?;
-        let exchange = async {
-            // The server may have closed an idle connection, which says nothing about its health.
-            if let Some(mut connection) = self.pool.take(&host_port) {
-                match connection.send(request.clone()).await {
-                    Ok(response) => return Ok((connection, response)),
-                    Err(error) if error.is_parse() => return Err(describe_http_error(&error)),
-                    Err(_) => {}
-                }
-            }
-            let mut connection = self.connect(call.user, &url).await?;
-            match connection.send(request).await {
-                Ok(response) => Ok((connection, response)),
-                Err(error) => Err(describe_http_error(&error)),
-            }
-        };
+
+        let exchange = self.exchange(call.user, &url, &host_port, request);
         let too_slow =
             |_| format!("the endpoint did not respond within {} s", call.timeout.as_secs());
         let (mut connection, response) =
             timeout_at(deadline, exchange).await.map_err(too_slow)??;
+
         let (head, body) = response.into_parts();
-        let body = timeout(BODY_TIMEOUT, connection.read_body(body, RESPONSE_BYTES_MAX)).await;
-        let body = body.ok().and_then(Result::ok);
+        let body = timeout(BODY_TIMEOUT, connection.read_body(body, RESPONSE_BYTES_MAX))
+            .await
+            .ok()
+            .and_then(Result::ok);
         if body.is_some() {
             self.pool.put(host_port, connection);
         }
         Ok((head, body))
+    }
+
+    /// Sends a request on an idle or a new connection, and waits for the head of the response.
+    async fn exchange(
+        &self,
+        user: UserId,
+        url: &Uri,
+        host_port: &str,
+        request: Request<Full<Bytes>>,
+    ) -> Result<(Connection, Response<Incoming>), String> {
+        // The server may have closed an idle connection, which says nothing about its health, so
+        // try again on a new one.
+        if let Some(mut connection) = self.pool.take(host_port) {
+            match connection.send(request.clone()).await {
+                Ok(response) => return Ok((connection, response)),
+                Err(error) if error.is_parse() => return Err(describe_http_error(&error)),
+                Err(_) => {}
+            }
+        }
+
+        let mut connection = self.connect(user, url).await?;
+        match connection.send(request).await {
+            Ok(response) => Ok((connection, response)),
+            Err(error) => Err(describe_http_error(&error)),
+        }
     }
 
     fn sign(
@@ -137,6 +153,7 @@ impl Client {
         let seconds = self.clock.wall_ms() / 1_000;
         let signature =
             run_cpu_bound(body.len(), || call.endpoint.secret.sign(&call.id, seconds, &body));
+
         let query = url.query().map(|it| format!("?{it}")).unwrap_or_default();
         let mut request = Request::post(format!("{}{query}", url.path()));
         if !call.endpoint.authorization.is_empty() {
@@ -174,6 +191,7 @@ impl Client {
                 None => sleep(LOOKUP_RETRY_DELAY).await,
             }
         };
+
         // A lookup cannot be canceled, so it keeps its permit even if the request times out.
         let net = self.net.clone();
         let (sender, receiver) = oneshot::channel();
@@ -203,12 +221,14 @@ impl WebhookClient for Client {
             let request =
                 serde_json::json!({ "type": "webhook.challenge", "challenge": challenge });
             let (head, body) = self.post(&call, request.to_string().into()).await?;
+
             // Only the bare value counts. A server that reflects requests has not agreed to anything.
             if head.status.is_success()
                 && body.is_some_and(|it| it.trim_ascii() == challenge.as_bytes())
             {
                 return Ok(());
             }
+
             let hint = match head.status.as_u16() {
                 401 | 403 => {
                     "; if it needs an Authorization header, supply `authorization` with the URL"
@@ -233,6 +253,7 @@ impl WebhookClient for Client {
             let size = message.content.size();
             let body =
                 run_cpu_bound(size, || serde_json::to_vec(&MessageBody::from_broker(message)));
+
             let result = match body {
                 Ok(body) => self.post(&call, body.into()).await,
                 Err(error) => Err(error.to_string()),
