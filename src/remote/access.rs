@@ -136,16 +136,18 @@ impl AccessFlags {
     pub(super) fn ca_path(&self, pem: &str) -> PathBuf {
         let mut candidates =
             self.explicit_ca().into_iter().chain(LOCAL_CA_PATHS.map(PathBuf::from));
-        let save = || {
-            // The name depends on the content, so that no other cluster's file is overwritten.
-            let [a, b, c, d, ..] = tertulia_security::sha256(pem.as_bytes());
-            let name = format!("ca-{:08x}.pem", u32::from_be_bytes([a, b, c, d]));
-            let path = self.profile_path().ok()?.with_file_name(name);
-            replace_file(&path, pem.as_bytes(), 0o644).is_ok().then_some(path)
-        };
         let found =
-            candidates.find(|path| path.is_file() && read_pem(path).is_ok_and(|it| it == pem));
-        found.or_else(save).unwrap_or_else(|| PathBuf::from("/path/to/ca.pem"))
+            candidates.find(|path| path.is_file() && read_pem(path).is_ok_and(|text| text == pem));
+        found.or_else(|| self.save_ca(pem)).unwrap_or_else(|| PathBuf::from("/path/to/ca.pem"))
+    }
+
+    /// Saves a CA certificate next to the profile, and returns its path.
+    fn save_ca(&self, pem: &str) -> Option<PathBuf> {
+        // The name depends on the content, so that no other cluster's file is overwritten.
+        let [a, b, c, d, ..] = tertulia_security::sha256(pem.as_bytes());
+        let name = format!("ca-{:08x}.pem", u32::from_be_bytes([a, b, c, d]));
+        let path = self.profile_path().ok()?.with_file_name(name);
+        replace_file(&path, pem.as_bytes(), 0o644).is_ok().then_some(path)
     }
 
     fn explicit_ca(&self) -> Option<PathBuf> {
@@ -175,13 +177,18 @@ impl AccessFlags {
         let from_env = env::var(TOKEN_FILE_VARIABLE).filter(|_| env::var(TOKEN_VARIABLE).is_none());
         let token_file = self.token_file.clone().or(from_env.map(PathBuf::from));
         let explicit = self.explicit_options(token_file.as_deref())?;
-        // A script that sets every option must not fail because of a broken profile.
+
+        // A script that sets every option must not fail because of a broken profile, so it is not
+        // read.
         let is_complete =
             !explicit.endpoints.is_empty() && explicit.ca.is_some() && explicit.token.is_some();
         let profile = if is_complete { None } else { profile::read(&self.profile_path()?)? };
-        // `/dev/stdin` and `/dev/fd/N` may keep their offset, even if they refer to a regular file.
-        let is_stream =
-            |path: &Path| ["-", "/dev/stdin", "/dev/fd"].iter().any(|it| path.starts_with(it));
+
+        // `/dev/stdin` and `/dev/fd/N` may keep their offset, even if they refer to a regular file,
+        // so they are never read again.
+        let is_stream = |path: &Path| {
+            ["-", "/dev/stdin", "/dev/fd"].iter().any(|prefix| path.starts_with(prefix))
+        };
         let token_file = token_file.filter(|path| path.is_file() && !is_stream(path));
         Ok(RemoteAccess { token_file, ..merge(explicit, profile)? })
     }
@@ -194,6 +201,7 @@ impl AccessFlags {
         if explicit.endpoints.is_empty() {
             return Ok(RemoteAccess { token: None, ..merge(explicit, profile?)? });
         }
+
         // The endpoint may belong to another cluster, so the saved CA is only the second choice.
         let profile = profile.ok().flatten();
         let username = profile.as_ref().map(|it| it.username.clone());
@@ -205,50 +213,65 @@ impl AccessFlags {
 }
 
 fn merge(explicit: AccessOptions, profile: Option<Profile>) -> anyhow::Result<RemoteAccess> {
-    let is_token_explicit = explicit.token.is_some();
-    let has_endpoints = !explicit.endpoints.is_empty();
-    let Some(profile) = profile else {
-        let endpoints = if has_endpoints {
-            explicit.endpoints
-        } else {
-            vec![Endpoint::parse(DEFAULT_ENDPOINT)?]
-        };
-        let ca = explicit.ca.map_or_else(|| local_ca(&endpoints), |ca| Ok(Some(ca)))?;
-        return Ok(RemoteAccess {
-            endpoints,
-            ca,
-            username: None,
-            token: explicit.token,
-            token_file: None,
-            is_token_explicit,
-            rotated_ca: None,
-            fallback_ca: None,
-        });
+    match profile {
+        Some(profile) => Ok(with_profile(explicit, profile)),
+        None => with_defaults(explicit),
+    }
+}
+
+/// Completes the options with the broker that was started in the current directory.
+fn with_defaults(explicit: AccessOptions) -> anyhow::Result<RemoteAccess> {
+    let endpoints = if explicit.endpoints.is_empty() {
+        vec![Endpoint::parse(DEFAULT_ENDPOINT)?]
+    } else {
+        explicit.endpoints
     };
-    let endpoints = if has_endpoints { explicit.endpoints } else { profile.endpoints.clone() };
-    // A broker that was recreated in the current directory has a new CA. A file in the current
-    // directory must never vouch for a remote host.
+    let ca = explicit.ca.map_or_else(|| local_ca(&endpoints), |ca| Ok(Some(ca)))?;
+
+    Ok(RemoteAccess {
+        endpoints,
+        ca,
+        username: None,
+        is_token_explicit: explicit.token.is_some(),
+        token: explicit.token,
+        token_file: None,
+        rotated_ca: None,
+        fallback_ca: None,
+    })
+}
+
+/// Completes the options with those of a profile.
+fn with_profile(explicit: AccessOptions, profile: Profile) -> RemoteAccess {
+    let is_token_explicit = explicit.token.is_some();
+    let endpoints =
+        if explicit.endpoints.is_empty() { profile.endpoints.clone() } else { explicit.endpoints };
+
+    // A broker that was recreated in the current directory has a new CA, so fall back to its file.
+    // Such a file must never vouch for a remote host.
     let may_fall_back =
         explicit.ca.is_none() && !is_token_explicit && endpoints.iter().all(Endpoint::is_loopback);
     let mut fallback_ca = if may_fall_back { local_ca(&endpoints).ok().flatten() } else { None };
     let mut ca =
         explicit.ca.or_else(|| profile.ca.clone().filter(|_| profile.vouches_for(&endpoints)));
+
     // Send the session token only to the saved endpoints, or to endpoints that are verified by the
     // saved cluster CA.
     let is_known = endpoints.iter().all(|endpoint| profile.endpoints.contains(endpoint));
     let shared_ca = ca.as_deref().zip(profile.ca.as_deref()).and_then(|(a, b)| shared_ca(a, b));
     let is_same_cluster = (ca == profile.ca || shared_ca.is_some()) && profile.covers(&endpoints);
+
     // A secret rotation adds and removes certificates, but a file can also combine the CAs of
     // several clusters. At a new endpoint, only a saved certificate identifies the cluster.
     if is_same_cluster && !is_known && !is_token_explicit && ca != profile.ca {
         fallback_ca = std::mem::replace(&mut ca, shared_ca);
     }
     let rotated_ca = if may_fall_back && is_known { rotated_local_ca(&profile) } else { None };
+
     let (username, token) = match explicit.token {
         Some(token) => (None, Some(token)),
         None => (Some(profile.username), is_same_cluster.then_some(profile.token)),
     };
-    Ok(RemoteAccess {
+    RemoteAccess {
         endpoints,
         ca,
         username,
@@ -257,7 +280,7 @@ fn merge(explicit: AccessOptions, profile: Option<Profile>) -> anyhow::Result<Re
         is_token_explicit,
         rotated_ca,
         fallback_ca,
-    })
+    }
 }
 
 /// Returns the base64 text of each certificate in a PEM file.
@@ -272,7 +295,7 @@ fn shared_ca(first: &str, second: &str) -> Option<String> {
     let first = certificates(first);
     let second = certificates(second);
     let to_pem =
-        |it: &String| format!("-----BEGIN CERTIFICATE-----\n{it}\n-----END CERTIFICATE-----\n");
+        |body: &String| format!("-----BEGIN CERTIFICATE-----\n{body}\n-----END CERTIFICATE-----\n");
     let shared: Vec<String> = first.intersection(&second).map(to_pem).collect();
     (!shared.is_empty()).then(|| shared.concat())
 }
@@ -284,7 +307,7 @@ fn rotated_local_ca(profile: &Profile) -> Option<String> {
     let saved = profile.ca.as_deref()?;
     let uid = rustix::process::geteuid().as_raw();
     let paths = LOCAL_CA_PATHS.iter().map(Path::new);
-    let own = paths.filter(|path| path.metadata().is_ok_and(|it| it.uid() == uid));
+    let own = paths.filter(|path| path.metadata().is_ok_and(|file| file.uid() == uid));
     own.filter_map(|path| read_pem(path).ok())
         .find(|pem| pem != saved && shared_ca(pem, saved).is_some())
 }
@@ -302,9 +325,11 @@ pub(super) fn local_ca(endpoints: &[Endpoint]) -> anyhow::Result<Option<String>>
 
 /// Returns the system's CA bundle.
 pub(super) fn system_ca() -> anyhow::Result<String> {
-    let path = SYSTEM_CA_PATHS.iter().map(Path::new).find(|path| path.exists());
-    let path =
-        path.ok_or_else(|| anyhow!("no system CA bundle found; specify a certificate with --ca"))?;
+    let path = SYSTEM_CA_PATHS
+        .iter()
+        .map(Path::new)
+        .find(|path| path.exists())
+        .ok_or_else(|| anyhow!("no system CA bundle found; specify a certificate with --ca"))?;
     read_pem(path)
 }
 

@@ -123,6 +123,7 @@ fn aws_snippet(endpoint: &str, key: &ApiKeyCreated, ca_path: Option<&Path>) -> S
     if let Some(path) = ca_path {
         variables.extend(["AWS_CA_BUNDLE", "NODE_EXTRA_CA_CERTS"].map(|it| (it, quote_path(path))));
     }
+
     let lines: Vec<_> =
         variables.iter().map(|(name, value)| format!("export {name}={value}\n")).collect();
     let comment = "For programs that use Amazon SQS or SNS. AWS_ENDPOINT_URL_STS also redirects \

@@ -66,6 +66,7 @@ impl BatchOperation {
         let batch = flags.rate.map_or(BATCH_MAX, |rate| rate.div_ceil(10).min(BATCH_MAX));
         let id_count = ids.as_ref().map(|ids| ids.len() as u64);
         let mut total = flags.max.unwrap_or(u64::MAX).min(id_count.unwrap_or(u64::MAX));
+
         let mut position = 0;
         let mut done = 0;
         let mut skipped = 0;
@@ -75,10 +76,14 @@ impl BatchOperation {
                 let delay = Duration::from_millis(done * 1_000 / rate);
                 tokio::time::sleep_until(started_at + delay).await;
             }
+
             let size = batch.min(total - position);
             let ids = ids.as_ref().map(|ids| ids[position as usize..][..size as usize].to_vec());
-            let result = self.run_batch(broker, source, size, ids).await;
-            let counts = result.map_err(|failure| self.add_progress(failure, done))?;
+            let counts = self
+                .run_batch(broker, source, size, ids)
+                .await
+                .map_err(|failure| self.add_progress(failure, done))?;
+
             done += counts.done;
             if let Some(id_count) = id_count {
                 position += size;
@@ -88,18 +93,21 @@ impl BatchOperation {
                 position = done;
                 skipped = counts.skipped;
                 remaining = counts.remaining;
-                // A request that an error interrupts reports 1, however many messages remain.
+                // Never raise the total, or messages that fail again would keep the loop running. A
+                // request that an error interrupts reports 1, however many messages remain, so it
+                // does not lower the total either.
                 let was_interrupted = remaining == 1 && counts.done < size;
-                // Never raise the total, or messages that fail again would keep the loop running.
                 if !was_interrupted {
                     total = total.min(done + remaining);
                 }
             }
+
             let length = if total == u64::MAX { position + remaining } else { total };
             bar.set_length(length);
             bar.set_position(position);
             bar.set_message(format!("{position} of {length}"));
         }
+
         Ok(Counts { done, skipped, remaining })
     }
 

@@ -19,7 +19,7 @@ use tertulia_base::limits;
 use tertulia_base::names::QueueName;
 use tertulia_base::rng::SystemRng;
 use tertulia_bench::body::{PRODUCERS_MAX, SIZE_BYTES_MIN};
-use tertulia_bench::{BenchDeps, BenchLogin, Plan, run};
+use tertulia_bench::{BenchDeps, BenchLogin, Plan, Report, run};
 use tertulia_client::Endpoint;
 use tokio::sync::mpsc;
 
@@ -169,6 +169,7 @@ fn build_plan(flags: &BenchFlags) -> anyhow::Result<Plan> {
     if in_flight < producers {
         bail!("--in-flight ({in_flight}) must be at least --producers ({producers})");
     }
+
     let body_bytes = flags.batch * (flags.size + 16);
     if body_bytes > limits::BODY_BYTES_MAX {
         bail!(
@@ -176,6 +177,7 @@ fn build_plan(flags: &BenchFlags) -> anyhow::Result<Plan> {
             limits::BODY_BYTES_MAX
         );
     }
+
     Ok(Plan {
         endpoints: flags.endpoints.clone(),
         ca_pem: read_ca(flags)?,
@@ -198,34 +200,45 @@ pub fn bench(flags: &BenchFlags) -> Result<(), CliError> {
     let fail = |error: anyhow::Error| CliError { code: FAILURE, error };
     let plan = build_plan(flags).map_err(|error| CliError { code: USAGE, error })?;
     let history = flags.history.as_deref().map(create_history_file).transpose().map_err(fail)?;
+
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(flags.threads)
         .enable_all()
         .build()
         .map_err(|error| CliError::new(FAILURE, error))?;
-    let output = runtime.block_on(async {
-        let (interrupt_tx, interrupts) = mpsc::channel(2);
-        SystemSpawn.task(Box::pin(async move {
-            while tokio::signal::ctrl_c().await.is_ok() && interrupt_tx.send(()).await.is_ok() {}
-        }));
-        let show_progress = flags.progress || std::io::stderr().is_terminal();
-        let deps = BenchDeps {
-            rng: Arc::new(SystemRng),
-            spawn: Arc::new(SystemSpawn),
-            history,
-            progress: show_progress.then(|| Box::new(print_stderr) as _),
-            interrupts,
-        };
-        run(deps, plan).await
-    });
+    let output = runtime.block_on(async { run(build_deps(flags, history), plan).await });
     runtime.shutdown_background();
     let output = output.map_err(|error| CliError::new(FAILURE, error))?;
+
     let report = &output.report;
     for warning in &report.warnings {
         print_stderr(&format!("tertulia bench: {warning}"));
     }
     print(&if flags.output == Output::Json { report.to_json() } else { report.to_text() })?;
     output.history.context("the history file is incomplete").map_err(fail)?;
+
+    check_report(report)
+}
+
+/// Builds the dependencies of a run, and starts forwarding Ctrl-C to it. Requires a runtime.
+fn build_deps(flags: &BenchFlags, history: Option<Box<dyn Write + Send>>) -> BenchDeps {
+    let (interrupt_tx, interrupts) = mpsc::channel(2);
+    SystemSpawn.task(Box::pin(async move {
+        while tokio::signal::ctrl_c().await.is_ok() && interrupt_tx.send(()).await.is_ok() {}
+    }));
+
+    let show_progress = flags.progress || std::io::stderr().is_terminal();
+    BenchDeps {
+        rng: Arc::new(SystemRng),
+        spawn: Arc::new(SystemSpawn),
+        history,
+        progress: show_progress.then(|| Box::new(print_stderr) as _),
+        interrupts,
+    }
+}
+
+/// Fails if the broker broke a guarantee, or if nothing was sent.
+fn check_report(report: &Report) -> Result<(), CliError> {
     if !report.guarantees_held() {
         return Err(CliError::new(
             USAGE,

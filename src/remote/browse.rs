@@ -79,6 +79,7 @@ impl BrowseFlags {
                 Ok(format!("{}{}\n", describe(&response.json()?, false), escape(&explanation)))
             });
         }
+
         let state = self.state.map(|state| format!("&state={state}")).unwrap_or_default();
         let path = self.source.path(&format!("messages?include=body&limit={}{state}", self.max));
         CliRequest::new(Method::GET, path, |response| {
@@ -106,7 +107,7 @@ pub(super) fn to_row(message: &BrowsedMessage) -> Value {
     let body =
         if message.body_base64.is_some() { Some("(binary)") } else { message.body.as_deref() };
     let reason =
-        message.last_error.as_ref().and_then(|it| it.reason.as_ref()?.trim().lines().next());
+        message.last_error.as_ref().and_then(|error| error.reason.as_ref()?.trim().lines().next());
     to_json(&Row {
         message,
         short_body: body.map(truncate),

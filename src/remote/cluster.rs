@@ -208,6 +208,7 @@ impl ChangeCommand {
             },
             Self::Exclude(flags) => change(LayoutChangeKind::Exclude, flags.node, flags.dry_run),
         };
+
         let path = "/v1/cluster/layout/changes".to_owned();
         let note = if body.dry_run == Some(true) { "dry run: nothing was changed\n" } else { "" };
         let format = move |response: &Response| Ok(format_change(&response.json()?) + note);
@@ -244,12 +245,14 @@ fn format_change(change: &LayoutChange) -> String {
         }
         _ => format!("{kind} {node}: {phase}"),
     }];
+
     if *at_risk_count > 0 {
         lines.push(format!(
             "{at_risk_count} queues or topics are at risk if the leaving members are lost: {}",
             change.at_risk.join(", ")
         ));
     }
+
     lines.extend(change.waiting_for.iter().map(|reason| format!("waiting: {reason}")));
     lines.iter().map(|line| escape(line) + "\n").collect()
 }
@@ -299,6 +302,7 @@ pub(super) async fn ok_to_stop(
     if check.ok_to_stop {
         return Ok(());
     }
+
     let reason = match &check.problems[..] {
         [] => "too few other replicas exist; staying available takes at least three".to_owned(),
         problems => escape(&problems.join("; ")),

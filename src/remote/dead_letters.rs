@@ -60,6 +60,7 @@ pub(super) async fn list(broker: &RemoteBroker, flags: DeadLettersFlags) -> Resu
             to_json(&Group { error_group, count: ids.len(), oldest_id: &ids[0] })
         })
         .collect();
+
     let view: SourceView = broker.get(&resource_path(&flags.source)).await?;
     let note = match escape(&view.config.dead_letter_queue.unwrap_or_default()).as_str() {
         "" => String::new(),

@@ -66,8 +66,10 @@ pub(super) async fn find(broker: &RemoteBroker, flags: FindFlags) -> Result<(), 
         () = signals.next(false) => Err(CliError::from(anyhow!("it was interrupted"))),
         outcome = follow_cursor(broker, &flags, &mut found) => outcome,
     };
+
     let has_more = found.next_cursor.take().is_some();
     broker.output.print(&found, &format_matches(&found))?;
+
     let cause = match outcome {
         Err(failure) => failure.error.to_string(),
         Ok(()) if has_more => format!("it stopped at --max {}; raise it to find more", flags.max),
@@ -105,12 +107,14 @@ async fn follow_cursor(
         };
         let request = Request::post(flags.source.path("searches")).json(&body).idempotent(true);
         let mut page: SearchResult = broker.call(&request).await?.json()?;
+
         let mut items = std::mem::take(&mut found.items);
         items.extend(page.items.drain(..).filter(|it| ids.insert(it.message.id.clone())));
         *found = SearchResult { items, ..page };
         if found.next_cursor.is_none() || found.items.len() >= flags.max.get() {
             return Ok(());
         }
+
         bar.set_length(found.total_count.unsigned_abs());
         bar.set_position(found.scanned_count.unsigned_abs());
         bar.set_message(summarize(found));
@@ -125,17 +129,18 @@ fn format_matches(found: &SearchResult) -> String {
     if found.items.is_empty() {
         return String::new();
     }
-    let row = |SearchMatch { queue, message }: &SearchMatch| {
-        let mut row = to_row(message);
-        row["queue"] = Value::from(queue.as_str());
-        // The count starts over in a dead-letter queue.
-        if row["dead_letter"].is_object() && row["failure_count"] == 0 {
-            row["failure_count"] = Value::Null;
-        }
-        row
-    };
-    let rows: Vec<Value> = found.items.iter().map(row).collect();
+    let rows: Vec<Value> = found.items.iter().map(match_row).collect();
     format!("{}{}\n", format_table(MATCH_COLUMNS, &rows), summarize(found))
+}
+
+fn match_row(SearchMatch { queue, message }: &SearchMatch) -> Value {
+    let mut row = to_row(message);
+    row["queue"] = Value::from(queue.as_str());
+    // The count starts over in a dead-letter queue, so a 0 would mislead and is left out.
+    if row["dead_letter"].is_object() && row["failure_count"] == 0 {
+        row["failure_count"] = Value::Null;
+    }
+    row
 }
 
 fn describe_gap(skipped: &str) -> String {

@@ -60,7 +60,6 @@ impl GrantTarget {
         broker: &RemoteBroker,
     ) -> Result<CliRequest, CliError> {
         let Self { name, owner } = self;
-        let action = if permissions.is_empty() { "revoked from" } else { "granted to" };
         let mut warnings = Vec::new();
         let (path, objects) = if owner.is_none() && !name.ends_with('*') {
             if permissions.is_empty() {
@@ -69,15 +68,7 @@ impl GrantTarget {
             (format!("/v1/{kind}s/{name}/grants/{user}"), name)
         } else {
             let list = format!("/v1/users/{}/grants", owner.as_deref().unwrap_or("me"));
-            let grants: Vec<GrantView> = fetch_items(broker, &list).await?;
-            let old = grants
-                .iter()
-                .filter(|it| {
-                    it.username == user
-                        && it.pattern.as_ref().is_some_and(|it| it.0.to_string() == name)
-                })
-                .flat_map(|it| it.permissions.iter().filter_map(Open::known))
-                .collect();
+            let old = granted_permissions(&fetch_items(broker, &list).await?, user, &name);
             if loses_manage(&old, &permissions, kind) {
                 warnings.push(format!("{user} loses `manage` on both queues and topics"));
             }
@@ -87,6 +78,8 @@ impl GrantTarget {
                 format!("{whose} {kind}s that match {name}"),
             )
         };
+
+        let action = if permissions.is_empty() { "revoked from" } else { "granted to" };
         let message = format!("permissions on {objects} {action} {user}");
         let request = if permissions.is_empty() {
             CliRequest::with_message(Method::DELETE, path, message)
@@ -96,6 +89,18 @@ impl GrantTarget {
         };
         Ok(request.with_warnings(warnings))
     }
+}
+
+/// Returns the permissions that `user` has through the grant for exactly this pattern.
+fn granted_permissions(grants: &[GrantView], user: &str, pattern: &str) -> BTreeSet<Permission> {
+    let has_pattern = |grant: &GrantView| {
+        grant.pattern.as_ref().is_some_and(|Pattern(granted)| granted.to_string() == pattern)
+    };
+    grants
+        .iter()
+        .filter(|grant| grant.username == user && has_pattern(grant))
+        .flat_map(|grant| grant.permissions.iter().filter_map(Open::known))
+        .collect()
 }
 
 /// Returns whether setting the permissions for `kind` to `new` takes `manage` out of a pattern
@@ -127,6 +132,7 @@ async fn remaining_access(
     if grants.is_empty() {
         return Vec::new();
     }
+
     let object = broker.get::<Owned>(&path).await.ok();
     let mut warnings = Vec::new();
     for GrantView { pattern, username: grantee, granted_by, .. } in &grants {

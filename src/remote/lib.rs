@@ -290,6 +290,7 @@ async fn dispatch(command: RemoteCommand) -> Result<(), CliError> {
         RemoteCommand::Reschedule(args) => (args.flags.into_request(), args.access),
         RemoteCommand::Purge(args) => (args.flags.into_request(), args.access),
     };
+
     request.execute(&broker(&access)?).await
 }
 

@@ -138,6 +138,7 @@ fn spawn_reader(file: Option<File>) -> mpsc::Receiver<io::Result<Vec<u8>>> {
             Some(file) => Box::new(file),
             None => Box::new(io::stdin()),
         };
+
         let mut input = BufReader::new(input);
         loop {
             let mut line = Vec::new();
@@ -161,16 +162,19 @@ fn spawn_reader(file: Option<File>) -> mpsc::Receiver<io::Result<Vec<u8>>> {
 impl LineFormat {
     /// Converts a line to a message. Returns `None` for an empty line.
     fn to_message(&self, number: u64, line: Vec<u8>) -> Result<Option<Value>, String> {
-        let line =
-            line.strip_suffix(b"\n").map_or(&line[..], |it| it.strip_suffix(b"\r").unwrap_or(it));
+        let line = line
+            .strip_suffix(b"\n")
+            .map_or(&line[..], |line| line.strip_suffix(b"\r").unwrap_or(line));
         if line.is_empty() {
             return Ok(None);
         }
+
         let dedup_id = self.key.as_ref().map(|key| format!("{key}/{number}"));
         let defaults = OutgoingMessage { dedup_id, ..self.fields.clone() };
         if !self.is_json {
             return Ok(Some(to_json(&defaults.with_body(line.to_vec()))));
         }
+
         let line = serde_json::from_slice(line)
             .map_err(|error| format!("invalid JSON at column {}", error.column()))?;
         match (to_json(&defaults), line) {

@@ -68,9 +68,11 @@ impl LockoutCommand {
                 for resource in resources {
                     let path = format!("/v1/users/{name}/work/resumptions");
                     let message = format!("{} resumed", escape(&resource));
-                    let request = CliRequest::with_message(Method::POST, path, message);
-                    let request = request.with_body(&ResumeRequest { resource }).retryable(true);
-                    request.execute(broker).await?;
+                    CliRequest::with_message(Method::POST, path, message)
+                        .with_body(&ResumeRequest { resource })
+                        .retryable(true)
+                        .execute(broker)
+                        .await?;
                 }
                 Ok(())
             }

@@ -58,11 +58,13 @@ pub(super) async fn login(flags: LoginFlags, access: &AccessFlags) -> Result<(),
     if let (Some(file), None, None) = (&access.token_file, &flags.name, &flags.password_file) {
         return save_token(Secret::new(&read_secret(file)?), resolved, access, &path).await;
     }
-    let name = flags.name.or_else(|| resolved.username.clone());
-    let missing = || anyhow!("a username is required; run `tertulia login NAME`");
-    let name = name.ok_or_else(|| CliError::new(USAGE, missing()))?;
+
+    let missing =
+        || CliError::new(USAGE, anyhow!("a username is required; run `tertulia login NAME`"));
+    let name = flags.name.or_else(|| resolved.username.clone()).ok_or_else(missing)?;
     let resolved = RemoteAccess { username: Some(name.clone()), ..resolved };
     let broker = RemoteBroker::new(resolved, access.output)?;
+
     let file = flags.password_file.as_deref();
     let password = match secret_from_file_or_env(file, PASSWORD_VARIABLE)? {
         Some(password) => password,
@@ -74,6 +76,7 @@ pub(super) async fn login(flags: LoginFlags, access: &AccessFlags) -> Result<(),
         ttl_seconds: flags.ttl,
         bind_ip: None,
     };
+
     // A retry is safe: a duplicate session is harmless and expires.
     let response = broker.call(&Request::post("/v1/sessions").json(&body).idempotent(true)).await?;
     let node = broker.client.endpoint();
@@ -81,7 +84,8 @@ pub(super) async fn login(flags: LoginFlags, access: &AccessFlags) -> Result<(),
         return Err(anyhow!("{node} returned no session token").into());
     };
     save_profile(&broker, access, name, token, &path).await?;
-    // The token is saved in the profile and never printed.
+
+    // The token is saved in the profile, so remove it from what is printed.
     let mut session: serde_json::Map<_, _> = response.json()?;
     session.remove("token");
     let text = format!(
@@ -101,17 +105,18 @@ async fn save_token(
     // Find the CA that verifies the broker first, because a token is never sent under a fallback.
     let anonymous = RemoteBroker::new(access, flags.output)?;
     anonymous.call(&Request::get("/livez")).await?;
-    let access = anonymous.access().clone();
+
     let access = RemoteAccess {
         token: Some(token.clone()),
         is_token_explicit: true,
         rotated_ca: None,
         fallback_ca: None,
-        ..access
+        ..anonymous.access().clone()
     };
     let broker = RemoteBroker::new(access, flags.output)?;
     let response = broker.call(&Request::get("/v1/users/me")).await?;
     let UserView { username, .. } = response.json()?;
+
     let node = broker.client.endpoint();
     save_profile(&broker, flags, username.clone(), token, path).await?;
     broker.print_response(&response, &|_| {
@@ -154,10 +159,12 @@ pub(super) async fn logout(access: &AccessFlags) -> Result<(), CliError> {
     let Some(profile) = profile::read(&path)? else {
         return print_status(access.output, "not logged in");
     };
+
     let username = profile.username.clone();
     let result = revoke_session(access, profile).await;
     // Delete the token even if the broker could not revoke it.
     remove_profile(&path)?;
+
     result.map_err(|failure| {
         // Omit the remedy: without the token, the request cannot be repeated.
         let message = failure.error.to_string();

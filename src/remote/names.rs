@@ -62,16 +62,13 @@ pub(super) async fn complete(client: &Client, flags: NamesFlags) -> Result<(), C
         ["publish"] | ["topic" | "subscription", _] | ["schedule", _, "--topic"] => "topics",
         _ => return Ok(()),
     };
+
     if !flags.word.is_empty() && super::parsers::name(&flags.word).is_err() {
         return Ok(());
     }
-    print(
-        list_names(client, kind, &flags.word)
-            .await
-            .iter()
-            .map(|name| format!("{name}\n"))
-            .collect::<String>(),
-    )
+
+    let names = list_names(client, kind, &flags.word).await;
+    print(names.iter().map(|name| format!("{name}\n")).collect::<String>())
 }
 
 /// Returns the first page of names that start with `prefix`, or an empty list if the request fails.

@@ -38,8 +38,9 @@ pub(super) fn print_and_drain(text: &[u8]) -> Result<(), CliError> {
     print(text)?;
     let stdout = io::stdout();
     let is_pipe =
-        fstat(&stdout).is_ok_and(|it| FileType::from_raw_mode(it.st_mode) == FileType::Fifo);
+        fstat(&stdout).is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::Fifo);
     let has_unread = || os::current().has_unread_data(stdout.as_fd());
+
     let mut backoff = BACKOFF_MIN;
     while is_pipe && has_unread() {
         if os::current().is_reader_closed(stdout.as_fd(), backoff) && has_unread() {

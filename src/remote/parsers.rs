@@ -101,8 +101,8 @@ pub(super) fn grantee(text: &str) -> Result<String, NameError> {
 /// Builds a query string, including the `?`, from the parameters that are set. Values are not
 /// escaped, so they must be URL-safe.
 pub(super) fn query(parameters: &[(&str, Option<&str>)]) -> String {
-    let pairs = parameters.iter().filter_map(|(key, value)| Some(format!("{key}={}", (*value)?)));
-    let pairs: Vec<String> = pairs.collect();
+    let pairs: Vec<String> =
+        parameters.iter().filter_map(|(key, value)| Some(format!("{key}={}", (*value)?))).collect();
     if pairs.is_empty() { String::new() } else { format!("?{}", pairs.join("&")) }
 }
 

@@ -100,7 +100,6 @@ pub(super) enum QueueCommand {
 
 impl QueueCommand {
     pub(super) async fn run(self, broker: &RemoteBroker) -> Result<(), CliError> {
-        let queue_path = |name: &str| format!("/v1/queues/{name}");
         let request = match self {
             Self::Create { name, owner, settings } => CliRequest::create(
                 queue_path(&name) + &query(&[("owner", owner.as_deref())]),
@@ -118,26 +117,30 @@ impl QueueCommand {
             }
             Self::Tag(flags) => flags.into_request("queue"),
             Self::Delete { name, messages, confirm_flags } => {
-                let message = match messages {
-                    DeletionMode::Discard | DeletionMode::IfEmpty => "deleted",
-                    DeletionMode::Drain => "will be deleted once its last message is settled",
-                };
-                let path = format!("{}?messages={messages}", queue_path(&name));
-                let request = CliRequest::with_message(
-                    Method::DELETE,
-                    path,
-                    format!("queue {name} {message}"),
-                );
-                match messages {
-                    DeletionMode::Discard => request.with_confirmation(
-                        confirm_flags,
-                        format!("Delete queue {name} and all its messages?"),
-                    ),
-                    DeletionMode::Drain | DeletionMode::IfEmpty => request,
-                }
+                delete_request(&name, messages, confirm_flags)
             }
             Self::Grants(command) => command.into_request("queue", broker).await?,
         };
         request.execute(broker).await
+    }
+}
+
+fn queue_path(name: &str) -> String {
+    format!("/v1/queues/{name}")
+}
+
+/// Builds the request that deletes a queue. It needs confirmation only if it discards messages.
+fn delete_request(name: &str, messages: DeletionMode, confirm_flags: ConfirmFlags) -> CliRequest {
+    let outcome = match messages {
+        DeletionMode::Discard | DeletionMode::IfEmpty => "deleted",
+        DeletionMode::Drain => "will be deleted once its last message is settled",
+    };
+    let path = format!("{}?messages={messages}", queue_path(name));
+    let request = CliRequest::with_message(Method::DELETE, path, format!("queue {name} {outcome}"));
+
+    match messages {
+        DeletionMode::Discard => request
+            .with_confirmation(confirm_flags, format!("Delete queue {name} and all its messages?")),
+        DeletionMode::Drain | DeletionMode::IfEmpty => request,
     }
 }

@@ -104,10 +104,12 @@ pub(super) async fn receive(
     if flags.follow {
         return follow(broker, &flags).await;
     }
+
     // Without `--wait`, the command returns immediately, whatever the queue's setting is.
     let request = flags.request(flags.max.unwrap_or(1), flags.wait.unwrap_or(0), flags.lease);
     let response = broker.call(&request).await?;
     let messages = &parse_messages(&response)?;
+
     let chunks = match broker.output {
         Output::Json if !flags.body => {
             vec![(format!("{}\n", response.json::<Value>()?).into_bytes(), messages.len())]
@@ -117,6 +119,7 @@ pub(super) async fn receive(
         }
     };
     print_and_settle(broker, &flags, &chunks, &receipts(messages)).await?;
+
     if messages.is_empty() {
         return Err(CliError::new(
             NO_MESSAGES,
@@ -173,6 +176,7 @@ async fn print_and_settle(
     let result = chunks.iter().try_for_each(|(text, messages)| {
         if flags.ack { print_and_drain(text) } else { print(text) }.map(|()| count += messages)
     });
+
     let (read, unread) = receipts.split_at(count.min(receipts.len()));
     requeue(broker, &flags.source, unread).await?;
     if flags.ack
@@ -216,22 +220,10 @@ async fn requeue(
 async fn follow(broker: &RemoteBroker, flags: &ReceiveFlags) -> Result<(), CliError> {
     let mut signals = StopSignals::listen().map_err(|error| CliError::new(FAILURE, error))?;
     let stop = CancellationToken::new();
-    let follow_loop = async {
-        let mut leases = ActiveLeases::new(flags);
-        let started_at = Instant::now();
-        let result = leases.run(broker, flags, &stop).await;
-        let release_result = requeue(broker, &flags.source, &leases.receipts).await;
-        if std::io::stderr().is_terminal() {
-            print_stderr(&format!(
-                "\nmessages received: {}, elapsed: {:.1?}",
-                leases.printed_count,
-                started_at.elapsed()
-            ));
-        }
-        result.and(release_result)
-    };
+    let follow_loop = follow_until(broker, flags, &stop);
     let closed = stdout_closed();
     tokio::pin!(follow_loop, closed);
+
     loop {
         tokio::select! {
             result = &mut follow_loop => return result,
@@ -244,6 +236,27 @@ async fn follow(broker: &RemoteBroker, flags: &ReceiveFlags) -> Result<(), CliEr
             }
         }
     }
+}
+
+/// Receives messages until `stop` is canceled, and then releases the ones that are still leased.
+async fn follow_until(
+    broker: &RemoteBroker,
+    flags: &ReceiveFlags,
+    stop: &CancellationToken,
+) -> Result<(), CliError> {
+    let mut leases = ActiveLeases::new(flags);
+    let started_at = Instant::now();
+    let result = leases.run(broker, flags, stop).await;
+    let release_result = requeue(broker, &flags.source, &leases.receipts).await;
+
+    if std::io::stderr().is_terminal() {
+        print_stderr(&format!(
+            "\nmessages received: {}, elapsed: {:.1?}",
+            leases.printed_count,
+            started_at.elapsed()
+        ));
+    }
+    result.and(release_result)
 }
 
 /// The leases of messages that `--follow` has printed and that are still unsettled. They are
@@ -260,7 +273,8 @@ struct ActiveLeases {
 
 impl ActiveLeases {
     fn new(flags: &ReceiveFlags) -> Self {
-        // Without a lease, the same messages would be printed over and over.
+        // Without a lease, the same messages would be printed over and over, so 0 means the
+        // default.
         let lease_seconds = flags.lease.filter(|it| *it != 0).unwrap_or(FOLLOW_LEASE_SECONDS);
         let mut leases = Self {
             receipts: Vec::new(),
@@ -288,10 +302,12 @@ impl ActiveLeases {
             if Instant::now() >= self.extend_at {
                 self.extend(broker, flags).await;
             }
-            let capacity = limits::SETTLEMENT_BATCH_MAX - self.receipts.len();
-            let capacity = i32::try_from(capacity).unwrap_or(i32::MAX);
+
+            let capacity = i32::try_from(limits::SETTLEMENT_BATCH_MAX - self.receipts.len())
+                .unwrap_or(i32::MAX);
             let count = flags.max.unwrap_or(FOLLOW_BATCH_SIZE).min(capacity);
             let request = flags.request(count, wait, Some(self.lease_seconds));
+
             let poll = async {
                 if capacity > 0 {
                     return broker.client.call(&request).await.map(Some);
@@ -306,6 +322,7 @@ impl ActiveLeases {
                 response = poll => response,
                 () = stop.cancelled() => return Ok(()),
             };
+
             match response {
                 Ok(None) => {}
                 Ok(Some(response)) => {
@@ -335,10 +352,12 @@ impl ActiveLeases {
         if messages.is_empty() {
             return Ok(());
         }
+
         let text = |message| flags.format_message(message, broker.output);
         let mut print_results = spawn_printer(messages.iter().map(text).collect());
         let mut receipts = receipts(messages);
         self.receipts.extend(receipts.iter().cloned());
+
         let mut count = 0;
         let mut result = Ok(());
         let stop_deadline = async {
@@ -359,6 +378,7 @@ impl ActiveLeases {
                 () = tokio::time::sleep_until(self.extend_at) => self.extend(broker, flags).await,
             }
         }
+
         receipts.truncate(count);
         self.printed_count += count;
         if flags.ack && count > 0 {
@@ -376,6 +396,7 @@ impl ActiveLeases {
         if self.receipts.is_empty() {
             return;
         }
+
         let body = SettlementRequest::extend(self.receipts.clone(), self.lease_seconds);
         match settle(broker, &flags.source, &body).await {
             Ok(results) => {
@@ -441,6 +462,7 @@ pub(super) fn describe(message: &Value, with_receipt: bool) -> String {
     if !text.ends_with('\n') {
         text.push('\n');
     }
+
     let is_shown = |name: &&&str| match **name {
         "receipt" => with_receipt,
         "failure_count" => failure_count != 0,

@@ -43,22 +43,12 @@ pub(super) async fn redrive(
     flags.source = sources::resolve(broker, flags.source, &mut flags.ids).await;
 
     let ids = match &flags.error {
-        Some(group) => {
-            let ids = load_groups(broker, &flags.source).await?.remove(group);
-            let missing = || {
-                let message = anyhow::anyhow!(
-                    "{} has no dead letters with this error; set --error to an error group \
-                     exactly as it is listed, with # in place of words that contain a digit",
-                    flags.source
-                );
-                CliError::new(FAILURE, message)
-            };
-            Some(ids.ok_or_else(missing)?)
-        }
+        Some(group) => Some(ids_in_group(broker, &flags.source, group).await?),
         None => if_given(flags.ids),
     };
     let Counts { done, skipped, remaining } =
         BatchOperation::Redrive.run(broker, &flags.source, ids, &flags.batch_flags).await?;
+
     let mut text = format!("{done} dead letters redriven, {remaining} remaining\n");
     if skipped > 0 {
         text += &format!(
@@ -72,4 +62,19 @@ pub(super) async fn redrive(
         remaining_count: remaining.cast_signed(),
     };
     broker.output.print(&totals, &text)
+}
+
+/// Returns the ids of the dead letters in an error group. Fails if there are none.
+async fn ids_in_group(
+    broker: &RemoteBroker,
+    source: &Source,
+    group: &str,
+) -> Result<Vec<String>, CliError> {
+    load_groups(broker, source).await?.remove(group).ok_or_else(|| {
+        let message = anyhow::anyhow!(
+            "{source} has no dead letters with this error; set --error to an error group exactly \
+             as it is listed, with # in place of words that contain a digit"
+        );
+        CliError::new(FAILURE, message)
+    })
 }

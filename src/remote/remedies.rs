@@ -47,6 +47,7 @@ pub(super) async fn remedy(
     let path = path.split('?').next().unwrap_or_default();
     let segments: Vec<&str> = path.split('/').skip(2).collect();
     let name = access.username.as_deref().unwrap_or("NAME");
+
     Some(match (&*problem.code, segments.as_slice()) {
         ("bad-credentials", ["sessions"]) => format!(
             "check the password, which comes from {PASSWORD_VARIABLE} if that is set\n  {}",
@@ -106,6 +107,7 @@ fn conflict(problem: &Problem<'_>, segments: &[&str]) -> Option<String> {
     let is_immutable = problem.errors.iter().any(|error| {
         matches!(&*error.field, "filter" | "start" | "deliver_to" | "ordering" | "replicas")
     });
+
     let (kind, name) = match segments {
         ["queues", name] => ("queue", (*name).to_owned()),
         ["topics", name] => ("topic", (*name).to_owned()),
@@ -115,6 +117,7 @@ fn conflict(problem: &Problem<'_>, segments: &[&str]) -> Option<String> {
         }
         _ => return None,
     };
+
     Some(if is_immutable {
         format!(
             "some of them cannot be changed, so choose another name, or first delete it and its \
@@ -139,24 +142,15 @@ async fn not_found(
     segments: &[&str],
 ) -> Option<String> {
     let (before, _) = problem.detail.split_once("` not found")?;
-    // The broker redacts a token that was passed as a name, which makes the name invalid.
+    // The broker redacts a token that was passed as a name. That makes the name invalid, and it
+    // then gets no remedy.
     let name = parsers::name(before.rsplit('`').next()?).ok()?;
+
     let other_kind = if kind == "queue" { "topics" } else { "queues" };
     if list_names(client, other_kind, &name).await.contains(&name) {
-        let is_schedule = segments.get(2) == Some(&"schedules");
-        return Some(if is_schedule && kind == "queue" {
-            format!("{name} is a topic, not a queue: pass `--topic`")
-        } else if is_schedule {
-            format!("{name} is a queue, not a topic: omit `--topic`")
-        } else if kind == "queue" {
-            format!(
-                "{name} is a topic, not a queue: publish with `tertulia publish {name} BODY`, or \
-                 find a subscription to receive from with `tertulia subscription list {name}`"
-            )
-        } else {
-            format!("{name} is a queue, not a topic: send with `tertulia send {name} BODY`")
-        });
+        return Some(wrong_kind(kind, &name, segments.get(2) == Some(&"schedules")));
     }
+
     let names = list_names(client, &format!("{kind}s"), "").await;
     let distances = names.iter().map(|other| (strsim::osa_distance(&name, other), other));
     let create = format!("create it with `tertulia {kind} create {name}`");
@@ -164,6 +158,22 @@ async fn not_found(
         Some((_, similar)) => format!("did you mean {similar}? If not, {create}"),
         None => create,
     })
+}
+
+/// Returns the remedy for using a topic as a queue, or a queue as a topic. `kind` is what the
+/// command expected.
+fn wrong_kind(kind: &str, name: &str, is_schedule: bool) -> String {
+    match (kind, is_schedule) {
+        ("queue", true) => format!("{name} is a topic, not a queue: pass `--topic`"),
+        (_, true) => format!("{name} is a queue, not a topic: omit `--topic`"),
+        ("queue", false) => format!(
+            "{name} is a topic, not a queue: publish with `tertulia publish {name} BODY`, or \
+             find a subscription to receive from with `tertulia subscription list {name}`"
+        ),
+        (_, false) => {
+            format!("{name} is a queue, not a topic: send with `tertulia send {name} BODY`")
+        }
+    }
 }
 
 /// Returns the queue that a subscription delivers to.

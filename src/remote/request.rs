@@ -64,6 +64,7 @@ fn confirm(prompt: &str) -> anyhow::Result<()> {
     if !std::io::stdin().is_terminal() || !std::io::stderr().is_terminal() {
         return Ok(());
     }
+
     write!(std::io::stderr(), "{prompt} [y/N] ")?;
     let mut input = String::new();
     std::io::stdin().read_line(&mut input)?;
@@ -161,6 +162,7 @@ impl CliRequest {
     pub(super) async fn execute(self, broker: &RemoteBroker) -> Result<(), CliError> {
         let Self { request, view, prompt, mut warnings, on_suspended } = self;
         prompt.as_deref().map_or(Ok(()), confirm)?;
+
         match view {
             View::Text(formatter) => {
                 let response = broker.call(&request).await?;
@@ -182,6 +184,7 @@ impl CliRequest {
                 broker.output.print(&Page { items, next_cursor: None }, &table)?;
             }
         }
+
         for warning in warnings {
             print_stderr(&format!("warning: {}", suggest::complete_all(&warning)));
         }

@@ -58,6 +58,7 @@ pub(super) fn format_conflicts(reservation: &ReservationView) -> String {
     if conflicts.is_empty() {
         return String::new();
     }
+
     let mut lines = vec![format!(
         "warning: these match {pattern}, but keep their owners until you delete them:"
     )];
@@ -65,6 +66,7 @@ pub(super) fn format_conflicts(reservation: &ReservationView) -> String {
         let owner = conflict.owner.as_deref().unwrap_or("a deleted user");
         lines.push(format!("  {} {}, owned by {owner}", conflict.kind, conflict.name));
     }
+
     let unlisted_count = conflict_count - conflicts.len() as i64;
     lines.extend((unlisted_count > 0).then(|| format!("  and {unlisted_count} more")));
     lines.iter().map(|line| escape(line) + "\n").collect()

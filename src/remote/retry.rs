@@ -36,6 +36,7 @@ pub(super) async fn retry(broker: &RemoteBroker, mut flags: RetryFlags) -> Resul
     let ids = if_given(flags.ids);
     let Counts { done, skipped, remaining } =
         BatchOperation::Retry.run(broker, &flags.source, ids, &flags.batch_flags).await?;
+
     let mut text = format!("{done} messages retried, {remaining} remaining\n");
     if skipped > 0 {
         text += &format!("{skipped} skipped because they are not waiting for a retry\n");

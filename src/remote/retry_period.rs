@@ -21,6 +21,7 @@ pub(super) fn describe(config: &Value) -> Option<String> {
     if config["deliver_to"].is_string() {
         return None;
     }
+
     let failures = u16::try_from(config["max_failures"].as_u64()?).ok()?;
     let min = config["backoff_min_seconds"].as_u64()?;
     let max = config["backoff_max_seconds"].as_u64()?;
@@ -28,6 +29,7 @@ pub(super) fn describe(config: &Value) -> Option<String> {
     let seconds: u64 = (1..failures).map(backoff).sum();
     let (size, unit) =
         UNITS.into_iter().find(|(size, _)| seconds >= 2 * size).unwrap_or((1, "seconds"));
+
     Some(match (failures, seconds) {
         (0, _) => "retries without limit".to_owned(),
         (1, _) => "does not retry".to_owned(),

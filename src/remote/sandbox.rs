@@ -44,9 +44,11 @@ impl Setup {
             let request = Request::post("/v1/sessions").json(&body).idempotent(true);
             let SessionCreated { token, .. } =
                 connect(endpoint, ca, None)?.call(&request).await?.json()?;
+
             if let Some(definitions) = &self.definitions {
                 definitions.import_all(&connect(endpoint, ca, Some(token.clone()))?).await?;
             }
+
             let ca = ca.to_str().context("TMPDIR is not valid UTF-8; choose another directory")?;
             let line =
                 serde_json::json!({ "endpoint": endpoint, "token": token.as_str(), "ca": ca });

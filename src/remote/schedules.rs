@@ -200,6 +200,7 @@ impl ConfigFlags {
             let error = anyhow!("the message is replaced as a whole, so pass its body as well");
             return Err(CliError::new(USAGE, error));
         };
+
         Ok(ScheduleConfig {
             cron: self.cron,
             time_zone: self.time_zone,

@@ -59,6 +59,7 @@ pub(super) fn prompt_secret(
     let Ok(terminal) = File::options().read(true).write(true).open("/dev/tty") else {
         bail!("cannot prompt for a {noun} without a terminal; pass `{flag} FILE`");
     };
+
     // Turn echo off before the prompt appears, or a script that responds immediately would expose
     // the password. This rules out the `rpassword` crate (8.0), which prompts first. If the user
     // presses Ctrl-C, the shell turns echo back on.
@@ -67,10 +68,12 @@ pub(super) fn prompt_secret(
     silent.local_modes.remove(LocalModes::ECHO);
     silent.local_modes.insert(LocalModes::ECHONL);
     tcsetattr(&terminal, OptionalActions::Flush, &silent)?;
+
     let mut text = Zeroizing::new(String::new());
     let written = (&terminal).write_all(prompt.as_bytes());
     let read = written.and_then(|()| BufReader::new(&terminal).read_line(&mut text));
     tcsetattr(&terminal, OptionalActions::Now, &original)?;
+
     if read? == 0 {
         bail!("no {noun} was entered");
     }

@@ -205,8 +205,9 @@ impl<C: Change, const CREATE: bool> Args for SettingFlags<C, CREATE> {
 
 impl<C: Change, const CREATE: bool> FromArgMatches for SettingFlags<C, CREATE> {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let entry =
-            |it: &Setting| Some((it.name.to_owned(), matches.get_one::<Value>(it.name)?.clone()));
+        let entry = |setting: &Setting| {
+            Some((setting.name.to_owned(), matches.get_one::<Value>(setting.name)?.clone()))
+        };
         Ok(Self { values: Self::settings().filter_map(entry).collect(), change_type: PhantomData })
     }
 

@@ -102,12 +102,14 @@ pub(super) async fn release(
         delay_seconds: flags.delay.map(f64::from),
         reason: flags.reason,
     };
+
     if let Some(id) = flags.id {
         let path = flags.receipts.source.path(&format!("messages/{id}/releases"));
         // Not idempotent: a retry could release the lease of the next consumer.
         broker.call(&Request::post(path).json(&options)).await?;
         return broker.output.print(&ForcedRelease { id }, "1 message released\n");
     }
+
     let (source, receipts) = flags.receipts.read(broker, last_received).await?;
     settle(broker, &source, &SettlementRequest::release(receipts, &options), "released").await
 }
@@ -147,11 +149,12 @@ impl Receipts {
                 last_received.receipts(&source).ok_or_else(|| CliError::new(USAGE, missing()))?;
             return Ok((source, receipts));
         }
+
         if self.receipts != ["-"] {
             return Ok((self.source, self.receipts));
         }
-        let text = std::io::read_to_string(std::io::stdin());
-        let text = text.context("cannot read receipts from standard input")?;
+        let text = std::io::read_to_string(std::io::stdin())
+            .context("cannot read receipts from standard input")?;
         let receipts: Vec<String> = text.split_whitespace().map(str::to_owned).collect();
         if receipts.is_empty() {
             return Err(anyhow!("no receipts on standard input").into());

@@ -101,9 +101,11 @@ fn complete_with(message: &str, program: &str, flags: &str) -> String {
         let args = part.strip_prefix(PROGRAM).and_then(|rest| rest.strip_prefix(' '));
         args.map_or_else(|| part.to_owned(), |args| complete(program, args, flags))
     };
+
     // Every second part is between backticks.
-    let parts = message.split('`').enumerate();
-    let parts: Vec<String> = parts
+    let parts: Vec<String> = message
+        .split('`')
+        .enumerate()
         .map(|(index, part)| if index % 2 == 1 { complete_part(part) } else { part.to_owned() })
         .collect();
     parts.join("`")

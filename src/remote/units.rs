@@ -51,10 +51,10 @@ pub(super) fn bytes(text: &str) -> Result<i64, &'static str> {
 
     let number = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let unit = if number == text { "B" } else { &text[number.len()..] };
-    let unit = SIZE_UNITS.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit));
-    let (_, unit_bytes) = unit.ok_or(FORMAT_HINT)?;
+    let (_, unit_bytes) =
+        SIZE_UNITS.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit)).ok_or(FORMAT_HINT)?;
 
-    // A fraction of a byte means that the unit was left out by mistake.
+    // A fraction of a byte means that the unit was left out by mistake, so it is rejected.
     let number = number.trim_end();
     let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
     if !is_number(whole) || !is_number(fraction) || (*unit_bytes == 1 && number != whole) {

@@ -12,8 +12,8 @@ use crate::secrets::{prompt_new_password, prompt_password, read_secret, secret_f
 use crate::suggest;
 use clap::{Args, Subcommand};
 use serde_json::Value;
-use std::path::PathBuf;
-use tertulia_client::{Method, Response};
+use std::path::{Path, PathBuf};
+use tertulia_client::{InvalidResponse, Method, Response};
 use tertulia_types::scalars::Secret;
 use tertulia_types::users::{OwnedResources, Registration, Role, UserPatch, UserQuotas, UserView};
 
@@ -148,6 +148,15 @@ impl Quotas {
 }
 
 impl PasswordFlags {
+    /// Builds the request that changes the caller's own password, or resets another user's.
+    async fn choose_request(self, broker: &RemoteBroker) -> Result<CliRequest, CliError> {
+        let caller: UserView = broker.get("/v1/users/me").await?;
+        Ok(match self.user.clone().filter(|it| *it != caller.username && it != "me") {
+            Some(other) => self.reset_request(&other)?,
+            None => self.into_request(&caller.username)?,
+        })
+    }
+
     /// Reads the new password.
     fn to_patch(&self) -> anyhow::Result<UserPatch> {
         let new = match &self.new_file {
@@ -181,11 +190,39 @@ impl PasswordFlags {
             };
         let change =
             UserPatch { current_password: Some(Secret::new(&current)), ..self.to_patch()? };
+
         let message = "password changed".to_owned();
         // A retry would fail, because the current password would no longer match.
         let request = CliRequest::with_message(Method::PATCH, format!("/v1/users/{user}"), message);
         Ok(request.with_body(&change).retryable(false))
     }
+}
+
+/// Reads the password and the setup token, and builds the request that creates a user.
+fn create_request(
+    name: String,
+    password_file: Option<&Path>,
+    setup_token_file: Option<&Path>,
+) -> anyhow::Result<CliRequest> {
+    let password = match secret_from_file_or_env(password_file, PASSWORD_VARIABLE)? {
+        Some(password) => password,
+        None => prompt_new_password(&format!("Password for {name}: "), "--password-file")?,
+    };
+    let setup_token = setup_token_file.map(read_secret).transpose()?;
+
+    let user = Registration {
+        username: name,
+        password: Secret::new(&password),
+        setup_token: setup_token.map(|it| Secret::new(&it)),
+    };
+    Ok(CliRequest::new(Method::POST, "/v1/users".to_owned(), format_created).with_body(&user))
+}
+
+fn format_created(response: &Response) -> Result<String, InvalidResponse> {
+    let UserView { username: name, roles, .. } = response.json()?;
+    let role = if roles.is_empty() { "" } else { " as administrator" };
+    let login = suggest::command(&format!("login {name}"));
+    Ok(format!("user {name} created{role}\n  to log in, run: {login}\n"))
 }
 
 fn format_user(user: Value) -> String {
@@ -198,36 +235,10 @@ impl UserCommand {
         let user_path = |name: &str| format!("/v1/users/{name}");
         let request = match self {
             Self::Lockout(command) => return command.run(broker).await,
-            Self::Password(flags) => {
-                let user: UserView = broker.get("/v1/users/me").await?;
-                match flags.user.clone().filter(|it| *it != user.username && it != "me") {
-                    Some(other) => flags.reset_request(&other)?,
-                    None => flags.into_request(&user.username)?,
-                }
-            }
+            Self::Password(flags) => flags.choose_request(broker).await?,
             Self::Create { name, password_file, setup_token_file } => {
                 broker.drop_expired_session().await?;
-                let password =
-                    match secret_from_file_or_env(password_file.as_deref(), PASSWORD_VARIABLE)? {
-                        Some(password) => password,
-                        None => prompt_new_password(
-                            &format!("Password for {name}: "),
-                            "--password-file",
-                        )?,
-                    };
-                let format_text = |response: &Response| {
-                    let UserView { username: name, roles, .. } = response.json()?;
-                    let role = if roles.is_empty() { "" } else { " as administrator" };
-                    let login = suggest::command(&format!("login {name}"));
-                    Ok(format!("user {name} created{role}\n  to log in, run: {login}\n"))
-                };
-                let setup_token = setup_token_file.as_deref().map(read_secret).transpose()?;
-                let user = Registration {
-                    username: name,
-                    password: Secret::new(&password),
-                    setup_token: setup_token.map(|it| Secret::new(&it)),
-                };
-                CliRequest::new(Method::POST, "/v1/users".to_owned(), format_text).with_body(&user)
+                create_request(name, password_file.as_deref(), setup_token_file.as_deref())?
             }
             Self::List { prefix } => {
                 let path = format!("/v1/users{}", query(&[("prefix", prefix.as_deref())]));
@@ -242,12 +253,10 @@ impl UserCommand {
                     quotas: quotas.to_api(),
                     ..UserPatch::default()
                 };
-                CliRequest::with_message(
-                    Method::PATCH,
-                    user_path(&name),
-                    format!("user {name} updated"),
-                )
-                .with_body(&change)
+
+                let message = format!("user {name} updated");
+                CliRequest::with_message(Method::PATCH, user_path(&name), message)
+                    .with_body(&change)
             }
             Self::Delete { name, owned, new_owner } => {
                 let owned = owned.to_string();
@@ -256,6 +265,7 @@ impl UserCommand {
                 CliRequest::with_message(Method::DELETE, path, format!("user {name} deleted"))
             }
         };
+
         request.execute(broker).await
     }
 }

@@ -141,7 +141,9 @@ impl SetFlags {
             max_in_flight: self.max_in_flight,
             timeout_seconds: self.timeout,
         };
-        // A secret that the user supplied must not end up in the log of a deployment script.
+
+        // A secret that the user supplied must not end up in the log of a deployment script, so
+        // only a generated one is shown.
         let shown: &[&str] = if secret.is_some() { &[] } else { &["secret"] };
         let source = self.target.source.clone();
         let path = self.target.source.path("push");

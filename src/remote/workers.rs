@@ -65,13 +65,19 @@ pub(super) async fn list(broker: &RemoteBroker, flags: WorkersFlags) -> Result<(
         listing.next_cursor = page.next_cursor;
         listing.complete &= page.complete;
     }
-    let workers: Result<Vec<_>, _> = listing.items.iter().map(WorkerView::deserialize).collect();
-    let workers = workers.map_err(|_| InvalidResponse)?;
+
+    let workers = listing
+        .items
+        .iter()
+        .map(WorkerView::deserialize)
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(|_| InvalidResponse)?;
     let text = if flags.jobs {
         format_table(JOB_COLUMNS, &workers.iter().flat_map(job_rows).collect::<Vec<_>>())
     } else {
         format_table(WORKER_COLUMNS, &workers.iter().map(worker_row).collect::<Vec<_>>())
     };
+
     broker.output.print(&listing, &text)?;
     if !listing.complete {
         print_stderr("warning: the list may be incomplete; a node did not report all its workers");

@@ -48,34 +48,46 @@ impl Catalog {
     ) -> Result<(Self, u64), CliError> {
         let mut listings = 0;
         loop {
-            let mut catalog = Self::default();
-            let mut request = DefinitionsExportRequest {
-                include_credentials: Some(with_credentials),
-                cursor: None,
-            };
-            let mut first_time_ms = None;
-            let time_ms = loop {
-                let page: ExportPage =
-                    call(broker, &post("/v1/definitions/exports", &request)).await?.json()?;
-                // A schedule is listed again if its queue or topic is recreated between two pages.
-                let mut part = Self::default();
-                part.extend(page.definitions)?;
-                catalog.0.extend(part.0);
-                let time_ms = *first_time_ms.get_or_insert(page.time_ms);
-                request.cursor = page.next_cursor;
-                if request.cursor.is_none() {
-                    break time_ms;
-                }
-            };
+            let (mut catalog, time_ms) = Self::fetch_pages(broker, with_credentials).await?;
             listings += 1;
-            // What a deleted user owned may have been transferred since it was listed.
+
+            // What a deleted user owned may have been transferred since it was listed, so start
+            // over if a user is missing.
             let has_users = catalog
                 .0
                 .values()
                 .flat_map(Definition::users)
-                .all(|it| is_placeholder(it) || catalog.get(Kind::User, it).is_some());
+                .all(|user| is_placeholder(user) || catalog.get(Kind::User, user).is_some());
             if has_users || listings == LISTINGS_MAX {
                 catalog.remove_orphans();
+                return Ok((catalog, time_ms));
+            }
+        }
+    }
+
+    /// Lists the definitions once. Also returns the cluster's time at the first page.
+    async fn fetch_pages(
+        broker: &RemoteBroker,
+        with_credentials: bool,
+    ) -> Result<(Self, u64), CliError> {
+        let mut catalog = Self::default();
+        let mut request =
+            DefinitionsExportRequest { include_credentials: Some(with_credentials), cursor: None };
+        let mut first_time_ms = None;
+
+        loop {
+            let page: ExportPage =
+                call(broker, &post("/v1/definitions/exports", &request)).await?.json()?;
+
+            // A schedule is listed again if its queue or topic is recreated between two pages, so a
+            // later page may overwrite an earlier one.
+            let mut part = Self::default();
+            part.extend(page.definitions)?;
+            catalog.0.extend(part.0);
+
+            let time_ms = *first_time_ms.get_or_insert(page.time_ms);
+            request.cursor = page.next_cursor;
+            if request.cursor.is_none() {
                 return Ok((catalog, time_ms));
             }
         }
@@ -85,10 +97,12 @@ impl Catalog {
     pub(super) fn extend(&mut self, lists: Value) -> anyhow::Result<()> {
         let Value::Object(lists) = lists else { bail!("the definitions must be a JSON object") };
         for (list, definitions) in lists {
-            let kind = Kind::ALL.into_iter().find(|it| it.list() == list);
-            let kind =
-                kind.with_context(|| format!("unknown list {list:?}; check the spelling"))?;
+            let kind = Kind::ALL
+                .into_iter()
+                .find(|it| it.list() == list)
+                .with_context(|| format!("unknown list {list:?}; check the spelling"))?;
             let Value::Array(definitions) = definitions else { bail!("`{list}` must be a list") };
+
             for definition in definitions {
                 let name = kind.identify(&definition);
                 let label = format!("{} {name:?}", kind.name());
@@ -128,6 +142,7 @@ impl Catalog {
                 .cloned()
                 .collect();
             definition.remove_users(&missing);
+
             if definition.users().iter().all(|it| !missing.contains(*it))
                 && definition.streams().all(|(kind, name)| self.get(kind, name).is_some())
             {

@@ -103,8 +103,9 @@ impl Output {
         // A redrive into a subscription that is not listed yet is left to the next pass.
         let mut messages = page.messages;
         messages.retain(|message| {
-            let mut keys = message.deliveries.iter().filter_map(|it| subscription_key(name, it));
-            message.moved_id.is_none() || keys.all(|it| catalog.0.contains_key(&it))
+            let mut keys =
+                message.deliveries.iter().filter_map(|delivery| subscription_key(name, delivery));
+            message.moved_id.is_none() || keys.all(|key| catalog.0.contains_key(&key))
         });
 
         let seen = self.streams.get_mut(stream).expect("the stream is being read");
@@ -147,8 +148,13 @@ impl Seen {
     /// Records a message, and returns whether the backup lacks it.
     fn add(&mut self, message: &Message, repeats_from_ms: u64) -> bool {
         let id = message.moved_id.clone().filter(|_| message.order.0 >= repeats_from_ms);
-        let is_new_dead_letter = message.content.dead_letter.as_ref().is_some_and(|it| {
-            let key = (&message.content.uuid, message.order, &it.source, it.dead_lettered_at_ms);
+        let is_new_dead_letter = message.content.dead_letter.as_ref().is_some_and(|dead_letter| {
+            let key = (
+                &message.content.uuid,
+                message.order,
+                &dead_letter.source,
+                dead_letter.dead_lettered_at_ms,
+            );
             self.dead_letters.insert(self.hasher.hash_one(key))
         });
         id.map_or(self.is_first_read || is_new_dead_letter, |id| self.moved_ids.insert(id))
@@ -176,11 +182,11 @@ pub(super) async fn create(
 
     match broker.get::<ClusterView>("/v1/cluster").await {
         Ok(cluster) => {
-            warnings.extend(cluster.members.iter().filter(|it| it.corrupt).map(|it| {
+            warnings.extend(cluster.members.iter().filter(|member| member.corrupt).map(|member| {
                 format!(
                     "node {} reports corrupt data, and the backup lacks any message that has no \
                      intact replica; keep the previous backup, and see the node's log",
-                    it.node
+                    member.node
                 )
             }));
         }
@@ -276,11 +282,13 @@ async fn attempt(
 fn stages(catalog: &Catalog) -> (Vec<Vec<Stream>>, BTreeSet<&str>) {
     let names = |kind| catalog.of(kind).map(|(name, _)| name);
     let target = |name: &str| catalog.dead_letter_queue(catalog.get(Kind::Queue, name)?);
+
     // The number of sources that have no group yet, by dead-letter queue.
     let mut waiting: BTreeMap<&str, usize> = BTreeMap::new();
     for name in names(Kind::Queue).filter_map(target) {
         *waiting.entry(name).or_default() += 1;
     }
+
     let to_queue = |name: &&str| (StreamKind::Queue, (*name).to_owned());
     let topics = names(Kind::Topic).map(|name| (StreamKind::Topic, name.to_owned()));
     let mut stages: Vec<Vec<Stream>> = vec![topics.collect()];
@@ -294,6 +302,7 @@ fn stages(catalog: &Catalog) -> (Vec<Vec<Stream>>, BTreeSet<&str>) {
             }
         }
     }
+
     stages.push(waiting.keys().map(to_queue).collect());
     stages.retain(|it| !it.is_empty());
     (stages, waiting.into_keys().collect())
@@ -336,16 +345,20 @@ impl Changes {
                 now.owner() != before.owner() || now.deliver_to() != before.deliver_to()
             })
         };
+
         for ((kind, name), now) in &latest.0 {
             if !matches!(kind, Kind::User | Kind::Queue | Kind::Topic | Kind::Subscription) {
                 continue;
             }
             // Nothing may be attached to the earlier object of a name, which is another user's.
             let before = known.get(*kind, name);
-            if is_replaced(*kind, name) || now.streams().any(|(kind, it)| is_replaced(kind, it)) {
+            if is_replaced(*kind, name)
+                || now.streams().any(|(kind, stream)| is_replaced(kind, stream))
+            {
                 self.replaced.extend(before.map(|it| replaced_warning(*kind, name, it)));
                 continue;
             }
+
             let definition = catalog.0.entry((*kind, name.clone())).or_insert_with(|| now.clone());
             let route = now.dead_letter_queue();
             definition.set_dead_letter_queue(if is_replaced(Kind::Queue, route) {
@@ -353,6 +366,7 @@ impl Changes {
             } else {
                 route
             });
+
             if let Some(target) = latest.dead_letter_queue(now)
                 && before.is_some_and(|it| known.dead_letter_queue(it) != Some(target))
             {
@@ -364,11 +378,19 @@ impl Changes {
                 ));
             }
         }
+
+        self.add_downstream_queues(&known, latest);
+    }
+
+    /// Marks the queues to which stale queues send their dead letters as stale too, under both the
+    /// old and the new routes.
+    fn add_downstream_queues(&mut self, known: &Catalog, latest: &Catalog) {
         let mut pending: Vec<_> = self.stale_queues.iter().cloned().collect();
         while let Some(name) = pending.pop() {
-            let next = [&known, latest].map(|it| it.dead_letter_queue(it.get(Kind::Queue, &name)?));
-            let next = next.into_iter().flatten().map(str::to_owned);
-            pending.extend(next.filter(|it| self.stale_queues.insert(it.clone())));
+            let targets = [known, latest]
+                .map(|catalog| catalog.dead_letter_queue(catalog.get(Kind::Queue, &name)?));
+            let next = targets.into_iter().flatten().map(str::to_owned);
+            pending.extend(next.filter(|target| self.stale_queues.insert(target.clone())));
         }
     }
 }

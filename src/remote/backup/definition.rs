@@ -205,6 +205,7 @@ impl Definition {
         if let Self::Queue(Queue { grants, .. }) | Self::Topic(Topic { grants, .. }) = self {
             grants.retain(|grantee, _| !deleted.contains(grantee));
         }
+
         let actor = match self {
             Self::Queue(Queue { webhook, .. })
             | Self::Subscription(Subscription { webhook, .. }) => {
@@ -215,6 +216,7 @@ impl Definition {
             Self::ApiKey(it) => it.owner.as_mut(),
             _ => None,
         };
+
         if let Some(name) = actor.filter(|it| deleted.contains(it.as_str())) {
             name.clear();
         }

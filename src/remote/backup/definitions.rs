@@ -94,11 +94,13 @@ impl DefinitionsFile {
 }
 
 fn read_file(path: &Path) -> anyhow::Result<Catalog> {
-    let text = match path.as_os_str() == "-" {
-        true => std::io::read_to_string(std::io::stdin())?,
-        false => std::fs::read_to_string(path)?,
+    let text = if path.as_os_str() == "-" {
+        std::io::read_to_string(std::io::stdin())?
+    } else {
+        std::fs::read_to_string(path)?
     };
     let mut document: Value = serde_json::from_str(&text).context("it is not valid JSON")?;
+
     let version = document.as_object_mut().and_then(|it| it.remove("version"));
     ensure!(
         version.as_ref().and_then(Value::as_u64) <= Some(VERSION),
@@ -108,6 +110,7 @@ fn read_file(path: &Path) -> anyhow::Result<Catalog> {
         version.is_some_and(|it| it == VERSION),
         "it must be an object with \"version\": {VERSION}"
     );
+
     let mut catalog = Catalog::default();
     catalog.extend(document).map(|()| catalog)
 }
@@ -118,20 +121,57 @@ async fn import(
     dry_run: bool,
     is_restore: bool,
 ) -> Result<(), CliError> {
-    let has_credentials =
-        wanted.0.iter().any(|((kind, _), it)| *kind == Kind::ApiKey || it.webhook().is_some());
+    let has_credentials = wanted
+        .0
+        .iter()
+        .any(|((kind, _), definition)| *kind == Kind::ApiKey || definition.webhook().is_some());
     let (current, _) = Catalog::fetch(broker, has_credentials).await?;
-    let mut changed = Catalog::default();
-    let mut changes = Vec::new();
-    for ((kind, name), definition) in &wanted.0 {
+    warn_about_missing_queues(&wanted, &current);
+    let (changed, changes) = find_changes(&wanted, &current);
+
+    // A queue or topic that needs no change may still belong to another user, so validate it too.
+    let mut checked = wanted.clone();
+    checked.0.retain(|key, definition| {
+        changed.0.contains_key(key)
+            || (matches!(key.0, Kind::Queue | Kind::Topic) && definition.owner().is_none())
+    });
+    checked.validate(broker, is_restore).await?;
+
+    if !dry_run && let Err(CliError { code, error }) = changed.import(broker, is_restore).await {
+        let context = "the import is incomplete; run the same command again to complete it";
+        return Err(CliError::new(code, error.context(context)));
+    }
+    if !dry_run && changed.of(Kind::Reservation).next().is_some() {
+        print_conflicts(broker, &changed).await?;
+    }
+
+    let unchanged_count = wanted.0.len() - changes.len();
+    let verb = if dry_run { "would change" } else { "changed" };
+    let lines: String = changes.iter().map(format_change).collect();
+    let text = format!("{lines}{} {verb}, {unchanged_count} unchanged\n", changes.len());
+    broker.output.print(&Report { changes, unchanged_count, dry_run }, &text)
+}
+
+/// Warns about the dead-letter queues that neither the file nor the cluster has.
+fn warn_about_missing_queues(wanted: &Catalog, current: &Catalog) {
+    let exists = |queue| {
+        wanted.get(Kind::Queue, queue).is_some() || current.get(Kind::Queue, queue).is_some()
+    };
+    for ((_, name), definition) in &wanted.0 {
         let target = definition.dead_letter_queue();
-        if !target.is_empty()
-            && [&wanted, &current].iter().all(|it| it.get(Kind::Queue, target).is_none())
-        {
+        if !target.is_empty() && !exists(target) {
             let warning =
                 format!("warning: the dead-letter queue of {name}, {target}, does not exist");
             print_stderr(&escape(&warning));
         }
+    }
+}
+
+/// Returns the definitions that an import would create or update, and a description of each change.
+fn find_changes<'a>(wanted: &'a Catalog, current: &Catalog) -> (Catalog, Vec<Change<'a>>) {
+    let mut changed = Catalog::default();
+    let mut changes = Vec::new();
+    for ((kind, name), definition) in &wanted.0 {
         let (action, fields) = match current.get(*kind, name) {
             None => ("create", Vec::new()),
             Some(_) if *kind == Kind::ApiKey => continue,
@@ -142,32 +182,16 @@ async fn import(
             changes.push(Change { action, kind: kind.name(), name, fields });
         }
     }
-    // A queue or topic that needs no change may still belong to another user.
-    let mut checked = wanted.clone();
-    checked.0.retain(|key, it| {
-        changed.0.contains_key(key)
-            || (matches!(key.0, Kind::Queue | Kind::Topic) && it.owner().is_none())
-    });
-    checked.validate(broker, is_restore).await?;
-    if !dry_run && let Err(CliError { code, error }) = changed.import(broker, is_restore).await {
-        let context = "the import is incomplete; run the same command again to complete it";
-        return Err(CliError::new(code, error.context(context)));
-    }
-    if !dry_run && changed.of(Kind::Reservation).next().is_some() {
-        print_conflicts(broker, &changed).await?;
-    }
-    let unchanged_count = wanted.0.len() - changes.len();
-    let verb = if dry_run { "would change" } else { "changed" };
-    let lines: String = changes.iter().map(format_change).collect();
-    let text = format!("{lines}{} {verb}, {unchanged_count} unchanged\n", changes.len());
-    broker.output.print(&Report { changes, unchanged_count, dry_run }, &text)
+    (changed, changes)
 }
 
 /// Warns about the queues and topics that conflict with the imported reservations.
 async fn print_conflicts(broker: &RemoteBroker, imported: &Catalog) -> Result<(), CliError> {
-    for it in fetch_items::<ReservationView>(broker, RESERVATIONS_PATH).await? {
-        if it.conflict_count > 0 && imported.get(Kind::Reservation, &it.pattern).is_some() {
-            print_stderr(format_conflicts(&it).trim_end());
+    for reservation in fetch_items::<ReservationView>(broker, RESERVATIONS_PATH).await? {
+        if reservation.conflict_count > 0
+            && imported.get(Kind::Reservation, &reservation.pattern).is_some()
+        {
+            print_stderr(format_conflicts(&reservation).trim_end());
         }
     }
     Ok(())

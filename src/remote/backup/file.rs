@@ -190,6 +190,7 @@ fn resolve_destination(path: &Path) -> anyhow::Result<PathBuf> {
     if path.symlink_metadata().is_err() {
         return Ok(path.to_owned());
     }
+
     let metadata = path.metadata().ok().filter(|it| it.is_file()).context(NOT_A_FILE)?;
     // This is less than a header, so the reader checks only the file type.
     let start = File::open(path)?.take(32);
@@ -226,8 +227,12 @@ impl NewBackup {
 
         let id = format!("{:016x}", (&SystemRng as &dyn Rng).u64());
         let temporary = path.with_added_extension(format!("{id}.partial"));
-        let file = File::options().write(true).create_new(true).mode(0o600).open(&temporary);
-        let file = file.with_context(context)?;
+        let file = File::options()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(&temporary)
+            .with_context(context)?;
         let temporary = Temporary(temporary);
         let writer = Writer::new(file, passphrase, COST_LOG2, &SystemRng).with_context(context)?;
 
@@ -314,6 +319,7 @@ impl Backup {
         let file = File::open(path)?;
         let progress = progress_bar(Some(file.metadata()?.len())).with_message(activity);
         let mut reader = Reader::new(file, passphrase)?;
+
         let Some(Chunk::Manifest(manifest)) = read_chunk(&mut reader)? else {
             bail!("the backup has no manifest");
         };
@@ -333,7 +339,7 @@ impl Backup {
 }
 
 fn read_chunk(reader: &mut Reader<File>) -> anyhow::Result<Option<Chunk>> {
-    // The parser's own message could quote a message or a credential.
+    // The parser's own message could quote a message or a credential, so it is replaced.
     let unknown =
         |_| anyhow!("the backup has content that this version cannot read; upgrade Tertulia");
     reader.read()?.map(|json| serde_json::from_slice(&json).map_err(unknown)).transpose()

@@ -68,6 +68,8 @@ impl<'a> Loader<'a> {
             if self.send(&batch.to_restore_request(), "").await?.is_none() {
                 continue;
             }
+
+            // The batch has failed, so send its definitions one by one to find the culprits.
             for (key, definition) in batch.0 {
                 if !self.check_defined(&key, &definition) {
                     continue;
@@ -100,26 +102,10 @@ impl<'a> Loader<'a> {
         mut backup: Backup,
         catalog: &Catalog,
     ) -> Result<(), CliError> {
-        let mut counts: BTreeMap<(StreamKind, String), usize> = BTreeMap::new();
-        let read = RefCell::new(|| -> anyhow::Result<Option<ImportRequest>> {
-            while let Some(chunk) = backup.read()? {
-                let Chunk::Messages { kind, name, mut messages } = chunk else { continue };
-                // A subscription may have been created and deleted during the backup.
-                let exists = |it: &String| {
-                    catalog.get(Kind::Subscription, &format!("{name}/{it}")).is_some()
-                };
-                for message in &mut messages {
-                    message.deliveries.retain(|it| it.subscription.as_ref().is_none_or(exists));
-                }
-                let count = counts.entry((kind, name.clone())).or_default();
-                let first_index = *count;
-                let restore_id = backup.manifest.id.clone();
-                *count += messages.len();
-                return Ok(Some(ImportRequest { kind, name, restore_id, first_index, messages }));
-            }
-            Ok(None)
-        });
+        let mut counts = BTreeMap::new();
+        let read = RefCell::new(|| next_import(&mut backup, catalog, &mut counts));
         let next = &|| read.borrow_mut()();
+
         let workers = (0..CONCURRENCY).map(|_| async move {
             while let Some(chunk) = next()? {
                 self.load_chunk(chunk, catalog).await?;
@@ -132,16 +118,19 @@ impl<'a> Loader<'a> {
     async fn load_chunk(&self, mut body: ImportRequest, catalog: &Catalog) -> Result<(), CliError> {
         let key = (Kind::from(body.kind), body.name.clone());
         let prefix = format!("{}/", body.name);
-        let is_affected = |it: &Key| {
-            *it == key
-                || (key.0 == Kind::Topic && it.0 == Kind::Subscription && it.1.starts_with(&prefix))
+        let is_affected = |other: &Key| {
+            *other == key
+                || (key.0 == Kind::Topic
+                    && other.0 == Kind::Subscription
+                    && other.1.starts_with(&prefix))
         };
         // A message is stored only once, so it has to wait for all its subscriptions.
-        let undefined = self.undefined.borrow().iter().find(|it| is_affected(it)).cloned();
+        let undefined = self.undefined.borrow().iter().find(|other| is_affected(other)).cloned();
         if let Some((kind, name)) = undefined {
             self.record_failure(key, format!("its messages need {} {name}", kind.name()));
             return Ok(());
         }
+
         let owner = catalog.0.get(&key).and_then(Definition::owner).unwrap_or_default();
         for (messages, bytes) in split(std::mem::take(&mut body.messages), usize::MAX, json_bytes) {
             let permits =
@@ -165,12 +154,14 @@ impl<'a> Loader<'a> {
         let Err(error) = self.broker.client.call_with(request, &policy).await else {
             return Ok(None);
         };
+
         // This fails if the cluster is unreachable, or no longer accepts the caller.
         Catalog::default().validate(self.broker, false).await?;
         if error.response().is_some() && error.is_unavailable() {
             let detail = error.problem().detail.to_string();
             self.lasting_errors.borrow_mut().entry(owner.to_owned()).or_default().insert(detail);
         }
+
         Ok(Some(match &*error.code() {
             "too-large" => {
                 "it is too large for this node; raise the node's memory limit".to_owned()
@@ -182,4 +173,32 @@ impl<'a> Loader<'a> {
     fn record_failure(&self, key: Key, error: String) {
         self.failures.borrow_mut().entry(key).or_insert(error);
     }
+}
+
+/// Reads the next chunk of messages. `counts` holds how many messages of each stream have been
+/// read.
+fn next_import(
+    backup: &mut Backup,
+    catalog: &Catalog,
+    counts: &mut BTreeMap<(StreamKind, String), usize>,
+) -> anyhow::Result<Option<ImportRequest>> {
+    while let Some(chunk) = backup.read()? {
+        let Chunk::Messages { kind, name, mut messages } = chunk else { continue };
+
+        // A subscription may have been created and deleted during the backup, so drop the
+        // deliveries of those that the backup does not define.
+        let exists = |subscription: &String| {
+            catalog.get(Kind::Subscription, &format!("{name}/{subscription}")).is_some()
+        };
+        for message in &mut messages {
+            message.deliveries.retain(|it| it.subscription.as_ref().is_none_or(exists));
+        }
+
+        let count = counts.entry((kind, name.clone())).or_default();
+        let first_index = *count;
+        let restore_id = backup.manifest.id.clone();
+        *count += messages.len();
+        return Ok(Some(ImportRequest { kind, name, restore_id, first_index, messages }));
+    }
+    Ok(None)
 }

@@ -62,6 +62,7 @@ impl BackupFlags {
         let given = secret_from_file_or_env(self.passphrase_file.as_deref(), PASSPHRASE_VARIABLE)?;
         let needs_confirmation = is_new && given.is_none();
         let passphrase = given.map_or_else(|| prompt("Passphrase: "), Ok)?;
+
         ensure!(
             !is_new || passphrase.chars().count() >= PASSPHRASE_CHARS_MIN,
             "the passphrase is too short; use at least {PASSPHRASE_CHARS_MIN} characters"

@@ -95,7 +95,7 @@ impl Read {
 
 /// A rate limit applies to the caller, so another stream would meet it too.
 fn while_rate_limited(error: &RequestError) -> Option<Duration> {
-    patiently(error).filter(|_| error.response().is_some_and(|it| it.status == 429))
+    patiently(error).filter(|_| error.response().is_some_and(|response| response.status == 429))
 }
 
 /// Returns whether an error may be limited to one stream.

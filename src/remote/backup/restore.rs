@@ -28,7 +28,7 @@ warning: the backup's cluster did not enforce the owner rules, but this one does
 /// so only those of administrators count.
 pub(super) fn markers(catalog: &Catalog) -> impl Iterator<Item = &str> {
     let is_marker = |(name, queue): &(&str, &Definition)| {
-        let owner = queue.owner().and_then(|it| catalog.get(Kind::User, it));
+        let owner = queue.owner().and_then(|owner| catalog.get(Kind::User, owner));
         name.starts_with(MARKER_PREFIX) && owner.is_some_and(Definition::is_admin)
     };
     catalog.of(Kind::Queue).filter(is_marker).map(|(name, _)| name)
@@ -60,6 +60,7 @@ pub(super) async fn restore(
         let reason = "a restore reads the backup twice, so it needs a regular file; save it to one";
         return Err(anyhow!("cannot read {}: {reason}", path.display()).into());
     }
+
     // Fail for a missing role before the file is read, which can take minutes.
     Catalog::default().validate(broker, false).await?;
     let summary = verify(path, passphrase)?;
@@ -67,7 +68,9 @@ pub(super) async fn restore(
     let (existing, _) = Catalog::fetch(broker, true).await?;
     let marker = format!("{MARKER_PREFIX}{}", summary.manifest.id);
     let mut streams = existing.of(Kind::Queue).chain(existing.of(Kind::Topic));
-    if let Some((name, _)) = streams.next().filter(|_| markers(&existing).all(|it| it != marker)) {
+    if let Some((name, _)) =
+        streams.next().filter(|_| markers(&existing).all(|queue| queue != marker))
+    {
         return Err(anyhow!(
             "the cluster already has queues or topics, such as {name}; nothing was changed\n  \
              restore into a new cluster, or delete them first"
@@ -142,10 +145,13 @@ fn keep_existing_users(catalog: &mut Catalog, existing: &Catalog) -> Vec<String>
             "user {name} already exists and keeps its password, role and quotas; it gets the queues, \
              topics and grants of the backup's user {name}"
         );
+
         let was_disabled = matches!(&user, Definition::User(it) if it.disabled == Some(true));
-        // The keys would allow more than they did.
+        // Leave out the API keys if they would allow more than they did.
         if (current.is_admin() && !user.is_admin()) || was_disabled {
-            catalog.0.retain(|_, it| !matches!(it, Definition::ApiKey(key) if key.user == name));
+            catalog.0.retain(
+                |_, definition| !matches!(definition, Definition::ApiKey(key) if key.user == name),
+            );
             warning += ", but not the API keys, because that user had less access";
         }
         warnings.push(warning);

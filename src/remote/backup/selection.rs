@@ -57,6 +57,7 @@ impl Selection {
     /// Takes note of a listing, after it has been merged into `catalog`.
     pub(super) fn update(&mut self, catalog: &Catalog, latest: &Catalog) {
         self.initial.retain(|key| key.0 != Kind::Subscription || latest.0.contains_key(key));
+
         self.changed_owners.clear();
         for (_, changed) in catalog.0.iter().filter(|(key, it)| latest.0.get(*key) != Some(*it)) {
             match changed.owner() {
@@ -64,7 +65,9 @@ impl Selection {
                 None => self.changed_owners.extend(changed.users().into_iter().cloned()),
             }
         }
-        // Any user may have taken the memory of the deleted definitions that the backup keeps.
+
+        // Any user may have taken the memory of the deleted definitions that the backup keeps, so
+        // limit all users if those are large.
         let deleted = self.selected.iter().filter(|it| !latest.0.contains_key(*it));
         if deleted.map(|it| json_bytes(&catalog.0[it])).sum::<usize>() > ADDED_BYTES_MAX {
             self.changed_owners.extend(catalog.of(Kind::User).map(|(name, _)| name.to_owned()));
@@ -89,31 +92,44 @@ impl Selection {
         if fits && !messages.is_empty() {
             self.select(catalog, stream);
         }
-        messages.retain_mut(|message| {
-            let is_transferred =
-                message.moved_id.take().is_some() || message.content.dead_letter.is_some();
-            let mut refused = Vec::new();
-            if stream.0 == Kind::Queue && is_transferred && !self.select(catalog, stream) {
-                refused.push(stream.clone());
-            }
-            message.deliveries.retain(|delivery| {
-                let Some(key) = subscription_key(&stream.1, delivery) else { return true };
-                let is_needed = is_transferred || self.initial.contains(&key);
-                if !is_needed || !catalog.0.contains_key(&key) || self.select(catalog, &key) {
-                    return true;
-                }
-                refused.push(key);
-                false
-            });
-            for key in refused {
-                let queue = self.recovery_queue(owner_of(catalog, &key));
-                recovered.entry(queue).or_default().push(to_dead_letter(message, key.1));
-            }
-            let has_readers =
-                stream.0 == Kind::Queue || message.kept || !message.deliveries.is_empty();
-            has_readers && self.selected.contains(stream)
-        });
+
+        messages.retain_mut(|message| self.add_message(catalog, stream, message, &mut recovered));
         recovered
+    }
+
+    /// Selects the objects that have this message, and copies it to `recovered` for each that does
+    /// not fit. Returns whether the message stays in its stream.
+    fn add_message(
+        &mut self,
+        catalog: &Catalog,
+        stream: &Key,
+        message: &mut Message,
+        recovered: &mut Recovered,
+    ) -> bool {
+        let is_transferred =
+            message.moved_id.take().is_some() || message.content.dead_letter.is_some();
+
+        let mut refused = Vec::new();
+        if stream.0 == Kind::Queue && is_transferred && !self.select(catalog, stream) {
+            refused.push(stream.clone());
+        }
+        message.deliveries.retain(|delivery| {
+            let Some(key) = subscription_key(&stream.1, delivery) else { return true };
+            let is_needed = is_transferred || self.initial.contains(&key);
+            if !is_needed || !catalog.0.contains_key(&key) || self.select(catalog, &key) {
+                return true;
+            }
+            refused.push(key);
+            false
+        });
+
+        for key in refused {
+            let queue = self.recovery_queue(owner_of(catalog, &key));
+            recovered.entry(queue).or_default().push(to_dead_letter(message, key.1));
+        }
+
+        let has_readers = stream.0 == Kind::Queue || message.kept || !message.deliveries.is_empty();
+        has_readers && self.selected.contains(stream)
     }
 
     /// Selects what the last listing has, as far as it fits, and removes everything else from
@@ -126,6 +142,7 @@ impl Selection {
             }
         }
         catalog.0.retain(|key, _| self.selected.contains(key));
+
         let mut warnings = Vec::new();
         for (owner, count) in omitted {
             warnings.push(format!(
@@ -133,18 +150,13 @@ impl Selection {
                  of those of {owner}"
             ));
         }
+
         for (owner, name) in self.recovery_queues {
             warnings.push(format!(
                 "the backup has the messages of omitted objects of {owner} as dead letters in the \
                  queue {name}; after a restore, recreate their sources and redrive them"
             ));
-            let queue = Queue {
-                name: name.clone(),
-                owner: Some(owner).filter(|it| !it.is_empty()),
-                settings: [("paused".to_owned(), Setting::Boolean(false))].into(),
-                ..Queue::default()
-            };
-            catalog.0.insert((Kind::Queue, name), Definition::Queue(queue));
+            catalog.0.insert((Kind::Queue, name.clone()), recovery_definition(name, owner));
         }
         warnings
     }
@@ -155,6 +167,7 @@ impl Selection {
             return true;
         }
         let Some(definition) = catalog.0.get(key) else { return false };
+
         let topic = match definition {
             Definition::Subscription(it) => Some(&it.topic),
             _ => None,
@@ -163,6 +176,7 @@ impl Selection {
         let fits = topic.is_none_or(|it| self.is_below_limit(it, is_initial))
             && definition.streams().all(|(kind, name)| self.select(catalog, &(kind, name.clone())))
             && (is_initial || self.charge(definition));
+
         if fits {
             self.initial.remove(key);
             self.selected.insert(key.clone());
@@ -205,6 +219,15 @@ impl Selection {
         let name = format!("tertulia-recovered-{}-{number}", self.backup_id);
         self.recovery_queues.entry(owner.to_owned()).or_insert(name).clone()
     }
+}
+
+fn recovery_definition(name: String, owner: String) -> Definition {
+    Definition::Queue(Queue {
+        name,
+        owner: Some(owner).filter(|it| !it.is_empty()),
+        settings: [("paused".to_owned(), Setting::Boolean(false))].into(),
+        ..Queue::default()
+    })
 }
 
 fn owner_of<'a>(catalog: &'a Catalog, key: &Key) -> &'a str {
