@@ -231,7 +231,8 @@ pub fn isolate(path: &str, test: fn() -> TestResult) {
 
 /// Defines tests of the slow tier that each run in their own process.
 macro_rules! slow_tests {
-    ($($name:ident: $test:expr;)+) => {$(
+    ($($(#[$doc:meta])* $name:ident: $test:expr;)+) => {$(
+        $(#[$doc])*
         #[test]
         #[cfg_attr(debug_assertions, ignore = "slow")]
         fn $name() {
@@ -241,3 +242,15 @@ macro_rules! slow_tests {
     )+};
 }
 pub(crate) use slow_tests;
+
+/// Like `slow_tests`, but puts the tests into a module named `smoke`, which `.ci/run` selects.
+macro_rules! smoke_tests {
+    ($($tests:tt)+) => {
+        mod smoke {
+            use super::*;
+
+            $crate::directed::slow_tests! { $($tests)+ }
+        }
+    };
+}
+pub(crate) use smoke_tests;

@@ -1,7 +1,9 @@
 //! Adds nodes to a healthy cluster under every kind of request, and allows none of them to fail
 //! [OperationsFollowTheLayout].
 
-use crate::directed::{self, Script, TestResult, UNTIL_HEALED_MS, eventually, slow_tests};
+use crate::directed::{
+    self, Script, TestResult, UNTIL_HEALED_MS, eventually, slow_tests, smoke_tests,
+};
 use crate::env_number;
 use crate::faults::Fault;
 use crate::mixed_load::{MixedLoad, lease_path};
@@ -15,7 +17,7 @@ use tokio::time::sleep;
 const SECOND: Duration = Duration::from_secs(1);
 const GROWTH_TIMEOUT: Duration = Duration::from_secs(120);
 
-slow_tests! {
+smoke_tests! {
     h151_growth_fails_no_request: grow(1, 3, 5);
     h151_growth_fails_requests_without_retries:
         fails_without(Rule::OperationsFollowTheLayout, "Response(503", || grow(1, 3, 5));
@@ -23,6 +25,9 @@ slow_tests! {
         let run = || directed::run_with_joiners(4, 3, SECOND, release_during_growth);
         run().and_then(|()| fails_without(Rule::RejectedReleasesAreFetched, "hidden", run))
     };
+}
+
+slow_tests! {
     growth_from_one_node_fails_no_request: grow_with_several_seeds(1, 4);
     growth_to_nine_nodes_fails_no_request: grow_with_several_seeds(3, 9);
 }

@@ -1,6 +1,8 @@
 //! Tests keys, deadlines and moves with longer outages, delays and backlogs than random seeds have.
 
-use crate::directed::{self, Script, TestResult, UNTIL_HEALED_MS, eventually, slow_tests};
+use crate::directed::{
+    self, Script, TestResult, UNTIL_HEALED_MS, eventually, slow_tests, smoke_tests,
+};
 use crate::disk::StopKind;
 use crate::faults::Fault;
 use futures_util::future::join_all;
@@ -16,11 +18,14 @@ const QUEUE: &str = "/queues/q";
 const TARGET: &str = "/queues/target";
 const WINDOW_SECONDS: u32 = 20;
 
-slow_tests! {
+smoke_tests! {
     reused_key_survives_a_reboot:
         directed::run(3, SECOND, |it| reuse_key(it, StopKind::PowerLoss(1), WINDOW_SECONDS));
     reused_key_survives_a_longer_window:
         directed::run(3, SECOND, |it| reuse_key(it, StopKind::Killed, 600));
+}
+
+slow_tests! {
     key_race_has_a_winner_with_a_node_down: directed::run(3, SECOND, race_without_one_node);
     deadlines_survive_growth:
         directed::run_with_joiners(3, 1, SECOND, |it| keep_deadlines(it, grow));

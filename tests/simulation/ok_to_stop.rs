@@ -1,7 +1,9 @@
 //! Tests that `ok-to-stop` permits a stop exactly if every queue keeps a healthy majority. Each test
 //! checks every node, stops one that is reported as ok to stop, and then uses every queue.
 
-use crate::directed::{self, Script, TestResult, UNTIL_HEALED_MS, eventually, slow_tests};
+use crate::directed::{
+    self, Script, TestResult, UNTIL_HEALED_MS, eventually, slow_tests, smoke_tests,
+};
 use crate::faults::Fault;
 use serde_json::json;
 use std::collections::BTreeSet;
@@ -38,10 +40,13 @@ impl Failure {
     }
 }
 
+smoke_tests! {
+    killed_3_nodes: check(Some(Failure::Killed), 3);
+}
+
 slow_tests! {
     healthy_3_nodes: check(None, 3);
     healthy_5_nodes: check(None, 5);
-    killed_3_nodes: check(Some(Failure::Killed), 3);
     killed_5_nodes: check(Some(Failure::Killed), 5);
     frozen_3_nodes: check(Some(Failure::Frozen), 3);
     frozen_5_nodes: check(Some(Failure::Frozen), 5);

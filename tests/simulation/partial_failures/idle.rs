@@ -2,7 +2,9 @@
 
 use super::receives::cut_off;
 use super::{MONITOR_INTERVAL, WARM_UP, check_rule, set_latency};
-use crate::directed::{self, Script, TestResult, UNTIL_HEALED_MS, eventually, slow_tests};
+use crate::directed::{
+    self, Script, TestResult, UNTIL_HEALED_MS, eventually, slow_tests, smoke_tests,
+};
 use crate::faults::Fault;
 use futures_util::future::try_join_all;
 use hyper::Method;
@@ -19,13 +21,16 @@ const QUEUE: &str = "/queues/q";
 const SOURCES: [&str; 2] = [QUEUE, "/topics/t/subscriptions/s"];
 const NOT_FOUND: &str = "not-found";
 
-slow_tests! {
+smoke_tests! {
     h97_node_that_missed_the_uses_deletes_nothing:
         check_rule(3, use_during_partitions, Rule::UseRenewsTheRecord, NOT_FOUND);
     h98_outage_is_not_idle_time:
         check_rule(3, lose_majority, Rule::IdleTimeRequiresMajority, NOT_FOUND);
     h99_lease_that_a_replica_missed_blocks_expiry:
         check_rule(3, hold_lease, Rule::LeasesBlockIdleExpiry, NOT_FOUND);
+}
+
+slow_tests! {
     g29_long_poll_survives_a_layout_change:
         directed::run_with_joiners(3, 1, MONITOR_INTERVAL, poll_during_join);
     frequent_changes_do_not_starve_the_sync: directed::run(3, MONITOR_INTERVAL, write_records);

@@ -2,14 +2,14 @@
 
 use super::receives::QUEUE;
 use super::{RECOVERY_TIMEOUT, WARM_UP, check_rule};
-use crate::directed::{Script, TestResult, eventually, slow_tests};
+use crate::directed::{Script, TestResult, eventually, smoke_tests};
 use crate::faults::Fault;
 use serde_json::json;
 use std::rc::Rc;
 use tertulia_base::rules::Rule;
 use tokio::time::sleep;
 
-slow_tests! {
+smoke_tests! {
     h156_f111_send_is_not_stored_while_a_majority_lacks_memory:
         check_rule(3, exhaust_budgets, Rule::SendsProbeLowMemory, "a failed send was delivered");
 }

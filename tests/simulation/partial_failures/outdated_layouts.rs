@@ -4,7 +4,9 @@
 use super::lagging::{TARGET, cut_link, send_one};
 use super::receives::{QUEUE, prepare, send};
 use super::{MONITOR_INTERVAL, RECOVERY_TIMEOUT, WARM_UP, check_rule};
-use crate::directed::{self, Script, TestResult, UNTIL_HEALED_MS, eventually, slow_tests};
+use crate::directed::{
+    self, Script, TestResult, UNTIL_HEALED_MS, eventually, slow_tests, smoke_tests,
+};
 use crate::faults::Fault;
 use hyper::Method;
 use serde_json::{Value, json};
@@ -17,11 +19,14 @@ const NODES: usize = 4;
 /// The time for a request to reach A, before A hears from its peers again.
 const HEAD_START: Duration = Duration::from_millis(50);
 
+smoke_tests! {
+    h141_keyed_retries_need_a_majority_of_the_current_layout:
+        check_rule(NODES, retry_across_change, Rule::ReadsRequireCurrentLayout, "outdated majority");
+}
+
 slow_tests! {
     h140_move_keeps_changes_from_a_newer_layout:
         directed::run(NODES, MONITOR_INTERVAL, move_across_change);
-    h141_keyed_retries_need_a_majority_of_the_current_layout:
-        check_rule(NODES, retry_across_change, Rule::ReadsRequireCurrentLayout, "outdated majority");
 }
 
 async fn isolate(script: &Script, node: usize) {

@@ -2,7 +2,9 @@
 
 use super::receives::QUEUE;
 use super::{WARM_UP, check_rule, set_latency};
-use crate::directed::{self, Script, TestResult, UNTIL_HEALED_MS, eventually, slow_tests};
+use crate::directed::{
+    self, Script, TestResult, UNTIL_HEALED_MS, eventually, slow_tests, smoke_tests,
+};
 use crate::faults::Fault;
 use hyper::Method;
 use serde_json::{Value, json};
@@ -21,9 +23,12 @@ const COMMIT_MS: u64 = 1_200;
 const PURGE_TIMEOUT: Duration = Duration::from_secs(120);
 const LATER_MESSAGES_LOST: &str = "later messages are missing";
 
-slow_tests! {
+smoke_tests! {
     g13_purge_survives_a_restart:
         check_rule(1, restart, Rule::PurgesKeepTheirBoundary, LATER_MESSAGES_LOST);
+}
+
+slow_tests! {
     g13_second_purge_includes_the_first: directed::run(1, 10 * WARM_UP, purge_twice);
     g13_subscription_purge_survives_a_power_loss: directed::run(1, 10 * WARM_UP, lose_power);
     g13_purge_survives_the_loss_of_its_coordinator: directed::run(3, 10 * WARM_UP, kill_coordinator);

@@ -1,7 +1,9 @@
 //! Tests receives whose dispatcher fails.
 
 use super::{MONITOR_INTERVAL, WARM_UP, check_rule, set_latency};
-use crate::directed::{self, Script, TestResult, UNTIL_HEALED_MS, eventually, slow_tests};
+use crate::directed::{
+    self, Script, TestResult, UNTIL_HEALED_MS, eventually, slow_tests, smoke_tests,
+};
 use crate::faults::Fault;
 use futures_util::future::join_all;
 use hyper::Method;
@@ -15,11 +17,9 @@ use tokio::time::{Instant, sleep};
 
 pub(super) const QUEUE: &str = "/queues/q";
 
-slow_tests! {
+smoke_tests! {
     h84_interrupted_zero_second_lease_is_not_a_failure:
         check_rule(3, interrupt_zero_lease, Rule::ZeroLeasesStartProvisional, "never received");
-    first_receive_time_survives_failover:
-        directed::run(3, MONITOR_INTERVAL, redeliver_through_replica_that_missed_lease);
     g24_priority_and_fairness_survive_failover: directed::run(3, MONITOR_INTERVAL, overtake_backlog);
     h88_group_limit_survives_failover:
         check_rule(3, fail_over_at_group_limit, Rule::ReplicasEnforceGroupLimit, "G25");
@@ -27,10 +27,6 @@ slow_tests! {
         check_rule(3, fail_over_at_group_limit, Rule::SkippedMessagesCountAsInFlight, "overloaded");
     h90_late_extensions_do_not_stall_a_limited_group:
         check_rule(3, race_late_extensions, Rule::LimitedLeasesAreNotRevived, "stalled");
-    g26_rate_limit_survives_failover: directed::run(3, MONITOR_INTERVAL, poll_at_rate_limit);
-    keyed_receive_with_an_ack_takes_one_round_trip:
-        directed::run(3, MONITOR_INTERVAL, ack_and_receive_over_slow_links);
-    sends_wait_for_consumers_on_every_node: directed::run(3, MONITOR_INTERVAL, outrun_consumer);
     h114_orphaned_grants_do_not_block_acks:
         check_rule(3, ack_beside_orphans, Rule::UndeliverableLeasesDoNotBlockAcks, "G19");
     h115_coalesced_receives_keep_their_keys:
@@ -39,6 +35,15 @@ slow_tests! {
         check_rule(3, ack_in_separate_round, Rule::AcksPrecedeTheNextLease, "was delivered");
     f12_auto_ack_that_misses_a_majority_delivers_nothing:
         check_rule(3, interrupt_auto_ack, Rule::AutoAckRequiresMajority, "was delivered");
+}
+
+slow_tests! {
+    first_receive_time_survives_failover:
+        directed::run(3, MONITOR_INTERVAL, redeliver_through_replica_that_missed_lease);
+    g26_rate_limit_survives_failover: directed::run(3, MONITOR_INTERVAL, poll_at_rate_limit);
+    keyed_receive_with_an_ack_takes_one_round_trip:
+        directed::run(3, MONITOR_INTERVAL, ack_and_receive_over_slow_links);
+    sends_wait_for_consumers_on_every_node: directed::run(3, MONITOR_INTERVAL, outrun_consumer);
 }
 
 /// Creates the queue and stores the messages on all replicas. Returns those, dispatcher first.

@@ -2,7 +2,7 @@
 
 use super::lagging::cut_link;
 use super::{WARM_UP, check_rule, set_latency};
-use crate::directed::{Script, TestResult, UNTIL_HEALED_MS, slow_tests};
+use crate::directed::{Script, TestResult, UNTIL_HEALED_MS, smoke_tests};
 use crate::faults::Fault;
 use futures_util::future::try_join_all;
 use hyper::Method;
@@ -16,7 +16,7 @@ use tokio::time::sleep;
 const TOPIC: &str = "/topics/feed";
 const ROUNDS: usize = 5;
 
-slow_tests! {
+smoke_tests! {
     h161_changing_subscriptions_fails_no_publish:
         check_rule(3, subscribe_under_load, Rule::SubscriptionSetsOverlap, "503");
     h162_lagging_coordinator_skips_no_subscription:

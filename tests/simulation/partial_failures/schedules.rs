@@ -3,7 +3,7 @@
 use super::receives::cut_off;
 use super::{MONITOR_INTERVAL, WARM_UP, check_rule};
 use crate::clock::{parse_ms, wall_ms};
-use crate::directed::{self, Script, TestResult, UNTIL_HEALED_MS, slow_tests};
+use crate::directed::{self, Script, TestResult, UNTIL_HEALED_MS, slow_tests, smoke_tests};
 use crate::faults::Fault;
 use hyper::Method;
 use serde_json::{Value, json};
@@ -15,9 +15,12 @@ use tokio::time::sleep;
 
 const MINUTE_MS: u64 = 60_000;
 
-slow_tests! {
+smoke_tests! {
     h91_new_dispatcher_does_not_repeat_a_tick:
         check_rule(3, fail_over_after_tick, Rule::TicksAreDeduplicated, "sent again");
+}
+
+slow_tests! {
     g27_thousand_ticks_survive_kills_and_clock_skew: directed::run(3, MONITOR_INTERVAL, tick_through_faults);
     g27_outage_skips_only_ticks_past_their_deadline: directed::run(1, MONITOR_INTERVAL, restart_after_tick);
 }

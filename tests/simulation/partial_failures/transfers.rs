@@ -4,7 +4,9 @@
 use super::{MONITOR_INTERVAL, RECOVERY_TIMEOUT, WARM_UP, check_rule, set_latency};
 use crate::clock::SimClock;
 use crate::cluster::Cluster;
-use crate::directed::{self, Script, TestResult, UNTIL_HEALED_MS, eventually, slow_tests};
+use crate::directed::{
+    self, Script, TestResult, UNTIL_HEALED_MS, eventually, slow_tests, smoke_tests,
+};
 use crate::faults::Fault;
 use futures_util::future::{join, join_all};
 use serde_json::{Value, json};
@@ -15,7 +17,7 @@ use tertulia_base::rules::Rule;
 use tokio::time::sleep;
 use turmoil::Sim;
 
-slow_tests! {
+smoke_tests! {
     h75_link_keeps_delivering_when_publisher_cannot_reach_dispatcher:
         check_rule(5, publish_behind_cut, Rule::CoordinatorsRunLinks, "did not reach the linked queue");
     h78_slow_move_leaves_no_message_in_both_queues:
@@ -26,6 +28,9 @@ slow_tests! {
         check_rule(3, retry_across_two_failovers, Rule::LinksPinKeyedMessages, "arrived 2 times");
     h87_move_task_survives_its_dispatcher:
         check_rule(3, kill_dispatcher_during_task, Rule::MoveTasksWaitForLeases, "left behind");
+}
+
+slow_tests! {
     move_task_fails_if_the_destination_stays_full:
         directed::run(1, MONITOR_INTERVAL, move_into_full_queue);
 }
