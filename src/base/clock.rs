@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn f11_service_clock_advances_across_process_restart() {
+    fn service_clock_advances_across_process_restart() {
         let stamp = ServiceClock::resume(Arc::new(FakeClock(500, 1)), None).stamp();
         assert_eq!(stamp.service_ms, 0);
         let resumed = ServiceClock::resume(Arc::new(FakeClock(900, 1)), Some(stamp));
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn f11_service_clock_never_jumps_ahead_after_reboot() {
+    fn service_clock_never_jumps_ahead_after_reboot() {
         let stamp = ServiceStamp { service_ms: 7_000, boottime_ms: 100_000, kernel_boot_id: 1 };
         let resumed = ServiceClock::resume(Arc::new(FakeClock(3, 2)), Some(stamp));
         assert_eq!(resumed.now_ms(), 7_000);

@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn f24_non_member_uses_member_clocks_only() {
+    fn non_member_uses_member_clocks_only() {
         let walls = [NOW - DAY, NOW, NOW + 1];
         let clock = ClusterClock::new(ManualClock::new(NOW - DAY));
         for (member, wall_ms) in (1..).zip(walls) {
@@ -362,8 +362,9 @@ mod tests {
     }
 
     /// Only one clock is wrong at any time, but this node has not yet seen the peer's correction.
+    /// Covers H60.
     #[test]
-    fn h60_f31_local_clock_step_and_stale_peer_reading_do_not_form_majority() {
+    fn local_clock_step_and_stale_peer_reading_do_not_form_majority() {
         let local = ManualClock::new(NOW);
         let clock = ClusterClock::new(local.clone());
         clock.observe(NodeId(1), NOW, &(1_000..=1_000));
@@ -398,8 +399,9 @@ mod tests {
         clocks.iter().map(|(_, clock)| clock.wall_ms()).collect()
     }
 
+    /// Covers H61.
     #[test]
-    fn h61_f32_clock_behind_stored_timestamp_abstains_while_a_member_is_missing() {
+    fn clock_behind_stored_timestamp_abstains_while_a_member_is_missing() {
         let stored = NOW - 60_000;
         for wrong in [NOW - DAY, NOW + DAY, 0] {
             assert_eq!(times_after_restart(&[(NOW, stored), (wrong, stored)]), [NOW; 2]);
@@ -410,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn f32_restarted_members_agree_whatever_they_stored() {
+    fn restarted_members_agree_whatever_they_stored() {
         let walls = [0, NOW - DAY, NOW, NOW + DAY];
         let members = walls.iter().flat_map(|wall| walls.map(|stored| (*wall, stored)));
         let can_vote = |(wall, stored): &(u64, u64)| *wall > 0 && wall >= stored;
@@ -431,9 +433,9 @@ mod tests {
         let fails = |rule, test: fn()| {
             crate::rules::without(rule, || std::panic::catch_unwind(test).is_err())
         };
-        let test = h60_f31_local_clock_step_and_stale_peer_reading_do_not_form_majority;
+        let test = local_clock_step_and_stale_peer_reading_do_not_form_majority;
         assert!(fails(Rule::DelayClockSteps, test));
-        let test = h61_f32_clock_behind_stored_timestamp_abstains_while_a_member_is_missing;
+        let test = clock_behind_stored_timestamp_abstains_while_a_member_is_missing;
         assert!(fails(Rule::ClockBehindStoreAbstains, test));
     }
 
@@ -453,7 +455,7 @@ mod tests {
     /// Otherwise a node that starts while a member is offline would follow its own clock, which is
     /// a day behind, and reject every timestamp from the third member.
     #[test]
-    fn f24_offline_member_clock_is_learned_from_peers() {
+    fn offline_member_clock_is_learned_from_peers() {
         let correct = NOW;
         let behind = NOW - DAY;
         let first = ClusterClock::new(ManualClock::new(correct));
@@ -474,7 +476,7 @@ mod tests {
 
     /// The second node's clock is behind, and it cannot reach the third, which abstains at first.
     #[test]
-    fn f24_relayed_vote_replaces_an_older_one() {
+    fn relayed_vote_replaces_an_older_one() {
         let locals = [ManualClock::new(NOW), ManualClock::new(NOW - DAY)];
         let [first, second] = locals.clone().map(|local| ClusterClock::new(local));
         second.observe(NodeId(1), NOW, &(1_000..=1_000));

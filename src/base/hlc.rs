@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn f24_peers_accept_timestamps_after_clock_correction() {
+    fn peers_accept_timestamps_after_clock_correction() {
         let wall = Arc::new(ManualClock(AtomicU64::new(9_000_000)));
         let hlc = HlcClock::new(wall.clone(), NodeId(1), None);
         hlc.now();
@@ -203,8 +203,9 @@ mod tests {
         assert!(hlc.now() > first);
     }
 
+    /// Covers G23.
     #[test]
-    fn g23_monotonic_timestamps_survive_clock_jump_and_restart() {
+    fn monotonic_timestamps_survive_clock_jump_and_restart() {
         let wall = Arc::new(ManualClock(AtomicU64::new(9_000_000)));
         let mut hlc = HlcClock::new(wall.clone(), NodeId(1), None);
         let mut previous = hlc.monotonic();
@@ -229,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn r44_timestamp_far_ahead_is_not_merged() {
+    fn timestamp_far_ahead_is_not_merged() {
         let wall = Arc::new(ManualClock(AtomicU64::new(1_000)));
         let hlc = HlcClock::new(wall, NodeId(1), None);
         let far = Hlc { wall_ms: 1_501, logical: 0, node: NodeId(2) };
@@ -241,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn f24_stored_timestamp_far_ahead_is_ignored() {
+    fn stored_timestamp_far_ahead_is_ignored() {
         let wall = Arc::new(ManualClock(AtomicU64::new(1_000)));
         let stored = Hlc { wall_ms: 9_000, logical: 0, node: NodeId(1) };
         assert_eq!(HlcClock::new(wall, NodeId(1), Some(stored)).now().wall_ms, 1_000);

@@ -18,7 +18,7 @@ macro_rules! rules {
         impl Rule {
             $($(#[$list_doc])+ pub const $list: [Self; $count] = [$(Self::$name),+];)+
 
-            /// Returns the rule's short alias, which appears in the names of its tests.
+            /// Returns the rule's short alias, which appears in assertion messages.
             pub const fn id(self) -> &'static str {
                 match self {
                     $($(Self::$name => $id,)+)+

@@ -14,8 +14,9 @@ fn grouped_message(text: &str) -> Vec<OutgoingMessage> {
     vec![message]
 }
 
+/// Covers G23.
 #[tokio::test]
-async fn g23_group_order_is_preserved_in_queue_and_through_link() {
+async fn group_order_is_preserved_in_queue_and_through_link() {
     let (broker, clock) = broker_and_clock();
     let ana = user(&broker, "ana").await;
     for queue in ["direct", "linked"] {

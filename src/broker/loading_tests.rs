@@ -166,7 +166,7 @@ async fn delayed_message_in_evicted_stream_is_delivered_when_due() {
 }
 
 #[tokio::test]
-async fn r6_evicted_stream_is_persisted_before_reload() {
+async fn evicted_stream_is_persisted_before_reload() {
     let broker = broker();
     let ana = user(&broker, "ana").await;
     let mut generations = Vec::new();

@@ -23,7 +23,7 @@ use tertulia_protocol::record::{
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r41_queue_created_on_another_node_is_not_reported_missing() {
+async fn queue_created_on_another_node_is_not_reported_missing() {
     let nodes = TestCluster::default();
     let broker = broker_in_cluster(&nodes);
     let other = nodes.start(MEMBERS[1]);
@@ -57,7 +57,7 @@ fn block_updates(nodes: &TestCluster, other: &Arc<Registers>, key: &RecordKey) -
 /// Regression test: a node concluded from a stale record that no change was needed, so a
 /// subscription stayed in the subscription set forever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r41_no_op_update_is_confirmed_with_acceptors() {
+async fn no_op_update_is_confirmed_with_acceptors() {
     let nodes = TestCluster::default();
     let broker = broker_in_cluster(&nodes);
     let other = nodes.start(MEMBERS[1]);
@@ -89,7 +89,7 @@ async fn r41_no_op_update_is_confirmed_with_acceptors() {
 
 /// Regression test: a node dropped the grant of a user whose record it had not received yet.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r40_grant_update_preserves_grants_of_unknown_users() {
+async fn grant_update_preserves_grants_of_unknown_users() {
     let nodes = TestCluster::default();
     let broker = broker_in_cluster(&nodes);
     let _other = nodes.start(MEMBERS[1]);
@@ -120,7 +120,7 @@ async fn r40_grant_update_preserves_grants_of_unknown_users() {
 /// A queue was just created through another node. Deleting the user would leave that queue without
 /// an owner, so the deletion must fail.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f21_user_deletion_fails_if_ownership_cannot_be_verified() {
+async fn user_deletion_fails_if_ownership_cannot_be_verified() {
     let nodes = TestCluster::default();
     let broker = broker_in_cluster(&nodes);
     let other = nodes.start(MEMBERS[1]);
@@ -143,7 +143,7 @@ async fn f21_user_deletion_fails_if_ownership_cannot_be_verified() {
 /// Found by the simulation: subscribing to a new topic returned "not found" because two of its
 /// replicas did not have its record yet.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r41_acceptors_not_replicas_decide_that_topic_is_deleted() {
+async fn acceptors_not_replicas_decide_that_topic_is_deleted() {
     let nodes = TestCluster::default();
     let broker = broker_in_cluster(&nodes);
     let other = nodes.start(MEMBERS[1]);
@@ -251,7 +251,7 @@ const REQUESTS: usize = 15;
 
 /// Also tests the rule's mutant: with the rule disabled, every request is rejected.
 #[test]
-fn r41_every_lookup_queries_acceptors_before_rejecting() {
+fn every_lookup_queries_acceptors_before_rejecting() {
     // Use a single thread, because rules are disabled per thread.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let rejected = || runtime.block_on(Box::pin(requests_rejected_by_stale_node()));
@@ -261,7 +261,7 @@ fn r41_every_lookup_queries_acceptors_before_rejecting() {
 }
 
 #[tokio::test]
-async fn r41_stale_topic_record_does_not_replace_new_subscription() {
+async fn stale_topic_record_does_not_replace_new_subscription() {
     let nodes = TestCluster::default();
     let node = broker_in_cluster(&nodes);
     let peer = broker_at(&nodes, MEMBERS[1]);
@@ -279,7 +279,7 @@ async fn r41_stale_topic_record_does_not_replace_new_subscription() {
 
 /// A pattern grant is in the owner's record, so confirming the queue's record does not reveal it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r41_owner_is_confirmed_before_a_pattern_grantee_is_denied() {
+async fn owner_is_confirmed_before_a_pattern_grantee_is_denied() {
     let nodes = TestCluster::default();
     let node = broker_in_cluster(&nodes);
     let peer = broker_at(&nodes, MEMBERS[1]);

@@ -63,8 +63,9 @@ async fn create_topic(broker: &Broker) -> Caller {
     ana
 }
 
+/// Covers G2.
 #[tokio::test]
-async fn g2_publish_reaches_exactly_the_matching_subscriptions() {
+async fn publish_reaches_exactly_the_matching_subscriptions() {
     let broker = broker();
     let ana = create_topic(&broker).await;
     assert_eq!(publish(&broker, &ana, "unmatched", "sports.tennis").await, 0);
@@ -119,8 +120,9 @@ async fn late_subscription_starts_empty_or_backfills() {
     assert_eq!(receive(&broker, &ana, sub("first")).await.len(), 3);
 }
 
+/// Covers G15.
 #[tokio::test]
-async fn g15_repeated_forwarding_stores_exactly_one_copy() {
+async fn repeated_forwarding_stores_exactly_one_copy() {
     let broker = broker();
     let ana = create_topic(&broker).await;
     broker.objects.put_queue(&ana, "inbox", QueueChange::default()).await.unwrap();
@@ -148,8 +150,9 @@ async fn g15_repeated_forwarding_stores_exactly_one_copy() {
     assert!(receive(&broker, &ana, Source::Queue("inbox")).await.is_empty());
 }
 
+/// Covers G14.
 #[tokio::test]
-async fn g14_dead_letters_move_to_the_dead_letter_queue() {
+async fn dead_letters_move_to_the_dead_letter_queue() {
     let broker = broker();
     let ana = create_topic(&broker).await;
     broker.objects.put_queue(&ana, "dlq", QueueChange::default()).await.unwrap();
@@ -240,7 +243,7 @@ async fn topic_stats_count_each_message_once_across_subscriptions() {
 }
 
 #[tokio::test]
-async fn r33_queue_forwards_dead_letters_and_cycles_are_rejected() {
+async fn queue_forwards_dead_letters_and_cycles_are_rejected() {
     let broker = broker();
     let ana = user(&broker, "ana").await;
     let with_dlq = |name: &str| QueueChange {
@@ -318,7 +321,7 @@ async fn dead_letter_all(broker: &Arc<Broker>, caller: &Caller, queue: &str) {
 }
 
 #[tokio::test]
-async fn f17_messages_at_hop_limit_do_not_block_later_ones() {
+async fn messages_at_hop_limit_do_not_block_later_ones() {
     let broker = broker();
     let ana = user(&broker, "ana").await;
     let last = usize::from(tertulia_base::limits::LINK_HOPS_MAX);
@@ -423,7 +426,7 @@ async fn keyed_publish_reaches_linked_queue_before_returning() {
 }
 
 #[tokio::test]
-async fn r45_link_pauses_until_permission_is_restored() {
+async fn link_pauses_until_permission_is_restored() {
     let broker = broker();
     let ana = create_topic(&broker).await;
     let eva = user(&broker, "eva").await;
@@ -450,7 +453,7 @@ async fn r45_link_pauses_until_permission_is_restored() {
 }
 
 #[tokio::test]
-async fn f1_key_reused_after_window_is_a_new_message_in_linked_queue() {
+async fn key_reused_after_window_is_a_new_message_in_linked_queue() {
     let (broker, clock) = broker_and_clock();
     let ana = create_topic(&broker).await;
     broker.objects.put_queue(&ana, "inbox", QueueChange::default()).await.unwrap();

@@ -520,7 +520,7 @@ async fn leased_message_does_not_block_expiry_of_later_ones() {
 }
 
 #[tokio::test]
-async fn f26_receive_retry_respects_max_messages() {
+async fn receive_retry_respects_max_messages() {
     let Fixture { broker, ana, .. } = setup_queue(empty_change()).await;
     for text in ["a", "b", "c"] {
         send(&broker, &ana, text).await;

@@ -202,7 +202,7 @@ mod tests {
 
     /// Two of three members decided the record. One has already left, and the other is leaving now.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn f22_remaining_acceptor_copies_votes_from_leaving_one() {
+    async fn remaining_acceptor_copies_votes_from_leaving_one() {
         let DrainFixture { leaving, remaining, key, record, view, .. } = &DrainFixture::new().await;
         leaving.client.learn(vec![(key.clone(), record.clone())]).await.unwrap();
         remaining.copy_votes_from(MEMBERS[0], *view).await.unwrap();
@@ -211,7 +211,7 @@ mod tests {
 
     /// A queue may have messages before all acceptors of its record know that it is decided.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn f22_handoff_includes_just_decided_record() {
+    async fn handoff_includes_just_decided_record() {
         let DrainFixture { remaining, key, record, view, .. } = &DrainFixture::new().await;
         remaining.copy_votes_from(MEMBERS[0], *view).await.unwrap();
         assert_eq!(remaining.catalog().get(key).as_ref(), Some(record));
@@ -263,7 +263,7 @@ mod tests {
     /// Each of the two nodes has a record that the other lacks. Either record may have been
     /// garbage-collected.
     #[tokio::test]
-    async fn r2_f28_handoff_does_not_wait_for_lost_acceptors() {
+    async fn handoff_does_not_wait_for_lost_acceptors() {
         let nodes = TestCluster::default();
         let [old, second] = MEMBERS;
         let new = NodeId(3);
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn r2_new_acceptor_salvages_vote_of_lost_majority_despite_promise() {
+    async fn new_acceptor_salvages_vote_of_lost_majority_despite_promise() {
         let Acceptor { promised, accepted } = copy_vote_below_promise(false).await;
         assert_eq!(
             (promised, accepted.map(|vote| vote.ballot)),
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn r37_promise_binds_new_acceptor_while_lost_acceptors_still_vote() {
+    async fn promise_binds_new_acceptor_while_lost_acceptors_still_vote() {
         let vote = copy_vote_below_promise(true).await.accepted.unwrap();
         assert!(vote.ballot > PROMISED_BALLOT, "the record should be decided in a new round");
     }

@@ -503,7 +503,7 @@ mod tests {
 
     /// The read needs both acceptors, and one of them learns the next layout first.
     #[tokio::test]
-    async fn r41_read_waits_for_new_layout_to_reach_acceptors() {
+    async fn read_waits_for_new_layout_to_reach_acceptors() {
         for first in 0..2 {
             let nodes = TestCluster::default();
             MEMBERS.into_iter().for_each(|node| nodes.block_sync(node));

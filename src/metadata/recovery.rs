@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn f8_recovered_versions_exceed_all_possible_earlier_ones() {
+    async fn recovered_versions_exceed_all_possible_earlier_ones() {
         let store = tertulia_store::scratch();
         let (orders, draft) = queue("orders");
         let (only_accepted, _) = queue("late");
@@ -380,7 +380,7 @@ mod tests {
     /// A single node restores the record from its acceptor. In a cluster, the other members send it
     /// again.
     #[tokio::test]
-    async fn r8_corrupt_record_is_skipped_and_restored_from_acceptor() {
+    async fn corrupt_record_is_skipped_and_restored_from_acceptor() {
         let store = tertulia_store::scratch();
         let (orders, draft) = queue("orders");
         let (other, _) = queue("other");

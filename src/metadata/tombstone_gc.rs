@@ -357,7 +357,7 @@ mod tests {
 
     /// Runs on a single thread, so background work only progresses when the test awaits.
     #[tokio::test]
-    async fn f28_skipped_tombstone_is_collected_on_retry() {
+    async fn skipped_tombstone_is_collected_on_retry() {
         let nodes = TestCluster::default();
         let [node1, node2] = MEMBERS.map(|node| nodes.start(node));
         // Pick a name that the other member is responsible for garbage-collecting.
@@ -392,7 +392,7 @@ mod tests {
 
     /// Runs on a single thread, so the slow proposer only progresses when the test polls it.
     #[tokio::test]
-    async fn f28_change_of_a_record_that_is_collected_meanwhile_is_superseded() {
+    async fn change_of_a_record_that_is_collected_meanwhile_is_superseded() {
         let nodes = TestCluster::default();
         let [node1, node2] = MEMBERS.map(|node| nodes.start(node));
         let (key, draft) = queue("q");
@@ -435,7 +435,7 @@ mod tests {
 
     /// Regression test: the tombstones of API keys without an expiry used to be kept forever.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn f28_deleted_api_key_is_collected_and_not_resurrected() {
+    async fn deleted_api_key_is_collected_and_not_resurrected() {
         let nodes = TestCluster::default();
         let [node1, node2] = MEMBERS.map(|node| nodes.start(node));
         let (key, draft) = api_key(1);
@@ -459,7 +459,7 @@ mod tests {
     /// A node does not store the tombstone of an unknown record if its floor is above the
     /// tombstone's version. A later report of the live record must not resurrect it.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn f3_stale_report_does_not_resurrect_deleted_record() {
+    async fn stale_report_does_not_resurrect_deleted_record() {
         let nodes = TestCluster::default();
         let [node1, node2] = MEMBERS.map(|node| nodes.start(node));
         nodes.block_sync(MEMBERS[1]);

@@ -69,7 +69,7 @@ mod tests {
     use tertulia_store::WriteClass;
 
     #[tokio::test]
-    async fn r65_interrupted_creation_is_found_and_completed() {
+    async fn interrupted_creation_is_found_and_completed() {
         let nodes = TestCluster::default();
         let [registers, _other] = MEMBERS.map(|node| nodes.start(node));
         let (key, Draft { generation, state, value }) = queue("q");

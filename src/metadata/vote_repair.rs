@@ -95,7 +95,7 @@ mod tests {
 
     /// With two acceptors, a majority needs both.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn r8_acceptor_with_corrupt_promise_votes_again_at_higher_ballot() {
+    async fn acceptor_with_corrupt_promise_votes_again_at_higher_ballot() {
         let nodes = TestCluster::default();
         let node1 = nodes.start(MEMBERS[0]);
         let (store, node2) = nodes.start_with_store(MEMBERS[1]);
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn r8_single_acceptor_repairs_vote_from_catalog() {
+    async fn single_acceptor_repairs_vote_from_catalog() {
         let store = tertulia_store::scratch();
         let registers = single_node_registers(NodeId(1), store.clone());
         let (key, draft) = queue("q");

@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn f38_node_needs_a_working_disk_and_a_quorum_in_both_directions() {
+    fn node_needs_a_working_disk_and_a_quorum_in_both_directions() {
         let [a, b, c] = NODES;
         assert_eq!(serving_nodes(&[]), NODES);
         assert_eq!(serving_nodes(&[(a, Unreachable(b)), (a, Unreachable(c))]), [b, c]);
@@ -195,16 +195,18 @@ mod tests {
         assert_eq!(serving_nodes(&[(a, SlowDisk), (a, StalledDisk), (b, Unreachable(c))]), []);
     }
 
+    /// Covers H77.
     #[test]
-    fn h77_node_is_never_unreachable_from_itself() {
+    fn node_is_never_unreachable_from_itself() {
         let tracker = HealthTracker::new(NODES[0]);
         tracker.set(Unreachable(NODES[0]), true);
         tracker.set(Unreachable(NODES[1]), true);
         assert_eq!(tracker.local_issues(), BTreeSet::from([Unreachable(NODES[1])]));
     }
 
+    /// Covers H76.
     #[test]
-    fn h76_congestion_is_attributed_to_the_node_with_the_thin_link() {
+    fn congestion_is_attributed_to_the_node_with_the_thin_link() {
         let [a, b, c] = NODES;
         assert_eq!(serving_nodes(&[(b, Congested(a))]), [b, c]);
         assert_eq!(serving_nodes(&[(b, Congested(a)), (c, Congested(a))]), [b, c]);

@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn f42_downtime_follows_the_clock_that_advanced_more() {
+    fn downtime_follows_the_clock_that_advanced_more() {
         let stopped = Moment::now(9_000, 100);
         assert_eq!(since(stopped, 9_500, 100), 100..600 + RECONNECT_MS);
         assert_eq!(since(stopped, 0, 600), 100..600 + RECONNECT_MS);

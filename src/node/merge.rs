@@ -529,8 +529,9 @@ mod tests {
         assert!(!recovery::is_newer(&updated, &updated));
     }
 
+    /// Covers G17.
     #[tokio::test]
-    async fn g17_older_record_does_not_replace_newer_one() {
+    async fn older_record_does_not_replace_newer_one() {
         let registers = single_node_registers(NodeId(1), scratch());
         let mut report = MergeReport::default();
         for (version, updated_ms, expected_ms) in [(4, 400, 400), (9, 900, 900), (7, 700, 900)] {
@@ -541,8 +542,9 @@ mod tests {
         }
     }
 
+    /// Covers G17.
     #[tokio::test]
-    async fn g17_tombstone_collected_during_merge_still_applies() {
+    async fn tombstone_collected_during_merge_still_applies() {
         let dir = tempfile::tempdir().unwrap();
         let store = scratch_at(dir.path());
         let (key, draft) = queue("q");
@@ -573,8 +575,9 @@ mod tests {
         assert_eq!(without_tombstones.catalog().get(&key), None);
     }
 
+    /// Covers G17.
     #[tokio::test]
-    async fn g17_deletion_is_reported_regardless_of_version() {
+    async fn deletion_is_reported_regardless_of_version() {
         let registers = single_node_registers(NodeId(1), scratch());
         let mut report = MergeReport::default();
         let (key, draft) = queue("q");
@@ -590,8 +593,9 @@ mod tests {
         assert_eq!(report.deleted_elsewhere, ["Queue q"]);
     }
 
+    /// Covers G17.
     #[tokio::test]
-    async fn g17_name_recreated_in_another_store_is_merged() {
+    async fn name_recreated_in_another_store_is_merged() {
         let registers = single_node_registers(NodeId(1), scratch());
         let mut report = MergeReport::default();
         let (key, draft) = queue("q");

@@ -622,8 +622,9 @@ mod tests {
         }
     }
 
+    /// Covers G3.
     #[test]
-    fn g3_active_lease_excludes_other_requesters() {
+    fn active_lease_excludes_other_requesters() {
         let leased = attempt(X, 5, LeaseState::Leased { until_ms: 100 });
         assert_eq!(decide_lease(Some(&leased), 0, Y, 6, 99), LeaseVote::AlreadyLeased);
         let granted =
@@ -636,7 +637,7 @@ mod tests {
     }
 
     #[test]
-    fn r24_counter_must_exceed_stored_counter_and_floor() {
+    fn counter_must_exceed_stored_counter_and_floor() {
         let released = attempt(X, 5, LeaseState::Released { ready_ms: 0 });
         assert_eq!(
             decide_lease(Some(&released), 0, Y, 5, 0),
@@ -665,13 +666,13 @@ mod tests {
     }
 
     #[test]
-    fn f9_higher_ballot_does_not_override_active_lease() {
+    fn higher_ballot_does_not_override_active_lease() {
         let leased = attempt(X, 5, LeaseState::Leased { until_ms: 100 });
         assert_eq!(decide_lease(Some(&leased), 0, Y, 7, 10), LeaseVote::AlreadyLeased);
     }
 
     #[test]
-    fn f4_ack_against_another_lease_is_rejected() {
+    fn ack_against_another_lease_is_rejected() {
         let other_lease = attempt(Y, 6, LeaseState::Leased { until_ms: 100 });
         let ack = item(X, 5, SettleAction::Ack);
         assert_eq!(decide_settle(Some(&other_lease), true, false, &ack, 50), SettleVote::LeaseLost);
@@ -685,8 +686,9 @@ mod tests {
         assert_eq!(decide_settle(Some(&older), true, false, &ack, 100), SettleVote::Accepted);
     }
 
+    /// Covers G4.
     #[test]
-    fn g4_late_ack_counts_unless_another_lease_started() {
+    fn late_ack_counts_unless_another_lease_started() {
         let expired = attempt(X, 5, LeaseState::Leased { until_ms: 100 });
         let ack = item(X, 5, SettleAction::Ack);
         assert_eq!(decide_settle(Some(&expired), true, false, &ack, 500), SettleVote::Accepted);
@@ -703,7 +705,7 @@ mod tests {
     }
 
     #[test]
-    fn r23_only_a_repeated_release_is_accepted_after_release() {
+    fn only_a_repeated_release_is_accepted_after_release() {
         let released = attempt(X, 5, LeaseState::Released { ready_ms: 0 });
         let vote = |action| decide_settle(Some(&released), true, false, &item(X, 5, action), 0);
         assert_eq!(vote(SettleAction::Ack), SettleVote::LeaseLost);
@@ -763,7 +765,7 @@ mod tests {
     }
 
     #[test]
-    fn f19_expired_lease_counts_as_failure_with_backoff() {
+    fn expired_lease_counts_as_failure_with_backoff() {
         let rules = DeliveryRules {
             max_failures: 0,
             backoff_min_ms: 1_000,
@@ -794,7 +796,7 @@ mod tests {
     }
 
     #[test]
-    fn r49_merge_preserves_every_active_lease() {
+    fn merge_preserves_every_active_lease() {
         let until = |until_ms| LeaseState::Leased { until_ms };
         let short = attempt(X, 5, until(200));
         let long = attempt(Y, 4, until(900));
@@ -817,7 +819,7 @@ mod tests {
     /// One old replica still has a stale lease, while the other knows that the message has since
     /// been dead-lettered or redriven.
     #[test]
-    fn r49_stale_lease_does_not_hide_dead_lettering_or_redrive() {
+    fn stale_lease_does_not_hide_dead_lettering_or_redrive() {
         let until = |until_ms| LeaseState::Leased { until_ms };
         let dead_letter = Some(POISONED);
         let stale = attempt(X, 5, until(200));
@@ -838,7 +840,7 @@ mod tests {
 
     /// The replica that recorded the release has missed an earlier redrive.
     #[test]
-    fn r60_release_inherits_redrive_from_superseded_lease() {
+    fn release_inherits_redrive_from_superseded_lease() {
         let dead_letter = Some(POISONED);
         let stale = Attempt { redrives: 1, ..attempt(X, 5, LeaseState::Leased { until_ms: 200 }) };
         let dead = Attempt { dead_letter, ..attempt(X, 5, LeaseState::Dead) };

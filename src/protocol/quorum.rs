@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn r18_late_or_repeated_vote_is_not_counted_twice() {
+    fn late_or_repeated_vote_is_not_counted_twice() {
         let mut tally = Tally::new(view(vec![vec![1, 2, 3]]));
         tally.record_yes(NodeId(1));
         tally.record_yes(NodeId(1));
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn r30_outcomes_are_three_valued() {
+    fn outcome_is_stored_not_stored_or_unknown() {
         let mut rejected = Tally::new(view(vec![vec![1, 2, 3]]));
         rejected.record_no(NodeId(1));
         rejected.record_no(NodeId(2));
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn r48_a_change_needs_a_majority_in_both_layouts() {
+    fn a_change_needs_a_majority_in_both_layouts() {
         let joint = view(vec![vec![1, 2, 3], vec![3, 4, 5]]);
         let voters = |v: &[u64]| v.iter().copied().map(NodeId).collect();
         assert!(!is_quorum(&joint, &voters(&[1, 2])));
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn f27_read_quorum_is_minimal_for_each_size() {
+    fn read_quorum_is_minimal_for_each_size() {
         for (replicas, needed) in [(1, 1), (2, 1), (3, 2), (4, 2), (5, 3), (7, 4)] {
             let view = view(vec![(0..replicas).collect()]);
             let first = |n| (0..n).map(NodeId).collect::<BTreeSet<_>>();
@@ -244,10 +244,10 @@ mod tests {
         }
 
         /// A rejoining member votes before it has copied anything, so every quorum must also
-        /// include a replica that has the data.
+        /// include a replica that has the data. Covers G19.
         #[test]
         #[cfg_attr(debug_assertions, ignore = "slow")]
-        fn g19_majority_with_rejoining_member_sees_earlier_decisions(
+        fn majority_with_rejoining_member_sees_earlier_decisions(
             count in 2..9u64, replica_count in 1..8usize, slot in 0..256u16, masks in any::<[u16; 3]>(),
         ) {
             let node_1 = NodeId(1);
@@ -274,7 +274,7 @@ mod tests {
         /// [HandoffRequiresReadQuorum, JointPhaseRequiresBothMajorities].
         #[test]
         #[cfg_attr(debug_assertions, ignore = "slow")]
-        fn r48_majority_sees_decisions_from_before_a_change(
+        fn majority_sees_decisions_from_before_a_change(
             count in 2..9u64, replica_count in 1..8usize, slot in 0..256u16, masks in any::<[u16; 3]>(),
             kind in 0..5u8, follow_up in 0..4u8,
         ) {

@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn f7_repeated_incarnation_uses_different_keys() {
+    fn repeated_incarnation_uses_different_keys() {
         let first = new_cipher(1).encrypt(b"hi");
         let second = new_cipher(1).encrypt(b"hi");
         assert_ne!(first[HEADER_BYTES..], second[HEADER_BYTES..]);

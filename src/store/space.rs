@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn r9_growth_writes_cannot_use_the_disk_reserve() {
+    fn growth_writes_cannot_use_the_disk_reserve() {
         let (_, space) = space(CHECKPOINT_BYTES_MAX + 1000 + 10, 1000);
         let growth = space.admit(WriteClass::Growth, 10).unwrap();
         assert_eq!(space.admit(WriteClass::Growth, 1).unwrap_err(), NoSpace::DiskFull);
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn r9_unknown_free_space_counts_as_full() {
+    fn unknown_free_space_counts_as_full() {
         let (_, space) = space(u64::MAX, 0);
         assert_eq!(space.admit(WriteClass::Growth, 1).unwrap_err(), NoSpace::DiskFull);
         let _settlement = space.admit(WriteClass::Reserve, 1).unwrap();

@@ -194,7 +194,7 @@ async fn close_commits_pending_writes_and_rejects_new_ones() {
 }
 
 #[tokio::test]
-async fn r7_panic_in_a_commit_fails_the_store() {
+async fn panic_in_a_commit_fails_the_store() {
     let dir = TestDir::new();
     let options = StoreOptions { reserve_bytes: 0, stamp: Arc::new(|_| panic!("injected panic")) };
     let store = dir.open().unwrap().start(&SystemSpawn, options, 0);
@@ -261,7 +261,7 @@ async fn missing_table_is_reported_as_corruption() {
 /// byte is corrupted first in one copy and then in the other, which proves that the first copy was
 /// repaired.
 #[tokio::test]
-async fn r8_corrupt_node_row_is_repaired_from_its_other_copy() {
+async fn corrupt_node_row_is_repaired_from_its_other_copy() {
     const KEY: &[u8] = b"identity";
     let dir = TestDir::new();
     let bytes = b"node 7";

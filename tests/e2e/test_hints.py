@@ -114,7 +114,7 @@ DECLARED.add(Hint("remote/find.rs", "--max"))
 DECLARED.add(Hint(REMEDIES, "--owner USER"))
 # `test_loss_is_reported_until_it_is_cleared` in test_damaged_index.py follows this hint.
 DECLARED.add(Hint("broker/cluster/losses.rs", "tertulia cluster clear-losses"))
-# `test_h109_restore_has_every_message` in test_backup.py runs these commands.
+# `test_restore_has_every_message` in test_backup.py runs these commands.
 DECLARED.update(flags_in("remote/backup/restore.rs", "--paused --topic"),
                 {Hint("request/operations.rs", f"tertulia {name}") for name in ("backup", "definitions")})
 

@@ -1,7 +1,7 @@
 """Runs the scenarios in which Jepsen found that NATS JetStream loses data. See docs/reliability.md.
 
-Each test is named after its issue in nats-io/nats-server. As there, five nodes hold one queue with five replicas, and a
-producer on each node sends throughout. Every confirmed message must be visible through every node, and be delivered once.
+Each test cites its issue in nats-io/nats-server. As there, five nodes hold one queue with five replicas, and a producer
+on each node sends throughout. Every confirmed message must be visible through every node, and be delivered once.
 """
 
 import contextlib
@@ -140,7 +140,8 @@ def disks(cluster):
     return {node: Ext4Disk(cluster.sandbox, node.name, 512 * MIB) for node in cluster.nodes}
 
 
-def test_7545_member_is_removed_during_a_partition_and_kills(cluster):
+def test_removing_a_member_during_a_partition_and_kills_loses_nothing(cluster):
+    """NATS issue 7545."""
     isolated, lagging, restarted, removed, survivor = cluster.nodes
     faults = Faults(cluster.nodes, proxied=True)
     workload = Workload(cluster)
@@ -207,16 +208,19 @@ def corrupt_two_nodes(cluster, stop, corrupt):
 @pytest.mark.parametrize("stop, corrupt", [
     (Node.kill, flip_journal_bits), (Node.stop, flip_journal_bits), (Node.kill, truncate_journal),
 ])
-def test_7549_messages_are_corrupted_on_two_nodes(cluster, stop, corrupt):
+def test_corrupt_messages_on_two_nodes_lose_nothing(cluster, stop, corrupt):
+    """NATS issue 7549."""
     corrupt_two_nodes(cluster, stop, corrupt)
 
 
-def test_7556_metadata_is_corrupted_on_two_nodes(cluster):
+def test_corrupt_metadata_on_two_nodes_loses_nothing(cluster):
+    """NATS issue 7556."""
     corrupt_two_nodes(cluster, Node.stop, flip_metadata_bits)
 
 
 @pytest.mark.root
-def test_7564_all_nodes_lose_power_at_once(cluster, disks):
+def test_power_cut_on_all_nodes_loses_nothing(cluster, disks):
+    """NATS issue 7564."""
     workload = Workload(cluster)
     for _ in range(3):
         kill(cluster.nodes)
@@ -228,8 +232,8 @@ def test_7564_all_nodes_lose_power_at_once(cluster, disks):
 
 
 @pytest.mark.root
-def test_7567_one_node_loses_power_between_two_pauses(cluster, disks):
-    """The node that loses power is the only one that the majorities before and after have in common."""
+def test_power_cut_on_one_node_between_two_pauses_loses_nothing(cluster, disks):
+    """NATS issue 7567. The node that loses power is the only one that the majorities before and after have in common."""
     lagging = cluster.nodes[:2]
     victim = cluster.nodes[2]
     current = cluster.nodes[3:]

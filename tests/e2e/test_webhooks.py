@@ -133,7 +133,7 @@ def test_messages_are_pushed_signed_and_acknowledged(nodes, endpoint, kind):
     assert len(endpoint.received(path)) == 4 and "has_webhook" not in call(nodes[1], 200, "GET", source)
 
 
-def test_202_leaves_the_message_leased_until_it_is_settled(nodes, endpoint):
+def test_status_202_leaves_the_message_leased_until_it_is_settled(nodes, endpoint):
     hook = Webhook(nodes, endpoint, create(nodes, "queues", "accepted"), lambda _: 202, max_in_flight=1)
     send(nodes[0], hook.source, "a", "b")
     # The second delivery shows that the first response has been handled, and no longer counts as in flight.
@@ -320,7 +320,7 @@ def test_authorization_goes_only_to_the_url_that_it_was_set_with(nodes, endpoint
 
 
 @pytest.mark.gate
-def test_202_can_acknowledge(nodes, endpoint):
+def test_status_202_can_acknowledge(nodes, endpoint):
     hook = Webhook(nodes, endpoint, create(nodes, "queues", "thanks"), lambda _: 202, ack_on_202=True, authorization="a" * 4096)
     send(nodes[0], hook.source, "a")
     hook.wait_for_states()

@@ -361,8 +361,9 @@ async fn set_up(client: &reqwest::Client, url: &str) -> String {
     token
 }
 
+/// Covers G1, G4, G5, G8, G14 and G15.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g1_g4_g5_g8_g14_g15_guarantees_hold_across_kills_under_load() {
+async fn guarantees_hold_across_kills_under_load() {
     let dir = tempfile::tempdir().unwrap();
     let history = Arc::new(History::default());
     let (keyed, counts): (Arc<Mutex<Vec<KeyedSend>>>, Arc<Counts>) = Default::default();

@@ -302,8 +302,9 @@ async fn run_seed(seed: u64) -> CheckResult {
     history.check()
 }
 
+/// Covers G1, G4, G5, G8 and G15.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g1_g4_g5_g8_g15_guarantees_hold_across_power_loss() {
+async fn guarantees_hold_across_power_loss() {
     let mut total = CheckResult::default();
     let first: u64 = std::env::var("POWER_LOSS_FIRST").map_or(0, |text| text.parse().unwrap());
     for seed in first..first + SEEDS {
@@ -325,7 +326,7 @@ async fn g1_g4_g5_g8_g15_guarantees_hold_across_power_loss() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r6_no_response_while_fsync_is_blocked() {
+async fn no_response_while_fsync_is_blocked() {
     let disk = FaultDisk::new();
     let clock = ManualClock::new();
     let node = start(&disk, &clock).await;
@@ -367,7 +368,7 @@ async fn r6_no_response_while_fsync_is_blocked() {
 /// A restored data directory has no record of the starts that followed the backup. If it reused one
 /// of their incarnations, old receipts and message ids would match new messages.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r10_restored_data_dir_does_not_reuse_incarnation() {
+async fn restored_data_dir_does_not_reuse_incarnation() {
     let disk = FaultDisk::new();
     let clock = ManualClock::new();
     drop(start(&disk, &clock).await);

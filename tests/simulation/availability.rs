@@ -160,9 +160,10 @@ fn measure_row(nodes: usize) -> Vec<Percentages> {
     row.take()
 }
 
+/// Covers G19.
 #[test]
 #[cfg_attr(debug_assertions, ignore = "slow")]
-fn g19_availability_matches_documented_table() {
+fn availability_matches_documented_table() {
     if crate::env_number("SIM_SEED").is_some() {
         return;
     }

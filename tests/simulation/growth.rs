@@ -18,10 +18,13 @@ const SECOND: Duration = Duration::from_secs(1);
 const GROWTH_TIMEOUT: Duration = Duration::from_secs(120);
 
 smoke_tests! {
-    h151_growth_fails_no_request: grow(1, 3, 5);
-    h151_growth_fails_requests_without_retries:
+    /// Covers H151.
+    growth_fails_no_request: grow(1, 3, 5);
+    /// Covers H151.
+    growth_fails_requests_without_retries:
         fails_without(Rule::OperationsFollowTheLayout, "Response(503", || grow(1, 3, 5));
-    h158_release_reaches_a_dispatcher_in_another_view: {
+    /// Covers H158.
+    release_reaches_a_dispatcher_in_another_view: {
         let run = || directed::run_with_joiners(4, 3, SECOND, release_during_growth);
         run().and_then(|()| fails_without(Rule::RejectedReleasesAreFetched, "hidden", run))
     };

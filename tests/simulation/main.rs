@@ -570,7 +570,7 @@ fn same_seed_produces_same_trace() {
 /// commit. The slow member must not delay the node's progress reports to the other members.
 #[test]
 #[cfg_attr(debug_assertions, ignore = "slow")]
-fn r4_stale_disk_is_detected_despite_slow_member() {
+fn stale_disk_is_detected_despite_slow_member() {
     if env_number("SIM_SEED").is_some() {
         return;
     }

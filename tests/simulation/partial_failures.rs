@@ -146,8 +146,9 @@ slow_tests! {
     udp_blocked_5_nodes: check(Failure::UdpBlocked, 5);
     distant_3_nodes: check_distant_nodes(3);
     distant_5_nodes: check_distant_nodes(5);
-    f38_mutant_waits_for_frozen_node: check_mutant(Failure::Frozen, 3, " took ");
-    h76_mutant_waits_behind_backlog: check_mutant(Failure::CongestedLink, 5, " failed");
+    mutant_waits_for_frozen_node: check_mutant(Failure::Frozen, 3, " took ");
+    /// Covers H76.
+    mutant_waits_behind_backlog: check_mutant(Failure::CongestedLink, 5, " failed");
 }
 
 fn check(failure: Failure, nodes: usize) -> TestResult {

@@ -16,8 +16,9 @@ const RESTART: Duration = Duration::from_secs(2);
 const QUEUE: &str = "/queues/orders";
 
 slow_tests! {
-    h80_rotation_can_be_abandoned_while_a_member_is_offline: check_offline_member();
-    r65_interrupted_creation_survives_rotation: check_interrupted_creation();
+    /// Covers H80.
+    rotation_can_be_abandoned_while_a_member_is_offline: check_offline_member();
+    interrupted_creation_survives_rotation: check_interrupted_creation();
     rotation_can_be_reversed_after_rewrapping: directed::run(3, MONITOR_INTERVAL, go_back);
 }
 

@@ -206,7 +206,7 @@ const POINTS: &[&str] = &[
 ];
 
 /// The points that a batch of random seeds may miss. Instead, `rare_cases` and
-/// `r4_stale_disk_is_detected_despite_slow_member` must reach them.
+/// `stale_disk_is_detected_despite_slow_member` must reach them.
 pub const DIRECTED: [&str; 4] =
     [STALE_READ, CORRUPT_MESSAGE_FOUND, TWO_MEMBERS_LOST, DISK_RESTORED];
 

@@ -53,14 +53,17 @@ pub async fn run_client(shared: Rc<Shared>, seed: u64, nodes: usize) {
 }
 
 slow_tests! {
-    h111_offline_member_blocks_the_upgrade:
+    /// Covers H111.
+    offline_member_blocks_the_upgrade:
         check(offline_member, &[Rule::UpgradeRequiresAllMembers], "the old binary was shut out");
-    h112_old_binary_does_not_open_newer_data: check(
+    /// Covers H112.
+    old_binary_does_not_open_newer_data: check(
         late_rollback,
         &[Rule::LevelPrecedesFrames, Rule::LevelPrecedesCommits],
         "the old binary opened the store",
     );
-    h113_member_that_missed_the_upgrade_exits: directed::run(3, MONITOR_INTERVAL, missed_upgrade);
+    /// Covers H113.
+    member_that_missed_the_upgrade_exits: directed::run(3, MONITOR_INTERVAL, missed_upgrade);
 }
 
 /// Checks that a scenario passes, and that it fails with `expected` without each of the rules.

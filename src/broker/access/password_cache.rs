@@ -114,7 +114,7 @@ mod tests {
     use tertulia_base::rng::SystemRng;
 
     #[test]
-    fn f21_entry_is_bound_to_user_version_password_and_address() {
+    fn entry_is_bound_to_user_version_password_and_address() {
         let cache = PasswordCache::new(&SystemRng);
         let user = UserId([1; 16]);
         let address = IpAddr::V4(Ipv4Addr::LOCALHOST);

@@ -463,7 +463,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn r45_caller_is_authorized_against_current_state() {
+    async fn caller_is_authorized_against_current_state() {
         let broker = broker();
         let admin = user(&broker, "root").await;
         let second_admin = user(&broker, "ana").await;
@@ -580,7 +580,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn g6_setting_dead_letter_queue_requires_send_permission() {
+    async fn setting_dead_letter_queue_requires_send_permission() {
         let broker = broker();
         let ana = user(&broker, "ana").await;
         let gus = user(&broker, "gus").await;

@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn r65_old_secret_stays_until_every_member_has_counted_no_records() {
+    fn old_secret_stays_until_every_member_has_counted_no_records() {
         let with = |change: fn(&mut Option<SecretReport>)| {
             let mut other = node(&[2, 1]);
             change(&mut other.1);

@@ -204,7 +204,7 @@ async fn withdrawn_message_counts_as_never_leased() {
 }
 
 #[tokio::test]
-async fn r45_permissions_are_checked_on_each_delivery() {
+async fn permissions_are_checked_on_each_delivery() {
     let fixture = setup().await;
     let eva = user(&fixture.broker, "eva").await;
     let grant = vec![Permission::Receive];
@@ -222,7 +222,7 @@ async fn r45_permissions_are_checked_on_each_delivery() {
 }
 
 #[tokio::test]
-async fn r45_logout_stops_waiting_consumers() {
+async fn logout_stops_waiting_consumers() {
     let fixture = setup().await;
     let session = log_in(&fixture.broker, "ana").await;
     let mut consumer = fixture.consume(&session, FlowControl::Credit(3)).await;
@@ -268,7 +268,7 @@ impl Fixture {
 }
 
 #[tokio::test]
-async fn r61_suspects_are_delivered_alone_and_only_the_culprit_fails() {
+async fn suspects_are_delivered_alone_and_only_the_culprit_fails() {
     let fixture = setup().await;
     fixture.send(3).await;
     fixture.crash().await;
@@ -307,7 +307,7 @@ async fn crash_three_times() -> ([usize; 3], i32) {
 /// Also tests the rule's mutant: with the rule disabled, no crash counts as a failure, so the
 /// culprit would be redelivered forever.
 #[test]
-fn r61_third_crash_counts_as_a_failure() {
+fn third_crash_counts_as_a_failure() {
     // Use a single thread, because rules are disabled per thread.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let run = || runtime.block_on(Box::pin(crash_three_times()));
@@ -316,7 +316,7 @@ fn r61_third_crash_counts_as_a_failure() {
 }
 
 #[tokio::test]
-async fn r61_suspect_waits_for_a_long_job_instead_of_being_withdrawn() {
+async fn suspect_waits_for_a_long_job_instead_of_being_withdrawn() {
     let fixture = setup().await;
     fixture.send(3).await;
     let mut busy = fixture.consume(&fixture.ana, FlowControl::Credit(1)).await;
@@ -358,7 +358,7 @@ async fn cancelled_consumer_ends_once_its_messages_are_settled() {
 }
 
 #[tokio::test]
-async fn f42_leases_outlive_a_stopping_node_and_expire_without_a_failure() {
+async fn leases_outlive_a_stopping_node_and_expire_without_a_failure() {
     let fixture = setup().await;
     fixture.send(2).await;
     let mut consumer = fixture.consume(&fixture.ana, FlowControl::Unsettled(2)).await;

@@ -756,7 +756,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn r45_revoked_consumer_gets_nothing_and_wakes_the_next() {
+    async fn revoked_consumer_gets_nothing_and_wakes_the_next() {
         let broker = broker();
         let ana = user(&broker, "ana").await;
         let eva = user(&broker, "eva").await;
@@ -774,7 +774,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn r45_consumer_revoked_during_lease_vote_gets_nothing() {
+    async fn consumer_revoked_during_lease_vote_gets_nothing() {
         let broker = broker();
         let ana = user(&broker, "ana").await;
         let eva = user(&broker, "eva").await;
@@ -810,7 +810,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn r45_password_change_fails_pending_long_poll() {
+    async fn password_change_fails_pending_long_poll() {
         let broker = broker();
         let root = user(&broker, "root").await;
         let eva = user(&broker, "eva").await;
@@ -843,7 +843,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn r20_message_is_not_delivered_if_lease_expires_during_authorization() {
+    async fn message_is_not_delivered_if_lease_expires_during_authorization() {
         let (broker, clock) = broker_and_clock();
         let ana = user(&broker, "ana").await;
         let q = Source::Queue("q");
@@ -945,7 +945,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn r45_revoked_consumer_leaves_dead_letters_for_the_next() {
+    async fn revoked_consumer_leaves_dead_letters_for_the_next() {
         let broker = broker();
         let ana = user(&broker, "ana").await;
         let eva = user(&broker, "eva").await;

@@ -554,7 +554,7 @@ mod tests {
     /// Found by the simulation: the last step failed to reach a majority, but the queue was later
     /// deleted anyway.
     #[test]
-    fn r30_failure_after_deletion_started_has_unknown_outcome() {
+    fn failure_after_deletion_started_has_unknown_outcome() {
         let unknown = BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown };
         let not_stored = BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored };
         assert_eq!(to_unknown_outcome(not_stored), unknown);

@@ -498,8 +498,9 @@ mod tests {
         assert_eq!(delete("q", "unknown").await, Err(BrokerError::UserNotFound));
     }
 
+    /// Covers H55.
     #[tokio::test]
-    async fn h55_deleting_user_invalidates_its_grants() {
+    async fn deleting_user_invalidates_its_grants() {
         let Fixture { broker, root, ana, eva } = setup().await;
         broker.grants.put_grant(&ana, "q", "eva", vec![Permission::Receive]).await.unwrap();
         broker.ownership.delete_user(&root, "eva", OwnershipPolicy::Fail, None).await.unwrap();

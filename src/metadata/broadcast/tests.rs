@@ -92,7 +92,7 @@ async fn persistent_mismatch_triggers_one_comparison() {
 /// The new node was not a member when the user was deleted, so it did not take part in
 /// garbage-collecting the tombstone.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f28_new_member_drops_user_collected_by_others() {
+async fn new_member_drops_user_collected_by_others() {
     let nodes = TestCluster::default();
     let members = MEMBERS.map(|node| nodes.start(node));
     let new_node = nodes.start(NEW_NODE);
@@ -111,7 +111,7 @@ async fn f28_new_member_drops_user_collected_by_others() {
 
 /// The acceptors respond before the queue is created, but their responses are processed afterward.
 #[tokio::test]
-async fn r41_record_created_during_quorum_read_stays_live() {
+async fn record_created_during_quorum_read_stays_live() {
     let nodes = TestCluster::default();
     let [node1, node2] = MEMBERS.map(|node| nodes.start(node));
     let (key, draft) = queue("q");
@@ -135,7 +135,7 @@ async fn r41_record_created_during_quorum_read_stays_live() {
 /// The caller retries based on the record in the conflict, and responds "not found" if the queue is
 /// deleted [NotFoundRequiresQuorum]. The local node has seen the deletion, but not the re-creation.
 #[tokio::test]
-async fn r41_conflict_returns_latest_decided_record() {
+async fn conflict_returns_latest_decided_record() {
     let nodes = TestCluster::default();
     let [node1, node2] = MEMBERS.map(|node| nodes.start(node));
     let (key, draft) = queue("q");
@@ -171,8 +171,9 @@ async fn layout_version_after_pull() -> u64 {
     node1.client.layout_version()
 }
 
+/// Covers H93.
 #[test]
-fn h93_f62_node_that_cannot_confirm_a_record_learns_the_layout() {
+fn node_that_cannot_confirm_a_record_learns_the_layout() {
     let run = || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         runtime.block_on(layout_version_after_pull())

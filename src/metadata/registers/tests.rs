@@ -277,7 +277,7 @@ async fn wrong_expected_version_is_a_conflict() {
 }
 
 #[tokio::test]
-async fn f8_versions_continue_across_deletion_and_restart() {
+async fn versions_continue_across_deletion_and_restart() {
     let Fixture { store, registers, .. } = open();
     let key = key(Kind::User, "ana");
     put(&registers, &key, user(1, false)).await;
@@ -289,7 +289,7 @@ async fn f8_versions_continue_across_deletion_and_restart() {
 }
 
 #[tokio::test]
-async fn f28_deleted_session_leaves_no_row_after_gc() {
+async fn deleted_session_leaves_no_row_after_gc() {
     let Fixture { store, registers, catalog } = open();
     let session_key = key(Kind::Session, "hash");
     put(&registers, &key(Kind::User, "ana"), user(1, false)).await;
@@ -420,7 +420,7 @@ async fn credentials_of_deleted_user_are_swept() {
 }
 
 #[tokio::test]
-async fn f8_conflicting_and_older_versions_are_ignored() {
+async fn conflicting_and_older_versions_are_ignored() {
     let Fixture { registers, catalog, .. } = open();
     let key = key(Kind::User, "ana");
     put(&registers, &key, user(1, false)).await;
@@ -437,7 +437,7 @@ async fn f8_conflicting_and_older_versions_are_ignored() {
 }
 
 #[test]
-fn r9_deletions_may_use_the_reserve() {
+fn deletions_may_use_the_reserve() {
     let record = |state, value| Record { generation: generation(1), version: 1, state, value };
     let live = |value| record(RecordState::Live, value);
     let class = |next: &Record| write_class(None, next);
@@ -498,7 +498,7 @@ fn names(records: &[(RecordKey, Arc<Record>)]) -> Vec<&str> {
 }
 
 #[tokio::test]
-async fn f8_highest_learned_version_is_persisted() {
+async fn highest_learned_version_is_persisted() {
     let Fixture { store, registers, catalog } = open();
     let user_record = |version, admin| {
         let generation = generation(1);

@@ -109,7 +109,7 @@ async fn call(client: &PeerClient, deadline: Duration) -> Result<Bytes, RpcError
 }
 
 #[tokio::test(start_paused = true)]
-async fn r54_call_delayed_past_its_deadline_never_starts() {
+async fn call_delayed_past_its_deadline_never_starts() {
     let Connection { client, freezer, calls_started } = connect();
     // On an old, idle connection with heartbeats, a fresh call does not count as late.
     sleep(Duration::from_secs(3_600)).await;
@@ -129,7 +129,7 @@ async fn r54_call_delayed_past_its_deadline_never_starts() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn r54_call_delayed_within_its_deadline_starts() {
+async fn call_delayed_within_its_deadline_starts() {
     let Connection { client, freezer, calls_started } = connect();
     sleep(Duration::from_secs(60)).await;
     freezer.freeze();
@@ -151,7 +151,7 @@ async fn r54_call_delayed_within_its_deadline_starts() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn r54_stalled_connection_closes_and_drops_its_calls() {
+async fn stalled_connection_closes_and_drops_its_calls() {
     let Connection { client, freezer, calls_started } = connect();
     sleep(Duration::from_secs(60)).await;
     freezer.freeze();

@@ -39,7 +39,7 @@ async fn both_sides_reject_another_cluster() {
 }
 
 #[tokio::test]
-async fn f13_node_without_cluster_can_only_make_control_calls() {
+async fn node_without_cluster_can_only_make_control_calls() {
     let unjoined = LocalIdentity { cluster: NO_CLUSTER, ..CLIENT };
     for server in [SERVER, LocalIdentity { cluster: NO_CLUSTER, ..SERVER }] {
         let (mut a, mut b) = duplex(4_096);

@@ -141,8 +141,9 @@ async fn restarted_peer_is_redialed_immediately() {
     assert_immediate_reconnect(|dialer, _| announce(dialer, address(7, 2))).await;
 }
 
+/// Covers H66.
 #[tokio::test]
-async fn h66_f37_peer_that_connects_is_redialed_immediately() {
+async fn peer_that_connects_is_redialed_immediately() {
     assert_immediate_reconnect(|_, link| link.reconnect_now()).await;
 }
 

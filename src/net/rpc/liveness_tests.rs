@@ -111,7 +111,7 @@ async fn call(client: &PeerClient, kind: u16) -> Result<usize, RpcError> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn f38_frozen_server_stalls_the_connection_but_slow_call_does_not() {
+async fn frozen_server_stalls_the_connection_but_slow_call_does_not() {
     let network = Network::default();
     let client = network.connect(Class::Data);
     let mut state = client.peer_state();
@@ -130,7 +130,7 @@ async fn f38_frozen_server_stalls_the_connection_but_slow_call_does_not() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn f38_high_latency_does_not_stall_the_connection() {
+async fn high_latency_does_not_stall_the_connection() {
     let network = Network { latency: Duration::from_millis(100), ..Network::default() };
     let client = network.connect(Class::Data);
     let state = client.peer_state();
@@ -142,8 +142,9 @@ async fn f38_high_latency_does_not_stall_the_connection() {
     assert!(!state.has_changed().unwrap());
 }
 
+/// Covers H76.
 #[tokio::test(start_paused = true)]
-async fn h76_queued_calls_make_the_connection_congested_until_they_are_sent() {
+async fn queued_calls_make_the_connection_congested_until_they_are_sent() {
     let client = Network::throttled().connect(Class::Data);
     let mut state = client.peer_state();
     assert_eq!(call(&client, FAST).await, Ok(0));
@@ -218,7 +219,7 @@ async fn wait_for_issues(health: &HealthTracker, expected: &[(NodeId, HealthIssu
 }
 
 #[tokio::test(start_paused = true)]
-async fn f38_peer_reports_its_issues_until_it_disconnects() {
+async fn peer_reports_its_issues_until_it_disconnects() {
     let local_node = NodeId(1);
     let health = HealthTracker::new(local_node);
     let peer =

@@ -243,7 +243,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn r54_call_age_is_measured_from_the_last_heartbeat() {
+    fn call_age_is_measured_from_the_last_heartbeat() {
         let remaining = |now_ms, heartbeat_ms| {
             remaining_time(Duration::from_millis(now_ms), heartbeat_ms, 2_000)
         };

@@ -129,7 +129,7 @@ fn later_sources_take_precedence() {
 }
 
 #[test]
-fn f13_node_matches_seed_by_advertised_address() {
+fn node_matches_seed_by_advertised_address() {
     let file = "[cluster]\nlisten = \"0.0.0.0:7421\"\nadvertise = \"B:7421\"\n\
                 seeds = [\"a:7421\", \"b:7421\"]\nbootstrap_expect = 2";
     let settings = load_with(file, &[], Overrides::default()).unwrap();
@@ -170,7 +170,7 @@ fn peer_address_defaults_to_next_port() {
 /// A node that has already joined a cluster starts with any seeds; the bootstrap tests in
 /// `tests/integration/nodes` cover that.
 #[test]
-fn f13_invalid_bootstrap_seeds_report_key_and_fix() {
+fn invalid_bootstrap_seeds_report_key_and_fix() {
     for (file, key, fix) in [
         ("cluster.seeds = [\"127.0.0.1:7421\"]", "cluster.bootstrap_expect", "set it to 1"),
         ("cluster.bootstrap_expect = 3", "cluster.bootstrap_expect", "list their addresses"),

@@ -485,7 +485,7 @@ mod tests {
     }
 
     #[test]
-    fn f16_retired_incarnations_share_one_entry() {
+    fn retired_incarnations_share_one_entry() {
         let origin = |incarnation| Origin {
             route: None,
             node: NodeId(1),

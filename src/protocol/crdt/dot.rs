@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn f1_request_keys_and_message_keys_never_collide() {
+    fn request_keys_and_message_keys_never_collide() {
         let dedup_key = |key| DedupKey::new(Generation([1; 16]), 0, UserId([2; 16]), key);
         assert_eq!(dedup_key(SendKey::Item("a", 0)), dedup_key(SendKey::Item("a", 0)));
         assert_ne!(dedup_key(SendKey::Item("a", 0)), dedup_key(SendKey::Item("a", 1)));
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn f17_copy_id_depends_on_source_link_and_hop() {
+    fn copy_id_depends_on_source_link_and_hop() {
         let source = Dot::Sequenced { node: NodeId(1), incarnation: Incarnation(2), seq: 3 };
         let link = LinkId([1; 16]);
         let copy = source.derive_copy(link, 1);
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn r31_sends_with_disjoint_windows_never_share_an_id() {
+    fn sends_with_disjoint_windows_never_share_an_id() {
         let windows = (0..30).flat_map(|from_ms| {
             (0..8).map(move |duration_ms| DedupWindow::new(DedupKey([1; 16]), from_ms, duration_ms))
         });

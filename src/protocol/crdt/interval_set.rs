@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn r14_unbounded_interval_is_rejected() {
+    fn unbounded_interval_is_rejected() {
         let decodes = |last| {
             let mut set = IntervalSet::new();
             set.insert_range(5, last);

@@ -65,7 +65,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn f8_join_is_commutative_associative_and_idempotent(a: u64, b: u64, c: u64, small: u64) {
+        fn join_is_commutative_associative_and_idempotent(a: u64, b: u64, c: u64, small: u64) {
             // Also use small versions, so that equal versions occur.
             for (a, b, c) in [(a, b, c), (small % 3, a % 3, b % 3)] {
                 let a = at_version(a);
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn f8_version_conflict_changes_nothing() {
+    fn version_conflict_changes_nothing() {
         let mut local = Versioned::new(3, "ours");
         assert_eq!(local.join(Versioned::new(3, "theirs")), Err(VersionConflict { version: 3 }));
         assert_eq!(local, Versioned::new(3, "ours"));

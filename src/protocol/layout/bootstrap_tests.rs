@@ -179,7 +179,7 @@ proptest! {
     #![proptest_config(crate::sampled_cases(1_000))]
 
     #[test]
-    fn f13_overlapping_layouts_never_both_bootstrap(
+    fn overlapping_layouts_never_both_bootstrap(
         masks in prop_oneof![
             prop::collection::vec(any::<u8>(), HOSTS),
             any::<u8>().prop_map(|mask| vec![mask; HOSTS]),
@@ -199,7 +199,7 @@ proptest! {
     }
 
     #[test]
-    fn f13_cluster_bootstraps_despite_crashes(
+    fn cluster_bootstraps_despite_crashes(
         crashes in prop::collection::vec((0..3usize, any::<u8>()), 0..40),
     ) {
         let mut world = World::new(&[0b111; HOSTS]);
@@ -249,7 +249,7 @@ fn blocker_text(step: BootstrapStep) -> String {
 }
 
 #[test]
-fn f13_blocked_bootstrap_explains_its_cause() {
+fn blocked_bootstrap_explains_its_cause() {
     use BootstrapState::{Active, Voted, Waiting};
     let offline = || Err("connection refused".to_owned());
     let step = step_after(Waiting, response_from(2, Waiting), offline());
@@ -292,7 +292,7 @@ fn f13_blocked_bootstrap_explains_its_cause() {
 }
 
 #[test]
-fn f13_node_without_a_vote_joins_as_non_member() {
+fn node_without_a_vote_joins_as_non_member() {
     use BootstrapState::{Active, Voted, Waiting};
     let active = response_from(2, Active { layout: layout_of([1, 2, 3]), is_member: true });
     let lost = || Err("lost".to_owned());
@@ -336,7 +336,7 @@ fn classify(has_data: bool, others: &[BootstrapReport]) -> DiscoveredPeers {
 }
 
 #[test]
-fn f13_one_of_several_empty_single_node_clusters_survives() {
+fn one_of_several_empty_single_node_clusters_survives() {
     let single_node =
         |node: u64| report(NodeId(node), seeds(), BootstrapState::single_node(NodeId(node)));
     assert_eq!(classify(false, &[]), DiscoveredPeers::None);
@@ -382,7 +382,7 @@ fn f13_one_of_several_empty_single_node_clusters_survives() {
 /// [RestoredNodesDoNotVote]. The node must detect this, or it would make decisions as if it were
 /// still the only member.
 #[test]
-fn r4_single_node_with_outdated_layout_detects_its_stale_store() {
+fn single_node_with_outdated_layout_detects_its_stale_store() {
     let state =
         BootstrapState::Active { layout: InitialLayout::single_node(NodeId(5)), is_member: true };
     let joined = |version| BootstrapReport { version, ..report(NodeId(1), seeds(), state.clone()) };

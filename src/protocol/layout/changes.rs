@@ -623,7 +623,7 @@ mod tests {
     /// The node may still have old data from its former share, and it has missed the updates made
     /// in the meantime [FormerReplicasStartEmpty].
     #[test]
-    fn r15_regained_share_is_copied_from_scratch() {
+    fn regained_share_is_copied_from_scratch() {
         let first = layout(1..5).apply(join(8), NONE_LOST).unwrap();
         let second = first.apply(join(9), NONE_LOST).unwrap();
         assert_eq!(
@@ -764,9 +764,9 @@ mod tests {
     }
 
     /// If the rejoining member did not count, a quorum would need both remaining replicas, and
-    /// losing either would make the stream unavailable.
+    /// losing either would make the stream unavailable. Covers G19.
     #[test]
-    fn g19_rejoining_member_is_immediately_the_third_replica() {
+    fn rejoining_member_is_immediately_the_third_replica() {
         let [a, b, c] = [1, 2, 3].map(NodeId);
         let excluded = complete(&layout(1..4).apply(exclude(3), NONE_LOST).unwrap());
         let rejoining = excluded.apply(LayoutCommand::Rejoin(c), NONE_LOST).unwrap();
@@ -818,7 +818,7 @@ mod tests {
     }
 
     #[test]
-    fn f22_declaring_a_member_lost_preserves_copied_data() {
+    fn declaring_a_member_lost_preserves_copied_data() {
         let replacing = layout(1..4).apply(replace(3, 9), NONE_LOST).unwrap();
         let with_loss = replacing.apply(replace(3, 9), ALL_LOST).unwrap();
         let lost = with_loss.change.as_ref().unwrap().lost.clone();

@@ -295,8 +295,9 @@ mod tests {
     }
 
     /// Each record depends only on its own acceptors, so any two of five or more members may fail.
+    /// Covers G19.
     #[test]
-    fn g19_five_or_more_members_tolerate_any_two_failures() {
+    fn five_or_more_members_tolerate_any_two_failures() {
         for count in 5..10 {
             let nodes: BTreeSet<NodeId> = (1..=count).map(NodeId).collect();
             let placement = placement(1..=count);
@@ -351,8 +352,9 @@ mod tests {
         Some(sums.map(|sum| 100 * sum / (combinations.len() * slots * slots)))
     }
 
+    /// Covers G19.
     #[test]
-    fn g19_documented_availability_matches_placement() {
+    fn documented_availability_matches_placement() {
         let cell = |availability: Option<[usize; 3]>| match availability {
             Some(availability) => availability.map(|share| format!("{share} %")).join(" / "),
             None => "nothing".to_owned(),

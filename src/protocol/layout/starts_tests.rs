@@ -93,7 +93,7 @@ proptest! {
     /// Every member that knows more than the restored backup detects the restore [H4]. A node whose
     /// data directory was never restored is never rejected, however many of its starts failed.
     #[test]
-    fn h4_restored_backup_is_detected_without_false_positives(events in events(), isolated_starts in 0..4_u64) {
+    fn restored_backup_is_detected_without_false_positives(events in events(), isolated_starts in 0..4_u64) {
         let mut world = World::default();
         let first = NodeStart { incarnation: Incarnation(1), nonce: 0, commit: 1 };
         world.dir.incarnation = 1;

@@ -193,7 +193,7 @@ proptest! {
     /// With any proposers and any message loss, one record is decided per version and no decided
     /// record is lost [G9, VersionsNeverRestart].
     #[test]
-    fn g9_one_record_is_decided_per_version(
+    fn one_record_is_decided_per_version(
         (acceptors, steps) in (1..6usize).prop_flat_map(|acceptors| (Just(acceptors), steps(acceptors))),
     ) {
         let mut world = World::new(acceptors);
@@ -207,7 +207,7 @@ proptest! {
 
 /// One of two proposers is preempted between its prepare and accept phases [H43]. Its late `accept`
 /// must not reach a majority.
-pub(crate) fn h43_late_accept() {
+pub(crate) fn late_accept() {
     let mut world = World::new(3);
     for step in [
         Step::Start(0),
@@ -265,7 +265,7 @@ fn plan_update_depends_on_the_latest_record() {
 }
 
 #[test]
-fn f28_recreated_name_needs_version_above_gc_floor() {
+fn recreated_name_needs_version_above_gc_floor() {
     let accepted = |version, state| {
         let record = Record { state, ..(*record(version, 1)).clone() };
         Accepted { ballot: ballot(1, 1), record: Arc::new(record) }

@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn f97_gap_stays_open_if_any_replica_may_have_one_of_its_messages_pending() {
+    fn gap_stays_open_if_any_replica_may_have_one_of_its_messages_pending() {
         // The second replica missed the last messages.
         let state = combine(&[
             (NODE_1, report(&[(NODE_1, 9, None)])),
@@ -238,7 +238,7 @@ mod tests {
     /// Message 12 overtook message 11, which had not been sent when its node reported 10 as the
     /// latest.
     #[test]
-    fn f16_limit_is_the_sequence_reported_by_origin() {
+    fn limit_is_the_sequence_reported_by_origin() {
         let reports =
             [(NODE_1, report(&[(NODE_1, 10, None)])), (NODE_2, report(&[(NODE_1, 12, None)]))];
         assert_eq!(limits(&reports), [(NODE_1, 10)]);

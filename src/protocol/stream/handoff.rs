@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn r22_lease_times_are_transferred_as_durations() {
+    fn lease_times_are_transferred_as_durations() {
         let snapshot = LeaseSnapshot {
             max_counter: 0,
             max_move_counter: 0,

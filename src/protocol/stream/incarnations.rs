@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn f16_incarnation_retires_when_superseded_and_settled_everywhere() {
+    fn incarnation_retires_when_superseded_and_settled_everywhere() {
         let current = ranges(1, 9, None);
         let lagging = ranges(3, 7, None);
         assert_eq!(
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn f16_incarnation_retires_in_target_once_retired_in_source_and_settled() {
+    fn incarnation_retires_in_target_once_retired_in_source_and_settled() {
         let source = BTreeMap::from([(NodeId(1), Incarnation(6))]);
         assert_eq!(
             node_1_incarnation(&retirable_copy_incarnations(&source, &[IncarnationRanges::new()])),

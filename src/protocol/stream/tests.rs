@@ -36,7 +36,7 @@ mod shared_state;
 mod sync;
 
 #[test]
-fn r10_dots_are_consecutive_per_incarnation() {
+fn dots_are_consecutive_per_incarnation() {
     let mut replica = TestReplica::new();
     let dots: Vec<Dot> = (1..=3).map(|n| replica.send(n)).collect();
     assert_eq!(dots[2], Dot::Sequenced { node: NODE_ID, incarnation: INCARNATION, seq: 3 });
@@ -48,7 +48,7 @@ fn r10_dots_are_consecutive_per_incarnation() {
 }
 
 #[test]
-fn r17_store_from_old_incarnation_is_rejected() {
+fn store_from_old_incarnation_is_rejected() {
     let mut replica = TestReplica::new();
     replica.send(1);
     replica.restart(Incarnation(2), 0);
@@ -60,7 +60,7 @@ fn r17_store_from_old_incarnation_is_rejected() {
 }
 
 #[test]
-fn r12_dot_enters_context_with_payload_and_outlives_it() {
+fn dot_enters_context_with_payload_and_outlives_it() {
     let mut replica = TestReplica::new();
     let dot = replica.send(1);
     assert!(replica.meta.context.contains(dot) && replica.messages.len() == 1);
@@ -76,7 +76,7 @@ fn r12_dot_enters_context_with_payload_and_outlives_it() {
 
 #[test]
 #[should_panic(expected = "missing from the causal context")]
-fn r12_load_detects_message_missing_from_context() {
+fn load_detects_message_missing_from_context() {
     let mut replica = TestReplica::new();
     replica.send(1);
     replica.meta = StreamMeta::default();
@@ -97,8 +97,9 @@ fn failed_and_expired_leases_count_once_and_keep_their_order() {
     assert_eq!(counts, [(2, 1), (2, 1), (1, 0)], "an expired lease and a failure each count once");
 }
 
+/// Covers G5.
 #[test]
-fn g5_fencing_tokens_always_increase() {
+fn fencing_tokens_always_increase() {
     let mut replica = TestReplica::new();
     replica.send(1);
     let mut last_fence = 0;
@@ -127,7 +128,7 @@ fn g5_fencing_tokens_always_increase() {
 }
 
 #[test]
-fn h21_lease_survives_restart_with_remaining_time() {
+fn lease_survives_restart_with_remaining_time() {
     let mut replica = TestReplica::new();
     replica.send(1);
     let item = replica.receive(1, 10_000, 100)[0];
@@ -169,9 +170,9 @@ fn withdrawn_grant_does_not_change_counts() {
 }
 
 /// A request is retried, and the retry delivers its messages. The first attempt is then withdrawn
-/// because no client is waiting for its response.
+/// because no client is waiting for its response. Covers G3.
 #[test]
-fn g3_f26_withdrawal_keeps_lease_extended_by_retry() {
+fn withdrawal_keeps_lease_extended_by_retry() {
     let mut replica = TestReplica::new();
     replica.send(1);
     let item = replica.receive(1, 1_000, 0)[0];
@@ -183,7 +184,7 @@ fn g3_f26_withdrawal_keeps_lease_extended_by_retry() {
 }
 
 #[test]
-fn r27_replica_requests_missing_payload() {
+fn replica_requests_missing_payload() {
     let mut replica = TestReplica::new();
     let dot = Dot::Sequenced { node: NodeId(2), incarnation: Incarnation(1), seq: 1 };
     let message = envelope(dot, 3);
@@ -215,7 +216,7 @@ fn r27_replica_requests_missing_payload() {
 }
 
 #[test]
-fn f5_seal_blocks_writes_until_newer_version() {
+fn seal_blocks_writes_until_newer_version() {
     let mut replica = TestReplica::new();
     replica.send(1);
     let seal = |record_version, scope| Seal { record_version, scope, name: "q".into() };
@@ -454,7 +455,7 @@ fn lease_rows_match_golden_bytes() {
 }
 
 #[test]
-fn f16_single_node_forgets_incarnations_without_messages() {
+fn single_node_forgets_incarnations_without_messages() {
     let mut replica = TestReplica::new();
     for incarnation in 2..20 {
         let dot = replica.stream.next_dot(0);

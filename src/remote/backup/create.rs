@@ -416,8 +416,9 @@ mod tests {
         stages(catalog).0.into_iter().map(join).collect()
     }
 
+    /// Covers H109.
     #[test]
-    fn h109_sources_are_read_before_their_destinations() {
+    fn sources_are_read_before_their_destinations() {
         let chain = catalog(&[("a", ""), ("b", "a"), ("c", "b"), ("d", "a"), ("e", "deleted")]);
         assert_eq!(names(&chain), ["z", "cde", "b", "a"]);
         let cycle = catalog(&[("a", "b"), ("b", "a"), ("c", "a")]);

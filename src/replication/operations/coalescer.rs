@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn f20_r54_batch_has_one_record_and_the_earliest_deadline() {
+    async fn batch_has_one_record_and_the_earliest_deadline() {
         let cases =
             [(1, 8_500), (1, 8_500), (1, 0), (1, 8_500), (1, 6_500), (2, 8_500), (2, 2_500)];
         let outcomes =

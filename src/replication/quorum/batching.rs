@@ -482,8 +482,9 @@ mod tests {
         }
     }
 
+    /// Covers G20.
     #[tokio::test]
-    async fn g20_queue_for_unresponsive_replica_is_bounded() {
+    async fn queue_for_unresponsive_replica_is_bounded() {
         let peer = Arc::new(SilentPeer);
         let batcher = Arc::new(Batcher::new(SEND_QUEUE_BYTES_MAX));
         let ciphertext = Bytes::from(vec![0; 8 << 20]);
@@ -513,7 +514,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn f20_stores_with_different_record_versions_are_not_merged() {
+    async fn stores_with_different_record_versions_are_not_merged() {
         let requests = vec![store(0, 1), store(1, 1), store(2, 2)];
         let (_, mut calls) = submit_all(FakePeer::default(), requests).await;
         calls.sort_unstable();

@@ -220,8 +220,9 @@ mod tests {
         assert_eq!(run_round(&spares, &[]).await, [], "spares must be a minority");
     }
 
+    /// Covers G20.
     #[tokio::test(start_paused = true)]
-    async fn g20_spare_calls_and_tracked_sets_are_bounded() {
+    async fn spare_calls_and_tracked_sets_are_bounded() {
         let spares = Spares::default();
         run_round(&spares, &NODES[2..]).await;
         let try_assign = |_| spares.try_assign(&mut spares.start_round(&NODES), NODES[2]);

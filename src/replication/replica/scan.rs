@@ -512,7 +512,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn r13_corrupt_sizes_row_fails_the_load() {
+    async fn corrupt_sizes_row_fails_the_load() {
         let store = scratch();
         let dot = |seq| Dot::Sequenced { node: NodeId(1), incarnation: Incarnation(1), seq };
         let mut sizes = Sizes::default();
@@ -593,7 +593,7 @@ mod tests {
 
     /// Corrupt rows do not count against the limit, so a scan can return more rows than requested.
     #[tokio::test]
-    async fn r13_stream_with_corrupt_rows_can_be_read_and_deleted() {
+    async fn stream_with_corrupt_rows_can_be_read_and_deleted() {
         let (_dir, store) = corrupt_store(BODY, 0).await;
         write(&store, [6, 7, 8].map(put_message).to_vec()).await;
         let page = |after| positions(&store, STREAM, SubscriptionId::QUEUE, after, 2).unwrap();
@@ -610,7 +610,7 @@ mod tests {
 
     /// A bit flip in the first bytes makes the key appear to belong to another stream.
     #[tokio::test]
-    async fn r13_row_with_corrupt_key_is_not_treated_as_absent() {
+    async fn row_with_corrupt_key_is_not_treated_as_absent() {
         let RowOp::Put { key, .. } = put_message(2) else { unreachable!() };
         let (_dir, store) = corrupt_store(&key, 7).await;
         let result = for_each_row(&store, Table::Messages, STREAM, |_, _| Ok(()));

@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn f30_nodes_reject_certificate_from_client_ca() {
+    async fn nodes_reject_certificate_from_client_ca() {
         let keys = golden_keys();
         let node = peer_tls(&keys, 1);
         let ca = ClientCa::derive(&keys, "prod", &Default::default());
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn f30_clients_reject_node_certificate() {
+    async fn clients_reject_node_certificate() {
         let keys = golden_keys();
         let node = peer_tls(&keys, 1);
         let mut roots = RootCertStore::empty();

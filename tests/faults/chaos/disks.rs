@@ -81,8 +81,9 @@ async fn restart_with_corrupt_rows(cluster: &mut Cluster, tables: &[Table], rows
     cluster.start(FAULTY_NODE).await;
 }
 
+/// Covers G18 and G19.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r8_g18_g19_corrupt_rows_in_every_table_are_repaired_without_outage() {
+async fn corrupt_rows_in_every_table_are_repaired_without_outage() {
     use Table::*;
     let _guard = CLUSTER_LOCK.lock().await;
     let mut cluster = Cluster::bootstrap().await;
@@ -143,9 +144,9 @@ async fn r8_g18_g19_corrupt_rows_in_every_table_are_repaired_without_outage() {
 }
 
 /// The node's reserve is set to cover all but 1 GiB of the free space. A 2 GiB file then makes the
-/// disk appear full to that node only.
+/// disk appear full to that node only. Covers G19.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r9_g19_full_disk_causes_no_outage_and_node_catches_up() {
+async fn full_disk_causes_no_outage_and_node_catches_up() {
     let _guard = CLUSTER_LOCK.lock().await;
     let mut cluster = Cluster::bootstrap().await;
     let load = Load::new(&cluster).await;

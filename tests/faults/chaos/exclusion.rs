@@ -34,7 +34,7 @@ async fn is_rejoining(load: &Load, node: usize, node_id: &str) -> bool {
 /// The killed member stores a message that has been settled and garbage-collected by the time it
 /// returns. Another member is down by then, so the remaining two must form the majority.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f1_rejoining_member_does_not_resurrect_settled_messages() {
+async fn rejoining_member_does_not_resurrect_settled_messages() {
     let _guard = CLUSTER_LOCK.lock().await;
     let mut cluster = Cluster::bootstrap().await;
     let load = Load::new(&cluster).await;

@@ -104,8 +104,9 @@ async fn assert_survivors_available(
     }
 }
 
+/// Covers G19.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g19_losing_two_of_five_nodes_affects_only_queues_replicated_on_both() {
+async fn losing_two_of_five_nodes_affects_only_queues_replicated_on_both() {
     let _guard = CLUSTER_LOCK.lock().await;
     let mut cluster = Cluster::bootstrap_with(NODE_COUNT).await;
     let load = Load::new(&cluster).await;

@@ -77,8 +77,9 @@ async fn wait_for_consumers(load: &Load, node: usize, queues: &[String]) {
     }
 }
 
+/// Covers G19.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g19_long_poll_survives_failure_of_any_other_node() {
+async fn long_poll_survives_failure_of_any_other_node() {
     let _guard = CLUSTER_LOCK.lock().await;
     let mut cluster = Cluster::bootstrap().await;
     let load = Load::new(&cluster).await;

@@ -117,8 +117,9 @@ async fn run_scenario(scenario: Scenario) {
     );
 }
 
+/// Covers G16.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g16_node_failure_during_growth_loses_nothing() {
+async fn node_failure_during_growth_loses_nothing() {
     let _guard = CLUSTER_LOCK.lock().await;
     let env_number = |name| std::env::var(name).ok().map(|text| text.parse::<usize>().unwrap());
     let first = env_number("CHAOS_FIRST").unwrap_or(0);

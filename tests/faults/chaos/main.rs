@@ -115,8 +115,9 @@ fn check_history(history: &[Line]) -> Findings {
     findings
 }
 
+/// Covers G1, G3, G4, G5, G8, G16, G17 and G19.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g1_g3_g4_g5_g8_g16_g17_g19_guarantees_hold_under_faults() {
+async fn guarantees_hold_under_faults() {
     let _guard = CLUSTER_LOCK.lock().await;
     let cluster = Cluster::bootstrap().await;
     let load = Load::new(&cluster).await;
@@ -125,8 +126,9 @@ async fn g1_g3_g4_g5_g8_g16_g17_g19_guarantees_hold_under_faults() {
 }
 
 /// A cluster that grew from one node gives the same guarantees as one bootstrapped with three.
+/// Covers G16.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g16_guarantees_hold_after_growing_from_one_node() {
+async fn guarantees_hold_after_growing_from_one_node() {
     let _guard = CLUSTER_LOCK.lock().await;
     let cluster = Cluster::single_node().await;
     let load = Load::new(&cluster).await;
@@ -187,8 +189,9 @@ async fn run_faults(mut cluster: Cluster, load: Arc<Load>, clients: JoinSet<()>)
 
 /// A node's data directory is restored from an older backup [H4]. The node detects this before it
 /// votes, keeps its data, and starts over only after it has been removed from the layout.
+/// Covers G17.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r4_f14_g17_node_restored_from_stale_backup_waits_for_replacement() {
+async fn node_restored_from_stale_backup_waits_for_replacement() {
     let _guard = CLUSTER_LOCK.lock().await;
     let mut cluster = Cluster::bootstrap().await;
     let node = NODES - 1;

@@ -25,8 +25,9 @@ async fn next_fencing_token(load: &Load, node: usize) -> u64 {
     response["messages"][0]["fencing_token"].as_u64().unwrap()
 }
 
+/// Covers G17.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g17_last_surviving_member_recovers_as_single_node_cluster() {
+async fn last_surviving_member_recovers_as_single_node_cluster() {
     let _guard = CLUSTER_LOCK.lock().await;
     let mut cluster = Cluster::bootstrap().await;
     let load = Load::new(&cluster).await;
@@ -122,9 +123,9 @@ async fn send(load: &Load, node: usize, body: &str, durability: &str) {
 }
 
 /// Two members acknowledge writes that the third never receives. Only the third can then be
-/// recovered, but the other two stores are still readable.
+/// recovered, but the other two stores are still readable. Covers G17.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g17_recovery_merges_data_from_other_stores() {
+async fn recovery_merges_data_from_other_stores() {
     let _guard = CLUSTER_LOCK.lock().await;
     let mut cluster = Cluster::bootstrap().await;
     let load = Load::new(&cluster).await;
@@ -166,9 +167,9 @@ async fn g17_recovery_merges_data_from_other_stores() {
 
 /// Three disks are restored from backups taken at different times. In any start order, the two
 /// nodes with the older backups detect this, and no node serves less data than it had acknowledged.
-/// The node with the newest backup resumes only when the operator recovers it.
+/// The node with the newest backup resumes only when the operator recovers it. Covers G17.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r4_g17_three_stale_backups_need_manual_recovery_in_any_start_order() {
+async fn three_stale_backups_need_manual_recovery_in_any_start_order() {
     let _guard = CLUSTER_LOCK.lock().await;
     let mut cluster = Cluster::bootstrap().await;
     let load = Load::new(&cluster).await;
@@ -217,8 +218,9 @@ async fn r4_g17_three_stale_backups_need_manual_recovery_in_any_start_order() {
 }
 
 /// A machine is cloned with its disk, and the clone is started while the original is running.
+/// Covers G17.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r4_g17_clone_of_running_node_fails_to_start() {
+async fn clone_of_running_node_fails_to_start() {
     let _guard = CLUSTER_LOCK.lock().await;
     let mut cluster = Cluster::bootstrap().await;
     let node = NODES - 1;

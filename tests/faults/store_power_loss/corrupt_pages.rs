@@ -102,7 +102,7 @@ fn check_rows(store: &OpenStore, model: &Model, case: &str) -> Option<usize> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r8_corruption_never_causes_silently_missing_or_stale_rows() {
+async fn corruption_never_causes_silently_missing_or_stale_rows() {
     let (image, model) = closed_store().await;
     let file = split_image(&image)[0];
     let nonzero: Vec<usize> = (0..file.len()).filter(|offset| file[*offset] != 0).collect();
@@ -162,7 +162,7 @@ async fn exercise_corrupt_store(disk: &FaultDisk, mut model: Model, case: &str) 
 /// A single bit in the header selects the commit that redb opens, and no redb checksum covers it.
 /// Flipping it must not bring back an older commit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r8_corrupt_header_or_checksum_block_loses_nothing() {
+async fn corrupt_header_or_checksum_block_loses_nothing() {
     let (image, model) = closed_store().await;
     let flipped = (0..8).map(|bit| with_changed_tables(&image, |file| file[9] ^= 1 << bit));
     let zeroed = (0..4)
@@ -174,7 +174,7 @@ async fn r8_corrupt_header_or_checksum_block_loses_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r8_corrupt_page_affects_only_its_own_rows() {
+async fn corrupt_page_affects_only_its_own_rows() {
     let (image, model) = closed_store().await;
     let disk = without_middle_leaves(&image);
     let store = open(&disk).unwrap();
@@ -201,7 +201,7 @@ async fn r8_corrupt_page_affects_only_its_own_rows() {
 /// The journal contains a write to the corrupt page, and a `clear_data_loss` that predates the
 /// rebuild.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r8_replay_into_corrupt_page_rebuilds_and_reports_loss() {
+async fn replay_into_corrupt_page_rebuilds_and_reports_loss() {
     let (image, mut model) = closed_store().await;
     let disk = without_middle_leaves(&image);
     let store = start(open(&disk).unwrap(), 0, 0);
@@ -214,7 +214,7 @@ async fn r8_replay_into_corrupt_page_rebuilds_and_reports_loss() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r8_online_rebuild_loses_only_ranges_reported_as_lost() {
+async fn online_rebuild_loses_only_ranges_reported_as_lost() {
     let (image, model) = closed_store().await;
     let disk = without_middle_leaves(&image);
     let store = start(open(&disk).unwrap(), 0, 0);

@@ -54,7 +54,7 @@ async fn survives_failed_fsync(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r56_startup_ignores_page_cache_after_failed_fsync() {
+async fn startup_ignores_page_cache_after_failed_fsync() {
     const SEEDS: u64 = 100;
     let mut seeds_with_loss = 0;
     for seed in 0..SEEDS {
@@ -70,7 +70,7 @@ async fn r56_startup_ignores_page_cache_after_failed_fsync() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r9_store_starts_deletes_and_compacts_on_externally_filled_disk() {
+async fn store_starts_deletes_and_compacts_on_externally_filled_disk() {
     let disk = FaultDisk::new();
     let settings = StoreSettings { reserve_bytes: RESERVE_BYTES, ..SMALL_STORE };
     let open = |disk: &FaultDisk| Store::open(Arc::new(disk.clone()), &settings).unwrap();

@@ -27,7 +27,7 @@ fn is_rejected(image: &[u8]) -> bool {
 }
 
 #[tokio::test]
-async fn r66_level_is_durable_before_newer_data() {
+async fn level_is_durable_before_newer_data() {
     let mut outcomes = std::collections::BTreeSet::new();
     for seed in 0..160 {
         let disk = FaultDisk::new();

@@ -287,7 +287,7 @@ async fn no_ticket_resolves_while_sync_is_blocked() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r7_failed_write_or_sync_stops_the_store() {
+async fn failed_write_or_sync_stops_the_store() {
     for fail in [FaultDisk::fail_sync, FaultDisk::fail_writes] {
         let disk = FaultDisk::new();
         let store = start(open(&disk).unwrap(), 0, 0);
@@ -315,7 +315,7 @@ async fn r7_failed_write_or_sync_stops_the_store() {
 
 /// A sole replica omits corrupt messages from a listing, but must not omit intact ones [G22].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r7_failed_store_does_not_report_rows_as_corrupt() {
+async fn failed_store_does_not_report_rows_as_corrupt() {
     let disk = FaultDisk::new();
     let store = start(open(&disk).unwrap(), 0, 0);
     let submit = |n: u8| submit(&store, WriteClass::Growth, vec![put(Table::Messages, &[n], &[n])]);
@@ -330,7 +330,7 @@ async fn r7_failed_store_does_not_report_rows_as_corrupt() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r9_full_disk_rejects_growth_but_accepts_settlements() {
+async fn full_disk_rejects_growth_but_accepts_settlements() {
     let disk = FaultDisk::new();
     let opened = open(&disk).unwrap();
     // Set the size before the store starts, because it does not check free space on every write.
@@ -499,7 +499,7 @@ async fn flipped_bit_never_yields_wrong_data() {
 /// The store was not closed, and the corrupt row belongs to either the last commit or an earlier
 /// one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r8_corrupt_row_after_kill_loses_only_that_row() {
+async fn corrupt_row_after_kill_loses_only_that_row() {
     let disk = FaultDisk::new();
     let store = start(open(&disk).unwrap(), 0, 0);
     let value = |key: u8| format!("the value of row {key:03}").into_bytes();

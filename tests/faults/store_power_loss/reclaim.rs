@@ -60,13 +60,13 @@ async fn cut_power_during_reclaim(image: &[u8], step: usize) -> FaultDisk {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r6_power_cut_during_evacuation_loses_nothing() {
+async fn power_cut_during_evacuation_loses_nothing() {
     let disk = cut_power_during_reclaim(&image_with_wasteful_segments().await, 3).await;
     assert!(disk.journal_bytes() < 3 * SEGMENT_BYTES, "{}", disk.journal_bytes());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r6_power_cut_during_online_compaction_loses_nothing() {
+async fn power_cut_during_online_compaction_loses_nothing() {
     let disk = cut_power_during_reclaim(&image_with_wasteful_tables().await, 5).await;
     assert!(disk.allocated_bytes() < 4 << 20, "{}", disk.allocated_bytes());
 }
@@ -74,7 +74,7 @@ async fn r6_power_cut_during_online_compaction_loses_nothing() {
 /// Messages are replaced and removed while they are copied, and freed segments are reused. Every
 /// fifth commit is too large for a segment.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r6_evacuation_does_not_undo_concurrent_commits() {
+async fn evacuation_does_not_undo_concurrent_commits() {
     let image = image_with_wasteful_segments().await;
     for seed in 0..30 {
         let disk = FaultDisk::with_image(image.clone());
@@ -110,7 +110,7 @@ fn with_corrupt(image: &[u8], bytes: &[u8]) -> FaultDisk {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r8_evacuation_does_not_hide_a_corrupt_payload() {
+async fn evacuation_does_not_hide_a_corrupt_payload() {
     let disk = with_corrupt(&image_with_wasteful_segments().await, &body(300));
     let store = start(open(&disk).unwrap(), 0, 0);
     assert!(reclaim(&store).await);
@@ -124,7 +124,7 @@ async fn r8_evacuation_does_not_hide_a_corrupt_payload() {
 
 /// redb would not open these tables after an interrupted compaction.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r8_tables_with_a_corrupt_row_are_not_compacted() {
+async fn tables_with_a_corrupt_row_are_not_compacted() {
     let disk = with_corrupt(&image_with_wasteful_tables().await, b"a stream's row");
     let store = start(open(&disk).unwrap(), 0, 0);
     assert!(reclaim(&store).await);
@@ -132,7 +132,7 @@ async fn r8_tables_with_a_corrupt_row_are_not_compacted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r9_evacuation_needs_little_free_space_and_never_fills_the_disk() {
+async fn evacuation_needs_little_free_space_and_never_fills_the_disk() {
     let image = image_with_wasteful_segments().await;
     for (free_bytes, is_released) in [(0, false), (4 * SEGMENT_BYTES, true)] {
         let disk = FaultDisk::with_image(image.clone());

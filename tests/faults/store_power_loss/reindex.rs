@@ -55,8 +55,9 @@ async fn closed_store() -> (Vec<u8>, Model) {
     (disk.image(), model)
 }
 
+/// Covers G18.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g18_power_loss_during_a_rebuild_loses_no_payload() {
+async fn power_loss_during_a_rebuild_loses_no_payload() {
     let (image, model) = closed_store().await;
     let disk = with_changed_tables(&image, |file| {
         let pages = file.chunks_mut(PAGE_BYTES).filter(|page| page[0] == BRANCH);

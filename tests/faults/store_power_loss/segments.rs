@@ -94,7 +94,7 @@ async fn few_long_lived_messages_do_not_pin_segments() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r8_unreadable_segments_keep_payloads_and_do_not_block_checkpoints() {
+async fn unreadable_segments_keep_payloads_and_do_not_block_checkpoints() {
     let disk = FaultDisk::new();
     let store = start(open(&disk).unwrap(), 0, 0);
     disk.fail_journal_reads(true);
@@ -111,7 +111,7 @@ async fn r8_unreadable_segments_keep_payloads_and_do_not_block_checkpoints() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r9_free_segments_are_released_despite_power_loss() {
+async fn free_segments_are_released_despite_power_loss() {
     let disk = FaultDisk::new();
     let store = start(open(&disk).unwrap(), 0, 0);
     for first in (0..2_000).step_by(50) {
@@ -128,7 +128,7 @@ async fn r9_free_segments_are_released_despite_power_loss() {
 
 /// The last row is near the end of the tables file, which therefore shrinks only by compaction.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r9_space_freed_in_the_tables_admits_writes_before_and_after_a_restart() {
+async fn space_freed_in_the_tables_admits_writes_before_and_after_a_restart() {
     let disk = FaultDisk::new();
     disk.set_capacity(Some(200 << 20));
     let store = start(open(&disk).unwrap(), 0, 8 << 20);
@@ -154,7 +154,7 @@ async fn r9_space_freed_in_the_tables_admits_writes_before_and_after_a_restart()
 /// The index of a journal record lists its rows, so a corrupt index loses the whole commit. This is
 /// detected even for the last record, because the seal after it proves that it was durable.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r8_corrupt_index_loses_its_commit_and_is_detected() {
+async fn corrupt_index_loses_its_commit_and_is_detected() {
     let disk = FaultDisk::new();
     let store = start(open(&disk).unwrap(), 0, 0);
     let keys = [b"first key", b"other key", b"final key"];
@@ -173,7 +173,7 @@ async fn r8_corrupt_index_loses_its_commit_and_is_detected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r8_scan_continues_past_corrupt_payloads_before_checkpoint() {
+async fn scan_continues_past_corrupt_payloads_before_checkpoint() {
     let disk = FaultDisk::new();
     let store = start(open(&disk).unwrap(), 0, 0);
     commit(&store, (0..10).map(message)).await;
@@ -189,7 +189,7 @@ async fn r8_scan_continues_past_corrupt_payloads_before_checkpoint() {
 /// The process is killed between a journal record's write and its fsync, and the next process loses
 /// power.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r6_replayed_record_is_durable() {
+async fn replayed_record_is_durable() {
     for seed in 0..10 {
         let disk = FaultDisk::new();
         let store = start(open(&disk).unwrap(), 0, 0);
@@ -324,7 +324,7 @@ async fn sweep_pauses_between_steps_unless_disk_is_nearly_full() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r6_power_cut_during_sweep_loses_no_other_rows() {
+async fn power_cut_during_sweep_loses_no_other_rows() {
     let image = disk_with_three_ranges(20_000).await.image();
     let mut unfinished = 0;
     let mut finished = 0;

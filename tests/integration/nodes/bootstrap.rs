@@ -126,7 +126,7 @@ async fn wait_for_start(start: JoinHandle<Result<Node, StartError>>) -> Result<N
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f13_three_nodes_bootstrap_and_keep_ids_across_restarts() {
+async fn three_nodes_bootstrap_and_keep_ids_across_restarts() {
     let hosts = Hosts::new();
     let nodes = hosts.bootstrap().await;
     let ids: Vec<_> = nodes.iter().map(Node::id).collect();
@@ -158,7 +158,7 @@ async fn f13_three_nodes_bootstrap_and_keep_ids_across_restarts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f13_node_rejects_requests_and_reports_missing_seeds_before_bootstrap() {
+async fn node_rejects_requests_and_reports_missing_seeds_before_bootstrap() {
     let hosts = Hosts::new();
     let one = hosts.start(0);
     let two = hosts.start(1);
@@ -183,7 +183,7 @@ async fn f13_node_rejects_requests_and_reports_missing_seeds_before_bootstrap() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f13_mismatched_seeds_or_secret_block_bootstrap_and_are_reported() {
+async fn mismatched_seeds_or_secret_block_bootstrap_and_are_reported() {
     let hosts = Hosts::new();
     let one = hosts.start(0);
     let mut settings = hosts.settings(1);
@@ -205,7 +205,7 @@ async fn f13_mismatched_seeds_or_secret_block_bootstrap_and_are_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r1_node_with_wiped_disk_is_a_new_non_member() {
+async fn node_with_wiped_disk_is_a_new_non_member() {
     let mut hosts = Hosts::new();
     let mut nodes = hosts.bootstrap().await;
     let stopped = nodes.pop().unwrap();
@@ -228,7 +228,7 @@ async fn r1_node_with_wiped_disk_is_a_new_non_member() {
 
 /// A member remembers its peers' addresses, so it restarts regardless of its current seeds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f13_member_restarts_with_any_seed_list() {
+async fn member_restarts_with_any_seed_list() {
     let hosts = Hosts::new();
     let mut nodes = hosts.bootstrap().await;
     let all_seeds: Vec<String> = hosts.peers.iter().map(ToString::to_string).collect();
@@ -252,7 +252,7 @@ async fn f13_member_restarts_with_any_seed_list() {
 
 /// Nodes that were started and stopped before the cluster bootstrapped still become ready.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f13_node_restarted_before_bootstrap_becomes_ready() {
+async fn node_restarted_before_bootstrap_becomes_ready() {
     for early_nodes in [&[0][..], &[2, 1], &[0, 1, 2]] {
         let mut hosts = Hosts::new();
         for index in early_nodes {
@@ -272,7 +272,7 @@ async fn f13_node_restarted_before_bootstrap_becomes_ready() {
 /// An unused single-node cluster joins another cluster like a new node. A node that has users or
 /// queues never does.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f13_single_node_joins_another_cluster_only_if_unused() {
+async fn single_node_joins_another_cluster_only_if_unused() {
     let hosts = Hosts::new();
     let start_single = |index: usize| {
         let mut settings = hosts.settings(index);

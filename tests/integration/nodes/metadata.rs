@@ -35,8 +35,9 @@ fn assert_no_quorum<T>(result: Result<T, BrokerError>) {
     assert!(matches!(result, Err(BrokerError::NotEnoughReplicas { .. })), "{:?}", result.err());
 }
 
+/// Covers G10.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g10_created_resources_are_visible_through_every_node() {
+async fn created_resources_are_visible_through_every_node() {
     let cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
     let token = cluster.log_in(1, "ana").await;
@@ -76,7 +77,7 @@ async fn g10_created_resources_are_visible_through_every_node() {
 /// 17 hours behind had already expired on all other nodes, so users kept logging in until they were
 /// rejected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f24_large_clock_skew_does_not_affect_sessions_or_sends() {
+async fn large_clock_skew_does_not_affect_sessions_or_sends() {
     const DAY_MS: i64 = 86_400_000;
     let cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
@@ -100,8 +101,9 @@ async fn f24_large_clock_skew_does_not_affect_sessions_or_sends() {
     cluster.authenticate(0, &old_token).await.unwrap();
 }
 
+/// Covers G9.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g9_only_one_concurrent_creation_succeeds() {
+async fn only_one_concurrent_creation_succeeds() {
     let cluster = Cluster::start().await;
     // The first user becomes the administrator and has the permissions of every owner.
     cluster.register(0, "root").await;
@@ -145,8 +147,9 @@ async fn g9_only_one_concurrent_creation_succeeds() {
     }
 }
 
+/// Covers G9.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g9_concurrent_registrations_create_one_user_and_one_admin() {
+async fn concurrent_registrations_create_one_user_and_one_admin() {
     let cluster = Cluster::start().await;
     let registrations = (0..6).map(|n| {
         let broker = cluster.broker(n % 3);
@@ -163,8 +166,9 @@ async fn g9_concurrent_registrations_create_one_user_and_one_admin() {
     }
 }
 
+/// Covers G11.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g11_revoked_session_or_grant_is_rejected_on_every_node() {
+async fn revoked_session_or_grant_is_rejected_on_every_node() {
     let cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
     cluster.register(1, "eva").await;
@@ -206,7 +210,7 @@ async fn g11_revoked_session_or_grant_is_rejected_on_every_node() {
 /// A revocation waits for an offline member for as long as that member could still trust its cached
 /// record [RevocationsReachAllNodes].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f3_revocation_waits_for_offline_member() {
+async fn revocation_waits_for_offline_member() {
     let mut cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
     let token = cluster.log_in(0, "ana").await;
@@ -226,7 +230,7 @@ async fn f3_revocation_waits_for_offline_member() {
 /// A request that finds the permission already revoked waits just as long, because the first
 /// request may still be waiting [RevocationsReachAllNodes].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f3_repeated_revocation_waits_as_long_as_the_first() {
+async fn repeated_revocation_waits_as_long_as_the_first() {
     let mut cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
     cluster.register(0, "eva").await;
@@ -262,7 +266,7 @@ async fn f3_repeated_revocation_waits_as_long_as_the_first() {
 
 /// A password change waits for an offline member only once, not once per revoked session [G11].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g11_password_change_completes_in_time_with_offline_member() {
+async fn password_change_completes_in_time_with_offline_member() {
     const NEW_PASSWORD: &str = "another horse battery";
     let mut cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
@@ -299,7 +303,7 @@ async fn g11_password_change_completes_in_time_with_offline_member() {
 
 /// A node that has had no recent contact while its peers are up is catching up rather than cut off.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r42_stale_node_with_live_peers_is_catching_up() {
+async fn stale_node_with_live_peers_is_catching_up() {
     let cluster = Cluster::start().await;
 
     // A peer may contact the node between the clock step and the check, hence the retry.
@@ -313,7 +317,7 @@ async fn r42_stale_node_with_live_peers_is_catching_up() {
 /// A node that has no contact with any peer stops trusting its cached records
 /// [CachedRecordsExpire].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r42_partitioned_node_fails_closed() {
+async fn partitioned_node_fails_closed() {
     let mut cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
     let token = cluster.log_in(0, "ana").await;
@@ -342,7 +346,7 @@ async fn r42_partitioned_node_fails_closed() {
 /// A pattern grant is in the owner's record [CachedRecordsExpire]. A node that was offline during
 /// the revocation must refresh that record, although the request names only the queue.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r42_returning_node_does_not_honor_a_revoked_pattern_grant() {
+async fn returning_node_does_not_honor_a_revoked_pattern_grant() {
     let mut cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
     cluster.register(0, "eva").await;
@@ -366,7 +370,7 @@ async fn r42_returning_node_does_not_honor_a_revoked_pattern_grant() {
 /// A node that was offline syncs the records it missed, and queries the acceptors until it has them
 /// [NotFoundRequiresQuorum].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r41_returning_node_finds_queues_created_while_it_was_offline() {
+async fn returning_node_finds_queues_created_while_it_was_offline() {
     let mut cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
     let token = cluster.log_in(1, "ana").await;
@@ -403,7 +407,7 @@ async fn r41_returning_node_finds_queues_created_while_it_was_offline() {
 /// [NotFoundRequiresQuorum]. Otherwise a user who revokes one through that node would wrongly
 /// assume that it is no longer valid.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r41_revocation_by_id_queries_other_nodes() {
+async fn revocation_by_id_queries_other_nodes() {
     let mut cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
     let caller = cluster.authenticate(0, &cluster.log_in(1, "ana").await).await.unwrap();
@@ -453,7 +457,7 @@ async fn r41_revocation_by_id_queries_other_nodes() {
 /// A node that was offline revokes all credentials, also those created in the meantime
 /// [NotFoundRequiresQuorum, RevocationsReachAllNodes].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r41_revoking_all_credentials_covers_unknown_ones() {
+async fn revoking_all_credentials_covers_unknown_ones() {
     let mut cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
     let caller = cluster.authenticate(0, &cluster.log_in(1, "ana").await).await.unwrap();
@@ -475,7 +479,7 @@ async fn r41_revoking_all_credentials_covers_unknown_ones() {
 /// A node that was offline does not attribute a receipt or a message id to an earlier queue with
 /// the same name [NotFoundRequiresQuorum].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r41_returning_node_accepts_receipts_issued_elsewhere() {
+async fn returning_node_accepts_receipts_issued_elsewhere() {
     // Records sync in the order of their name hashes, and this name comes last.
     let jobs = "jobs228";
     let mut cluster = Cluster::start().await;
@@ -514,7 +518,7 @@ async fn r41_returning_node_accepts_receipts_issued_elsewhere() {
 /// [NotFoundRequiresQuorum]. In this test, it has missed a user's deletion, a queue update, and the
 /// deletion of another user's only queue.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r41_returning_node_does_not_reject_based_on_stale_records() {
+async fn returning_node_does_not_reject_based_on_stale_records() {
     // Records sync in the order of their name hashes, and these names come last.
     let eva = "eva211";
     let leo = "leo52";
@@ -563,7 +567,7 @@ async fn r41_returning_node_does_not_reject_based_on_stale_records() {
 /// A node does not treat a user that it has not synced yet as deleted, so that user's resources are
 /// preserved [UnknownIsNotDeleted].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r40_returning_node_keeps_resources_of_unsynced_users() {
+async fn returning_node_keeps_resources_of_unsynced_users() {
     // Records sync in the order of their name hashes: first the topic and its subscription, then
     // the deleted queue, which wakes the deletion task, and finally the user.
     let topic = "news8";
@@ -621,7 +625,7 @@ async fn r40_returning_node_keeps_resources_of_unsynced_users() {
 /// that was offline at the time must not complete the deletion, even if it now finds the queue
 /// empty.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f5_returning_node_does_not_complete_aborted_deletion() {
+async fn returning_node_does_not_complete_aborted_deletion() {
     // Records sync in the order of their name hashes, and this name comes last.
     let jobs = "jobs228";
     let mut cluster = Cluster::start().await;
@@ -651,7 +655,7 @@ async fn f5_returning_node_does_not_complete_aborted_deletion() {
 /// A node that was offline does not know of any administrator at first [NotFoundRequiresQuorum]. A
 /// user who registers through that node must not be treated as the cluster's first user.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r41_registering_at_returning_node_does_not_grant_admin() {
+async fn registering_at_returning_node_does_not_grant_admin() {
     // Records sync in the order of their name hashes, and this name comes last.
     let root = "root786";
     let mut cluster = Cluster::start().await;
@@ -675,7 +679,7 @@ async fn r41_registering_at_returning_node_does_not_grant_admin() {
 
 /// A re-created queue is immediately empty through every node [G12, H48].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g12_recreated_queue_is_empty_on_every_node() {
+async fn recreated_queue_is_empty_on_every_node() {
     let cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
     let token = cluster.log_in(0, "ana").await;
@@ -715,7 +719,7 @@ async fn g12_recreated_queue_is_empty_on_every_node() {
 /// client subscribes [SubscriptionSetsAreVersioned, H42]. A publish that starts after a subscribe
 /// has returned sees the subscription.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r36_publish_sees_subscriptions_created_through_any_node() {
+async fn publish_sees_subscriptions_created_through_any_node() {
     let cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
     let token = cluster.log_in(0, "ana").await;
@@ -809,9 +813,9 @@ fn text(body: &Body) -> String {
 }
 
 /// Decided records survive any restart, because promises and accepted values are durable
-/// [FsyncPrecedesResponse].
+/// [FsyncPrecedesResponse]. Covers G9.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g9_metadata_survives_power_loss_on_all_nodes() {
+async fn metadata_survives_power_loss_on_all_nodes() {
     let mut cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
     let token = cluster.log_in(0, "ana").await;
@@ -830,9 +834,9 @@ async fn g9_metadata_survives_power_loss_on_all_nodes() {
 }
 
 /// A node's stats include the messages that it missed, and the cluster state shows which member is
-/// down.
+/// down. Covers G19.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g19_every_node_reports_majority_stats_and_offline_members() {
+async fn every_node_reports_majority_stats_and_offline_members() {
     let mut cluster = Cluster::start().await;
     cluster.register(0, "alice").await;
     let token = cluster.log_in(0, "alice").await;
@@ -903,7 +907,7 @@ fn queue_key(queue: &str) -> RecordKey {
 /// Short-lived queues leave nothing behind, and a node that was offline or restarted does not
 /// mistake an old record for a new one [RecordTombstonesAreCollected].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f28_tombstones_are_collected_and_versions_keep_increasing() {
+async fn tombstones_are_collected_and_versions_keep_increasing() {
     // A node that misses the request to collect a tombstone waits for its next full round, which
     // runs every 40 seconds.
     const GC_TIMEOUT: Duration = Duration::from_secs(100);
@@ -976,9 +980,9 @@ async fn f28_tombstones_are_collected_and_versions_keep_increasing() {
 }
 
 /// Each record has its own acceptors and each queue its own replicas, so no request needs all
-/// nodes.
+/// nodes. Covers G19.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g19_five_nodes_tolerate_two_failures() {
+async fn five_nodes_tolerate_two_failures() {
     const RESOURCE_COUNT: usize = 24;
     let mut cluster = Cluster::with_nodes(5).await;
     for n in 0..RESOURCE_COUNT {

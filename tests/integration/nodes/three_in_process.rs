@@ -43,8 +43,9 @@ use tertulia_replication::operations::settle::SettleOutcome;
 
 const LEASE_MS: u64 = 60_000;
 
+/// Covers G1.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g1_send_reaches_majority_or_all_replicas_as_requested() {
+async fn send_reaches_majority_or_all_replicas_as_requested() {
     let cluster = ReplicaCluster::start().await;
     let outcome = cluster.send("one", false).await;
     assert!(matches!(&outcome, StoreOutcome::Done { copies, .. } if *copies >= 2), "{outcome:?}");
@@ -53,7 +54,7 @@ async fn g1_send_reaches_majority_or_all_replicas_as_requested() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r6_spare_replica_responds_only_after_fsync() {
+async fn spare_replica_responds_only_after_fsync() {
     let cluster = ReplicaCluster::start().await;
     let dot = Dot::Sequenced { node: NodeId(2), incarnation: Incarnation(1), seq: 1 };
     let (response, on_disk) = cluster.store_at_spare(2, dot).await;
@@ -61,9 +62,9 @@ async fn r6_spare_replica_responds_only_after_fsync() {
 }
 
 /// `durability=all` waits five seconds for all replicas. Here even the second replica confirms only
-/// after that, and the send must still succeed.
+/// after that, and the send must still succeed. Covers G1.
 #[tokio::test]
-async fn g1_send_with_durability_all_waits_for_slow_majority() {
+async fn send_with_durability_all_waits_for_slow_majority() {
     let cluster = ReplicaCluster::start().await;
     cluster.hold(1);
     cluster.hold(2);
@@ -81,7 +82,7 @@ async fn g1_send_with_durability_all_waits_for_slow_majority() {
 
 /// The ack did not reach a majority, so another consumer may still receive the message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f12_auto_ack_with_unknown_outcome_delivers_nothing() {
+async fn auto_ack_with_unknown_outcome_delivers_nothing() {
     let cluster = ReplicaCluster::start().await;
     cluster.send("one", true).await;
     assert_eq!(cluster.auto_ack_and_disconnect_at(0).await.len(), 0);
@@ -89,8 +90,9 @@ async fn f12_auto_ack_with_unknown_outcome_delivers_nothing() {
     assert_eq!(cluster.receive_at(1, 1, LEASE_MS).await.unwrap().len(), 1);
 }
 
+/// Covers G19.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g19_operations_succeed_with_one_replica_down() {
+async fn operations_succeed_with_one_replica_down() {
     let cluster = ReplicaCluster::start().await;
     cluster.disconnect(2);
     assert!(matches!(cluster.send("one", false).await, StoreOutcome::Done { copies: 2, .. }));
@@ -103,7 +105,7 @@ async fn g19_operations_succeed_with_one_replica_down() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r30_send_outcome_is_unknown_with_two_replicas_down() {
+async fn send_outcome_is_unknown_with_two_replicas_down() {
     let cluster = ReplicaCluster::start().await;
     cluster.disconnect(1);
     cluster.disconnect(2);
@@ -113,7 +115,7 @@ async fn r30_send_outcome_is_unknown_with_two_replicas_down() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r30_ack_is_unknown_with_two_replicas_down_and_succeeds_on_retry() {
+async fn ack_is_unknown_with_two_replicas_down_and_succeeds_on_retry() {
     let cluster = ReplicaCluster::start().await;
     cluster.send("one", true).await;
     let deliveries = cluster.receive(1, LEASE_MS).await.unwrap();
@@ -126,7 +128,7 @@ async fn r30_ack_is_unknown_with_two_replicas_down_and_succeeds_on_retry() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r18_late_or_duplicate_response_is_not_counted_twice() {
+async fn late_or_duplicate_response_is_not_counted_twice() {
     let cluster = ReplicaCluster::start().await;
     cluster.disconnect(2);
     // Node 1's response is delayed and duplicated, as if two nodes had responded.
@@ -145,7 +147,7 @@ async fn r18_late_or_duplicate_response_is_not_counted_twice() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r27_lease_request_carries_missing_payload() {
+async fn lease_request_carries_missing_payload() {
     let cluster = ReplicaCluster::start().await;
     cluster.disconnect(1);
     assert!(matches!(cluster.send("one", false).await, StoreOutcome::Done { copies: 2, .. }));
@@ -156,8 +158,9 @@ async fn r27_lease_request_carries_missing_payload() {
     assert_eq!(cluster.count(1).await, 1);
 }
 
+/// Covers G3.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g3_minority_lease_is_withdrawn() {
+async fn minority_lease_is_withdrawn() {
     let cluster = ReplicaCluster::start().await;
     cluster.send("one", true).await;
     cluster.disconnect(1);
@@ -171,7 +174,7 @@ async fn g3_minority_lease_is_withdrawn() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f4_ack_of_superseded_lease_is_rejected_everywhere() {
+async fn ack_of_superseded_lease_is_rejected_everywhere() {
     let cluster = ReplicaCluster::start().await;
     cluster.send("one", true).await;
     let first = cluster.receive(1, 2_000).await.unwrap();
@@ -201,7 +204,7 @@ fn id_of(outcome: &StoreOutcome) -> MessageId {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r12_returning_replica_syncs_messages_and_settlements() {
+async fn returning_replica_syncs_messages_and_settlements() {
     let cluster = ReplicaCluster::start().await;
     cluster.disconnect(2);
     for text in ["one", "two", "three"] {
@@ -249,7 +252,7 @@ async fn repair_makes_replicas_converge() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r26_empty_result_requires_majority() {
+async fn empty_result_requires_majority() {
     let cluster = ReplicaCluster::start().await;
     cluster.cut(0, 1);
     cluster.cut(0, 2);
@@ -266,7 +269,7 @@ async fn r26_empty_result_requires_majority() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f23_replica_missing_keyed_message_cannot_confirm_ack() {
+async fn replica_missing_keyed_message_cannot_confirm_ack() {
     let cluster = ReplicaCluster::start().await;
     cluster.disconnect(2);
     cluster.send_at(0, keyed("k", "one"), false).await;
@@ -332,7 +335,7 @@ async fn non_replica_is_notified_of_message_and_can_remove_it() {
 /// The first replica queried has the message but cannot read it [G18]. The message must not be
 /// reported as missing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g18_non_replica_finds_message_that_is_corrupt_on_one_replica() {
+async fn non_replica_finds_message_that_is_corrupt_on_one_replica() {
     let cluster = ReplicaCluster::with_nodes(5).await;
     let (replicas, others) = cluster.replicas_and_others();
     let outcome = cluster.send_at(others[0], NewMessage::new(content("one")), true).await;
@@ -343,7 +346,7 @@ async fn g18_non_replica_finds_message_that_is_corrupt_on_one_replica() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r25_next_replica_takes_over_from_failed_dispatcher() {
+async fn next_replica_takes_over_from_failed_dispatcher() {
     let cluster = ReplicaCluster::start().await;
     let (replicas, _) = cluster.replicas_and_others();
     for text in ["one", "two"] {
@@ -367,7 +370,7 @@ fn position_of(outcome: &StoreOutcome) -> Position {
 /// the leases of the replica that rejected the request. The test runs on a single thread, so the
 /// fetch cannot complete before the client has disconnected.
 #[tokio::test]
-async fn r25_minority_grant_is_withdrawn_when_client_disconnects() {
+async fn minority_grant_is_withdrawn_when_client_disconnects() {
     let cluster = ReplicaCluster::start().await;
     let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("expected three replicas") };
     let position = position_of(&cluster.send("one", true).await);
@@ -383,7 +386,7 @@ async fn r25_minority_grant_is_withdrawn_when_client_disconnects() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f5_replica_sealed_as_empty_rejects_late_send() {
+async fn replica_sealed_as_empty_rejects_late_send() {
     let cluster = ReplicaCluster::start().await;
     let send = || keyed("k", "one");
     // The send reaches only one replica.
@@ -400,7 +403,7 @@ async fn f5_replica_sealed_as_empty_rejects_late_send() {
 /// A replica that missed an ack must sync before it counts. Otherwise the deletion of a queue that
 /// was just emptied would be rejected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f5_replica_syncs_settlements_before_counting() {
+async fn replica_syncs_settlements_before_counting() {
     let cluster = ReplicaCluster::start().await;
     cluster.send("one", true).await;
     let deliveries = cluster.receive(1, LEASE_MS).await.unwrap();
@@ -414,7 +417,7 @@ async fn f5_replica_syncs_settlements_before_counting() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f10_minority_grant_is_dropped_after_peers_reject_its_ballot() {
+async fn minority_grant_is_dropped_after_peers_reject_its_ballot() {
     let cluster = ReplicaCluster::start().await;
     let (replicas, _) = cluster.replicas_and_others();
     let first = replicas[0];
@@ -436,7 +439,7 @@ async fn f10_minority_grant_is_dropped_after_peers_reject_its_ballot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f10_grant_stays_if_too_few_peers_respond() {
+async fn grant_stays_if_too_few_peers_respond() {
     let cluster = ReplicaCluster::start().await;
     let (replicas, _) = cluster.replicas_and_others();
     let position = position_of(&cluster.send("one", true).await);
@@ -448,7 +451,7 @@ async fn f10_grant_stays_if_too_few_peers_respond() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r13_corrupt_message_is_refetched_and_never_treated_as_settled() {
+async fn corrupt_message_is_refetched_and_never_treated_as_settled() {
     let cluster = ReplicaCluster::start().await;
     let (replicas, _) = cluster.replicas_and_others();
     let position = position_of(&cluster.send("one", true).await);
@@ -471,7 +474,7 @@ async fn r13_corrupt_message_is_refetched_and_never_treated_as_settled() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r20_lease_that_expires_in_transit_is_not_delivered() {
+async fn lease_that_expires_in_transit_is_not_delivered() {
     let cluster = ReplicaCluster::with_nodes(5).await;
     let (replicas, others) = cluster.replicas_and_others();
     let dispatcher = replicas[0];
@@ -487,7 +490,7 @@ async fn r20_lease_that_expires_in_transit_is_not_delivered() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r1_node_responding_in_place_of_member_has_no_vote() {
+async fn node_responding_in_place_of_member_has_no_vote() {
     let cluster = ReplicaCluster::start().await;
     cluster.spoof_node_id(1);
     cluster.disconnect(2);
@@ -501,7 +504,7 @@ async fn r1_node_responding_in_place_of_member_has_no_vote() {
 /// One garbage collection run removes all expired keys. Otherwise a queue that receives many keyed
 /// messages would soon start rejecting them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f1_all_expired_keys_are_collected() {
+async fn all_expired_keys_are_collected() {
     let cluster = ReplicaCluster::with_dedup_window(3, 0).await;
     let keys: Vec<String> = (0..3_000).map(|n| format!("k{n}")).collect();
     let mut dots = Vec::new();
@@ -529,7 +532,7 @@ async fn f1_all_expired_keys_are_collected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f1_key_is_collected_only_once_settled_on_all_replicas() {
+async fn key_is_collected_only_once_settled_on_all_replicas() {
     let cluster = ReplicaCluster::with_dedup_window(3, 0).await;
     let dot = id_of(&cluster.send_at(0, keyed("k", "one"), true).await).dot();
     cluster.advance_time(Duration::from_secs(12));
@@ -555,7 +558,7 @@ async fn f1_key_is_collected_only_once_settled_on_all_replicas() {
 /// A message that was selected for a canceled receive must become available again. Otherwise it
 /// would count as ready, but would not be delivered until the node restarts.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r25_message_selected_for_canceled_receive_stays_available() {
+async fn message_selected_for_canceled_receive_stays_available() {
     let cluster = ReplicaCluster::start().await;
     let dispatcher = cluster.replicas_and_others().0[0];
     cluster.send("one", true).await;
@@ -569,7 +572,7 @@ async fn r25_message_selected_for_canceled_receive_stays_available() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r25_leases_are_withdrawn_if_response_is_lost() {
+async fn leases_are_withdrawn_if_response_is_lost() {
     let cluster = ReplicaCluster::with_nodes(5).await;
     let (replicas, others) = cluster.replicas_and_others();
     let dispatcher = replicas[0];
@@ -595,7 +598,7 @@ async fn r25_leases_are_withdrawn_if_response_is_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f26_keyed_receive_returns_same_lease_after_failover() {
+async fn keyed_receive_returns_same_lease_after_failover() {
     let cluster = ReplicaCluster::start().await;
     let (replicas, _) = cluster.replicas_and_others();
     let a = replicas[0];

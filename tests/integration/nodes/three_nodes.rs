@@ -122,8 +122,9 @@ impl Cluster {
     }
 }
 
+/// Covers G1.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g1_message_sent_through_one_node_is_received_through_another() {
+async fn message_sent_through_one_node_is_received_through_another() {
     let cluster = Cluster::start().await;
     let outcome = cluster.send(0, "one", true).await;
     assert!(matches!(outcome, StoreOutcome::Done { copies: 3, .. }), "{outcome:?}");
@@ -133,8 +134,9 @@ async fn g1_message_sent_through_one_node_is_received_through_another() {
     assert!(cluster.receive(cluster.node(2)).await.unwrap().is_empty(), "the message is leased");
 }
 
+/// Covers G19.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g19_cluster_tolerates_stopped_node_and_reconnects() {
+async fn cluster_tolerates_stopped_node_and_reconnects() {
     let mut cluster = Cluster::start().await;
     cluster.send(0, "zero", true).await;
     let before = cluster.node(2).incarnation();
@@ -159,7 +161,7 @@ async fn g19_cluster_tolerates_stopped_node_and_reconnects() {
 /// A data directory that is restored from an older backup lacks the node's later votes, and the
 /// node would reuse its sequence numbers [H4, H12].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r4_f14_node_restored_from_old_backup_does_not_vote() {
+async fn node_restored_from_old_backup_does_not_vote() {
     let mut cluster = Cluster::start().await;
     cluster.stop_node(2).await;
     let backup = cluster.disks[2].durable_image();
@@ -178,7 +180,7 @@ async fn r4_f14_node_restored_from_old_backup_does_not_vote() {
 /// A node with a failed store cannot persist what its peers report. If its start did not fail, it
 /// would wait forever and never be restarted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r7_start_fails_if_store_fails_while_waiting_for_peers() {
+async fn start_fails_if_store_fails_while_waiting_for_peers() {
     let mut cluster = Cluster::start().await;
     let peer_addr = cluster.node(2).peer_listen_addr().unwrap();
     for index in 0..NODE_COUNT {
@@ -208,8 +210,9 @@ async fn r7_start_fails_if_store_fails_while_waiting_for_peers() {
     assert!(matches!(result, Err(StartError::UnusableStore(_))), "{result:?}");
 }
 
+/// Covers G19.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g19_send_fails_fast_with_two_nodes_stopped() {
+async fn send_fails_fast_with_two_nodes_stopped() {
     let mut cluster = Cluster::start().await;
     cluster.send(0, "zero", true).await;
     cluster.stop_node(1).await;
@@ -222,7 +225,7 @@ async fn g19_send_fails_fast_with_two_nodes_stopped() {
 
 /// A node that lost its disk is a new node. It has no vote and serves clients through the members.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f15_non_member_sends_receives_and_settles_through_members() {
+async fn non_member_sends_receives_and_settles_through_members() {
     let cluster = Cluster::start().await;
     let non_member = cluster.try_start_node(None, &FaultDisk::new(), Arc::default()).await.unwrap();
     cluster.wait_for_peers(&non_member).await;

@@ -93,12 +93,7 @@ fn every_documented_rule_and_schedule_is_used() {
     let entries: BTreeSet<&str> =
         documented_rules().into_keys().chain(documented_schedules()).collect();
     let cited = citations(&code);
-    let tested = captures::<1>("[ _]h0?([0-9]+)", &code);
-    let is_used = |entry: &str| {
-        cited.contains(entry)
-            || SWITCHES.contains(&format!(" {entry} = "))
-            || entry.strip_prefix('H').is_some_and(|number| tested.contains(&[number]))
-    };
+    let is_used = |entry: &str| cited.contains(entry) || SWITCHES.contains(&format!(" {entry} = "));
     let unused: Vec<&str> = entries.into_iter().filter(|entry| !is_used(entry)).collect();
     assert!(unused.is_empty(), "no code refers to these entries of docs/protocol.md: {unused:?}");
 }

@@ -63,9 +63,9 @@ fn every_rule_has_a_switch_and_a_mutant() {
     let missing = Vec::from_iter(rules.difference(&switched));
     assert!(missing.is_empty(), "no production code calls `rule_on` for {missing:?}");
 
-    // The gate of the replica rules lists its mutants as `SomeRule: h12_schedule,`.
+    // The gate of the replica rules lists its mutants as `SomeRule: some_schedule,`.
     let mut disabled = names("Rule::([A-Za-z]+)", &tests);
-    disabled.extend(names("([A-Za-z]+): h[0-9]+_", &tests));
+    disabled.extend(names("(?m)^    ([A-Z][A-Za-z]+): [a-z_]+,$", &tests));
     let missing = Vec::from_iter(rules.difference(&disabled));
     assert!(missing.is_empty(), "no test disables {missing:?}");
 }

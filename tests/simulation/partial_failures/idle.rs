@@ -22,16 +22,20 @@ const SOURCES: [&str; 2] = [QUEUE, "/topics/t/subscriptions/s"];
 const NOT_FOUND: &str = "not-found";
 
 smoke_tests! {
-    h97_node_that_missed_the_uses_deletes_nothing:
+    /// Covers H97.
+    node_that_missed_the_uses_deletes_nothing:
         check_rule(3, use_during_partitions, Rule::UseRenewsTheRecord, NOT_FOUND);
-    h98_outage_is_not_idle_time:
+    /// Covers H98.
+    outage_is_not_idle_time:
         check_rule(3, lose_majority, Rule::IdleTimeRequiresMajority, NOT_FOUND);
-    h99_lease_that_a_replica_missed_blocks_expiry:
+    /// Covers H99.
+    lease_that_a_replica_missed_blocks_expiry:
         check_rule(3, hold_lease, Rule::LeasesBlockIdleExpiry, NOT_FOUND);
 }
 
 slow_tests! {
-    g29_long_poll_survives_a_layout_change:
+    /// Covers G29.
+    long_poll_survives_a_layout_change:
         directed::run_with_joiners(3, 1, MONITOR_INTERVAL, poll_during_join);
     frequent_changes_do_not_starve_the_sync: directed::run(3, MONITOR_INTERVAL, write_records);
 }

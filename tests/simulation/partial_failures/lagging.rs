@@ -18,41 +18,58 @@ pub(super) const TARGET: &str = "/queues/target";
 const ROUNDS: usize = 5;
 
 slow_tests! {
-    h117_redrive_at_its_limit_counts_missed_dead_letters:
+    /// Covers H117.
+    redrive_at_its_limit_counts_missed_dead_letters:
         check_rule(3, redrive_up_to_limit, Rule::RedrivesRequireMajority, "nothing remains");
-    h117_redrive_finds_a_dead_letter_that_is_still_leased_on_the_dispatcher:
+    /// Covers H117.
+    redrive_finds_a_dead_letter_that_is_still_leased_on_the_dispatcher:
         directed::run(3, MONITOR_INTERVAL, redrive_behind_stale_lease);
-    h157_redrive_finds_a_dead_letter_after_a_missed_delivery:
+    /// Covers H157.
+    redrive_finds_a_dead_letter_after_a_missed_delivery:
         check_rule(3, redrive_after_missed_delivery, Rule::MajorityEndsStaleLeases, "503");
-    h157_message_is_redelivered_after_a_missed_delivery:
+    /// Covers H157.
+    message_is_redelivered_after_a_missed_delivery:
         check_rule(3, receive_after_missed_delivery, Rule::MajorityEndsStaleLeases, "hidden");
-    h157_repeated_release_sets_its_delay:
-        directed::run(3, MONITOR_INTERVAL, repeat_delayed_release);
-    h159_move_does_not_skip_a_message_that_a_replica_lacks:
+    /// Covers H157.
+    repeated_release_sets_its_delay: directed::run(3, MONITOR_INTERVAL, repeat_delayed_release);
+    /// Covers H159.
+    move_does_not_skip_a_message_that_a_replica_lacks:
         check_rule(3, move_past_lagging_replica, Rule::MovesSupplyPayloads, "skipped");
-    h124_redrive_is_not_complete_after_a_failed_sync:
+    /// Covers H124.
+    redrive_is_not_complete_after_a_failed_sync:
         check_rule(1, redrive_on_failing_disk, Rule::RedrivesRequireMajority, "nothing remains");
-    h118_move_keeps_a_concurrent_reschedule:
+    /// Covers H118.
+    move_keeps_a_concurrent_reschedule:
         check_rule(3, reschedule_during_move, Rule::MovesUseLatestSchedule, "undid");
-    h119_listing_shows_a_missed_lease:
+    /// Covers H119.
+    listing_shows_a_missed_lease:
         check_rule(3, read_behind_cut_link, Rule::ReadsMergeLeaseStates, "not leased");
-    h119_search_finds_a_missed_failure_reason:
+    /// Covers H119.
+    search_finds_a_missed_failure_reason:
         check_rule(3, search_behind_cut_link, Rule::ReadsMergeLeaseStates, "did not find");
-    h119_dead_letter_keeps_a_missed_failure_reason:
+    /// Covers H119.
+    dead_letter_keeps_a_missed_failure_reason:
         check_rule(3, dead_letter_after_restart, Rule::ReadsMergeLeaseStates, "lost its reason");
-    h120_key_is_free_after_the_first_window:
+    /// Covers H120.
+    key_is_free_after_the_first_window:
         check_rule(3, reuse_key_between_windows, Rule::WindowsRequireMajority, "duplicate");
-    h121_delay_counts_from_the_first_attempt:
+    /// Covers H121.
+    delay_counts_from_the_first_attempt:
         check_rule(3, retry_on_other_replicas, Rule::DeadlinesStartAtFirstAttempt, "still delayed");
-    h122_lookup_omits_a_deleted_message:
+    /// Covers H122.
+    lookup_omits_a_deleted_message:
         check_rule(3, read_behind_cut_link, Rule::LookupsMergeSettlements, "after its deletion");
-    h125_retry_replaces_a_discarded_message:
+    /// Covers H125.
+    retry_replaces_a_discarded_message:
         check_rule(3, retry_corrupt_send, Rule::DiscardedMessagesAreForgotten, "not delivered");
-    h142_listing_shows_a_message_from_before_the_peers_restarted:
+    /// Covers H142.
+    listing_shows_a_message_from_before_the_peers_restarted:
         check_rule(3, list_after_peers_restart, Rule::CursorsRequireCompleteLogs, "is missing");
-    h143_dead_lettering_is_merged_after_a_stale_lease:
+    /// Covers H143.
+    dead_lettering_is_merged_after_a_stale_lease:
         check_rule(3, poison_behind_cut_link, Rule::UnmergedChunksAreRetried, "disagree");
-    h148_publish_reaches_a_subscription_whose_record_was_missed:
+    /// Covers H148.
+    publish_reaches_a_subscription_whose_record_was_missed:
         check_rule(3, subscribe_behind_cut_link, Rule::MissingFiltersAreFetched, "skipped");
 }
 

@@ -20,8 +20,10 @@ const LATENCY: Duration = Duration::from_millis(30);
 const PAIRS: u32 = 1_000;
 
 slow_tests! {
-    h155_late_publish_is_forwarded: run_on_each_node();
-    h155_mutant_loses_a_late_publish:
+    /// Covers H155.
+    late_publish_is_forwarded: run_on_each_node();
+    /// Covers H155.
+    mutant_loses_a_late_publish:
         match without(Rule::UnseenMessagesKeepGapsOpen, run_on_each_node) {
             Err(error) if error.contains("were forwarded") => Ok(()),
             other => Err(format!("expected a lost copy, got {other:?}")),

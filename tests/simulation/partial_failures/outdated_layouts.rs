@@ -20,12 +20,14 @@ const NODES: usize = 4;
 const HEAD_START: Duration = Duration::from_millis(50);
 
 smoke_tests! {
-    h141_keyed_retries_need_a_majority_of_the_current_layout:
+    /// Covers H141.
+    keyed_retries_need_a_majority_of_the_current_layout:
         check_rule(NODES, retry_across_change, Rule::ReadsRequireCurrentLayout, "outdated majority");
 }
 
 slow_tests! {
-    h140_move_keeps_changes_from_a_newer_layout:
+    /// Covers H140.
+    move_keeps_changes_from_a_newer_layout:
         directed::run(NODES, MONITOR_INTERVAL, move_across_change);
 }
 

@@ -24,16 +24,22 @@ const PURGE_TIMEOUT: Duration = Duration::from_secs(120);
 const LATER_MESSAGES_LOST: &str = "later messages are missing";
 
 smoke_tests! {
-    g13_purge_survives_a_restart:
+    /// Covers G13.
+    purge_survives_a_restart:
         check_rule(1, restart, Rule::PurgesKeepTheirBoundary, LATER_MESSAGES_LOST);
 }
 
 slow_tests! {
-    g13_second_purge_includes_the_first: directed::run(1, 10 * WARM_UP, purge_twice);
-    g13_subscription_purge_survives_a_power_loss: directed::run(1, 10 * WARM_UP, lose_power);
-    g13_purge_survives_the_loss_of_its_coordinator: directed::run(3, 10 * WARM_UP, kill_coordinator);
-    g13_purge_survives_a_layout_change: directed::run(4, 10 * WARM_UP, drain_coordinator);
-    g13_purge_continues_on_a_slow_network: directed::run(3, 10 * WARM_UP, purge_slowly);
+    /// Covers G13.
+    second_purge_includes_the_first: directed::run(1, 10 * WARM_UP, purge_twice);
+    /// Covers G13.
+    subscription_purge_survives_a_power_loss: directed::run(1, 10 * WARM_UP, lose_power);
+    /// Covers G13.
+    purge_survives_the_loss_of_its_coordinator: directed::run(3, 10 * WARM_UP, kill_coordinator);
+    /// Covers G13.
+    purge_survives_a_layout_change: directed::run(4, 10 * WARM_UP, drain_coordinator);
+    /// Covers G13.
+    purge_continues_on_a_slow_network: directed::run(3, 10 * WARM_UP, purge_slowly);
 }
 
 async fn send(script: &Script, node: usize, target: &str, messages: Value) -> TestResult {

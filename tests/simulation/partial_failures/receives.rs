@@ -18,29 +18,38 @@ use tokio::time::{Instant, sleep};
 pub(super) const QUEUE: &str = "/queues/q";
 
 smoke_tests! {
-    h84_interrupted_zero_second_lease_is_not_a_failure:
+    /// Covers H84.
+    interrupted_zero_second_lease_is_not_a_failure:
         check_rule(3, interrupt_zero_lease, Rule::ZeroLeasesStartProvisional, "never received");
-    g24_priority_and_fairness_survive_failover: directed::run(3, MONITOR_INTERVAL, overtake_backlog);
-    h88_group_limit_survives_failover:
+    /// Covers G24.
+    priority_and_fairness_survive_failover: directed::run(3, MONITOR_INTERVAL, overtake_backlog);
+    /// Covers H88.
+    group_limit_survives_failover:
         check_rule(3, fail_over_at_group_limit, Rule::ReplicasEnforceGroupLimit, "G25");
-    h88_group_at_its_limit_does_not_block_others_after_failover:
+    /// Covers H88.
+    group_at_its_limit_does_not_block_others_after_failover:
         check_rule(3, fail_over_at_group_limit, Rule::SkippedMessagesCountAsInFlight, "overloaded");
-    h90_late_extensions_do_not_stall_a_limited_group:
+    /// Covers H90.
+    late_extensions_do_not_stall_a_limited_group:
         check_rule(3, race_late_extensions, Rule::LimitedLeasesAreNotRevived, "stalled");
-    h114_orphaned_grants_do_not_block_acks:
+    /// Covers H114.
+    orphaned_grants_do_not_block_acks:
         check_rule(3, ack_beside_orphans, Rule::UndeliverableLeasesDoNotBlockAcks, "G19");
-    h115_coalesced_receives_keep_their_keys:
+    /// Covers H115.
+    coalesced_receives_keep_their_keys:
         check_rule(3, retry_coalesced_receives, Rule::KeyedReceivesAreNotMerged, "the retries got");
-    h107_group_waits_for_an_ack_in_a_round_of_its_own:
+    /// Covers H107.
+    group_waits_for_an_ack_in_a_round_of_its_own:
         check_rule(3, ack_in_separate_round, Rule::AcksPrecedeTheNextLease, "was delivered");
-    f12_auto_ack_that_misses_a_majority_delivers_nothing:
+    auto_ack_that_misses_a_majority_delivers_nothing:
         check_rule(3, interrupt_auto_ack, Rule::AutoAckRequiresMajority, "was delivered");
 }
 
 slow_tests! {
     first_receive_time_survives_failover:
         directed::run(3, MONITOR_INTERVAL, redeliver_through_replica_that_missed_lease);
-    g26_rate_limit_survives_failover: directed::run(3, MONITOR_INTERVAL, poll_at_rate_limit);
+    /// Covers G26.
+    rate_limit_survives_failover: directed::run(3, MONITOR_INTERVAL, poll_at_rate_limit);
     keyed_receive_with_an_ack_takes_one_round_trip:
         directed::run(3, MONITOR_INTERVAL, ack_and_receive_over_slow_links);
     sends_wait_for_consumers_on_every_node: directed::run(3, MONITOR_INTERVAL, outrun_consumer);

@@ -17,11 +17,14 @@ const TOPIC: &str = "/topics/feed";
 const ROUNDS: usize = 5;
 
 smoke_tests! {
-    h161_changing_subscriptions_fails_no_publish:
+    /// Covers H161.
+    changing_subscriptions_fails_no_publish:
         check_rule(3, subscribe_under_load, Rule::SubscriptionSetsOverlap, "503");
-    h162_lagging_coordinator_skips_no_subscription:
+    /// Covers H162.
+    lagging_coordinator_skips_no_subscription:
         check_rule(3, publish_with_missed_set, Rule::ActivationsEndTheOverlap, "skipped");
-    h163_changing_settings_fails_no_forwarded_request:
+    /// Covers H163.
+    changing_settings_fails_no_forwarded_request:
         check_rule(5, change_settings_under_load, Rule::NewerRecordsAreFetched, "503");
 }
 

@@ -15,14 +15,17 @@ const REPLAY: &str = "/topics/feed/subscriptions/replay";
 const MESSAGES: u64 = 6_000;
 
 smoke_tests! {
-    h123_replay_includes_a_message_that_is_corrupt_on_one_replica:
+    /// Covers H123.
+    replay_includes_a_message_that_is_corrupt_on_one_replica:
         check_rule(3, replay_corrupt_message, Rule::BackfillsWaitForRepair, "incomplete");
 }
 
 slow_tests! {
-    h151_slow_replays_continue_while_the_cluster_grows:
+    /// Covers H151.
+    slow_replays_continue_while_the_cluster_grows:
         directed::run_with_joiners(5, 3, WARM_UP, replay_during_growth);
-    g30_long_replay_outlasts_its_request_and_its_node: directed::run(3, MONITOR_INTERVAL, replay_slowly);
+    /// Covers G30.
+    long_replay_outlasts_its_request_and_its_node: directed::run(3, MONITOR_INTERVAL, replay_slowly);
 }
 
 /// Flips a bit in a message while its node is down, and then replays the topic through that node.

@@ -16,13 +16,16 @@ use tokio::time::sleep;
 const MINUTE_MS: u64 = 60_000;
 
 smoke_tests! {
-    h91_new_dispatcher_does_not_repeat_a_tick:
+    /// Covers H91.
+    new_dispatcher_does_not_repeat_a_tick:
         check_rule(3, fail_over_after_tick, Rule::TicksAreDeduplicated, "sent again");
 }
 
 slow_tests! {
-    g27_thousand_ticks_survive_kills_and_clock_skew: directed::run(3, MONITOR_INTERVAL, tick_through_faults);
-    g27_outage_skips_only_ticks_past_their_deadline: directed::run(1, MONITOR_INTERVAL, restart_after_tick);
+    /// Covers G27.
+    thousand_ticks_survive_kills_and_clock_skew: directed::run(3, MONITOR_INTERVAL, tick_through_faults);
+    /// Covers G27.
+    outage_skips_only_ticks_past_their_deadline: directed::run(1, MONITOR_INTERVAL, restart_after_tick);
 }
 
 async fn sleep_until_wall(ms: u64) {

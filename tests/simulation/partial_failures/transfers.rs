@@ -18,15 +18,20 @@ use tokio::time::sleep;
 use turmoil::Sim;
 
 smoke_tests! {
-    h75_link_keeps_delivering_when_publisher_cannot_reach_dispatcher:
+    /// Covers H75.
+    link_keeps_delivering_when_publisher_cannot_reach_dispatcher:
         check_rule(5, publish_behind_cut, Rule::CoordinatorsRunLinks, "did not reach the linked queue");
-    h78_slow_move_leaves_no_message_in_both_queues:
+    /// Covers H78.
+    slow_move_leaves_no_message_in_both_queues:
         check_rule(3, move_large_groups, Rule::MovesStopBetweenMessages, "in both queues");
-    h152_restart_during_a_move_leaves_no_message_in_both_queues:
+    /// Covers H152.
+    restart_during_a_move_leaves_no_message_in_both_queues:
         check_rule(3, restart_source_during_move, Rule::MovesDelayShutdown, "in both queues");
-    h79_link_copies_one_attempt_of_a_keyed_publish:
+    /// Covers H79.
+    link_copies_one_attempt_of_a_keyed_publish:
         check_rule(3, retry_across_two_failovers, Rule::LinksPinKeyedMessages, "arrived 2 times");
-    h87_move_task_survives_its_dispatcher:
+    /// Covers H87.
+    move_task_survives_its_dispatcher:
         check_rule(3, kill_dispatcher_during_task, Rule::MoveTasksWaitForLeases, "left behind");
 }
 

@@ -15,9 +15,11 @@ const QUEUE: &str = "/queues/q";
 const WEBHOOK: &str = "/queues/q/push";
 
 slow_tests! {
-    h94_deleted_webhook_gets_no_later_message:
+    /// Covers H94.
+    deleted_webhook_gets_no_later_message:
         check_rule(3, send_after_deletion, Rule::WebhooksUseCurrentRecord, "was pushed");
-    g28_new_dispatcher_repeats_a_request_in_progress: directed::run(3, MONITOR_INTERVAL, fail_over_during_request);
+    /// Covers G28.
+    new_dispatcher_repeats_a_request_in_progress: directed::run(3, MONITOR_INTERVAL, fail_over_during_request);
 }
 
 async fn send(script: &Script, node: usize, body: &str) -> TestResult {

@@ -325,7 +325,7 @@ fn durations_are_rounded_up_to_readable_units() {
 }
 
 #[tokio::test]
-async fn r35_retention_restarts_on_dead_lettering_and_redrive() {
+async fn retention_restarts_on_dead_lettering_and_redrive() {
     let (broker, clock) = broker_and_clock();
     let ana = user(&broker, "ana").await;
     let short_retention = QueueChange { retention_seconds: Some(100), ..QueueChange::default() };
@@ -431,7 +431,7 @@ async fn count_in_target(broker: &Broker, caller: &Caller) -> usize {
 }
 
 #[tokio::test]
-async fn r35_redriven_message_is_moved_without_its_old_ttl() {
+async fn redriven_message_is_moved_without_its_old_ttl() {
     let (broker, clock) = broker_and_clock();
     let ana = create_two_queues(&broker).await;
     let message = OutgoingMessage {
@@ -448,7 +448,7 @@ async fn r35_redriven_message_is_moved_without_its_old_ttl() {
 }
 
 #[tokio::test]
-async fn r34_move_retried_after_target_purge_stores_message_again() {
+async fn move_retried_after_target_purge_stores_message_again() {
     use tertulia_replication::operations::send::Sender;
     let broker = broker();
     let ana = create_two_queues(&broker).await;

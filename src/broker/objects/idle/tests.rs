@@ -92,8 +92,9 @@ impl Fixture {
     }
 }
 
+/// Covers G29.
 #[tokio::test]
-async fn g29_sends_and_wall_clock_steps_do_not_affect_expiry() {
+async fn sends_and_wall_clock_steps_do_not_affect_expiry() {
     let mut fixture = Fixture::new().await;
     let link = SubscriptionChange { deliver_to: Some("q".into()), ..Default::default() };
     fixture.broker.subscriptions.put_subscription(&fixture.ana, "t", "link", &link).await.unwrap();
@@ -109,7 +110,7 @@ async fn g29_sends_and_wall_clock_steps_do_not_affect_expiry() {
 
 /// The second use needs no write, and still gets a full idle period.
 #[tokio::test]
-async fn f66_one_renewal_covers_later_uses_and_keeps_the_etag() {
+async fn one_renewal_covers_later_uses_and_keeps_the_etag() {
     let mut fixture = Fixture::new().await;
     let catalog = fixture.broker.records.catalog.clone();
     let sources = [QUEUE, SUBSCRIPTION];
@@ -129,7 +130,7 @@ async fn f66_one_renewal_covers_later_uses_and_keeps_the_etag() {
 }
 
 #[tokio::test]
-async fn f66_use_wins_against_a_deletion_that_is_already_due() {
+async fn use_wins_against_a_deletion_that_is_already_due() {
     let mut fixture = Fixture::new().await;
     let mut due = Vec::new();
     while due.is_empty() {
@@ -143,7 +144,7 @@ async fn f66_use_wins_against_a_deletion_that_is_already_due() {
 }
 
 #[tokio::test]
-async fn f67_suspension_of_the_node_is_not_idle_time() {
+async fn suspension_of_the_node_is_not_idle_time() {
     let mut fixture = Fixture::new().await;
     fixture.run(1).await;
     fixture.clock.advance_ms(3_600_000);
@@ -151,7 +152,7 @@ async fn f67_suspension_of_the_node_is_not_idle_time() {
 }
 
 #[tokio::test]
-async fn f68_lease_blocks_expiry_and_its_settlement_is_a_use() {
+async fn lease_blocks_expiry_and_its_settlement_is_a_use() {
     let mut fixture = Fixture::new().await;
     fixture.send().await;
     let receipt = fixture.receive(QUEUE).await.unwrap().remove(0).receipt.unwrap();

@@ -87,7 +87,7 @@ async fn user_who_becomes_last_admin_keeps_its_queues() {
 }
 
 #[tokio::test]
-async fn f5_queue_with_cancelable_deletion_keeps_its_owner() {
+async fn queue_with_cancelable_deletion_keeps_its_owner() {
     let Fixture { broker, root, eva } = setup().await;
     broker.objects.put_queue(&eva, "q", QueueChange::default()).await.unwrap();
     broker.producer.send(&eva, "q", one_message(), Durability::Quorum, None).await.unwrap();
@@ -97,7 +97,7 @@ async fn f5_queue_with_cancelable_deletion_keeps_its_owner() {
 }
 
 #[tokio::test]
-async fn f5_subscription_deleted_while_topic_is_sealed_leaves_reader_set() {
+async fn subscription_deleted_while_topic_is_sealed_leaves_reader_set() {
     let Fixture { broker, root, eva } = setup().await;
     let topic =
         broker.objects.put_topic(&eva, "news", TopicChange::default()).await.unwrap().1.record;

@@ -522,7 +522,7 @@ async fn deleting_queue_deletes_its_source_subscriptions() {
 }
 
 #[tokio::test]
-async fn f17_recreated_topic_has_no_subscriptions() {
+async fn recreated_topic_has_no_subscriptions() {
     let Fixture { broker, ana, eva, .. } = setup().await;
     let topic_key = RecordKey::new(Kind::Topic, "news");
     let old = put(&broker, &eva, "a", &defaults()).await;
@@ -621,7 +621,7 @@ async fn topic_and_subscriptions_can_be_deleted_concurrently() {
 }
 
 #[tokio::test]
-async fn r45_user_without_subscribe_permission_sees_no_messages() {
+async fn user_without_subscribe_permission_sees_no_messages() {
     let Fixture { broker, root, ana, eva } = setup().await;
     put(&broker, &eva, "a", &defaults()).await;
     broker.grants.delete_topic_grant(&ana, "news", "*").await.unwrap();
@@ -639,7 +639,7 @@ async fn r45_user_without_subscribe_permission_sees_no_messages() {
 
 /// The subscription is deleted before its creation completes.
 #[tokio::test]
-async fn r36_subscription_deleted_while_starting_is_not_a_reader() {
+async fn subscription_deleted_while_starting_is_not_a_reader() {
     let Fixture { broker, eva, .. } = setup().await;
     put(&broker, &eva, "a", &defaults()).await;
     force_state(&broker, "a", RecordState::Live, Phase::Starting).await;

@@ -205,7 +205,7 @@ async fn list_returns_only_visible_topics() {
 }
 
 #[tokio::test]
-async fn f5_interrupted_deletion_is_completed() {
+async fn interrupted_deletion_is_completed() {
     let Fixture { broker, ana, .. } = setup().await;
     let change = SubscriptionChange::default();
     for deletion in [DeletionState::Discard, DeletionState::IfEmpty] {

@@ -11,7 +11,7 @@ use tertulia_base::ids::RequesterId;
 /// that receives the message later must mark it as pending for `SUB`. Otherwise, its description would
 /// imply that `SUB` has settled the message.
 #[test]
-fn r36_backfilled_message_is_pending_on_late_replica() {
+fn backfilled_message_is_pending_on_late_replica() {
     const OLD_SUB: SubscriptionId = SubscriptionId([9; 16]);
     for is_leased in [false, true] {
         let (mut a, mut b) = replica_pair(StreamKind::Topic, rules());
@@ -85,7 +85,7 @@ fn put_subscriptions(set: &SubscriptionSet, replicas: [&mut TestReplica; 2]) {
 /// Replica B has not backfilled `SUB` yet, so its messages are pending only for `OLD_SUB`. Replica
 /// A must not conclude from this that `SUB` has settled them.
 #[test]
-fn r36_backfilling_reader_reports_nothing_as_settled() {
+fn backfilling_reader_reports_nothing_as_settled() {
     const OLD_SUB: SubscriptionId = SubscriptionId([9; 16]);
     let (mut a, mut b) = replica_pair(StreamKind::Topic, rules());
     let new_set = |version, ids: &[SubscriptionId], backfilling: &[SubscriptionId]| {
@@ -129,7 +129,7 @@ fn r36_backfilling_reader_reports_nothing_as_settled() {
 /// local one, because a row stored under the remote timestamp would leak when the message is
 /// deleted.
 #[test]
-fn f1_backfill_uses_local_timestamp_of_keyed_message() {
+fn backfill_uses_local_timestamp_of_keyed_message() {
     const OLD_SUB: SubscriptionId = SubscriptionId([9; 16]);
     let (mut a, _) = replica_pair(StreamKind::Topic, rules());
     let dot = Dot::Keyed(KeyedId([7; 16]));

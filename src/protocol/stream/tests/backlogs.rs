@@ -44,7 +44,7 @@ fn add_later_key(header: &mut Header, n: u64) {
 }
 
 #[test]
-fn r32_paged_purge_spares_later_messages() {
+fn paged_purge_spares_later_messages() {
     let mut replica = with_backlog(|header, n| {
         if n % 2 == 0 {
             add_key(header, n);
@@ -73,7 +73,7 @@ fn r32_paged_purge_spares_later_messages() {
 
 /// The pages of replicas that differ add up to more than one step.
 #[test]
-fn r32_repeated_purge_request_makes_progress() {
+fn repeated_purge_request_makes_progress() {
     let mut replica = with_backlog(add_key);
     let dots = replica.stream.list_all_for_purge(Q);
     let mut left = BACKLOG;
@@ -89,7 +89,7 @@ fn r32_repeated_purge_request_makes_progress() {
 }
 
 #[test]
-fn r32_listing_after_a_restart_omits_later_messages() {
+fn listing_after_a_restart_omits_later_messages() {
     let mut replica = with_backlog(add_key);
     let earlier = replica.stream.list_all_for_purge(Q);
     (0..BACKLOG).for_each(|_| send(&mut replica, 0, add_later_key));

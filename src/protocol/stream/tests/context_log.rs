@@ -48,7 +48,7 @@ fn open_gaps_keep_writes_small() {
 }
 
 #[test]
-fn f92_log_does_not_bring_back_a_forgotten_copy() {
+fn log_does_not_bring_back_a_forgotten_copy() {
     let mut replica = TestReplica::new();
     forward(&mut replica, 2..600);
     let position = *replica.messages.keys().last().unwrap();

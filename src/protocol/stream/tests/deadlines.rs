@@ -52,7 +52,7 @@ fn hours(count: i64) -> i64 {
 }
 
 #[test]
-fn f11_message_copied_to_new_node_keeps_its_deadlines() {
+fn message_copied_to_new_node_keeps_its_deadlines() {
     let mut replica = TestReplica::new();
     replica.state_at(0, hours(10));
     let changes = replica.stream.merge_messages(
@@ -79,7 +79,7 @@ fn f11_message_copied_to_new_node_keeps_its_deadlines() {
 }
 
 #[test]
-fn f11_clock_step_does_not_shorten_retention_on_new_replica() {
+fn clock_step_does_not_shorten_retention_on_new_replica() {
     let mut old = replica_with(Header { ttl_ms: 0, ..delayed_header() });
     old.state_at(HOUR_MS, hours(900));
     let stored = StoredMessage::from_bytes(old.messages.values().next().unwrap()).unwrap();
@@ -99,7 +99,7 @@ fn f11_clock_step_does_not_shorten_retention_on_new_replica() {
 }
 
 #[test]
-fn f11_downtime_counts_toward_delays_and_ttls() {
+fn downtime_counts_toward_delays_and_ttls() {
     let mut replica = replica_with(delayed_header());
     replica.restart(Incarnation(2), 5);
     assert_eq!(replica.state_at(5, hours(11)), MessageState::Delayed);
@@ -108,7 +108,7 @@ fn f11_downtime_counts_toward_delays_and_ttls() {
 }
 
 #[test]
-fn f11_backward_clock_step_does_not_postpone_deadlines() {
+fn backward_clock_step_does_not_postpone_deadlines() {
     let mut replica = replica_with(delayed_header());
     assert_eq!(replica.state_at(12 * HOUR_MS - 1, hours(-900)), MessageState::Delayed);
     assert_eq!(replica.state_at(12 * HOUR_MS, hours(-900)), MessageState::Ready);
@@ -116,7 +116,7 @@ fn f11_backward_clock_step_does_not_postpone_deadlines() {
 }
 
 #[test]
-fn f11_deadlines_recover_after_clock_correction() {
+fn deadlines_recover_after_clock_correction() {
     let mut replica = replica_with(delayed_header());
     assert_eq!(replica.state_at(1, hours(900)), MessageState::Expired);
     assert_eq!(replica.state_at(2, 2), MessageState::Delayed);
@@ -124,7 +124,7 @@ fn f11_deadlines_recover_after_clock_correction() {
 }
 
 #[test]
-fn f11_clock_step_never_shortens_retention() {
+fn clock_step_never_shortens_retention() {
     let mut replica = replica_with(message_header(DOT, SENT_MS));
     replica.state_at(1, hours(90_000));
     assert_eq!(replica.retained_until_ms(HOUR_MS), HOUR_MS);
@@ -139,8 +139,9 @@ fn f11_clock_step_never_shortens_retention() {
     assert_eq!(replica.retained_until_ms(HOUR_MS), HOUR_MS + 60);
 }
 
+/// Covers H106.
 #[test]
-fn h106_f75_retry_through_node_with_slow_clock_does_not_expire_the_message() {
+fn retry_through_node_with_slow_clock_does_not_expire_the_message() {
     use crate::op::{Purpose, SettleAction};
     let run = || {
         let mut replica = replica_with(message_header(DOT, SENT_MS));
@@ -187,7 +188,7 @@ fn remotely_leased_message_is_deferred_then_picked() {
 }
 
 #[test]
-fn f94_late_settlement_does_not_undo_the_retention_of_a_backoff() {
+fn late_settlement_does_not_undo_the_retention_of_a_backoff() {
     use crate::op::{ReleaseOutcome, SettleAction};
     let requeue = SettleAction::Release { outcome: ReleaseOutcome::Requeue, delay_ms: None };
     let extend = SettleAction::Extend { duration_ms: 100 };
@@ -223,7 +224,7 @@ fn late_extension_does_not_restart_the_retention_of_a_dead_letter() {
 }
 
 #[test]
-fn f94_group_is_retained_after_its_delayed_head_is_purged() {
+fn group_is_retained_after_its_delayed_head_is_purged() {
     let rules = DeliveryRules { ordering: Ordering::Group, retention_ms: HOUR_MS, ..rules() };
     let mut replica = TestReplica::with_rules(StreamKind::Queue, rules);
     let group = Some(GroupHash([1; 16]));
@@ -243,7 +244,7 @@ fn f94_group_is_retained_after_its_delayed_head_is_purged() {
 }
 
 #[test]
-fn f94_wrong_time_of_a_change_does_not_shorten_the_retention_of_dead_letters() {
+fn wrong_time_of_a_change_does_not_shorten_the_retention_of_dead_letters() {
     use crate::op::{ReleaseOutcome, SettleAction};
     let held = DeliveryRules { has_dead_letter_queue: true, ..rules() };
     let retained_until_ms = |dead_letters_ms| {

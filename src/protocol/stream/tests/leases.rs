@@ -24,9 +24,9 @@ fn lease_op(requester: u8, counter: u64, dot: LeaseDot, duration_ms: u64) -> Lea
 }
 
 /// Regression test: after a restart, the replica loaded an older, expired lease and would have
-/// granted the message again while another consumer had it leased.
+/// granted the message again while another consumer had it leased. Covers G3.
 #[test]
-fn g3_r24_restart_keeps_latest_lease() {
+fn restart_keeps_latest_lease() {
     let (mut a, _) = replica_pair(StreamKind::Queue, rules());
     a.send(1);
     a.send(2);
@@ -54,7 +54,7 @@ fn g3_r24_restart_keeps_latest_lease() {
 /// Regression test: the message stayed marked as corrupt, and the replica kept requesting its
 /// payload.
 #[test]
-fn r27_lease_payload_repairs_corrupt_keyed_message() {
+fn lease_payload_repairs_corrupt_keyed_message() {
     let (mut a, _) = replica_pair(StreamKind::Queue, rules());
     let dot = Dot::Keyed(KeyedId([7; 16]));
     let (_, changes) = a.stream.store(&store_op(vec![envelope(dot, 1)]), LIMITS, 0, true).unwrap();
@@ -70,7 +70,7 @@ fn r27_lease_payload_repairs_corrupt_keyed_message() {
 }
 
 #[test]
-fn f42_only_lease_that_ends_during_downtime_is_not_a_failure() {
+fn only_lease_that_ends_during_downtime_is_not_a_failure() {
     for (duration_ms, failures) in [(10, 1), (20, 0), (30, 1)] {
         let mut replica = TestReplica::new();
         replica.send(1);
@@ -87,7 +87,7 @@ fn f42_only_lease_that_ends_during_downtime_is_not_a_failure() {
 
 /// A replica misses the end of a lease, and everything that follows it [ReadsMergeLeaseStates].
 #[test]
-fn f87_read_ignores_a_lease_that_a_later_delivery_has_replaced() {
+fn read_ignores_a_lease_that_a_later_delivery_has_replaced() {
     let poison = SettleAction::Release { outcome: ReleaseOutcome::Poison, delay_ms: None };
     let cases = [
         (vec![poison, SettleAction::Redrive], REQUEUE, MessageState::Ready),
@@ -116,7 +116,7 @@ fn f87_read_ignores_a_lease_that_a_later_delivery_has_replaced() {
 }
 
 #[test]
-fn f112_lease_ends_only_if_a_majority_has_replaced_it() {
+fn lease_ends_only_if_a_majority_has_replaced_it() {
     let view = View::new(ViewId::NONE, vec![(0..3).map(NodeId).collect()]);
     let mut stale = TestReplica::new();
     let mut current = TestReplica::new();
@@ -149,7 +149,7 @@ fn f112_lease_ends_only_if_a_majority_has_replaced_it() {
 }
 
 #[test]
-fn f112_copied_release_keeps_its_holder_and_delay() {
+fn copied_release_keeps_its_holder_and_delay() {
     let view = View::new(ViewId::NONE, vec![(0..3).map(NodeId).collect()]);
     let mut replica = TestReplica::new();
     replica.send(1);

@@ -7,7 +7,7 @@ use crate::stream::*;
 use tertulia_base::ids::Generation;
 
 #[test]
-fn f11_delayed_message_is_not_leased_early_even_after_restart() {
+fn delayed_message_is_not_leased_early_even_after_restart() {
     let mut replica = TestReplica::new();
     replica.send_with(1, 100, |h| h.delay_ms = 1_000);
     assert!(replica.receive(1, 500, 1_099).is_empty());
@@ -23,7 +23,7 @@ fn f11_delayed_message_is_not_leased_early_even_after_restart() {
 }
 
 #[test]
-fn f18_expired_message_is_dropped_instead_of_delivered() {
+fn expired_message_is_dropped_instead_of_delivered() {
     let mut replica = TestReplica::new();
     replica.send_with(1, 0, |h| h.ttl_ms = 1_000);
     replica.send_with(2, 0, |h| h.ttl_ms = 1_000);
@@ -64,7 +64,7 @@ fn failures_count_toward_dead_lettering_but_requeues_do_not() {
 }
 
 #[test]
-fn f19_expired_leases_count_toward_dead_lettering() {
+fn expired_leases_count_toward_dead_lettering() {
     let mut replica =
         TestReplica::with_rules(StreamKind::Queue, DeliveryRules { max_failures: 2, ..rules() });
     replica.send(1);
@@ -214,8 +214,9 @@ fn retire_keys(replica: &mut TestReplica, now_ms: u64) {
     replica.commit(changes);
 }
 
+/// Covers G8.
 #[test]
-fn g8_same_key_deduplicates_retry_and_rejects_other_content() {
+fn same_key_deduplicates_retry_and_rejects_other_content() {
     let mut replica = TestReplica::new();
     let first = keyed_envelope(7, 0, 1);
     let dot = first.header.dot;
@@ -257,7 +258,7 @@ fn g8_same_key_deduplicates_retry_and_rejects_other_content() {
 }
 
 #[test]
-fn r32_purge_removes_exactly_the_seen_messages_even_if_leased() {
+fn purge_removes_exactly_the_seen_messages_even_if_leased() {
     let mut replica = TestReplica::new();
     let old: Vec<Dot> = (1..=5).map(|n| replica.send(n)).collect();
     let leased = replica.receive(2, 60_000, 0);
@@ -290,7 +291,7 @@ fn r32_purge_removes_exactly_the_seen_messages_even_if_leased() {
 }
 
 #[test]
-fn f25_leased_or_failed_message_blocks_its_group() {
+fn leased_or_failed_message_blocks_its_group() {
     let mut replica = TestReplica::with_rules(
         StreamKind::Queue,
         DeliveryRules { ordering: Ordering::Group, max_failures: 2, ..rules() },
@@ -325,7 +326,7 @@ fn f25_leased_or_failed_message_blocks_its_group() {
 }
 
 #[test]
-fn f25_leased_dead_letter_does_not_block_group_after_restart() {
+fn leased_dead_letter_does_not_block_group_after_restart() {
     let mut replica = TestReplica::with_rules(
         StreamKind::Queue,
         DeliveryRules { ordering: Ordering::Group, max_failures: 1, ..rules() },

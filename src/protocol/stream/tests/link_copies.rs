@@ -26,7 +26,7 @@ impl TestReplica {
 }
 
 #[test]
-fn f17_copy_is_deduplicated_at_any_later_time() {
+fn copy_is_deduplicated_at_any_later_time() {
     let mut replica = TestReplica::new();
     assert_eq!(replica.store(forwarded_message(1), 0), StoreVote::Stored);
     replica.ack(30);
@@ -44,7 +44,7 @@ fn f17_copy_is_deduplicated_at_any_later_time() {
 }
 
 #[test]
-fn f1_settlement_does_not_affect_next_message_with_same_key() {
+fn settlement_does_not_affect_next_message_with_same_key() {
     let mut replica = TestReplica::new();
     let now_ms = LIMITS.dedup_window_ms;
     replica.store(keyed_envelope(7, 1, 0), 0);
@@ -62,7 +62,7 @@ fn f1_settlement_does_not_affect_next_message_with_same_key() {
 }
 
 #[test]
-fn f17_copy_is_forgotten_after_original_is_seen_settled_twice() {
+fn copy_is_forgotten_after_original_is_seen_settled_twice() {
     let mut replica = TestReplica::new();
     replica.store(forwarded_message(0), 0);
     assert_eq!(
@@ -96,7 +96,7 @@ fn f17_copy_is_forgotten_after_original_is_seen_settled_twice() {
 }
 
 #[test]
-fn f17_source_reports_which_messages_are_settled() {
+fn source_reports_which_messages_are_settled() {
     let mut replica = TestReplica::new();
     let dots = [replica.send(1), replica.send(2)];
     replica.ack(3);

@@ -78,7 +78,7 @@ fn requeued_message_keeps_its_turn() {
 }
 
 #[test]
-fn f42_detached_lease_costs_no_turn() {
+fn detached_lease_costs_no_turn() {
     for action in [DETACH, SettleAction::ExtendDetached { duration_ms: 1 }] {
         assert_order(&[FAILED, FAILED, FAILED, action], [1, 2, 1_000]);
     }
@@ -94,7 +94,7 @@ fn message_that_was_handed_back_keeps_its_place() {
 }
 
 #[test]
-fn r61_suspect_keeps_its_place_until_it_is_postponed() {
+fn suspect_keeps_its_place_until_it_is_postponed() {
     assert_order(&[EXPIRE, EXPIRE, REQUEUE, REQUEUE], [1, 2, 1_000]);
     assert_order(&[EXPIRE, REQUEUE], [2, 1, 1_000]);
     assert_order(&[EXPIRE, EXPIRE, DELAY], [2, 1, 1_000]);

@@ -24,8 +24,9 @@ fn settle_on_first_only(a: &mut TestReplica, b: &mut TestReplica) -> Dot {
     dot
 }
 
+/// Covers G18.
 #[test]
-fn r13_g18_corrupt_replica_settles_nothing_and_refetches_messages() {
+fn corrupt_replica_settles_nothing_and_refetches_messages() {
     let (mut a, mut b) = replica_pair(StreamKind::Queue, rules());
     let settled = settle_on_first_only(&mut a, &mut b);
     let lost = a.send(2);
@@ -47,7 +48,7 @@ fn r13_g18_corrupt_replica_settles_nothing_and_refetches_messages() {
 /// replica had meanwhile leased the message to another consumer and learned of the first replica's
 /// vote through repair.
 #[test]
-fn f4_message_settled_by_repair_accepts_only_active_holders_ack() {
+fn message_settled_by_repair_accepts_only_active_holders_ack() {
     let (mut a, mut b) = replica_pair(StreamKind::Queue, rules());
     // This receive makes b's next requester id differ from a's first.
     assert!(b.receive(1, 1_000, 0).is_empty(), "b should have no messages yet");
@@ -66,7 +67,7 @@ fn f4_message_settled_by_repair_accepts_only_active_holders_ack() {
 }
 
 #[test]
-fn r36_description_for_other_subscription_set_settles_nothing() {
+fn description_for_other_subscription_set_settles_nothing() {
     let (mut a, mut b) = replica_pair(StreamKind::Queue, rules());
     let dot = settle_on_first_only(&mut a, &mut b);
     let settled = DotSet::from_iter([dot]);
@@ -89,7 +90,7 @@ fn r36_description_for_other_subscription_set_settles_nothing() {
 /// never pending for any of its readers. This must not be taken as proof that they are settled,
 /// whether they are keyed or sequenced.
 #[test]
-fn r36_conflicting_sets_with_same_version_settle_nothing() {
+fn conflicting_sets_with_same_version_settle_nothing() {
     const OTHER: SubscriptionId = SubscriptionId([77; 16]);
     let (mut a, mut c) = replica_pair(StreamKind::Topic, rules());
     for (replica, id) in [(&mut a, SUB), (&mut c, OTHER)] {
@@ -123,7 +124,7 @@ fn r36_conflicting_sets_with_same_version_settle_nothing() {
 }
 
 #[test]
-fn f23_replica_rejects_message_matched_against_newer_subscriptions() {
+fn replica_rejects_message_matched_against_newer_subscriptions() {
     let (mut a, mut b) = replica_pair(StreamKind::Topic, rules());
     let mut set = SubscriptionSet { version: 1, ..SubscriptionSet::default() };
     set.filters.insert(SUB, ReaderFilter::All);
@@ -199,7 +200,7 @@ fn repaired_message_is_deliverable_again() {
 /// Found by simulation seed 1218: once a request had picked a corrupt dead letter, no later request
 /// could receive it [CorruptIsNotAbsent].
 #[test]
-fn r13_corrupt_dead_letter_is_deliverable_after_repair() {
+fn corrupt_dead_letter_is_deliverable_after_repair() {
     let (mut a, _) = replica_pair(StreamKind::Queue, rules());
     let dot = a.send(1);
     let position = *a.messages.keys().next().unwrap();
@@ -228,7 +229,7 @@ fn r13_corrupt_dead_letter_is_deliverable_after_repair() {
 /// Found by the corruption campaign: a message that had lost both its payload and its delivery
 /// metadata was restored without its delay, TTL and group [CorruptIsNotAbsent].
 #[test]
-fn r13_restored_message_keeps_delay_ttl_and_group() {
+fn restored_message_keeps_delay_ttl_and_group() {
     let (mut a, _) =
         replica_pair(StreamKind::Queue, DeliveryRules { ordering: Ordering::Group, ..rules() });
     let group = Some(GroupHash([1; 16]));
@@ -261,7 +262,7 @@ fn r13_restored_message_keeps_delay_ttl_and_group() {
 /// The first message of a group reached only one replica, where it became corrupt
 /// [CorruptIsNotAbsent].
 #[test]
-fn r13_discarding_corrupt_message_unblocks_group() {
+fn discarding_corrupt_message_unblocks_group() {
     let (mut a, _) =
         replica_pair(StreamKind::Queue, DeliveryRules { ordering: Ordering::Group, ..rules() });
     let group = Some(GroupHash([1; 16]));
@@ -357,7 +358,7 @@ fn missed_failure_is_propagated_and_leads_to_dead_lettering() {
 /// A third replica is catching up. While a message is in flight to it, the other replicas settle
 /// the message and then forget it because the third replica does not have it.
 #[test]
-fn f1_late_repair_does_not_resurrect_forgotten_message() {
+fn late_repair_does_not_resurrect_forgotten_message() {
     let (mut a, mut c) = replica_pair(StreamKind::Queue, rules());
     let id = KeyedId([7; 16]);
     let now_ms = 5_000;
@@ -388,7 +389,7 @@ fn f1_late_repair_does_not_resurrect_forgotten_message() {
 }
 
 #[test]
-fn r24_idle_stream_is_copied_in_one_step() {
+fn idle_stream_is_copied_in_one_step() {
     let (mut a, mut b) = replica_pair(StreamKind::Queue, rules());
     assert!(a.stream.idle_snapshot().is_some_and(|idle| idle.is_unused()));
     let dot = a.send(1);
@@ -412,7 +413,7 @@ fn r24_idle_stream_is_copied_in_one_step() {
 /// A lease request carrying the payload is still in flight when the other replicas forget the
 /// settled message.
 #[test]
-fn f1_late_lease_request_does_not_resurrect_forgotten_message() {
+fn late_lease_request_does_not_resurrect_forgotten_message() {
     let mut replica = TestReplica::new();
     let envelope = envelope(Dot::Keyed(KeyedId([7; 16])), 1);
     let position = (envelope.header.hlc, envelope.header.dot);

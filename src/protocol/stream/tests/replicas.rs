@@ -565,7 +565,7 @@ proptest! {
 /// B and C count two failures, which is the limit, while A counts one. Unless A learns their count,
 /// it requests leases forever and never dead-letters the message.
 #[test]
-fn r28_replica_dead_letters_message_after_learning_of_missed_failure() {
+fn replica_dead_letters_message_after_learning_of_missed_failure() {
     let mut cluster = Cluster::new();
     let dot = cluster.replicas[0].stream.next_dot(0);
     cluster.store(0, dot, 7);
@@ -583,7 +583,7 @@ fn r28_replica_dead_letters_message_after_learning_of_missed_failure() {
 /// A message reaches the failure limit. B and C dead-letter and redrive it. A misses both events
 /// and tries to dead-letter it.
 #[test]
-fn r28_replica_that_missed_redrive_does_not_dead_letter_again() {
+fn replica_that_missed_redrive_does_not_dead_letter_again() {
     let mut cluster = Cluster::new();
     let dot = cluster.replicas[0].stream.next_dot(0);
     cluster.store(0, dot, 7);

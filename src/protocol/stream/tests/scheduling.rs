@@ -30,7 +30,7 @@ fn numbers(items: &[SettleItem]) -> Vec<u64> {
 }
 
 #[test]
-fn f56_priority_overtakes_a_backlog_on_disk_also_after_a_restart() {
+fn priority_overtakes_a_backlog_on_disk_also_after_a_restart() {
     let mut replica = TestReplica::new();
     let backlog = WINDOW_MESSAGES_MAX as u64 + 10;
     send(&mut replica, &vec![(0, 0); backlog as usize]);
@@ -50,7 +50,7 @@ fn redelivery_waits_only_for_its_own_priority() {
 }
 
 #[test]
-fn f56_groups_and_ungrouped_messages_take_turns() {
+fn groups_and_ungrouped_messages_take_turns() {
     let mut replica = fair(usize::MAX);
     send(&mut replica, &[(0, 0), (0, 0), (0, 0), (1, 0), (1, 0), (1, 0), (2, 0), (2, 0)]);
     for expected in [0, 3, 6, 1, 4, 7, 2, 5] {
@@ -76,7 +76,7 @@ fn ungrouped_messages_on_disk_get_their_turn() {
 }
 
 #[test]
-fn f57_picked_messages_count_toward_the_limit_until_they_are_returned_or_corrupt() {
+fn picked_messages_count_toward_the_limit_until_they_are_returned_or_corrupt() {
     let mut replica = fair(1);
     send(&mut replica, &[(1, 0), (1, 0)]);
     let (first, _) = replica.stream.pick(Q, 2, 0).pop().unwrap();
@@ -88,7 +88,7 @@ fn f57_picked_messages_count_toward_the_limit_until_they_are_returned_or_corrupt
 }
 
 #[test]
-fn f57_limit_applies_within_one_request_and_to_late_extensions() {
+fn limit_applies_within_one_request_and_to_late_extensions() {
     let mut replica = fair(2);
     send(&mut replica, &[(1, 0); 4]);
     let positions = replica.messages.keys().copied().collect();
@@ -114,7 +114,7 @@ fn reader_that_learns_its_ordering_late_counts_existing_leases() {
 }
 
 #[test]
-fn f58_bucket_refills_evenly_and_wakes_consumers() {
+fn bucket_refills_evenly_and_wakes_consumers() {
     let limited = |messages, period_ms| DeliveryRules {
         rate_limit: Some(RateLimit { messages, period_ms }),
         ..rules()
@@ -141,7 +141,7 @@ fn f58_bucket_refills_evenly_and_wakes_consumers() {
 }
 
 #[test]
-fn f56_deferred_message_counts_as_in_flight_only_in_place_of_a_lease() {
+fn deferred_message_counts_as_in_flight_only_in_place_of_a_lease() {
     for (is_in_flight, expected) in [(true, vec![]), (false, vec![1])] {
         let mut replica = fair(1);
         send(&mut replica, &[(1, 0), (1, 0)]);

@@ -319,25 +319,28 @@ const SHRINK: [u8; 2] = [0b111, 0b11];
 /// for a cluster that grows from three nodes to five.
 const GROW: [u8; 2] = [0b1, 0b111];
 
+/// Covers G9.
 #[test]
-fn g9_r37_single_decision_while_acceptor_is_replaced() {
+fn single_decision_while_acceptor_is_replaced() {
     assert_holds("replacing an acceptor", AcceptorChange::new(REPLACE, 0b1, None));
 }
 
+/// Covers G9.
 #[test]
-fn g9_r37_single_decision_while_acceptor_leaves() {
+fn single_decision_while_acceptor_leaves() {
     assert_holds("removing an acceptor", AcceptorChange::new(SHRINK, 0b100, None));
 }
 
+/// Covers G9.
 #[test]
-fn g9_r37_single_decision_while_acceptors_are_added() {
+fn single_decision_while_acceptors_are_added() {
     assert_holds("adding acceptors", AcceptorChange::new(GROW, 0b1, None));
     let model = AcceptorChange { copies_state: false, ..AcceptorChange::new(GROW, 0b1, None) };
     assert_violates("adding acceptors that copy nothing", model, SINGLE_DECISION);
 }
 
 #[test]
-fn r37_ignoring_promise_during_copy_allows_two_decisions() {
+fn ignoring_promise_during_copy_allows_two_decisions() {
     let model = AcceptorChange::new(REPLACE, 0b1, Some(Rule::AcceptorsHonorPromises));
     assert_violates("replacing an acceptor, copying below a promise", model, SINGLE_DECISION);
 }

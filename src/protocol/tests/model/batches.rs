@@ -245,13 +245,15 @@ impl Model for Batches {
 const SINGLE_HOLDER: &str = "each message has at most one lease holder";
 const ACK_IS_FINAL: &str = "an acknowledged message is not redelivered";
 
+/// Covers G3 and G4.
 #[test]
-fn g3_g4_batched_messages_are_leased_independently() {
+fn batched_messages_are_leased_independently() {
     assert_holds("batch lease", Batches::new(Variant::Correct));
 }
 
+/// Covers G3.
 #[test]
-fn g3_treating_partial_grant_as_full_allows_two_holders() {
+fn treating_partial_grant_as_full_allows_two_holders() {
     assert_violates(
         "batch lease, partial grant treated as full",
         Batches::new(Variant::PartialAsFull),
@@ -259,8 +261,9 @@ fn g3_treating_partial_grant_as_full_allows_two_holders() {
     );
 }
 
+/// Covers H6.
 #[test]
-fn h06_f4_without_lease_check_acked_batch_message_is_redelivered() {
+fn without_lease_check_acked_batch_message_is_redelivered() {
     assert_violates(
         "batch lease without AckRequiresCurrentLease",
         Batches::new(Variant::AcceptStaleAcks),

@@ -198,6 +198,6 @@ fn cluster_count(world: &World) -> usize {
 }
 
 #[test]
-fn f13_overlapping_seed_lists_bootstrap_one_cluster() {
+fn overlapping_seed_lists_bootstrap_one_cluster() {
     assert_holds("overlapping seed lists", BootstrapModel);
 }

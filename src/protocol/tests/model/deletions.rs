@@ -125,13 +125,15 @@ impl Model for Deletions {
 
 const SEAL_IS_RECORDED: &str = "a sealed queue is recorded as being deleted";
 
+/// Covers G12.
 #[test]
-fn g12_deletion_races_with_send() {
+fn send_that_starts_after_a_deletion_is_never_acknowledged() {
     assert_holds("deletion during a send", Deletions { records_intent_first: true });
 }
 
+/// Covers H48.
 #[test]
-fn h48_sealing_before_recording_intent_strands_queue() {
+fn sealing_before_recording_intent_strands_queue() {
     assert_violates(
         "deletion during a send, sealing first",
         Deletions { records_intent_first: false },
@@ -235,12 +237,12 @@ impl Model for ConditionalDeletions {
 const LINKS_SURVIVE: &str = "a queue that is not deleted still has its links";
 
 #[test]
-fn f5_rejected_deletion_preserves_links() {
+fn rejected_deletion_preserves_links() {
     assert_holds("delete if empty", ConditionalDeletions { commits_first: true });
 }
 
 #[test]
-fn f5_deletion_by_local_count_wrongly_removes_links() {
+fn deletion_by_local_count_wrongly_removes_links() {
     assert_violates(
         "delete if empty, using each node's local count",
         ConditionalDeletions { commits_first: false },

@@ -343,12 +343,12 @@ impl Model for Gaps {
 const NO_COPY_LOST: &str = "a copy that has arrived or may still arrive is not marked as settled";
 
 #[test]
-fn f16_closing_gap_loses_no_copy() {
+fn closing_gap_loses_no_copy() {
     assert_holds("closing a link's gap", Gaps::new(Variant::Correct));
 }
 
 #[test]
-fn f16_querying_one_target_replica_loses_copy() {
+fn querying_one_target_replica_loses_copy() {
     assert_violates(
         "closing a gap, querying one target replica",
         Gaps::new(Variant::OneTarget),
@@ -357,7 +357,7 @@ fn f16_querying_one_target_replica_loses_copy() {
 }
 
 #[test]
-fn f16_querying_only_source_majority_loses_copy() {
+fn querying_only_source_majority_loses_copy() {
     assert_violates(
         "closing a gap, querying a majority of the source",
         Gaps::new(Variant::SourceMajority),
@@ -366,7 +366,7 @@ fn f16_querying_only_source_majority_loses_copy() {
 }
 
 #[test]
-fn f16_querying_target_before_source_loses_copy() {
+fn querying_target_before_source_loses_copy() {
     assert_violates(
         "closing a gap, querying the target first",
         Gaps::new(Variant::TargetFirst),
@@ -375,7 +375,7 @@ fn f16_querying_target_before_source_loses_copy() {
 }
 
 #[test]
-fn f97_closing_gap_of_pending_message_loses_copy() {
+fn closing_gap_of_pending_message_loses_copy() {
     assert_violates(
         "closing the gap of a pending message",
         Gaps::new(Variant::IgnoresPending),

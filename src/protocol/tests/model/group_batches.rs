@@ -340,39 +340,42 @@ fn expiry_model() -> GroupBatches {
 }
 
 #[test]
-fn f49_f50_racing_batches_are_gapless() {
+fn racing_batches_are_gapless() {
     assert_holds("racing group batches", race_model(None));
 }
 
 #[test]
-fn f51_group_is_exclusive_in_any_order_of_settlements() {
+fn group_is_exclusive_in_any_order_of_settlements() {
     assert_holds("settling a group batch", settlement_model(None));
 }
 
 #[test]
-fn f51_group_is_exclusive_despite_lost_settlements() {
+fn group_is_exclusive_despite_lost_settlements() {
     assert_holds("lost settlements of a group batch", loss_model());
 }
 
 #[test]
-fn f51_group_is_exclusive_despite_expiry_and_revival() {
+fn group_is_exclusive_despite_expiry_and_revival() {
     assert_holds("expiry of a group batch", expiry_model());
 }
 
+/// Covers H81.
 #[test]
-fn h81_f49_without_predecessor_check_batch_skips_message() {
+fn without_predecessor_check_batch_skips_message() {
     let model = race_model(Some(Rule::BatchesSkipNoMessage));
     assert_violates("racing group batches without BatchesSkipNoMessage", model, GAPLESS);
 }
 
+/// Covers H82.
 #[test]
-fn h82_f50_without_gap_check_end_of_batch_overtakes_head() {
+fn without_gap_check_end_of_batch_overtakes_head() {
     let model = race_model(Some(Rule::DeliveredBatchesAreGapless));
     assert_violates("racing group batches without DeliveredBatchesAreGapless", model, GAPLESS);
 }
 
+/// Covers H83.
 #[test]
-fn h83_f51_without_group_lock_two_consumers_hold_group() {
+fn without_group_lock_two_consumers_hold_group() {
     let model = settlement_model(Some(Rule::EveryLeaseLocksItsGroup));
     assert_violates("settling a group batch without EveryLeaseLocksItsGroup", model, EXCLUSIVE);
 }

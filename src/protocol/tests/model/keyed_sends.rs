@@ -286,12 +286,13 @@ fn reuse_model(disabled_rule: Option<Rule>) -> KeyedSends {
 }
 
 #[test]
-fn f1_f2_one_content_per_key_is_stored_and_delivered() {
+fn one_content_per_key_is_stored_and_delivered() {
     assert_holds("three sends with one key", race_model(None));
 }
 
+/// Covers H40.
 #[test]
-fn h40_f2_r11_without_content_checks_two_contents_are_stored() {
+fn without_content_checks_two_contents_are_stored() {
     assert_violates(
         "three sends with one key, without RejectKeyConflicts",
         race_model(Some(Rule::RejectKeyConflicts)),
@@ -305,8 +306,9 @@ fn h40_f2_r11_without_content_checks_two_contents_are_stored() {
 }
 
 /// The coordinator's replica may have missed the first send, so its vote alone is not enough.
+/// Covers G8.
 #[test]
-fn g8_local_vote_alone_misses_duplicate() {
+fn local_vote_alone_misses_duplicate() {
     assert_violates(
         "three sends with one key, local vote only",
         KeyedSends { uses_local_vote: true, ..race_model(None) },
@@ -315,25 +317,27 @@ fn g8_local_vote_alone_misses_duplicate() {
 }
 
 #[test]
-fn f2_acknowledged_content_survives_replica_outage() {
+fn acknowledged_content_survives_replica_outage() {
     let model =
         KeyedSends { has_outage: true, ..KeyedSends::new(&[FIRST, OTHER_CONTENT], 1, None) };
     assert_holds("conflicting sends during an outage", model);
 }
 
+/// Covers G8.
 #[test]
-fn g8_retry_with_new_id_is_delivered_once_during_outage() {
+fn retry_with_new_id_is_delivered_once_during_outage() {
     let model = KeyedSends { has_outage: true, ..KeyedSends::new(&[FIRST, LATE_RETRY], 2, None) };
     assert_holds("retry in the next period", model);
 }
 
 #[test]
-fn f1_message_is_delivered_once_despite_key_gc() {
+fn message_is_delivered_once_despite_key_gc() {
     assert_holds("key collection after an ack", expiry_model(None));
 }
 
+/// Covers H16.
 #[test]
-fn h16_f1_without_unanimous_key_gc_message_is_redelivered() {
+fn without_unanimous_key_gc_message_is_redelivered() {
     assert_violates(
         "key collection after an ack, without KeyGcRequiresAllReplicas",
         expiry_model(Some(Rule::KeyGcRequiresAllReplicas)),
@@ -342,12 +346,13 @@ fn h16_f1_without_unanimous_key_gc_message_is_redelivered() {
 }
 
 #[test]
-fn r31_reused_key_creates_new_message() {
+fn reused_key_creates_new_message() {
     assert_holds("key reuse", reuse_model(None));
 }
 
+/// Covers H39.
 #[test]
-fn h39_r31_without_unique_ids_reused_key_loses_message() {
+fn without_unique_ids_reused_key_loses_message() {
     assert_violates(
         "key reuse without KeyedIdsAreUniquePerSend",
         reuse_model(Some(Rule::KeyedIdsAreUniquePerSend)),

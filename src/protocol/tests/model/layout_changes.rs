@@ -358,13 +358,15 @@ impl Model for LayoutChange {
 
 const SINGLE_HOLDER: &str = "the message has at most one lease holder";
 
+/// Covers G16.
 #[test]
-fn g16_r49_single_holder_while_replica_is_replaced() {
+fn single_holder_while_replica_is_replaced() {
     assert_holds("lease during a replacement", LayoutChange::new(Variant::Correct));
 }
 
+/// Covers G16.
 #[test]
-fn g16_r49_single_holder_while_replica_joins() {
+fn single_holder_while_replica_joins() {
     let join = LayoutCommand::Join { node: NodeId(3), weight: 1, zone: None };
     assert_holds(
         "lease during a join",
@@ -372,8 +374,9 @@ fn g16_r49_single_holder_while_replica_joins() {
     );
 }
 
+/// Covers G16.
 #[test]
-fn g16_r48_single_holder_while_replica_leaves() {
+fn single_holder_while_replica_leaves() {
     let drain = LayoutCommand::Drain(NodeId(2));
     assert_holds(
         "lease during a drain",
@@ -381,8 +384,9 @@ fn g16_r48_single_holder_while_replica_leaves() {
     );
 }
 
+/// Covers G16.
 #[test]
-fn g16_r48_single_holder_while_change_rolls_back() {
+fn single_holder_while_change_rolls_back() {
     let join = LayoutCommand::Join { node: NodeId(3), weight: 1, zone: None };
     assert_holds(
         "lease during a rollback",
@@ -390,8 +394,9 @@ fn g16_r48_single_holder_while_change_rolls_back() {
     );
 }
 
+/// Covers G16.
 #[test]
-fn g16_r48_single_holder_while_change_is_retargeted() {
+fn single_holder_while_change_is_retargeted() {
     let join = LayoutCommand::Join { node: NodeId(3), weight: 1, zone: None };
     let remove = Interruption::Command(LayoutCommand::Remove(NodeId(1)));
     assert_holds(
@@ -407,9 +412,9 @@ fn g16_r48_single_holder_while_change_is_retargeted() {
 }
 
 /// A rejoining member votes before it has copied anything, so one of the other two members may be
-/// offline.
+/// offline. Covers G19.
 #[test]
-fn g19_single_holder_while_excluded_member_rejoins() {
+fn single_holder_while_excluded_member_rejoins() {
     let rejoin = LayoutChange::rejoin(Interruption::None);
     let before = rejoin.view(1);
     let during = rejoin.view(2);
@@ -423,9 +428,9 @@ fn g19_single_holder_while_excluded_member_rejoins() {
 }
 
 /// One of three replicas has all the data, and the other two rejoin. If those two voted before
-/// copying, they would form a majority that has none of the data.
+/// copying, they would form a majority that has none of the data. Covers G19.
 #[test]
-fn g19_two_rejoining_members_must_copy_before_voting() {
+fn two_rejoining_members_must_copy_before_voting() {
     let id = ViewId { version: 1, hash: 0 };
     let view = |mask: u8| View::new(id, vec![nodes(mask).collect()]);
     let copy = Some(ChangePhase::Copy);
@@ -439,7 +444,7 @@ fn g19_two_rejoining_members_must_copy_before_voting() {
 }
 
 #[test]
-fn r49_copying_leases_only_once_allows_two_holders() {
+fn copying_leases_only_once_allows_two_holders() {
     assert_violates(
         "lease during a replacement, copied only once",
         LayoutChange::new(Variant::NoSecondCopy),
@@ -447,8 +452,9 @@ fn r49_copying_leases_only_once_allows_two_holders() {
     );
 }
 
+/// Covers H59.
 #[test]
-fn h59_not_copying_leases_allows_two_holders() {
+fn not_copying_leases_allows_two_holders() {
     assert_violates(
         "lease during a replacement, leases not copied",
         LayoutChange::new(Variant::NoLeaseCopy),
@@ -457,7 +463,7 @@ fn h59_not_copying_leases_allows_two_holders() {
 }
 
 #[test]
-fn f22_copying_from_old_view_allows_two_holders() {
+fn copying_from_old_view_allows_two_holders() {
     assert_violates(
         "lease during a replacement, copied from the old view",
         LayoutChange::new(Variant::CopyBeforeAdoption),
@@ -466,7 +472,7 @@ fn f22_copying_from_old_view_allows_two_holders() {
 }
 
 #[test]
-fn r2_copying_from_one_replica_allows_two_holders() {
+fn copying_from_one_replica_allows_two_holders() {
     assert_violates(
         "lease during a replacement, copied from one replica",
         LayoutChange::new(Variant::CopyFromOne),

@@ -375,27 +375,31 @@ const FENCE_INCREASES: &str = "the fencing token increases";
 const REJECTED_ACK_NOT_STORED: &str =
     "no replica stores an ack that was rejected because its lease was lost";
 
+/// Covers G3, G4 and G7.
 #[test]
-fn g3_g4_g7_two_clients_compete_for_one_message() {
+fn competing_clients_never_both_hold_a_message() {
     let model = Leases { ticks: 3, releases: false, disabled_rule: None };
     assert_holds("competing leases with ack", model);
 }
 
+/// Covers G5.
 #[test]
-fn g5_released_message_is_leased_again() {
+fn released_message_is_leased_again_with_a_higher_fencing_token() {
     let model = Leases { ticks: 3, releases: true, disabled_rule: None };
     assert_holds("competing leases with release", model);
 }
 
+/// Covers H6.
 #[test]
-fn h06_f4_without_lease_check_acked_message_is_redelivered() {
+fn without_lease_check_acked_message_is_redelivered() {
     let model =
         Leases { ticks: 3, releases: false, disabled_rule: Some(Rule::AckRequiresCurrentLease) };
     assert_violates("competing leases without AckRequiresCurrentLease", model, ACK_IS_FINAL);
 }
 
+/// Covers H26.
 #[test]
-fn h26_r24_without_token_check_fencing_token_regresses() {
+fn without_token_check_fencing_token_regresses() {
     let model =
         Leases { ticks: 3, releases: true, disabled_rule: Some(Rule::FencingTokensIncrease) };
     assert_violates("competing leases without FencingTokensIncrease", model, FENCE_INCREASES);

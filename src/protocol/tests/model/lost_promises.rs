@@ -248,7 +248,7 @@ impl Model for LostPromises {
 const SINGLE_DECISION: &str = "at most one record is decided despite lost promises";
 
 #[test]
-fn r8_r37_acceptor_recovers_from_lost_promises() {
+fn acceptor_recovers_from_lost_promises() {
     for (initial, ballot) in [(0b1, 2), (0b1, 4), (0b1, 6), (0b11, 4), (0b11, 6)] {
         let model =
             LostPromises { initial, ballot, needs_read_quorum: true, waits_for_proposers: true };
@@ -257,7 +257,7 @@ fn r8_r37_acceptor_recovers_from_lost_promises() {
 }
 
 #[test]
-fn r8_recovery_from_one_acceptor_is_unsafe() {
+fn recovery_from_one_acceptor_is_unsafe() {
     let model = LostPromises {
         initial: 0b11,
         ballot: 2,
@@ -268,7 +268,7 @@ fn r8_recovery_from_one_acceptor_is_unsafe() {
 }
 
 #[test]
-fn r8_recovery_must_wait_for_holders_of_lost_promise() {
+fn recovery_must_wait_for_holders_of_lost_promise() {
     let model = LostPromises {
         initial: 0b1,
         ballot: 2,

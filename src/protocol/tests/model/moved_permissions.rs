@@ -214,13 +214,14 @@ const REVOCATION_HOLDS: &str =
 const CORRECT: MovedPermissions =
     MovedPermissions { refreshes_layout: true, waits_after_copy: true };
 
+/// Covers G11.
 #[test]
-fn g11_revocation_holds_while_acceptors_change() {
+fn revocation_holds_while_acceptors_change() {
     assert_holds("revocation during an acceptor change", CORRECT);
 }
 
 #[test]
-fn f3_node_with_stale_layout_queries_wrong_acceptors() {
+fn node_with_stale_layout_queries_wrong_acceptors() {
     let model = MovedPermissions { refreshes_layout: false, ..CORRECT };
     assert_violates(
         "revocation during an acceptor change, without layout refresh",
@@ -230,7 +231,7 @@ fn f3_node_with_stale_layout_queries_wrong_acceptors() {
 }
 
 #[test]
-fn r48_response_from_before_copy_must_expire() {
+fn response_from_before_copy_must_expire() {
     let model = MovedPermissions { waits_after_copy: false, ..CORRECT };
     assert_violates(
         "revocation during an acceptor change, without waiting after the copy",

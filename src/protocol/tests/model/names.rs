@@ -250,16 +250,18 @@ impl Model for Names {
 
 const SINGLE_DECISION: &str = "at most one record is decided per version";
 
+/// Covers G9.
 #[test]
-fn g9_only_one_proposer_creates_name() {
+fn only_one_proposer_creates_name() {
     assert_holds(
         "concurrent updates of a name",
         Names { ballots_max: [2, 1], disabled_rule: None },
     );
 }
 
+/// Covers H43.
 #[test]
-fn h43_without_promises_both_proposers_create_name() {
+fn without_promises_both_proposers_create_name() {
     let model = Names { ballots_max: [1, 1], disabled_rule: Some(Rule::AcceptorsHonorPromises) };
     assert_violates(
         "concurrent updates of a name, without AcceptorsHonorPromises",

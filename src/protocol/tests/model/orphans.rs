@@ -329,19 +329,20 @@ const LEASE_SURVIVES: &str = "a lease that was won lasts until it expires";
 const ORPHAN_IS_DROPPED: &str = "an orphaned grant is detected and dropped";
 
 #[test]
-fn f10_only_orphaned_grants_are_dropped() {
+fn only_orphaned_grants_are_dropped() {
     assert_holds("orphaned grants", Orphans::new(2, Scenario::Basic, None));
 }
 
+/// Covers H27.
 #[test]
-fn h27_f10_without_promises_rejected_grant_is_completed() {
+fn without_promises_rejected_grant_is_completed() {
     let model = || Orphans::new(0, Scenario::Basic, Some(Rule::RejectAbandonedBallots));
     assert_violates("orphaned grants without RejectAbandonedBallots", model(), LEASE_SURVIVES);
     assert_violates("orphaned grants without RejectAbandonedBallots", model(), SINGLE_HOLDER);
 }
 
 #[test]
-fn f10_without_checks_orphaned_grant_is_never_dropped() {
+fn without_checks_orphaned_grant_is_never_dropped() {
     let model = Orphans { checks_grants: false, ..Orphans::new(0, Scenario::Basic, None) };
     assert_violates("orphaned grants without checks", model, ORPHAN_IS_DROPPED);
 }
@@ -349,13 +350,13 @@ fn f10_without_checks_orphaned_grant_is_never_dropped() {
 /// A replica that rejected a grant still accepts an extension of the lease. The replica that is
 /// checking the grant must then keep it.
 #[test]
-fn f10_extended_lease_is_not_dropped() {
+fn extended_lease_is_not_dropped() {
     assert_holds("lease extension", Orphans::new(2, Scenario::Extended, None));
 }
 
 /// Two dispatchers of the same request may allocate the same fencing token. A replica must not
 /// mistake the second ballot for the first, whose lease has expired.
 #[test]
-fn f26_retried_request_uses_distinct_ballot() {
+fn retried_request_uses_distinct_ballot() {
     assert_holds("request retry", Orphans::new(2, Scenario::Retried, None));
 }

@@ -176,13 +176,15 @@ impl Model for Payloads {
 const NO_PUBLISH_LOST: &str =
     "a message published after a subscription is stored for that subscription";
 
+/// Covers G2.
 #[test]
-fn g2_r36_dropping_payloads_by_local_set_is_safe() {
+fn dropping_payloads_by_local_set_is_safe() {
     assert_holds("subscribe during a publish", Payloads(Variant::Correct));
 }
 
+/// Covers H42.
 #[test]
-fn h42_accepting_older_set_loses_message() {
+fn accepting_older_set_loses_message() {
     assert_violates(
         "subscribe during a publish, accepting older subscription sets",
         Payloads(Variant::AcceptOlderSet),
@@ -191,7 +193,7 @@ fn h42_accepting_older_set_loses_message() {
 }
 
 #[test]
-fn f23_accepting_newer_set_loses_message() {
+fn accepting_newer_set_loses_message() {
     assert_violates(
         "subscribe during a publish, accepting newer subscription sets",
         Payloads(Variant::AcceptNewerSet),

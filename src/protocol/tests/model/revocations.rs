@@ -162,13 +162,15 @@ impl Model for Revocations {
 
 const REVOCATION_HOLDS: &str = "a permission is not used after its revocation is confirmed";
 
+/// Covers G11.
 #[test]
-fn g11_permission_is_unusable_after_confirmed_revocation() {
+fn permission_is_unusable_after_confirmed_revocation() {
     assert_holds("revocation", Revocations { ticks: 6, waits_for_all: true });
 }
 
+/// Covers H51.
 #[test]
-fn h51_node_presumed_down_keeps_using_permission() {
+fn node_presumed_down_keeps_using_permission() {
     assert_violates(
         "revocation, waiting only for live members",
         Revocations { ticks: 6, waits_for_all: false },

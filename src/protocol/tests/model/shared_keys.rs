@@ -148,12 +148,13 @@ impl Model for SharedKeys {
 const ORIGINAL_IS_SAFE: &str = "the message that a duplicate refers to stays on a majority";
 
 #[test]
-fn f53_duplicate_implies_majority_stores_earlier_message() {
+fn duplicate_implies_majority_stores_earlier_message() {
     assert_holds("different bodies under a shared key", SharedKeys::new(true));
 }
 
+/// Covers H85.
 #[test]
-fn h85_f53_without_majority_check_duplicate_refers_to_minority_message() {
+fn without_majority_check_duplicate_refers_to_minority_message() {
     let name = "different bodies under a shared key, without DuplicatesRequireMajority";
     assert_violates(name, SharedKeys::new(false), ORIGINAL_IS_SAFE);
 }

@@ -264,12 +264,12 @@ impl Model for TombstoneGc {
 const SINGLE_CREATOR: &str = "at most one proposer creates the name";
 
 #[test]
-fn f28_only_one_proposer_creates_collected_name() {
+fn only_one_proposer_creates_collected_name() {
     assert_holds("create during tombstone collection", TombstoneGc { retains_ballot: true });
 }
 
 #[test]
-fn f28_without_ballot_floor_both_proposers_create_name() {
+fn without_ballot_floor_both_proposers_create_name() {
     assert_violates(
         "create during tombstone collection, without the ballot floor",
         TombstoneGc { retains_ballot: false },

@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn r57_lease_from_before_a_layout_change_is_found() {
+    fn lease_from_before_a_layout_change_is_found() {
         assert!(is_found(&[1], &[1, 2, 3], &[1]));
         assert!(is_found(&[1, 2, 3], &[2, 3, 4], &[1, 2]));
         assert!(is_found(&[1, 2, 3], &[3], &[1, 2]));

@@ -48,8 +48,9 @@ mod tests {
     use super::*;
     use SettleOutcome::{Done, Lost, Rejected, Unknown};
 
+    /// Covers G7.
     #[test]
-    fn g7_only_a_success_follows_an_attempt_that_may_have_been_recorded() {
+    fn only_a_success_follows_an_attempt_that_may_have_been_recorded() {
         let rejected = Rejected(ReplicaError::DiskFull);
         let outcomes = smallvec![Unknown, Unknown, Unknown, Done, rejected, rejected];
         let mut acks = CarriedAcks { items: Vec::new(), outcomes };

@@ -152,15 +152,16 @@ mod tests {
 
     /// G3: a lease that is wrongly reported as lost would make the consumer abandon its work.
     #[test]
-    fn r30_lease_is_lost_only_if_a_majority_reports_it() {
+    fn lease_is_lost_only_if_a_majority_reports_it() {
         let ack = |votes| outcome(SettleAction::Ack, &[votes]);
         let rejected = SettleOutcome::Rejected(ReplicaError::ViewChanged);
         assert_eq!(ack([Some(LeaseLost), None, None]), rejected);
         assert_eq!(ack([Some(LeaseLost), Some(LeaseLost), None]), SettleOutcome::Lost);
     }
 
+    /// Covers G7.
     #[test]
-    fn r3_g7_earlier_round_neither_counts_nor_is_denied() {
+    fn earlier_round_neither_counts_nor_is_denied() {
         for second in [[None, Some(Accepted), None], [Some(LeaseLost); 3], [None; 3]] {
             let rounds = [[Some(Accepted), None, None], second];
             assert_eq!(outcome(SettleAction::Interrupt, &rounds), SettleOutcome::Unknown);

@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn r30_later_round_does_not_undo_an_earlier_outcome() {
+    fn later_round_does_not_undo_an_earlier_outcome() {
         let id = MessageId::Keyed(Dot::Keyed(KeyedId([7; 16])));
         let hlc = Hlc { wall_ms: 1, logical: 0, node: tertulia_base::ids::NodeId(1) };
         let done = StoreOutcome::Done {

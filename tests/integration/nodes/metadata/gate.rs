@@ -4,18 +4,15 @@ use common::gate::{Mutant, assert_caught, assert_complete};
 use tertulia_base::rules::Rule;
 
 const MUTANTS: [Mutant; 9] = [
-    (Rule::RevocationsReachAllNodes, "f3_revocation_waits_for_offline_member"),
-    (Rule::VersionsNeverRestart, "rules::f8_recreated_queue_has_higher_version"),
-    (Rule::UnknownIsNotDeleted, "rules::f28_queue_unknown_to_acceptors_is_not_deleted"),
-    (Rule::PasswordCacheIsVersioned, "rules::f21_password_change_invalidates_cached_password"),
-    (Rule::DataIsKeyedByGeneration, "rules::r39_h48_recreated_queue_does_not_inherit_old_messages"),
-    (Rule::CachedRecordsExpire, "r42_partitioned_node_fails_closed"),
-    (Rule::UpdatesUseLatestVersion, "rules::r43_h52_concurrent_grant_changes_all_apply"),
-    (Rule::LongPollsAreReauthorized, "rules::r45_h54_long_poll_fails_after_logout_on_another_node"),
-    (
-        Rule::LongPollsAreReauthorized,
-        "rules::r45_h54_long_poll_fails_after_revocation_on_another_node",
-    ),
+    (Rule::RevocationsReachAllNodes, "revocation_waits_for_offline_member"),
+    (Rule::VersionsNeverRestart, "rules::recreated_queue_has_higher_version"),
+    (Rule::UnknownIsNotDeleted, "rules::queue_unknown_to_acceptors_is_not_deleted"),
+    (Rule::PasswordCacheIsVersioned, "rules::password_change_invalidates_cached_password"),
+    (Rule::DataIsKeyedByGeneration, "rules::recreated_queue_does_not_inherit_old_messages"),
+    (Rule::CachedRecordsExpire, "partitioned_node_fails_closed"),
+    (Rule::UpdatesUseLatestVersion, "rules::concurrent_grant_changes_all_apply"),
+    (Rule::LongPollsAreReauthorized, "rules::long_poll_fails_after_logout_on_another_node"),
+    (Rule::LongPollsAreReauthorized, "rules::long_poll_fails_after_revocation_on_another_node"),
 ];
 
 #[test]

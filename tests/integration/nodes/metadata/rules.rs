@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 
 /// If versions restarted, a node that still has the deleted queue's record would never replace it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f8_recreated_queue_has_higher_version() {
+async fn recreated_queue_has_higher_version() {
     let cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
     let token = cluster.log_in(0, "ana").await;
@@ -59,7 +59,7 @@ async fn f8_recreated_queue_has_higher_version() {
 /// Regression test. A cluster that had grown from a single node treated its queues as deleted
 /// because their acceptors had no state for them, and dropped their messages.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f28_queue_unknown_to_acceptors_is_not_deleted() {
+async fn queue_unknown_to_acceptors_is_not_deleted() {
     let cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
     let token = cluster.log_in(0, "ana").await;
@@ -91,7 +91,7 @@ async fn f28_queue_unknown_to_acceptors_is_not_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f21_password_change_invalidates_cached_password() {
+async fn password_change_invalidates_cached_password() {
     let cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
     let basic_auth = async |password| {
@@ -109,7 +109,7 @@ async fn f21_password_change_invalidates_cached_password() {
 
 /// A node comes back with messages of the old queue after the name has been reused [H48].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r39_h48_recreated_queue_does_not_inherit_old_messages() {
+async fn recreated_queue_does_not_inherit_old_messages() {
     let mut cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
     let token = cluster.log_in(0, "ana").await;
@@ -148,7 +148,7 @@ async fn r39_h48_recreated_queue_does_not_inherit_old_messages() {
 
 /// Concurrent permission changes do not overwrite each other [H52].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r43_h52_concurrent_grant_changes_all_apply() {
+async fn concurrent_grant_changes_all_apply() {
     let cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
     let names: Vec<String> = (0..9).map(|n| format!("user{n}")).collect();
@@ -196,7 +196,7 @@ async fn r43_h52_concurrent_grant_changes_all_apply() {
 
 /// The permission is revoked during a long poll, and then a message arrives [H54].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r45_h54_long_poll_fails_after_revocation_on_another_node() {
+async fn long_poll_fails_after_revocation_on_another_node() {
     let cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
     cluster.register(0, "bob").await;
@@ -224,7 +224,7 @@ async fn r45_h54_long_poll_fails_after_revocation_on_another_node() {
 
 /// The session is revoked during a long poll, and then a message arrives [H54].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r45_h54_long_poll_fails_after_logout_on_another_node() {
+async fn long_poll_fails_after_logout_on_another_node() {
     let cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
     let token = cluster.log_in(0, "ana").await;

@@ -18,8 +18,9 @@ fn grouped(text: &str) -> NewMessage {
     NewMessage { dedup: dedup_key(1, text), ..NewMessage::new(content) }
 }
 
+/// Covers G23.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g23_ack_unblocks_its_group_for_the_same_receive_on_every_node() {
+async fn ack_unblocks_its_group_for_the_same_receive_on_every_node() {
     let cluster = ReplicaCluster::with_ordered_queue(4).await;
     for number in 0..5 {
         cluster.send_at(0, grouped(&number.to_string()), true).await;
@@ -33,8 +34,9 @@ async fn g23_ack_unblocks_its_group_for_the_same_receive_on_every_node() {
     }
 }
 
+/// Covers H107.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h107_f76_group_waits_for_ack_that_missed_a_majority() {
+async fn group_waits_for_ack_that_missed_a_majority() {
     let cluster = ReplicaCluster::with_ordered_queue(3).await;
     let (replicas, _) = cluster.replicas_and_others();
     let a = replicas[0];
@@ -52,8 +54,9 @@ async fn h107_f76_group_waits_for_ack_that_missed_a_majority() {
     assert_eq!(received.map(|it| it.len()), Err(ReceiveError::NoQuorum));
 }
 
+/// Covers G7.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g7_lost_lease_is_unknown_after_a_forwarded_receive_got_no_response() {
+async fn lost_lease_is_unknown_after_a_forwarded_receive_got_no_response() {
     let cluster = ReplicaCluster::start().await;
     let (replicas, _) = cluster.replicas_and_others();
     for _ in 0..2 {
@@ -69,9 +72,9 @@ async fn g7_lost_lease_is_unknown_after_a_forwarded_receive_got_no_response() {
     assert_eq!(outcomes, [SettleOutcome::Done, SettleOutcome::Lost]);
 }
 
-/// A lost lease needs the vote of every replica, and one of them is frozen.
+/// A lost lease needs the vote of every replica, and one of them is frozen. Covers G19.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g19_undecided_ack_does_not_fail_receive_of_unordered_queue() {
+async fn undecided_ack_does_not_fail_receive_of_unordered_queue() {
     let cluster = ReplicaCluster::start().await;
     let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("expected three replicas") };
     for text in ["one", "two"] {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tertulia_replication::operations::send::{NewMessage, StoreOutcome};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn s2_keyed_messages_are_requested_in_bounded_batches() {
+async fn keyed_messages_are_requested_in_bounded_batches() {
     const MESSAGES: usize = 5_000;
     let cluster = ReplicaCluster::start().await;
     cluster.disconnect(2);

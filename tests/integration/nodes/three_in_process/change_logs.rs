@@ -67,8 +67,9 @@ async fn repair_sends_only_changes() {
     catch_up(&cluster).await;
 }
 
+/// Covers H142.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h142_f98_cursor_is_void_after_an_overflow_or_a_reload() {
+async fn cursor_is_void_after_an_overflow_or_a_reload() {
     let cluster = ReplicaCluster::start().await;
     cluster.components(0).replica.limit_change_logs(2);
     catch_up(&cluster).await;
@@ -81,8 +82,9 @@ async fn h142_f98_cursor_is_void_after_an_overflow_or_a_reload() {
     catch_up(&cluster).await;
 }
 
+/// Covers H143.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h143_f99_dead_lettering_is_merged_after_the_local_lease_has_ended() {
+async fn dead_lettering_is_merged_after_the_local_lease_has_ended() {
     let cluster = ReplicaCluster::start().await;
     cluster.send("one", true).await;
     let lease = cluster.receive(1, LEASE_MS).await.unwrap()[0].lease;

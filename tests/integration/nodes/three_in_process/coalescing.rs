@@ -7,8 +7,9 @@ use std::collections::BTreeSet;
 use tertulia_base::ids::{RequesterId, SubscriptionId};
 use tertulia_protocol::op::{ReplicaError, SettleItem};
 
+/// Covers G1 and G8.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g1_g8_coalesced_sends_keep_senders_keys_and_outcomes() {
+async fn coalesced_sends_keep_senders_keys_and_outcomes() {
     let cluster = ReplicaCluster::start().await;
     // The last two sends reuse an earlier key, one with the same content and one with different
     // content.
@@ -52,9 +53,9 @@ async fn local_replica_applies_ack_before_peers_respond() {
 }
 
 /// Declaring a lease lost requires a response from every replica, and one replica is unresponsive.
-/// The valid acks in the same batch must not wait for it.
+/// The valid acks in the same batch must not wait for it. Covers G19.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g19_ack_does_not_wait_for_lost_lease_in_its_batch() {
+async fn ack_does_not_wait_for_lost_lease_in_its_batch() {
     let cluster = ReplicaCluster::start().await;
     for _ in 0..10 {
         cluster.send("one", true).await;
@@ -74,9 +75,9 @@ async fn g19_ack_does_not_wait_for_lost_lease_in_its_batch() {
 }
 
 /// One replica has different content under one key, so that send needs a response from the third
-/// replica, which is unresponsive.
+/// replica, which is unresponsive. Covers G19.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g19_send_does_not_wait_for_conflicting_send_in_its_batch() {
+async fn send_does_not_wait_for_conflicting_send_in_its_batch() {
     let cluster = ReplicaCluster::start().await;
     let send = |user: u8| {
         cluster.send_as_user(
@@ -99,8 +100,9 @@ async fn g19_send_does_not_wait_for_conflicting_send_in_its_batch() {
     );
 }
 
+/// Covers G3.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g3_concurrent_receives_share_a_round_but_not_messages() {
+async fn concurrent_receives_share_a_round_but_not_messages() {
     for node in 0..3 {
         let cluster = ReplicaCluster::start().await;
         for _ in 0..25 {
@@ -129,7 +131,7 @@ async fn g3_concurrent_receives_share_a_round_but_not_messages() {
 /// A coalesced batch has the same byte limit as a single receive. Receives that are left without a
 /// message must try again instead of returning empty.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r26_receive_left_out_of_batch_does_not_return_empty() {
+async fn receive_left_out_of_batch_does_not_return_empty() {
     let cluster = ReplicaCluster::start().await;
     for _ in 0..14 {
         cluster.send(&"x".repeat(1_000), true).await;
@@ -140,7 +142,7 @@ async fn r26_receive_left_out_of_batch_does_not_return_empty() {
 
 /// The third receive has to queue behind the other two, and its client leaves before it starts.
 #[tokio::test]
-async fn r25_abandoned_keyed_receive_does_not_start() {
+async fn abandoned_keyed_receive_does_not_start() {
     let cluster = ReplicaCluster::start().await;
     for _ in 0..4 {
         cluster.send("one", true).await;
@@ -166,7 +168,7 @@ async fn r25_abandoned_keyed_receive_does_not_start() {
 
 /// A replica compares this field to detect an id that was used for two sends.
 #[tokio::test]
-async fn r11_sends_without_keys_have_distinct_content_macs() {
+async fn sends_without_keys_have_distinct_content_macs() {
     let cluster = ReplicaCluster::start().await;
     join_all([0; 5].map(|_| cluster.send("same", true))).await;
     let deliveries = cluster.receive(5, LEASE_MS).await.unwrap();

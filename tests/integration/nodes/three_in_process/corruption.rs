@@ -15,7 +15,7 @@ use tertulia_store::Table;
 /// voting, it could form a majority with the third replica, which was offline, and grant the lease
 /// again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r8_replica_that_lost_grants_votes_only_after_resync() {
+async fn replica_that_lost_grants_votes_only_after_resync() {
     let cluster = ReplicaCluster::start().await;
     let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("expected three replicas") };
     cluster.send_at(a, NewMessage::new(content("one")), true).await;
@@ -43,9 +43,9 @@ async fn r8_replica_that_lost_grants_votes_only_after_resync() {
     );
 }
 
-/// Clients can send and receive through any node, whichever table is corrupt.
+/// Clients can send and receive through any node, whichever table is corrupt. Covers G19.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g19_queue_stays_available_with_corrupt_row_in_any_table() {
+async fn queue_stays_available_with_corrupt_row_in_any_table() {
     let tables =
         [Table::Streams, Table::Grants, Table::Attempts, Table::DeliveryMeta, Table::DedupKeys];
     for table in tables {
@@ -90,9 +90,9 @@ async fn g19_queue_stays_available_with_corrupt_row_in_any_table() {
     }
 }
 
-/// Even the receive that hits the read error succeeds, whether or not it was forwarded.
+/// Even the receive that hits the read error succeeds, whether or not it was forwarded. Covers G19.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g19_queue_stays_available_after_dispatcher_read_error() {
+async fn queue_stays_available_after_dispatcher_read_error() {
     for entry_index in 0..2 {
         let cluster = ReplicaCluster::start().await;
         let replicas = cluster.replicas_and_others().0;
@@ -119,8 +119,9 @@ async fn g19_queue_stays_available_after_dispatcher_read_error() {
 }
 
 /// The dispatcher's disk is full, so it misses new messages. They must still be delivered.
+/// Covers G19.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g19_queue_stays_available_with_one_full_disk() {
+async fn queue_stays_available_with_one_full_disk() {
     let cluster = ReplicaCluster::start().await;
     let dispatcher = cluster.replicas_and_others().0[0];
     cluster.send("before", true).await;
@@ -142,7 +143,7 @@ async fn g19_queue_stays_available_with_one_full_disk() {
 /// A message is stored on two replicas. One has lost it and the other is offline, so the queue must
 /// not be reported as empty.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r13_f27_corrupt_peer_does_not_confirm_empty_queue() {
+async fn corrupt_peer_does_not_confirm_empty_queue() {
     let cluster = ReplicaCluster::start().await;
     let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("expected three replicas") };
     cluster.disconnect(a);
@@ -155,8 +156,9 @@ async fn r13_f27_corrupt_peer_does_not_confirm_empty_queue() {
     assert_eq!(cluster.receive_at(a, 1, LEASE_MS).await.unwrap().len(), 1);
 }
 
+/// Covers G19.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g19_grouped_sends_succeed_while_dispatcher_is_corrupt() {
+async fn grouped_sends_succeed_while_dispatcher_is_corrupt() {
     let cluster = ReplicaCluster::start().await;
     cluster.send("before", true).await;
     assert!(cluster.corrupt_and_unload(cluster.replicas_and_others().0[0], Table::Streams).await);
@@ -171,7 +173,7 @@ async fn g19_grouped_sends_succeed_while_dispatcher_is_corrupt() {
 /// A message is stored on two replicas. The dispatcher has lost it and the other replica is
 /// offline.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r13_f27_corrupt_dispatcher_does_not_count_its_own_vote() {
+async fn corrupt_dispatcher_does_not_count_its_own_vote() {
     let cluster = ReplicaCluster::start().await;
     let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("expected three replicas") };
     cluster.disconnect(b);
@@ -185,7 +187,7 @@ async fn r13_f27_corrupt_dispatcher_does_not_count_its_own_vote() {
 /// A message is stored on two replicas and is corrupt on one of them. The corrupt replica and the
 /// third one form a majority, but copying only from those two would miss the message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r2_r13_copy_from_corrupt_replica_does_not_complete_handoff() {
+async fn copy_from_corrupt_replica_does_not_complete_handoff() {
     let cluster = ReplicaCluster::start().await;
     let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("expected three replicas") };
     cluster.disconnect(a);
@@ -198,9 +200,9 @@ async fn r2_r13_copy_from_corrupt_replica_does_not_complete_handoff() {
     assert_eq!(cluster.count(a).await, 1);
 }
 
-/// The only intact copy of a message is on the replica whose other rows are corrupt.
+/// The only intact copy of a message is on the replica whose other rows are corrupt. Covers G18.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r13_g18_repairing_a_queue_keeps_its_intact_messages() {
+async fn repairing_a_queue_keeps_its_intact_messages() {
     let cluster = ReplicaCluster::start().await;
     let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("expected three replicas") };
     cluster.disconnect(a);
@@ -214,9 +216,9 @@ async fn r13_g18_repairing_a_queue_keeps_its_intact_messages() {
 }
 
 /// The corrupt replica missed an ack for one subscription and loses the rows of the other
-/// subscription.
+/// subscription. Covers G18.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r13_g18_repairing_a_topic_neither_settles_nor_reopens_a_message() {
+async fn repairing_a_topic_neither_settles_nor_reopens_a_message() {
     let readers @ [acked, pending] = [1, 2].map(|id| SubscriptionId([id; 16]));
     let cluster = ReplicaCluster::with_topic().await;
     cluster.activate_subscriptions_at(0, 1, &readers).await;
@@ -238,8 +240,9 @@ async fn r13_g18_repairing_a_topic_neither_settles_nor_reopens_a_message() {
 
 /// Before a replica is removed, the remaining replicas verify their data. If one of them has
 /// undetected corruption, the departing replica may hold the last intact copy of a message.
+/// Covers G18.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r2_g18_verification_detects_corruption_on_peer() {
+async fn verification_detects_corruption_on_peer() {
     let cluster = ReplicaCluster::start().await;
     let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("expected three replicas") };
     cluster.send("one", true).await;

@@ -13,7 +13,7 @@ const DAY: Duration = Duration::from_secs(86_400);
 
 /// No background task dead-letters messages in this test, so the redrive has to do it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f18_any_node_redrives_message_right_after_final_failure() {
+async fn any_node_redrives_message_right_after_final_failure() {
     let cluster = ReplicaCluster::start().await;
     cluster.send("hopeless", true).await;
     let mut failures = 0;
@@ -55,7 +55,7 @@ async fn poison(cluster: &ReplicaCluster) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r29_one_repair_round_copies_message_and_dead_letter_state() {
+async fn one_repair_round_copies_message_and_dead_letter_state() {
     let cluster = ReplicaCluster::start().await;
     let id = dead_letter_while_offline(&cluster).await;
     cluster.reconnect(2).await;
@@ -65,8 +65,9 @@ async fn r29_one_repair_round_copies_message_and_dead_letter_state() {
     assert_eq!(cluster.find_at(2, id).await.unwrap().state, MessageState::Dead);
 }
 
+/// Covers G21.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g21_repaired_dead_letter_keeps_retention_start() {
+async fn repaired_dead_letter_keeps_retention_start() {
     const DAY_MS: u64 = 86_400_000;
     let cluster = ReplicaCluster::start().await;
     let dot = dead_letter_while_offline(&cluster).await.dot();
@@ -99,8 +100,9 @@ async fn redrive(cluster: &ReplicaCluster) -> (u64, u64) {
     (result.moved, result.remaining)
 }
 
+/// Covers H117.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h117_f85_redrive_on_one_replica_is_not_complete() {
+async fn redrive_on_one_replica_is_not_complete() {
     let (cluster, _) = miss_dead_lettering().await;
     cluster.catch_up(2, 0).await;
     cluster.disconnect(2);
@@ -127,13 +129,13 @@ async fn redrive_that_is_repeated_for_a_layout_change_keeps_its_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f85_replica_redrives_a_dead_letter_that_it_missed() {
+async fn replica_redrives_a_dead_letter_that_it_missed() {
     let (cluster, _) = miss_dead_lettering().await;
     assert_eq!(redrive(&cluster).await, (1, 0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f85_repeated_redrive_by_id_reaches_a_majority() {
+async fn repeated_redrive_by_id_reaches_a_majority() {
     let (cluster, id) = miss_dead_lettering().await;
     cluster.catch_up(2, 0).await;
     let position = cluster.find_at(2, id).await.unwrap().position;
@@ -147,8 +149,9 @@ async fn f85_repeated_redrive_by_id_reaches_a_majority() {
     assert_eq!(redrive(false).await, SettleOutcome::Lost);
 }
 
+/// Covers H119.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h119_f87_lookup_sees_a_dead_lettering_that_its_replica_missed() {
+async fn lookup_sees_a_dead_lettering_that_its_replica_missed() {
     let (cluster, id) = miss_dead_lettering().await;
     assert_eq!(cluster.find_at(2, id).await.unwrap().state, MessageState::Dead);
 }

@@ -24,9 +24,9 @@ fn unreachable(node: usize) -> HealthIssue {
     HealthIssue::Unreachable(NodeId(node as u64))
 }
 
-/// The dispatcher still accepts calls, but its own calls are lost.
+/// The dispatcher still accepts calls, but its own calls are lost. Covers H67.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h67_f38_operations_avoid_dispatcher_without_quorum() {
+async fn operations_avoid_dispatcher_without_quorum() {
     let cluster = ReplicaCluster::start().await;
     let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("expected three replicas") };
     let issues = BTreeSet::from([unreachable(b), unreachable(c)]);
@@ -44,8 +44,9 @@ async fn h67_f38_operations_avoid_dispatcher_without_quorum() {
     cluster.send_batch_at(c, vec![grouped; SEND_IDS_PER_SECOND_MAX + 1]).await;
 }
 
+/// Covers H67.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h67_f38_receive_stops_waiting_for_frozen_dispatcher() {
+async fn receive_stops_waiting_for_frozen_dispatcher() {
     let cluster = ReplicaCluster::start().await;
     let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("expected three replicas") };
     cluster.hold_between(c, a);
@@ -61,7 +62,7 @@ async fn h67_f38_receive_stops_waiting_for_frozen_dispatcher() {
 
 /// Node 0 accepts the message and node 1 rejects it, so the outcome depends on node 2.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f38_split_vote_does_not_wait_for_frozen_replica() {
+async fn split_vote_does_not_wait_for_frozen_replica() {
     let cluster = ReplicaCluster::start().await;
     let Some(Dedup::Key(key)) = dedup_key(1, "k") else { unreachable!() };
     cluster.occupy_key_at(1, key).await;
@@ -79,9 +80,9 @@ async fn f38_split_vote_does_not_wait_for_frozen_replica() {
 }
 
 /// One tick was computed from a clock that was ahead. The other was held up until the replicas may
-/// have forgotten its first attempt.
+/// have forgotten its first attempt. Covers H92.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h92_f61_tick_is_stored_only_in_its_window() {
+async fn tick_is_stored_only_in_its_window() {
     let cluster = ReplicaCluster::start().await;
     let now_ms = cluster.clock(0).wall_ms();
     for (from_ms, count) in [(now_ms + 600_000, 0), (now_ms - 601_000, 0), (now_ms - 1_000, 1)] {
@@ -94,8 +95,9 @@ async fn h92_f61_tick_is_stored_only_in_its_window() {
 }
 
 /// The batch exceeds the budget for generated ids, so a retry would store every message again.
+/// Covers H68.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h68_f39_send_without_id_is_not_retried() {
+async fn send_without_id_is_not_retried() {
     let cluster = ReplicaCluster::with_nodes(4).await;
     let (replicas, others) = cluster.replicas_and_others();
     cluster.drop_next_response(others[0], replicas[0]);
@@ -106,8 +108,9 @@ async fn h68_f39_send_without_id_is_not_retried() {
     assert_eq!(outcomes, vec![StoreOutcome::Unknown; count]);
 }
 
+/// Covers H68.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h68_f39_send_with_generated_id_is_retried_and_stored_once() {
+async fn send_with_generated_id_is_retried_and_stored_once() {
     let cluster = ReplicaCluster::with_nodes(4).await;
     let (replicas, others) = cluster.replicas_and_others();
     cluster.drop_next_response(others[0], replicas[0]);
@@ -122,8 +125,9 @@ async fn h68_f39_send_with_generated_id_is_retried_and_stored_once() {
 }
 
 /// The dispatcher has reported no issue, as if it had only just resumed after a freeze.
+/// Covers H103.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h103_f72_send_fails_over_if_dispatcher_cannot_reach_peers() {
+async fn send_fails_over_if_dispatcher_cannot_reach_peers() {
     let cluster = ReplicaCluster::with_nodes(4).await;
     let (replicas, others) = cluster.replicas_and_others();
     replicas[1..].iter().for_each(|node| cluster.cut_one_way(replicas[0], *node));
@@ -144,7 +148,7 @@ async fn h103_f72_send_fails_over_if_dispatcher_cannot_reach_peers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f39_stream_without_room_for_ids_accepts_forwarded_sends() {
+async fn stream_without_room_for_ids_accepts_forwarded_sends() {
     let cluster = ReplicaCluster::with_nodes(4).await;
     let (replicas, others) = cluster.replicas_and_others();
     let send = || cluster.send_at(others[0], NewMessage::new(content("one")), true);

@@ -31,7 +31,7 @@ fn force_release_revokes_lease() -> bool {
 }
 
 #[test]
-fn r57_force_release_works_through_node_that_missed_lease() {
+fn force_release_works_through_node_that_missed_lease() {
     assert!(force_release_revokes_lease());
     assert!(!without(Rule::ForceReleaseRequiresMajority, force_release_revokes_lease));
 }
@@ -39,7 +39,7 @@ fn r57_force_release_works_through_node_that_missed_lease() {
 /// Releasing a lease that only a minority granted would count a failure for a message that no
 /// consumer has seen [OnlyQuorumLeasesCount].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r57_minority_lease_is_ignored_unless_unresponsive_replica_may_have_it() {
+async fn minority_lease_is_ignored_unless_unresponsive_replica_may_have_it() {
     let cluster = ReplicaCluster::start().await;
     let StoreOutcome::Done { id: MessageId::At(position), .. } = cluster.send("one", true).await
     else {

@@ -27,7 +27,7 @@ async fn setup_conflict() -> ReplicaCluster {
 
 /// Nodes 1 and 2 cannot determine which of the two messages was acknowledged, so they deliver both.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f2_both_conflicting_messages_are_delivered_with_replica_offline() {
+async fn both_conflicting_messages_are_delivered_with_replica_offline() {
     let cluster = setup_conflict().await;
     cluster.disconnect(0);
     cluster.catch_up(1, 2).await;
@@ -53,7 +53,7 @@ async fn conflict_is_not_resolved_in_an_outdated_layout() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f2_racing_sends_have_one_winner() {
+async fn racing_sends_have_one_winner() {
     for offline in [None, Some(0), Some(1), Some(2)] {
         let cluster = ReplicaCluster::start().await;
         offline.into_iter().for_each(|node| cluster.disconnect(node));
@@ -72,7 +72,7 @@ async fn f2_racing_sends_have_one_winner() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f2_conflict_with_minority_message_is_retryable() {
+async fn conflict_with_minority_message_is_retryable() {
     let cluster = ReplicaCluster::start().await;
     cluster.disconnect(2);
     assert_eq!(cluster.send_at(2, keyed("k", "one"), false).await, StoreOutcome::Unknown);
@@ -82,8 +82,9 @@ async fn f2_conflict_with_minority_message_is_retryable() {
 
 /// A and B cannot reach each other, and each coordinates a send. C rejects their first rounds because
 /// it has a newer layout, and gets both messages through repair before their second rounds.
+/// Covers H105.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h105_f74_repair_creates_no_second_winner() {
+async fn repair_creates_no_second_winner() {
     let cluster = ReplicaCluster::start().await;
     let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("expected three replicas") };
     cluster.cut(a, b);
@@ -120,8 +121,9 @@ fn shared(text: &str) -> NewMessage {
 }
 
 /// If "two" were acknowledged as a duplicate of "one", the loss of one node would lose both.
+/// Covers H85.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h85_f53_minority_message_has_no_duplicates() {
+async fn minority_message_has_no_duplicates() {
     let cluster = ReplicaCluster::start().await;
     cluster.disconnect(2);
     assert_eq!(cluster.send_at(2, shared("one"), false).await, StoreOutcome::Unknown);
@@ -130,7 +132,7 @@ async fn h85_f53_minority_message_has_no_duplicates() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f53_duplicate_has_the_id_and_timestamp_of_the_first_send() {
+async fn duplicate_has_the_id_and_timestamp_of_the_first_send() {
     let identity = |outcome: StoreOutcome| match outcome {
         StoreOutcome::Done { id, hlc, is_duplicate, .. } => (id, hlc, is_duplicate),
         other => panic!("not stored: {other:?}"),
@@ -148,9 +150,9 @@ async fn f53_duplicate_has_the_id_and_timestamp_of_the_first_send() {
 }
 
 /// Repair may copy a message while the coordinator stores it, so only a send that no replica
-/// accepted may be rejected.
+/// accepted may be rejected. Covers H62.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h62_f2_losing_send_is_rejected_only_if_no_replica_accepted_it() {
+async fn losing_send_is_rejected_only_if_no_replica_accepted_it() {
     let cluster = ReplicaCluster::start().await;
     let dispatcher = cluster.replicas_and_others().0[0];
     cluster.disconnect(dispatcher);
@@ -165,7 +167,7 @@ async fn h62_f2_losing_send_is_rejected_only_if_no_replica_accepted_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f1_mismatch_reported_by_majority_is_final_with_replica_offline() {
+async fn mismatch_reported_by_majority_is_final_with_replica_offline() {
     let cluster = ReplicaCluster::start().await;
     cluster.disconnect(2);
     let outcome = cluster.send_at(0, keyed("k", "yes"), false).await;
@@ -175,7 +177,7 @@ async fn f1_mismatch_reported_by_majority_is_final_with_replica_offline() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f1_repair_replaces_losing_message_with_winner() {
+async fn repair_replaces_losing_message_with_winner() {
     let cluster = setup_conflict().await;
     cluster.catch_up(2, 0).await;
     let digests = cluster.digests().await;
@@ -194,7 +196,7 @@ async fn f1_repair_replaces_losing_message_with_winner() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r31_key_reused_after_its_window_gets_new_id() {
+async fn key_reused_after_its_window_gets_new_id() {
     let cluster = ReplicaCluster::with_dedup_window(3, 60).await;
     let first = id_of(&cluster.send_at(0, keyed("k", "one"), true).await);
     assert_eq!(id_of(&cluster.send_at(1, keyed("k", "one"), true).await), first);
@@ -210,7 +212,7 @@ async fn r31_key_reused_after_its_window_gets_new_id() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f1_reloaded_stream_distinguishes_messages_with_same_key() {
+async fn reloaded_stream_distinguishes_messages_with_same_key() {
     let cluster = ReplicaCluster::with_dedup_window(3, 1).await;
     cluster.disconnect(2);
     cluster.send_at(0, keyed("k", "one"), false).await;
@@ -225,8 +227,9 @@ async fn f1_reloaded_stream_distinguishes_messages_with_same_key() {
     assert_eq!((cluster.count(0).await, cluster.count(1).await), (1, 1));
 }
 
+/// Covers H63.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h63_f33_restarted_node_waits_for_cluster_time() {
+async fn restarted_node_waits_for_cluster_time() {
     let cluster = ReplicaCluster::start().await;
     let dispatcher = cluster.replicas_and_others().0[0];
     let clock = cluster.clock(dispatcher);
@@ -265,8 +268,9 @@ async fn miss_first_attempt(
     (cluster, id)
 }
 
+/// Covers H121.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h121_f89_retry_keeps_the_deadlines() {
+async fn retry_keeps_the_deadlines() {
     // With `deliver_at`, the retry has a shorter delay.
     for (coordinator, retry_delay_ms) in [(0, 800_000), (0, 300_000), (2, 800_000), (2, 300_000)] {
         let attempt = |delay_ms| NewMessage { delay_ms, ttl_ms: 900_000, ..keyed("k", "one") };
@@ -289,7 +293,7 @@ async fn h121_f89_retry_keeps_the_deadlines() {
 
 /// Node 2 also misses the link's copy, and forwards the retry before repair has run.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f89_forwarded_retry_keeps_the_ttl() {
+async fn forwarded_retry_keeps_the_ttl() {
     let message = NewMessage { ttl_ms: 900_000, ..keyed("k", "one") };
     let (cluster, _) = miss_first_attempt([message.clone(), message], 2).await;
     cluster.disconnect(2);
@@ -306,7 +310,7 @@ async fn f89_forwarded_retry_keeps_the_ttl() {
 
 /// Only node 2 stores the first attempt, which expires before the retry.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f89_expired_attempt_does_not_expire_a_confirmed_retry() {
+async fn expired_attempt_does_not_expire_a_confirmed_retry() {
     for coordinator in [0, 2] {
         let cluster = start_in_new_period().await;
         let message = NewMessage { ttl_ms: 300_000, ..keyed("k", "one") };
@@ -321,9 +325,9 @@ async fn f89_expired_attempt_does_not_expire_a_confirmed_retry() {
     }
 }
 
-/// The window of node 2 ends 500 s later than that of the others.
+/// The window of node 2 ends 500 s later than that of the others. Covers H120.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h120_f88_retry_does_not_extend_the_window() {
+async fn retry_does_not_extend_the_window() {
     for (body, ignores_mismatch, ttl_ms) in
         [("one", false, 0), ("one", false, 9_000_000), ("two", false, 0), ("two", true, 0)]
     {

@@ -18,7 +18,7 @@ fn only_lease(received: Result<Vec<Delivery>, ReceiveError>) -> (Position, u64) 
 
 /// The retry runs while the first attempt has picked the only message, but has not leased it yet.
 #[tokio::test]
-async fn f43_overlapping_attempts_return_same_lease() {
+async fn overlapping_attempts_return_same_lease() {
     let cluster = ReplicaCluster::start().await;
     let dispatcher = cluster.replicas_and_others().0[0];
     cluster.send("one", true).await;
@@ -39,8 +39,9 @@ async fn f43_overlapping_attempts_return_same_lease() {
     assert_eq!(only_lease(first), only_lease(retry));
 }
 
+/// Covers H73.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h73_r62_attempts_on_two_dispatchers_return_same_lease() {
+async fn attempts_on_two_dispatchers_return_same_lease() {
     let cluster = ReplicaCluster::start().await;
     let (replicas, _) = cluster.replicas_and_others();
     let a = replicas[0];
@@ -65,7 +66,7 @@ async fn h73_r62_attempts_on_two_dispatchers_return_same_lease() {
 }
 
 #[tokio::test]
-async fn r21_late_attempt_does_not_shorten_extended_lease() {
+async fn late_attempt_does_not_shorten_extended_lease() {
     let cluster = ReplicaCluster::start().await;
     cluster.send("one", true).await;
     let first = cluster.receive_keyed_at(0, 1, LEASE_MS).await;
@@ -80,7 +81,7 @@ async fn r21_late_attempt_does_not_shorten_extended_lease() {
 
 /// The new dispatcher first grants the same message itself, under a higher ballot.
 #[tokio::test]
-async fn f26_retry_returns_lease_that_its_dispatcher_missed() {
+async fn retry_returns_lease_that_its_dispatcher_missed() {
     let cluster = ReplicaCluster::start().await;
     let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("expected three replicas") };
     cluster.send("one", true).await;
@@ -97,7 +98,7 @@ async fn f26_retry_returns_lease_that_its_dispatcher_missed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f26_retry_that_cannot_read_its_message_leases_no_other() {
+async fn retry_that_cannot_read_its_message_leases_no_other() {
     let cluster = ReplicaCluster::start().await;
     let (replicas, _) = cluster.replicas_and_others();
     let dispatcher = replicas[0];
@@ -111,7 +112,7 @@ async fn f26_retry_that_cannot_read_its_message_leases_no_other() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f26_retry_skips_lease_whose_ack_one_replica_missed() {
+async fn retry_skips_lease_whose_ack_one_replica_missed() {
     let cluster = ReplicaCluster::start().await;
     let (replicas, _) = cluster.replicas_and_others();
     let a = replicas[0];

@@ -18,7 +18,7 @@ fn dot_allocated_by(node: usize) -> Dot {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r1_f15_non_replica_neither_votes_nor_serves_repair() {
+async fn non_replica_neither_votes_nor_serves_repair() {
     let cluster = ReplicaCluster::with_nodes(5).await;
     let (replicas, others) = cluster.replicas_and_others();
     let replica = replicas[0];
@@ -42,7 +42,7 @@ async fn r1_f15_non_replica_neither_votes_nor_serves_repair() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r17_message_id_not_allocated_by_a_replica_is_rejected() {
+async fn message_id_not_allocated_by_a_replica_is_rejected() {
     let cluster = ReplicaCluster::with_nodes(5).await;
     let (replicas, others) = cluster.replicas_and_others();
     assert_eq!(cluster.store_only_at(replicas[0], dot_allocated_by(others[0])).await, NOT_MEMBER);
@@ -57,7 +57,7 @@ async fn r17_message_id_not_allocated_by_a_replica_is_rejected() {
 /// A node that is no longer a replica drops its data [H16]. If it became a replica again, that data
 /// could resurrect messages that the other replicas have since garbage-collected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r15_r10_former_replica_drops_data_and_never_reuses_sequences() {
+async fn former_replica_drops_data_and_never_reuses_sequences() {
     let cluster = ReplicaCluster::with_nodes(5).await;
     let (replicas, _) = cluster.replicas_and_others();
     let node = replicas[0];
@@ -87,7 +87,7 @@ async fn send_one(cluster: &ReplicaCluster, node: usize) -> Dot {
 /// messages are stale, and the replicas may have settled and garbage-collected them
 /// [KeyGcRequiresAllReplicas].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r1_repair_does_not_pull_from_non_replica() {
+async fn repair_does_not_pull_from_non_replica() {
     let cluster = ReplicaCluster::with_nodes(5).await;
     let (replicas, others) = cluster.replicas_and_others();
     cluster.replicate_everywhere_at(others[0]).await;
@@ -107,7 +107,7 @@ async fn r1_repair_does_not_pull_from_non_replica() {
 /// keeps a queue's other messages. (That does not apply to a topic, which may have backfilled its
 /// messages to newer subscriptions.)
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r15_f1_rejoining_replica_keeps_sequenced_messages_and_recopies_keyed_ones() {
+async fn rejoining_replica_keeps_sequenced_messages_and_recopies_keyed_ones() {
     let cluster = ReplicaCluster::start().await;
     let plain = send_one(&cluster, 0).await;
     let other = send_one(&cluster, 0).await;
@@ -124,9 +124,9 @@ async fn r15_f1_rejoining_replica_keeps_sequenced_messages_and_recopies_keyed_on
 }
 
 /// A browse in an outdated layout could be incomplete, because the newer layout may have a majority
-/// that includes neither of the queried replicas.
+/// that includes neither of the queried replicas. Covers H58.
 #[tokio::test]
-async fn h58_f27_browse_in_outdated_layout_fails() {
+async fn browse_in_outdated_layout_fails() {
     let cluster = ReplicaCluster::start().await;
     cluster.send("one", true).await;
     cluster.advance_layout_at(1);
@@ -137,9 +137,9 @@ async fn h58_f27_browse_in_outdated_layout_fails() {
 }
 
 /// One of two replicas cannot list the messages on its own, because a third replica may have joined
-/// and stored messages together with the unreachable one.
+/// and stored messages together with the unreachable one. Covers H58.
 #[tokio::test]
-async fn h58_f27_one_of_two_replicas_does_not_serve_a_listing_alone() {
+async fn one_of_two_replicas_does_not_serve_a_listing_alone() {
     let cluster = ReplicaCluster::with_nodes(2).await;
     cluster.send("one", true).await;
     assert_eq!(cluster.browse_at(0).await, Ok(1));

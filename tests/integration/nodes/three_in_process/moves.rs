@@ -9,8 +9,9 @@ use tertulia_replication::operations::send::Sender;
 const HOUR_MS: u64 = 3_600_000;
 
 /// Node 2 misses the reschedule, and then moves the message to the end of the same queue.
+/// Covers H118.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h118_f86_move_keeps_the_latest_schedule() {
+async fn move_keeps_the_latest_schedule() {
     for hours in [0, 3] {
         let cluster = ReplicaCluster::start().await;
         let copy = NewMessage { delay_ms: HOUR_MS, ..NewMessage::new(content("timer")) };
@@ -54,7 +55,7 @@ async fn reschedule_at(
 
 /// One old replica grants the lease, one has an orphan lease, and the third is down.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f114_split_vote_in_the_joint_phase_is_an_error() {
+async fn split_vote_in_the_joint_phase_is_an_error() {
     let cluster = ReplicaCluster::with_nodes(4).await;
     let (replicas, _) = cluster.replicas_and_others();
     let position =
@@ -69,7 +70,7 @@ async fn f114_split_vote_in_the_joint_phase_is_an_error() {
 /// The new replicas reject the lease before the leaving one has voted, but only its vote shows that
 /// a majority of the old replicas has leased the message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f114_lease_round_waits_for_a_slow_old_replica() {
+async fn lease_round_waits_for_a_slow_old_replica() {
     let cluster = ReplicaCluster::with_nodes(4).await;
     let (replicas, _) = cluster.replicas_and_others();
     let [missed, holder, leaving] = replicas.try_into().unwrap();

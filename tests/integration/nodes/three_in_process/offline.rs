@@ -41,14 +41,14 @@ async fn setup_returning_replica() -> Scenario {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r26_messages_leased_elsewhere_do_not_hide_later_ones() {
+async fn messages_leased_elsewhere_do_not_hide_later_ones() {
     let Scenario { cluster, returning, .. } = setup_returning_replica().await;
     let deliveries = cluster.receive_at(returning, 1, LEASE_MS).await.unwrap();
     assert_eq!(deliveries[0].content, content("last"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r26_messages_settled_elsewhere_do_not_hide_later_ones() {
+async fn messages_settled_elsewhere_do_not_hide_later_ones() {
     let Scenario { cluster, returning, other, deliveries } = setup_returning_replica().await;
     cluster.disconnect(returning);
     for delivery in deliveries {
@@ -73,7 +73,7 @@ async fn long_poll_rechecks_message_leased_through_another_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r26_messages_delayed_elsewhere_do_not_hide_later_ones() {
+async fn messages_delayed_elsewhere_do_not_hide_later_ones() {
     let Scenario { cluster, returning, other, deliveries } = setup_returning_replica().await;
     cluster.disconnect(returning);
     for delivery in deliveries {
@@ -91,7 +91,7 @@ async fn r26_messages_delayed_elsewhere_do_not_hide_later_ones() {
 /// A node that missed a release must discover it. Otherwise the message would stay hidden until its
 /// lease expires, which can take twelve hours.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f10_node_discovers_missed_release() {
+async fn node_discovers_missed_release() {
     let cluster = ReplicaCluster::start().await;
     let (replicas, _) = cluster.replicas_and_others();
     let first = replicas[0];
@@ -116,8 +116,9 @@ async fn f10_node_discovers_missed_release() {
     assert_eq!(bodies, [&content("released")], "the other message is still leased");
 }
 
+/// Covers H65.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h65_f36_receive_fails_over_if_dispatcher_cannot_reach_peers() {
+async fn receive_fails_over_if_dispatcher_cannot_reach_peers() {
     let cluster = ReplicaCluster::with_nodes(4).await;
     let (replicas, others) = cluster.replicas_and_others();
     let entry_nodes = [replicas[1], replicas[2], others[0]];
@@ -134,8 +135,9 @@ async fn h65_f36_receive_fails_over_if_dispatcher_cannot_reach_peers() {
 }
 
 /// Only the dispatcher grants a lease, and it is in another view when the lease is withdrawn.
+/// Covers H160.
 #[test]
-fn h160_f115_withdrawal_reaches_a_replica_in_another_view() {
+fn withdrawal_reaches_a_replica_in_another_view() {
     let count_leases = async || {
         let cluster = ReplicaCluster::start().await;
         let (replicas, _) = cluster.replicas_and_others();

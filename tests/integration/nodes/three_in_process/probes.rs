@@ -7,7 +7,7 @@ use tertulia_base::ids::{RequesterId, SubscriptionId};
 use tertulia_replication::operations::send::NewMessage;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r26_probe_requires_majority() {
+async fn probe_requires_majority() {
     let cluster = ReplicaCluster::start().await;
     let listener = cluster.listen_at(0).await;
     let is_empty = || listener.probe(true, None, Duration::ZERO);
@@ -23,7 +23,7 @@ async fn r26_probe_requires_majority() {
 
 /// Node 0 misses the first attempt of a keyed receive, and the retry waits there.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f26_probe_finds_lease_of_earlier_attempt() {
+async fn probe_finds_lease_of_earlier_attempt() {
     let cluster = ReplicaCluster::start().await;
     let request = Some(RequesterId([7; 16]));
     let listener = cluster.listen_at(0).await;

@@ -16,7 +16,7 @@ async fn send_two_pages(cluster: &ReplicaCluster, node: usize) -> u64 {
 /// A message is settled and garbage-collected after the purge has listed it. The purge can no
 /// longer settle it, and must not wait for that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f1_purge_does_not_wait_for_concurrently_collected_key() {
+async fn purge_does_not_wait_for_concurrently_collected_key() {
     let cluster = ReplicaCluster::with_dedup_window(3, 0).await;
 
     // Send through node 1, so that node 0's first requests are those of the purge.
@@ -47,7 +47,7 @@ async fn f1_purge_does_not_wait_for_concurrently_collected_key() {
 /// One replica applies the purge, one rejects it, and one is down. Repair will propagate the purge,
 /// so it must not be reported as rejected. It is complete if that happens before its deadline.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r30_purge_applied_by_one_replica_is_not_reported_as_rejected() {
+async fn purge_applied_by_one_replica_is_not_reported_as_rejected() {
     let reader = tertulia_base::ids::SubscriptionId([1; 16]);
     let cluster = ReplicaCluster::with_topic().await;
     cluster.disconnect(2);
@@ -60,8 +60,9 @@ async fn r30_purge_applied_by_one_replica_is_not_reported_as_rejected() {
 }
 
 /// The first attempt removes the message from one replica only, which also coordinates the retry.
+/// Covers H116.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h116_f84_repeated_deletion_reaches_a_majority() {
+async fn repeated_deletion_reaches_a_majority() {
     for message in [NewMessage::new(content("one")), keyed("k", "one")] {
         let cluster = ReplicaCluster::start().await;
         let id = id_of(&cluster.send_at(0, message, true).await);
@@ -75,7 +76,7 @@ async fn h116_f84_repeated_deletion_reaches_a_majority() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f84_deletion_of_unknown_message_succeeds_and_records_nothing() {
+async fn deletion_of_unknown_message_succeeds_and_records_nothing() {
     let cluster = ReplicaCluster::start().await;
     let StoreOutcome::Done { hlc, .. } = cluster.send("one", true).await else { panic!() };
     let unallocated = Dot::Sequenced { node: hlc.node, incarnation: Incarnation(1), seq: 99 };
@@ -88,7 +89,7 @@ async fn f84_deletion_of_unknown_message_succeeds_and_records_nothing() {
 
 /// Node 0 has settled the message and node 1 never got it, but nodes 1 and 2 could still lease it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f84_replica_that_missed_keyed_message_does_not_confirm_its_deletion() {
+async fn replica_that_missed_keyed_message_does_not_confirm_its_deletion() {
     let cluster = ReplicaCluster::start().await;
     cluster.disconnect(1);
     let id = id_of(&cluster.send_at(0, keyed("k", "one"), false).await);
@@ -102,7 +103,7 @@ async fn f84_replica_that_missed_keyed_message_does_not_confirm_its_deletion() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r32_purge_of_several_pages_is_complete() {
+async fn purge_of_several_pages_is_complete() {
     let cluster = ReplicaCluster::start().await;
     cluster.disconnect(2);
     let count = send_two_pages(&cluster, 0).await;
@@ -112,7 +113,7 @@ async fn r32_purge_of_several_pages_is_complete() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r32_purge_continues_if_a_replica_reloads_the_stream() {
+async fn purge_continues_if_a_replica_reloads_the_stream() {
     let cluster = ReplicaCluster::start().await;
     let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("expected three replicas") };
     cluster.disconnect(c);
@@ -131,7 +132,7 @@ async fn r32_purge_continues_if_a_replica_reloads_the_stream() {
 /// Node 2 learns of the removal through repair.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(debug_assertions, ignore = "slow")]
-async fn r32_removed_subscription_is_purged_in_steps() {
+async fn removed_subscription_is_purged_in_steps() {
     let reader = tertulia_base::ids::SubscriptionId([1; 16]);
     let cluster = ReplicaCluster::with_topic().await;
     cluster.activate_subscriptions_at(0, 1, &[reader]).await;

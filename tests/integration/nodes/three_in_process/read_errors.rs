@@ -62,8 +62,9 @@ async fn read_after_fault(
     (!replica.corruption().is_empty(), cell.decide(|state| state.corrupt_count()))
 }
 
+/// Covers G18.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g18_failed_read_marks_replica_corrupt() {
+async fn failed_read_marks_replica_corrupt() {
     let mut unreported = Vec::new();
     for read in [Read::RepeatedStore, Read::ExpiryVote, Read::HeadCheck, Read::ExpirySweep] {
         let (is_corrupt, _) =
@@ -73,8 +74,9 @@ async fn g18_failed_read_marks_replica_corrupt() {
     assert!(unreported.is_empty(), "these reads did not report the failure: {unreported:?}");
 }
 
+/// Covers G18.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g18_unreadable_message_is_marked_corrupt() {
+async fn unreadable_message_is_marked_corrupt() {
     let mut unreported = Vec::new();
     for read in [Read::ExpiryVote, Read::HeadCheck, Read::ExpirySweep] {
         let result =
@@ -86,7 +88,7 @@ async fn g18_unreadable_message_is_marked_corrupt() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f23_repeated_store_replaces_corrupt_message() {
+async fn repeated_store_replaces_corrupt_message() {
     let cluster = ReplicaCluster::start().await;
     let Components { replica, stream, .. } = cluster.components(0);
     let MessageId::At(position) = id_of(&cluster.send("one", true).await) else {
@@ -100,8 +102,9 @@ async fn f23_repeated_store_replaces_corrupt_message() {
     assert!(stored().is_some());
 }
 
+/// Covers G22.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g22_browse_is_not_empty_when_first_read_fails() {
+async fn browse_is_not_empty_when_first_read_fails() {
     let cluster = ReplicaCluster::start().await;
     let node = cluster.replicas_and_others().0[0];
     cluster.send("one", true).await;

@@ -10,7 +10,7 @@ use tertulia_store::Table;
 /// A deletion was started and then aborted. The record that lifts its seal has not reached all
 /// nodes yet.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f20_node_does_not_use_record_older_than_request() {
+async fn node_does_not_use_record_older_than_request() {
     let cluster = ReplicaCluster::with_nodes(5).await;
     let (replicas, others) = cluster.replicas_and_others();
     for node in replicas.iter().copied() {
@@ -31,16 +31,16 @@ async fn f20_node_does_not_use_record_older_than_request() {
 
 /// A node that was offline while a queue was deleted returns with the queue's messages [H49].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r40_h49_stream_without_record_stores_nothing() {
+async fn stream_without_record_stores_nothing() {
     let cluster = ReplicaCluster::start().await;
     let dot = Dot::Sequenced { node: NodeId(2), incarnation: Incarnation(1), seq: 1 };
     let result = cluster.store_to_unknown_stream_at(0, dot).await;
     assert_eq!(result, (Response::Rejected(ReplicaError::Sealed), 0));
 }
 
-/// Node 2 is catching up with a peer that has not learned of the deletion yet.
+/// Node 2 is catching up with a peer that has not learned of the deletion yet. Covers H104.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h104_f73_deleted_stream_is_not_written_again() {
+async fn deleted_stream_is_not_written_again() {
     let cluster = ReplicaCluster::start().await;
     cluster.disconnect(2);
     cluster.send("one", false).await;

@@ -6,7 +6,7 @@ use tertulia_protocol::stream::MessageStatus;
 use tertulia_replication::operations::settle::SettleOutcome;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f44_replica_that_missed_the_failure_retries_the_message() {
+async fn replica_that_missed_the_failure_retries_the_message() {
     let cluster = ReplicaCluster::start().await;
     cluster.send("failing", true).await;
     cluster.disconnect(2);
@@ -24,7 +24,7 @@ async fn f44_replica_that_missed_the_failure_retries_the_message() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f87_listing_has_a_message_whose_ttl_ends_during_a_missed_lease() {
+async fn listing_has_a_message_whose_ttl_ends_during_a_missed_lease() {
     let cluster = ReplicaCluster::start().await;
     let message = NewMessage { ttl_ms: LEASE_MS, ..NewMessage::new(content("one")) };
     let id = id_of(&cluster.send_at(0, message, true).await);
@@ -39,7 +39,7 @@ async fn f87_listing_has_a_message_whose_ttl_ends_during_a_missed_lease() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f87_all_replicas_report_a_release_that_one_of_them_missed() {
+async fn all_replicas_report_a_release_that_one_of_them_missed() {
     let cluster = ReplicaCluster::start().await;
     let id = id_of(&cluster.send("failing", true).await);
     let lease = cluster.receive_at(2, 1, LEASE_MS).await.unwrap()[0].lease;
@@ -53,8 +53,9 @@ async fn f87_all_replicas_report_a_release_that_one_of_them_missed() {
     }
 }
 
+/// Covers H122.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h122_f90_lookup_omits_a_message_whose_ack_it_missed() {
+async fn lookup_omits_a_message_whose_ack_it_missed() {
     for message in [NewMessage::new(content("plain")), keyed("k", "keyed")] {
         let cluster = ReplicaCluster::start().await;
         let id = id_of(&cluster.send_at(0, message, true).await);

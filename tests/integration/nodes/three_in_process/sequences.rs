@@ -10,7 +10,7 @@ use tertulia_replication::operations::send::{NewMessage, StoreOutcome};
 /// Because of a bug or a forged request, two nodes claim to know a thousand messages that node 0
 /// has not sent yet [H15].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r14_replica_claiming_unallocated_sequences_has_no_vote() {
+async fn replica_claiming_unallocated_sequences_has_no_vote() {
     let cluster = ReplicaCluster::start().await;
     cluster.send("before", true).await;
     for node in [1, 2] {
@@ -25,7 +25,7 @@ async fn r14_replica_claiming_unallocated_sequences_has_no_vote() {
 
 /// A node that restarts every week must not leave one entry per incarnation in a stream.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f16_fully_settled_incarnations_are_pruned() {
+async fn fully_settled_incarnations_are_pruned() {
     let cluster = ReplicaCluster::start().await;
     let add_incarnations = async |incarnations: std::ops::RangeInclusive<u64>| {
         for incarnation in incarnations {
@@ -55,7 +55,7 @@ async fn f16_fully_settled_incarnations_are_pruned() {
 /// corrupted there [CorruptIsNotAbsent]. No other replica could supply the message, so it blocked
 /// its group forever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r13_corrupt_message_without_other_copies_is_dropped() {
+async fn corrupt_message_without_other_copies_is_dropped() {
     let cluster = ReplicaCluster::start().await;
     let dispatcher = cluster.replicas_and_others().0[0];
     let dot = Dot::Sequenced { node: NodeId(2), incarnation: Incarnation(1), seq: 1 };
@@ -83,8 +83,9 @@ async fn discard_only_copy(cluster: &ReplicaCluster, confirmed: u64) {
     cluster.catch_up(2, 0).await;
 }
 
+/// Covers H125.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h125_f92_discarded_copy_is_forwarded_again() {
+async fn discarded_copy_is_forwarded_again() {
     let cluster = ReplicaCluster::start().await;
     cluster.send("one", true).await;
     cluster.disconnect(0);
@@ -95,7 +96,7 @@ async fn h125_f92_discarded_copy_is_forwarded_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f92_retry_of_discarded_keyed_send_is_stored() {
+async fn retry_of_discarded_keyed_send_is_stored() {
     let cluster = ReplicaCluster::start().await;
     cluster.disconnect(0);
     assert_eq!(cluster.coordinate_at(0, keyed("k", "one")).await, StoreOutcome::Unknown);
@@ -108,7 +109,7 @@ async fn f92_retry_of_discarded_keyed_send_is_stored() {
 /// dispatcher never left its queue, because the link skipped messages that it could not decrypt
 /// [CorruptIsNotAbsent].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r13_link_marks_corrupt_message_for_repair() {
+async fn link_marks_corrupt_message_for_repair() {
     let cluster = ReplicaCluster::start().await;
     let dot = Dot::Sequenced { node: NodeId(2), incarnation: Incarnation(1), seq: 1 };
     assert!(matches!(cluster.store_only_at(0, dot).await, Response::Stored(_)));
@@ -117,7 +118,7 @@ async fn r13_link_marks_corrupt_message_for_repair() {
 
 /// Regression test. Browsing a queue omitted a corrupt message without recording the corruption.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r13_browse_marks_corrupt_message_for_repair() {
+async fn browse_marks_corrupt_message_for_repair() {
     let cluster = ReplicaCluster::start().await;
     let dot = Dot::Sequenced { node: NodeId(2), incarnation: Incarnation(1), seq: 1 };
     assert!(matches!(cluster.store_only_at(0, dot).await, Response::Stored(_)));
@@ -126,7 +127,7 @@ async fn r13_browse_marks_corrupt_message_for_repair() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f27_browse_through_returning_replica_is_complete_or_fails() {
+async fn browse_through_returning_replica_is_complete_or_fails() {
     let cluster = ReplicaCluster::start().await;
     cluster.disconnect(2);
     cluster.send("one", false).await;

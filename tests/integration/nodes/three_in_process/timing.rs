@@ -12,7 +12,7 @@ const DAY_MS: u64 = 86_400_000;
 const RETENTION_MS: u64 = 14 * DAY_MS;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f11_late_repair_preserves_remaining_delay() {
+async fn late_repair_preserves_remaining_delay() {
     let cluster = ReplicaCluster::start().await;
     let delay_ms = 12 * 3_600_000;
     let message = NewMessage { delay_ms, ..NewMessage::new(content("later")) };
@@ -36,7 +36,7 @@ async fn f11_late_repair_preserves_remaining_delay() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r20_lease_that_expires_during_the_vote_is_not_delivered() {
+async fn lease_that_expires_during_the_vote_is_not_delivered() {
     let cluster = ReplicaCluster::start().await;
     let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("expected three replicas") };
     cluster.send_at(b, NewMessage::new(content("one")), true).await;
@@ -82,7 +82,7 @@ async fn copy_while_clock_is_ahead(ttl_ms: u64) -> (ReplicaCluster, usize) {
 }
 
 #[test]
-fn f11_one_wrong_clock_expires_no_message() {
+fn one_wrong_clock_expires_no_message() {
     let count_expired = || {
         // Use a single thread, because rules are disabled per thread.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -96,8 +96,9 @@ fn f11_one_wrong_clock_expires_no_message() {
     assert_eq!(without(Rule::DeadlinesRequireMajority, count_expired), 1);
 }
 
+/// Covers H64.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h64_f35_message_expired_only_on_dispatcher_is_delivered() {
+async fn message_expired_only_on_dispatcher_is_delivered() {
     for (ttl_ms, is_consumed) in [(0, true), (DAY_MS, true), (0, false), (DAY_MS, false)] {
         let (cluster, dispatcher) = copy_while_clock_is_ahead(ttl_ms).await;
         assert!(cluster.receive_retained_at(dispatcher, RETENTION_MS).await.is_empty());
@@ -112,9 +113,9 @@ async fn h64_f35_message_expired_only_on_dispatcher_is_delivered() {
 }
 
 /// A retry could arrive after a short deduplication window has expired, and would then be stored as
-/// a second message.
+/// a second message. Covers G7.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g7_keyed_send_is_retried_after_lost_response_only_with_long_window() {
+async fn keyed_send_is_retried_after_lost_response_only_with_long_window() {
     for (dedup_window_seconds, is_retried) in [(1, false), (600, true)] {
         let cluster = ReplicaCluster::with_dedup_window(3, dedup_window_seconds).await;
         let [dispatcher, other, _] = cluster.replicas_and_others().0[..] else {

@@ -18,7 +18,7 @@ const NEW: SubscriptionId = SubscriptionId([2; 16]);
 /// replicas would reject the message, but repair would spread it from node 0. The retried publish
 /// would then count as a duplicate and never reach `NEW`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r36_keyed_publish_reaches_subscription_unknown_to_coordinator() {
+async fn keyed_publish_reaches_subscription_unknown_to_coordinator() {
     let cluster = ReplicaCluster::with_topic().await;
     cluster.activate_subscriptions_at(0, 1, &[OLD]).await;
     cluster.disconnect(0);
@@ -42,8 +42,9 @@ async fn r36_keyed_publish_reaches_subscription_unknown_to_coordinator() {
 }
 
 /// Node 0 misses a publish and then coordinates a replay, which cannot start while a replica is down.
+/// Covers H101.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h101_f70_replay_includes_message_that_its_coordinator_missed() {
+async fn replay_includes_message_that_its_coordinator_missed() {
     let cluster = ReplicaCluster::with_topic().await;
     cluster.activate_subscriptions_at(0, 1, &[SubscriptionId::HISTORY]).await;
     cluster.disconnect(0);
@@ -58,7 +59,7 @@ async fn h101_f70_replay_includes_message_that_its_coordinator_missed() {
 
 /// The backfill has reached only node 0. The other replicas have the message, but not for `NEW`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f120_repair_does_not_undo_a_partial_backfill() {
+async fn repair_does_not_undo_a_partial_backfill() {
     for message in [NewMessage::new(content("plain")), keyed("k", "keyed")] {
         let cluster = ReplicaCluster::with_topic().await;
         cluster.activate_subscriptions_at(0, 1, &[OLD]).await;
@@ -86,8 +87,9 @@ async fn f120_repair_does_not_undo_a_partial_backfill() {
 }
 
 /// The last message is in the second batch, at which a backfill resumes without pulling again.
+/// Covers H123.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h123_f91_replay_waits_for_corrupt_message() {
+async fn replay_waits_for_corrupt_message() {
     const COUNT: usize = 201;
     let cluster = ReplicaCluster::with_topic().await;
     cluster.activate_subscriptions_at(0, 1, &[SubscriptionId::HISTORY]).await;
@@ -106,8 +108,9 @@ async fn h123_f91_replay_waits_for_corrupt_message() {
 }
 
 /// The lost rows must neither shorten the history nor bring back an acknowledged message.
+/// Covers G30.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g30_history_survives_salvage() {
+async fn history_survives_salvage() {
     for table in [Table::Pending, Table::Messages] {
         let cluster = ReplicaCluster::with_topic().await;
         cluster.activate_subscriptions_at(0, 1, &[OLD, SubscriptionId::HISTORY]).await;
@@ -127,7 +130,7 @@ async fn g30_history_survives_salvage() {
 /// Node 0 forwards a message, but the forwarded copy reaches no other replica. They learn of it
 /// only after another node has forwarded the same message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f17_message_forwarded_by_two_nodes_is_deduplicated() {
+async fn message_forwarded_by_two_nodes_is_deduplicated() {
     let cluster = ReplicaCluster::start().await;
     cluster.send("one", true).await;
     cluster.disconnect(0);
@@ -145,7 +148,7 @@ async fn f17_message_forwarded_by_two_nodes_is_deduplicated() {
 
 /// Two messages are forwarded, and each forwarded copy is missed by a different replica.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f16_forwarded_message_missed_by_one_replica_is_not_a_gap() {
+async fn forwarded_message_missed_by_one_replica_is_not_a_gap() {
     let cluster = ReplicaCluster::start().await;
     let (replicas, _) = cluster.replicas_and_others();
     let [first, node, last] = replicas[..] else { panic!("{replicas:?}") };
@@ -167,7 +170,7 @@ async fn f16_forwarded_message_missed_by_one_replica_is_not_a_gap() {
 /// The link forwards every second message. Unless the gaps are closed, the target would have to
 /// track the sequence number of each forwarded message separately.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f16_gaps_between_forwarded_messages_are_closed() {
+async fn gaps_between_forwarded_messages_are_closed() {
     let cluster = ReplicaCluster::start().await;
     let messages = (0..40).map(|n| NewMessage::new(content(&n.to_string()))).collect();
     cluster.send_batch_at(0, messages).await;
@@ -191,9 +194,9 @@ async fn f16_gaps_between_forwarded_messages_are_closed() {
     assert_eq!(cluster.receive(10 * forwarded, 5_000).await.unwrap().len(), forwarded);
 }
 
-/// The link forwards every second message, but the first one is held back.
+/// The link forwards every second message, but the first one is held back. Covers H130.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h130_f97_pending_message_keeps_only_its_gap_open() {
+async fn pending_message_keeps_only_its_gap_open() {
     let cluster = ReplicaCluster::start().await;
     cluster.send_batch_at(0, (0..80).map(|_| NewMessage::new(content("m"))).collect()).await;
     let deliveries = cluster.receive(80, 600_000).await.unwrap();
@@ -217,8 +220,9 @@ async fn h130_f97_pending_message_keeps_only_its_gap_open() {
 }
 
 /// The second message of a former replica is stored and copied before its first one arrives.
+/// Covers H155.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h155_f110_late_message_keeps_its_gap_open() {
+async fn late_message_keeps_its_gap_open() {
     let cluster = ReplicaCluster::with_nodes(4).await;
     let (replicas, others) = cluster.replicas_and_others();
     let former = others[0];
@@ -241,7 +245,7 @@ async fn h155_f110_late_message_keeps_its_gap_open() {
 /// The target must remember a forwarded message while any replica of the source is unreachable.
 /// That replica may still have the message pending, and could forward it again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f17_forwarded_message_is_forgotten_once_it_cannot_be_repeated() {
+async fn forwarded_message_is_forgotten_once_it_cannot_be_repeated() {
     let cluster = ReplicaCluster::start().await;
     cluster.send_at(0, keyed("k", "one"), true).await;
     assert_eq!(cluster.forward_matching_at(0, |_| true).await, Ok(1));

@@ -69,16 +69,17 @@ async fn corrupt_page_and_read(cluster: &mut Cluster, node: usize, table: Table)
 }
 
 /// A replica that lost its size rows must resync. Otherwise it would treat all messages as settled
-/// and propagate that to its peers.
+/// and propagate that to its peers. Covers G18.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r8_g18_queue_with_lost_page_is_resynced() {
+async fn queue_with_lost_page_is_resynced() {
     let mut cluster = start_with_messages(3).await;
     corrupt_page_and_read(&mut cluster, 2, Table::Sizes).await;
     assert_resynced(cluster).await;
 }
 
+/// Covers G18.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r8_g18_queue_with_lost_page_is_resynced_after_startup_rebuild() {
+async fn queue_with_lost_page_is_resynced_after_startup_rebuild() {
     let mut cluster = start_with_messages(3).await;
     cluster.stop_node(2).await;
     flip_bit(&cluster.disks[2], Table::Sizes, -1);
@@ -106,7 +107,7 @@ async fn assert_resynced(mut cluster: Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r8_single_node_with_lost_page_serves_intact_data() {
+async fn single_node_with_lost_page_serves_intact_data() {
     let mut cluster = start_with_messages(1).await;
     corrupt_page_and_read(&mut cluster, 0, Table::Sizes).await;
     cluster.stop_node(0).await;
@@ -137,7 +138,7 @@ async fn sole_replica_still_knows_its_acknowledged_messages_after_a_salvage() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r8_member_that_lost_votes_does_not_vote_again() {
+async fn member_that_lost_votes_does_not_vote_again() {
     let mut cluster = start_with_messages(3).await;
     cluster.stop_node(2).await;
     flip_bit_in_both_votes(&cluster.disks[2], -1);
@@ -146,8 +147,9 @@ async fn r8_member_that_lost_votes_does_not_vote_again() {
     assert!(matches!(result, Err(StartError::StaleData { .. })));
 }
 
+/// Covers G1.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r2_g1_drain_repairs_latent_corruption_before_intact_replica_leaves() {
+async fn drain_repairs_latent_corruption_before_intact_replica_leaves() {
     let mut cluster = start_with_messages(2).await;
     cluster.stop_node(0).await;
     flip_bit(&cluster.disks[0], Table::Messages, 0);
@@ -172,7 +174,7 @@ async fn r2_g1_drain_repairs_latent_corruption_before_intact_replica_leaves() {
 /// A single node must repair its votes at startup. A node that joins later needs all of them, and
 /// by then the old member can no longer repair a vote on its own.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r8_single_node_rewrites_corrupt_and_lost_votes_at_startup() {
+async fn single_node_rewrites_corrupt_and_lost_votes_at_startup() {
     let mut cluster = start_with_messages(1).await;
     for shift in [0, -1] {
         cluster.stop_node(0).await;
@@ -185,8 +187,9 @@ async fn r8_single_node_rewrites_corrupt_and_lost_votes_at_startup() {
     }
 }
 
+/// Covers G18.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g18_scrubber_repairs_unread_message() {
+async fn scrubber_repairs_unread_message() {
     let mut cluster = start_with_messages(3).await;
     cluster.stop_node(2).await;
     flip_bit(&cluster.disks[2], Table::Messages, 0);
@@ -198,9 +201,9 @@ async fn g18_scrubber_repairs_unread_message() {
 }
 
 /// A scrub reads the tables one after another, so it can see messages that are newer than the
-/// context it has read. It must not report them as corruption.
+/// context it has read. It must not report them as corruption. Covers G19.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g19_scrubbing_busy_queue_finds_no_corruption() {
+async fn scrubbing_busy_queue_finds_no_corruption() {
     let cluster = start_with_messages(1).await;
     // Reading the timers of these messages takes long enough for sends to interleave.
     let delayed = NewMessage { delay_ms: 600_000, ..NewMessage::new(content("later")) };
@@ -222,8 +225,9 @@ async fn g19_scrubbing_busy_queue_finds_no_corruption() {
     }
 }
 
+/// Covers G18.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g18_scrubber_finds_corruption_under_cached_page() {
+async fn scrubber_finds_corruption_under_cached_page() {
     let mut cluster = start_with_messages(3).await;
     // A restart moves the rows from the journal into the tables.
     cluster.stop_node(2).await;
@@ -237,8 +241,9 @@ async fn g18_scrubber_finds_corruption_under_cached_page() {
     tokio::time::timeout(WAIT_TIMEOUT, node.wait_for_fatal_error()).await.unwrap();
 }
 
+/// Covers G18.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g18_single_node_survives_temporarily_unreadable_page() {
+async fn single_node_survives_temporarily_unreadable_page() {
     let mut cluster = start_with_messages(1).await;
     cluster.stop_node(0).await;
     let disk = cluster.disks[0].clone();
@@ -264,8 +269,9 @@ async fn g18_single_node_survives_temporarily_unreadable_page() {
     assert_eq!(cluster.receive(cluster.node(0)).await.unwrap().len(), MESSAGE_COUNT);
 }
 
+/// Covers G18.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g18_single_node_delivers_messages_once_they_are_readable_again() {
+async fn single_node_delivers_messages_once_they_are_readable_again() {
     let cluster = start_with_messages(1).await;
     let node = cluster.node(0);
     // This drops the cached payloads.

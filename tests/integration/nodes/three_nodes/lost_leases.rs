@@ -58,7 +58,7 @@ impl Client {
 /// A 503 would make the consumer retry until the third node is back, although the other two already
 /// know that the lease is lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r30_settling_lost_lease_returns_409_while_one_node_is_down() {
+async fn settling_lost_lease_returns_409_while_one_node_is_down() {
     let mut cluster = Cluster::start().await;
     let client = Client::register(cluster.node(0)).await;
     client.call(cluster.node(0), Method::PUT, "", json!({}), 201).await;

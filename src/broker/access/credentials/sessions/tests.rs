@@ -138,7 +138,7 @@ async fn address_is_limited_to_300_logins_per_minute() {
 }
 
 #[tokio::test]
-async fn f21_password_cache_checks_current_user_record() {
+async fn password_cache_checks_current_user_record() {
     let broker = broker();
     let root = user(&broker, "root").await;
     user(&broker, "ana").await;
@@ -169,7 +169,7 @@ async fn f21_password_cache_checks_current_user_record() {
 }
 
 #[tokio::test]
-async fn f21_password_cache_is_per_address() {
+async fn password_cache_is_per_address() {
     let broker = broker();
     user(&broker, "ana").await;
     broker.authenticator.authenticate_basic("ana", PASSWORD, CLIENT_IP).await.unwrap();

@@ -119,8 +119,9 @@ fn subscription(name: &str) -> Source<'_> {
     Source::Subscription { topic: TOPIC, name }
 }
 
+/// Covers G30.
 #[tokio::test]
-async fn g30_replay_delivers_the_matching_messages_since_its_start() {
+async fn replay_delivers_the_matching_messages_since_its_start() {
     let it = Fixture::new(keep(600)).await;
     assert_eq!(it.publish(message("a")).await, 0);
     it.subscribe("live", &SubscriptionChange::default()).await.unwrap();
@@ -201,9 +202,9 @@ async fn keep_seconds_can_change_on_a_live_topic() {
     assert_eq!(it.count_after(10).await, (0, 0));
 }
 
-/// The request that turns `keep_seconds` off stalls after it has written the record.
+/// The request that turns `keep_seconds` off stalls after it has written the record. Covers H100.
 #[test]
-fn h100_f69_stalled_change_does_not_undo_a_later_one() {
+fn stalled_change_does_not_undo_a_later_one() {
     let scenario = async || {
         let it = Fixture::new(keep(600)).await;
         let stalled = it.update(keep(0)).await.unwrap();
@@ -219,7 +220,7 @@ fn h100_f69_stalled_change_does_not_undo_a_later_one() {
 }
 
 #[tokio::test]
-async fn f69_interrupted_change_is_completed() {
+async fn interrupted_change_is_completed() {
     for (is_set_decided, is_retried) in [(false, false), (true, false), (false, true), (true, true)]
     {
         let it = Fixture::new(TopicChange::default()).await;

@@ -159,7 +159,7 @@ async fn publish_without_record(has_quorum: bool) -> Option<i32> {
 }
 
 #[test]
-fn f104_publish_fetches_a_missing_filter() {
+fn publish_fetches_a_missing_filter() {
     assert_eq!(publish_without_record(true), Some(2));
     assert_eq!(publish_without_record(false), None);
     assert_eq!(without(Rule::MissingFiltersAreFetched, || publish_without_record(true)), Some(1));

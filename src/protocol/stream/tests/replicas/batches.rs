@@ -178,13 +178,15 @@ impl Cluster {
     }
 }
 
-pub(super) fn h81_dispatcher_lacks_middle_of_batch() {
+/// Covers H81.
+pub(super) fn dispatcher_lacks_middle_of_batch() {
     let mut cluster = Cluster::with_group(&[ALL, B | C, ALL]);
     assert_eq!(cluster.receive_batch(0, 3, EVERYWHERE), [1]);
     cluster.drain_group();
 }
 
-pub(super) fn h82_only_end_of_batch_reaches_majority() {
+/// Covers H82.
+pub(super) fn only_end_of_batch_reaches_majority() {
     let mut cluster = Cluster::with_group(&[A | C, A | B]);
     assert!(
         cluster.receive_batch(0, 2, Reach { request: B, payloads: 0, ..EVERYWHERE }).is_empty()
@@ -192,7 +194,8 @@ pub(super) fn h82_only_end_of_batch_reaches_majority() {
     assert_eq!(cluster.receive_batch(0, 2, Reach { request: B, ..EVERYWHERE }), [1, 2]);
 }
 
-pub(super) fn h83_head_of_batch_is_released() {
+/// Covers H83.
+pub(super) fn head_of_batch_is_released() {
     let mut cluster = Cluster::with_group(&[ALL; 3]);
     assert_eq!(cluster.receive_batch(0, 2, EVERYWHERE), [1, 2]);
     cluster.settle_in_batch(0, REQUEUE, ALL);
@@ -204,7 +207,7 @@ pub(super) fn h83_head_of_batch_is_released() {
 }
 
 #[test]
-fn f51_expired_start_of_batch_is_redelivered_but_nothing_passes_the_rest() {
+fn expired_start_of_batch_is_redelivered_but_nothing_passes_the_rest() {
     let mut cluster = Cluster::with_group(&[ALL; 4]);
     assert_eq!(cluster.receive_batch(0, 3, EVERYWHERE), [1, 2, 3]);
     cluster.settle_in_batch(1, EXPIRE, ALL);
@@ -217,7 +220,7 @@ fn f51_expired_start_of_batch_is_redelivered_but_nothing_passes_the_rest() {
 }
 
 #[test]
-fn f49_expired_batch_is_extended_only_from_its_head() {
+fn expired_batch_is_extended_only_from_its_head() {
     let mut cluster = Cluster::with_group(&[ALL; 2]);
     assert_eq!(cluster.receive_batch(0, 2, EVERYWHERE), [1, 2]);
     cluster.now_ms += 2 * LEASE_MS;

@@ -1,21 +1,18 @@
 //! Mutation tests for the protocol's safety rules. Each rule has a schedule, which is a fixed
 //! sequence of steps that violates an invariant when the rule is disabled.
 use super::batches::{
-    h81_dispatcher_lacks_middle_of_batch, h82_only_end_of_batch_reaches_majority,
-    h83_head_of_batch_is_released,
+    dispatcher_lacks_middle_of_batch, head_of_batch_is_released, only_end_of_batch_reaches_majority,
 };
-use super::group_order::h70_keyed_message_has_two_timestamps;
-use super::key_conflicts::h39_key_reused_while_replica_offline;
-use super::limits::{
-    h88_new_dispatcher_missed_lease_of_group, h89_dispatchers_restart_after_burst,
-};
-use super::moves::h56_expired_lease_acked_after_move;
-use super::predecessors::h180_batch_on_one_replica_spreads_in_pieces;
-use super::redrives::h28_repair_copies_active_lease;
-use super::retries::h74_replica_misses_retry;
+use super::group_order::keyed_message_has_two_timestamps;
+use super::key_conflicts::key_reused_while_replica_offline;
+use super::limits::{dispatchers_restart_after_burst, new_dispatcher_missed_lease_of_group};
+use super::moves::expired_lease_acked_after_move;
+use super::predecessors::batch_on_one_replica_spreads_in_pieces;
+use super::redrives::repair_copies_active_lease;
+use super::retries::replica_misses_retry;
 use super::withdrawals::{
-    h71_handoff_from_replica_that_missed_release, h108_handoff_from_replica_that_missed_failure,
-    h110_lease_is_withdrawn_after_handoff,
+    handoff_from_replica_that_missed_failure, handoff_from_replica_that_missed_release,
+    lease_is_withdrawn_after_handoff,
 };
 use super::*;
 use crate::layout::bootstrap::{Bootstrap, BootstrapReport, BootstrapState, BootstrapStep};
@@ -23,7 +20,7 @@ use crate::layout::view::{View, ViewId};
 use crate::message::envelope::GroupHash;
 use crate::op::{QuorumOutcome, ReleaseOutcome, Seal, SealScope};
 use crate::quorum::Tally;
-use crate::register::tests::h43_late_accept;
+use crate::register::tests::late_accept;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use tertulia_base::rules::{Rule, without};
 
@@ -39,48 +36,48 @@ macro_rules! schedules {
 }
 
 const SCHEDULES: [Schedule; 42] = schedules! {
-    FencingTokensAreUnique: h25_late_withdrawal,
-    ContextRequiresPayload: h13_context_without_payload,
-    CorruptReplicasGiveNoEvidence: h14_repair_from_corrupt_replica,
-    ReplicasAddLeaseMargin: h22_fast_replica_clocks,
-    FencingTokensIncrease: h26_slow_request_with_low_counter,
-    RejectedMeansNotStored: h35_one_replica_stores_two_reject,
-    PurgeCoversMissingMessages: h38_purge_of_missing_message,
-    AcceptorsHonorPromises: h43_late_accept,
-    KeyGcRequiresAllReplicas: h16_key_forgotten_too_early,
-    RejectKeyConflicts: h40_same_key_different_content,
-    AckRequiresCurrentLease: h06_ack_races_with_lease,
-    SealedQueuesRejectSends: h48_send_races_with_seal,
-    RejectAbandonedBallots: h27_abandoned_grant_completes,
-    ExpiredLeasesCountAsFailures: h31_message_crashes_consumers,
-    DetachedLeasesAreNotFailures: h72_nodes_stop_while_message_is_leased,
-    DotsIncludeIncarnation: h12_sequence_number_reused,
-    VotesCoverContent: h40_vote_for_different_content,
-    RejectOldIncarnations: h12_late_store_from_old_incarnation,
-    GrantsRequirePayload: h30_delivery_from_single_replica,
-    OnlyQuorumLeasesCount: h31_minority_grants_only,
-    NoDuplicateGrants: h26_duplicate_request,
-    DeadlinesRequireMajority: h32_one_fast_clock,
-    MaintenanceRequiresLease: h33_expiry_of_leased_message,
-    OldestInGroupFirst: h29_dispatcher_lacks_oldest_message,
-    EarliestTimestampOrdersGroup: h70_keyed_message_has_two_timestamps,
-    BatchesSpreadInOrder: h180_batch_on_one_replica_spreads_in_pieces,
-    BatchesSkipNoMessage: h81_dispatcher_lacks_middle_of_batch,
-    DeliveredBatchesAreGapless: h82_only_end_of_batch_reaches_majority,
-    EveryLeaseLocksItsGroup: h83_head_of_batch_is_released,
-    HandoffPreservesReleases: h71_handoff_from_replica_that_missed_release,
-    HandoffPreservesCounts: h108_handoff_from_replica_that_missed_failure,
-    HandoffPreservesFences: h110_lease_is_withdrawn_after_handoff,
-    OnlyHoldersRelease: h28_repair_copies_active_lease,
-    KeyedIdsAreUniquePerSend: h39_key_reused_while_replica_offline,
-    MovesInvalidateOldLeases: h56_expired_lease_acked_after_move,
-    RenewalsNeverShorten: h23_renewal_after_long_extension,
-    DeadLetteringClearsTtl: h34_dead_letter_outlives_ttl,
-    ReplacementsDoNotBootstrap: h57_all_stores_corrupt,
-    PulledKeysAreNotRetired: h69_pulled_page_arrives_after_key_gc,
-    ScheduleReplacesBackoff: h74_replica_misses_retry,
-    ReplicasEnforceGroupLimit: h88_new_dispatcher_missed_lease_of_group,
-    RestartsEmptyTokenBucket: h89_dispatchers_restart_after_burst,
+    FencingTokensAreUnique: late_withdrawal,
+    ContextRequiresPayload: context_without_payload,
+    CorruptReplicasGiveNoEvidence: repair_from_corrupt_replica,
+    ReplicasAddLeaseMargin: fast_replica_clocks,
+    FencingTokensIncrease: slow_request_with_low_counter,
+    RejectedMeansNotStored: one_replica_stores_two_reject,
+    PurgeCoversMissingMessages: purge_of_missing_message,
+    AcceptorsHonorPromises: late_accept,
+    KeyGcRequiresAllReplicas: key_forgotten_too_early,
+    RejectKeyConflicts: same_key_different_content,
+    AckRequiresCurrentLease: ack_races_with_lease,
+    SealedQueuesRejectSends: send_races_with_seal,
+    RejectAbandonedBallots: abandoned_grant_completes,
+    ExpiredLeasesCountAsFailures: message_crashes_consumers,
+    DetachedLeasesAreNotFailures: nodes_stop_while_message_is_leased,
+    DotsIncludeIncarnation: sequence_number_reused,
+    VotesCoverContent: vote_for_different_content,
+    RejectOldIncarnations: late_store_from_old_incarnation,
+    GrantsRequirePayload: delivery_from_single_replica,
+    OnlyQuorumLeasesCount: minority_grants_only,
+    NoDuplicateGrants: duplicate_request,
+    DeadlinesRequireMajority: one_fast_clock,
+    MaintenanceRequiresLease: expiry_of_leased_message,
+    OldestInGroupFirst: dispatcher_lacks_oldest_message,
+    EarliestTimestampOrdersGroup: keyed_message_has_two_timestamps,
+    BatchesSpreadInOrder: batch_on_one_replica_spreads_in_pieces,
+    BatchesSkipNoMessage: dispatcher_lacks_middle_of_batch,
+    DeliveredBatchesAreGapless: only_end_of_batch_reaches_majority,
+    EveryLeaseLocksItsGroup: head_of_batch_is_released,
+    HandoffPreservesReleases: handoff_from_replica_that_missed_release,
+    HandoffPreservesCounts: handoff_from_replica_that_missed_failure,
+    HandoffPreservesFences: lease_is_withdrawn_after_handoff,
+    OnlyHoldersRelease: repair_copies_active_lease,
+    KeyedIdsAreUniquePerSend: key_reused_while_replica_offline,
+    MovesInvalidateOldLeases: expired_lease_acked_after_move,
+    RenewalsNeverShorten: renewal_after_long_extension,
+    DeadLetteringClearsTtl: dead_letter_outlives_ttl,
+    ReplacementsDoNotBootstrap: all_stores_corrupt,
+    PulledKeysAreNotRetired: pulled_page_arrives_after_key_gc,
+    ScheduleReplacesBackoff: replica_misses_retry,
+    ReplicasEnforceGroupLimit: new_dispatcher_missed_lease_of_group,
+    RestartsEmptyTokenBucket: dispatchers_restart_after_burst,
 };
 
 /// A receive request that reaches replicas one at a time.
@@ -143,7 +140,8 @@ impl Cluster {
     }
 }
 
-fn h13_context_without_payload() {
+/// Covers H13.
+fn context_without_payload() {
     let mut cluster = Cluster::new();
     cluster.repair_all();
     let (_, dot) = cluster.send(0, A | B);
@@ -156,7 +154,8 @@ fn h13_context_without_payload() {
     cluster.converge();
 }
 
-fn h14_repair_from_corrupt_replica() {
+/// Covers H14.
+fn repair_from_corrupt_replica() {
     let mut cluster = Cluster::new();
     let (_, dot) = cluster.send(0, A | B | C);
     // C's disk loses the row, including the message id.
@@ -169,7 +168,8 @@ fn h14_repair_from_corrupt_replica() {
     assert!(is_pending(0) && is_pending(1), "G1: {dot} is lost");
 }
 
-fn h26_slow_request_with_low_counter() {
+/// Covers H26.
+fn slow_request_with_low_counter() {
     let mut cluster = Cluster::new();
     let position = cluster.send(0, A | B | C);
     let mut slow = cluster.new_request(position, 1);
@@ -181,7 +181,8 @@ fn h26_slow_request_with_low_counter() {
     cluster.send_request(&mut slow, 1);
 }
 
-fn h35_one_replica_stores_two_reject() {
+/// Covers H35.
+fn one_replica_stores_two_reject() {
     let nodes = vec![(1..=3).map(NodeId).collect()];
     let mut tally = Tally::new(View::new(ViewId { version: 1, hash: 0 }, nodes));
     tally.record_yes(NodeId(1));
@@ -193,7 +194,8 @@ fn h35_one_replica_stores_two_reject() {
     );
 }
 
-fn h38_purge_of_missing_message() {
+/// Covers H38.
+fn purge_of_missing_message() {
     let mut cluster = Cluster::new();
     let position = cluster.send(0, A | B);
     cluster.purge(A | B, B | C);
@@ -201,7 +203,8 @@ fn h38_purge_of_missing_message() {
     cluster.converge();
 }
 
-fn h16_key_forgotten_too_early() {
+/// Covers H16.
+fn key_forgotten_too_early() {
     let mut cluster = Cluster::new();
     cluster.apply(Step::SendKeyed { node: 0, key: 1, mask: A | B | C });
     let position = cluster.first_position(0);
@@ -216,7 +219,8 @@ fn h16_key_forgotten_too_early() {
     cluster.converge();
 }
 
-fn h69_pulled_page_arrives_after_key_gc() {
+/// Covers H69.
+fn pulled_page_arrives_after_key_gc() {
     let mut cluster = Cluster::new();
     cluster.apply(Step::SendKeyed { node: 0, key: 1, mask: A | B });
     let position = cluster.first_position(0);
@@ -242,7 +246,8 @@ fn h69_pulled_page_arrives_after_key_gc() {
     cluster.converge();
 }
 
-fn h40_same_key_different_content() {
+/// Covers H40.
+fn same_key_different_content() {
     let mut cluster = Cluster::new();
     assert!(cluster.try_store(&keyed_envelope(7, 1, 10), A | B));
     assert!(
@@ -251,7 +256,8 @@ fn h40_same_key_different_content() {
     );
 }
 
-fn h06_ack_races_with_lease() {
+/// Covers H6.
+fn ack_races_with_lease() {
     let mut cluster = Cluster::new();
     let position = cluster.send(0, A | B | C);
     let mut x = cluster.new_request(position, 1);
@@ -266,7 +272,8 @@ fn h06_ack_races_with_lease() {
     cluster.send_request(&mut y, 0);
 }
 
-fn h48_send_races_with_seal() {
+/// Covers H48.
+fn send_races_with_seal() {
     let mut cluster = Cluster::new();
     for n in [0, 1] {
         let seal = Seal { record_version: 1, scope: SealScope::Sends, name: "q".into() };
@@ -278,7 +285,8 @@ fn h48_send_races_with_seal() {
     assert!(!cluster.stored.contains(&dot), "G12: {dot} was acknowledged after the deletion");
 }
 
-fn h27_abandoned_grant_completes() {
+/// Covers H27.
+fn abandoned_grant_completes() {
     let mut cluster = Cluster::new();
     let position = cluster.send(0, A | B | C);
     let mut x = cluster.new_request(position, 1);
@@ -299,7 +307,8 @@ fn h27_abandoned_grant_completes() {
     cluster.send_request(&mut x, 1);
 }
 
-fn h31_message_crashes_consumers() {
+/// Covers H31.
+fn message_crashes_consumers() {
     let mut cluster = Cluster::new();
     let position = cluster.send(0, A | B | C);
     for _ in 0..3 {
@@ -310,7 +319,8 @@ fn h31_message_crashes_consumers() {
     assert!(lease_count == 2, "G14: delivered {lease_count} times although the failure limit is 2");
 }
 
-fn h72_nodes_stop_while_message_is_leased() {
+/// Covers H72.
+fn nodes_stop_while_message_is_leased() {
     let mut cluster = Cluster::new();
     let position = cluster.send(0, A | B | C);
     // The failure limit is 2.
@@ -330,7 +340,8 @@ fn h72_nodes_stop_while_message_is_leased() {
     }
 }
 
-fn h12_sequence_number_reused() {
+/// Covers H12.
+fn sequence_number_reused() {
     let mut cluster = Cluster::new();
     let position = cluster.send(0, A | B | C);
     cluster.lease(1, Purpose::Deliver, position, B | C, 0);
@@ -347,7 +358,8 @@ fn h12_sequence_number_reused() {
     assert!(cluster.pending_count(dot) > 0, "G1: {dot} is lost");
 }
 
-fn h12_late_store_from_old_incarnation() {
+/// Covers H12.
+fn late_store_from_old_incarnation() {
     let mut cluster = Cluster::new();
     let wall_ms = 1;
     let dot = cluster.replicas[0].stream.next_dot(0);
@@ -375,7 +387,8 @@ fn h12_late_store_from_old_incarnation() {
     assert!(votes < MAJORITY || cluster.pending_count(dot) > 0, "G1: {dot} is lost");
 }
 
-fn h40_vote_for_different_content() {
+/// Covers H40.
+fn vote_for_different_content() {
     let mut cluster = Cluster::new();
     cluster.try_store(&keyed_envelope(7, 1, 10), A);
     assert!(cluster.try_store(&keyed_envelope(7, 2, 10), B | C));
@@ -388,7 +401,8 @@ fn h40_vote_for_different_content() {
     );
 }
 
-fn h30_delivery_from_single_replica() {
+/// Covers H30.
+fn delivery_from_single_replica() {
     let mut cluster = Cluster::new();
     let position = cluster.send(0, A);
     cluster.lease(0, Purpose::Deliver, position, A | B, 0);
@@ -398,7 +412,8 @@ fn h30_delivery_from_single_replica() {
     assert!(is_pending(1) || is_pending(2), "G1: {} was delivered and then lost", position.1);
 }
 
-fn h31_minority_grants_only() {
+/// Covers H31.
+fn minority_grants_only() {
     let mut cluster = Cluster::new();
     let position = cluster.send(0, A | B | C);
     for (node, mask) in [(0, A), (0, A), (1, B), (1, B)] {
@@ -412,7 +427,8 @@ fn h31_minority_grants_only() {
     );
 }
 
-fn h25_late_withdrawal() {
+/// Covers H25.
+fn late_withdrawal() {
     let mut cluster = Cluster::new();
     let position = cluster.send(0, A | B | C);
     // A dispatches, and only B grants the first ballot.
@@ -431,7 +447,8 @@ fn h25_late_withdrawal() {
     cluster.lease(0, Purpose::Deliver, position, A | B | C, 0);
 }
 
-fn h26_duplicate_request() {
+/// Covers H26.
+fn duplicate_request() {
     let mut cluster = Cluster::new();
     let position = cluster.send(0, A | B | C);
     let mut first = cluster.new_request(position, 1);
@@ -444,7 +461,8 @@ fn h26_duplicate_request() {
     cluster.send_request(&mut retry, 1);
 }
 
-fn h22_fast_replica_clocks() {
+/// Covers H22.
+fn fast_replica_clocks() {
     let mut cluster = Cluster::new();
     let position = cluster.send(0, A | B | C);
     let mut first = cluster.new_request(position, 1);
@@ -459,7 +477,8 @@ fn h22_fast_replica_clocks() {
     cluster.send_request(&mut second, 1);
 }
 
-fn h32_one_fast_clock() {
+/// Covers H32.
+fn one_fast_clock() {
     let mut cluster = Cluster::new();
     let dot = cluster.replicas[0].stream.next_dot(0);
     let mut header = message_header(dot, 10);
@@ -480,7 +499,8 @@ fn h32_one_fast_clock() {
     assert!(cluster.leases.is_empty(), "G2: {dot} was delivered before it was due");
 }
 
-fn h23_renewal_after_long_extension() {
+/// Covers H23.
+fn renewal_after_long_extension() {
     let mut cluster = Cluster::new();
     let position = cluster.send(0, A | B | C);
     cluster.lease(0, Purpose::Deliver, position, A | B | C, 0);
@@ -500,7 +520,8 @@ fn h23_renewal_after_long_extension() {
     );
 }
 
-fn h34_dead_letter_outlives_ttl() {
+/// Covers H34.
+fn dead_letter_outlives_ttl() {
     let mut cluster = Cluster::new();
     let mut header = message_header(cluster.replicas[0].stream.next_dot(0), 10);
     header.ttl_ms = 5 * LEASE_MS;
@@ -524,7 +545,8 @@ fn h34_dead_letter_outlives_ttl() {
     }
 }
 
-fn h33_expiry_of_leased_message() {
+/// Covers H33.
+fn expiry_of_leased_message() {
     let mut cluster = Cluster::new();
     let position = cluster.send(0, A | B | C);
     cluster.lease(0, Purpose::Deliver, position, A | B | C, 0);
@@ -536,7 +558,8 @@ fn h33_expiry_of_leased_message() {
     assert!(accepted >= MAJORITY, "G3: {} was dropped while leased to a consumer", position.1);
 }
 
-fn h29_dispatcher_lacks_oldest_message() {
+/// Covers H29.
+fn dispatcher_lacks_oldest_message() {
     let mut cluster = Cluster::new();
     for replica in &mut cluster.replicas {
         let rules = DeliveryRules { ordering: Ordering::Group, ..replica.rules };
@@ -559,7 +582,8 @@ fn h29_dispatcher_lacks_oldest_message() {
     assert!(cluster.leases.is_empty(), "G2: {} overtook the first message of its group", second.1);
 }
 
-fn h57_all_stores_corrupt() {
+/// Covers H57.
+fn all_stores_corrupt() {
     let seeds = ["a:1", "b:1", "c:1"].map(str::to_owned);
     let empty_report = |node| BootstrapReport {
         format: Default::default(),

@@ -54,7 +54,8 @@ impl Cluster {
     }
 }
 
-pub(super) fn h70_keyed_message_has_two_timestamps() {
+/// Covers H70.
+pub(super) fn keyed_message_has_two_timestamps() {
     let mut cluster = Cluster::with_late_attempt();
     assert_eq!(cluster.consume(A | B | C), [], "message 2 overtook message 1");
     assert!(!cluster.has_equal_digests(), "repair would not notice the difference");
@@ -65,7 +66,7 @@ pub(super) fn h70_keyed_message_has_two_timestamps() {
 
 /// Only B has the first attempt of a batch, which precedes another client's message 3.
 #[test]
-fn f41_earlier_attempt_on_one_replica_orders_group() {
+fn earlier_attempt_on_one_replica_orders_group() {
     let attempts = [(2, 1, B), (1, 2, B), (3, 3, A | B | C), (2, 4, A | C), (1, 5, A | C)];
     let mut cluster = Cluster::with_attempts(&attempts);
     assert_eq!(cluster.consume(A | B), []);
@@ -77,7 +78,7 @@ fn f41_earlier_attempt_on_one_replica_orders_group() {
 }
 
 #[test]
-fn f41_new_head_waits_for_active_lease() {
+fn new_head_waits_for_active_lease() {
     let mut cluster = Cluster::with_attempts(&[(1, 1, A), (2, 2, A | B | C), (1, 3, B | C)]);
     cluster.apply(Step::Lease { node: 1, mask: C, withdraw_mask: 0 });
     cluster.repair_all();
@@ -90,7 +91,7 @@ fn f41_new_head_waits_for_active_lease() {
 
 /// C stores the envelope with the later timestamp, and must order it as B does.
 #[test]
-fn f41_repair_copies_order_with_message() {
+fn repair_copies_order_with_message() {
     let mut cluster = Cluster::with_attempts(&[(1, 2, A), (2, 3, A | B), (1, 4, B)]);
     cluster.repair(1, 0);
     cluster.repair(2, 1);
@@ -99,13 +100,13 @@ fn f41_repair_copies_order_with_message() {
 }
 
 #[test]
-fn f41_store_of_known_message_adopts_earlier_timestamp() {
+fn store_of_known_message_adopts_earlier_timestamp() {
     let mut cluster = Cluster::with_attempts(&[(1, 4, B), (1, 2, A | B), (2, 3, A | B)]);
     assert_eq!(cluster.consume(A | B), dots([1, 2]));
 }
 
 #[test]
-fn f41_link_forwards_in_group_order() {
+fn link_forwards_in_group_order() {
     let mut cluster = Cluster::with_late_attempt();
     cluster.repair(1, 0);
     let TestReplica { stream, messages, .. } = &cluster.replicas[1];

@@ -38,8 +38,8 @@ impl Cluster {
 }
 
 /// A and B forget the first message. C misses the second send, and later reports the first message
-/// as settled.
-pub(super) fn h39_key_reused_while_replica_offline() {
+/// as settled. Covers H39.
+pub(super) fn key_reused_while_replica_offline() {
     let mut cluster = Cluster::new();
     let first = keyed_envelope(7, 1, cluster.now_ms);
     cluster.try_store(&first, 0b111);
@@ -55,7 +55,7 @@ pub(super) fn h39_key_reused_while_replica_offline() {
 }
 
 #[test]
-fn r31_key_is_free_after_window_even_if_message_is_pending() {
+fn key_is_free_after_window_even_if_message_is_pending() {
     let mut cluster = Cluster::new();
     let sends =
         [(1, 10), (1, 1_010), (2, 2_010)].map(|(content, at_ms)| keyed_envelope(7, content, at_ms));
@@ -73,7 +73,7 @@ fn r31_key_is_free_after_window_even_if_message_is_pending() {
 }
 
 #[test]
-fn r31_window_starts_at_first_attempt_on_all_replicas() {
+fn window_starts_at_first_attempt_on_all_replicas() {
     let first = keyed_envelope(7, 1, 10);
     let retry = keyed_envelope(7, 1, 900);
     let mut cluster = Cluster::with_competing_sends([&first, &retry, &retry]);
@@ -82,7 +82,7 @@ fn r31_window_starts_at_first_attempt_on_all_replicas() {
 }
 
 #[test]
-fn f2_minority_message_yields_to_majority() {
+fn minority_message_yields_to_majority() {
     // The loser has either different content or the same content in the next period.
     for loser in [keyed_envelope(7, 2, 980), keyed_envelope(7, 1, 1_005)] {
         let winner = keyed_envelope(7, 1, 990);
@@ -95,7 +95,7 @@ fn f2_minority_message_yields_to_majority() {
 }
 
 #[test]
-fn f2_third_replica_breaks_tie() {
+fn third_replica_breaks_tie() {
     let first = keyed_envelope(7, 1, 10);
     let second = keyed_envelope(7, 2, 10);
     let mut cluster = Cluster::new();
@@ -110,7 +110,7 @@ fn f2_third_replica_breaks_tie() {
 }
 
 #[test]
-fn f2_undecidable_conflict_delivers_both_messages() {
+fn undecidable_conflict_delivers_both_messages() {
     let first = keyed_envelope(7, 1, 980);
     let second = keyed_envelope(7, 2, 990);
     let mut cluster =
@@ -125,7 +125,7 @@ fn f2_undecidable_conflict_delivers_both_messages() {
 }
 
 #[test]
-fn f2_three_way_conflict_does_not_stall() {
+fn three_way_conflict_does_not_stall() {
     let sends = [1, 2, 3].map(|content| keyed_envelope(7, content, 990));
     let mut cluster = Cluster::with_competing_sends(sends.each_ref());
     cluster.repair_all();
@@ -133,8 +133,9 @@ fn f2_three_way_conflict_does_not_stall() {
     cluster.converge();
 }
 
+/// Covers G8.
 #[test]
-fn g8_retry_in_next_period_is_delivered_once_with_replica_offline() {
+fn retry_in_next_period_is_delivered_once_with_replica_offline() {
     for is_delivered in [false, true] {
         let first = keyed_envelope(7, 1, 990);
         let retry = keyed_envelope(7, 1, 1_005);
@@ -153,7 +154,7 @@ fn g8_retry_in_next_period_is_delivered_once_with_replica_offline() {
 }
 
 #[test]
-fn f47_pin_spreads_by_repair_and_prevents_replacement() {
+fn pin_spreads_by_repair_and_prevents_replacement() {
     let first = keyed_envelope(7, 1, 990);
     let retry = keyed_envelope(7, 1, 1_005);
     let mut cluster = Cluster::with_competing_sends([&first, &retry, &retry]);
@@ -168,7 +169,7 @@ fn f47_pin_spreads_by_repair_and_prevents_replacement() {
 }
 
 #[test]
-fn f47_pulled_message_keeps_its_pin() {
+fn pulled_message_keeps_its_pin() {
     let message = keyed_envelope(7, 1, 10);
     let mut cluster = Cluster::new();
     cluster.try_store(&message, 0b011);
@@ -180,7 +181,7 @@ fn f47_pulled_message_keeps_its_pin() {
 }
 
 #[test]
-fn f1_conflict_winner_is_remembered_while_loser_is_pending() {
+fn conflict_winner_is_remembered_while_loser_is_pending() {
     let winner = keyed_envelope(7, 1, 990);
     let loser = keyed_envelope(7, 1, 1_005);
     let mut cluster = Cluster::with_competing_sends([&winner, &winner, &loser]);
@@ -193,7 +194,7 @@ fn f1_conflict_winner_is_remembered_while_loser_is_pending() {
 }
 
 #[test]
-fn r11_replica_with_conflicting_content_does_not_grant_lease() {
+fn replica_with_conflicting_content_does_not_grant_lease() {
     let winner = keyed_envelope(7, 1, 990);
     let loser = keyed_envelope(7, 2, 990);
     let mut cluster = Cluster::with_competing_sends([&loser, &winner, &winner]);

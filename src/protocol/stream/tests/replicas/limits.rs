@@ -40,14 +40,16 @@ impl Cluster {
     }
 }
 
-pub(super) fn h88_new_dispatcher_missed_lease_of_group() {
+/// Covers H88.
+pub(super) fn new_dispatcher_missed_lease_of_group() {
     let mut cluster = Cluster::with_limits(1, None);
     cluster.lease_nth(0, 0, 0b011);
     cluster.lease_nth(2, 1, 0b110);
     cluster.assert_leases_within(1);
 }
 
-pub(super) fn h89_dispatchers_restart_after_burst() {
+/// Covers H89.
+pub(super) fn dispatchers_restart_after_burst() {
     let limit = RateLimit { messages: 1, period_ms: 60_000 };
     let mut cluster = Cluster::with_limits(usize::MAX, Some(limit));
     for node in [0, 1, 0] {
@@ -62,8 +64,9 @@ pub(super) fn h89_dispatchers_restart_after_burst() {
 proptest! {
     #![proptest_config(crate::sampled_cases(256))]
 
+    /// Covers G25.
     #[test]
-    fn g25_competing_dispatchers_exceed_the_limit_by_at_most_half(
+    fn competing_dispatchers_exceed_the_limit_by_at_most_half(
         limit in 1..4usize,
         steps in prop::collection::vec((step(), 0..8usize), 1..80),
     ) {

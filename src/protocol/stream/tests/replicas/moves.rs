@@ -33,7 +33,8 @@ impl Cluster {
     }
 }
 
-pub(super) fn h56_expired_lease_acked_after_move() {
+/// Covers H56.
+pub(super) fn expired_lease_acked_after_move() {
     let mut cluster = Cluster::with_moved_message();
     (0..3).for_each(|node| cluster.apply(Step::Restart { node }));
     cluster.settle(0, 0, 0b111);
@@ -44,7 +45,7 @@ pub(super) fn h56_expired_lease_acked_after_move() {
 }
 
 #[test]
-fn r58_new_replica_rejects_ack_of_lease_before_move() {
+fn new_replica_rejects_ack_of_lease_before_move() {
     let cluster = Cluster::with_moved_message();
     let mut new = TestReplica::on_node(NodeId(4), StreamKind::Queue, rules());
     let now_ms = cluster.now_ms;
@@ -59,7 +60,7 @@ fn r58_new_replica_rejects_ack_of_lease_before_move() {
 }
 
 #[test]
-fn r58_old_leases_stay_rejected_after_tombstone_removal() {
+fn old_leases_stay_rejected_after_tombstone_removal() {
     let mut cluster = Cluster::with_moved_message();
     let replica = &mut cluster.replicas[0];
     let now_ms = cluster.now_ms + 3_600_000;
@@ -76,7 +77,7 @@ fn r58_old_leases_stay_rejected_after_tombstone_removal() {
 }
 
 #[test]
-fn f18_move_skips_leased_message_and_is_not_a_failure() {
+fn move_skips_leased_message_and_is_not_a_failure() {
     let (mut cluster, position) = Cluster::with_message(0);
     let replica = &mut cluster.replicas[0];
     assert_eq!(replica.lease(Q, vec![position], Purpose::Move, LEASE_MS, 10).len(), 1);
@@ -87,7 +88,7 @@ fn f18_move_skips_leased_message_and_is_not_a_failure() {
 }
 
 #[test]
-fn f11_latest_schedule_replicates_and_survives_restart() {
+fn latest_schedule_replicates_and_survives_restart() {
     for delays_ms in [[90_000, 2_000], [2_000, 90_000]] {
         let (mut cluster, position) = Cluster::with_message(50_000);
         for delay_ms in delays_ms {

@@ -90,7 +90,8 @@ fn assert_is_prefix(order: &[u64], expected: impl Iterator<Item = u64>) {
     assert!(order == expected, "G23: a batch would be delivered as {order:?}");
 }
 
-pub(super) fn h180_batch_on_one_replica_spreads_in_pieces() {
+/// Covers H180.
+pub(super) fn batch_on_one_replica_spreads_in_pieces() {
     for keyed in 0..16 {
         let set_up = || queues_with(&[batch(4, keyed, 0)]);
         check_every_interruption(set_up, |it| assert_is_prefix(&it.delivery_order(Q), 1..));
@@ -98,7 +99,7 @@ pub(super) fn h180_batch_on_one_replica_spreads_in_pieces() {
 }
 
 #[test]
-fn f130_first_attempt_replaces_the_places_of_a_retry_in_order() {
+fn first_attempt_replaces_the_places_of_a_retry_in_order() {
     for keyed in 0..16 {
         let set_up = || {
             let [mut local, peer] = queues_with(&[batch(4, keyed, 0)]);
@@ -111,7 +112,7 @@ fn f130_first_attempt_replaces_the_places_of_a_retry_in_order() {
 
 /// The copies of two links keep the timestamps of their originals, so their batches can overlap.
 #[test]
-fn f130_overlapping_batches_keep_their_own_order() {
+fn overlapping_batches_keep_their_own_order() {
     let pairs = [(1, 3), (2, 5), (4, 6)].map(|(first, second)| {
         vec![message(first, first > 2, first), message(second, second > 2, second)]
     });
@@ -128,7 +129,7 @@ fn f130_overlapping_batches_keep_their_own_order() {
 }
 
 #[test]
-fn f130_range_is_listed_in_several_calls() {
+fn range_is_listed_in_several_calls() {
     let mut messages = Vec::from_iter((1..300).map(|number| message(number, false, number)));
     messages.push(message(300, true, 300));
     let [mut local, mut peer] = queues_with(&[messages]);
@@ -162,7 +163,7 @@ fn topics_with_filtered_batch() -> [TestReplica; 2] {
 }
 
 #[test]
-fn f130_every_subscription_gets_its_part_of_a_batch_in_order() {
+fn every_subscription_gets_its_part_of_a_batch_in_order() {
     check_every_interruption(topics_with_filtered_batch, |replica| {
         assert_is_prefix(&replica.delivery_order(FIRST_SUB), 1..);
         assert_is_prefix(&replica.delivery_order(SECOND_SUB), 2..);
@@ -171,7 +172,7 @@ fn f130_every_subscription_gets_its_part_of_a_batch_in_order() {
 
 /// The lease is for the second subscription, but its payload would be stored for both.
 #[test]
-fn f130_lease_supplies_no_payload_ahead_of_its_predecessors() {
+fn lease_supplies_no_payload_ahead_of_its_predecessors() {
     let [mut local, mut peer] = topics_with_filtered_batch();
     let (position, row) = peer.messages.iter().nth(1).unwrap();
     let mut item = LeaseDot::without_payload(*position);
@@ -199,7 +200,7 @@ fn f130_lease_supplies_no_payload_ahead_of_its_predecessors() {
 
 /// The outcome of message 2 depends on other replicas, and it may have to be sent again.
 #[test]
-fn f131_new_message_waits_for_a_disputed_key_of_its_group() {
+fn new_message_waits_for_a_disputed_key_of_its_group() {
     let [mut replica, _] = ordered_replicas(StreamKind::Queue);
     let mut messages = batch(5, 0b11111, 0);
     messages[2].group = Some(GroupHash([2; 16]));
@@ -213,7 +214,7 @@ fn f131_new_message_waits_for_a_disputed_key_of_its_group() {
 }
 
 #[test]
-fn f130_old_duplicate_does_not_start_a_batch() {
+fn old_duplicate_does_not_start_a_batch() {
     let old = message(1, true, 1);
     let [_, mut replica] = queues_with(&[vec![old.clone()]]);
     let mut start_after_duplicate = |wall_ms| {
@@ -229,7 +230,7 @@ fn f130_old_duplicate_does_not_start_a_batch() {
 
 /// A link has copied message 1 from the retry. Either replica may sync first.
 #[test]
-fn f132_first_attempt_is_pinned_behind_the_copy_of_a_retry() {
+fn first_attempt_is_pinned_behind_the_copy_of_a_retry() {
     for is_peer_first in [false, true] {
         let first_attempt = batch(3, 0b111, 0);
         let [mut local, mut peer] = queues_with(std::slice::from_ref(&first_attempt));
@@ -263,7 +264,7 @@ fn f132_first_attempt_is_pinned_behind_the_copy_of_a_retry() {
 /// The retry falls into the next deduplication period, so its ids differ, and only its first message
 /// fits. Any replica may sync first.
 #[test]
-fn f130_retry_with_new_ids_takes_the_place_of_the_first_attempt() {
+fn retry_with_new_ids_takes_the_place_of_the_first_attempt() {
     let attempt = |number: u8, wall_ms| {
         let header = keyed_envelope(number, number, wall_ms).header.clone();
         Header { group: Some(GroupHash([1; 16])), sent_ms: number.into(), ..header }
@@ -291,7 +292,7 @@ fn f130_retry_with_new_ids_takes_the_place_of_the_first_attempt() {
 
 /// A topic's settlements and its pins are in different chunks, which may be merged in any order.
 #[test]
-fn f132_settlement_is_described_with_its_pin() {
+fn settlement_is_described_with_its_pin() {
     let [_, mut topic] = topics_with_filtered_batch();
     let position = *topic.messages.keys().last().unwrap();
     let chunks = [Chunk::Reader(SECOND_SUB, position.1)];

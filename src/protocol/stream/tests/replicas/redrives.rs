@@ -26,7 +26,8 @@ fn with_missed_redrive() -> (Cluster, SettleItem) {
     (cluster, lease)
 }
 
-pub(super) fn h28_repair_copies_active_lease() {
+/// Covers H28.
+pub(super) fn repair_copies_active_lease() {
     let (mut cluster, lease) = with_missed_redrive();
     cluster.check_leases(0, 2);
     cluster.lease(0, Purpose::Deliver, lease.position, 7, 7);
@@ -34,7 +35,7 @@ pub(super) fn h28_repair_copies_active_lease() {
 }
 
 #[test]
-fn r29_replica_that_copied_redrive_accepts_ack_of_active_lease() {
+fn replica_that_copied_redrive_accepts_ack_of_active_lease() {
     let (mut cluster, lease) = with_missed_redrive();
     let ack = SettleItem { action: SettleAction::Ack, ..lease };
     assert_eq!(cluster.settle_at(2, ack), SettleVote::Accepted);
@@ -43,7 +44,7 @@ fn r29_replica_that_copied_redrive_accepts_ack_of_active_lease() {
 /// A consumer has leased a dead letter. C misses the lease extension and therefore accepts a
 /// redrive.
 #[test]
-fn r29_redrive_after_missed_extension_keeps_lease() {
+fn redrive_after_missed_extension_keeps_lease() {
     let (mut cluster, position) = with_dead_letter();
     cluster.lease(0, Purpose::DeliverDead, position, 7, 0);
     let Attempt { requester, counter, .. } =

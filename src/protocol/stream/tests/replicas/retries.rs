@@ -18,7 +18,8 @@ fn cluster_after(action: SettleAction) -> (Cluster, Position) {
     (cluster, position)
 }
 
-pub(super) fn h74_replica_misses_retry() {
+/// Covers H74.
+pub(super) fn replica_misses_retry() {
     let (mut cluster, position) = cluster_after(BACKOFF);
     cluster.now_ms += 500;
     cluster.lease(0, Purpose::Move, position, 0b011, 0b011);

@@ -62,7 +62,7 @@ fn with_one_message() -> (Cluster, Position) {
 /// withdraws. A goes offline, and X acknowledges within its lease, so B and C must form the
 /// majority.
 #[test]
-fn b5_withdrawn_grant_does_not_block_ack_of_active_lease() {
+fn withdrawn_grant_does_not_block_ack_of_active_lease() {
     for reaches_c in [true, false] {
         let (mut cluster, position) = with_one_message();
         let x = request_lease(&mut cluster, position, 1, &[0, 1]);
@@ -80,7 +80,7 @@ fn b5_withdrawn_grant_does_not_block_ack_of_active_lease() {
 }
 
 #[test]
-fn r25_request_arriving_after_its_withdrawal_is_rejected() {
+fn request_arriving_after_its_withdrawal_is_rejected() {
     let (mut cluster, position) = with_one_message();
     let late = request_lease(&mut cluster, position, 2, &[]);
     settle_on(&mut cluster, late, SettleAction::Withdraw, &[2]);
@@ -91,7 +91,7 @@ fn r25_request_arriving_after_its_withdrawal_is_rejected() {
 /// as failed. Y gets a grant only from C and withdraws. When X's acknowledgment finally arrives, A
 /// knows of no later lease, so C must remember W's lease in order to reject it.
 #[test]
-fn b5_withdrawal_restores_previous_lease() {
+fn withdrawal_restores_previous_lease() {
     let (mut cluster, position) = with_one_message();
     let x = request_lease(&mut cluster, position, 1, &[0, 1]);
     cluster.now_ms += 2 * LEASE_MS;
@@ -111,7 +111,7 @@ fn b5_withdrawal_restores_previous_lease() {
 /// X has a lease granted by A and B. C is a new replica and has already granted the message to Y
 /// when it copies their leases. No other replica grants Y's request, so Y withdraws.
 #[test]
-fn r49_copied_lease_survives_withdrawal_of_local_grant() {
+fn copied_lease_survives_withdrawal_of_local_grant() {
     for should_restart in [false, true] {
         let (mut cluster, position) = with_one_message();
         request_lease(&mut cluster, position, 1, &[0, 1]);
@@ -146,7 +146,8 @@ fn vote_of_c(cluster: &mut Cluster, position: Position, counter: u64) -> LeaseVo
 }
 
 /// X releases its lease, but A misses the release. C then takes over the leases of A and B.
-pub(super) fn h71_handoff_from_replica_that_missed_release() {
+/// Covers H71.
+pub(super) fn handoff_from_replica_that_missed_release() {
     for (sources, releasing) in [([0, 1], &[1][..]), ([1, 0], &[1]), ([0, 0], &[1, 2])] {
         let (mut cluster, position) = with_one_message();
         let x = request_lease(&mut cluster, position, 1, &[0, 1]);
@@ -177,7 +178,8 @@ fn counts_of_c(cluster: &Cluster, position: Position) -> (u32, u32) {
 }
 
 /// A has missed a failure when it grants Y's request. C takes over the leases of A and B.
-pub(super) fn h108_handoff_from_replica_that_missed_failure() {
+/// Covers H108.
+pub(super) fn handoff_from_replica_that_missed_failure() {
     for is_released in [false, true] {
         for sources in [&[0, 1][..], &[1, 0], &[0, 1, 0, 1]] {
             let (mut cluster, position) = with_missed_failure(is_released);
@@ -192,7 +194,7 @@ pub(super) fn h108_handoff_from_replica_that_missed_failure() {
 
 /// A has missed X's lease, so it may allocate the same fencing token for a lease of its own.
 #[test]
-fn f77_counts_survive_a_competing_lease_of_any_token_and_purpose() {
+fn counts_survive_a_competing_lease_of_any_token_and_purpose() {
     for (counter, purpose) in
         [1, 2].map(|it| [(it, Purpose::Deliver), (it, Purpose::Move)]).concat()
     {
@@ -209,8 +211,8 @@ fn f77_counts_survive_a_competing_lease_of_any_token_and_purpose() {
 }
 
 /// A still has X's expired lease, while B has since recorded W's. Y is granted the message just
-/// before C takes over the leases, and withdraws afterwards.
-pub(super) fn h110_lease_is_withdrawn_after_handoff() {
+/// before C takes over the leases, and withdraws afterwards. Covers H110.
+pub(super) fn lease_is_withdrawn_after_handoff() {
     for granting in [&[1][..], &[2], &[1, 2]] {
         for (sources, should_restart) in [([0, 1], false), ([1, 0], false), ([1, 0], true)] {
             let (mut cluster, position) = with_one_message();
@@ -237,7 +239,7 @@ pub(super) fn h110_lease_is_withdrawn_after_handoff() {
 
 /// C has granted Y's request before it takes over the leases of B, and Y then withdraws.
 #[test]
-fn f77_copied_counts_survive_withdrawal_of_local_grant() {
+fn copied_counts_survive_withdrawal_of_local_grant() {
     for is_released in [false, true] {
         let (mut cluster, position) = with_missed_failure(is_released);
         let y = request_lease(&mut cluster, position, 2, &[2]);
@@ -250,7 +252,7 @@ fn f77_copied_counts_survive_withdrawal_of_local_grant() {
 
 /// X's lease has expired on B, but is still active on A when C takes over their leases.
 #[test]
-fn f77_failure_of_a_copied_lease_counts_once() {
+fn failure_of_a_copied_lease_counts_once() {
     for sources in [[0, 1], [1, 0]] {
         let (mut cluster, position) = with_one_message();
         request_lease(&mut cluster, position, 1, &[1]);
@@ -268,7 +270,7 @@ fn f77_failure_of_a_copied_lease_counts_once() {
 
 /// A misses the release of X's lease, and also Y's lease, which may have been released as well.
 #[test]
-fn r60_later_lease_supersedes_copied_lease() {
+fn later_lease_supersedes_copied_lease() {
     for (sources, is_released) in [([0, 1], false), ([1, 0], false), ([0, 1], true), ([1, 0], true)]
     {
         let (mut cluster, position) = with_one_message();
@@ -289,7 +291,7 @@ fn r60_later_lease_supersedes_copied_lease() {
 /// C has granted X's lease and missed its release. It learns of Y's lease from B before it learns
 /// of the release from A.
 #[test]
-fn r60_release_does_not_end_competing_lease() {
+fn release_does_not_end_competing_lease() {
     let (mut cluster, position) = with_one_message();
     let x = request_lease(&mut cluster, position, 1, &[0, 1, 2]);
     settle_on(&mut cluster, x, REQUEUE, &[0, 1]);
@@ -301,7 +303,7 @@ fn r60_release_does_not_end_competing_lease() {
 
 /// X's lease has expired on C, which then takes over an extended lease with a lower token.
 #[test]
-fn r24_handoff_does_not_lower_fencing_token() {
+fn handoff_does_not_lower_fencing_token() {
     let (mut cluster, position) = with_one_message();
     let w = request_lease(&mut cluster, position, 1, &[0, 1]);
     settle_on(&mut cluster, w, SettleAction::Extend { duration_ms: 3 * LEASE_MS }, &[0, 1]);
@@ -316,7 +318,7 @@ fn r24_handoff_does_not_lower_fencing_token() {
 /// X has a lease granted by A. Only B has granted Y's request. C copies Y's grant twice, the second
 /// time with a later expiry, before Y withdraws.
 #[test]
-fn r49_withdrawal_of_copied_grant_keeps_competing_lease() {
+fn withdrawal_of_copied_grant_keeps_competing_lease() {
     for should_restart in [false, true] {
         let (mut cluster, position) = with_one_message();
         request_lease(&mut cluster, position, 1, &[0]);
@@ -338,7 +340,7 @@ fn r49_withdrawal_of_copied_grant_keeps_competing_lease() {
 /// Only A has granted Y's request, while X has a lease granted by B and C. C is offline when X
 /// acknowledges, and A learns of that from B.
 #[test]
-fn f82_orphaned_grant_delays_ack_only_while_it_could_be_delivered() {
+fn orphaned_grant_delays_ack_only_while_it_could_be_delivered() {
     for (counter, expected_votes) in [(4, [1, 1, 1]), (5, [1, 1, 1]), (6, [0, 0, 1])] {
         let (mut cluster, position) = with_one_message();
         let y = request_lease(&mut cluster, position, 9, &[]);
