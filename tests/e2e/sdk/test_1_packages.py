@@ -123,7 +123,7 @@ def test_orders_example_loses_nothing(sandbox, installation):
 
 
 @pytest.mark.parametrize("page", [pytest.param("README.md", marks=pytest.mark.gate), "README.es.md", "docs/workers.md"])
-def test_21_programs_run_as_printed(sandbox, installation, cluster, page):
+def test_programs_run_as_printed(sandbox, installation, cluster, page):
     """Each program has only the profile that `tertulia login` saved. A worker must print a message, and exit on SIGTERM."""
     node, programs = cluster.nodes[0], PROGRAM.findall((ROOT / page).read_text())
     home = {"HOME": str(sandbox.directory), "XDG_CONFIG_HOME": str(sandbox.directory / ".config")}
@@ -149,7 +149,7 @@ def test_21_programs_run_as_printed(sandbox, installation, cluster, page):
         queue.delete()
 
 
-def test_21_application_tests_pass_as_printed(sandbox, packages):
+def test_application_tests_pass_as_printed(sandbox, packages):
     installation = Installation(packages, "tested")
     installation.link(Requirement("pytest"))
     runners = {"test_orders.py": [installation.python, "-m", "pytest"], "orders.test.mjs": [installation.node, "--test"]}

@@ -22,7 +22,7 @@ BODIES = [
 
 
 @pytest.mark.gate
-def test_01_bodies_are_identical_in_every_pair_of_clients(drivers):
+def test_bodies_are_identical_in_every_pair_of_clients(drivers):
     """Every client publishes to a topic, on which each has a subscription. They connect over TLS, without a proxy."""
     topic, admin = f"topic-{uuid.uuid4().hex}", drivers[0].admin
     admin.expect(range(200, 202), "PUT", f"/v1/topics/{topic}", {})
@@ -56,7 +56,7 @@ def test_01_bodies_are_identical_in_every_pair_of_clients(drivers):
 
 
 @for_all_clients
-def test_02_call_fails_over_to_the_next_endpoint(driver):
+def test_call_fails_over_to_the_next_endpoint(driver):
     queue, client, proxy = driver.queue(), driver.connect(), driver.proxy
 
     def send():
@@ -77,7 +77,7 @@ def test_02_call_fails_over_to_the_next_endpoint(driver):
 
 
 @for_all_clients
-def test_03_idempotent_send_is_stored_once_if_its_response_is_dropped(driver):
+def test_idempotent_send_is_stored_once_if_its_response_is_dropped(driver):
     queue, fault = driver.queue(), driver.proxy.inject("messages", DropResponses())
     sent = ids([driver.connect().send(queue, "tea", idempotent=True)])
     assert len(fault.dropped) == 1
@@ -85,7 +85,7 @@ def test_03_idempotent_send_is_stored_once_if_its_response_is_dropped(driver):
 
 
 @for_all_clients
-def test_04_default_send_is_retried_if_its_response_is_dropped(driver):
+def test_default_send_is_retried_if_its_response_is_dropped(driver):
     queue, fault = driver.queue(), driver.proxy.inject("messages", DropResponses())
     [sent] = ids([driver.connect().send(queue, "tea")])
     assert "dedup_id" not in fault.dropped[0].request["messages"][0]
@@ -93,7 +93,7 @@ def test_04_default_send_is_retried_if_its_response_is_dropped(driver):
 
 
 @for_all_clients
-def test_06_send_waits_for_retry_after_on_the_same_endpoint(driver):
+def test_send_waits_for_retry_after_on_the_same_endpoint(driver):
     queue, proxy = driver.queue(), driver.proxy
     proxy.inject("messages", only_if(lambda _: len(proxy.exchanges("messages")) == 1, problem(429, "rate-limited", retry_after=2)))
     ids([driver.connect().send(queue, "tea")])
@@ -104,7 +104,7 @@ def test_06_send_waits_for_retry_after_on_the_same_endpoint(driver):
 
 
 @for_all_clients
-def test_06_permanent_errors_are_typed_and_not_retried(driver):
+def test_permanent_errors_are_typed_and_not_retried(driver):
     queue, client = driver.queue(), driver.connect()
     revoked, receive_only = driver.create_api_key(), driver.create_api_key(scopes=["receive"])
     driver.revoke(revoked)
@@ -124,7 +124,7 @@ def test_06_permanent_errors_are_typed_and_not_retried(driver):
 
 
 @for_all_clients
-def test_06_misconfigured_clients_fail_without_waiting_for_the_timeout(driver):
+def test_misconfigured_clients_fail_without_waiting_for_the_timeout(driver):
     error = driver.connect_directly(without=["TERTULIA_TOKEN"]).events["connected"][0]["error"]
     assert (error["type"], error["code"]) == ("AuthenticationError", "unauthenticated")
 
@@ -146,7 +146,7 @@ def occupy_all_requests(driver, client, queue, fault=None):
 
 
 @for_all_clients
-def test_07_concurrent_sends_are_batched_and_single_sends_do_not_wait(driver):
+def test_concurrent_sends_are_batched_and_single_sends_do_not_wait(driver):
     """The clock is paused, so a send that waited for a timer would never return."""
     queue, client = driver.queue(), driver.connect().pause_clock()
     driver.proxy.inject("messages", until_served)
@@ -162,7 +162,7 @@ def test_07_concurrent_sends_are_batched_and_single_sends_do_not_wait(driver):
 
 
 @for_all_clients
-def test_07_sends_beyond_the_pending_limits_wait_unencoded_and_in_order(driver):
+def test_sends_beyond_the_pending_limits_wait_unencoded_and_in_order(driver):
     """The proxy responds in place of a node, which would be slow to store this much."""
     async def pretend_to_store(exchange, forward):
         async def reply():
@@ -189,7 +189,7 @@ def test_07_sends_beyond_the_pending_limits_wait_unencoded_and_in_order(driver):
 
 
 @for_all_clients
-def test_08_invalid_messages_fail_only_their_own_callers(driver):
+def test_invalid_messages_fail_only_their_own_callers(driver):
     queue, client = driver.queue(max_message_bytes=1000), driver.connect()
     gate = occupy_all_requests(driver, client, queue)
     results = client.start_sends(queue, [
@@ -203,7 +203,7 @@ def test_08_invalid_messages_fail_only_their_own_callers(driver):
     assert ids(twins) == 2 * [item["id"] for item in queue.messages() if item["body"] != "first"]
 
 
-def test_19_spans_are_optional_and_follow_the_messaging_conventions(traced_installation, drivers):
+def test_spans_are_optional_and_follow_the_messaging_conventions(traced_installation, drivers):
     def scenario(driver):
         driver.installation = traced_installation
         queue = driver.queue(max_failures=1)
@@ -225,7 +225,7 @@ def test_19_spans_are_optional_and_follow_the_messaging_conventions(traced_insta
     concurrently(scenario, drivers)
 
 
-def test_19_each_handler_runs_in_the_trace_of_its_sender(traced_installation, drivers):
+def test_each_handler_runs_in_the_trace_of_its_sender(traced_installation, drivers):
     def scenario(driver):
         driver.installation = traced_installation
         queue, client = driver.queue(), driver.connect()

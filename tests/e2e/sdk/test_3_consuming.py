@@ -15,7 +15,7 @@ REQUESTS_IN_FLIGHT_MAX = 4
 
 
 @for_all_clients
-def test_01_scheduled_time_is_parsed(driver):
+def test_scheduled_time_is_parsed(driver):
     """The proxy adds the field, because a real tick takes up to a minute."""
     queue, tick = driver.queue(), "2030-03-31T01:00:00.000Z"
 
@@ -30,7 +30,7 @@ def test_01_scheduled_time_is_parsed(driver):
 
 
 @for_all_clients
-def test_10_messages_are_recovered_if_a_receive_response_is_dropped(driver):
+def test_messages_are_recovered_if_a_receive_response_is_dropped(driver):
     queue, fault = driver.queue(), driver.proxy.inject("leases", DropResponses(lambda exchange: exchange.messages))
     bodies = queue.fill(3)
     client = driver.connect().consume(queue, concurrency=3)
@@ -62,18 +62,18 @@ class SlowJobs:
 
 @pytest.fixture(scope="module")
 def slow_jobs(open_sandbox, installation, shared_cluster):
-    """Scenario 11 mostly waits, so it starts early and the other tests of this module run in the meantime."""
+    """Slow handlers mostly wait, so they start early and the other tests of this module run in the meantime."""
     with open_sandbox() as sandbox:
         yield concurrently(SlowJobs, [Driver(language, installation, sandbox, shared_cluster) for language in LANGUAGES])
 
 
-def test_11_slow_handlers_start(slow_jobs):
+def test_slow_handlers_start(slow_jobs):
     for jobs in slow_jobs:
         jobs.queue.expect(leased=3)
 
 
 @for_all_clients
-def test_11_hung_acknowledgments_do_not_delay_extensions(driver):
+def test_hung_acknowledgments_do_not_delay_extensions(driver):
     queue, proxy = driver.queue(lease_seconds=SHORT_LEASE_SECONDS), driver.proxy
     gate = proxy.inject_into_acks(Gate())
     client = driver.connect().consume(queue, concurrency=REQUESTS_IN_FLIGHT_MAX + 1)
@@ -91,7 +91,7 @@ def test_11_hung_acknowledgments_do_not_delay_extensions(driver):
 
 
 @for_all_clients
-def test_13_excessive_retry_delay_is_not_an_error(driver):
+def test_excessive_retry_delay_is_not_an_error(driver):
     queue = driver.queue(backoff_min_seconds=0)
     queue.fill(1, action="retry never")
     client = driver.connect().consume(queue)
@@ -101,7 +101,7 @@ def test_13_excessive_retry_delay_is_not_an_error(driver):
 
 
 @for_all_clients
-def test_13_handler_errors_fail_only_their_own_message(driver):
+def test_handler_errors_fail_only_their_own_message(driver):
     queue = driver.queue(max_failures=2, backoff_min_seconds=0)
     [raising], [retried], [rejected] = (queue.fill(1, action=action) for action in ("raise", "retry", "reject"))
     client = driver.connect().consume(queue, concurrency=3)
@@ -127,7 +127,7 @@ def test_13_handler_errors_fail_only_their_own_message(driver):
 
 
 @for_all_clients
-def test_14_handler_is_cancelled_if_another_consumer_takes_its_message(driver):
+def test_handler_is_cancelled_if_another_consumer_takes_its_message(driver):
     queue = driver.queue(lease_seconds=SHORT_LEASE_SECONDS, backoff_min_seconds=0)
     loser, winner = driver.connect(), driver.connect(driver.new_proxy())
     queue.fill(1)
@@ -145,7 +145,7 @@ def test_14_handler_is_cancelled_if_another_consumer_takes_its_message(driver):
 
 
 @for_all_clients
-def test_14_handler_is_cancelled_after_max_processing(driver):
+def test_handler_is_cancelled_after_max_processing(driver):
     queue = driver.queue(backoff_min_seconds=3600, backoff_max_seconds=3600)
     queue.fill(1)
     client = driver.connect().consume(queue, "wait", max_processing=1)
@@ -162,7 +162,7 @@ async def shorten_leases(exchange, forward):
 
 
 @for_all_clients
-def test_14_lease_is_kept_until_it_expires_if_a_proxy_refuses_the_extension(driver):
+def test_lease_is_kept_until_it_expires_if_a_proxy_refuses_the_extension(driver):
     queue = driver.queue()
     driver.proxy.inject("leases", shorten_leases)
     driver.proxy.inject("settlements", respond(403, "Forbidden", {}))
@@ -173,7 +173,7 @@ def test_14_lease_is_kept_until_it_expires_if_a_proxy_refuses_the_extension(driv
 
 
 @for_all_clients
-def test_14_success_is_acknowledged_even_after_the_lease_ran_out(driver):
+def test_success_is_acknowledged_even_after_the_lease_ran_out(driver):
     queue = driver.queue()
     driver.proxy.inject("leases", shorten_leases)
     driver.proxy.inject("settlements", only_if(lambda exchange: exchange.request.get("extend"), hang))
@@ -186,7 +186,7 @@ def test_14_success_is_acknowledged_even_after_the_lease_ran_out(driver):
 
 
 @for_all_clients
-def test_15_handlers_and_leases_are_bounded(driver):
+def test_handlers_and_leases_are_bounded(driver):
     # If a stall interrupts one of the many polls and strands its leases, they must expire before the test gives up.
     queue = driver.queue(lease_seconds=TIMEOUT_SECONDS // 2)
     bodies = queue.fill(1000)
@@ -214,7 +214,7 @@ def test_15_handlers_and_leases_are_bounded(driver):
 
 
 @for_all_clients
-def test_15_consumer_waits_at_max_in_flight(driver):
+def test_consumer_waits_at_max_in_flight(driver):
     queue = driver.queue(max_in_flight=1)
     queue.fill(2)
     client = driver.connect().consume(queue, "wait", concurrency=2)
@@ -227,7 +227,7 @@ def test_15_consumer_waits_at_max_in_flight(driver):
 
 
 @for_all_clients
-def test_16_acknowledgments_are_batched(driver):
+def test_acknowledgments_are_batched(driver):
     """Handlers are instant on any machine, because an acknowledgment is held until every handler that can start has started."""
     async def let_handlers_run_first(exchange, forward):
         acknowledged.difference_update(exchange.acks)
@@ -252,7 +252,7 @@ def suspend_deadlines(driver, client):
 
 
 @for_all_clients
-def test_17_sigterm_while_idle_requeues_what_the_open_poll_has_leased(driver):
+def test_sigterm_while_idle_requeues_what_the_open_poll_has_leased(driver):
     async def withhold_messages(exchange, forward):
         await until_served(exchange, forward)
         if exchange.messages and exchange.request["wait_seconds"]:
@@ -284,7 +284,7 @@ def start_busy_consumer(driver, grace):
 
 @for_all_clients
 @pytest.mark.gate
-def test_17_sigterm_while_busy_lets_handlers_finish(driver):
+def test_sigterm_while_busy_lets_handlers_finish(driver):
     queue, client = start_busy_consumer(driver, grace=3600)
     client.process.terminate()
     queue.expect(leased=2, ready=3)
@@ -295,7 +295,7 @@ def test_17_sigterm_while_busy_lets_handlers_finish(driver):
 
 
 @for_all_clients
-def test_17_handlers_are_cancelled_after_the_grace_period(driver):
+def test_handlers_are_cancelled_after_the_grace_period(driver):
     queue, client = start_busy_consumer(driver, grace=1)
     suspend_deadlines(driver, client)
     client.process.terminate()
@@ -310,7 +310,7 @@ def test_17_handlers_are_cancelled_after_the_grace_period(driver):
 
 
 @for_all_clients
-def test_17_second_signal_skips_the_grace_period(driver):
+def test_second_signal_skips_the_grace_period(driver):
     queue, client = start_busy_consumer(driver, grace=3600)
     suspend_deadlines(driver, client)
     client.process.send_signal(signal.SIGINT)
@@ -327,7 +327,7 @@ async def until_delivered(exchange, forward):
 
 
 @for_all_clients
-def test_22_busy_consumer_acknowledges_and_receives_in_one_request(driver):
+def test_busy_consumer_acknowledges_and_receives_in_one_request(driver):
     """The response to the second acknowledgment is dropped. The clock is paused, so no other request is retried."""
     def acknowledged():
         return len({receipt for exchange in proxy.exchanges(*SETTLING_OPERATIONS) for receipt in exchange.acks})
@@ -354,7 +354,7 @@ def test_22_busy_consumer_acknowledges_and_receives_in_one_request(driver):
 
 
 @for_all_clients
-def test_22_acknowledgment_is_sent_by_itself_if_its_receive_is_refused(driver):
+def test_acknowledgment_is_sent_by_itself_if_its_receive_is_refused(driver):
     queue = driver.queue()
     queue.fill(1)
     client = driver.connect().consume(queue, "wait")
@@ -367,7 +367,7 @@ def test_22_acknowledgment_is_sent_by_itself_if_its_receive_is_refused(driver):
 
 
 @for_all_clients
-def test_22_shutdown_requeues_what_an_acknowledgment_has_leased(driver):
+def test_shutdown_requeues_what_an_acknowledgment_has_leased(driver):
     """The acknowledgment is held until the consumer aborts its long poll, which shows that it is stopping."""
     async def serve(exchange, forward):
         if exchange.acks:
@@ -394,7 +394,7 @@ def test_22_shutdown_requeues_what_an_acknowledgment_has_leased(driver):
     queue.expect(ready=1)
 
 
-def test_11_slow_handlers_keep_their_leases_whatever_the_clock_says(slow_jobs):
+def test_slow_handlers_keep_their_leases_whatever_the_clock_says(slow_jobs):
     def finish(jobs):
         time.sleep(max(0, jobs.ends_at - time.monotonic()))
         jobs.queue.expect(leased=3)

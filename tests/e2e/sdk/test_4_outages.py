@@ -37,7 +37,7 @@ def send_until_the_deadline(driver, queue, body, wait=lambda client: client.wait
 
 
 @for_all_clients
-def test_05_deadline_interrupts_an_attempt(driver):
+def test_deadline_interrupts_an_attempt(driver):
     def wait(_):
         eventually("the request hangs", lambda: driver.proxy.exchanges("messages"))
     driver.proxy.inject("messages", hang)
@@ -45,7 +45,7 @@ def test_05_deadline_interrupts_an_attempt(driver):
 
 
 @for_all_clients
-def test_05_one_ambiguous_attempt_makes_the_outcome_unknown(driver):
+def test_one_ambiguous_attempt_makes_the_outcome_unknown(driver):
     async def drop_then_reject(exchange, forward):
         if len(driver.proxy.exchanges("messages")) == 1:
             raise ConnectionError
@@ -56,7 +56,7 @@ def test_05_one_ambiguous_attempt_makes_the_outcome_unknown(driver):
     assert (error["type"], error["dedup_id"]) == ("OutcomeUnknown", dedup_id)
 
 
-def test_05_send_without_a_majority_reports_whether_it_may_be_stored(drivers):
+def test_send_without_a_majority_reports_whether_it_may_be_stored(drivers):
     queues = {driver: driver.queue() for driver in drivers}
 
     def send_to_one_node(driver):
@@ -77,7 +77,7 @@ def test_05_send_without_a_majority_reports_whether_it_may_be_stored(drivers):
         assert {item["body"] for item in queues[driver].messages()} <= ({"one node"} if kind == "OutcomeUnknown" else set())
 
 
-def test_12_message_is_handled_once_if_its_node_dies_and_the_ack_response_is_dropped(drivers):
+def test_message_is_handled_once_if_its_node_dies_and_the_ack_response_is_dropped(drivers):
     queues = {driver: driver.queue(lease_seconds=60) for driver in drivers}
 
     def start_handler(driver):
@@ -102,7 +102,7 @@ def test_12_message_is_handled_once_if_its_node_dies_and_the_ack_response_is_dro
     concurrently(finish_handler, drivers)
 
 
-def test_12_running_and_blocking_jobs_outlive_their_node(drivers):
+def test_running_and_blocking_jobs_outlive_their_node(drivers):
     queues = {driver: driver.queue(lease_seconds=2 * SHORT_LEASE_SECONDS, ordering="group") for driver in drivers}
 
     def start_jobs(driver):
@@ -130,7 +130,7 @@ def test_12_running_and_blocking_jobs_outlive_their_node(drivers):
 
 
 @for_all_clients
-def test_12_lease_is_extended_through_another_node_if_one_stops_responding(driver):
+def test_lease_is_extended_through_another_node_if_one_stops_responding(driver):
     """A host that loses power refuses no connection. Failing over must not take the usual 15 seconds, which outlast this lease."""
     queue, proxy = driver.queue(lease_seconds=SHORT_LEASE_SECONDS), driver.proxy
     proxy.inject("settlements", only_if(lambda exchange: exchange.endpoint == proxy.exchanges("settlements")[0].endpoint, hang))
@@ -142,7 +142,7 @@ def test_12_lease_is_extended_through_another_node_if_one_stops_responding(drive
     queue.expect(leased=1)
 
 
-def test_18_consumer_survives_a_cluster_restart_but_not_a_revoked_key(drivers):
+def test_consumer_survives_a_cluster_restart_but_not_a_revoked_key(drivers):
     queues, key = {driver: driver.queue(lease_seconds=30) for driver in drivers}, drivers[0].create_api_key()
 
     def deliver(driver):
@@ -198,7 +198,7 @@ class Pipeline:
         self.consumers[-1].expect_clean_exit()
 
 
-def test_20_no_job_is_lost_while_nodes_and_consumers_are_killed(drivers, cluster):
+def test_no_job_is_lost_while_nodes_and_consumers_are_killed(drivers, cluster):
     pipelines = concurrently(Pipeline, drivers)
     for node in cluster.nodes:
         concurrently(Pipeline.start_round, pipelines)

@@ -25,7 +25,7 @@ def most_running(client, bodies):
 
 
 @for_all_clients
-def test_23_hung_handler_raises_in_its_host_and_fails_only_its_own_message(driver):
+def test_hung_handler_raises_in_its_host_and_fails_only_its_own_message(driver):
     queue, other = driver.queue(backoff_min_seconds=0), driver.queue()
     [body] = queue.fill(1, action="hang")
     client = driver.connect().consume(queue, concurrency=4, max_processing=MAX_PROCESSING_SECONDS, grace=1)
@@ -38,7 +38,7 @@ def test_23_hung_handler_raises_in_its_host_and_fails_only_its_own_message(drive
 
 
 @for_all_clients
-def test_23_hung_handler_ends_a_script_with_an_error(driver):
+def test_hung_handler_ends_a_script_with_an_error(driver):
     queue = driver.queue(**NO_RETRY)
     queue.fill(1)
     script = driver.script("hang", queue)
@@ -48,7 +48,7 @@ def test_23_hung_handler_ends_a_script_with_an_error(driver):
 
 
 @for_all_clients
-def test_23_lost_lease_stops_no_worker_within_max_processing(driver):
+def test_lost_lease_stops_no_worker_within_max_processing(driver):
     queue = driver.queue(lease_seconds=SHORT_LEASE_SECONDS, **NO_RETRY)
     queue.fill(1, action="hang")
     client = driver.connect().consume(queue, concurrency=2, grace=1)
@@ -62,7 +62,7 @@ def test_23_lost_lease_stops_no_worker_within_max_processing(driver):
 
 
 @for_all_clients
-def test_23_hung_handler_with_a_lost_lease_does_not_fail_its_neighbors(driver):
+def test_hung_handler_with_a_lost_lease_does_not_fail_its_neighbors(driver):
     """The neighbors start a whole lease later, so they are within their own time limit when the worker gives up."""
     queue, neighbors = driver.queue(lease_seconds=SHORT_LEASE_SECONDS, **NO_RETRY), driver.queue()
     queue.fill(1, action="hang")
@@ -78,7 +78,7 @@ def test_23_hung_handler_with_a_lost_lease_does_not_fail_its_neighbors(driver):
 
 
 @for_all_clients
-def test_23_worker_continues_if_a_cancelled_handler_stops(driver):
+def test_worker_continues_if_a_cancelled_handler_stops(driver):
     queue = driver.queue(**NO_RETRY)
     queue.fill(2)
     client = driver.connect().consume(queue, "wait", max_processing=MAX_PROCESSING_SECONDS, grace=MAX_PROCESSING_SECONDS - 1)
@@ -91,7 +91,7 @@ def test_23_worker_continues_if_a_cancelled_handler_stops(driver):
 
 @pytest.mark.parametrize("cause", ["max_processing", "lost lease"])
 @pytest.mark.parametrize("max_failures", [10, 1], ids=["its retry", "its successor"])
-def test_23_hung_handler_never_overlaps_with(drivers, cause, max_failures):
+def test_hung_handler_never_overlaps_with_its_retry_or_successor(drivers, cause, max_failures):
     def scenario(driver):
         queue = driver.queue(ordering="group", backoff_min_seconds=0, max_failures=max_failures)
         bodies = queue.fill(1, group="table-4", action="hang") + queue.fill(1, group="table-4")
@@ -112,7 +112,7 @@ def test_23_hung_handler_never_overlaps_with(drivers, cause, max_failures):
 
 
 @pytest.mark.parametrize("max_failures", [2, 3])
-def test_24_crash_dead_letters_no_neighbor_in_any_queue(drivers, max_failures):
+def test_crash_dead_letters_no_neighbor_in_any_queue(drivers, max_failures):
     """The first worker dies while it runs every job. Later ones are killed by the crashing job, and restarted."""
     def scenario(driver):
         def start(action):
@@ -137,7 +137,7 @@ def test_24_crash_dead_letters_no_neighbor_in_any_queue(drivers, max_failures):
 
 
 @for_all_clients
-def test_24_suspect_runs_alone_among_all_consumers_of_a_client(driver):
+def test_suspect_runs_alone_among_all_consumers_of_a_client(driver):
     busy, queue = driver.queue(), driver.queue(lease_seconds=SHORT_LEASE_SECONDS, **SUSPECT_AT_ONCE)
     busy.fill(5)
     client = driver.connect().consume(busy, "wait", background=True, concurrency=2, prefetch=2)
@@ -162,7 +162,7 @@ def test_24_suspect_runs_alone_among_all_consumers_of_a_client(driver):
 
 
 @for_all_clients
-def test_24_suspect_runs_although_a_proxy_cuts_every_long_poll(driver):
+def test_suspect_runs_although_a_proxy_cuts_every_long_poll(driver):
     idle, queue = driver.queue(), driver.queue(**SUSPECT_AT_ONCE)
     queue.fill(1)
     queue.let_leases_expire()
@@ -171,7 +171,7 @@ def test_24_suspect_runs_although_a_proxy_cuts_every_long_poll(driver):
 
 
 @for_all_clients
-def test_24_message_that_failed_with_an_exception_does_not_run_alone(driver):
+def test_message_that_failed_with_an_exception_does_not_run_alone(driver):
     queue = driver.queue(backoff_min_seconds=0)
     queue.fill(1, action="wait")
     client = driver.connect().consume(queue, concurrency=2)
@@ -182,7 +182,7 @@ def test_24_message_that_failed_with_an_exception_does_not_run_alone(driver):
 
 
 @for_all_clients
-def test_24_shutdown_hands_back_a_waiting_suspect(driver):
+def test_shutdown_hands_back_a_waiting_suspect(driver):
     busy, queue = driver.queue(), driver.queue(**SUSPECT_AT_ONCE)
     bodies = busy.fill(1)
     client = driver.connect().consume(busy, "wait", background=True, grace=3600)
@@ -201,7 +201,7 @@ def test_24_shutdown_hands_back_a_waiting_suspect(driver):
 
 
 @for_all_clients
-def test_25_blocked_handler_and_its_neighbors_run_once(driver):
+def test_blocked_handler_and_its_neighbors_run_once(driver):
     """The worker connects over TLS. It also holds a running and a prefetched message, and a second worker is idle."""
     queue = driver.queue(lease_seconds=SHORT_LEASE_SECONDS, backoff_min_seconds=0)
     bodies = queue.fill(1, action="wait") + queue.fill(1, action="block") + queue.fill(1)
@@ -219,7 +219,7 @@ def test_25_blocked_handler_and_its_neighbors_run_once(driver):
 
 
 @for_all_clients
-def test_25_block_does_not_count_against_the_time_limit_of_another_consumer(driver):
+def test_block_does_not_count_against_the_time_limit_of_another_consumer(driver):
     short, long = (driver.queue(lease_seconds=SHORT_LEASE_SECONDS, **NO_RETRY) for _ in range(2))
     long.fill(1)
     client = driver.connect().consume(long, "block later", background=True)
@@ -237,7 +237,7 @@ def test_25_block_does_not_count_against_the_time_limit_of_another_consumer(driv
 
 
 @for_all_clients
-def test_25_message_that_arrives_during_a_block_runs_once(driver):
+def test_message_that_arrives_during_a_block_runs_once(driver):
     """The worker has a free slot, so its open poll may lease a message that the interpreter cannot read."""
     queue = driver.queue(lease_seconds=SHORT_LEASE_SECONDS, backoff_min_seconds=0)
     client = driver.connect().consume(queue, concurrency=2)
@@ -257,7 +257,7 @@ def test_25_message_that_arrives_during_a_block_runs_once(driver):
 
 
 @for_all_clients
-def test_25_endless_block_gives_up_its_message_but_never_ends_a_host(driver):
+def test_endless_block_gives_up_its_message_but_never_ends_a_host(driver):
     queue = driver.queue(lease_seconds=SHORT_LEASE_SECONDS, backoff_min_seconds=0)
     queue.fill(1)
     client = driver.connect().consume(queue, "block", max_processing=MAX_PROCESSING_SECONDS, grace=1)
@@ -269,7 +269,7 @@ def test_25_endless_block_gives_up_its_message_but_never_ends_a_host(driver):
 
 
 @for_all_clients
-def test_25_endless_block_ends_a_standalone_worker(driver):
+def test_endless_block_ends_a_standalone_worker(driver):
     queue = driver.queue()
     queue.fill(1)
     client = driver.connect().consume(queue, "block", max_processing=MAX_PROCESSING_SECONDS, grace=1, standalone=True)

@@ -22,7 +22,7 @@ ERROR_PAGES = [
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=lambda number: number.name)
 @pytest.mark.parametrize("host", ["none", "handler", "standalone"])
-def test_26_signal_drains_the_worker_and_is_not_swallowed(drivers, host, number):
+def test_signal_drains_the_worker_and_is_not_swallowed(drivers, host, number):
     """The signal goes to the process group, as it does from a terminal."""
     def scenario(driver):
         queue = driver.queue()
@@ -40,7 +40,7 @@ def test_26_signal_drains_the_worker_and_is_not_swallowed(drivers, host, number)
     concurrently(scenario, drivers)
 
 
-def test_26_node_server_without_a_signal_handler_exits_after_the_worker_has_drained(drivers):
+def test_node_server_without_a_signal_handler_exits_after_the_worker_has_drained(drivers):
     [driver] = [driver for driver in drivers if driver.language == "typescript"]
     queue = driver.queue()
     queue.fill(2)
@@ -55,7 +55,7 @@ def test_26_node_server_without_a_signal_handler_exits_after_the_worker_has_drai
 
 
 @for_all_clients
-def test_26_leases_are_extended_after_a_signal_to_the_process_group(driver):
+def test_leases_are_extended_after_a_signal_to_the_process_group(driver):
     queue = driver.queue(lease_seconds=SHORT_LEASE_SECONDS)
     queue.fill(1)
     client = driver.connect().consume(queue, "block later", signals=True, grace=3600)
@@ -71,7 +71,7 @@ def test_26_leases_are_extended_after_a_signal_to_the_process_group(driver):
 
 
 @for_all_clients
-def test_27_error_pages_of_a_proxy_stop_neither_a_worker_nor_a_send(driver):
+def test_error_pages_of_a_proxy_stop_neither_a_worker_nor_a_send(driver):
     def refuse_twice(operation, page):
         limit = len(proxy.exchanges(operation)) + 2
         proxy.inject(operation, only_if(lambda _: len(proxy.exchanges(operation)) <= limit, respond(*page)))
@@ -91,7 +91,7 @@ def test_27_error_pages_of_a_proxy_stop_neither_a_worker_nor_a_send(driver):
 
 
 @for_all_clients
-def test_27_finished_job_is_acknowledged_after_error_pages_that_outlast_the_timeout(driver):
+def test_finished_job_is_acknowledged_after_error_pages_that_outlast_the_timeout(driver):
     def is_down(exchange):
         refused.append(exchange)
         return exchange.arrived_at < refused[0].arrived_at + 2 * timeout
@@ -102,7 +102,7 @@ def test_27_finished_job_is_acknowledged_after_error_pages_that_outlast_the_time
     queue.expect_empty()
 
 
-def test_27_custom_fetch_makes_every_request(drivers):
+def test_custom_fetch_makes_every_request(drivers):
     [driver] = [driver for driver in drivers if driver.language == "typescript"]
     queue = driver.queue()
     ids([driver.connect(fetch=True).consume(queue).send(queue, "tea")])
@@ -111,7 +111,7 @@ def test_27_custom_fetch_makes_every_request(drivers):
 
 
 @for_all_clients
-def test_27_long_job_runs_once_behind_a_buffering_proxy_that_cuts_long_polls(driver):
+def test_long_job_runs_once_behind_a_buffering_proxy_that_cuts_long_polls(driver):
     """The proxy forwards only complete responses, in this scenario as in every other."""
     queue = driver.queue(lease_seconds=SHORT_LEASE_SECONDS, backoff_min_seconds=0)
     driver.proxy.inject("leases", cut_after(5))
@@ -127,7 +127,7 @@ def test_27_long_job_runs_once_behind_a_buffering_proxy_that_cuts_long_polls(dri
 
 
 @pytest.mark.parametrize(("source", "action"), [("function", "wait"), ("file", "wait"), ("variable", "block")])
-def test_28_renewed_token_keeps_running_jobs_and_the_worker_alive(drivers, source, action):
+def test_renewed_token_keeps_running_jobs_and_the_worker_alive(drivers, source, action):
     def scenario(driver):
         queue, path = driver.queue(lease_seconds=SHORT_LEASE_SECONDS), driver.sandbox.directory / f"{driver.language}.token"
         old, new = driver.create_api_key(), driver.create_api_key()
@@ -153,7 +153,7 @@ def test_28_renewed_token_keeps_running_jobs_and_the_worker_alive(drivers, sourc
 
 
 @for_all_clients
-def test_29_changed_setting_is_kept_with_a_warning_unless_it_is_immutable(driver):
+def test_changed_setting_is_kept_with_a_warning_unless_it_is_immutable(driver):
     queue, client = driver.queue(rate_limit_messages=200, max_failures=5), driver.connect()
     client.invoke("ensure_queue", queue.name, rate_limit_messages=200)
     assert queue.name not in driver.sandbox.log(client.name)
@@ -166,7 +166,7 @@ def test_29_changed_setting_is_kept_with_a_warning_unless_it_is_immutable(driver
 
 
 @for_all_clients
-def test_29_topics_subscriptions_and_schedules_are_declared_like_queues(driver):
+def test_topics_subscriptions_and_schedules_are_declared_like_queues(driver):
     queue, client, topic = driver.queue(), driver.connect(), f"topic-{uuid.uuid4().hex}"
     schedule = {"cron": "0 3 1 1 *", "body": {"report_kind": "yearly"}}
     cases = [
@@ -190,7 +190,7 @@ def test_29_topics_subscriptions_and_schedules_are_declared_like_queues(driver):
 
 
 @for_all_clients
-def test_29_declaration_must_name_another_owner(driver):
+def test_declaration_must_name_another_owner(driver):
     client, name = driver.connect(), f"other-{uuid.uuid4().hex}"
     owned = [{"name": name, "owner": name}]
     driver.admin.expect(204, "POST", "/v1/definitions/imports", {"definitions": {"users": [{"name": name}], "queues": owned, "topics": owned}})
@@ -201,7 +201,7 @@ def test_29_declaration_must_name_another_owner(driver):
 
 
 @for_all_clients
-def test_30_unknown_option_is_an_error_that_suggests_the_right_name(driver):
+def test_unknown_option_is_an_error_that_suggests_the_right_name(driver):
     queue, client = driver.queue(), driver.connect()
     other_spelling = "dedup_id" if driver.language == "typescript" else "dedupId"
     cases = [
@@ -221,7 +221,7 @@ def test_30_unknown_option_is_an_error_that_suggests_the_right_name(driver):
 
 
 @for_all_clients
-def test_31_plain_http_to_another_host_needs_an_explicit_option(driver):
+def test_plain_http_to_another_host_needs_an_explicit_option(driver):
     """Linux routes 0.0.0.0 to the local host, although it is not a loopback address."""
     queue, endpoints = driver.queue(), [url.replace("127.0.0.1", "0.0.0.0") for url in driver.proxy.urls]
     for env in {}, {"TERTULIA_ALLOW_HTTP": "0"}:

@@ -27,7 +27,7 @@ def hours_until_due(queue):
 
 @for_all_clients
 @pytest.mark.gate
-def test_32_uuid_survives_dead_lettering_and_a_redrive(driver):
+def test_uuid_survives_dead_lettering_and_a_redrive(driver):
     failed, client = driver.queue(), driver.connect()
     queue = driver.queue(dead_letter_queue=failed.name)
     sent = client.invoke("send_message", queue.name, "charge the card", idempotent=True)
@@ -40,14 +40,14 @@ def test_32_uuid_survives_dead_lettering_and_a_redrive(driver):
 
 
 @for_all_clients
-def test_32_failure_is_logged_with_the_uuid(driver):
+def test_failure_is_logged_with_the_uuid(driver):
     queue = driver.queue(max_failures=1)
     queue.fill(1)
     driver.script("raise", queue).wait_for_output(queue.messages()[0]["uuid"])
 
 
 @for_all_clients
-def test_32_message_has_every_field_of_the_api(driver):
+def test_message_has_every_field_of_the_api(driver):
     # The library manages the lease and the order, and offers these fields as `body` and `group`.
     hidden = {"receipt", "lease_expires_at", "lease_remaining_ms", "body_base64", "group_id", "ordered"}
     fields = driver.admin.expect(200, "GET", "/openapi.json")["components"]["schemas"]["ReceivedMessage"]["properties"]
@@ -60,7 +60,7 @@ def test_32_message_has_every_field_of_the_api(driver):
 
 
 @for_all_clients
-def test_33_batch_returns_a_result_for_each_message_in_order(driver):
+def test_batch_returns_a_result_for_each_message_in_order(driver):
     queue, client, bodies = driver.queue(), driver.connect(), [str(number) for number in range(250)]
     fault = driver.proxy.inject("messages", DropResponses())
     batch = [outgoing(body, dedup_id=body) for body in bodies]
@@ -74,13 +74,13 @@ def test_33_batch_returns_a_result_for_each_message_in_order(driver):
 
 
 @for_all_clients
-def test_33_batch_with_a_rejected_message_does_not_succeed(driver):
+def test_batch_with_a_rejected_message_does_not_succeed(driver):
     queue = driver.queue(max_message_bytes=1000)
     assert driver.connect().error_of("send_batch", queue.name, ["tea", "x" * 2000])["code"] == "too-large"
 
 
 @for_all_clients
-def test_33_batch_does_not_skip_a_message_of_a_group(driver):
+def test_batch_does_not_skip_a_message_of_a_group(driver):
     queue = driver.queue(ordering="group")
 
     def is_first(exchange):
@@ -95,7 +95,7 @@ def test_33_batch_does_not_skip_a_message_of_a_group(driver):
 
 
 @for_all_clients
-def test_33_published_batch_reaches_the_matching_subscription(driver):
+def test_published_batch_reaches_the_matching_subscription(driver):
     client, topic = driver.connect(), f"topic-{uuid.uuid4().hex}"
     client.invoke("ensure_topic", topic)
     client.invoke("ensure_subscription", topic, "all")
@@ -109,7 +109,7 @@ def test_33_published_batch_reaches_the_matching_subscription(driver):
 
 
 @for_all_clients
-def test_34_message_is_sent_for_a_time_rescheduled_and_cancelled(driver):
+def test_message_is_sent_for_a_time_rescheduled_and_cancelled(driver):
     queue, client = driver.queue(), driver.connect()
     sent = client.invoke("send", queue.name, "reminder", deliver_at={"$time": in_hours(30 * 24).isoformat()}, idempotent=True)
     assert hours_until_due(queue) == 30 * 24
@@ -126,7 +126,7 @@ def test_34_message_is_sent_for_a_time_rescheduled_and_cancelled(driver):
 
 
 @for_all_clients
-def test_34_cancel_with_a_uuid_instead_of_an_id_does_not_succeed(driver):
+def test_cancel_with_a_uuid_instead_of_an_id_does_not_succeed(driver):
     queue, client = driver.queue(), driver.connect()
     sent = client.invoke("send_message", queue.name, "reminder", delay=HOUR_SECONDS, idempotent=True)
     client.error_of("cancel", queue.name, sent["uuid"])
@@ -134,7 +134,7 @@ def test_34_cancel_with_a_uuid_instead_of_an_id_does_not_succeed(driver):
 
 
 @for_all_clients
-def test_34_usual_types_are_accepted_in_bodies_and_options(driver):
+def test_usual_types_are_accepted_in_bodies_and_options(driver):
     queue, key, at = driver.queue(), str(uuid.uuid4()), in_hours(1)
     body = {"order": {"$uuid": key}, "at": {"$time": at.isoformat()}}
     driver.connect().invoke("send", queue.name, body, dedup_id={"$uuid": key}, group={"$uuid": key},
@@ -146,7 +146,7 @@ def test_34_usual_types_are_accepted_in_bodies_and_options(driver):
 
 
 @for_all_clients
-def test_35_postponing_counts_no_failure(driver):
+def test_postponing_counts_no_failure(driver):
     queue = driver.queue(max_failures=1)
     queue.fill(1)
     client = driver.connect().consume(queue, "postpone")
@@ -157,7 +157,7 @@ def test_35_postponing_counts_no_failure(driver):
 
 
 @for_all_clients
-def test_36_worker_gives_each_queue_its_own_handler_and_drains_all_on_a_signal(driver):
+def test_worker_gives_each_queue_its_own_handler_and_drains_all_on_a_signal(driver):
     queues = [driver.queue() for _ in range(2)]
     client = driver.connect().consume(set(queues), "wait", signals=True, concurrency=2, grace=3600)
     for queue in queues:
@@ -170,7 +170,7 @@ def test_36_worker_gives_each_queue_its_own_handler_and_drains_all_on_a_signal(d
 
 
 @for_all_clients
-def test_36_neither_an_idle_nor_a_busy_queue_starves_another(driver):
+def test_neither_an_idle_nor_a_busy_queue_starves_another(driver):
     idle, busy, quiet = (driver.queue() for _ in range(3))
     busy.fill(100, action="slow")
     client = driver.connect().consume({idle, busy, quiet})

@@ -20,7 +20,7 @@ def summary(queue):
 
 @for_all_clients
 @pytest.mark.gate
-def test_37_failure_has_its_frames_and_cause_but_no_values(driver):
+def test_failure_has_its_frames_and_cause_but_no_values(driver):
     queue = driver.queue(max_failures=1)
     [body] = queue.fill(1)
     driver.connect().consume(queue, "raise with cause")
@@ -36,7 +36,7 @@ def test_37_failure_has_its_frames_and_cause_but_no_values(driver):
 
 
 @for_all_clients
-def test_38_each_process_is_one_worker(driver):
+def test_each_process_is_one_worker(driver):
     queue, other = driver.queue(), driver.queue()
     unnamed = driver.connect().consume({queue, other}, concurrency=4)
     driver.connect(worker_name="~twin").consume(queue, concurrency=4)
@@ -46,12 +46,12 @@ def test_38_each_process_is_one_worker(driver):
 
 
 @for_all_clients
-def test_38_invalid_worker_name_is_rejected(driver):
+def test_invalid_worker_name_is_rejected(driver):
     assert driver.spell("worker_name") in str(driver.connect(worker_name="two\nlines").events["connected"][0]["error"])
 
 
 @for_all_clients
-def test_38_blocked_worker_stays_online_and_a_killed_one_does_not(driver):
+def test_blocked_worker_stays_online_and_a_killed_one_does_not(driver):
     """The leases last an hour, so only heartbeats can tell the two apart."""
     queue = driver.queue()
     queue.fill(2)
@@ -63,7 +63,7 @@ def test_38_blocked_worker_stays_online_and_a_killed_one_does_not(driver):
     assert not driver.proxy.exchanges("settlements")
 
 
-def test_38_heartbeats_use_a_custom_fetch(drivers):
+def test_heartbeats_use_a_custom_fetch(drivers):
     [driver] = [driver for driver in drivers if driver.language == "typescript"]
     queue = driver.queue()
     queue.fill(1)
@@ -74,7 +74,7 @@ def test_38_heartbeats_use_a_custom_fetch(drivers):
 
 
 @for_all_clients
-def test_38_rejected_heartbeat_causes_no_error(driver):
+def test_rejected_heartbeat_causes_no_error(driver):
     queue = driver.queue()
     queue.fill(1)
     driver.proxy.inject("heartbeats", respond(404, {"code": "not-found"}, {}))

@@ -48,7 +48,7 @@ def test_batch_for_one_tenant_fills_its_requests(driver):
 
 
 @for_all_clients
-def test_09_group_keeps_call_order_if_responses_are_dropped(driver):
+def test_group_keeps_call_order_if_responses_are_dropped(driver):
     queue, bodies, responses = driver.queue(ordering="group"), numbers(250), itertools.count()
     drop = driver.proxy.inject("messages", DropResponses(lambda _: next(responses) % 2 == 0, limit=math.inf))
 
